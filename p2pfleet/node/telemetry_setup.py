@@ -11,7 +11,6 @@ import msgspec
 import trio
 
 from p2pfleet import __version__
-from p2pfleet.adapters.meter.cpu_time import own_cpu_s
 from p2pfleet.adapters.telemetry.home_assistant import (
     HomeAssistantSource,
     HomeAssistantTelemetry,
@@ -45,6 +44,7 @@ from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.telemetry import Listener, SourceState, Telemetry
 from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.power.metering import Metering
+from p2pfleet.system.cpu_time import own_cpu_s
 
 Source = MqttSource | HomeAssistantSource | MachineSource | ReplaySource | TariffSource
 
@@ -253,10 +253,10 @@ def heat_warning(config: NodeConfig) -> list[str]:
     if cpu_heat() is not None:
         return []
     if config.energy.run_without_cpu_sensor:
-        return ["This machine has no temperature sensor, so the heat limit has no effect."]
+        return ["The node can read no temperature sensor here, so the heat limit has no effect."]
     return [
-        "This machine has no temperature sensor, so max_cpu_celsius keeps the node paused. Set it "
-        "to false, or set run_without_cpu_sensor = true."
+        "The node can read no temperature sensor here, so max_cpu_celsius keeps it paused. Set "
+        "that to false, or set run_without_cpu_sensor = true."
     ]
 
 

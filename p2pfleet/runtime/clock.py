@@ -16,6 +16,7 @@ from p2pfleet.core.model.energy import Clock as LocalClock
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.ports.clock import Clock
+from p2pfleet.system.clocks import elapsed_ns
 
 log = logging.getLogger(__name__)
 
@@ -29,10 +30,7 @@ class SystemClock:
     """The real clock. Monotonic time includes suspend, so leases expire when peers see them do."""
 
     def monotonic_ms(self) -> int:
-        if not hasattr(time, "clock_gettime_ns"):  # Windows
-            return time.monotonic_ns() // 1_000_000
-        clock = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-        return time.clock_gettime_ns(clock) // 1_000_000
+        return elapsed_ns() // 1_000_000
 
     def wall_ms(self) -> int:
         return time.time_ns() // 1_000_000
@@ -69,7 +67,8 @@ def _zone(hour: int, zone: str) -> tuple[int, int | None, int]:
 
 def _zone_name() -> str:
     """Identify the time zone, so that a change invalidates the cache of :func:`_zone`."""
-    return f"{time.tzname} {os.environ.get('TZ', '')}"
+    # On Windows time.tzname keeps its first value.
+    return f"{time.tzname} {time.localtime().tm_gmtoff} {os.environ.get('TZ', '')}"
 
 
 async def watch_clock(node: Node, clock: Clock, tell: Callable[[Event], Awaitable[None]]) -> None:

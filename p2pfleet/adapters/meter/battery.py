@@ -8,6 +8,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from p2pfleet.adapters.meter.readings import read_number, read_word
+from p2pfleet.system import readings
 
 POWER_SUPPLY = Path("/sys/class/power_supply")
 _BATTERIES_MAX = 16
@@ -36,6 +37,11 @@ class BatteryPower:
 
     def _read_uw(self) -> int | None:
         """Microwatts that all give together now; ``None`` if they do not, or do not say."""
+        if not readings.KERNEL_FILES:
+            found = readings.battery()
+            self.on_battery = None if found is None else found.in_use
+            self.missing = "A battery's power is read only on Linux."
+            return None
         batteries = self._batteries()
         states = [(read_word(each / "status") or "").lower() for each in batteries]
         self.on_battery = "discharging" in states if batteries else None

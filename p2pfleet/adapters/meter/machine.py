@@ -6,7 +6,6 @@ Every source is sampled every time, so a fallback has a baseline when a better s
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -16,6 +15,7 @@ from p2pfleet.adapters.meter.external import ExternalMeter, TotalKwh
 from p2pfleet.adapters.meter.rapl import POWERCAP, Rapl
 from p2pfleet.core.model.metering import Interval, Method
 from p2pfleet.ports.meter import MeterState
+from p2pfleet.system.clocks import awake_s, elapsed_ns
 
 HOLD_S = 600.0
 """How long the next step of an external meter is waited for; after that it counts as standing."""
@@ -23,8 +23,7 @@ HOLD_S = 600.0
 
 def clocks() -> tuple[float, float]:
     """Seconds for which the machine ran, and the same with those in which it was suspended."""
-    asleep_too = time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
-    return time.monotonic(), asleep_too
+    return awake_s(), elapsed_ns() / 1e9
 
 
 class MachineMeter:

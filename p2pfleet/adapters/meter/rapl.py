@@ -11,6 +11,7 @@ from pathlib import Path
 
 from p2pfleet.adapters.meter.readings import read_number, read_word
 from p2pfleet.core.rules.energy.metering import rise
+from p2pfleet.system import readings
 
 POWERCAP = Path("/sys/class/powercap")
 _DOMAIN = re.compile(r"intel-rapl:[0-9]{1,4}")
@@ -44,6 +45,9 @@ class Rapl:
         """By package: its counter, and where that wraps; nothing if one cannot be read, for a sum
         that leaves out a package would be too small."""
         found: dict[str, tuple[int, int | None]] = {}
+        if not readings.KERNEL_FILES:
+            self.missing = "The CPU energy counter is read only on Linux."
+            return found
         for domain in self._packages():
             counter = read_number(domain / "energy_uj")
             if counter is None or counter < 0:

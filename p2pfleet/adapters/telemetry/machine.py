@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Annotated, NoReturn
 
 import msgspec
-import psutil
 import trio
 from msgspec import Meta
 
@@ -24,9 +23,11 @@ from p2pfleet.adapters.telemetry.sensors.heat import cpu_heat
 from p2pfleet.adapters.telemetry.sensors.idle import IdleTime
 from p2pfleet.adapters.telemetry.sensors.load import OthersLoad
 from p2pfleet.ports.telemetry import Listener, SourceState
+from p2pfleet.system import readings
+from p2pfleet.system.clocks import elapsed_ns
 
 NETWORK_S = 30.0
-"""How long what NetworkManager said of an interface is believed."""
+"""Seconds for which a program's answer about the network is reused."""
 
 Said = dict[str, float | bool | None]
 
@@ -70,6 +71,7 @@ class MachineTelemetry:
         self._idle = IdleTime(self._places.dev, self._places.run, self._places.loginctl)
         self._load = OthersLoad(own_cpu_s)
         self._metered: tuple[str, float, bool | None] | None = None
+        self._asked: tuple[float, readings.Connection | None] | None = None
         self._told: set[str] = set()
         self._trouble = self._advice = ""
 
@@ -96,13 +98,15 @@ class MachineTelemetry:
         heat = cpu_heat(self._places.sys)
         said["cpu_celsius"] = None if heat is None else heat.celsius
         if heat is None:
-            unknown.append("No sensor reports the CPU temperature.")
+            unknown.append("No sensor reports the CPU temperature to this node.")
         elif heat.critical_celsius is not None:
             said["cpu_critical_celsius"] = heat.critical_celsius
         others = self._load.look_pct()
         if others is not None:
             said["others_cpu_pct"] = others
-        said["idle_s"], why = self._idle.look_s(time.time())
+        said["idle_s"], why = (
+            self._idle.look_s(time.time()) if readings.KERNEL_FILES else readings.idle_s()
+        )
         unknown += [why] if why else []
         said |= self._network(unknown)
         self._trouble = " ".join(unknown)
@@ -112,10 +116,7 @@ class MachineTelemetry:
         return said
 
     def _battery(self) -> Said:
-        folder = self._places.sys / "class" / "power_supply"
-        supply = power_supplies.read(folder)
-        if not folder.is_dir():
-            supply = _by_psutil() or supply
+        supply = _power_supply(self._places)
         said: Said = {"is_on_battery": supply.is_on_battery}
         if self._source.charge and supply.has_battery:
             said |= {
@@ -127,45 +128,54 @@ class MachineTelemetry:
         return said
 
     def _network(self, unknown: list[str]) -> Said:
-        interface = network.default_interface(self._places.proc)
-        if interface is None:
+        found = self._from_kernel_files() if readings.KERNEL_FILES else self._from_system()
+        if found is None:
             unknown.append("There is no default route to a network.")
             return {"is_on_wifi": None, "is_metered": None}
+        if found.kind == "unknown":
+            unknown.append("The connection is a tunnel or of an unknown type.")
+        if found.metered is None:
+            unknown.append("It is not known whether the network is metered.")
+        is_on_wifi = None if found.kind == "unknown" else found.kind != "mobile"
+        return {"is_on_wifi": is_on_wifi, "is_metered": found.metered}
+
+    def _from_kernel_files(self) -> readings.Connection | None:
+        interface = network.default_interface(self._places.proc)
+        if interface is None:
+            return None
         kind = network.kind_of(interface, self._places.sys)
         now = time.monotonic()
         known = self._metered
         if known is None or known[0] != interface or now - known[1] > NETWORK_S:
             said = network.metered(interface, kind, self._places.nmcli)
             known = self._metered = (interface, now, said)
-        if kind == "unknown":
-            unknown.append("The connection is a tunnel or of an unknown type.")
-        if known[2] is None:
-            unknown.append("It is not known whether the network is metered.")
-        is_on_wifi = None if kind == "unknown" else kind != "mobile"
-        return {"is_on_wifi": is_on_wifi, "is_metered": known[2]}
+        return readings.Connection(kind, known[2])
+
+    def _from_system(self) -> readings.Connection | None:
+        now = elapsed_ns() / 1e9  # a laptop may wake up on another network
+        if self._asked is None or now - self._asked[0] > NETWORK_S:
+            self._asked = (now, readings.connection())
+        return self._asked[1]
 
 
 @functools.cache
 def absent_sensors() -> frozenset[str]:
-    """Return the sensors whose hardware this machine lacks: a battery's, and the CPU's heat."""
-    folder = SystemPaths().sys / "class" / "power_supply"
-    supply = power_supplies.read(folder) if folder.is_dir() else _by_psutil()
-    charge = () if supply and supply.has_battery else ("state_of_charge_pct", "battery_energy_kwh")
-    return frozenset((*charge, *(("cpu_celsius",) if cpu_heat() is None else ())))
+    """Return the sensors that this machine can never report: a battery's, and the CPU's heat."""
+    absent = {"cpu_celsius"} if cpu_heat() is None else set()
+    if not _power_supply(SystemPaths()).has_battery:
+        absent |= {"state_of_charge_pct", "battery_energy_kwh"}
+    elif not readings.KERNEL_FILES:
+        absent.add("battery_energy_kwh")
+    return frozenset(absent)
 
 
-def _by_psutil() -> PowerSupply | None:
-    """The same on systems that tell it elsewhere."""
-    reading = getattr(psutil, "sensors_battery", None)
-    try:
-        battery = None if reading is None else reading()
-    except OSError:  # Linux without that folder: a kernel that knows no batteries
-        return None
+def _power_supply(places: SystemPaths) -> PowerSupply:
+    folder = places.sys / "class" / "power_supply"
+    if readings.KERNEL_FILES and folder.is_dir():
+        return power_supplies.read(folder)
+    battery = readings.battery()
     if battery is None:
-        return None
-    plugged = battery.power_plugged
+        return PowerSupply(has_battery=False, is_on_battery=False)
     return PowerSupply(
-        has_battery=True,
-        is_on_battery=None if plugged is None else not plugged,
-        state_of_charge_pct=float(battery.percent),
+        has_battery=True, is_on_battery=battery.in_use, state_of_charge_pct=battery.charge_pct
     )

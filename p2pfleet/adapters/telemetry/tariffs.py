@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import random
 import re
-import time
 from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Annotated, ClassVar, NoReturn, TypeAlias
@@ -25,6 +24,7 @@ from p2pfleet.adapters.telemetry.tariff_week import WeekHours, week_tariff, zone
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.energy import Tariff
 from p2pfleet.ports.telemetry import Listener, SourceState
+from p2pfleet.system.clocks import reload_time_zone
 
 if TYPE_CHECKING:
     import httpx
@@ -154,8 +154,8 @@ class TariffTelemetry:
         """Name the hour and the time zone that the owner's table was computed for."""
         if not isinstance(self._source, WeekSource):
             return ""
-        time.tzset()
-        return f"{self._now().astimezone():%F %H %z %Z}"
+        reload_time_zone()
+        return f"{self._now().astimezone():%Y-%m-%d %H %z %Z}"
 
     def _heard(self, tariff: Tariff) -> None:
         self._told |= {"price_per_kwh"} if tariff.price else set()

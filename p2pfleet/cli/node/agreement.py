@@ -113,12 +113,12 @@ def _browser_text(config: NodeConfig) -> str:
 def _heat_text(config: NodeConfig) -> str:
     limit, heat = config.energy.max_cpu_celsius, cpu_heat()
     if heat is None and (limit is None or config.energy.run_without_cpu_sensor):
-        return "This machine has no temperature sensor, so no heat limit applies."
+        return "The node can read no temperature sensor, so no heat limit applies."
     if limit is None:
         return "No limit is set."
     most = below_critical(limit, None if heat is None else heat.critical_celsius)
     text = f"Computing slows down as the processor gets hot, and pauses at {most:g} °C."
-    lacking = " This machine has no sensor, so the node stays paused unless [[telemetry]] has one."
+    lacking = " The node can read no sensor, so it stays paused unless [[telemetry]] has one."
     return text + lacking * (heat is None)
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 import math
-import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Protocol
@@ -54,6 +53,7 @@ from p2pfleet.ports.telemetry import Listener, PolicyStateStore, SourceState, Te
 from p2pfleet.runtime.clock import local_clock
 from p2pfleet.runtime.power.source_report import Report, source_report
 from p2pfleet.runtime.power.traffic_budget import TrafficBudget
+from p2pfleet.system.clocks import reload_time_zone
 
 log = logging.getLogger(__name__)
 
@@ -345,8 +345,7 @@ class PowerController:
         self._dirty = trio.Event()
 
     async def _decide(self) -> None:
-        if hasattr(time, "tzset"):
-            time.tzset()  # the C library reads /etc/localtime again only when asked
+        reload_time_zone()
         clock = local_clock(self._clock)
         readings = Readings(self.sensors, round(self.preferences.stale_after_s * 1000), clock.now)
         self._peak_w = max(self._peak_w, readings.number("own_power_w") or 0.0)

@@ -44,7 +44,7 @@ export function limitsCard({ node, status, settings }) {
       senses && choice("Heat", "Work slows down near this processor temperature, and pauses at it.", "max_cpu_celsius", [...CELSIUS, false], (value) => `Up to ${value} °C`),
       choice("Data a day", "Downloads and uploads together. At the limit, work waits until midnight.", "daily_mb", [...DAILY_MB, false], dataSize),
     ),
-    !senses && values.max_cpu_celsius !== false && note(`This machine has no temperature sensor, so its heat limit of ${values.max_cpu_celsius} °C has no effect.`),
+    !senses && values.max_cpu_celsius !== false && note(`The node can read no temperature sensor here, so the heat limit of ${values.max_cpu_celsius} °C has no effect.`),
     h("div", h("label.check.strong", away, "Only when I am away"), note("Work waits until nobody has used this machine for a while, and pauses when you return.")),
     nameForm(node, values.display_name, set),
   );

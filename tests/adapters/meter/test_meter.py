@@ -11,12 +11,13 @@ from pathlib import Path
 import psutil
 import pytest
 
-from p2pfleet.adapters.meter import MachineMeter, cpu_time, open_meter
+from p2pfleet.adapters.meter import MachineMeter, open_meter
 from p2pfleet.adapters.meter.battery import BatteryPower
 from p2pfleet.adapters.meter.cpu_time import CpuSeconds, cpu_seconds
 from p2pfleet.adapters.meter.external import ExternalMeter
 from p2pfleet.adapters.meter.machine import HOLD_S
 from p2pfleet.adapters.meter.rapl import Rapl
+from p2pfleet.system import cpu_time
 
 
 def put(folder: Path, **files: object) -> Path:

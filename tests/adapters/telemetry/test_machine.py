@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 import trio
 
-from p2pfleet.adapters.meter.cpu_time import own_cpu_s
 from p2pfleet.adapters.telemetry import power_supplies
 from p2pfleet.adapters.telemetry.machine import MachineSource, MachineTelemetry, SystemPaths
 from p2pfleet.adapters.telemetry.sensors import load, network
@@ -17,6 +16,7 @@ from p2pfleet.adapters.telemetry.sensors.heat import cpu_heat
 from p2pfleet.adapters.telemetry.sensors.idle import IdleTime
 from p2pfleet.adapters.telemetry.sensors.load import OthersLoad
 from p2pfleet.core.model.energy import KINDS
+from p2pfleet.system.cpu_time import own_cpu_s
 from tests.adapters.sandbox.guarded import guarded
 
 from .heard import Heard

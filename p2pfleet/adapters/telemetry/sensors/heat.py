@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from p2pfleet.adapters.telemetry.sysfs import inside, text, whole
+from p2pfleet.system import readings
 
 _CPU: Final = re.compile(
     r"cpu|core|soc|pkg|package|k\d+temp|zenpower|cluster|tctl|tdie", re.IGNORECASE
@@ -51,7 +52,12 @@ class _Sensor(NamedTuple):
 
 
 def cpu_heat(sys: Path = Path("/sys")) -> Heat | None:
-    """Read the processor's sensors, else the board's; ``None`` without any, as in a VM."""
+    """Read the processor's sensors, else the board's; ``None`` without any, as in a VM.
+
+    Windows and macOS document no interface for them that an ordinary user may call.
+    """
+    if not readings.KERNEL_FILES:
+        return None
     sensors = [*_hwmon(sys / "class" / "hwmon"), *_zones(sys / "class" / "thermal")]
     for rank in range(4):
         read = [(whole(one.reading), one) for one in sensors if one.rank == rank]

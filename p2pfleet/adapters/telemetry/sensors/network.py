@@ -6,11 +6,9 @@ import re
 import shutil
 import subprocess
 from pathlib import Path
-from typing import Literal
 
 from p2pfleet.adapters.telemetry.sysfs import inside, text
-
-Network = Literal["wifi", "cable", "mobile", "unknown"]
+from p2pfleet.system.readings import Network
 
 _MOBILE = re.compile(r"(ppp|wwan|wwp|rmnet|ccmni)")
 _PHONES = frozenset({"rndis_host", "ipheth", "cdc_mbim", "qmi_wwan"})

@@ -1,0 +1,41 @@
+"""Monotonic clocks with and without the time that the machine sleeps, and the time zone."""
+
+from __future__ import annotations
+
+import sys
+import time
+
+if sys.platform == "win32":
+    import ctypes
+
+    def elapsed_ns() -> int:
+        """Read a monotonic clock that counts through sleep."""
+        return time.perf_counter_ns()  # QueryPerformanceCounter
+
+    def awake_s() -> float:
+        """Read a monotonic clock that stops while the machine sleeps."""
+        ticks = ctypes.c_uint64()
+        ctypes.windll.kernel32.QueryUnbiasedInterruptTime(ctypes.byref(ticks))
+        return ticks.value / 1e7
+
+    def reload_time_zone() -> None:
+        """Make local times follow a change of the machine's time zone."""
+        ctypes.cdll.ucrtbase._tzset()
+
+else:
+    if sys.platform == "linux":
+        _THROUGH_SLEEP = time.CLOCK_BOOTTIME
+    else:
+        _THROUGH_SLEEP = time.CLOCK_MONOTONIC  # unlike time.monotonic() on macOS
+
+    def elapsed_ns() -> int:
+        """Read a monotonic clock that counts through sleep."""
+        return time.clock_gettime_ns(_THROUGH_SLEEP)
+
+    def awake_s() -> float:
+        """Read a monotonic clock that stops while the machine sleeps."""
+        return time.monotonic()
+
+    def reload_time_zone() -> None:
+        """Make local times follow a change of the machine's time zone."""
+        time.tzset()

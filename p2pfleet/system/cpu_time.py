@@ -1,0 +1,132 @@
+"""Processor time of this process and its descendants, including those that have ended.
+
+Linux adds an ended child's time to its parent's. Windows does not, and macOS shows it only to the
+parent, so there each descendant is tracked from the first reading that sees it.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+
+from p2pfleet.system import OTHER_NODES
+
+_PROCESSES_MAX = 512
+
+
+def own_cpu_s() -> float:
+    """Return the seconds used by this node and all that it started, except ``OTHER_NODES``."""
+    if sys.platform == "linux":
+        return sum(map(_used_s, _family(os.getpid())))
+    else:  # noqa: RET505 (for mypy)
+        return _TRACKED.total_s()
+
+
+class TrackedTime:
+    """Sums the processor time of this process's family, and keeps that of members that end."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._members: dict[psutil.Process, tuple[Callable[[], float], float]] = {}
+        self._ended_s = 0.0
+
+    def total_s(self) -> float:
+        """Return the seconds so far. The result never falls."""
+        with self._lock:
+            running = set(_descendants(os.getpid()))
+            for process in running - self._members.keys():
+                with suppress(psutil.Error):
+                    self._members[process] = (_reader(process), 0.0)
+            for process, (read, before_s) in list(self._members.items()):
+                used_s = before_s
+                with suppress(psutil.Error):
+                    used_s = max(used_s, read())
+                self._members[process] = (read, used_s)
+                if process not in running and not process.is_running():
+                    self._ended_s += self._members.pop(process)[1]
+            # Both are lower bounds. On macOS the second has the children that no reading saw.
+            own = os.times()
+            ended_s = max(self._ended_s, own.children_user + own.children_system)
+            return own.user + own.system + ended_s + sum(s for _, s in self._members.values())
+
+
+_TRACKED = TrackedTime()
+
+
+def _reader(process: psutil.Process) -> Callable[[], float]:
+    """Return a function that reads a process's own time. Both raise ``psutil.Error``."""
+    if sys.platform == "win32":
+        import pywintypes
+        import win32api
+        import win32con
+        import win32process
+
+        try:  # the handle keeps the final times readable after the process has ended
+            handle = win32api.OpenProcess(
+                win32con.PROCESS_QUERY_LIMITED_INFORMATION, False, process.pid
+            )
+        except pywintypes.error as error:
+            raise psutil.AccessDenied(process.pid) from error
+
+        def read() -> float:
+            try:
+                times = win32process.GetProcessTimes(handle)
+            except pywintypes.error as error:
+                raise psutil.NoSuchProcess(process.pid) from error
+            return float(times["UserTime"] + times["KernelTime"]) / 1e7
+
+    else:
+
+        def read() -> float:
+            return float(sum(process.cpu_times()[:2])) if process.is_running() else 0.0
+
+    return read
+
+
+def _descendants(first: int) -> list[psutil.Process]:
+    """Return a process's descendants, without ``OTHER_NODES`` and theirs."""
+    everybody = psutil.Process(first).children(recursive=True)
+    others = [each for each in everybody if each.pid in OTHER_NODES]
+    for root in tuple(others):
+        with suppress(psutil.Error):
+            others += root.children(recursive=True)
+    return [each for each in everybody if each not in others]
+
+
+def _family(first: int) -> Iterable[int]:
+    """Return a process and its descendants on Linux, without ``OTHER_NODES`` and theirs."""
+    listed = Path(f"/proc/{first}/task/{first}/children")
+    if not listed.exists():  # not every kernel keeps it
+        return [first, *(each.pid for each in _descendants(first))]
+    waiting, found = [first], {first}
+    while waiting and len(found) < _PROCESSES_MAX:
+        children: set[int] = set()
+        with suppress(OSError):  # the process may end while its threads are listed
+            for thread in Path(f"/proc/{waiting.pop()}/task").glob("*/children"):
+                with suppress(OSError):
+                    children.update(map(int, thread.read_text("ascii").split()))
+        children -= OTHER_NODES
+        waiting += children - found
+        found |= children
+    return found
+
+
+if sys.platform == "linux":
+
+    def _used_s(process: int) -> float:
+        """Return what a process and the children that it waited for used; 0 if it has ended."""
+        with suppress(psutil.Error):
+            times = psutil.Process(process).cpu_times()
+            return float(times.user + times.system + times.children_user + times.children_system)
+        # Where /proc hides what one may not examine (hidepid, systemd's ProtectProc), it hides
+        # children that locked themselves in. Their clock can still be read: clock_getcpuclockid(3).
+        with suppress(OSError, OverflowError):
+            return time.clock_gettime(~process << 3 | 2)
+        return 0.0
