@@ -9,21 +9,14 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from p2pfleet.core.errors import DiskTrouble, ExitCode, P2pfleetError, option
+from p2pfleet.system.files import make_private_folder, opened, replace, sync_file, write_at
+from p2pfleet.system.files import sync_folder as sync_folder  # noqa: PLC0414
 
 _FULL = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 _REFUSED = {errno.EACCES, errno.EPERM}
 FREE_SPACE = "free 200 MB there"
 MOUNT_AGAIN = "mount it for writing"
-CHECK_DISK = "check it (see dmesg)"
-
-
-def sync_folder(folder: Path) -> None:
-    """Make the names inside ``folder`` durable (a rename is not, until this returns)."""
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+CHECK_DISK = "check it (see the system log)"
 
 
 def make_folder(folder: Path) -> None:
@@ -35,7 +28,7 @@ def make_folder(folder: Path) -> None:
         return
     if folder.parent != folder:
         make_folder(folder.parent)
-    folder.mkdir(mode=0o700, exist_ok=True)
+    make_private_folder(folder)
     sync_folder(folder.parent)
 
 
@@ -43,7 +36,7 @@ def write_all(descriptor: int, data: bytes | memoryview, offset: int) -> None:
     """Write all of ``data`` at ``offset``; one call of the system may take only a part of it."""
     view = memoryview(data)
     while view:
-        written = os.pwrite(descriptor, view, offset)
+        written = write_at(descriptor, view, offset)
         view = view[written:]
         offset += written
 
@@ -53,12 +46,9 @@ def write_new_file(path: Path, data: bytes) -> None:
 
     Raises FileExistsError when it is there already.
     """
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    try:
+    with opened(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL) as descriptor:
         write_all(descriptor, data, 0)
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+        sync_file(descriptor)
 
 
 def replace_file(path: Path, data: bytes) -> None:
@@ -67,7 +57,7 @@ def replace_file(path: Path, data: bytes) -> None:
     fresh.unlink(missing_ok=True)
     try:
         write_new_file(fresh, data)
-        fresh.rename(path)
+        replace(fresh, path)
     except BaseException:
         fresh.unlink(missing_ok=True)
         raise
@@ -97,7 +87,8 @@ def explain_os_error(error: OSError, path: Path) -> P2pfleetError:
     if error.errno == errno.EIO:
         return DiskTrouble(
             f"the disk that holds {path} failed to read or write.",
-            "Check the disk (see dmesg) before you continue, and back up the identity file.",
+            "Check the disk (see the system log) before you continue, and back up the identity "
+            "file.",
             CHECK_DISK,
             ExitCode.DAMAGED,
         )

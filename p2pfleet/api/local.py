@@ -31,10 +31,13 @@ async def local_client(nodes: int, liars: int) -> AsyncIterator[TrioClient]:
         )
     interruptions, held = Interruptions(), ExitStack()
     folder, network = held.enter_context(temporary_network("local", interruptions, log.info))
-    up = partial(network.up, nodes, liars, interruptions, while_we_live=True, foreground=True)
+    home = folder / "publisher"
+    up = partial(
+        network.up, nodes, liars, interruptions, while_we_live=True, foreground=True, only_for=home
+    )
     try:
         await trio.to_thread.run_sync(up)
-        async with open_client(network.network_file, folder / "publisher") as client:
+        async with open_client(network.network_file, home) as client:
             yield client
     finally:
         with trio.CancelScope(shield=True):

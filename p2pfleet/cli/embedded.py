@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 import trio
 
 from p2pfleet.config.node_file import NodeConfig
+from p2pfleet.system.signals import ALARM, STOP, set_alarm
 
 if TYPE_CHECKING:
     from p2pfleet.node.app import RunningNode
@@ -72,11 +73,7 @@ class _Stopper:
         if not self._ours:
             yield
             return
-        handlers = {
-            signal.SIGINT: self._signalled,
-            signal.SIGTERM: self._signalled,
-            signal.SIGALRM: self._give_up,
-        }
+        handlers = {**dict.fromkeys(STOP, self._signalled), ALARM: self._give_up}
         before = {number: signal.signal(number, handler) for number, handler in handlers.items()}
         try:
             yield
@@ -96,7 +93,7 @@ class _Stopper:
         """Give up so many seconds from now; 0: never."""
         if self._ours:
             # Again and again, since the first one may hit where its exception is swallowed.
-            signal.setitimer(signal.ITIMER_REAL, seconds, 1.0 if seconds else 0.0)
+            set_alarm(seconds, every_s=1.0)
 
     def stop(self) -> None:
         """Begin to end the node; called in the event loop."""

@@ -19,7 +19,7 @@ import click
 from p2pfleet import __version__
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
-from p2pfleet.system import require_posix
+from p2pfleet.system.console import arguments, escape_unprintable_output
 
 # Name -> (location, first sentence of its help), in the order of --help. The sentence is repeated
 # here so that --help imports no command; a test compares the two.
@@ -122,7 +122,6 @@ class Commands(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in _COMMANDS:
             return super().get_command(ctx, cmd_name)
-        require_posix()
         module, name = _COMMANDS[cmd_name][0].split(":")
         command = getattr(importlib.import_module(f"p2pfleet.cli.{module}"), name)
         assert isinstance(command, click.Command)
@@ -142,7 +141,7 @@ class Commands(click.Group):
         **extra: Any,
     ) -> NoReturn:
         """Run the command line ``args`` and exit with its code; no exception gets through."""
-        given = list(sys.argv[1:] if args is None else args)
+        given = list(arguments() if args is None else args)
         # A mistake on the command line may keep click from ever reading these two.
         options = given[: given.index("--")] if "--" in given else given
         output = Output("--json" in options, "--debug" in options)
@@ -234,6 +233,7 @@ def main() -> NoReturn:
     # Imports and frames make thousands of objects that need no collector. A program that uses
     # p2pfleet as a library keeps its own settings.
     gc.set_threshold(10_000, 4, 8)
+    escape_unprintable_output()
     try:
         cli.main()
     except SystemExit as end:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import shlex
 import sys
 import threading
@@ -21,6 +20,7 @@ from p2pfleet.core.errors import usage_error
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.projects import has_project
 from p2pfleet.node.signals import Interruptions
+from p2pfleet.system.console import has_screen
 
 if TYPE_CHECKING:
     from p2pfleet.ui.fleet import Fleet
@@ -114,8 +114,7 @@ def open_browser(url: str) -> None:
     """Open a page, unless there is no screen: a text browser could not show it."""
     import webbrowser
 
-    screens = ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER")
-    if sys.platform != "linux" or any(map(os.environ.get, screens)):
+    if has_screen():
         # Some browsers return only when their window is closed.
         threading.Thread(target=webbrowser.open, args=(url,), daemon=True).start()
 

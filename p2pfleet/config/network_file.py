@@ -32,6 +32,7 @@ from p2pfleet.core.model.network import (
     SignedPage,
     SignedRequirement,
 )
+from p2pfleet.system.files import exposure, restrict_command
 
 NETWORK_FILE = "network.toml"
 MAX_BOOTSTRAP = 256
@@ -105,9 +106,10 @@ def load_network(path: Path) -> NetworkFile:
     for key in ("members", "swarm_key"):
         if key in table and not closed:
             mistakes.add(key, "applies only to closed networks, and this one is open")
-    if "swarm_key" in values and path.stat().st_mode & 0o077:
+    if "swarm_key" in values and exposure(path):
+        command = restrict_command(path)
         mistakes.add(
-            "swarm_key", f"is a secret, but other users can access the file; run: chmod 600 {path}"
+            "swarm_key", f"is a secret, but other users can access the file; run: {command}"
         )
     if mistakes.found:
         raise ConfigError(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -35,6 +34,7 @@ from p2pfleet.core.model.job import Limits
 from p2pfleet.core.model.metering import MeterConfig
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.core.wire.messages import DisplayName
+from p2pfleet.system.console import quote
 
 NODE_FILE = "node.toml"
 DATA_DIR_VARIABLE = "P2PFLEET_DATA_DIR"
@@ -292,7 +292,7 @@ def load_config(
         raise usage_error(
             f"{folder} has not joined a network yet.",
             f"{NO_PROJECT} With a network file, pass --network or run: "
-            f"p2pfleet init --network FILE --data-dir {shlex.quote(str(folder))}",
+            f"p2pfleet init --network FILE --data-dir {quote(folder)}",
         )
     return NodeConfig(
         data_dir=folder,

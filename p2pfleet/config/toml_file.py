@@ -20,6 +20,7 @@ import msgspec
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import PeerId, parse_peer
 from p2pfleet.durable_file import replace_file
+from p2pfleet.system.files import open_to_read
 
 MAX_FILE_BYTES = 2**20
 
@@ -66,10 +67,8 @@ class Mistakes:
 def read_toml(path: Path) -> tuple[str, dict[str, Any]]:
     """The text of a file and the table in it. Raises :class:`P2pfleetError`."""
     try:
-        # Non-blocking: a named pipe in place of the file must not hold the command up.
-        descriptor = os.open(path, os.O_RDONLY | getattr(os, "O_NONBLOCK", 0))
-        with os.fdopen(descriptor, "rb") as stream:
-            if not stat.S_ISREG(os.fstat(descriptor).st_mode):
+        with open_to_read(path) as stream:
+            if not stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
                 raise usage_error(f"{path} is not a regular file.", "Give a .toml file.")
             data = stream.read(MAX_FILE_BYTES + 1)
     except FileNotFoundError as error:

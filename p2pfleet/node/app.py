@@ -8,7 +8,6 @@ Example::
 
 from __future__ import annotations
 
-import ctypes
 import secrets
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing
@@ -73,9 +72,9 @@ from p2pfleet.runtime.offers import watch_offers
 from p2pfleet.runtime.recording import Recorder
 from p2pfleet.runtime.restore import restore
 from p2pfleet.system import memory_for_own_jobs, usable_cores
+from p2pfleet.system.processes import use_few_arenas
 
 STOP_S = 1.5
-M_ARENA_MAX = -8  # malloc.h
 
 
 class RunningNode:
@@ -109,16 +108,6 @@ def flip(bundle: bytes) -> bytes:
     )
 
 
-def _use_few_arenas() -> None:
-    """Limit glibc to two malloc arenas instead of eight per core.
-
-    Blocking work runs in any free thread, so every arena would grow to the largest allocation.
-    """
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
-    if mallopt is not None:
-        mallopt(M_ARENA_MAX, 2)
-
-
 @asynccontextmanager
 async def open_node(
     config: NodeConfig, *, liar: bool = False, projects: bool = False
@@ -142,7 +131,7 @@ async def open_node(
             "Start a testnet with a lying node: p2pfleet testnet up --liars 1",
         )
     configs = project_configs(config) if projects else [config]
-    _use_few_arenas()
+    use_few_arenas()
     async with AsyncExitStack() as stack:
         folders = [await stack.enter_async_context(_open_folder(one)) for one in configs]
         packs = [one.packs for one in folders]

@@ -6,7 +6,6 @@ import functools
 import json
 import os
 import re
-import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -24,6 +23,7 @@ from p2pfleet.core.model.network import (
 )
 from p2pfleet.core.model.puzzle import DEFAULT_BITS
 from p2pfleet.resources import resource_path
+from p2pfleet.system.console import quote
 
 PROFILES = ("vehicle", "volunteer", "publisher", "bootstrap")
 DEFAULT_NETWORK = NetworkFile(
@@ -59,7 +59,7 @@ class DataDir:
 
 def folder_option(folder: Path) -> str:
     """Return the option that selects ``folder`` in a command; empty for the default folder."""
-    return "" if folder == default_data_dir() else f" --data-dir {shlex.quote(str(folder))}"
+    return "" if folder == default_data_dir() else f" --data-dir {quote(folder)}"
 
 
 def check_network(place: DataDir, running: Mapping[str, Any]) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import time
 from collections.abc import Callable, Sequence
 from typing import Any, Final
@@ -27,6 +26,7 @@ from p2pfleet.ports.store import Store
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.views import idle_reason
+from p2pfleet.system.console import quote
 
 KEEPS_S: Final = 10.0
 NAME_CHARS: Final = 40
@@ -55,7 +55,7 @@ def with_machine(
     if same is not None:
         raise usage_error(
             f"{same.name} ({peer_text(same.peer)}) is already one of your machines.",
-            f"Remove it first: p2pfleet machines remove {shlex.quote(same.name)}",
+            f"Remove it first: p2pfleet machines remove {quote(same.name)}",
         )
     if len(known) >= MAX_MACHINES:
         raise usage_error(

@@ -6,10 +6,8 @@ The file in a project's folder has the same bytes as ``<page>/project.json``
 
 from __future__ import annotations
 
-import fcntl
-import os
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
@@ -26,6 +24,7 @@ from p2pfleet.core.wire.messages import Description, Sealed
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.core.wire.verified import VerifiedDescription
 from p2pfleet.durable_file import os_errors_explained, replace_file
+from p2pfleet.system.files import locked
 
 if TYPE_CHECKING:
     from p2pfleet.runtime.crypto.signing import Signer
@@ -205,14 +204,10 @@ def _replace(folder: Path, known: Project | None, project: Project, me: PeerId |
 @contextmanager
 def _locked(folder: Path) -> Iterator[None]:
     """Keep a command and the running node from replacing the description at the same time."""
-    with os_errors_explained(folder):
-        descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
+    with ExitStack() as stack:
         with suppress(OSError):  # some network file systems cannot lock a folder
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
+            stack.enter_context(locked(folder))
         yield
-    finally:
-        os.close(descriptor)
 
 
 def check_owner(parameters: NetworkParameters, key: PeerId) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from types import FrameType
 
-_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+from p2pfleet.system.signals import STOP, signal_main_thread
 
 
 class Interruptions:
@@ -27,14 +27,13 @@ class Interruptions:
         if threading.current_thread() is not threading.main_thread():
             yield  # only the main thread can install handlers
             return
-        before = {number: signal.signal(number, self._arrived) for number in _SIGNALS}
+        before = {number: signal.signal(number, self._arrived) for number in STOP}
         hook, timers = sys.unraisablehook, list[threading.Timer]()
 
         def raise_again(lost: sys.UnraisableHookArgs) -> None:
             # Python discards an exception inside a finalizer, and every import runs one.
             if lost.exc_type is KeyboardInterrupt and self.number:
-                main = threading.main_thread().ident
-                timers.append(threading.Timer(0.01, signal.pthread_kill, (main, self.number)))
+                timers.append(threading.Timer(0.01, signal_main_thread, (self.number,)))
                 timers[-1].start()
             else:
                 hook(lost)

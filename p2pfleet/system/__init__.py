@@ -1,5 +1,6 @@
-"""What the operating system offers a process: its kind, cores, memory and listening sockets.
+"""Everything that differs between Linux, macOS and Windows. No other package tests the platform.
 
+This module has the system's kind, its cores and memory, and listening sockets.
 In a container or a systemd service, the limits of the control group apply, not the host's totals.
 """
 
@@ -15,6 +16,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from p2pfleet.core.errors import P2pfleetError, usage_error
+
+NAME = {"linux": "Linux", "win32": "Windows", "darwin": "macOS"}.get(sys.platform, sys.platform)
+HAS_NAMESPACES = sys.platform == "linux"
+"""Whether it has what the native sandbox and the fork servers use: namespaces, seccomp, pidfds."""
+CPU_BUILD = "+cpu" if sys.platform == "linux" else ""
+"""The version suffix of PyTorch without CUDA, which is several GB smaller."""
 
 PROC = Path("/proc")
 CGROUPS = Path("/sys/fs/cgroup")
@@ -35,28 +42,18 @@ class Memory(NamedTuple):
     available: int
 
 
-def require_posix() -> None:
-    """Raise :class:`P2pfleetError` on Windows, which lacks what every node needs."""
-    if sys.platform == "win32":
-        raise P2pfleetError(
-            "p2pfleet needs Unix sockets and file locks, which Python lacks on Windows.",
-            "Run it in WSL 2 ('wsl --install'), or on a Linux machine.",
-        )
-
-
 def require_linux(what: str, advice: str) -> None:
     """Raise :class:`P2pfleetError` with ``advice`` unless this is Linux, which ``what`` needs."""
-    require_posix()
     if sys.platform != "linux":
-        raise P2pfleetError(f"{what} needs Linux, and this system is {sys.platform}.", advice)
+        raise P2pfleetError(f"{what} needs Linux, and this system is {NAME}.", advice)
 
 
 def usable_cores(pid: int = 0) -> int:
     """Return how many cores a process (0: this one) can keep busy, by its affinity and quota."""
-    try:
-        cores = len(os.sched_getaffinity(pid))
-    except (AttributeError, OSError):
-        cores = os.cpu_count() or 1
+    cores = os.cpu_count() or 1
+    if sys.platform == "linux":
+        with suppress(OSError):
+            cores = len(os.sched_getaffinity(pid))
     for group in _groups(pid, "cpu"):
         words = _words(group / "cpu.max") or [
             *_words(group / "cpu.cfs_quota_us"),
@@ -112,10 +109,10 @@ def _groups(pid: int, controller: str) -> Iterator[Path]:
 
 
 def _text(file: Path) -> str:
-    try:
-        return os.fsdecode(file.read_bytes())
-    except OSError:
-        return ""
+    if sys.platform == "linux":  # elsewhere, any user might create these paths
+        with suppress(OSError):
+            return os.fsdecode(file.read_bytes())
+    return ""
 
 
 def _words(file: Path) -> list[str]:
@@ -138,17 +135,18 @@ def listen(server: str, host: str | None, port: int, advice: str) -> socket.sock
     try:
         return socket.create_server((host or "", port), family=family, dualstack_ipv6=both)
     except (OSError, UnicodeError, TypeError) as error:
-        reason = os.strerror(code) if (code := getattr(error, "errno", 0) or 0) > 0 else error
+        reason = (getattr(error, "strerror", None) or str(error)).partition(" (while ")[0]
         place = f"port {port}" if host is None else f"{host[:80]}, port {port}"
         raise usage_error(f"{server} cannot listen on {place}: {reason}.", advice) from error
 
 
 def allow_open_files(count: int) -> None:
     """Raise this process's limit on open files to ``count``, as far as the system allows."""
-    import resource
+    if sys.platform != "win32":  # which has no such limit on sockets
+        import resource
 
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = count if hard == resource.RLIM_INFINITY else min(count, hard)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
-        with suppress(OSError, ValueError):
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        wanted = count if hard == resource.RLIM_INFINITY else min(count, hard)
+        if soft != resource.RLIM_INFINITY and soft < wanted:
+            with suppress(OSError, ValueError):
+                resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))

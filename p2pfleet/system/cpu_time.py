@@ -25,7 +25,7 @@ def own_cpu_s() -> float:
     """Return the seconds used by this node and all that it started, except ``OTHER_NODES``."""
     if sys.platform == "linux":
         return sum(map(_used_s, _family(os.getpid())))
-    else:  # noqa: RET505 (for mypy)
+    else:
         return _TRACKED.total_s()
 
 

@@ -9,8 +9,6 @@ from __future__ import annotations
 
 import os
 import secrets
-import shlex
-import signal
 import socket
 import subprocess
 import threading
@@ -27,18 +25,25 @@ from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.config.network_file import NETWORK_FILE, load_network, save_network
 from p2pfleet.config.toml_file import write_file
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
+from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.node.data_dir import make_folder
+from p2pfleet.node.owner.records import folder_key
 from p2pfleet.node.signals import Interruptions
-from p2pfleet.system import require_linux, usable_cores, usable_memory
-from p2pfleet.testnet.fork_server import PROGRAM, ForkedProcess, ForkServer
-from p2pfleet.testnet.processes import (
+from p2pfleet.system import usable_cores, usable_memory
+from p2pfleet.system.console import quote
+from p2pfleet.system.files import open_file, opened, try_lock
+from p2pfleet.system.sessions import (
     ProcessName,
     is_alive,
     name_process,
     signal_session,
     stop_processes,
+    wait_for,
 )
+from p2pfleet.system.signals import GRACEFUL, KILL, THAW
+from p2pfleet.system.sockets import allow_restart
+from p2pfleet.testnet.fork_server import PROGRAM, ForkedProcess, ForkServer
 
 RECORD_FILE = "testnet.json"
 LOG_FILE = "node.log"
@@ -94,11 +99,6 @@ class LocalNetwork:
     """The network in ``directory``. One command at a time starts or stops nodes there."""
 
     def __init__(self, directory: Path, note: Note) -> None:
-        require_linux(
-            "A local network (Client.local, --local, demo, testnet)",
-            "Its volunteers need the Linux sandbox. From here, publish to a network of Linux "
-            "volunteers: Client(network=FILE), or --network FILE.",
-        )
         self.directory = directory.expanduser().absolute()
         self._note = note
         self._starter = ForkServer()
@@ -133,6 +133,7 @@ class LocalNetwork:
         slow_s: float = 0.0,
         foreground: bool = False,
         publisher: bool = False,
+        only_for: Path | None = None,
     ) -> None:
         """Start ``nodes`` volunteers, the last ``liars`` of them lying; return when all are up and
         each sees ``peers`` others.
@@ -142,8 +143,9 @@ class LocalNetwork:
         ends. ``seats`` says where they run, if not on the loopback device. Each unit takes
         ``slow_s`` longer than it has to. ``foreground`` runs units at normal priority, for a user
         who waits for them. ``publisher`` makes node 0 a publisher instead: only it has to see the
-        others, and they link its models instead of downloading them. Whatever goes wrong,
-        everything that was started is stopped again.
+        others, and they link its models instead of downloading them. The volunteers trust that
+        publisher, or the one whose data folder is ``only_for``, so its jobs run natively on every
+        system. Whatever goes wrong, everything that was started is stopped again.
         """
         seats = seats or (HERE,) * nodes
         with self._locked():
@@ -151,8 +153,7 @@ class LocalNetwork:
             if any(node.process is not None and is_alive(node.process) for node in self.nodes):
                 raise P2pfleetError(
                     f"a testnet is already running in {self.directory}.",
-                    f"Stop it first: p2pfleet testnet down --dir "
-                    f"{shlex.quote(str(self.directory))}",
+                    f"Stop it first: p2pfleet testnet down --dir {quote(self.directory)}",
                 )
             parameters, port = self._earlier()
             network = NetworkFile(parameters)
@@ -169,6 +170,9 @@ class LocalNetwork:
                     )
                     options += ["--foreground", "--memory-mb", str(share_mb)]
                 options += ["--beside", str(self.folder(0))] if publisher else []
+                if trusted := (self.folder(0) if publisher else only_for):
+                    make_folder(trusted)
+                    options += ["--only-for", peer_text(folder_key(trusted).peer)]
                 if publisher:
                     self._start(0, False, interruptions, _PUBLISHER, first, "publisher")
                 else:
@@ -253,7 +257,8 @@ class LocalNetwork:
         """Start the process of a node, and write down which it is."""
         number = record.number
         command = [*self._commands[number], "--listen", listen]
-        log = os.open(self.log(number), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+        log = open_file(self.log(number), os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+        os.lseek(log, 0, os.SEEK_END)  # a child on Windows does not inherit O_APPEND
         try:
             with interruptions.held():
                 child = self._starter.start(command, log, bound="--while-stdin" in command)
@@ -352,7 +357,7 @@ class LocalNetwork:
 
     # ---- what happens to nodes -----------------------------------------------------------
 
-    def signal(self, number: int, what: signal.Signals) -> None:
+    def signal(self, number: int, what: int) -> None:
         """Signal a node's process, and whatever it started; nothing happens if it is gone."""
         process = self.nodes[number].process
         if process is not None:
@@ -370,7 +375,7 @@ class LocalNetwork:
                         "Only the scenario that started it can restart it.",
                     )
                 self._commands[number] = self._command(record)
-            self.signal(number, signal.SIGKILL)
+            self.signal(number, KILL)
             stop_processes([] if record.process is None else [record.process], STOP_TIMEOUT_S)
             if (child := self._children.get(number)) is not None:
                 child.wait(STOP_TIMEOUT_S)
@@ -406,7 +411,12 @@ class LocalNetwork:
             if node.process is not None and is_alive(node.process)
         ]
         for process in running:
-            signal_session(process, signal.SIGCONT)  # who is frozen could not stop
+            signal_session(process, THAW)  # who is frozen could not stop
+        if not GRACEFUL:
+            for node in self.nodes:
+                if node.process in running:
+                    self.ask(node.number, "stop")
+            wait_for(running, STOP_TIMEOUT_S)
         stop_processes(running, STOP_TIMEOUT_S, self._note)
         for child in self._children.values():
             if child.stdin is not None:
@@ -447,26 +457,21 @@ class LocalNetwork:
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
-        import fcntl  # not at the top: Windows has none, and the API must still import there
-
         make_folder(self.directory)
-        descriptor = os.open(self.directory / "testnet.lock", os.O_RDWR | os.O_CREAT, 0o600)
-        try:
+        with opened(self.directory / "testnet.lock", os.O_RDWR | os.O_CREAT) as descriptor:
             try:
-                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                try_lock(descriptor)
             except BlockingIOError as error:
                 raise P2pfleetError(
                     f"another command is starting or stopping the testnet in {self.directory}.",
                     "Wait for it, or stop it.",
                 ) from error
             yield
-        finally:
-            os.close(descriptor)
 
 
 def _is_free(port: int) -> bool:
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        allow_restart(probe)
         try:
             probe.bind(("127.0.0.1", port))
         except (OSError, OverflowError):

@@ -29,7 +29,8 @@ import msgspec
 from setproctitle import getproctitle, setproctitle
 
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.system import OTHER_NODES
+from p2pfleet.system import HAS_NAMESPACES, OTHER_NODES
+from p2pfleet.system.processes import DETACHED
 
 # -P: a numpy.py in the folder that we were called from is none of our business.
 PROGRAM: Final = (sys.executable, "-P", "-m", "p2pfleet.cli.main")
@@ -136,15 +137,17 @@ class ForkServer:
             P2pfleetError: The process cannot be started.
         """
         errors = output if errors is None else errors
-        if tuple(command[: len(PROGRAM)]) != PROGRAM or sys.platform != "linux":
-            return subprocess.Popen(
+        if tuple(command[: len(PROGRAM)]) != PROGRAM or not HAS_NAMESPACES:
+            child = subprocess.Popen(
                 command,
                 stdin=subprocess.PIPE if bound else subprocess.DEVNULL,
                 stdout=output,
                 stderr=errors,
                 cwd=folder,
-                start_new_session=True,
+                **DETACHED,
             )
+            OTHER_NODES.add(child.pid)
+            return child
         order = _Order(tuple(command), os.path.abspath(folder), dict(os.environ))
         stdin: IO[bytes] | None = None
         if bound:

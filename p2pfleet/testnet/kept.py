@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import os
 import shutil
 import tempfile
 import time
@@ -15,8 +14,8 @@ from pathlib import Path
 import platformdirs
 
 from p2pfleet.durable_file import make_folder, os_errors_explained, replace_file
-from p2pfleet.node.scratch import locked
 from p2pfleet.node.signals import Interruptions
+from p2pfleet.system.files import is_own, locked, user_id
 
 KEPT_DAYS = 14
 
@@ -58,7 +57,7 @@ def kept_folder(key: str, interruptions: Interruptions) -> Iterator[KeptFolder]:
             home = platformdirs.user_cache_path("p2pfleet", appauthor=False) / "local"
             folder = _claim(home, key, held)
         except OSError:
-            home = Path(tempfile.gettempdir(), f"p2pfleet-local-{os.getuid()}")
+            home = Path(tempfile.gettempdir(), f"p2pfleet-local-{user_id()}")
             with os_errors_explained(home):
                 folder = _claim(home, key, held)
         try:
@@ -71,7 +70,7 @@ def kept_folder(key: str, interruptions: Interruptions) -> Iterator[KeptFolder]:
 
 def _claim(home: Path, key: str, held: ExitStack) -> KeptFolder:
     make_folder(home)
-    if home.lstat().st_uid != os.getuid():
+    if not is_own(home):
         raise PermissionError("it belongs to another user")
     with locked(home):
         for left in home.iterdir():

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import signal
 import threading
 from contextlib import suppress
 from dataclasses import dataclass
@@ -18,12 +17,13 @@ from p2pfleet.node.data_dir import remembered_network
 from p2pfleet.node.project import PROJECT_FILE, read_project
 from p2pfleet.node.projects import project_folders
 from p2pfleet.node.signals import Interruptions
+from p2pfleet.system.sessions import is_alive
+from p2pfleet.system.signals import FREEZE, KILL, THAW
 from p2pfleet.testnet.cluster import LocalNetwork, NodeRecord
-from p2pfleet.testnet.processes import is_alive
 from p2pfleet.ui.reader import NodeReader
 
 OWN: Final = "own"
-SIGNALS: Final = {"kill": signal.SIGKILL, "freeze": signal.SIGSTOP, "thaw": signal.SIGCONT}
+SIGNALS: Final = {"kill": KILL, "freeze": FREEZE, "thaw": THAW}
 
 
 @dataclass(frozen=True)

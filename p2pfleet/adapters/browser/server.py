@@ -28,6 +28,7 @@ from p2pfleet.adapters.browser.tab import BrowserTab
 from p2pfleet.core.errors import usage_error
 from p2pfleet.ports.tabs import TabGone, TabHandler, TabRefused
 from p2pfleet.system import allow_open_files
+from p2pfleet.system.channel import Listener
 
 log = logging.getLogger(__name__)
 
@@ -37,22 +38,26 @@ _BROKEN: Final = (trio.BrokenResourceError, trio.ClosedResourceError, OSError)
 
 @asynccontextmanager
 async def serve_tabs(
-    handler: TabHandler, listener: socket.socket | trio.socket.SocketType, config: TabsConfig
+    handler: TabHandler,
+    listener: socket.socket | trio.socket.SocketType | Listener,
+    config: TabsConfig,
 ) -> AsyncIterator[None]:
     """Run ``handler`` for each tab that connects while the block runs.
 
     Args:
-        listener: A bound TCP or Unix socket. The caller closes it.
+        listener: A bound TCP socket, or a channel for the project page. The caller closes it.
 
     Raises:
         P2pfleetError: The certificate cannot be used.
     """
-    tls = _tls(config)
+    tls, channel = _tls(config), None
+    if isinstance(listener, Listener):
+        channel, listener = listener, listener.socket
     allow_open_files(config.tabs_max + 2 * REQUESTS_MAX)
     with trio.socket.fromfd(listener.fileno(), listener.family, socket.SOCK_STREAM) as own:
         own.listen(1024)
         async with background() as nursery:
-            server = _Server(handler, config, tls, Site(config, nursery))
+            server = _Server(handler, config, tls, Site(config, nursery), channel)
             nursery.start_soon(server.accept, trio.SocketListener(own), nursery)
             yield
 
@@ -75,8 +80,14 @@ class _Server:
     """Each connection carries one request."""
 
     def __init__(
-        self, handler: TabHandler, config: TabsConfig, tls: ssl.SSLContext | None, site: Site
+        self,
+        handler: TabHandler,
+        config: TabsConfig,
+        tls: ssl.SSLContext | None,
+        site: Site,
+        channel: Listener | None,
     ) -> None:
+        self._channel = channel
         self._handler, self._config, self._tls, self._site = handler, config, tls, site
         self._limits, self._models = Limits(config), Models()
 
@@ -95,7 +106,9 @@ class _Server:
             log.exception("a tab's connection failed")
 
     async def _answer(self, raw: trio.SocketStream) -> None:
-        local = raw.socket.family == socket.AF_UNIX
+        local = self._channel is not None
+        if self._channel is not None and not await self._channel.admits(raw):
+            return
         address = "" if local else raw.socket.getpeername()[0].removeprefix("::ffff:")
         stream: trio.abc.Stream = raw
         if self._tls is not None:

@@ -11,9 +11,9 @@ from typing import Any
 import msgspec
 
 from p2pfleet import __version__
-from p2pfleet.adapters.control.socket_path import MAX_LINE_BYTES, SOCKET_NAME, socket_path
+from p2pfleet.adapters.control.socket_path import MAX_LINE_BYTES, SOCKET_NAME
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error, uses_keywords
-from p2pfleet.system import require_posix
+from p2pfleet.system import channel
 
 CALL_S = 600.0
 SILENCE_S = 2.0
@@ -59,7 +59,6 @@ class ControlClient:
     """
 
     def __init__(self, data_dir: Path, timeout_s: float | None = None) -> None:
-        require_posix()
         self._data_dir = data_dir
         self._timeout_s = CALL_S if timeout_s is None else timeout_s
         self._detect_freeze = timeout_s is None
@@ -84,12 +83,7 @@ class ControlClient:
                 may misunderstand it.
         """
         try:
-            with (
-                socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection,
-                socket_path(self._data_dir) as path,
-            ):
-                connection.settimeout(self._timeout_s)
-                connection.connect(path)
+            with channel.connect(self._data_dir / SOCKET_NAME, self._timeout_s) as connection:
                 if method not in STABLE_METHODS:
                     self._check_release(self._exchange(connection, "ping", {}))
                 return self._exchange(connection, method, params)
@@ -125,7 +119,10 @@ class ControlClient:
         connection.settimeout(self._timeout_s)
         request = {"method": method, "params": params, "keywords": uses_keywords()}
         connection.sendall(msgspec.json.encode(request) + b"\n")
-        line = self._read_line(connection)
+        try:
+            line = self._read_line(connection)
+        except ConnectionError:
+            line = b""
         if method == "stop" and not line:
             return {}  # a stopping node closes the connection before its reply is sent
         try:

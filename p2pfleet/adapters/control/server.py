@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
-import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -13,8 +11,9 @@ from typing import Any
 import msgspec
 import trio
 
-from p2pfleet.adapters.control.socket_path import MAX_LINE_BYTES, SOCKET_NAME, socket_path
+from p2pfleet.adapters.control.socket_path import MAX_LINE_BYTES, SOCKET_NAME
 from p2pfleet.core.errors import P2pfleetError, for_caller, usage_error
+from p2pfleet.system import channel
 
 log = logging.getLogger(__name__)
 
@@ -33,56 +32,42 @@ class _Request(msgspec.Struct):
 @asynccontextmanager
 async def serve_control(data_dir: Path, methods: Mapping[str, Method]) -> AsyncIterator[None]:
     """Serve the socket in ``data_dir`` during the block. The caller must hold the folder's lock."""
-    place = data_dir / SOCKET_NAME
-    with suppress(FileNotFoundError):
-        place.unlink()
-    listener = trio.socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    with listener:
-        with socket_path(data_dir) as path:
-            before = os.umask(0o177)
-            try:
-                await listener.bind(path)
-            finally:
-                os.umask(before)
-        listener.listen(16)
-        try:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(_accept, listener, methods, nursery)
-                yield
-                nursery.cancel_scope.cancel()
-        finally:
-            with suppress(FileNotFoundError):
-                place.unlink()
+    with channel.listen(data_dir / SOCKET_NAME) as listener:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(_accept, listener, methods, nursery)
+            yield
+            nursery.cancel_scope.cancel()
 
 
 async def _accept(
-    listener: trio.socket.SocketType, methods: Mapping[str, Method], nursery: trio.Nursery
+    listener: channel.Listener, methods: Mapping[str, Method], nursery: trio.Nursery
 ) -> None:
     limiter = trio.CapacityLimiter(CLIENTS_MAX)
+    accepting = trio.SocketListener(trio.socket.from_stdlib_socket(listener.socket))
+
+    async def serve(stream: trio.SocketStream) -> None:
+        async with stream:
+            if await listener.admits(stream):
+                async with limiter:
+                    await _serve(stream, methods)
+
     while True:
-        connection, _ = await listener.accept()
-        nursery.start_soon(_serve, trio.SocketStream(connection), methods, limiter)
-
-
-async def _serve(
-    stream: trio.SocketStream, methods: Mapping[str, Method], limiter: trio.CapacityLimiter
-) -> None:
-    buffer = bytearray()
-    async with stream, limiter:
         try:
-            while True:
-                data = await stream.receive_some(65536)
-                if not data:
-                    return
-                buffer += data
-                while (end := buffer.find(b"\n")) >= 0:
-                    line = bytes(buffer[:end])
-                    del buffer[: end + 1]
-                    await stream.send_all(await _answer(line, methods) + b"\n")
-                if len(buffer) > MAX_LINE_BYTES:
-                    return
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
-            return
+            nursery.start_soon(serve, await accepting.accept())
+        except OSError as error:  # out of descriptors, for instance
+            log.warning("the control socket cannot accept a connection: %s", error)
+            await trio.sleep(1)
+
+
+async def _serve(stream: trio.SocketStream, methods: Mapping[str, Method]) -> None:
+    buffer = bytearray()
+    with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+        while len(buffer) <= MAX_LINE_BYTES and (data := await stream.receive_some(65536)):
+            buffer += data
+            while (end := buffer.find(b"\n")) >= 0:
+                line = bytes(buffer[:end])
+                del buffer[: end + 1]
+                await stream.send_all(await _answer(line, methods) + b"\n")
 
 
 async def _answer(line: bytes, methods: Mapping[str, Method]) -> bytes:

@@ -7,7 +7,6 @@
 from __future__ import annotations
 
 import io
-import os
 import secrets
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager
@@ -21,6 +20,7 @@ from p2pfleet.adapters.inputs.reading import Refused
 from p2pfleet.adapters.inputs.result_rows import JobInputs, Join
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.extras import require
+from p2pfleet.system.files import replace, sync_file
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -74,8 +74,8 @@ def write_joined(
             with io.BufferedWriter(_CheckedFile(part, check)) as stream:
                 _write(stream, form, join, path.parent)
                 stream.flush()
-                os.fsync(stream.fileno())
-            part.replace(path)
+                sync_file(stream.fileno())
+            replace(part, path)
         finally:
             part.unlink(missing_ok=True)
         return Written(int(join.done.sum()), join.row_counts())

@@ -6,7 +6,6 @@ Memory holds each item's shape, and the rows that were asked for.
 
 from __future__ import annotations
 
-import os
 import tempfile
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -18,6 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfleet.adapters.inputs.reading import Refused
+from p2pfleet.system.files import read_at
 
 Integers = NDArray[np.int64]
 Mask = NDArray[np.bool_]
@@ -148,7 +148,7 @@ class SpooledOutput(Spool):
         starts, ends = starts[np.r_[0, breaks + 1]], ends[np.r_[breaks, -1]]
         for start, end in zip(starts.tolist(), ends.tolist(), strict=True):
             for at in range(start, end, _PIECE_BYTES):
-                yield os.pread(self.file.fileno(), min(_PIECE_BYTES, end - at), at)
+                yield read_at(self.file.fileno(), min(_PIECE_BYTES, end - at), at)
 
 
 class OutputSpools:

@@ -12,7 +12,6 @@ C order. Its name is the tensor's, percent-encoded except for letters, digits an
 
 from __future__ import annotations
 
-import ctypes
 import os
 import re
 import secrets
@@ -37,6 +36,7 @@ from p2pfleet.core.wire.tensors import (
     encode_bundle,
 )
 from p2pfleet.durable_file import sync_folder
+from p2pfleet.system.files import replace, sync_file, sync_files
 
 _DESCRIPTORS = {
     name: f"{'|' if size == 1 else '<'}{'b' if name == 'bool' else name[0]}{size}"
@@ -98,8 +98,8 @@ def write_outputs(directory: Path, unit: int, bundle: bytes) -> Path:
                 for piece in _file_pieces(tensors):
                     stream.write(piece)
                 stream.flush()
-                os.fsync(stream.fileno())
-            part.replace(path)
+                sync_file(stream.fileno())
+            replace(part, path)
         except BaseException:
             part.unlink(missing_ok=True)
             raise
@@ -119,20 +119,21 @@ def write_many_outputs(directory: Path, bundles: Iterable[tuple[int, bytes]]) ->
     part = f"{folder}/.{secrets.token_hex(8)}.part"
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        present = set(os.listdir(folder))
+        present, names = set(os.listdir(folder)), []
         try:
             for unit, bundle in bundles:
                 name = f"{unit:06d}.npz"
+                names.append(name)
                 data = b"".join(_file_pieces(decode_bundle(bundle, MAX_BLOB_BYTES)))
                 if name in present and _holds(folder / name, data):
                     continue
                 # Strings instead of paths, which would take as long as the rest.
                 with open(part, "xb") as stream:
                     stream.write(data)
-                os.replace(part, f"{folder}/{name}")
+                replace(part, f"{folder}/{name}")
         finally:
             Path(part).unlink(missing_ok=True)
-        _sync_disk(folder)
+        sync_files(folder, names)
     except OSError as error:
         raise _unwritable(folder, error) from error
 
@@ -233,16 +234,6 @@ def _npy_header(tensor: Tensor) -> bytes:
     unpadded = len(_NPY_MAGIC) + 2 + len(text) + 1
     text += b" " * (-unpadded % _NPY_ALIGN) + b"\n"
     return _NPY_MAGIC + struct.pack("<H", len(text)) + text
-
-
-def _sync_disk(folder: Path) -> None:
-    """Make everything durable that was written to the file system of ``folder``."""
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        if ctypes.CDLL(None, use_errno=True).syncfs(descriptor):
-            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    finally:
-        os.close(descriptor)
 
 
 # ---- reading ---------------------------------------------------------------------------------

@@ -21,6 +21,7 @@ import numpy.typing as npt
 from p2pfleet.adapters.inputs.bundles import Array
 from p2pfleet.core.errors import P2pfleetError, option
 from p2pfleet.core.wire.tensors import ITEM_BYTES, MAX_RANK
+from p2pfleet.system.files import open_file
 
 _READ_BYTES = 2**20
 _PART = "is rejected:"
@@ -156,8 +157,7 @@ def naming(path: Path) -> Iterator[None]:
 def open_regular(path: Path) -> Iterator[BinaryIO]:
     """Open a regular file for reading. Raises :class:`P2pfleetError` for any other kind."""
     try:
-        # Without O_NONBLOCK a named pipe in a stranger's folder would hold us up for ever.
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | getattr(os, "O_NONBLOCK", 0))
+        descriptor = open_file(path, os.O_RDONLY)
     except FileNotFoundError as error:
         raise P2pfleetError(f"{path} does not exist.", "Check the name and the folder.") from error
     except (OSError, ValueError) as error:

@@ -23,6 +23,7 @@ from typing import IO, TYPE_CHECKING, Any, NamedTuple, Self
 from p2pfleet.adapters.inputs.bundles import Array
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.extras import require
+from p2pfleet.system.files import open_file, replace, sync_file
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -121,8 +122,9 @@ class RowIndexWriter:
                 with self._writing():
                     self._end_table()
                     self._file.flush()
-                    os.fsync(self._file.fileno())
-                    self._part.replace(self.path)
+                    sync_file(self._file.fileno())
+                    self._file.close()
+                    replace(self._part, self.path)
         finally:
             with suppress(OSError):
                 self._file.close()
@@ -170,7 +172,7 @@ class RowIndexWriter:
         with self._writing():
             if self._file is None:
                 flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
-                self._file = os.fdopen(os.open(self._part, flags, 0o600), "wb")
+                self._file = os.fdopen(open_file(self._part, flags), "wb")
             if self._stream is None or self._table != (source, schema):
                 self._end_table()
                 self._stream = pa.ipc.new_stream(self._file, schema)

@@ -6,7 +6,6 @@ node, and it can only write what fits in memory.
 
 from __future__ import annotations
 
-import os
 import struct
 from collections.abc import Callable, Collection, Iterable, Mapping
 from math import prod
@@ -23,6 +22,7 @@ from p2pfleet.adapters.inputs.reading import (
     stored_array,
 )
 from p2pfleet.core.wire.tensors import ITEM_BYTES
+from p2pfleet.system.files import read_at
 
 MAX_HEADER_BYTES = 16 * 2**20
 
@@ -75,7 +75,7 @@ class _Part:
 
     def read(self, count: int, /) -> bytes:
         """Return the next bytes, ``count`` at most."""
-        data = os.pread(self._descriptor, min(count, self._end - self._position), self._position)
+        data = read_at(self._descriptor, min(count, self._end - self._position), self._position)
         self._position += len(data)
         return data
 

@@ -75,6 +75,7 @@ from p2pfleet.ports.network import (
     Validator,
 )
 from p2pfleet.ports.traffic import UNLIMITED, TrafficLimit
+from p2pfleet.system.sockets import allow_restart
 
 logger = logging.getLogger(__name__)
 
@@ -599,7 +600,7 @@ def _why_not(address: Any) -> str:
     family = stdlib_socket.AF_INET6 if ":" in host else stdlib_socket.AF_INET
     try:
         with stdlib_socket.socket(family) as probe:
-            probe.setsockopt(stdlib_socket.SOL_SOCKET, stdlib_socket.SO_REUSEADDR, 1)
+            allow_restart(probe)
             probe.bind((host, port))
             probe.listen()
     except OSError as error:

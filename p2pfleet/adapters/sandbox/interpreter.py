@@ -5,12 +5,12 @@ from __future__ import annotations
 import errno
 import importlib.util
 import os
-import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from p2pfleet.adapters.sandbox.inside import boot
+from p2pfleet.system.processes import BARE_PYTHON
 
 ENVIRONMENT: Final = {
     "LC_ALL": "C.UTF-8",
@@ -38,7 +38,7 @@ def command(module: str, *arguments: str) -> list[str]:
         if folder not in folders:
             folders.append(folder)
     return [
-        sys.executable,
+        BARE_PYTHON,
         "-I",
         "-S",
         "-B",

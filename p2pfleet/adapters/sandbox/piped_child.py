@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
-import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -17,6 +15,7 @@ from p2pfleet.adapters.sandbox.inside.terms import HEAD_BYTES, MAX_MESSAGE_BYTES
 from p2pfleet.adapters.sandbox.interpreter import ENVIRONMENT, command
 from p2pfleet.adapters.sandbox.peak_memory import PeakMemory
 from p2pfleet.adapters.sandbox.replies import BadReply
+from p2pfleet.system.processes import DETACHED, end_with_parent, needed_environment
 
 _CHUNK_BYTES = 2**20
 _CLOSED = (trio.BrokenResourceError, trio.ClosedResourceError)
@@ -44,6 +43,7 @@ class PipedChild:
         self._staged: list[bytes] = []
         self._buffer = bytearray()
         self._peak = PeakMemory()
+        self._frozen = False
         self._handle: psutil.Process | None = None
         # Knows when the process was made, so that a number used again is not mistaken for it.
         with suppress(psutil.Error):
@@ -88,7 +88,8 @@ class PipedChild:
 
     def freeze(self, frozen: bool) -> None:
         """Stop it, or let it go on."""
-        if self._handle is not None:
+        if self._handle is not None and frozen != self._frozen:  # Windows counts suspensions
+            self._frozen = frozen
             with suppress(psutil.Error):
                 (self._handle.suspend if frozen else self._handle.resume)()
 
@@ -114,19 +115,15 @@ class PipedChild:
 
 async def start_child(log: int = subprocess.DEVNULL) -> PipedChild:
     """Start a child that waits for its first message; its errors go to ``log``. Raises OSError."""
-    # In a group of its own, since Ctrl-C is the node's business.
-    options: dict[str, Any] = {"start_new_session": True}
-    if sys.platform == "win32":
-        options = {"creationflags": subprocess.CREATE_NEW_PROCESS_GROUP}
-    kept = ("SYSTEMROOT", "TEMP", "TMP") if sys.platform == "win32" else ()
     with trio.CancelScope(shield=True):  # a child that nobody knows of could not be ended
         process = await trio.lowlevel.open_process(
             command("alone"),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=log,
-            env={name: os.environ[name] for name in kept if name in os.environ} | ENVIRONMENT,
+            env=needed_environment() | ENVIRONMENT,
             cwd=Path(__file__).with_name("inside"),
-            **options,
+            **DETACHED,  # Ctrl-C is for the node
         )
+    end_with_parent(process.pid)
     return PipedChild(process)

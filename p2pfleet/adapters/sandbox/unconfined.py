@@ -3,13 +3,10 @@
 For the publisher's own models only: one that breaks out of onnxruntime can read the user's files
 and reach the network. Each job still gets its own process, the same admission rules and session
 options, validated replies, a wall-clock limit, a CPU limit on Unix and a memory limit on Linux.
-
-It uses only pipes and processes, but has never been run on macOS or Windows.
 """
 
 from __future__ import annotations
 
-import sys
 import tempfile
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
@@ -30,9 +27,10 @@ from p2pfleet.core.model.capability import Capability, Grade, RuntimeVersion
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.core.model.needs import EVERY_NEED
 from p2pfleet.ports.sandbox import Backend, ExecutionFault, Sandbox, SandboxProperty, SandboxReport
+from p2pfleet.system import HAS_NAMESPACES
+from p2pfleet.system.processes import lower_priority
+from p2pfleet.system.signals import CPU_TIMER
 
-_LINUX = sys.platform.startswith("linux")
-_UNIX = sys.platform != "win32"
 _Probed = tuple[Annotated[bytes, Meta(min_length=32, max_length=32)], RuntimeVersion]
 
 
@@ -59,10 +57,12 @@ UNCONFINED = Backend(
     limits=(
         SandboxProperty("wall limit", True, "enforced by the node"),
         SandboxProperty(
-            "CPU limit", _UNIX, "a process timer" if _UNIX else "only reported afterwards"
+            "CPU limit", CPU_TIMER, "a process timer" if CPU_TIMER else "only reported afterwards"
         ),
         SandboxProperty(
-            "memory limit", _LINUX, "RLIMIT_DATA" if _LINUX else "not enforced on this system"
+            "memory limit",
+            HAS_NAMESPACES,
+            "RLIMIT_DATA" if HAS_NAMESPACES else "not enforced on this system",
         ),
     ),
     accepts=EVERY_NEED,
@@ -106,6 +106,8 @@ class UnconfinedSandbox(Sandbox):
             child = await start_child()
         except OSError as error:
             raise ExecutionFault("crash", f"cannot start a child process: {error}") from error
+        if not CPU_TIMER:  # else the child lowers it once it has started
+            lower_priority(child.process.pid, terms.nice)
         job = self._jobs[child] = ChildJob(child, terms, self._config)
         # A system task, because children are collected also while nobody waits for them.
         trio.lowlevel.spawn_system_task(self._collect, child)
@@ -158,7 +160,7 @@ async def _probe(wall_ms: int) -> SandboxReport:
 
 
 def _report(numeric_class: bytes, version: str) -> SandboxReport:
-    grade: Grade = "none" if _LINUX else "C"
+    grade: Grade = "none" if HAS_NAMESPACES else "C"
     return SandboxReport(
         capability=Capability(grade, numeric_class, version),
         properties=(

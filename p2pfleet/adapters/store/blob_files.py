@@ -11,7 +11,7 @@ import itertools
 import logging
 import os
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from functools import lru_cache
 from pathlib import Path
 from typing import BinaryIO
@@ -19,6 +19,7 @@ from typing import BinaryIO
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.ids import Cid, cid_from_sha256, cid_sha256, cid_text, parse_cid
 from p2pfleet.durable_file import make_folder, sync_folder, write_all
+from p2pfleet.system.files import open_file, open_to_read, read_at, replace, sync_file
 
 _log = logging.getLogger(__name__)
 
@@ -60,7 +61,7 @@ class BlobFiles:
                         if len(files) == _OPEN_AT_ONCE:
                             stack.close()
                             files.clear()
-                        files[blob] = stack.enter_context(self.path_of(blob).open("rb"))
+                        files[blob] = stack.enter_context(open_to_read(self.path_of(blob)))
                     files[blob].seek(offset)
                     data = files[blob].read(length)
                 except OSError as error:  # evicted in this moment, most likely
@@ -72,14 +73,14 @@ class BlobFiles:
     def write_temporary(self, chunks: Iterable[bytes]) -> Path:
         """Write the chunks, one behind the other, into a new synced file without a name yet."""
         path = self._temporary / f"{os.getpid()}-{next(self._numbers)}"
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        descriptor = open_file(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
         try:
             try:
                 offset = 0
                 for chunk in chunks:
                     write_all(descriptor, chunk, offset)
                     offset += len(chunk)
-                os.fsync(descriptor)
+                sync_file(descriptor)
             finally:
                 os.close(descriptor)
         except BaseException:
@@ -91,7 +92,7 @@ class BlobFiles:
         """Give a synced file (of the same file system) the name of its content, durably."""
         path = self.path_of(cid)
         make_folder(path.parent)
-        file.rename(path)
+        replace(file, path)
         sync_folder(path.parent)
 
     def remove(self, cid: Cid) -> None:
@@ -134,7 +135,7 @@ class BlobFiles:
     def is_whole(self, cid: Cid) -> bool:
         """Whether the file has the content that its name says."""
         try:
-            with self.path_of(cid).open("rb", buffering=0) as file:
+            with open_to_read(self.path_of(cid)) as file:
                 return cid_from_sha256(hash_file(file.fileno())) == cid
         except FileNotFoundError:
             return False
@@ -153,21 +154,11 @@ def named_cid(name: str) -> Cid | None:
         return None
 
 
-@contextmanager
-def opened(path: Path, flags: int) -> Iterator[int]:
-    """Yield a descriptor of ``path``, which is created 0600 if the flags say so."""
-    descriptor = os.open(path, flags, 0o600)
-    try:
-        yield descriptor
-    finally:
-        os.close(descriptor)
-
-
 def hash_file(descriptor: int) -> bytes:
     """The SHA-256 of a whole open file."""
     digest = hashlib.sha256()
     offset = 0
-    while chunk := os.pread(descriptor, _READ_BYTES, offset):
+    while chunk := read_at(descriptor, _READ_BYTES, offset):
         digest.update(chunk)
         offset += len(chunk)
     return digest.digest()

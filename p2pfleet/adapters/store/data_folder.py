@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import logging
 import os
 import stat
@@ -12,6 +11,8 @@ from pathlib import Path
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError, option
 from p2pfleet.durable_file import make_folder, os_errors_explained, replace_file
+from p2pfleet.system.files import exposure, open_file, read_at, restrict_command, try_lock, write_at
+from p2pfleet.system.processes import alive
 
 _log = logging.getLogger(__name__)
 
@@ -32,15 +33,15 @@ def lock_data_dir(path: Path) -> Iterator[Path]:
     """
     with os_errors_explained(path):
         make_folder(path)
-        if path.stat().st_mode & (stat.S_IWGRP | stat.S_IWOTH):
-            _log.warning("%s is writable by other users; run: chmod 700 %s", path, path)
+        if exposure(path, stat.S_IWGRP | stat.S_IWOTH):
+            _log.warning("%s is writable by other users; run: %s", path, restrict_command(path))
         _check_version(path)
-        descriptor = os.open(path / "lock", os.O_RDWR | os.O_CREAT, 0o600)
+        descriptor = open_file(path / "lock", os.O_RDWR | os.O_CREAT)
     try:
         with os_errors_explained(path / "lock"):
             _lock(path, descriptor)
             os.ftruncate(descriptor, 0)
-            os.pwrite(descriptor, f"{os.getpid()}\n".encode("ascii"), 0)
+            write_at(descriptor, f"{os.getpid()}\n".encode("ascii"), 0)
             if not _version_file(path).exists():
                 replace_file(_version_file(path), f"{_LABEL}{LAYOUT_VERSION}\n".encode("ascii"))
         yield path
@@ -59,9 +60,9 @@ def check_data_dir(path: Path) -> None:
 
 def _lock(folder: Path, descriptor: int) -> None:
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        try_lock(descriptor)
     except BlockingIOError as error:
-        raise _held(folder, os.pread(descriptor, 32, 0)) from error
+        raise _held(folder, read_at(descriptor, 32, 0)) from error
 
 
 def _version_file(folder: Path) -> Path:
@@ -101,23 +102,14 @@ def _check_version(folder: Path) -> None:
 def _held(folder: Path, content: bytes) -> P2pfleetError:
     text = content.decode("ascii", "replace").strip()
     holder = int(text) if text.isdecimal() else 0
-    if holder and not _runs(holder):
+    if holder and not alive(holder):
         return P2pfleetError(
             f"a child process left behind by an earlier node (pid {holder}, ended) is using "
             f"{folder}.",
-            "Find it with fuser or lsof on the file 'lock' there, stop it, and start again.",
+            "Find the process that has the file 'lock' there open (with fuser, lsof or Resource "
+            "Monitor), stop it, and start again.",
         )
     return P2pfleetError(
         f"another node (pid {holder or 'unknown'}) is using {folder}.",
         f"Stop that node, or choose another {option('data_dir')} for this one.",
     )
-
-
-def _runs(process: int) -> bool:
-    try:
-        os.kill(process, 0)
-    except ProcessLookupError:
-        return False
-    except (PermissionError, OverflowError):
-        return True
-    return True

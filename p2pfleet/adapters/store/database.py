@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import sqlite3
 import threading
 from collections.abc import Callable, Iterator, Sequence
@@ -17,7 +18,6 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from p2pfleet.adapters.store.blob_files import opened
 from p2pfleet.core.errors import DiskTrouble, ExitCode, P2pfleetError, option
 from p2pfleet.durable_file import (
     CHECK_DISK,
@@ -27,6 +27,7 @@ from p2pfleet.durable_file import (
     os_errors_explained,
     sync_folder,
 )
+from p2pfleet.system.files import open_file, opened, replace, sync_file
 
 _log = logging.getLogger(__name__)
 
@@ -165,7 +166,9 @@ def read_only(path: Path) -> sqlite3.Connection:
     """Connect to a database that a node may be using, without changing or migrating it."""
     # Unless it is immutable, even a reader leaves a log and its index beside the file.
     mode = "mode=ro" if os.path.exists(log_path(path)) else "immutable=1"
-    return sqlite3.connect(f"{path.absolute().as_uri()}?{mode}", uri=True)
+    # SQLite takes no host in a URI, so a network share's name becomes part of the path.
+    uri = re.sub(r"^file://(?=[^/])", "file:////", path.absolute().as_uri())
+    return sqlite3.connect(f"{uri}?{mode}", uri=True)
 
 
 def insert_rows(
@@ -224,7 +227,7 @@ def _create(path: Path, kind: DatabaseKind) -> None:
     fresh = path.with_name(path.name + ".new")
     for suffix in ("", "-wal", "-shm", "-journal"):
         fresh.with_name(fresh.name + suffix).unlink(missing_ok=True)
-    os.close(os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
+    os.close(open_file(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL))
     connection = _connect(fresh, kind)
     try:
         with _explained(fresh, kind):
@@ -232,9 +235,9 @@ def _create(path: Path, kind: DatabaseKind) -> None:
         _migrate(connection, fresh, kind)
     finally:
         connection.close()
-    with opened(fresh, os.O_RDONLY) as descriptor:
-        os.fsync(descriptor)
-    fresh.rename(path)
+    with opened(fresh, os.O_RDWR) as descriptor:
+        sync_file(descriptor)
+    replace(fresh, path)
     sync_folder(path.parent)
 
 
@@ -329,7 +332,7 @@ def _explain(error: sqlite3.Error, path: Path, kind: DatabaseKind) -> P2pfleetEr
     if code == sqlite3.SQLITE_IOERR:
         return DiskTrouble(
             f"the disk that holds {path} failed to read or write ({reason}).",
-            "Check that it is not full or failing (see dmesg), and start again.",
+            "Check that it is not full or failing (see the system log), and start again.",
             CHECK_DISK,
             ExitCode.DAMAGED,
         )

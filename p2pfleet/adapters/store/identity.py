@@ -7,6 +7,7 @@ which also detects a mistyped or truncated seed.
 from __future__ import annotations
 
 import base64
+import errno
 import logging
 import os
 import secrets
@@ -18,7 +19,6 @@ from pathlib import Path
 from nacl.bindings import crypto_sign_seed_keypair
 from nacl.signing import SigningKey
 
-from p2pfleet.adapters.store.blob_files import opened
 from p2pfleet.core.errors import ExitCode, P2pfleetError, option, usage_error
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import NetworkTerms
@@ -30,6 +30,7 @@ from p2pfleet.durable_file import (
     sync_folder,
     write_new_file,
 )
+from p2pfleet.system.files import exposure, opened, restrict_command
 
 _log = logging.getLogger(__name__)
 
@@ -139,12 +140,14 @@ def _create(path: Path, seed: bytes) -> None:
         path.hardlink_to(fresh)
     except FileExistsError:
         _log.debug("another process made the identity first")
-    except PermissionError as error:
+    except OSError as error:
+        if error.errno not in (errno.EPERM, errno.EACCES, errno.EINVAL, errno.ENOTSUP):
+            raise
         raise P2pfleetError(
             f"{path.parent} is on a file system without hard links, so the identity cannot be "
             "created safely there.",
-            f"Choose another {option('data_dir')}, on a disk formatted for this system (ext4, xfs, "
-            "btrfs).",
+            f"Choose another {option('data_dir')}, on a disk formatted for this system (ext4, "
+            "APFS, NTFS).",
         ) from error
     finally:
         fresh.unlink(missing_ok=True)
@@ -158,17 +161,14 @@ def _text(seed: bytes) -> bytes:
 
 
 def _load(path: Path) -> bytes:
-    # Non-blocking: a named pipe of that name must not hold the start up.
-    with opened(path, os.O_RDONLY | os.O_NONBLOCK) as descriptor:
-        status = os.fstat(descriptor)
-        if not stat.S_ISREG(status.st_mode):
+    with opened(path, os.O_RDONLY) as descriptor:
+        if not stat.S_ISREG(os.fstat(descriptor).st_mode):
             raise _damaged(path, "it is not a regular file")
-        if status.st_mode & 0o077:
+        if why := exposure(path):
             raise P2pfleetError(
-                f"others may read or change the identity file {path}"
-                f" (its permissions are {stat.S_IMODE(status.st_mode):04o}).",
-                f"Run: chmod 600 {path} If it may have been read already, move it away to get a "
-                "new identity.",
+                f"others may read or change the identity file {path} ({why}).",
+                f"Run: {restrict_command(path)} If it may have been read already, move it away to "
+                "get a new identity.",
             )
         data = os.read(descriptor, _MAX_FILE_BYTES + 1)
     return _parse(path, data)

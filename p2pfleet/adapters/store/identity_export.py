@@ -21,6 +21,7 @@ from nacl.utils import random
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.durable_file import os_errors_explained, replace_file
+from p2pfleet.system.files import open_to_read
 
 MAX_EXPORT_BYTES = 4 * 2**20
 _LABEL = "# p2pfleet identity export 1: opens with its passphrase; keep both apart"
@@ -62,10 +63,8 @@ def write_export(path: Path, export: Export, passphrase: str) -> None:
 
 def read_export(path: Path, passphrase: str) -> Export:
     """What is in ``path``. Raises :class:`P2pfleetError`. Takes about a second and 256 MiB."""
-    with os_errors_explained(path):
-        descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
-        with os.fdopen(descriptor, "rb") as stream:
-            data = stream.read(MAX_EXPORT_BYTES + 1)
+    with os_errors_explained(path), open_to_read(path) as stream:
+        data = stream.read(MAX_EXPORT_BYTES + 1)
     label, _, body = data.partition(b"\n")
     text = label.decode("ascii", "replace").strip()
     if len(data) > MAX_EXPORT_BYTES or not text.startswith(_LABEL_START):

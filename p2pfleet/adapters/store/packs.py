@@ -31,6 +31,7 @@ from p2pfleet.core.model.ids import (
 )
 from p2pfleet.core.model.job import MAX_EXPIRY_MS, BlobRef
 from p2pfleet.durable_file import FREE_SPACE, make_folder, os_errors_explained
+from p2pfleet.system.files import open_to_read
 
 _log = logging.getLogger(__name__)
 
@@ -222,7 +223,7 @@ class FilePacks:
             path = self._files.path_of(place.blob)
             with os_errors_explained(path):
                 try:
-                    with path.open("rb") as file:
+                    with open_to_read(path) as file:
                         file.seek(place.offset)
                         data = file.read(place.length)
                 except FileNotFoundError:

@@ -7,11 +7,12 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
-from p2pfleet.adapters.store.blob_files import hash_file, opened
+from p2pfleet.adapters.store.blob_files import hash_file
 from p2pfleet.adapters.store.piece_file import FilePieces, size_in_pieces
 from p2pfleet.core.model.ids import Cid, cid_from_sha256, cid_text
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.durable_file import os_errors_explained, write_all
+from p2pfleet.system.files import opened, sync_file
 
 Resize = Callable[[Path, int], None]
 """Account for the new size in bytes of an arriving file. Raises P2pfleetError: no room."""
@@ -118,7 +119,7 @@ class FilePartial:
             return self._finish_pieces(self._pieces)
         create = 0 if self._present else os.O_CREAT
         with os_errors_explained(self._path), opened(self._path, os.O_RDWR | create) as descriptor:
-            os.fsync(descriptor)
+            sync_file(descriptor)
             digest = hash_file(descriptor) if self._hash is None else self._hash.digest()
         if digest != self._ref.sha256:
             self.restart()
@@ -134,7 +135,7 @@ class FilePartial:
         pieces.end()
         with os_errors_explained(self._path), opened(self._path, os.O_RDWR) as descriptor:
             os.ftruncate(descriptor, self._ref.length)
-            os.fsync(descriptor)
+            sync_file(descriptor)
         # Without its marks it is a file that has grown from the front to its end.
         self._present, self._pieces, self._hash = self._ref.length, None, None
         self._keep(self._path, self._cid, self._ref.length)

@@ -14,10 +14,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from p2pfleet.adapters.store.blob_files import opened
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.wire.names import PIECE_BYTES
 from p2pfleet.durable_file import os_errors_explained, write_all
+from p2pfleet.system.files import open_file, opened, read_at
 
 _HASHED_AT_ONCE = 3
 
@@ -44,7 +44,7 @@ class FilePieces:
         self._hashed = 0
         self._over = False
         with self._opened(os.O_RDONLY) as descriptor:
-            marks = os.pread(descriptor, piece_count(ref.length), ref.length)
+            marks = read_at(descriptor, piece_count(ref.length), ref.length)
         self._held = bytearray(1 if mark == 1 else 0 for mark in marks)
 
     @classmethod
@@ -125,7 +125,7 @@ class FilePieces:
         """The bytes of a piece that is here. Raises :class:`P2pfleetError`."""
         start, length = self._span(piece)
         with self._opened(os.O_RDONLY) as descriptor:
-            return os.pread(descriptor, length, start)
+            return read_at(descriptor, length, start)
 
     def right(self) -> bool:
         with self._lock:
@@ -138,7 +138,7 @@ class FilePieces:
     def open(self) -> int | None:
         """A descriptor to read pieces from, at their place; ``None`` when the file is gone."""
         try:
-            return os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
+            return open_file(self._path, os.O_RDONLY)
         except OSError:
             return None
 

@@ -92,16 +92,24 @@ def demo(
         output.note(f"starting {nodes} volunteers, {liars} of them lying")
         slow_s = WATCHED_UNIT_S if ui else 0.0
         page = running.enter_context(_project_page(network, nodes)) if ui else ""
-        network.up(nodes, liars, interruptions, while_we_live=True, slow_s=slow_s, foreground=True)
+        data_dir = network.folder(nodes) if ui else folder / "publisher"
+        network.up(
+            nodes,
+            liars,
+            interruptions,
+            while_we_live=True,
+            slow_s=slow_s,
+            foreground=True,
+            only_for=data_dir,
+        )
         if ui:
-            data_dir = network.folder(start_owner(network, interruptions))
+            start_owner(network, interruptions)
             output.note(f"project page: {page} (press Start there to join with your browser)")
             if not no_open:
                 open_browser(page)
             with interruptions.held():  # a server that is half started cannot be stopped
                 url = running.enter_context(_dashboard(output, network, no_open))
         else:
-            data_dir = folder / "publisher"
             join_network(data_dir, load_network(network.network_file))
         job, reputation = _publish(output, network, data_dir, folder, begin + timeout_s)
         if not ui:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import shlex
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -14,6 +13,7 @@ from p2pfleet.cli.options import common
 from p2pfleet.cli.output import Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.resources import resource_path
+from p2pfleet.system.console import quote
 
 if TYPE_CHECKING:
     from p2pfleet.sim.run import Outcome
@@ -374,7 +374,7 @@ def _failure(plan: Scenario, path: str, outcome: Outcome) -> list[str]:
         lines.append(
             f"  {found.checker} at {found.at_ms / 1000:.3f} s, {found.machine}{unit}: {found.text}"
         )
-    again = f"p2pfleet sim {shlex.quote(str(path))} --seed {outcome.seed}"
+    again = f"p2pfleet sim {quote(path)} --seed {outcome.seed}"
     first = next((found for found in outcome.violations if found.unit is not None), None)
     if first is None or first.unit is None or first.job is None:
         return [*lines, f"  reproduce with: {again}"]

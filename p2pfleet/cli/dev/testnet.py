@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from pathlib import Path
 from typing import Any
 
@@ -14,9 +13,11 @@ from p2pfleet.cli.options import common
 from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.config.node_file import default_data_dir
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
+from p2pfleet.core.model.ids import parse_peer
 from p2pfleet.node.signals import Interruptions
+from p2pfleet.system.console import quote
+from p2pfleet.system.sessions import is_alive
 from p2pfleet.testnet.cluster import MAX_NODES, LocalNetwork, NodeRecord
-from p2pfleet.testnet.processes import is_alive
 
 _directory = click.option(
     "--dir", "directory", metavar="DIR", type=click.Path(path_type=Path, file_okay=False),
@@ -65,14 +66,14 @@ def up(
     interruptions = Interruptions()
     with interruptions.raised():
         network.up(nodes, liars, interruptions, slots=slots, slow_s=slow_s)
-    file = shlex.quote(str(network.network_file))
+    file = quote(network.network_file)
     output.result(
         _document(network, [node_row(network, node) for node in network.nodes]),
         [
             f"{nodes} nodes are up, {liars} of them lying",
             f"network   {network.network_file}",
             f"publish   p2pfleet submit MODEL.onnx INPUTS... --network {file} --output results",
-            f"stop      p2pfleet testnet down --dir {shlex.quote(str(network.directory))}",
+            f"stop      p2pfleet testnet down --dir {quote(network.directory)}",
         ],
     )
 
@@ -88,7 +89,7 @@ def status(output: Output, directory: Path | None) -> int:
     if not rows:
         raise P2pfleetError(
             f"there is no testnet in {network.directory}.",
-            f"Start one: p2pfleet testnet up --dir {shlex.quote(str(network.directory))}",
+            f"Start one: p2pfleet testnet up --dir {quote(network.directory)}",
             ExitCode.NO_NODE,
         )
     headings = ("node", "alive", "answers", "peers", "executed", "liar", "process", "peer")
@@ -136,6 +137,7 @@ def down(output: Output, directory: Path | None) -> None:
 @click.option("--foreground", is_flag=True)
 @click.option("--memory-mb", type=int, default=0)
 @click.option("--beside", type=click.Path(path_type=Path))
+@click.option("--only-for", multiple=True)
 @click.option("--while-stdin", is_flag=True)
 @common
 @click.pass_obj
@@ -151,6 +153,7 @@ def node(
     foreground: bool,
     memory_mb: int,
     beside: Path | None,
+    only_for: tuple[str, ...],
     while_stdin: bool,
 ) -> None:
     """Run one testnet node. Only this command can start a lying node."""
@@ -176,6 +179,7 @@ def node(
         slow_s=slow_s,
         foreground=foreground,
         beside=beside,
+        trusted_publishers=(*config.trusted_publishers, *map(parse_peer, only_for)),
         memory_mb=max(memory_mb, config.memory_mb),
     )
     run_node(output, config, liar=liar, while_stdin=while_stdin)

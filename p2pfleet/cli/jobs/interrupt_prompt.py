@@ -5,12 +5,12 @@ It appears only on a terminal. Elsewhere, and on a second Ctrl-C, the command ex
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
 from p2pfleet.cli.output import Output
+from p2pfleet.system.console import read_line
 
 if TYPE_CHECKING:
     import trio
@@ -59,12 +59,8 @@ class InterruptPrompt:
 
     async def _ask(self) -> bytes:
         """Ask until the answer is d, g or c. End of input means d."""
-        import trio
-
         while True:
             self._output.note(QUESTION)
-            # A blocking read would miss a signal that arrives just before it starts.
-            await trio.lowlevel.wait_readable(sys.stdin)
-            line = os.read(sys.stdin.fileno(), 4096) or b"d"
+            line = await read_line() or b"d"
             if (choice := line.strip().lower()[:1]) in (b"d", b"g", b"c"):
                 return choice

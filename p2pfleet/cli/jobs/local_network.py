@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import os
-import signal
 import tempfile
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -31,6 +30,7 @@ from p2pfleet.jobs.submit.request import VOLUNTEER_MEMORY_MB, SubmitRequest
 from p2pfleet.node.data_dir import DataDir, make_folder
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.system import usable_cores, usable_memory
+from p2pfleet.system.signals import KILL
 from p2pfleet.testnet.cluster import LocalNetwork
 from p2pfleet.testnet.kept import KEPT_DAYS, KeptFolder, kept_folder
 
@@ -142,8 +142,11 @@ def _running(
     starter = ThreadPoolExecutor(1)
 
     def wait(output: Output) -> None:
+        from p2pfleet.api.background import wait_for_all
+
         some = f"{volunteers} volunteers" if volunteers > 1 else "1 volunteer"
         output.note(f"starting a temporary network of {some} on this machine")
+        wait_for_all([started])
         started.result()
 
     try:
@@ -159,7 +162,7 @@ def _running(
             network.abandon()
             starter.shutdown()
             for node in network.nodes:  # a node stores each result before it announces it
-                network.signal(node.number, signal.SIGKILL)
+                network.signal(node.number, KILL)
             network.down(interruptions)
 
 

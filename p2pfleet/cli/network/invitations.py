@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import secrets
-import shlex
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -49,6 +48,7 @@ from p2pfleet.node.owner.entry_points import FIRST_PORT, free_port
 from p2pfleet.node.owner.invitations import MAX_HOURS, MAX_USES, address_warning, issue_invitation
 from p2pfleet.node.owner.records import issued_file
 from p2pfleet.node.projects import home_of
+from p2pfleet.system.console import quote
 
 _hours = click.option(
     "--hours", type=click.FloatRange(0, MAX_HOURS, min_open=True), default=24,
@@ -131,7 +131,7 @@ def new(
         )
     where = folder_option(folder)
     output.note(f"next, on this machine:       p2pfleet run{where}")
-    paper = "INVITATION" if target is None else shlex.quote(target.name)
+    paper = "INVITATION" if target is None else quote(target.name)
     output.note(f"then, on each other machine: p2pfleet network join {paper}")
     output.result(
         {
@@ -186,7 +186,7 @@ def invite(
     document = _invite(output, network, folder_of(data_dir), name, hours, uses, target)
     output.note(
         "to withdraw it: p2pfleet network members remove "
-        f"{'' if file is None else shlex.quote(str(file)) + ' '}{document['key']}"
+        f"{'' if file is None else quote(file) + ' '}{document['key']}"
         f"{folder_option(folder_of(data_dir))}"
     )
     output.result(document, [document["invitation"] or document["file"]])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import time
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -20,6 +19,7 @@ from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.durable_file import replace_file
 from p2pfleet.node.data_dir import DataDir, folder_option, join_network, remembered_network
+from p2pfleet.system.console import quote
 
 if TYPE_CHECKING:
     from p2pfleet.adapters.store.identity_export import Export
@@ -118,7 +118,7 @@ def export(
         [
             f"peer id   {peer}",
             f"file      {file}",
-            f"import    p2pfleet identity import {shlex.quote(file.name)}",
+            f"import    p2pfleet identity import {quote(file.name)}",
         ],
     )
 

@@ -32,6 +32,7 @@ from p2pfleet.node.data_dir import (
 from p2pfleet.node.logs import log_to_stderr
 from p2pfleet.node.projects import finish_leaving, project_folders
 from p2pfleet.node.signals import Interruptions
+from p2pfleet.system.console import wait_for_end_of_input
 
 if TYPE_CHECKING:
     from p2pfleet.node.app import RunningNode
@@ -150,8 +151,7 @@ def run_node(
 
     async def stdin_ended() -> None:
         # The parent holds the other end, which closes even if the parent is killed.
-        while await trio.to_thread.run_sync(os.read, 0, 1, abandon_on_cancel=True):
-            pass
+        await trio.to_thread.run_sync(wait_for_end_of_input, abandon_on_cancel=True)
 
     try:
         with Interruptions().raised():

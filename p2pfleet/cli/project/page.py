@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import ipaddress
 import json
-import os
 import sys
 import time
 from contextlib import suppress
@@ -23,6 +22,7 @@ from p2pfleet.core.errors import ExitCode, usage_error
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.logs import log_to_stderr
 from p2pfleet.node.signals import Interruptions
+from p2pfleet.system.console import wait_for_end_of_input
 
 _FILE = click.Path(dir_okay=False)
 
@@ -92,8 +92,7 @@ def serve(output: Output, /, place: DataDir, beside_node: str | None, **given: A
             sys.stdout.flush()
         while beside_node is None:
             time.sleep(1)  # the signal may reach another thread, which would not end a longer sleep
-        while os.read(0, 1):  # the node holds the other end, which closes even if it is killed
-            pass
+        wait_for_end_of_input()  # the node holds the other end, which closes even if it is killed
 
 
 def _settings(place: DataDir, given: dict[str, Any]) -> PageConfig:

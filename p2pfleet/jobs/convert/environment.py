@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import os
 import shutil
 import subprocess
 import sys
@@ -19,10 +18,11 @@ import platformdirs
 from p2pfleet.core.errors import P2pfleetError, option, usage_error, uses_keywords
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.extras import require
+from p2pfleet.system import CPU_BUILD
+from p2pfleet.system.processes import VENV_PYTHON
 
 REQUIREMENTS = Path(__file__).with_name("requirements.txt")
-TORCH = "torch==2.13.0" + "+cpu" * (sys.platform == "linux")
-"""On Linux, PyPI has only the CUDA build, which is several GB larger."""
+TORCH = "torch==2.13.0" + CPU_BUILD
 TORCH_INDEX = "https://download.pytorch.org/whl/cpu"
 DOWNLOAD_MB, DISK_MB = 400, 1700
 POLL_S = 0.2
@@ -49,7 +49,7 @@ class Converter:
         """
         pins = REQUIREMENTS.read_bytes() + f"{TORCH} {sys.implementation.cache_tag}".encode()
         folder = cache_folder() / f"converter-{hashlib.sha256(pins).hexdigest()[:12]}"
-        python = folder / ("Scripts/python.exe" if os.name == "nt" else "bin/python")
+        python = folder / VENV_PYTHON
         stamp = folder / "installed"
         if stamp.exists() and python.exists():
             return python
@@ -73,7 +73,7 @@ class Converter:
         return python
 
     def _install(self, folder: Path, python: Path) -> None:
-        venv.create(folder, clear=True, symlinks=os.name != "nt")
+        venv.main(["--clear", "--without-pip", str(folder)])
         pip = [sys.executable, "-m", "pip", "--python", str(python), "install", "--no-deps"]
         pip += ["--only-binary", ":all:", "--no-input", "--disable-pip-version-check"]
         log, step = folder.parent / "install.log", "installing the converter: "

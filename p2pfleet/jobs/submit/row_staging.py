@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import secrets
 import shutil
 from pathlib import Path
@@ -10,6 +9,7 @@ from typing import Final
 
 from p2pfleet.durable_file import make_folder, os_errors_explained, sync_folder
 from p2pfleet.jobs.submit.input_files import check_file
+from p2pfleet.system.files import replace, sync_file
 
 _STAGED: Final = ".rows.staged"
 
@@ -39,13 +39,13 @@ class StagedRows:
             with Path(given).open("rb") as source, self.path.open("wb") as copy:
                 shutil.copyfileobj(source, copy)
                 copy.flush()
-                os.fsync(copy.fileno())
+                sync_file(copy.fileno())
 
     def keep(self, place: Path) -> None:
         """Move the index durably to ``place``, if there is one."""
         with os_errors_explained(place):
             if self.path.exists():
-                self.path.replace(place)
+                replace(self.path, place)
                 sync_folder(place.parent)
 
     def discard(self) -> None:

@@ -18,6 +18,7 @@ from p2pfleet.config.node_file import NODE_FILE, load_config
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.node.data_dir import is_on
+from p2pfleet.system.sockets import allow_restart
 
 if TYPE_CHECKING:
     from p2pfleet.adapters.store import JsonFile
@@ -127,7 +128,7 @@ def free_port(wanted: int | None) -> int:
     problem = ""
     for port in [wanted] if wanted else range(FIRST_PORT, FIRST_PORT + _PORTS_TRIED):
         with socket.socket() as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            allow_restart(probe)
             try:
                 probe.bind(("", port))
             except OSError as error:

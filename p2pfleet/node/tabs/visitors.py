@@ -5,15 +5,13 @@ from __future__ import annotations
 import logging
 import math
 import secrets
-import socket
 from collections import Counter
-from contextlib import closing
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 import trio
 
-from p2pfleet.adapters.control.socket_path import socket_path
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import P2pfleetError
@@ -24,6 +22,7 @@ from p2pfleet.ports.tabs import Tab, TabRefused
 from p2pfleet.runtime.crypto.visitor_keys import VisitorKey
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.visitors import VisitorRuns
+from p2pfleet.system import channel
 
 log = logging.getLogger(__name__)
 
@@ -81,10 +80,9 @@ class Visitors:
         file = config.data_dir / browser.VISITORS_SOCKET
         task_status.started()
         try:
-            with closing(socket.socket(socket.AF_UNIX)) as listener:
-                with os_errors_explained(file), socket_path(file.parent, file.name) as short:
-                    file.unlink(missing_ok=True)
-                    listener.bind(short)
+            with ExitStack() as stack:
+                with os_errors_explained(file):
+                    listener = stack.enter_context(channel.listen(file))
                 async with browser.serve_tabs(self.serve, listener, settings):
                     self._serving = True
                     await trio.sleep_forever()
@@ -92,7 +90,6 @@ class Visitors:
             log.warning("visitors cannot compute: %s", error)
         finally:
             self._serving = False
-            file.unlink(missing_ok=True)
 
     async def serve(self, tab: Tab) -> None:
         """Let a tab compute under its key, until it closes or another tab presents its token."""

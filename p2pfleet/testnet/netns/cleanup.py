@@ -13,8 +13,8 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
 
+from p2pfleet.system.sessions import ProcessName, is_alive
 from p2pfleet.testnet.netns.enter import MARK
-from p2pfleet.testnet.processes import ProcessName, is_alive
 
 _TIMEOUT_S = 5.0
 _LOOK_EVERY_S = 0.02

@@ -26,6 +26,7 @@ from typing import Any, Literal
 import msgspec
 
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.system import HAS_NAMESPACES
 from p2pfleet.testnet.netns import enter, kernel
 from p2pfleet.testnet.netns.cleanup import end_orphans, mark_of
 from p2pfleet.testnet.netns.link_conditions import CLEAR, LinkConditions
@@ -55,7 +56,7 @@ Command = Sequence[str | os.PathLike[str]]
 
 def obstacle() -> str:
     """Why no internet can be built here, in one sentence; empty if nothing speaks against it."""
-    if not sys.platform.startswith("linux"):
+    if not HAS_NAMESPACES:
         return "Hosts in network namespaces need Linux."
     status = Path("/proc/self/status").read_text(encoding="utf-8")
     line = next((one for one in status.splitlines() if one.startswith("CapEff:")), "CapEff: 0")
@@ -73,7 +74,7 @@ def sweep() -> int:
 
     Their namespaces and devices were gone at once; only processes can stay.
     """
-    return end_orphans() if sys.platform.startswith("linux") else 0
+    return end_orphans() if HAS_NAMESPACES else 0
 
 
 class Traffic(msgspec.Struct, frozen=True):

@@ -7,13 +7,14 @@ and a TUN device lives only as long as its descriptor.
 from __future__ import annotations
 
 import ctypes
-import fcntl
 import os
 import socket
 import struct
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+
+from p2pfleet.system import HAS_NAMESPACES
 
 TUN = "/dev/net/tun"
 DEVICE = "eth0"
@@ -34,7 +35,10 @@ _RTF_UP = 0x1
 _RTF_GATEWAY = 0x2
 _NAME_BYTES = 16
 
-_libc = ctypes.CDLL(None, use_errno=True)
+if HAS_NAMESPACES:  # elsewhere the package is imported only for its types
+    import fcntl
+
+    _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def enter(descriptor: int) -> None:

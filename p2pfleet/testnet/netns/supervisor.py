@@ -19,6 +19,7 @@ from typing import NoReturn, assert_never
 
 import msgspec
 
+from p2pfleet.system.sessions import name_process
 from p2pfleet.testnet.netns import kernel, nat
 from p2pfleet.testnet.netns.cleanup import end_all, mark_of
 from p2pfleet.testnet.netns.link_conditions import CLEAR
@@ -42,7 +43,6 @@ from p2pfleet.testnet.netns.requests import (
     SetLinkConditions,
 )
 from p2pfleet.testnet.netns.switch import Switch
-from p2pfleet.testnet.processes import name_process
 
 _PACKET_MAX_BYTES = 65_536
 # So many packets of one host in a row, before the others get their turn.

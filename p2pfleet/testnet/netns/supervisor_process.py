@@ -13,6 +13,7 @@ from typing import IO
 import msgspec
 
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.system.sessions import ProcessName, name_process
 from p2pfleet.testnet.netns.cleanup import end_all, mark_of
 from p2pfleet.testnet.netns.requests import (
     MAX_BYTES,
@@ -25,7 +26,6 @@ from p2pfleet.testnet.netns.requests import (
     Reply,
     Request,
 )
-from p2pfleet.testnet.processes import ProcessName, name_process
 
 ADVICE = "Run it as root on Linux (in a container: with --privileged)."
 

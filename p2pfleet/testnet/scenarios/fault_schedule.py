@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from p2pfleet.core.model.ids import JobId, parse_peer
 from p2pfleet.node.signals import Interruptions
+from p2pfleet.system.signals import FREEZE, KILL, THAW
 from p2pfleet.testnet.cluster import LocalNetwork
 from p2pfleet.testnet.scenarios.condition import Condition
 from p2pfleet.testnet.scenarios.groups import OF_LINKS, OPPOSITES, PUBLISHER, Deed, Event, members
@@ -18,8 +19,8 @@ from p2pfleet.testnet.scenarios.partitions import PartitionCheck, StoredUnitLedg
 from p2pfleet.testnet.scenarios.scenario import NetworkScenario
 
 _SIGNALS = {
-    "kill": signal.SIGKILL, "stop": signal.SIGTERM, "freeze": signal.SIGSTOP,
-    "thaw": signal.SIGCONT,
+    "kill": KILL, "stop": signal.SIGTERM, "freeze": FREEZE,
+    "thaw": THAW,
 }  # fmt: skip
 
 

@@ -6,7 +6,6 @@ reported together, and unknown keys are errors.
 
 from __future__ import annotations
 
-import shlex
 import tomllib
 from collections.abc import Mapping
 from pathlib import Path
@@ -23,6 +22,7 @@ from p2pfleet.core.wire.messages import RINGERS_MAX
 from p2pfleet.resources import resource_path
 from p2pfleet.sim.fleet.assumptions import is_fleet
 from p2pfleet.sim.scenario import MAX_FILE_BYTES, ScenarioError, is_simulation
+from p2pfleet.system.console import quote
 from p2pfleet.testnet.cluster import MAX_NODES
 from p2pfleet.testnet.scenarios.groups import (
     EVENTS_MAX,
@@ -160,12 +160,12 @@ def load_network_scenario(path: Path) -> NetworkScenario:
     if is_simulation(path):
         raise usage_error(
             f"{path} is a scenario for the simulator: it names kinds of machines.",
-            f"Run it with: p2pfleet sim {shlex.quote(str(path))}",
+            f"Run it with: p2pfleet sim {quote(path)}",
         )
     if is_fleet(path):
         raise usage_error(
             f"{path} describes a fleet on paper, for the simulator only.",
-            f"Run it with: p2pfleet sim {shlex.quote(str(path))}",
+            f"Run it with: p2pfleet sim {quote(path)}",
         )
     with path.open("rb") as file:
         data = file.read(MAX_FILE_BYTES)

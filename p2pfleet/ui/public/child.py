@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import logging
-import os
 import subprocess
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from p2pfleet.config.page import PageConfig
+from p2pfleet.system.processes import OWN_GROUP, lower_priority
 from p2pfleet.testnet.fork_server import PROGRAM
 
 log = logging.getLogger(__name__)
@@ -85,11 +85,9 @@ class _Child:
                 return ""
             # The child ends when its input does. Ctrl-C does not reach its process group.
             self._process = process = subprocess.Popen(
-                self._command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, process_group=0
+                self._command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, **OWN_GROUP
             )
         with process:
-            with suppress(OSError):
-                niceness = max(NICENESS, os.getpriority(os.PRIO_PROCESS, 0))
-                os.setpriority(os.PRIO_PROCESS, process.pid, niceness)
+            lower_priority(process.pid, NICENESS)
             code = process.wait()
         return f"signal {-code}" if code < 0 else f"exit code {code}"

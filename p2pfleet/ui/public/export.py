@@ -11,6 +11,7 @@ from pathlib import Path
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.wire.messages import PAGE, PAGE_MAX
 from p2pfleet.node.project import PROJECT_FILE
+from p2pfleet.system.files import replace
 from p2pfleet.ui.public.content import ask_node, read_published
 from p2pfleet.ui.public.render import GENERATOR, render
 
@@ -53,7 +54,7 @@ def export_page(folder: Path, target: Path, url: str | None = None) -> Exported:
             # Not replace_file, whose files only their owner can read: the web server is not that.
             fresh = path.with_name(f".{path.name}.{os.getpid()}")
             fresh.write_bytes(content)
-            fresh.replace(path)
+            replace(fresh, path)
     except OSError as error:
         raise P2pfleetError(
             f"{target} cannot be written: {error.strerror or error}.", "Choose another folder."

@@ -1,4 +1,4 @@
-"""Forward what is under ``tab/`` to the node, which serves visitors' tabs on a Unix socket.
+"""Forward what is under ``tab/`` to the node, which serves visitors' tabs on a local channel.
 
 The node limits the time and the bytes of each connection, and checks a WebSocket's origin.
 """
@@ -13,7 +13,7 @@ from typing import Final
 from urllib.parse import quote, urlsplit
 
 from p2pfleet.adapters.browser.config import ADDRESS_HEADER, ORIGIN_HEADER, VISITORS_SOCKET
-from p2pfleet.adapters.control.socket_path import socket_path
+from p2pfleet.system import channel
 
 DRAIN_S: Final = 15.0
 _PASSED: Final = frozenset({
@@ -51,8 +51,8 @@ async def tunnel(folder: Path, head: bytes, visitor: asyncio.Transport) -> None:
     to_node, to_visitor = _Pipe(), _Pipe()
     visitor.pause_reading()
     to_visitor.other = visitor
-    with socket_path(folder, VISITORS_SOCKET) as path:
-        node, _ = await asyncio.get_running_loop().create_unix_connection(lambda: to_visitor, path)
+    link = await asyncio.to_thread(channel.connect, folder / VISITORS_SOCKET, DRAIN_S)
+    node, _ = await asyncio.get_running_loop().create_connection(lambda: to_visitor, sock=link)
     try:
         if visitor.is_closing():
             return

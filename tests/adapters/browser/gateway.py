@@ -16,7 +16,6 @@ import trio
 
 from p2pfleet.adapters.browser import TabsConfig, serve_tabs
 from p2pfleet.adapters.browser.nurseries import background
-from p2pfleet.adapters.control.socket_path import socket_path
 from p2pfleet.adapters.sandbox.inside.model import Model
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import cid_of
@@ -24,6 +23,7 @@ from p2pfleet.core.model.job import PLAIN, FixedQuorum, Limits, RunOptions
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.ports.sandbox import ExecutionFault, ModelSignature, SandboxJob, TensorSpec
 from p2pfleet.ports.tabs import Tab, TabWork
+from p2pfleet.system import channel
 
 from .scripted_tab import Compute, Place, ScriptedTab, Socket, onnx_compute
 
@@ -100,11 +100,6 @@ async def gateway(unix: Path | None = None, **settings: Any) -> AsyncIterator[Ga
         finally:
             connected.remove(tab)
 
-    with socket.socket(socket.AF_UNIX if unix else socket.AF_INET) as listener:
-        if unix:
-            with socket_path(unix.parent, unix.name) as short:
-                listener.bind(short)
-        else:
-            listener.bind(("127.0.0.1", 0))
+    with channel.listen(unix) if unix else socket.create_server(("127.0.0.1", 0)) as listener:
         async with serve_tabs(handler, listener, TabsConfig(**settings)), background() as nursery:
             yield Gateway(unix or listener.getsockname(), tabs, nursery, connected)

@@ -20,6 +20,7 @@ from p2pfleet import extras
 from p2pfleet.adapters.inputs.row_index import printable
 from p2pfleet.adapters.inputs.tables.messages import Block, Refusal, Request
 from p2pfleet.core.errors import ExitCode, P2pfleetError, for_caller
+from p2pfleet.system.processes import limit_self
 
 MEMORY_BYTES = 4 * 2**30
 
@@ -47,7 +48,7 @@ def blocks_from_process(path: Path, request: Request) -> Generator[Block, None, 
         assert child.stdin is not None
         assert child.stdout is not None
         try:
-            with suppress(BrokenPipeError), child.stdin:
+            with suppress(OSError), child.stdin:
                 child.stdin.write(msgspec.json.encode(request))
             while len(prefix := child.stdout.read(_LENGTH.size)) == _LENGTH.size:
                 (length,) = _LENGTH.unpack(prefix)
@@ -69,12 +70,8 @@ def blocks_from_process(path: Path, request: Request) -> Generator[Block, None, 
 
 def serve() -> None:
     """Run the child: read the request from standard input and write the blocks."""
-    import resource
-
     path, memory_bytes = Path(sys.argv[1]), int(sys.argv[2])
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    with suppress(ValueError, OSError):  # not every system has this limit
-        resource.setrlimit(resource.RLIMIT_AS, (memory_bytes, memory_bytes))
+    limit_self(memory_bytes)
     request = msgspec.json.decode(sys.stdin.buffer.read(), type=Request)
     try:
         from p2pfleet.adapters.inputs.tables.blocks import read_blocks

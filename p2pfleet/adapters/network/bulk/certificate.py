@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import datetime
 import hashlib
-import os
 import ssl
-import tempfile
 from collections.abc import Callable
 
 from cryptography import x509
@@ -21,6 +19,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.ids import PeerId
+from p2pfleet.system.files import secret_file
 
 EXTENSION = x509.ObjectIdentifier("1.3.6.1.4.1.53594.1.1")
 MAX_CERTIFICATE_BYTES = 4096
@@ -69,31 +68,13 @@ class OwnCertificate:
         self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self.context.minimum_version = ssl.TLSVersion.TLSv1_3
         self.context.num_tickets = 0
-        _load(
-            self.context,
-            certificate.public_bytes(serialization.Encoding.PEM)
-            + key.private_bytes(
-                serialization.Encoding.PEM,
-                serialization.PrivateFormat.PKCS8,
-                serialization.NoEncryption(),
-            ),
+        pem = certificate.public_bytes(serialization.Encoding.PEM) + key.private_bytes(
+            serialization.Encoding.PEM,
+            serialization.PrivateFormat.PKCS8,
+            serialization.NoEncryption(),
         )
-
-
-def _load(context: ssl.SSLContext, pem: bytes) -> None:
-    """Python reads certificates from files only: one in memory, or one for the owner alone."""
-    if hasattr(os, "memfd_create"):
-        descriptor = os.memfd_create("certificate", os.MFD_CLOEXEC)
-        try:
-            os.write(descriptor, pem)
-            context.load_cert_chain(f"/proc/self/fd/{descriptor}")
-        finally:
-            os.close(descriptor)
-        return
-    with tempfile.NamedTemporaryFile() as file:
-        file.write(pem)
-        file.flush()
-        context.load_cert_chain(file.name)
+        with secret_file(pem) as name:  # Python reads certificates from files only
+            self.context.load_cert_chain(name)
 
 
 def dialling_context() -> ssl.SSLContext:

@@ -26,6 +26,7 @@ from p2pfleet.core.wire.blobs import BlobRange, BlobRequest, Pieces, PiecesReque
 from p2pfleet.core.wire.names import PIECE_BYTES, RANGES_BYTES
 from p2pfleet.ports.bulk import BlobGate, BlobReader
 from p2pfleet.ports.traffic import UNLIMITED, OverBudget, TrafficLimit
+from p2pfleet.system.files import open_file
 
 logger = logging.getLogger(__name__)
 
@@ -241,7 +242,7 @@ def encoded(message: object) -> bytes:
 
 def _open(path: Path) -> int | None:
     try:
-        return os.open(path, os.O_RDONLY | getattr(os, "O_CLOEXEC", 0))
+        return open_file(path, os.O_RDONLY)
     except OSError as error:
         logger.warning("a blob cannot be read: %s", describe(error))
         return None

@@ -7,7 +7,6 @@ blob stream. Pipelined requests are answered together, in order. Idle connection
 from __future__ import annotations
 
 import logging
-import os
 import socket
 import ssl
 from collections import Counter, defaultdict
@@ -243,6 +242,6 @@ def taken_over(
     traffic: TrafficLimit,
 ) -> TlsSocket:
     """The connection of a trio stream, for threads. Raises :class:`StreamFailed`."""
-    plain = socket.socket(fileno=os.dup(stream.socket.fileno()))
+    plain = socket.fromfd(stream.socket.fileno(), stream.socket.family, socket.SOCK_STREAM)
     stream.socket.close()
     return TlsSocket(plain, context, server, stall_s, traffic)

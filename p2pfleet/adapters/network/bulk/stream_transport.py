@@ -8,7 +8,6 @@ are reused for sequential requests, since opening one costs as much as thousands
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Awaitable, Callable
 from typing import Any, Protocol
 
@@ -38,6 +37,7 @@ from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.wire import codec
 from p2pfleet.core.wire.blobs import BlobHeader, BlobRequest, Ranges, RangesRequest
 from p2pfleet.core.wire.names import BLOB_CHUNK_BYTES, BLOB_PROTOCOL
+from p2pfleet.system.files import read_at
 
 logger = logging.getLogger(__name__)
 
@@ -167,7 +167,7 @@ class BlobServer:
 async def _pread(descriptor: int, size: int, position: int) -> bytes:
     if size == 0:
         return b""
-    return await trio.to_thread.run_sync(os.pread, descriptor, size, position)
+    return await trio.to_thread.run_sync(read_at, descriptor, size, position)
 
 
 class StreamTransport:

@@ -10,7 +10,6 @@ and two to read.
 
 from __future__ import annotations
 
-import os
 import select
 import socket
 import ssl
@@ -25,6 +24,7 @@ from p2pfleet.adapters.network.guard.socket_meter import SocketMeter
 from p2pfleet.adapters.network.streams import PREFIX_BYTES, StreamFailed, TooLong
 from p2pfleet.core.wire.names import BLOB_CHUNK_BYTES
 from p2pfleet.ports.traffic import UNLIMITED, TrafficLimit
+from p2pfleet.system.files import read_into
 
 T = TypeVar("T")
 
@@ -256,7 +256,7 @@ class TlsSocket:
         self.send(head)
         while length:
             size = min(len(view), length)
-            if os.preadv(descriptor, [view[:size]], position) != size:
+            if read_into(descriptor, view[:size], position) != size:
                 raise StreamFailed("the file was truncated")
             self.send(view[:size])
             if time.monotonic() > until:

@@ -28,6 +28,7 @@ from p2pfleet.adapters.network.guard.rate_limits import (
 from p2pfleet.adapters.network.identity import peer_of
 from p2pfleet.core.errors import Reject, Verdict
 from p2pfleet.core.model.ids import PeerId, short_peer
+from p2pfleet.system.sockets import allow_restart
 
 logger = logging.getLogger(__name__)
 
@@ -66,7 +67,7 @@ def tame_library() -> None:
             logging.getLogger(name).setLevel(logging.CRITICAL + 1)
         logging.getLogger("multiaddr").setLevel(logging.WARNING)
     swarm_connection.logging = logging.getLogger("libp2p.network.connection")
-    tcp._set_reuse_flags = _reuse_address_only
+    tcp._set_reuse_flags = allow_restart
     tcp._open_reuseport_listeners = _open_listeners
     TrioTCPStream.get_remote_address = _remote_address
 
@@ -82,10 +83,6 @@ async def _open_listeners(host: str | None, port: int) -> Any:
             raise
     # The library's socket takes IPv4 too, which may have a listener already. Trio's does not.
     return await trio.open_tcp_listeners(port, host=host)
-
-
-def _reuse_address_only(sock: Any) -> None:
-    sock.setsockopt(trio.socket.SOL_SOCKET, trio.socket.SO_REUSEADDR, 1)
 
 
 def _remote_address(stream: Any) -> tuple[str, int] | None:

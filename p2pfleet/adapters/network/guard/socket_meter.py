@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import socket
 import struct
-import sys
-from contextlib import suppress
 from typing import Any, Final
 
 import trio
 
 from p2pfleet.ports.traffic import TrafficLimit
+from p2pfleet.system.sockets import tcp_info
 
 HEADER_BYTES: Final = {socket.AF_INET: 66, socket.AF_INET6: 86}
 """Ethernet, IP and TCP with timestamps."""
@@ -60,12 +59,12 @@ class SocketMeter:
             self._traffic.count(more)
 
     def _total(self, unwritten: int) -> int:
-        if sys.platform == "linux":
-            with suppress(OSError, struct.error):
-                info = self._socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+        try:
+            if (info := tcp_info(self._socket, _TCP_INFO.size)) is not None:
                 received, out, into, waiting, again = _TCP_INFO.unpack(info)
                 segments = out + into + (waiting + unwritten) // _SEGMENT_BYTES
                 return int(self._sent + again + received + segments * self._header)
+        except (OSError, struct.error):
             if self._socket.fileno() < 0:
                 return 0
         payload = self._sent + self._received

@@ -48,6 +48,7 @@ from p2pfleet.adapters.network.nat.circuit import (
 from p2pfleet.adapters.network.nat.reachability import observed_by
 from p2pfleet.adapters.network.streams import StreamFailed, TooLong, open_stream
 from p2pfleet.core.model.ids import PeerId, short_peer
+from p2pfleet.system.sockets import share_port
 
 logger = logging.getLogger(__name__)
 
@@ -196,7 +197,7 @@ class Punching:
                 socket = tcp_socket(one)
                 if socket is not None and not one.is_closed:
                     # Without it the kernel lets nobody dial from the same port again.
-                    socket.setsockopt(trio.socket.SOL_SOCKET, trio.socket.SO_REUSEADDR, 1)
+                    share_port(socket)
                     local = socket.getsockname()[:2]
                     break
             seen = await observed_by(self._host, relay[0])
@@ -269,7 +270,7 @@ async def _connected(text: str, source: tuple[str, int] | None) -> trio.SocketSt
     sock = trio.socket.socket(kind)
     try:
         if source is not None:
-            sock.setsockopt(trio.socket.SOL_SOCKET, trio.socket.SO_REUSEADDR, 1)
+            share_port(sock)
             await sock.bind(source)
         await sock.connect((host, int(port)))
         return trio.SocketStream(sock)

@@ -132,30 +132,29 @@ class _Limits:
 
     def begin(self, terms: ChildLimits) -> None:
         """Count from the private memory that the warm runtime holds now, and lower the priority."""
-        if hasattr(os, "nice"):
+        if sys.platform != "win32":  # there the node lowers it
             os.nice(terms.nice)
-        for name in ("SIGXCPU", "SIGPROF"):
-            if hasattr(signal, name):
-                signal.signal(getattr(signal, name), signal.SIG_DFL)
-        with suppress(OSError):
-            for line in Path("/proc/self/status").read_text().splitlines():
-                if line.startswith("VmData:"):
-                    self._memory = int(line.split()[1]) * 1024 + terms.memory_bytes
+            for number in (signal.SIGXCPU, signal.SIGPROF):
+                signal.signal(number, signal.SIG_DFL)
+        if sys.platform == "linux":
+            with suppress(OSError):
+                for line in Path("/proc/self/status").read_text().splitlines():
+                    if line.startswith("VmData:"):
+                        self._memory = int(line.split()[1]) * 1024 + terms.memory_bytes
 
     def grant(self, extra: int) -> None:
         """Allow ``extra`` bytes more than the job may take: for a bundle or the model itself."""
-        if not self._memory:
-            return
-        import resource
+        if sys.platform == "linux" and self._memory:
+            import resource
 
-        hard = resource.getrlimit(resource.RLIMIT_DATA)[1]
-        value = self._memory + extra
-        if hard != resource.RLIM_INFINITY:
-            value = min(value, hard)
-        resource.setrlimit(resource.RLIMIT_DATA, (value, hard))
+            hard = resource.getrlimit(resource.RLIMIT_DATA)[1]
+            value = self._memory + extra
+            if hard != resource.RLIM_INFINITY:
+                value = min(value, hard)
+            resource.setrlimit(resource.RLIMIT_DATA, (value, hard))
 
     def start(self, cpu_ms: int) -> None:
-        if hasattr(signal, "setitimer"):
+        if sys.platform != "win32":
             signal.setitimer(signal.ITIMER_PROF, cpu_ms / 1000)
 
     def stop(self) -> None:

@@ -55,7 +55,7 @@ class ChatTemplate:
             raise self._unusable(f"it does not finish in {WALL_S} s") from None
         except OSError as error:
             raise self._unusable(f"Python cannot be started: {error}") from error
-        if done.returncode < 0:
+        if done.returncode and not done.stderr:  # the system ended it
             raise self._unusable(f"it exceeds {CPU_S} s of CPU time or its memory limit")
         if done.returncode:
             raise self._unusable(done.stderr.decode(errors="replace").strip().rpartition("\n")[2])

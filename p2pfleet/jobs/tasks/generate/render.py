@@ -11,12 +11,13 @@ import json
 import re
 import sys
 import time
-from contextlib import suppress
 from typing import Any, NoReturn
 
 from jinja2 import Template, TemplateError
 from jinja2.exceptions import SecurityError
 from jinja2.sandbox import ImmutableSandboxedEnvironment
+
+from p2pfleet.system.processes import limit_self
 
 # A tag of transformers that marks text for training and adds none.
 _MARK = re.compile(r"(\{%[-+]?\s*)(end)?generation(\s*[-+]?%\})")
@@ -24,16 +25,6 @@ _MARK = re.compile(r"(\{%[-+]?\s*)(end)?generation(\s*[-+]?%\})")
 
 class _TooLong(Exception):
     pass
-
-
-def _limit(cpu_s: int, memory_bytes: int) -> None:
-    if sys.platform != "win32":
-        import resource
-
-        limits = {resource.RLIMIT_CORE: 0, resource.RLIMIT_CPU: cpu_s}
-        for kind, value in {**limits, resource.RLIMIT_AS: memory_bytes}.items():
-            with suppress(OSError, ValueError):  # already lower, or unsupported as on macOS
-                resource.setrlimit(kind, (value, value))
 
 
 def _refuse(message: object) -> NoReturn:
@@ -77,7 +68,7 @@ def _answer(value: object) -> None:
 def main() -> None:
     """Answer standard input on standard output."""
     settings = json.loads(sys.stdin.readline())
-    _limit(settings["cpu_s"], settings["memory_bytes"])
+    limit_self(settings["memory_bytes"], settings["cpu_s"])
     try:
         template = _compile(settings["template"])
         for line in sys.stdin:

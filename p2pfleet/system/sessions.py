@@ -1,18 +1,23 @@
 """Track and stop processes that outlive the command that started them.
 
 Process ids are reused, so a process is signalled only if its id, start time and boot id all match.
+On Windows, which has no sessions, the descendants of a process stand for its session.
 """
 
 from __future__ import annotations
 
 import os
 import signal
+import sys
 import time
 from collections.abc import Callable, Iterable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 
 import msgspec
+
+from p2pfleet.system.signals import KILL, send
 
 _PROC = Path("/proc")
 _LOOK_EVERY_S = 0.05
@@ -20,7 +25,7 @@ _DEAD = ("Z", "X", "x")
 
 
 class ProcessName(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One process, for good: its number, its start (clock ticks after the boot), and the boot."""
+    """One process, for good: its number, its start (on Linux, ticks after the boot), and the boot."""
 
     pid: int
     started: int
@@ -58,55 +63,48 @@ def stop_processes(
     """
     running = [process for process in processes if _signal(process, signal.SIGTERM)]
     all_of_them = list(running)
-    running = _wait(running, timeout_s)
+    running = wait_for(running, timeout_s)
     killed = len(running)
     if killed and note is not None:
         note(f"{killed} did not stop in {timeout_s:.0f} s and are killed")
     for process in running:
-        _signal(process, signal.SIGKILL)
-    _wait(running, timeout_s)
+        _signal(process, KILL)
+    wait_for(running, timeout_s)
     for process in all_of_them:
         _kill_session(process)
     return killed
 
 
-def signal_session(leader: ProcessName, number: signal.Signals) -> bool:
+def signal_session(leader: ProcessName, number: int) -> bool:
     """Signal a process that leads a session, and everybody in it; ``False`` if it is gone."""
+    before = _session(leader) if sys.platform == "win32" and is_alive(leader) else []
     if not _signal(leader, number):
         return False
-    for pid in _session(leader):
+    for pid in before or _session(leader):
         if pid != leader.pid:
             with suppress(ProcessLookupError, PermissionError):
-                os.kill(pid, number)
+                send(pid, number)
     return True
 
 
-def _signal(process: ProcessName, number: signal.Signals) -> bool:
+def _signal(process: ProcessName, number: int) -> bool:
     """Signal this very process; ``False`` if it is gone."""
-    try:
-        # The descriptor stays with the process that it was opened for, so that the check and the
-        # signal cannot mean two different ones.
-        descriptor = os.pidfd_open(process.pid)
-    except ProcessLookupError:
-        return False
-    except OSError:  # a kernel older than 5.3
-        descriptor = -1
-    try:
-        if not is_alive(process):
-            return False
-        if descriptor >= 0:
-            signal.pidfd_send_signal(descriptor, number)
-        else:
-            os.kill(process.pid, number)
-    except ProcessLookupError:
-        return False
-    finally:
-        if descriptor >= 0:
-            os.close(descriptor)
-    return True
+    with suppress(ProcessLookupError), ExitStack() as stack:
+        deliver = partial(send, process.pid)
+        if sys.platform == "linux":
+            # The descriptor stays with the process that it was opened for, so that the check and
+            # the signal cannot mean two different ones. Kernels before 5.3 have none.
+            with suppress(OSError):
+                descriptor = os.pidfd_open(process.pid)
+                stack.callback(os.close, descriptor)
+                deliver = partial(signal.pidfd_send_signal, descriptor)
+        if is_alive(process):
+            deliver(number)
+            return True
+    return False
 
 
-def _wait(processes: list[ProcessName], timeout_s: float) -> list[ProcessName]:
+def wait_for(processes: list[ProcessName], timeout_s: float) -> list[ProcessName]:
     """Those that still run when all have ended or ``timeout_s`` is over."""
     deadline = time.monotonic() + timeout_s
     while running := [process for process in processes if is_alive(process)]:
@@ -126,36 +124,44 @@ def _kill_session(leader: ProcessName) -> None:
         return
     for pid in _session(leader):
         with suppress(ProcessLookupError, PermissionError):
-            os.kill(pid, signal.SIGKILL)
+            send(pid, KILL)
 
 
 def _session(leader: ProcessName) -> list[int]:
     """Who is in a session."""
-    found = []
-    for entry in _PROC.iterdir():
-        if entry.name.isdigit():
-            stat = _stat(int(entry.name))
-            if stat is not None and stat.session == leader.pid and stat.state not in _DEAD:
-                found.append(int(entry.name))
-    return found
+    import psutil
+
+    if sys.platform == "win32":
+        with suppress(psutil.Error):
+            return [child.pid for child in psutil.Process(leader.pid).children(recursive=True)]
+        return []
+    else:
+        stats = ((pid, _stat(pid)) for pid in psutil.pids())
+        return [pid for pid, s in stats if s and s.session == leader.pid and s.state not in _DEAD]
 
 
 def boot_id() -> str:
-    """What tells this start of the machine from others; empty where the system does not say."""
-    try:
-        return (_PROC / "sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
-    except OSError:
-        return ""
+    """What tells this start of the machine from others; empty where start times do that."""
+    if sys.platform == "linux":
+        with suppress(OSError):
+            return (_PROC / "sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+    return ""
 
 
 def _stat(pid: int) -> _Stat | None:
-    try:
-        text = (_PROC / str(pid) / "stat").read_text(encoding="utf-8", errors="replace")
-    except OSError:
-        return None
-    # The second field is the program's name in brackets, and may hold anything, brackets too.
-    fields = text.rpartition(")")[2].split()
-    try:
-        return _Stat(fields[0], int(fields[3]), int(fields[19]))
-    except (IndexError, ValueError):
-        return None
+    if sys.platform == "linux":
+        with suppress(OSError, IndexError, ValueError):
+            text = (_PROC / str(pid) / "stat").read_text(encoding="utf-8", errors="replace")
+            # The second field is the program's name in brackets, and may hold brackets too.
+            fields = text.rpartition(")")[2].split()
+            return _Stat(fields[0], int(fields[3]), int(fields[19]))
+    else:
+        import psutil
+
+        with suppress(OSError, ValueError, psutil.Error):
+            process, session = psutil.Process(pid), 0
+            if sys.platform != "win32":
+                session = os.getsid(pid)
+            state = "Z" if process.status() == psutil.STATUS_ZOMBIE else "R"
+            return _Stat(state, session, round(process.create_time() * 1000))
+    return None

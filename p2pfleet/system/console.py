@@ -1,0 +1,82 @@
+"""The command line and the terminal: arguments, quoting, encodings and standard input."""
+
+from __future__ import annotations
+
+import glob
+import io
+import os
+import re
+import shlex
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+
+def quote(word: str | Path) -> str:
+    """Return ``word`` as one argument of a command that the user types on this system."""
+    return quote_for_windows(str(word)) if sys.platform == "win32" else shlex.quote(str(word))
+
+
+def quote_for_windows(word: str) -> str:
+    """Quote for both cmd and PowerShell. A word that either would expand suits PowerShell only."""
+    if re.fullmatch(r"[\w+=:./\\-]+", word, re.ASCII):
+        return word
+    if not re.search(r"""[$`%!"“”„]|\\$""", word):
+        return f'"{word}"'
+    return "'" + re.sub(r"(['‘’‚‛])", r"\1\1", word) + "'"
+
+
+def arguments() -> list[str]:
+    """Return this program's arguments. Windows leaves ``~`` and wildcards to the program."""
+    return expanded(sys.argv[1:]) if sys.platform == "win32" else sys.argv[1:]
+
+
+def expanded(words: Sequence[str]) -> list[str]:
+    """Expand a leading ``~``, and each word with ``*`` or ``?`` that matches files."""
+    found: list[str] = []
+    for given in words:
+        word = os.path.expanduser(given) if re.match(r"~([\\/]|$)", given) else given
+        is_pattern = re.search(r"[*?]", word) and "://" not in word
+        found += (is_pattern and sorted(glob.glob(word.replace("[", "[[]")))) or [word]
+    return found
+
+
+def escape_unprintable_output() -> None:
+    """Print a character that the output's encoding lacks as an escape, instead of failing."""
+    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding.lower() != "utf-8":
+        sys.stdout.reconfigure(errors="backslashreplace")
+
+
+def has_screen() -> bool:
+    """Whether a browser with a window can be opened."""
+    screens = ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER")
+    return sys.platform != "linux" or any(map(os.environ.get, screens))
+
+
+def wait_for_end_of_input() -> None:
+    """Block until the parent closes the pipe that is standard input, or ends."""
+    if sys.platform == "win32":
+        import _winapi
+        import msvcrt
+        from contextlib import suppress
+
+        # A pending read would block every library that looks at the handle while it loads.
+        with suppress(OSError):
+            while True:
+                _winapi.PeekNamedPipe(msvcrt.get_osfhandle(0))
+                time.sleep(0.2)
+    else:
+        while os.read(0, 4096):
+            pass
+
+
+async def read_line() -> bytes:
+    """Return a line from the terminal without blocking trio; empty at the end of the input."""
+    import trio
+
+    if sys.platform == "win32":
+        return await trio.to_thread.run_sync(os.read, 0, 4096, abandon_on_cancel=True)
+    # A blocking read would miss a signal that arrives just before it starts.
+    await trio.lowlevel.wait_readable(sys.stdin)
+    return os.read(sys.stdin.fileno(), 4096)

@@ -1,0 +1,154 @@
+"""Start, limit and end processes."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from contextlib import suppress
+from functools import cache
+from typing import Any, Final
+
+if sys.platform == "win32":
+    _FLAGS = subprocess.CREATE_NEW_PROCESS_GROUP | subprocess.CREATE_NO_WINDOW
+    DETACHED: Final[dict[str, Any]] = {"creationflags": _FLAGS}
+    OWN_GROUP: Final[dict[str, Any]] = {"creationflags": subprocess.CREATE_NEW_PROCESS_GROUP}
+    BARE_PYTHON: Final[str] = getattr(sys, "_base_executable", sys.executable)
+    VENV_PYTHON: Final = "Scripts/python.exe"
+    _NEEDED = ("SYSTEMROOT", "TEMP", "TMP")
+else:
+    DETACHED: Final[dict[str, Any]] = {"start_new_session": True}
+    """Arguments of ``Popen`` for a child without the terminal, its Ctrl-C, or a window."""
+    OWN_GROUP: Final[dict[str, Any]] = {"process_group": 0}
+    """The same for a child that writes to the terminal."""
+    BARE_PYTHON: Final[str] = sys.executable
+    """For a child that needs no site packages. On Windows, a venv's would be a second process."""
+    VENV_PYTHON: Final = "bin/python"
+    _NEEDED = ()
+
+_M_ARENA_MAX: Final = -8  # malloc.h
+
+
+def needed_environment() -> dict[str, str]:
+    """Return the variables without which Python does not start on this system."""
+    return {name: os.environ[name] for name in _NEEDED if name in os.environ}
+
+
+def is_root() -> bool:
+    """Whether this process runs as root. Windows has none."""
+    if sys.platform == "win32":
+        return False
+    return os.geteuid() == 0
+
+
+def alive(pid: int) -> bool:
+    """Whether a process has this id."""
+    import psutil
+
+    try:
+        return bool(psutil.pid_exists(pid))
+    except OverflowError:
+        return True
+
+
+def lower_priority(pid: int, niceness: int = 19) -> None:
+    """Let other programs go before a process and its later children. It is never raised."""
+    if sys.platform == "win32":
+        import psutil
+
+        classes = psutil.BELOW_NORMAL_PRIORITY_CLASS, psutil.IDLE_PRIORITY_CLASS
+        with suppress(psutil.Error):
+            if niceness > 0:
+                psutil.Process(pid).nice(classes[niceness > 10])
+    else:
+        with suppress(OSError):
+            os.setpriority(
+                os.PRIO_PROCESS, pid, max(niceness, os.getpriority(os.PRIO_PROCESS, pid))
+            )
+
+
+def kill_tree(pid: int) -> None:
+    """Kill a child that was started ``DETACHED``, and all that it started."""
+    if sys.platform == "win32":
+        import psutil
+
+        with suppress(psutil.Error):
+            leader = psutil.Process(pid)
+            for process in (leader, *leader.children(recursive=True)):
+                with suppress(psutil.Error):
+                    process.kill()
+    else:
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(pid, 9)
+
+
+def end_with_parent(pid: int) -> None:
+    """On Windows, kill a child and its later children when this process ends, however it ends.
+
+    Other systems have no such call, so a child must also watch a pipe to its parent.
+    """
+    if sys.platform == "win32":
+        import win32api
+        import win32con
+        import win32job
+
+        from p2pfleet.system.windows import os_errors
+
+        with suppress(OSError), os_errors():  # it may have ended already
+            rights = win32con.PROCESS_SET_QUOTA | win32con.PROCESS_TERMINATE
+            job = _job(win32job.JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE)
+            win32job.AssignProcessToJobObject(job, win32api.OpenProcess(rights, False, pid))
+
+
+def limit_self(memory_bytes: int, cpu_s: int = 0) -> None:
+    """Limit this process's memory and processor time. macOS may not enforce the first."""
+    if sys.platform == "win32":
+        import win32api
+        import win32job
+
+        from p2pfleet.system.windows import os_errors
+
+        flags = win32job.JOB_OBJECT_LIMIT_PROCESS_MEMORY
+        flags |= win32job.JOB_OBJECT_LIMIT_DIE_ON_UNHANDLED_EXCEPTION
+        flags |= win32job.JOB_OBJECT_LIMIT_PROCESS_TIME * bool(cpu_s)
+        with suppress(OSError), os_errors():
+            job = _job(flags, memory_bytes, cpu_s)
+            win32job.AssignProcessToJobObject(job, win32api.GetCurrentProcess())
+    else:
+        import resource
+
+        limits = {resource.RLIMIT_CORE: 0, resource.RLIMIT_AS: memory_bytes}
+        for kind, value in (limits | ({resource.RLIMIT_CPU: cpu_s} if cpu_s else {})).items():
+            with suppress(OSError, ValueError):  # it is lower already, or not supported
+                resource.setrlimit(kind, (value, value))
+
+
+if sys.platform == "win32":
+
+    @cache
+    def _job(flags: int, memory_bytes: int = 0, cpu_s: int = 0) -> Any:
+        """Return a job object with these limits. The cache keeps its handle open."""
+        import win32job
+
+        jobs: Any = win32job
+        job, kind = jobs.CreateJobObject(None, ""), jobs.JobObjectExtendedLimitInformation
+        limits = jobs.QueryInformationJobObject(job, kind)
+        limits["BasicLimitInformation"] |= {
+            "LimitFlags": flags,
+            "PerProcessUserTimeLimit": cpu_s * 10_000_000,
+        }
+        jobs.SetInformationJobObject(job, kind, limits | {"ProcessMemoryLimit": memory_bytes})
+        return job
+
+
+def use_few_arenas() -> None:
+    """Limit glibc to two malloc arenas instead of eight per core.
+
+    Blocking work runs in any free thread, so every arena would grow to the largest allocation.
+    """
+    if sys.platform == "linux":
+        import ctypes
+
+        mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+        if mallopt is not None:
+            mallopt(_M_ARENA_MAX, 2)
