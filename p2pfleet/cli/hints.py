@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import os
 import re
-import shlex
 from pathlib import Path
 
 from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.node.data_dir import DataDir, folder_option
+from p2pfleet.system.console import quote
 
 FOLDER_COMMANDS = (
     "agreement accept", "agreement withdraw", "agreement", "config check", "doctor", "energy",
@@ -38,7 +38,7 @@ def command(place: DataDir | None, *words: str | Path) -> str:
         f"./{word}" if isinstance(word, Path) and str(word).startswith("-") else str(word)
         for word in words
     ]
-    return shlex.join(["p2pfleet", *texts]) + "".join(_options(place).values())
+    return " ".join(map(quote, ["p2pfleet", *texts])) + "".join(_options(place).values())
 
 
 def with_place(text: str, place: DataDir | None) -> str:
@@ -68,5 +68,5 @@ def _options(place: DataDir | None) -> dict[str, str]:
         return {}
     options = {"--data-dir": folder_option(folder)}
     if place.network is not None and not os.path.exists(folder / NETWORK_FILE):
-        options["--network"] = f" --network {shlex.quote(str(place.network.absolute()))}"
+        options["--network"] = f" --network {quote(place.network.absolute())}"
     return options

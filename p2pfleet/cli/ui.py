@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shlex
 import sys
 import threading
 import time
@@ -20,7 +19,7 @@ from p2pfleet.core.errors import usage_error
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.projects import has_project
 from p2pfleet.node.signals import Interruptions
-from p2pfleet.system.console import has_screen
+from p2pfleet.system.console import has_screen, quote
 
 if TYPE_CHECKING:
     from p2pfleet.ui.fleet import Fleet
@@ -103,7 +102,7 @@ def _fleet(output: Output, place: DataDir, directory: Path | None) -> Fleet:
     if not testnet.nodes:
         raise usage_error(
             f"there is no testnet in {testnet.directory}.",
-            f"Start one: p2pfleet testnet up --dir {shlex.quote(str(testnet.directory))}",
+            f"Start one: p2pfleet testnet up --dir {quote(testnet.directory)}",
         )
     if place.data_dir is None and any(node.publisher for node in testnet.nodes):
         return Fleet(None, testnet)

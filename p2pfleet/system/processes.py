@@ -24,7 +24,7 @@ else:
     BARE_PYTHON: Final[str] = sys.executable
     """For a child that needs no site packages. On Windows, a venv's would be a second process."""
     VENV_PYTHON: Final = "bin/python"
-    _NEEDED = ()
+    _NEEDED: tuple[str, ...] = ()
 
 _M_ARENA_MAX: Final = -8  # malloc.h
 

@@ -25,7 +25,7 @@ _DEAD = ("Z", "X", "x")
 
 
 class ProcessName(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One process, for good: its number, its start (on Linux, ticks after the boot), and the boot."""
+    """One process: its id, its start time (on Linux, in ticks after the boot), and the boot."""
 
     pid: int
     started: int

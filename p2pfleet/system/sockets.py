@@ -27,4 +27,5 @@ def tcp_info(sock: Any, size: int) -> bytes | None:
     """Return the start of Linux's ``struct tcp_info``; ``None`` elsewhere. Raises OSError."""
     if sys.platform == "linux":
         return bytes(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, size))
-    return None
+    else:
+        return None

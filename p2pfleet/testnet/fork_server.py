@@ -22,6 +22,7 @@ import sys
 import tempfile
 import threading
 import time
+import weakref
 from collections.abc import Mapping, Sequence
 from typing import IO, Final
 
@@ -147,6 +148,7 @@ class ForkServer:
                 **DETACHED,
             )
             OTHER_NODES.add(child.pid)
+            weakref.finalize(child, OTHER_NODES.discard, child.pid)
             return child
         order = _Order(tuple(command), os.path.abspath(folder), dict(os.environ))
         stdin: IO[bytes] | None = None

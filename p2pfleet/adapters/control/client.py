@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import socket
 import time
 from pathlib import Path
@@ -14,6 +13,7 @@ from p2pfleet import __version__
 from p2pfleet.adapters.control.socket_path import MAX_LINE_BYTES, SOCKET_NAME
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error, uses_keywords
 from p2pfleet.system import channel
+from p2pfleet.system.console import quote
 
 CALL_S = 600.0
 SILENCE_S = 2.0
@@ -90,7 +90,7 @@ class ControlClient:
         except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError) as error:
             raise P2pfleetError(
                 f"No node is running in {self._data_dir}.",
-                f"Start one with: p2pfleet run --data-dir {shlex.quote(str(self._data_dir))}",
+                f"Start one with: p2pfleet run --data-dir {quote(self._data_dir)}",
                 ExitCode.NO_NODE,
             ) from error
         except (TimeoutError, BlockingIOError) as error:  # the second: its backlog is full

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
+from p2pfleet.system.console import quote
 
 DEFAULT_FILES = ("onnx/model.onnx", "model.onnx")
 SAFETENSORS = ("model.safetensors", "model.safetensors.index.json")
@@ -78,7 +78,7 @@ class NotOnnx(P2pfleetError):
         super().__init__(
             f"{repository.spec} is not in ONNX format.",
             f"Convert it, then name the new folder as the model: p2pfleet convert "
-            f"{shlex.quote(repository.spec)} {shlex.quote(repository.name + '-onnx')}",
+            f"{quote(repository.spec)} {quote(repository.name + '-onnx')}",
             ExitCode.USAGE,
         )
         self.repository = repository
@@ -101,7 +101,7 @@ def choose_file(repository: Repository) -> str:
     if choices and not any(name in files for name in SAFETENSORS):
         raise usage_error(
             f"{spec} has {len(choices)} ONNX files: {listed(choices)}.",
-            f"Name one, as in {shlex.quote(spec.rstrip('/') + '/' + choices[0])}",
+            f"Name one, as in {quote(spec.rstrip('/') + '/' + choices[0])}",
         )
     check_safetensors(repository)
     raise NotOnnx(repository)

@@ -24,6 +24,7 @@ from p2pfleet.core.model.record import MILLI, Record
 from p2pfleet.core.rules.reputation import score
 from p2pfleet.node.data_dir import join_network, make_folder
 from p2pfleet.node.signals import Interruptions
+from p2pfleet.system import require_linux
 from p2pfleet.testnet.cluster import HERE, PEERS_WANTED, LocalNetwork
 from p2pfleet.testnet.scenarios.condition import Condition
 from p2pfleet.testnet.scenarios.fault_schedule import FaultSchedule
@@ -59,6 +60,7 @@ def run(output: Output, scenario: str, directory: Path | None, keep: bool) -> in
     compared with onnxruntime's, and every certificate is recomputed. Exits with 1 if a condition
     fails. All processes and namespaces are removed at the end, also after an error.
     """
+    require_linux("A scenario of real processes", "Run one in the simulator: p2pfleet sim all")
     plan = load_network_scenario(find_scenario(scenario))
     begin = time.monotonic()
     interruptions = Interruptions()

@@ -7,7 +7,6 @@ data folder with ``VERSION``, not with the text, so rewording does not invalidat
 from __future__ import annotations
 
 import os
-import shlex
 import sys
 import textwrap
 import time
@@ -30,6 +29,8 @@ from p2pfleet.core.rules.energy.metering import cpu_w
 from p2pfleet.node.data_dir import DataDir, folder_option
 from p2pfleet.node.projects import PROJECTS
 from p2pfleet.system import usable_cores, usable_memory
+from p2pfleet.system.console import quote
+from p2pfleet.system.files import give_to_owner_of
 
 if TYPE_CHECKING:
     from p2pfleet.adapters.store import JsonFile
@@ -66,7 +67,7 @@ class Agreement(msgspec.Struct, frozen=True):
 
 def agreement_text(config: NodeConfig) -> list[str]:
     """Return the agreement's lines, with this machine's figures."""
-    folder, where = shlex.quote(str(config.data_dir)), folder_option(config.data_dir)
+    folder, where = quote(config.data_dir), folder_option(config.data_dir)
     memory_mb = config.units_memory_mb + config.browser_mb
     rows = {
         "What runs": "ONNX models and data from people you do not know. They run in a kernel "
@@ -331,10 +332,7 @@ def _file(folder: Path) -> JsonFile[Agreement]:
 def _save(folder: Path, answer: Agreement) -> None:
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     _file(folder).save(answer)
-    owner = folder.stat()
-    if os.geteuid() == 0 and owner.st_uid != 0:
-        # Under sudo, the service's own account must be able to read the answer.
-        os.chown(folder / AGREEMENT_FILE, owner.st_uid, owner.st_gid)
+    give_to_owner_of(folder / AGREEMENT_FILE, folder)  # under sudo, for the service's account
 
 
 def _asks(output: Output) -> bool:
