@@ -39,7 +39,7 @@ _COMMANDS = {
     ),
     "service": (
         "node.service:service",
-        "Run the node in the background and at boot, with systemd.",
+        "Run the node in the background, from boot or login.",
     ),
     "doctor": (
         "doctor.command:doctor",

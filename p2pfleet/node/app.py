@@ -72,7 +72,7 @@ from p2pfleet.runtime.offers import watch_offers
 from p2pfleet.runtime.recording import Recorder
 from p2pfleet.runtime.restore import restore
 from p2pfleet.system import memory_for_own_jobs, usable_cores
-from p2pfleet.system.processes import use_few_arenas
+from p2pfleet.system.processes import lift_open_files_limit, use_few_arenas
 
 STOP_S = 1.5
 
@@ -132,6 +132,7 @@ async def open_node(
         )
     configs = project_configs(config) if projects else [config]
     use_few_arenas()
+    lift_open_files_limit()
     async with AsyncExitStack() as stack:
         folders = [await stack.enter_async_context(_open_folder(one)) for one in configs]
         packs = [one.packs for one in folders]

@@ -34,6 +34,7 @@ from p2pfleet.node.own_machines import OwnMachines
 from p2pfleet.node.project_keeper import ProjectKeeper
 from p2pfleet.node.receipts import credit_view, export_receipts
 from p2pfleet.node.rpc import rpc
+from p2pfleet.node.telemetry_setup import heat_warning
 from p2pfleet.node.work_filter import FilterChange, WorkFilter
 from p2pfleet.ports.sandbox import SandboxReport
 from p2pfleet.runtime.clock import SystemClock
@@ -111,6 +112,7 @@ class NodeService:
         node, process = self.driver.node, psutil.Process()
         ended = Counter(job.state for job in node.ended.values() if job.state != REMOVED)
         resume_ms = self.machine.controller.decision.resume_ms
+        heard_s = self.machine.controller.heard_s()
         return {
             "peer": peer_text(node.me),
             "network": {
@@ -136,8 +138,9 @@ class NodeService:
             "reason": self._idle_reason(),
             "resumes_ms": None if resume_ms is None else max(0, resume_ms - self.clock.wall_ms()),
             "energy": energy_view(self.machine.controller),
-            "heard_s": self.machine.controller.heard_s(),
+            "heard_s": heard_s,
             "readings": self.machine.controller.readings(),
+            "heat_warning": "" if "cpu_celsius" in heard_s else " ".join(heat_warning(config)),
             "meter": self.machine.metering.meter.method,
             "peers": len(node.membership.present()),
             "works_on": works_on(node),

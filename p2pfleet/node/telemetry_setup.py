@@ -245,12 +245,30 @@ def unheard(config: NodeConfig) -> list[str]:
     ]
 
 
+def unreadable(config: NodeConfig) -> list[tuple[str, str]]:
+    """Return the fault and the remedy for each limit whose sensor this machine cannot read now."""
+    others = [one for one in config.sources if not isinstance(one, MachineSource)]
+    if any(isinstance(source, ReplaySource) for source in others):
+        return []
+    machine = MachineTelemetry(MachineSource(), own_cpu_s)
+    silent = {name for name, value in machine.look().items() if value is None}
+    return [
+        (
+            f"energy.{preference} keeps the node paused, because it cannot read "
+            f"{' or '.join(names)} here. {machine.state.trouble}",
+            f"Switch the limit off in node.toml, or add a [[telemetry]] source for {names[0]}.",
+        )
+        for preference, names in lacking(config.energy)
+        if set(names) <= silent.difference(*map(tells, others))
+    ]
+
+
 def heat_warning(config: NodeConfig) -> list[str]:
     """Say what a heat limit does on a machine without a sensor for it; nothing if it has one."""
     told = (tells(one) for one in config.sources if not isinstance(one, MachineSource))
     if config.energy.max_cpu_celsius is None or any("cpu_celsius" in one for one in told):
         return []
-    if cpu_heat() is not None:
+    if any(isinstance(one, ReplaySource) for one in config.sources) or cpu_heat() is not None:
         return []
     if config.energy.run_without_cpu_sensor:
         return ["The node can read no temperature sensor here, so the heat limit has no effect."]

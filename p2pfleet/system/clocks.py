@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import ctypes
 import sys
 import time
 
+_TIME_ERROR = 5  # linux/timex.h
+
 if sys.platform == "win32":
-    import ctypes
 
     def elapsed_ns() -> int:
         """Read a monotonic clock that counts through sleep."""
@@ -39,3 +41,11 @@ else:
     def reload_time_zone() -> None:
         """Make local times follow a change of the machine's time zone."""
         time.tzset()
+
+
+def synchronised() -> bool | None:
+    """Return whether a time service keeps the clock right; ``None`` if unknown, as off Linux."""
+    state = -1
+    if sys.platform == "linux" and hasattr(library := ctypes.CDLL(None), "adjtimex"):
+        state = library.adjtimex(ctypes.create_string_buffer(512))  # of zeros: changes nothing
+    return None if state < 0 else state != _TIME_ERROR

@@ -41,6 +41,9 @@ class TrackedTime:
         """Return the seconds so far. The result never falls."""
         with self._lock:
             running = set(_descendants(os.getpid()))
+            for orphan in self._members.keys() - running:  # a browser may outlive its launcher
+                with suppress(psutil.Error):
+                    running.update(orphan.children(recursive=True))
             for process in running - self._members.keys():
                 with suppress(psutil.Error):
                     self._members[process] = (_reader(process), 0.0)

@@ -164,6 +164,15 @@ def locked(folder: Path, wait: bool = True) -> Iterator[None]:
             yield
 
 
+def try_writing(folder: Path) -> None:
+    """Create a file in ``folder`` and delete it. Raises :class:`OSError`."""
+    if sys.platform == "win32":  # where tempfile answers a refusal by trying other names for hours
+        name = folder / f"tmp{os.urandom(8).hex()}"
+        os.close(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_TEMPORARY))
+    else:
+        tempfile.TemporaryFile(dir=folder).close()
+
+
 def make_private_folder(folder: Path) -> None:
     """Create a folder for its owner only. One that exists stays as it is."""
     if sys.platform == "win32":

@@ -9,6 +9,8 @@ from contextlib import suppress
 from functools import cache
 from typing import Any, Final
 
+from p2pfleet.system import allow_open_files
+
 if sys.platform == "win32":
     _FLAGS = subprocess.CREATE_NEW_PROCESS_GROUP | subprocess.CREATE_NO_WINDOW
     DETACHED: Final[dict[str, Any]] = {"creationflags": _FLAGS}
@@ -26,6 +28,7 @@ else:
     VENV_PYTHON: Final = "bin/python"
     _NEEDED: tuple[str, ...] = ()
 
+_MAC_OPEN_FILES: Final = 4096
 _M_ARENA_MAX: Final = -8  # malloc.h
 
 
@@ -139,6 +142,29 @@ if sys.platform == "win32":
         }
         jobs.SetInformationJobObject(job, kind, limits | {"ProcessMemoryLimit": memory_bytes})
         return job
+
+
+def lift_open_files_limit() -> None:
+    """On macOS, raise the default limit of 256 open files, which is too low for a node."""
+    if sys.platform == "darwin":
+        allow_open_files(_MAC_OPEN_FILES)
+
+
+def open_files_limit(pid: int = 0) -> int | None:
+    """Return how many files and sockets a node (0: one started here) may hold; ``None``: any."""
+    most = None
+    if sys.platform != "win32":
+        import resource
+
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        if sys.platform == "darwin":
+            soft = max(soft, min(hard, _MAC_OPEN_FILES))
+        elif pid:
+            with suppress(OSError, ValueError, IndexError), open(f"/proc/{pid}/limits") as file:
+                text = file.read().partition("Max open files")[2].split()[0]
+                soft = resource.RLIM_INFINITY if text == "unlimited" else int(text)
+        most = None if soft == resource.RLIM_INFINITY else soft
+    return most
 
 
 def use_few_arenas() -> None:

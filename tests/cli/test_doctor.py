@@ -11,7 +11,6 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import msgspec
@@ -31,6 +30,7 @@ from p2pfleet.core.model.network import SignedRequirement
 from p2pfleet.node.app import open_node
 from p2pfleet.node.telemetry_setup import read_sources
 from p2pfleet.node.work_filter import WORK_FILE
+from p2pfleet.system import readings
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import FakeNode, serving
 
@@ -145,6 +145,20 @@ def test_a_grant_that_the_disk_does_not_have_is_a_warning_and_a_full_disk_a_prob
     for free_mb, level in ((5000, "ok"), (900, "warning"), (100, "problem")):
         monkeypatch.setattr(shutil, "disk_usage", lambda _, free=free_mb: Usage(free * 2**20))
         assert machine.disk(examined).level == level
+
+
+def test_a_reading_that_the_system_lacks_is_named_before_the_first_start(
+    invoke: Invoke, home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(readings, "KERNEL_FILES", False)
+    monkeypatch.setattr(readings, "connection", lambda: readings.Connection("wifi", None))
+    invoke("init")
+    default = (home / "node.toml").read_text()
+    (found,) = sensors.sensors(patient(home, default))
+    assert (found.level, "heat limit has no effect" in found.seen) == ("ok", True)
+    for limit in ("metered_daily_mb", "max_cpu_celsius"):
+        (found,) = sensors.sensors(patient(home, f"{NO_LIMITS}\n{limit} = 70\n"))
+        assert (found.level, f"{limit} keeps the node paused" in found.seen) == ("warning", True)
 
 
 def test_few_file_descriptors_are_told_of_the_process_that_runs(
@@ -322,10 +336,10 @@ def test_a_port_in_use_and_a_held_folder_are_problems(used: Path) -> None:
 def test_a_read_only_folder_makes_it_fail(
     invoke: Invoke, used: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def refuse(**_: Any) -> None:
+    def refuse(_: Path) -> None:
         raise OSError(errno.EROFS, "Read-only file system")
 
-    monkeypatch.setattr(start, "tempfile", SimpleNamespace(TemporaryFile=refuse))
+    monkeypatch.setattr(start, "try_writing", refuse)
     found = document(invoke("doctor", "--json"))
     assert (found["fit"], levels(found)["start"]) == (False, "problem")
     assert "Mount it for writing" in advice(found, "start")

@@ -84,15 +84,15 @@ class MachineTelemetry:
     async def run(self, listener: Listener) -> NoReturn:
         """Look every ``every_s`` until cancelled."""
         while True:
-            said = await trio.to_thread.run_sync(self._look)
+            said = await trio.to_thread.run_sync(self.look)
             for name, value in said.items():
                 if value is not None:
                     self._told.add(name)
                 listener.say(name, value)
             await trio.sleep(self._source.every_s)
 
-    def _look(self) -> Said:
-        """Everything once; in a thread, for files of batteries take their time."""
+    def look(self) -> Said:
+        """Read every sensor once. This blocks, because a battery's files are slow."""
         unknown: list[str] = []
         said = self._battery()
         heat = cpu_heat(self._places.sys)

@@ -6,6 +6,7 @@ The files stay on this machine.
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 import re
@@ -24,6 +25,7 @@ from p2pfleet.adapters.telemetry.recorded_lines import (
     encoded,
 )
 from p2pfleet.core.model.energy import KINDS, Plan, Source, Stretch, Tariff
+from p2pfleet.system.files import open_file
 
 _log = logging.getLogger(__name__)
 
@@ -187,8 +189,9 @@ class Recording:
             days.pop(0).unlink(missing_ok=True)
         if total > MAX_BYTES:
             return
-        flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
-        descriptor = os.open(path, flags, 0o600)
+        if path.is_symlink():
+            raise OSError(errno.ELOOP, f"{path.name} is a link")
+        descriptor = open_file(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
         try:
             size = os.fstat(descriptor).st_size
             # Whole lines or none: a disk that is full takes a part.

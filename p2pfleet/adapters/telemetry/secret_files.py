@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import codecs
 import os
 import stat
 from pathlib import Path
 
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.system import files
 
 MAX_SECRET_BYTES = 4096
 
@@ -33,13 +35,14 @@ def read_secret(path: str, what: str) -> Secret:
     place = Path(path).expanduser()
     advice = f"Put only {what} in that file, and make it readable only by the node's user."
     try:
-        descriptor = os.open(place, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
-        with os.fdopen(descriptor, "rb") as file:
-            about = os.fstat(file.fileno())
-            if not stat.S_ISREG(about.st_mode):
+        with files.open_to_read(place) as file:
+            if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
                 raise P2pfleetError(f"{place} is not a file.", advice)
             content = file.read(MAX_SECRET_BYTES + 1)
-        value = content.decode().strip("\r\n")
+        # Windows PowerShell's > writes UTF-16, and Notepad may write a byte order mark.
+        wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+        value = content.decode("utf-16" if wide else "utf-8-sig").strip("\r\n")
+        exposed = files.exposure(place)
     except OSError as error:
         trouble = f"{what} cannot be read from {place}: {error.strerror}."
         raise P2pfleetError(trouble, advice) from None
@@ -47,6 +50,6 @@ def read_secret(path: str, what: str) -> Secret:
         raise P2pfleetError(f"{place} is not text.", advice) from None
     if not value or len(content) > MAX_SECRET_BYTES or any(ord(one) < 32 for one in value):
         raise P2pfleetError(f"{place} does not hold one line of text.", advice)
-    if about.st_mode & 0o077:
-        return Secret(value, f"Others can read {place}.", f"Run: chmod 600 {place}")
+    if exposed:
+        return Secret(value, f"Others can read {place}.", f"Run: {files.restrict_command(place)}")
     return Secret(value)

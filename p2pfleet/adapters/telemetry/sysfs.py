@@ -5,13 +5,15 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+from p2pfleet.system.files import open_file
+
 MAX_BYTES = 64 * 1024
 
 
 def text(path: Path) -> str:
     """What a file holds, without white space around it; empty if it cannot be read."""
     try:
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
+        descriptor = open_file(path, os.O_RDONLY)
     except (OSError, ValueError):
         return ""
     try:

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
 import platform
 import re
-import stat
 from importlib.metadata import PackageNotFoundError, requires, version
 from pathlib import Path
 
@@ -16,6 +14,9 @@ from p2pfleet.cli.node.agreement import may_start
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.rules.consent import version_at_least
 from p2pfleet.node.data_dir import folder_option
+from p2pfleet.system import files
+from p2pfleet.system.console import quote
+from p2pfleet.system.processes import is_root
 
 IDENTITY_FILE = "identity.key"
 _PIN = re.compile(r"\s*libp2p(?:\[[^]]*\])?\s*==\s*([0-9.]+)")
@@ -81,7 +82,8 @@ def folder(context: CheckContext) -> Finding:
     begin = "It is made when the folder gets a project, or at the node's first start."
     try:
         status = place.stat()
-        if status.st_uid not in (os.geteuid(), 0) and os.geteuid() != 0:
+        # Windows reports the owner 0 for every file; there, exposure() covers other owners.
+        if str(status.st_uid) not in (files.user_id(), "0") and not is_root():
             return Finding(
                 name, "problem", f"{place} belongs to another user",
                 "Run this as the user that runs the node.",
@@ -97,8 +99,9 @@ def folder(context: CheckContext) -> Finding:
         if strange is not None:
             return Finding(
                 name, "problem", f"{strange} is not owned by the folder's owner, who cannot use it",
-                f"Run: sudo chown -R --reference={place} {place}/",
+                f"Run: sudo chown -R {status.st_uid}:{status.st_gid} {quote(place)}/",
             )  # fmt: skip
+        exposed = files.exposure(place)
     except FileNotFoundError:
         return Finding(name, "warning", f"{place} does not exist yet", begin)
     except OSError as error:
@@ -106,10 +109,9 @@ def folder(context: CheckContext) -> Finding:
             name, "problem", f"{place} cannot be used: {error.strerror}",
             "Run this as the user that runs the node, or choose another --data-dir.",
         )  # fmt: skip
-    if stat.S_IMODE(status.st_mode) & 0o077:
-        return Finding(
-            name, "warning", f"{place} is accessible to other users", f"Run: chmod 700 {place}"
-        )  # fmt: skip
+    if exposed:
+        advice = f"Run: {files.restrict_command(place)}"
+        return Finding(name, "warning", f"{place} is accessible to other users", advice)
     return Finding(name, "ok", f"{place}, accessible only to its owner")
 
 

@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import ctypes
-import resource
 import shutil
-from pathlib import Path
 
 from p2pfleet.cli.doctor.finding import CheckContext, Finding
 from p2pfleet.config.node_file import DISK_MB
 from p2pfleet.core.model.metering import Method
 from p2pfleet.system import memory_limits_ignored, usable_cores, usable_memory
+from p2pfleet.system.clocks import synchronised
+from p2pfleet.system.processes import open_files_limit
 
 MIB = 2**20
 LEAST_FREE_MB = 200
 FEW_DESCRIPTORS, TOO_FEW_DESCRIPTORS = 1024, 256
-_TIME_ERROR = 5  # linux/timex.h
 _SET_CLOCK = "Run: timedatectl set-ntp true   (or install chrony)."
 
 
@@ -30,24 +28,15 @@ def clock(context: CheckContext) -> Finding:
         return Finding("clock", "problem" if sure else "warning", fault, advice)
     if told.get("ahead_ms") is not None:
         return Finding("clock", "ok", "agrees with the peers' clocks")
-    synchronised = _synchronised()
-    if synchronised is None:
-        return Finding("clock", "unknown", "the system does not report whether it is synchronised")
-    if synchronised:
+    in_step = synchronised()
+    if in_step is None:
+        return Finding("clock", "unknown", "can be compared only while a node has peers")
+    if in_step:
         return Finding("clock", "ok", "synchronised by the system")
     return Finding(
         "clock", "warning",
         "not synchronised; peers ignore a node whose clock is off by two minutes", _SET_CLOCK,
     )  # fmt: skip
-
-
-def _synchronised() -> bool | None:
-    """What the kernel was told by whoever sets its clock; it asks for no privilege."""
-    adjtimex = getattr(ctypes.CDLL(None), "adjtimex", None)
-    if adjtimex is None:
-        return None
-    state = adjtimex(ctypes.create_string_buffer(512))  # of zeros: changes nothing
-    return None if state < 0 else state != _TIME_ERROR
 
 
 def disk(context: CheckContext) -> Finding:
@@ -113,12 +102,9 @@ def _pid(context: CheckContext) -> int:
 def descriptors(context: CheckContext) -> Finding:
     """How many files and connections the node may hold open."""
     status = context.status
-    most = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-    seen = ""
-    if status is not None:
-        most = _limit_of(status["pid"], most)
-        seen = f"; the node holds {status.get('open_files', 'some')}"
-    if most == resource.RLIM_INFINITY:
+    most = open_files_limit(_pid(context))
+    seen = "" if status is None else f"; the node holds {status.get('open_files', 'some')}"
+    if most is None:
         return Finding("open files", "ok", "unlimited")
     seen = f"{most} at a time{seen}"
     if most >= FEW_DESCRIPTORS:
@@ -126,18 +112,8 @@ def descriptors(context: CheckContext) -> Finding:
     return Finding(
         "open files", "warning" if most >= TOO_FEW_DESCRIPTORS else "problem", seen,
         f"Run 'ulimit -n {FEW_DESCRIPTORS}' before p2pfleet, or set LimitNOFILE={FEW_DESCRIPTORS} "
-        "in its service unit.",
+        "in a systemd unit.",
     )  # fmt: skip
-
-
-def _limit_of(process: int, otherwise: int) -> int:
-    """The limit of a process that runs already; a new one may have another."""
-    try:
-        lines = Path(f"/proc/{process}/limits").read_text("ascii").splitlines()
-        text = next(line for line in lines if line.startswith("Max open files")).split()[3]
-        return resource.RLIM_INFINITY if text == "unlimited" else int(text)
-    except (OSError, ValueError, StopIteration, IndexError):
-        return otherwise
 
 
 def meter(context: CheckContext) -> Finding:

@@ -166,5 +166,5 @@ def reachability(context: CheckContext) -> Finding:
         name, "warning",
         "peers cannot dial this node and it has no relay, so it has outbound connections only",
         "Enable UPnP on your router and set upnp = true (node.toml), or set a fixed port in listen "
-        'and forward it, or keep relay = "auto".',
+        'and forward it, or keep relay = "auto". The machine\'s firewall must let the node in too.',
     )  # fmt: skip

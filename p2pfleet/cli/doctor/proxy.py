@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 from urllib.parse import urlsplit
-from urllib.request import getproxies_environment, proxy_bypass
+from urllib.request import getproxies, getproxies_environment, proxy_bypass
 
 import trio
 
@@ -40,15 +40,16 @@ class Proxy(NamedTuple):
 
 
 def configured_proxy() -> Proxy | None:
-    """Return the first usable proxy in the environment's variables."""
-    proxies = getproxies_environment()
+    """Return the first usable proxy in the environment or, off Linux, the system's settings."""
+    proxies, variables = getproxies(), getproxies_environment()
     for kind in ("https", "all", "http"):
         if text := proxies.get(kind):
             with suppress(ValueError):
                 url = urlsplit(text if "://" in text else f"http://{text}")
                 if url.hostname and _HOST.fullmatch(url.hostname):
                     port = url.port or _DEFAULT_PORTS.get(url.scheme, _SOCKS_PORT)
-                    return Proxy(f"{kind}_proxy", url.scheme, url.hostname, port)
+                    source = f"{kind}_proxy" if kind in variables else "the system's settings"
+                    return Proxy(source, url.scheme, url.hostname, port)
     return None
 
 

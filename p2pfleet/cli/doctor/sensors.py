@@ -13,7 +13,7 @@ JUST_S = 20.0
 
 def sensors(context: CheckContext) -> list[Finding]:
     """One finding for the configuration, and one for each source and preference with trouble."""
-    from p2pfleet.node.telemetry_setup import source_name, unheard
+    from p2pfleet.node.telemetry_setup import heat_warning, source_name, unheard, unreadable
 
     config = context.config
     if config is None:
@@ -24,7 +24,11 @@ def sensors(context: CheckContext) -> list[Finding]:
         return lacks
     names = ", ".join(map(source_name, config.sources)) or "local sensors"
     found = _silent(context)
-    return found or [Finding("sensors", "ok", f"{names}; {_ages(context)}")]
+    if context.status is None:
+        found += [Finding("sensors", "warning", *pair) for pair in unreadable(config)]
+    # Otherwise the limit pauses the node, which is among the findings.
+    heat = heat_warning(config) if config.energy.run_without_cpu_sensor else []
+    return found or [Finding("sensors", "ok", ". ".join([f"{names}; {_ages(context)}", *heat]))]
 
 
 def _silent(context: CheckContext) -> list[Finding]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import socket
-import tempfile
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
@@ -26,6 +25,7 @@ from p2pfleet.core.state.volunteer.fair_share import FairShare
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.node.app import check_network_signatures, own_admission
 from p2pfleet.node.work_filter import WorkFilter
+from p2pfleet.system.files import try_writing
 
 _FAMILIES = {"ip4": socket.AF_INET, "ip6": socket.AF_INET6}
 
@@ -63,10 +63,10 @@ async def obstacles(context: CheckContext) -> list[Finding]:
 
 
 def _write(folder: Path) -> None:
-    """Create a nameless file in the folder, or where the folder would be made."""
+    """Create a temporary file in the folder, or where the folder would be made."""
     with os_errors_explained(folder):
         there = next(one for one in (folder, *folder.parents) if one.exists())
-        tempfile.TemporaryFile(dir=there).close()
+        try_writing(there)
 
 
 def _identity(config: NodeConfig) -> None:
@@ -85,7 +85,8 @@ def _listen(address: str) -> None:
     try:
         socket.create_server((host, int(port)), family=_FAMILIES[kind]).close()
     except OSError as error:
+        reason = (error.strerror or str(error)).partition(" (while ")[0]
         raise P2pfleetError(
-            f"cannot listen on {address}: {os.strerror(error.errno or 0)}.",
+            f"cannot listen on {address}: {reason}.",
             "Stop the program that uses the port, or change listen in node.toml.",
         ) from error

@@ -68,6 +68,8 @@ def status(output: Output, place: DataDir) -> None:
         most = "" if traffic["limit_mb"] is None else f" of {traffic['limit_mb']:,.10g}"
         offline = "; offline until midnight" * traffic["offline"]
         lines.append(f"{'traffic':<10}{traffic['used_mb']:,.1f}{most} MB today{offline}")
+    if heat := found.get("heat_warning"):
+        lines.append(f"{'heat':<10}{heat}")
     if tabs := found.get("devices"):
         named = [(one["name"], one) for one in tabs["paired"]]
         lines += [

@@ -164,7 +164,7 @@ def import_(
     if found.exported_ms > time.time_ns() // 10**6:
         raise P2pfleetError(
             "this machine's clock is behind the time at which the identity was exported.",
-            "Set the clock first (timedatectl set-ntp true): new signatures need later timestamps.",
+            "Set the clock first (turn on automatic time): new signatures need later timestamps.",
         )
     peer = peer_of(found.seed)
     network, folder = _network_of(found, place)

@@ -1,4 +1,4 @@
-"""The ``service`` commands: run a node under systemd, for a user or for the system."""
+"""The ``service`` commands: run a node under systemd, or through :mod:`login_service`."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ import platformdirs
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.node.agreement import settle_agreement
 from p2pfleet.cli.node.init import agree_option
+from p2pfleet.cli.node.login_service import login_service
 from p2pfleet.cli.node.systemd_unit import HEADER, STATE_FOLDER, UNIT, folder_setting, unit_text
 from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output, exit_codes
@@ -23,6 +24,8 @@ from p2pfleet.config.node_file import DATA_DIR_VARIABLE, load_config
 from p2pfleet.config.toml_file import write_file
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.node.data_dir import DataDir, folder_option, make_folder
+from p2pfleet.system.files import user_id
+from p2pfleet.system.processes import is_root
 
 SYSTEM_UNITS: Final = Path("/etc/systemd/system")
 _TIMEOUT_S = 120
@@ -31,13 +34,14 @@ _PRIVATE = ("/tmp", "/var/tmp")  # noqa: S108  (a system unit has its own)
 
 _scope = click.option(
     "--system/--user", default=None,
-    help="A system unit, which needs root, or a unit of this user (default: --system for root).",
+    help="On Linux: a system unit, which needs root, or a unit of this user (default: --system "
+    "for root).",
 )  # fmt: skip
 
 
 @click.group()
 def service() -> None:
-    """Run the node in the background and at boot, with systemd."""
+    """Run the node in the background, from boot or login."""
 
 
 @service.command(epilog=exit_codes(ExitCode.DAMAGED))
@@ -50,22 +54,30 @@ def service() -> None:
 def install(
     output: Output, place: DataDir, system: bool | None, only_print: bool, agree: bool
 ) -> None:
-    """Write a systemd unit for the data folder's node, enable it and start it.
+    """Install a service for the data folder's node, and start it.
 
-    A user unit also enables lingering, so that the node runs without a login. A system unit is
-    hardened and runs as the folder's owner, or for /var/lib/p2pfleet under an account of its own.
-    Run the command again after changing slots, memory_mb or total_memory_mb.
+    On Windows this is a task of Task Scheduler, and on macOS a launchd agent. They run the node
+    while you are logged in, and need no administrator.
+
+    On Linux it is a systemd unit. A user unit also enables lingering, so that the node runs without
+    a login. A system unit is hardened and runs as the folder's owner, or for /var/lib/p2pfleet
+    under an account of its own. Run the command again after changing slots, memory_mb or
+    total_memory_mb.
     """
     from p2pfleet.node.telemetry_setup import read_sources
 
+    if login := login_service(system):
+        config = load_config(None, data_dir=place.folder, read_sections=read_sources)
+        login.install(output, config, only_print, agree)
+        return
     system = _is_system(system)
     folder = _system_folder(place) if system else place.folder
     config = load_config(None, data_dir=folder, read_sections=read_sources)
     python = Path(sys.executable)
-    account = _account(folder) if system else None
+    user = _account(folder) if system else None
     if system:
-        _check_visible(python, folder, account)
-    text = unit_text(config, python, system=system, user=account)
+        _check_visible(python, folder, user)
+    text = unit_text(config, python, system=system, user=user)
     file = _unit_file(system)
     document = {"file": str(file), "system": system, "data_dir": str(folder), "unit": text}
     if only_print:
@@ -93,14 +105,14 @@ def install(
     if problem:
         output.note(
             f"The node runs only while you are logged in ({problem}). To run it from boot: "
-            f"sudo loginctl enable-linger {os.getuid()}"
+            f"sudo loginctl enable-linger {user_id()}"
         )
     output.result(
         {**document, "installed": True, "at_boot": not problem},
         [
             f"unit      {file}",
             f"status    p2pfleet status{folder_option(folder)}",
-            f"log       journalctl {'--unit' if system else '--user-unit'} p2pfleet",
+            f"log       {_journal(system)}",
             f"remove    p2pfleet service uninstall {_flag(system)}",
         ],
     )
@@ -111,7 +123,10 @@ def install(
 @common
 @click.pass_obj
 def uninstall(output: Output, system: bool | None) -> None:
-    """Stop the service and remove its unit. The data folder is kept."""
+    """Stop the service and remove it. The data folder is kept."""
+    if login := login_service(system):
+        login.uninstall(output)
+        return
     system = _is_system(system)
     file = _unit_file(system)
     installed = file.exists()
@@ -127,10 +142,38 @@ def uninstall(output: Output, system: bool | None) -> None:
     )
 
 
+@service.command(epilog=exit_codes())
+@_scope
+@common
+@click.pass_obj
+def status(output: Output, system: bool | None) -> None:
+    """Show whether the service is installed and running, and where its log is."""
+    if login := login_service(system):
+        state = login.state()
+    else:
+        system = _is_system(system)
+        file = _unit_file(system)
+        state = {
+            "file": str(file),
+            "system": system,
+            "installed": file.exists(),
+            "running": file.exists() and not _run("systemctl", _flag(system), "is-active", UNIT),
+            "log": _journal(system),
+        }
+    if state["installed"]:
+        how = "running" if state["running"] else "not running. To start it, install it again."
+        lines = [f"service   {how}", f"log       {state['log']}"]
+    else:
+        lines = ["service   not installed. To install it: p2pfleet service install"]
+    output.result(state, lines)
+
+
 def _is_system(chosen: bool | None) -> bool:
-    if sys.platform != "linux":
-        raise usage_error("A service needs Linux with systemd.", "Use 'p2pfleet run'.")
-    return os.geteuid() == 0 if chosen is None else chosen
+    return is_root() if chosen is None else chosen
+
+
+def _journal(system: bool) -> str:
+    return f"journalctl {'--unit' if system else '--user-unit'} p2pfleet"
 
 
 def _flag(system: bool) -> str:
@@ -177,7 +220,7 @@ def _check_visible(python: Path, folder: Path, account: str | None) -> None:
 
 
 def _check_privileges(system: bool) -> None:
-    if system and os.geteuid() != 0:
+    if system and not is_root():
         raise usage_error("A system unit needs root.", "Run the command with sudo, or use --user.")
 
 

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import grp
 import re
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from p2pfleet.config.node_file import DATA_DIR_VARIABLE, NodeConfig
 from p2pfleet.core.errors import usage_error
 from p2pfleet.resources import resource_path
+from p2pfleet.system.login import has_group
 
 UNIT: Final = "p2pfleet.service"
 HEADER: Final = "# Written by 'p2pfleet service install'. Customise it with 'systemctl edit'."
@@ -53,8 +52,8 @@ def unit_text(config: NodeConfig, python: Path, *, system: bool, user: str | Non
     if config.devices.gpu:  # the browser compiles at run time, and opens /dev/dri
         changes["MemoryDenyWriteExecute"] = None
         changes["PrivateDevices"] = "no"
-        with suppress(KeyError):
-            changes["PrivateDevices"] = f"no\nSupplementaryGroups={grp.getgrnam('render').gr_name}"
+        if has_group("render"):
+            changes["PrivateDevices"] = "no\nSupplementaryGroups=render"
     if not system:
         changes["WantedBy"] = "default.target"
     elif user is not None:

@@ -60,6 +60,8 @@ def test_a_user_unit_is_written_started_and_removed(
         "systemctl --user restart p2pfleet.service",
         "loginctl enable-linger",
     ]
+    state = document(invoke("service", "status", "--user", "--json"))
+    assert (state["installed"], state["running"]) == (True, False)
     config = home / "node.toml"
     config.write_text('slots = 4\n[energy]\nbased_on = "none"\n')
     assert invoke("service", "install", "--user").exit_code == 0

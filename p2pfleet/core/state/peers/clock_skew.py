@@ -98,7 +98,7 @@ class ClockSkew(msgspec.Struct):
             effect = "; until then this node and its peers reject each other's messages"
         return (
             f"this machine's clock is {_span(abs(ahead))} {side} its peers': {remedy}"
-            f" (timedatectl set-ntp true){effect}"
+            f" (turn on automatic time; on Linux, timedatectl set-ntp true){effect}"
         )
 
 

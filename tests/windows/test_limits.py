@@ -1,0 +1,57 @@
+"""The owner's limits and the service, in a Windows Python."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from tests.windows import wine
+
+pytestmark = pytest.mark.usefixtures("windows")
+
+READINGS = """
+import json, subprocess, sys, time
+from p2pfleet.adapters.meter import open_meter
+from p2pfleet.adapters.telemetry.machine import MachineSource, MachineTelemetry
+from p2pfleet.adapters.telemetry.tariff_week import zone_of
+from p2pfleet.core.model.energy import DEFAULT_HEAT, HOME
+from p2pfleet.core.rules.energy.missing_sensors import lacking
+from p2pfleet.system import clocks, cpu_time, processes
+import msgspec, psutil
+
+machine = MachineTelemetry(MachineSource(), cpu_time.own_cpu_s)
+began = clocks.elapsed_ns(), clocks.awake_s()
+while "others_cpu_pct" not in (said := machine.look()):
+    time.sleep(0.05)
+with subprocess.Popen([sys.executable, "-Sc", "input()"], stdin=subprocess.PIPE) as child:
+    running = cpu_time.own_cpu_s()
+    processes.lower_priority(child.pid)
+    idle = psutil.Process(child.pid).nice() == psutil.IDLE_PRIORITY_CLASS
+    child.communicate(b"\\n")
+clocks.reload_time_zone()
+time.sleep(0.05)
+known = [name for name, value in said.items() if value is not None]
+print(json.dumps({
+    "known": known,
+    "lacking": lacking(msgspec.structs.replace(HOME, **DEFAULT_HEAT), known),
+    "kept": cpu_time.own_cpu_s() >= running > 0,
+    "idle priority": idle,
+    "ticks": clocks.elapsed_ns() > began[0] and clocks.awake_s() > began[1],
+    "zone": str(zone_of("Europe/Berlin")),
+    "meter": open_meter().take(must=True).method,
+}))
+"""
+
+
+def test_the_default_policy_has_every_reading_that_it_needs() -> None:
+    done = wine.run("-c", READINGS)
+    assert done.returncode == 0, done.stderr
+    found = json.loads(done.stdout)
+    known = set(found.pop("known"))
+    assert {"is_on_battery", "others_cpu_pct", "idle_s"} <= known
+    assert "cpu_celsius" not in known
+    assert found == {
+        "lacking": [], "kept": True, "idle priority": True, "ticks": True,
+        "zone": "Europe/Berlin", "meter": "calibrated",
+    }  # fmt: skip
