@@ -117,7 +117,7 @@ format: $(VENV)/.stamp
 # Four groups; each test is in one. `make test` runs QUICK, and `make test-rest` runs SIMULATED (it
 # only computes), WAITING (it often waits for processes and timers) and whatever no list names.
 QUICK := $(addprefix tests/,e2e/test_main_job.py api cli config core docs jobs node runtime \
-    spec testnet training adapters/inputs adapters/meter adapters/store adapters/telemetry)
+    spec system testnet training adapters/inputs adapters/meter adapters/store adapters/telemetry)
 SIMULATED := $(addprefix tests/,sim conformance properties core/test_chaos.py core/test_cluster.py)
 WAITING := $(addprefix tests/,e2e adapters/network interop adapters/store/test_store_crash.py \
     cli/dev/test_testnet.py cli/jobs/test_interrupt_prompt.py jobs/convert/test_models.py)

@@ -56,6 +56,7 @@ from p2pfleet.runtime.views import (
     upgrade_reason,
     works_on,
 )
+from p2pfleet.system.processes import open_files
 
 
 class Ping(msgspec.Struct, frozen=True):
@@ -166,7 +167,7 @@ class NodeService:
             "devices": self.machine.tabs_view(),
             "uptime_s": round(time.monotonic() - self.started, 1),
             "memory_mb": round(process.memory_info().rss / 2**20, 1),
-            "open_files": process.num_fds(),
+            "open_files": open_files(),
             "tasks": trio.lowlevel.current_statistics().tasks_living,
             "data_dir": str(self.config.data_dir),
             "pid": os.getpid(),

@@ -54,6 +54,14 @@ def alive(pid: int) -> bool:
         return True
 
 
+def open_files() -> int:
+    """Return how many descriptors this process has open; on Windows, how many handles."""
+    import psutil
+
+    process = psutil.Process()
+    return int(process.num_handles() if sys.platform == "win32" else process.num_fds())
+
+
 def lower_priority(pid: int, niceness: int = 19) -> None:
     """Let other programs go before a process and its later children. It is never raised."""
     if sys.platform == "win32":

@@ -117,7 +117,7 @@ def killed(call: int, file: Path) -> bool:
         return called
 
     try:
-        for name in ("open", "pwrite", "fsync", "rename"):
+        for name in ("open", "pwrite", "fsync", "replace"):
             setattr(os, name, deadly(name))
         learn(2, file)
     finally:

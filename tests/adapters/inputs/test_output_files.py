@@ -213,7 +213,7 @@ def test_a_file_is_on_disk_before_it_has_its_name(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     steps: list[str] = []
-    sync, rename = os.fsync, Path.replace
+    sync, rename = os.fsync, os.replace
 
     def noted_sync(descriptor: int) -> None:
         steps.append("folder" if os.path.isdir(f"/proc/self/fd/{descriptor}") else "file")
@@ -224,7 +224,7 @@ def test_a_file_is_on_disk_before_it_has_its_name(
         return rename(self, target)
 
     monkeypatch.setattr(os, "fsync", noted_sync)
-    monkeypatch.setattr(Path, "replace", noted_rename)
+    monkeypatch.setattr(os, "replace", noted_rename)
     write_outputs(tmp_path / "new", 0, encode_bundle(SMALL))
 
     assert steps[-3:] == ["file", "name", "folder"]

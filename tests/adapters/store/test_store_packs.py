@@ -179,7 +179,7 @@ def test_a_blob_is_synced_before_it_is_named_and_named_before_it_is_entered(
     packs = opened()
     packs.add(content(1, 100))  # another one, so that the next finds its folders made or makes them
     steps: list[str] = []
-    fsync, rename, enter = os.fsync, Path.rename, packs._index.add
+    fsync, rename, enter = os.fsync, os.replace, packs._index.add
 
     def syncing(descriptor: int) -> None:
         kind = "folder" if stat.S_ISDIR(os.fstat(descriptor).st_mode) else "file"
@@ -195,7 +195,7 @@ def test_a_blob_is_synced_before_it_is_named_and_named_before_it_is_entered(
         return enter(*arguments)
 
     monkeypatch.setattr(os, "fsync", syncing)
-    monkeypatch.setattr(Path, "rename", naming)
+    monkeypatch.setattr(os, "replace", naming)
     monkeypatch.setattr(packs._index, "add", entering)
 
     packs.add(content(2, 100))

@@ -97,9 +97,7 @@ def test_without_kernel_files_the_system_is_asked(monkeypatch: pytest.MonkeyPatc
 def test_a_grandchilds_time_stays_ours_after_it_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     """As a browser's renderer does. Otherwise the node would pause for its own load."""
     burn = "import time\nwhile time.process_time() < 0.3: pass\nprint(flush=True)\ninput()"
-    launch = (
-        f"import subprocess as s; s.run({[sys.executable, '-Sc', burn]}); print(); input()"
-    )
+    launch = f"import subprocess as s; s.run({[sys.executable, '-Sc', burn]}); print(); input()"
     monkeypatch.setattr(cpu_time.os, "times", lambda: cpu_time.os.times_result((0.0,) * 5))
     tracked = cpu_time.TrackedTime()
     before = tracked.total_s()
