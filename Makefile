@@ -3,7 +3,7 @@
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help setup fetch install uninstall demo test test-rest test-all lint format long soak sim conformance fuzz bench bench-latency profile peers bench-sandbox bench-attack lock release clean
+.PHONY: help setup fetch install uninstall demo test test-rest test-all lint format long soak sim conformance fuzz bench bench-latency profile peers bench-sandbox bench-attack lock check-wheels release clean
 
 VENV := .venv
 BIN := $(VENV)/bin
@@ -91,11 +91,16 @@ fetch: $(VENV)/.stamp
 
 export PREFIX ?= $(HOME)/.local
 
-install: $(VENV)/.tools
-	@sh requirements/install.sh install $(BIN) $(ONLY_WHEELS)
+# With the first Python that starts; install.py looks for another if that one does not fit.
+installer = for python in $(PYTHON); do \
+	    "$$python" -c '' 2>/dev/null && exec "$$python" install.py --prefix "$$PREFIX" $(1); \
+	done; echo 'No Python was found (tried: $(PYTHON)). Install Python 3.11 to 3.13.' >&2; exit 1
+
+install:
+	@$(call installer,--keep-path)
 
 uninstall:
-	@sh requirements/install.sh uninstall
+	@$(call installer,--uninstall)
 
 # ---- work ------------------------------------------------------------------------------------
 
@@ -255,6 +260,18 @@ lock: $(VENV)/.tools
 	$(COMPILE) pyproject.toml --extra peers -c requirements/dev.txt -o requirements/peers.txt
 	$(COMPILE) requirements/converter.in --excludes requirements/converter-excludes.txt \
 	    -c requirements/release.txt --no-annotate -o p2pfleet/jobs/convert/requirements.txt
+	@$(MAKE) --no-print-directory check-wheels
+
+# Every pin of the release has a wheel for every system and Python that install.py accepts.
+SYSTEMS := x86_64-pc-windows-msvc aarch64-apple-darwin x86_64-manylinux_2_36 aarch64-manylinux_2_36
+
+check-wheels: $(VENV)/.tools
+	@for system in $(SYSTEMS); do for version in 3.11 3.12 3.13; do \
+	    echo "$$system, Python $$version"; \
+	    MACOSX_DEPLOYMENT_TARGET=14.0 $(UV) pip install --quiet --dry-run --python $(BIN)/python \
+	        --target build/no-packages --python-platform $$system --python-version $$version \
+	        --no-deps $(ONLY_WHEELS) -r requirements/release.txt -r requirements/build.txt || exit 1; \
+	done; done
 
 # A wheel cannot override a dependency's pin, so the override and the pins are shipped beside it.
 release: $(VENV)/.stamp

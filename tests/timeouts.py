@@ -50,7 +50,10 @@ class _Watchdog(threading.Thread):
         faulthandler.dump_traceback(2)
         for _ in range(INTERRUPTS):
             self._note_processes()  # before the interrupt, which may orphan some
-            signal.pthread_kill(self._test_thread, signal.SIGINT)
+            if hasattr(signal, "pthread_kill"):
+                signal.pthread_kill(self._test_thread, signal.SIGINT)
+            else:  # Windows
+                signal.raise_signal(signal.SIGINT)
             if self.done.wait(GRACE_S):
                 return
         self.kill_processes(everything=True)

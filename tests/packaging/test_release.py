@@ -15,6 +15,7 @@ import httpx
 import pytest
 
 import p2pfleet
+from tests.compat.conftest import old  # noqa: F401
 from tests.packaging import wheels
 
 pytestmark = pytest.mark.packaging
@@ -105,7 +106,7 @@ def _copy_checkout(target: Path) -> Path:
     for name in ("p2pfleet", "nodes", "testnet", "requirements"):
         ignore = shutil.ignore_patterns("__pycache__")
         shutil.copytree(CHECKOUT / name, target / name, ignore=ignore)
-    for name in ("Makefile", "pyproject.toml", "README.md", "LICENSE"):
+    for name in ("Makefile", "install.py", "pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(CHECKOUT / name, target)
     return target
 
@@ -180,9 +181,12 @@ def test_make_install_runs_the_demo_without_the_checkout_and_uninstalls(
     environment: dict[str, str], tmp_path: Path
 ) -> None:
     prefix = tmp_path / "my prefix"
-    clone = _copy_checkout(tmp_path / "clone")
+    clone = _copy_checkout(tmp_path / "my clone")
     make = ["make", f"PYTHON={sys.executable}", f"PREFIX={prefix}"]
-    _run([*make, "install"], environment, clone, 400)
+    home = {"HOME": str(tmp_path), "SHELL": "/bin/bash"}
+    said = _run([*make, "install"], environment | home, clone, 400).stdout
+    assert "is not in your PATH" in said
+    assert not (tmp_path / ".bashrc").exists()
     shutil.rmtree(clone)
 
     done = _run(
@@ -221,27 +225,24 @@ def test_make_install_runs_the_demo_without_the_checkout_and_uninstalls(
     assert sorted(path.name for path in prefix.rglob("*")) == ["bin", "lib"]
 
 
-@pytest.mark.parametrize("action", ["install", "uninstall"])
-@pytest.mark.parametrize("name", ["bin/p2pfleet", "lib/p2pfleet/notes.txt"])
-def test_files_of_others_in_the_prefix_are_left_alone(
-    tmp_path: Path, action: str, name: str
+@pytest.mark.long
+@pytest.mark.parametrize("old", ["0.2.0"], indirect=True)
+def test_an_installation_by_an_earlier_release_is_upgraded_and_removed(
+    old: Path,  # noqa: F811
+    online: dict[str, str],
+    tmp_path: Path,
 ) -> None:
-    (tmp_path / name).parent.mkdir(parents=True)
-    (tmp_path / name).write_text("mine")
+    home = online | {"HOME": str(tmp_path), "SHELL": "/bin/bash"}
+    version = ["bash", "-c", ". ~/.bashrc && p2pfleet --version"]
+    _run(["make", f"PYTHON={sys.executable}", "install"], home, old, 600)
+    assert "0.2.0" in _run([tmp_path / ".local/bin/p2pfleet", "--version"], home, old, 60).stdout
 
-    done = subprocess.run(
-        ["sh", "requirements/install.sh", action, "no-tools"],
-        cwd=CHECKOUT,
-        env=os.environ | {"PREFIX": str(tmp_path)},
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
+    _run([sys.executable, CHECKOUT / "install.py"], home, tmp_path, 600)
+    assert p2pfleet.__version__ in _run(version, home, tmp_path, 60).stdout
 
-    assert done.returncode == 1
-    assert "PREFIX" in done.stderr
-    assert (tmp_path / name).read_text() == "mine"
+    _run([sys.executable, CHECKOUT / "install.py", "--uninstall"], home, tmp_path, 60)
+    assert sorted(path.name for path in (tmp_path / ".local").rglob("*")) == ["bin", "lib"]
+    assert (tmp_path / ".bashrc").read_text() == ""
 
 
 @pytest.mark.parametrize("source", ["environment", pytest.param("online", marks=pytest.mark.long)])

@@ -45,7 +45,7 @@ PYTHON = "3.12.14"
 # Development tools that no test needs on Windows.
 LEFT_OUT = ("ast-serialize", "grimp", "import-linter", "mypy", "playwright", "ruff", "uv")
 # Raise this when a change here must rebuild the cached Python and prefix.
-RECIPE = 2
+RECIPE = 3
 LINGER_S = 20
 
 
@@ -122,11 +122,14 @@ def run(
 def patch_trio(site_packages: Path) -> None:
     """Let trio start: it checks for socket providers with an ioctl that Wine lacks."""
     file = site_packages / "trio" / "_core" / "_io_windows.py"
+    _patch(file, b"which=WSAIoctls.SIO_BSP_HANDLE_SELECT", b"which=WSAIoctls.SIO_BASE_HANDLE")
+
+
+def _patch(file: Path, old: bytes, new: bytes) -> None:
     source = file.read_bytes()
+    assert old in source, f"{file} has changed"
     file.unlink()  # it may be a hard link into uv's cache
-    file.write_bytes(
-        source.replace(b"which=WSAIoctls.SIO_BSP_HANDLE_SELECT", b"which=WSAIoctls.SIO_BASE_HANDLE")
-    )
+    file.write_bytes(source.replace(old, new))
 
 
 def _environment(place: Path) -> dict[str, str]:
@@ -172,6 +175,8 @@ def _make_python(place: Path) -> None:
     _check([*create.split(), "-c", "conda-forge", "-p", place, f"python={PYTHON}"])
     # Its query never returns under Wine. Without it, `platform` asks the registry.
     (place / "DLLs" / "_wmi.pyd").unlink()
+    # Wine 8 aborts in CopyFile2.
+    _patch(place / "Lib" / "shutil.py", b'hasattr(_winapi, "CopyFile2")', b"False")
     # micromamba puts pure packages into a Linux layout, whose name differs from Lib only by case.
     shutil.rmtree(place / "lib", ignore_errors=True)
     packages = place / "Lib" / "site-packages"

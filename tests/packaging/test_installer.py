@@ -1,0 +1,146 @@
+"""``install.py`` without downloads. ``test_release.py`` and ``tests/windows`` run all of it."""
+
+from __future__ import annotations
+
+import ast
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import install
+from install import Python
+
+CHECKOUT = Path(__file__).parents[2]
+MAC = Python("3.13", "darwin", "arm64", macos="14.0")
+PC = Python("3.11", "win32", "win-amd64")
+
+
+def installer(*arguments: object) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, CHECKOUT / "install.py", *map(str, arguments)]
+    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+
+
+@pytest.mark.parametrize(
+    "python", [MAC, MAC._replace(macos="26.1"), PC, Python("3.12", "linux", "aarch64")]
+)
+def test_supported_systems_are_accepted(python: Python) -> None:
+    assert python.problem() == ""
+
+
+@pytest.mark.parametrize(
+    ("python", "named"),
+    [
+        (MAC._replace(machine="x86_64"), "Intel Macs"),
+        (MAC._replace(macos="13.6.1"), "macOS 13.6.1"),
+        (MAC._replace(version="3.9"), "Python 3.9"),
+        (PC._replace(version="3.14"), "Python 3.14"),
+        (PC._replace(machine="win-arm64"), "Windows on ARM"),
+        (PC._replace(machine="win32", bits=32), "32-bit"),
+        (PC._replace(store=True), "Microsoft Store"),
+        (PC._replace(standard=False), "free-threaded"),
+        (Python("3.11", "linux", "aarch64", bits=32), "32-bit"),
+        (Python("3.11", "linux", "x86_64", venv=False), "python3-venv"),
+    ],
+)
+def test_other_systems_are_told_why_not(python: Python, named: str) -> None:
+    assert named in python.problem()
+
+
+def test_the_python_that_comes_with_macos_can_read_the_script() -> None:
+    ast.parse((CHECKOUT / "install.py").read_text(), feature_version=(3, 8))
+
+
+def test_the_makefile_builds_the_same_packages_from_source() -> None:
+    (line,) = re.findall(r"(?m)^ONLY_WHEELS := (.*)", (CHECKOUT / "Makefile").read_text())
+    assert tuple(line.split()) == install.ONLY_WHEELS
+
+
+@pytest.mark.parametrize("action", [(), ("--uninstall",)])
+@pytest.mark.parametrize("name", ["bin/p2pfleet", "lib/p2pfleet/notes.txt"])
+def test_files_of_others_in_the_prefix_are_left_alone(
+    tmp_path: Path, action: tuple[str, ...], name: str
+) -> None:
+    (tmp_path / name).parent.mkdir(parents=True)
+    (tmp_path / name).write_text("mine")
+
+    done = installer("--prefix", tmp_path, "--keep-path", *action)
+
+    assert done.returncode == 1
+    assert "PREFIX" in done.stderr
+    assert (tmp_path / name).read_text() == "mine"
+
+
+def test_an_empty_prefix_is_refused() -> None:
+    assert "PREFIX is empty" in installer("--prefix", "", "--uninstall").stderr
+
+
+@pytest.mark.parametrize("before", ["", "alias l=ls\n", "alias l=ls"])
+def test_a_shell_finds_the_command_until_it_is_removed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, before: str
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("SHELL", "/bin/bash")
+    profile = tmp_path / ".bashrc"
+    profile.write_text(before)
+    ours = install.Installation(tmp_path / "Zoë's $(files)")
+    for file in (ours.marker, ours.environment / "bin" / "p2pfleet", ours.command.parent / "other"):
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.touch(0o755)
+    ours.command.symlink_to(install.LINK_TARGET)
+
+    ours._offer_command(change_path=True)
+    ours._offer_command(change_path=True)
+
+    found = subprocess.check_output(["bash", "-c", ". ~/.bashrc; type -ap p2pfleet"], text=True)
+    assert found.splitlines().count(str(ours.command)) == 1
+    assert installer("--prefix", ours.prefix, "--uninstall").returncode == 0
+    assert profile.read_text().strip() == before.strip()
+    assert sorted(path.name for path in ours.prefix.rglob("*")) == ["bin", "lib", "other"]
+
+
+@pytest.mark.parametrize(
+    ("system", "shell", "present", "file"),
+    [
+        ("Darwin", "/bin/zsh", ".profile", ".zshrc"),
+        ("Darwin", "/bin/bash", ".bashrc", ".bash_profile"),
+        ("Darwin", "/bin/bash", ".profile", ".profile"),
+        ("Linux", "/usr/bin/fish", ".profile", ".config/fish/config.fish"),
+    ],
+)
+def test_the_profile_is_the_one_that_the_shell_reads(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    system: str,
+    shell: str,
+    present: str,
+    file: str,
+) -> None:
+    monkeypatch.setattr(os, "environ", {"HOME": str(tmp_path), "SHELL": shell})
+    monkeypatch.setattr(install.platform, "system", lambda: system)
+    (tmp_path / present).touch()
+
+    assert install.shell_profile() == str(tmp_path / file)
+
+
+def test_a_clone_on_windows_has_the_same_files(tmp_path: Path) -> None:
+    """Git for Windows converts line ends by default, and writes links as text files."""
+    index = subprocess.check_output(["git", "ls-files", "-sz"], cwd=CHECKOUT, text=True)
+    entries = [entry.split("\t") for entry in index.split("\0") if entry]
+    names = [name for _, name in entries]
+    invalid = re.compile(r'(?i)[<>:"|?*\\]|[. ](/|$)|(^|/)(con|prn|aux|nul|com\d|lpt\d)([./]|$)')
+
+    assert [name for mode, name in entries if not mode.startswith("100")] == []
+    assert list(filter(invalid.search, names)) == []
+    assert len({name.lower() for name in names}) == len(names)
+
+    shutil.copy(CHECKOUT / ".gitattributes", tmp_path)
+    (tmp_path / "table.csv").write_bytes(b"a\nb\n")
+    for command in ("init -q", "add .", "checkout-index -a --prefix=clone/"):
+        git = ["git", "-c", "core.autocrlf=true", *command.split()]
+        subprocess.run(git, cwd=tmp_path, check=True, capture_output=True)
+    assert (tmp_path / "clone" / "table.csv").read_bytes() == b"a\nb\n"
