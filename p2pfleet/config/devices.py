@@ -1,4 +1,4 @@
-"""The ``devices_*`` keys and ``gpu`` of ``node.toml``: the owner's browser tabs."""
+"""The ``devices_*`` keys, ``gpu`` and ``browser`` of ``node.toml``: the owner's browser tabs."""
 
 from __future__ import annotations
 
@@ -17,6 +17,8 @@ from p2pfleet.config.toml_file import Mistakes
 DEFAULT_DEVICES_PORT: Final = 8743
 BROWSER_MB: Final = 512
 """What a browser on this machine takes before it has a job."""
+TAB_MB: Final = 128
+"""What each of several tabs adds to that, with its engine."""
 _URL: Final = re.compile(
     r"https?://([\w.-]+|\[[0-9a-fA-F:.]+\])(:\d{1,5})?(/[\w./~%-]*)?", re.ASCII
 )
@@ -30,6 +32,7 @@ DEVICES_KEYS: Final[dict[str, Any]] = {
     "devices_key": _File,
     "devices_only": bool,
     "gpu": bool,
+    "browser": bool,
 }
 
 
@@ -45,6 +48,8 @@ class DevicesConfig(msgspec.Struct, frozen=True):
         key: A PEM file with the private key, unless ``certificate`` holds it too.
         only: Other publishers' units run only in tabs.
         gpu: A browser on this machine is one more tab, for the sake of its GPU.
+        browser: Strangers' units run only in a browser, which the node starts. ``None`` for yes on
+            the systems without the Linux sandbox.
     """
 
     port: int | None = None
@@ -54,6 +59,7 @@ class DevicesConfig(msgspec.Struct, frozen=True):
     key: str | None = None
     only: bool = False
     gpu: bool = False
+    browser: bool | None = None
 
 
 def browser_memory_mb(unit_mb: int, total_mb: int | None) -> int:

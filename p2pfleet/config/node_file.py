@@ -18,7 +18,14 @@ from p2pfleet.config.addresses import (
     check_listen,
     on_loopback,
 )
-from p2pfleet.config.devices import DEVICES_KEYS, DevicesConfig, browser_memory_mb, checked_devices
+from p2pfleet.config.devices import (
+    BROWSER_MB,
+    DEVICES_KEYS,
+    TAB_MB,
+    DevicesConfig,
+    browser_memory_mb,
+    checked_devices,
+)
 from p2pfleet.config.energy import checked_energy
 from p2pfleet.config.machine_share import MAX_SLOTS, UNIT_MB, Megabytes, default_settings
 from p2pfleet.config.network_file import MAX_BOOTSTRAP, NETWORK_FILE, load_network
@@ -34,6 +41,7 @@ from p2pfleet.core.model.job import Limits
 from p2pfleet.core.model.metering import MeterConfig
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.core.wire.messages import DisplayName
+from p2pfleet.system import HAS_NAMESPACES
 from p2pfleet.system.console import quote
 
 NODE_FILE = "node.toml"
@@ -73,7 +81,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
         bootstrap: The addresses from the network file, ``node.toml`` and the command line.
         slots: Units that run at once, one thread each; 0 unless the node is a volunteer.
         page: The ``page_*`` keys.
-        devices: The ``devices_*`` keys and ``gpu``.
+        devices: The ``devices_*`` keys, ``gpu`` and ``browser``.
         departures: The car's scheduled departures, from ``[[energy.departures]]``.
         sources: Telemetry sources, if parsed (see ``p2pfleet.node.telemetry_setup``).
         upnp_told: The owner has seen the notice about UPnP; not settable in a file.
@@ -133,15 +141,27 @@ class NodeConfig(msgspec.Struct, frozen=True):
         return "auto" if self.upnp_told and not self.network.parameters.testnet else "off"
 
     @property
+    def in_browser(self) -> bool:
+        """Whether the node starts a browser for strangers' units, and runs none natively."""
+        wanted = self.devices.browser
+        wanted = not HAS_NAMESPACES if wanted is None else wanted
+        return wanted and self.slots > 0 and not self.devices.only
+
+    @property
     def browser_mb(self) -> int:
         """The memory that is set aside for the GPU's browser and its unit."""
-        used = self.devices.gpu and self.slots > 0
+        used = self.devices.gpu and self.slots > 0 and not self.in_browser
         return browser_memory_mb(self.memory_mb, self.total_memory_mb) if used else 0
 
     @property
     def units_memory_mb(self) -> int:
-        """The most that the memory limits of the running units add up to, outside browsers."""
+        """The most that the memory limits of the running units add up to.
+
+        That leaves out the GPU's browser, but includes the one of ``in_browser``.
+        """
         each_full = self.slots * self.memory_mb
+        if self.in_browser:
+            return self.total_memory_mb or each_full + BROWSER_MB + self.slots * TAB_MB
         if self.total_memory_mb is None:
             return each_full
         return min(each_full, self.total_memory_mb - self.browser_mb)

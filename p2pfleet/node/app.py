@@ -18,6 +18,7 @@ import msgspec
 import trio
 
 from p2pfleet import __version__
+from p2pfleet.adapters.browser.engine import VERSION as TAB_ENGINE
 from p2pfleet.adapters.control.server import serve_control
 from p2pfleet.adapters.network import NetworkConfig, open_network
 from p2pfleet.adapters.sandbox.declared_outputs import declared_outputs
@@ -57,6 +58,7 @@ from p2pfleet.node.rpc import rpc_methods
 from p2pfleet.node.service import NodeService
 from p2pfleet.node.tabs.visitors import Visitors
 from p2pfleet.node.work_filter import WorkFilter
+from p2pfleet.ports.sandbox import Backend
 from p2pfleet.runtime.clock import SystemClock, watch_clock
 from p2pfleet.runtime.crypto.jobs_records import JobsRecords
 from p2pfleet.runtime.crypto.membership import ADMISSION_FILE, check_signatures, read_admission
@@ -292,6 +294,15 @@ async def _running(
         disk = machine.disk if store is machine.store else DiskWatch(packs.check_room)
         report = machine.report
         accepts = report.accepts(config.contrib_ops)
+
+        def offer_to(publisher: PeerId) -> tuple[Backend, tuple[str, ...]]:
+            used = machine.trusted_report if machine.trusts(publisher) else report
+            return used.backend, driver.node.consent.accepts_from(publisher)
+
+        def outdated(publisher: PeerId | None) -> str:
+            trusted = publisher is not None and machine.trusts(publisher)
+            return "" if trusted else driver.node.consent.outdated(TAB_ENGINE)
+
         executor = Executor(
             me=signer.peer,
             network=config.network.id,
@@ -315,7 +326,8 @@ async def _running(
             metering=metering,
             is_quantised=is_quantised,
             link_blob=partial(packs.link_from, config.beside / "packs") if config.beside else None,
-            accepts=accepts,
+            offer_to=offer_to,
+            outdated=outdated,
         )
         consent = Consent(
             report.capability,
@@ -325,13 +337,23 @@ async def _running(
             choice=choice,
             total_memory_mb=config.units_memory_mb,
             accepts=accepts,
+            trusted_accepts=machine.trusted_report.accepts(config.contrib_ops),
         )
 
-        async def run_one(*what: Any, own: bool, **how: Any) -> dict[str, Any]:
-            sandbox = executors.own if own else executors.strangers
+        async def run_one(
+            job: JobId, manifest: Manifest, *what: Any, own: bool, **how: Any
+        ) -> dict[str, Any]:
+            sandbox = executors.own if own else machine.sandbox_of(manifest.publisher)
             secret_of = signer.job_secret if own else None
             return await run_unit(
-                *what, packs=packs, sandbox=sandbox, own=own, secret_of=secret_of, **how
+                job,
+                manifest,
+                *what,
+                packs=packs,
+                sandbox=sandbox,
+                own=own,
+                secret_of=secret_of,
+                **how,
             )
 
         driver = Driver(

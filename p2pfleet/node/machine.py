@@ -30,14 +30,15 @@ from p2pfleet.core.model.ids import Cid, PeerId
 from p2pfleet.core.state.volunteer.fair_share import ProjectShares
 from p2pfleet.node.projects import name_and_link, set_share, share_of
 from p2pfleet.node.settings import Settings
-from p2pfleet.node.tabs.backend import BROWSER, in_tabs_only
+from p2pfleet.node.tabs.backend import BROWSER, stated, without_class
 from p2pfleet.node.tabs.devices import Devices
-from p2pfleet.node.tabs.gpu import GpuBrowser
+from p2pfleet.node.tabs.own_browser import OwnBrowser, jobs_bytes
 from p2pfleet.node.tabs.own_tabs import OwnTabs
 from p2pfleet.node.telemetry_setup import OpenSources, run_home_assistant
 from p2pfleet.node.timeline import Timeline
 from p2pfleet.node.work_filter import WorkFilter
 from p2pfleet.ports.meter import EnergyMeter
+from p2pfleet.ports.sandbox import Sandbox
 from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.driver import Driver
@@ -68,6 +69,7 @@ class Machine:
         config: The data folder's configuration, with the owner's later changes.
         store: The first project's store, which also holds the machine's energy ledger.
         report: What the node states of its back end.
+        trusted_report: The back end of the trusted publishers' jobs.
         working: Cancelled to stop all nodes in good order.
         restarts: Whether the program opens the nodes again after ``restart``.
     """
@@ -89,11 +91,19 @@ class Machine:
         self.restarts = self.restarting = False
         self._nursery = nursery
         self.shares = ProjectShares()
-        tabs = TabSlots(admission(executors.strangers), config.devices.only)
-        native = executors.strangers.report
-        self.report = in_tabs_only(native) if tabs.only and config.slots else native
+        admit = admission(executors.strangers)
+        tabs = TabSlots(admit, config.devices.only)
+        self.report = self.trusted_report = stated(config, executors.strangers)
+        if config.in_browser:
+            tabs = TabSlots(admit, True, self.trusts, lambda: jobs_bytes(self.config))
+            self.trusted_report = without_class(executors.trusted.report)
         self.workers = WorkerPool(
-            executors.strangers, config.slots, Governor(config.cpu_percent), self.shares, tabs=tabs
+            executors.strangers,
+            config.slots,
+            Governor(config.cpu_percent),
+            self.shares,
+            tabs=tabs,
+            sandbox_of=self.sandbox_of,
         )
         self._size_workers()
         self.disk = DiskWatch(packs[0].check_room)
@@ -133,9 +143,17 @@ class Machine:
         self.tabs = OwnTabs(tabs, self.controller)
         counted = traffic.for_node(lambda: False)
         self.devices = Devices(config, self.tabs, self.shares, counted, clock)
-        self.gpu: GpuBrowser | None = None
-        if config.devices.gpu and config.slots:
-            self.gpu = GpuBrowser(lambda: self.config, self.tabs, self.shares)
+        self.browser: OwnBrowser | None = None
+        if config.in_browser or (config.devices.gpu and config.slots):
+            self.browser = OwnBrowser(lambda: self.config, self.tabs, self.shares)
+
+    def trusts(self, publisher: PeerId) -> bool:
+        """Whether ``trusted_publishers`` has a publisher. No other list or filter gives trust."""
+        return publisher in self.config.trusted_publishers
+
+    def sandbox_of(self, publisher: PeerId) -> Sandbox:
+        """Return the executor for another publisher's models."""
+        return self.executors.trusted if self.trusts(publisher) else self.executors.strangers
 
     @property
     def slots(self) -> int:
@@ -163,8 +181,8 @@ class Machine:
             return
         await self._nursery.start(self.controller.run)
         self._nursery.start_soon(self.timeline.run)
-        if self.gpu is not None:
-            self._nursery.start_soon(self.gpu.run)
+        if self.browser is not None:
+            self._nursery.start_soon(self.browser.run)
         if self.sources.discovery is not None:
             self._nursery.start_soon(
                 run_home_assistant,
@@ -192,6 +210,8 @@ class Machine:
     async def resize(self) -> None:
         """Apply the cores and the memory of ``config``, and the projects' shares."""
         self._size_workers()
+        if self.browser is not None:
+            self.browser.resize()
         weights = self.shares.weights
         for node in list(self.nodes):
             share = weights[PeerId(node.config.network.id)] / sum(weights.values())
@@ -230,9 +250,11 @@ class Machine:
         return found
 
     def tabs_view(self) -> dict[str, Any]:
-        """Describe the paired devices, the GPU's browser and their back end for JSON."""
-        gpu = None if self.gpu is None else self.gpu.view()
-        return {**self.devices.view(), "gpu": gpu, "backend": BROWSER.describe()}
+        """Describe the paired devices, this machine's browser and their back end for JSON."""
+        found = {**self.devices.view(), "gpu": None, "browser": None, "backend": BROWSER.describe()}
+        if self.browser is not None:
+            found["browser" if self.config.in_browser else "gpu"] = self.browser.view()
+        return found
 
     def _size_workers(self) -> None:
         config = self.config

@@ -177,8 +177,12 @@ class NodeService:
         node = self.driver.node
         if self.disk.reason:
             return f"paused: {self.disk.reason}"
-        waits = node.slots and not node.still and self.machine.tabs.lacking
-        return "this node computes only in tabs, and none is ready" if waits else idle_reason(node)
+        if not node.slots or node.still or node.under_way or not self.machine.tabs.lacking:
+            return idle_reason(node)
+        browser = self.machine.browser
+        if browser is not None and self.config.in_browser:
+            return browser.problem or "strangers' jobs wait for the browser, which is not ready yet"
+        return "this node computes only in tabs, and none is ready"
 
     @rpc
     async def stop(self) -> None:

@@ -232,6 +232,9 @@ class SandboxJob(Protocol):
 class Sandbox(Protocol):
     """Runs strangers' models in child processes. Here a model is opaque bytes."""
 
+    executes: bool = True
+    """Whether its jobs run units. If not, they only admit their model, for a tab to run it."""
+
     @property
     def report(self) -> SandboxReport:
         """What it showed of itself when it was opened."""

@@ -54,6 +54,11 @@ _WORDS: dict[Cause, tuple[str, str]] = {
         "own class. Publish from a machine like theirs, use a float32 model without {exact}, or "
         "submit the job with {no_audit}, which prints no error bound.",
     ),
+    "browser": (
+        "compute{s} only in a browser, which cannot run this job",
+        "Browsers run no text generation, separate weights or unreviewed operators. The job needs "
+        "volunteers on Linux, or owners who add this node to trusted_publishers.",
+    ),
     "version": (
         "run{s} a p2pfleet that is too old for this job",
         "Ask the owners to upgrade. If the job needs volunteers of release 0.1.0, submit it again "

@@ -24,7 +24,7 @@ from p2pfleet.core.model.energy import Preferences
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.node.app import RunningNode, open_node
 from p2pfleet.node.data_dir import join_network
-from p2pfleet.node.tabs import devices, gpu
+from p2pfleet.node.tabs import devices, own_browser
 from p2pfleet.node.tabs.pairing import (
     CODE_MS,
     DEVICES_FILE,
@@ -286,8 +286,8 @@ def test_the_gpus_browser_has_its_memory_out_of_the_total(tmp_path, total_mb, br
     ],
 )
 def test_run_gpu_refuses_with_the_remedy(tmp_path, monkeypatch, root, browser, text, why) -> None:
-    monkeypatch.setattr(gpu, "is_root", lambda: root)
-    monkeypatch.setattr(gpu, "find_chromium", lambda: browser)
+    monkeypatch.setattr(own_browser, "is_root", lambda: root)
+    monkeypatch.setattr(own_browser, "find_chromium", lambda: browser)
     monkeypatch.setattr("p2pfleet.cli.node.run.run_node", lambda *args, **how: False)
     loaded(tmp_path, text)
     done = CliRunner().invoke(cli, ["run", "--gpu", "--data-dir", str(tmp_path)])
@@ -299,12 +299,12 @@ async def test_only_its_own_browser_reaches_the_server_for_the_gpu(tmp_path, mon
     urls: list[str] = []
 
     @asynccontextmanager
-    async def browser(url: str, profile: Path) -> AsyncIterator[None]:
-        urls.append(url)
+    async def browser(tabs: list[str], profile: Path, gpu: bool) -> AsyncIterator[None]:
+        urls.extend(tabs)
         yield
 
-    monkeypatch.setattr(gpu, "gpu_obstacle", lambda config: None)
-    monkeypatch.setattr(gpu, "run_chromium", browser)
+    monkeypatch.setattr(own_browser, "browser_obstacle", lambda config: None)
+    monkeypatch.setattr(own_browser, "run_chromium", browser)
     async with open_node(config(tmp_path, devices=DevicesConfig(gpu=True))):
         await until(lambda: urls)
         assert place_of(urls[0])[0] == "127.0.0.1"

@@ -1,18 +1,16 @@
-"""Run an installed Chromium or Chrome without a window, for a tab that uses this machine's GPU."""
+"""Run an installed Edge, Chrome or Chromium without a window, for tabs on this machine."""
 
 from __future__ import annotations
 
 import json
 import logging
-import os
-import shutil
-import signal
+import math
 import subprocess
-import tempfile
-from collections.abc import AsyncIterator, Iterator
-from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import ExitStack, asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import IO, Any, Final
 from urllib.parse import urlsplit
 
 import trio
@@ -21,62 +19,59 @@ from p2pfleet.adapters.browser.messages import printable
 from p2pfleet.adapters.browser.nurseries import background
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.durable_file import os_errors_explained
+from p2pfleet.system import browsers
+from p2pfleet.system.browsers import find_browser as find_chromium
+
+__all__ = ["find_chromium", "run_chromium"]
 
 log = logging.getLogger(__name__)
 
-NAMES: Final = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable")
 START_S, RESTART_S, STOP_S = 60.0, 30.0, 3.0
-NOBODY: Final = 65534
+_FEATURES_OFF: Final = (
+    "MediaRouter",
+    # Edge would sign in with the user's Windows account, and register itself on macOS.
+    "msImplicitSignin", "msForceBrowserSignIn", "msEdgeUpdateLaunchServicesPreferredVersion",
+)  # fmt: skip
 _FLAGS: Final = (
-    "--headless", "--remote-debugging-pipe", "--no-first-run", "--no-default-browser-check",
+    "--headless", "--no-first-run", "--no-default-browser-check", "--no-service-autorun",
     "--no-proxy-server", "--no-pings", "--disable-background-networking",
     "--disable-component-update", "--disable-sync", "--disable-extensions", "--disable-breakpad",
-    "--disable-default-apps", "--disable-features=MediaRouter", "--password-store=basic",
+    "--disable-default-apps", "--password-store=basic", "--use-mock-keychain",
+    "--disable-backgrounding-occluded-windows", f"--disable-features={','.join(_FEATURES_OFF)}",
 )  # fmt: skip
-_VULKAN_FLAGS: Final = (
-    "--enable-gpu", "--enable-features=Vulkan", "--use-angle=vulkan", "--disable-vulkan-surface",
-)  # fmt: skip
-# Chromium reads commands from descriptor 3 and answers on 4. It ends when they close, so it ends
-# with this process, however that ends.
-_THROUGH_PIPES: Final = ("/bin/sh", "-c", 'exec nice -n 19 "$@" 3<&0 4>&1 </dev/null >&2', "sh")
-
-
-def find_chromium() -> str | None:
-    """Return the program that ``CHROMIUM`` names, or else an installed Chromium or Chrome."""
-    named = os.environ.get("CHROMIUM")
-    return next(filter(None, map(shutil.which, [named] if named else NAMES)), None)
 
 
 @asynccontextmanager
-async def run_chromium(url: str, profile_folder: Path, gpu: bool = True) -> AsyncIterator[None]:
-    """Keep ``url`` open in a browser while the block runs. It can reach no other host.
+async def run_chromium(
+    url: str | Sequence[str], profile_folder: Path, gpu: bool = True
+) -> AsyncIterator[None]:
+    """Keep a tab open for each ``url`` while the block runs. They can reach no other host.
 
-    The browser's sandbox stays on. That is impossible for root, whose browser therefore runs as
-    ``nobody`` with a temporary profile. A browser that ends is started again.
+    The browser's sandbox stays on. A browser that ends is started again.
 
     Raises:
         P2pfleetError: No browser is installed, or it does not start.
     """
-    program = find_chromium()
+    program, urls = find_chromium(), [url] if isinstance(url, str) else url
     if program is None:
-        raise P2pfleetError(
-            "Neither Chromium nor Chrome was found.",
-            "Install one (on Debian: apt-get install chromium), or name it in CHROMIUM.",
-        )
-    with _profile(profile_folder) as (folder, user):
-        command = [
-            *_THROUGH_PIPES, program, *_FLAGS, *_gpu_flags(gpu),
-            f"--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE {urlsplit(url).hostname}",
+        raise P2pfleetError(f"No {browsers.BROWSERS} was found.", browsers.INSTALL_ADVICE)
+    with ExitStack() as stack:
+        with os_errors_explained(profile_folder):
+            folder, user = stack.enter_context(browsers.profile(profile_folder))
+        arguments = [
+            *_FLAGS, *(browsers.gpu_flags() if gpu else ["--disable-gpu"]),
+            f"--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE {urlsplit(urls[0]).hostname}",
             f"--user-data-dir={folder}", "about:blank",
         ]  # fmt: skip
+        run = partial(_run, partial(browsers.start_browser, program, arguments, user), urls)
 
         async def keep_running(task_status: trio.TaskStatus[None]) -> None:
-            reason = await _run(command, url, user, task_status)
+            reason = await run(task_status)
             while True:
                 log.warning("%s It is started again in %.0f s.", reason, RESTART_S)
                 await trio.sleep(RESTART_S)
                 try:
-                    reason = await _run(command, url, user, trio.TASK_STATUS_IGNORED)
+                    reason = await run(trio.TASK_STATUS_IGNORED)
                 except P2pfleetError as error:
                     reason = error.message
 
@@ -85,95 +80,75 @@ async def run_chromium(url: str, profile_folder: Path, gpu: bool = True) -> Asyn
             yield
 
 
-def _gpu_flags(gpu: bool) -> list[str]:
-    """Without a device, the flags for Vulkan would leave WebGPU without even a software adapter."""
-    if not gpu:
-        return ["--disable-gpu"]
-    return ["--enable-unsafe-webgpu", *(_VULKAN_FLAGS if _devices() else ())]
-
-
-def _devices() -> list[Path]:
-    return [*Path("/dev/dri").glob("renderD*"), *Path("/dev").glob("nvidiactl")]
-
-
-@contextmanager
-def _profile(wanted: Path) -> Iterator[tuple[Path, dict[str, Any]]]:
-    """Yield the profile's folder, and the arguments of ``Popen`` that choose its user."""
-    with ExitStack() as stack:
-        with os_errors_explained(wanted):
-            if os.geteuid():
-                wanted.mkdir(0o700, parents=True, exist_ok=True)
-                folder, user = wanted.absolute(), dict[str, Any]()
-            else:
-                temporary = tempfile.TemporaryDirectory(
-                    prefix="p2pfleet-browser-", dir="/tmp", ignore_cleanup_errors=True
-                )
-                folder = Path(stack.enter_context(temporary))
-                os.chown(folder, NOBODY, NOBODY)
-                names = {"PATH": os.environ.get("PATH", os.defpath), "HOME": str(folder)}
-                groups = sorted({device.stat().st_gid for device in _devices()} - {0})
-                user = {"user": NOBODY, "group": NOBODY, "extra_groups": groups, "env": names}
-        yield folder, user
-
-
 async def _run(
-    command: list[str], url: str, user: dict[str, Any], task_status: trio.TaskStatus[None]
+    start: Callable[[], browsers.Browser], urls: Sequence[str], task_status: trio.TaskStatus[None]
 ) -> str:
-    """Run the browser until it or its tab ends, and return why. Raises if it does not start."""
-    pipes: dict[str, Any] = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    """Run the browser until it or a tab ends, and return why. Raises if it does not start."""
     try:
-        process = await trio.lowlevel.open_process(
-            command, cwd="/", start_new_session=True, **pipes, **user
-        )
+        browser = start()
     except OSError as error:
         raise P2pfleetError(f"The browser cannot be started: {error}.") from None
-    assert process.stdin and process.stdout and process.stderr  # noqa: PT018
     said, started = bytearray(), False
 
-    async def keep_last_words(stream: trio.abc.ReceiveStream) -> None:
-        async for data in stream:
+    async def keep_last_words() -> None:
+        while data := await _read(browser.errors):
             said[:] = (said + data)[-4096:]
+
+    def call(number: int, method: str, **params: Any) -> None:
+        """A message is far smaller than a pipe's buffer, and the next waits for its reply."""
+        message = json.dumps({"id": number, "method": method, "params": params})
+        with suppress(OSError):  # a browser that has ended shows at the next read
+            browser.commands.write(f"{message}\0".encode())
 
     try:
         async with background() as nursery:
             nursery.cancel_scope.deadline = trio.current_time() + START_S
-            nursery.start_soon(keep_last_words, process.stderr)
-            # The address holds a pairing code, which other users could read in a command line.
-            calls = [
-                {"id": 1, "method": "Target.setDiscoverTargets", "params": {"discover": True}},
-                {"id": 2, "method": "Target.createTarget", "params": {"url": url}},
-            ]
-            with suppress(trio.BrokenResourceError):
-                await process.stdin.send_all("".join(f"{json.dumps(c)}\0" for c in calls).encode())
+            nursery.start_soon(keep_last_words)
+            call(0, "Target.setDiscoverTargets", discover=True)
             rest = b""
-            async for data in process.stdout:
+            while data := await _read(browser.replies):
                 *whole, rest = (rest + data).split(b"\0")
                 messages = [json.loads(message) for message in whole]
-                if any(one.get("id") == 2 and "result" in one for one in messages):
-                    started, nursery.cancel_scope.deadline = True, float("inf")
-                    task_status.started()
+                for done in [one["id"] for one in messages if "result" in one]:
+                    if done < len(urls):
+                        # An address holds a secret, which others could read in a command line.
+                        # The browser slows down a tab that another one in its window hides.
+                        call(done + 1, "Target.createTarget", url=urls[done], newWindow=True)
+                        nursery.cancel_scope.deadline = trio.current_time() + START_S
+                    else:
+                        started, nursery.cancel_scope.deadline = True, math.inf
+                        task_status.started()
                 if any(one.get("method") == "Target.targetCrashed" for one in messages):
                     break
             await trio.sleep(0.1)  # for its last words
     finally:
-        await _stop(process)
+        await _stop(browser)
     lines = said.decode(errors="replace").splitlines()
     last = printable(next((line for line in lines if "FATAL" in line), "".join(lines[-1:])))
     if started:
         return "The browser or its tab has ended."
     raise P2pfleetError(
         f"The browser did not start: {last.rstrip('.') or 'it gave no reason'}.",
-        "Its sandbox needs user namespaces, or on Debian the package chromium-sandbox.",
+        browsers.START_ADVICE,
     )
 
 
-async def _stop(process: trio.Process) -> None:
+async def _read(pipe: IO[bytes]) -> bytes:
+    """Read in a thread, because Windows cannot poll a pipe. It ends when the browser does."""
+    return await trio.to_thread.run_sync(
+        pipe.read, 2**16, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1)
+    )
+
+
+async def _stop(browser: browsers.Browser) -> None:
+    def stop() -> None:
+        browser.commands.close()
+        with suppress(subprocess.TimeoutExpired):
+            browser.process.wait(STOP_S)
+        browser.kill()
+        browser.process.wait()
+        browser.replies.close()
+        browser.errors.close()
+
     with trio.CancelScope(shield=True):
-        for pipe in filter(None, (process.stdin, process.stdout, process.stderr)):
-            await pipe.aclose()
-        with trio.move_on_after(STOP_S):
-            await process.wait()
-        if process.returncode is None:
-            with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-            await process.wait()
+        await trio.to_thread.run_sync(stop)

@@ -11,8 +11,9 @@ sandbox's grade (``grading``). ``inside`` holds the code of the server and its c
 The node never parses a model; it passes the bytes in a sealed memfd. Small bundles travel in
 messages, large ones through a shared-memory arena. Children are killed through pidfds.
 
-Without a working Linux sandbox, only the user's own models run, in ordinary processes
-(``unconfined``). One handle (``job``) drives both kinds of children. ``selector`` chooses.
+Without a working Linux sandbox, only own and trusted models run, in ordinary processes
+(``unconfined``); others are only admitted for browser tabs (``reader``). One handle (``job``)
+drives all kinds of children. ``selector`` chooses.
 """
 
 from importlib import import_module

@@ -7,13 +7,9 @@ has admitted.
 from __future__ import annotations
 
 from p2pfleet.adapters.sandbox.inside.admission.onnx_graph import Reader
+from p2pfleet.adapters.sandbox.inside.admission.onnx_tensor import DTYPE_NAMES
 from p2pfleet.adapters.sandbox.inside.admission.protobuf import Wire
 from p2pfleet.ports.sandbox import DeclaredOutput
-
-_DTYPES = {
-    1: "float32", 2: "uint8", 3: "int8", 4: "uint16", 5: "int16", 6: "int32", 7: "int64",
-    9: "bool", 10: "float16", 11: "float64", 12: "uint32", 13: "uint64",
-}  # fmt: skip
 
 
 def declared_outputs(model: bytes) -> tuple[DeclaredOutput, ...]:
@@ -25,7 +21,9 @@ def declared_outputs(model: bytes) -> tuple[DeclaredOutput, ...]:
     return tuple(
         DeclaredOutput(
             value.name.decode(),
-            None if value.kind is None or value.name in given else _DTYPES.get(value.kind.dtype),
+            None
+            if value.kind is None or value.name in given
+            else DTYPE_NAMES.get(value.kind.dtype),
             None if value.kind is None else value.kind.shape,
         )
         for value in graph.outputs

@@ -113,11 +113,11 @@ class PipedChild:
         self._replies.close()
 
 
-async def start_child(log: int = subprocess.DEVNULL) -> PipedChild:
+async def start_child(log: int = subprocess.DEVNULL, module: str = "alone") -> PipedChild:
     """Start a child that waits for its first message; its errors go to ``log``. Raises OSError."""
     with trio.CancelScope(shield=True):  # a child that nobody knows of could not be ended
         process = await trio.lowlevel.open_process(
-            command("alone"),
+            command(module),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=log,

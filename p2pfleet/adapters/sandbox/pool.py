@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-import sys
 from collections import deque
 from collections.abc import AsyncIterator, Hashable
 from contextlib import ExitStack, aclosing, asynccontextmanager
@@ -26,6 +25,7 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.core.model.needs import EVERY_NEED
 from p2pfleet.ports.sandbox import Backend, ExecutionFault, Sandbox, SandboxProperty, SandboxReport
+from p2pfleet.system import HAS_NAMESPACES
 
 logger = logging.getLogger(__name__)
 
@@ -47,8 +47,8 @@ async def open_sandbox(
     """
     if not LINUX.available:
         raise P2pfleetError(
-            "Untrusted models can only be run on Linux.",
-            "Run this node as a publisher, or volunteer from a Linux machine.",
+            "The native sandbox needs Linux.",
+            "Elsewhere, 'p2pfleet run' computes for strangers in a browser.",
         )
     async with aclosing(SandboxPool(config or SandboxConfig(), SharedWeights(read))) as pool:
         try:
@@ -69,7 +69,7 @@ LINUX = Backend(
     ),
     accepts=EVERY_NEED,
     since=ENGINE_SINCE,
-    available=sys.platform.startswith("linux"),
+    available=HAS_NAMESPACES,
     open=open_sandbox,
 )
 

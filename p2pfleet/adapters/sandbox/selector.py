@@ -9,6 +9,7 @@ import msgspec
 
 from p2pfleet.adapters.sandbox.config import SandboxConfig
 from p2pfleet.adapters.sandbox.pool import LINUX, SandboxPool, open_sandbox
+from p2pfleet.adapters.sandbox.reader import ModelReader
 from p2pfleet.adapters.sandbox.unconfined import UNCONFINED, UnconfinedSandbox, open_unconfined
 from p2pfleet.adapters.sandbox.weights import ReadBlob
 from p2pfleet.ports.sandbox import Sandbox
@@ -18,11 +19,18 @@ BACKENDS = [LINUX, UNCONFINED]
 
 
 class SandboxSelector(msgspec.Struct, frozen=True):
-    """``strangers``: for other people's jobs; its report is the node's. ``own``: for the models
-    that this node publishes, which are tried here first."""
+    """The executors of a machine, by whose model it is.
+
+    Attributes:
+        strangers: For any other publisher's; its report is the node's. It is never an unconfined
+            one: where there is no other, it only admits models.
+        own: For those that this node publishes, which are tried here first.
+        trusted: For those of the publishers that the owner trusts.
+    """
 
     strangers: Sandbox
     own: Sandbox
+    trusted: Sandbox
 
 
 @asynccontextmanager
@@ -74,4 +82,7 @@ async def open_executors(
         if not native:
             assert chosen.open is not None
             strangers = await enter(chosen.open(config, read))
-        yield SandboxSelector(strangers, own)
+        trusted = strangers
+        if isinstance(strangers, UnconfinedSandbox):
+            strangers = ModelReader(config, strangers.report)
+        yield SandboxSelector(strangers, own, trusted)

@@ -1,6 +1,6 @@
 """The unconfined back end: ordinary child processes, for systems without the Linux sandbox.
 
-For the publisher's own models only: one that breaks out of onnxruntime can read the user's files
+For own and trusted models only: one that breaks out of onnxruntime can read the user's files
 and reach the network. Each job still gets its own process, the same admission rules and session
 options, validated replies, a wall-clock limit, a CPU limit on Unix and a memory limit on Linux.
 """
@@ -171,6 +171,7 @@ def _report(numeric_class: bytes, version: str) -> SandboxReport:
         ),
         reason="Models run in ordinary processes here: only onnxruntime keeps them from this "
         "user's files and the network.",
-        advice="Run only your own models; to compute for others, use the sandbox on Linux.",
+        advice="Run only models that you trust. A volunteer computes for strangers in a browser, "
+        "unless node.toml has browser = false.",
         backend=UNCONFINED,
     )

@@ -180,6 +180,9 @@ def node(
         foreground=foreground,
         beside=beside,
         trusted_publishers=(*config.trusted_publishers, *map(parse_peer, only_for)),
+        devices=msgspec.structs.replace(
+            config.devices, browser=False if only_for else config.devices.browser
+        ),
         memory_mb=max(memory_mb, config.memory_mb),
     )
     run_node(output, config, liar=liar, while_stdin=while_stdin)

@@ -99,7 +99,9 @@ async def _examine(context: CheckContext, frozen: bool) -> tuple[dict[str, Any],
 
     async def try_sandbox() -> None:
         # The running node's own word counts: a service may be denied what this shell is not.
-        sandbox.update(await _look() if context.status is None else context.status["sandbox"])
+        sandbox.update(
+            await _look(context) if context.status is None else context.status["sandbox"]
+        )
 
     async def ask_bootstrap() -> None:
         answering.extend(await network.entry(context))
@@ -191,12 +193,13 @@ async def _further_project(config: NodeConfig, home_runs: bool) -> list[Finding]
     ]
 
 
-async def _look() -> dict[str, Any]:
+async def _look(context: CheckContext) -> dict[str, Any]:
     from p2pfleet.adapters.sandbox import open_executors
+    from p2pfleet.node.tabs.backend import stated
     from p2pfleet.runtime.views import sandbox_view
 
     async with open_executors() as executors:
-        return sandbox_view(executors.strangers.report)
+        return sandbox_view(stated(context.config, executors.strangers))
 
 
 def _sandbox(sandbox: dict[str, Any], context: CheckContext) -> Finding:
@@ -210,6 +213,8 @@ def _sandbox(sandbox: dict[str, Any], context: CheckContext) -> Finding:
                 "grade C and run no untrusted jobs"
             )
         return Finding("sandbox", "ok", seen)
+    if any(one["name"] == "admission" for one in sandbox["properties"]):  # the browser's alone
+        return Finding("sandbox", "ok", seen, sandbox["advice"])
     if not context.volunteers:
         return Finding("sandbox", "ok", f"{seen} This node runs no untrusted jobs.")
     return Finding("sandbox", "warning" if grade == "B" else "problem", seen, sandbox["advice"])

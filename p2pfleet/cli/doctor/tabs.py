@@ -1,12 +1,14 @@
-"""Check the owner's browser tabs: paired devices, and the browser for the GPU."""
+"""Check the owner's browser tabs: paired devices, and this machine's browser."""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
-from p2pfleet.cli.doctor.finding import CheckContext, Finding
+from p2pfleet.cli.doctor.finding import CheckContext, Finding, Level
 from p2pfleet.cli.node.control import device_text
+from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.rules.consent import version_at_least
 from p2pfleet.node.projects import home_of
 from p2pfleet.node.tabs.pairing import devices_file
 
@@ -14,7 +16,38 @@ from p2pfleet.node.tabs.pairing import devices_file
 def tabs(context: CheckContext) -> list[Finding]:
     """Return findings only for the kinds of tabs that the node has."""
     running = (context.status or {}).get("devices") or {}
-    return [*_devices(context, running), *_gpu(context, running.get("gpu"))]
+    devices = _devices(context, running)
+    paired = any(one.level == "ok" for one in devices)
+    found = [*_browser(context, running, paired), *devices, *_gpu(context, running.get("gpu"))]
+    return found and [*found, *_engine(context.config)]
+
+
+def _engine(config: NodeConfig | None) -> list[Finding]:
+    from p2pfleet.adapters.browser.engine import VERSION
+
+    asked = None if config is None else config.network.requirement
+    if config is None or asked is None or version_at_least(VERSION, asked.onnxruntime):
+        return []
+    seen = f"the network requires onnxruntime {asked.onnxruntime}, but tabs have {VERSION}"
+    only = config.in_browser or config.devices.only
+    return [Finding("tabs", "problem" if only else "warning", seen, "Upgrade p2pfleet.")]
+
+
+def _browser(context: CheckContext, running: dict[str, Any], paired: bool) -> list[Finding]:
+    """Check the browser for strangers' jobs. A paired tab can stand in for it."""
+    from p2pfleet.node.tabs.own_browser import browser_obstacle, missing_browser
+    from p2pfleet.system import HAS_NAMESPACES
+    from p2pfleet.system.browsers import find_browser
+
+    config, level = context.config, cast("Level", "warning" if paired else "problem")
+    if view := running.get("browser"):
+        seen = view["problem"] or f"{device_text(view)}; tabs: {view['tabs']}"
+        return [Finding("browser", level if view["problem"] else "ok", seen)]
+    if context.status or not (not HAS_NAMESPACES if config is None else config.in_browser):
+        return []
+    if obstacle := missing_browser() if config is None else browser_obstacle(config):
+        return [Finding("browser", level, obstacle.message, obstacle.advice)]
+    return [Finding("browser", "unknown", f"{find_browser()} is installed; the node starts it")]
 
 
 def _devices(context: CheckContext, running: dict[str, Any]) -> list[Finding]:
@@ -41,10 +74,11 @@ def _devices(context: CheckContext, running: dict[str, Any]) -> list[Finding]:
 
 
 def _gpu(context: CheckContext, running: dict[str, Any] | None) -> list[Finding]:
-    if running is None and not (context.config and context.config.devices.gpu):
+    config = context.config
+    if running is None and not (config and config.devices.gpu and not config.in_browser):
         return []
     from p2pfleet.node.tabs.backend import BROWSER
-    from p2pfleet.node.tabs.gpu import gpu_obstacle
+    from p2pfleet.node.tabs.own_browser import browser_obstacle
 
     if running is not None:
         seen = f"{device_text(running)}; confinement: {BROWSER.confinement}"
@@ -52,7 +86,7 @@ def _gpu(context: CheckContext, running: dict[str, Any] | None) -> list[Finding]
             Finding("GPU", "warning" if running["problem"] else "ok", running["problem"] or seen)
         ]
     assert context.config is not None
-    if obstacle := gpu_obstacle(context.config):
+    if obstacle := browser_obstacle(context.config):
         return [Finding("GPU", "warning", obstacle.message, obstacle.advice)]
     return [
         Finding("GPU", "unknown", "a browser is installed; a running node tries it on each job")

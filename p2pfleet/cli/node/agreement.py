@@ -28,7 +28,8 @@ from p2pfleet.core.rules.energy.limits import below_critical
 from p2pfleet.core.rules.energy.metering import cpu_w
 from p2pfleet.node.data_dir import DataDir, folder_option
 from p2pfleet.node.projects import PROJECTS
-from p2pfleet.system import usable_cores, usable_memory
+from p2pfleet.system import HAS_NAMESPACES, usable_cores, usable_memory
+from p2pfleet.system.browsers import BROWSERS
 from p2pfleet.system.console import quote
 from p2pfleet.system.files import give_to_owner_of
 
@@ -70,8 +71,7 @@ def agreement_text(config: NodeConfig) -> list[str]:
     folder, where = quote(config.data_dir), folder_option(config.data_dir)
     memory_mb = config.units_memory_mb + config.browser_mb
     rows = {
-        "What runs": "ONNX models and data from people you do not know. They run in a kernel "
-        "sandbox with no access to files, the network or other programs. No sandbox is perfect.",
+        "What runs": _confinement_text(config),
         "Browsers": _browser_text(config),
         "Cores": f"Up to {config.slots} of the {usable_cores()} available run models, at the "
         "lowest priority. The node transfers and checks data at normal priority.",
@@ -101,11 +101,35 @@ def agreement_text(config: NodeConfig) -> list[str]:
     return lines
 
 
+def _confinement_text(config: NodeConfig) -> str:
+    text = "ONNX models and data from people you do not know. They run "
+    if HAS_NAMESPACES:
+        kind = "a browser's" if config.in_browser else "a kernel"
+        return (
+            f"{text}in {kind} sandbox with no access to files, the network or other programs. No "
+            "sandbox is perfect."
+        )
+    text += "only in a browser's sandbox, like a web page. No sandbox is perfect."
+    if config.slots and not (config.in_browser or config.devices.only):
+        text = "Only ONNX models and data of the publishers that you trust."
+    return (
+        f"{text} Models of trusted_publishers in node.toml run with no sandbox, so trust only "
+        "those who may read your files."
+    )
+
+
 def _browser_text(config: NodeConfig) -> str:
+    if config.in_browser:
+        text = (
+            f"The node starts {BROWSERS} without a window, in a profile of its own, and downloads "
+            "its engine (35 MB) from the npm registry once. Devices that you pair compute too."
+        )
+        gpu = " Models reach the GPU's driver. Its memory and power come on top of the figures."
+        return text + gpu * config.devices.gpu
     text = "On devices that you pair, models run in the browser's sandbox instead."
     if config.devices.gpu:
         text += (
-            " So they do here, in Chromium or Chrome, from where they reach the GPU's driver. The "
+            f" So they do here, in {BROWSERS}, from where they reach the GPU's driver. The "
             "GPU's memory and power, and a core that feeds it, come on top of the figures below."
         )
     return text

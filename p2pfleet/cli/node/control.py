@@ -71,10 +71,12 @@ def status(output: Output, place: DataDir) -> None:
     if heat := found.get("heat_warning"):
         lines.append(f"{'heat':<10}{heat}")
     if tabs := found.get("devices"):
-        named = [(one["name"], one) for one in tabs["paired"]]
+        own = {"GPU": tabs["gpu"], "this machine's browser": tabs.get("browser")}
+        named = [*own.items(), *((one["name"], one) for one in tabs["paired"])]
         lines += [
             f"{'device':<10}{name}: {device_text(one)}; {one['units']} units"
-            for name, one in [*([("GPU", tabs["gpu"])] if tabs["gpu"] else []), *named]
+            for name, one in named
+            if one
         ]
         lines += [f"{'device':<10}{tabs['problem']}"] if tabs["problem"] else []
     helped = found.get("projects", ())  # a running node of an older release has none
@@ -110,7 +112,7 @@ def works_on_text(jobs: list[dict[str, Any]]) -> str:
 
 
 def device_text(device: dict[str, Any]) -> str:
-    """Say what a paired device or the GPU's browser does."""
+    """Say what a paired device or this machine's browser does."""
     if device.get("problem"):
         return f"not used: {device['problem']}"
     if device["state"] == "computing":
@@ -138,7 +140,7 @@ def sandbox_text(sandbox: dict[str, Any]) -> str:
     text = f"grade {sandbox['grade']}"
     if sandbox["numeric_class"]:
         text += f", numeric class {sandbox['numeric_class'][:8]}"
-    text += f", onnxruntime {sandbox['onnxruntime']}"
+    text += f", onnxruntime {sandbox['onnxruntime']}{'.' * bool(sandbox['reason'])}"
     return " ".join(part for part in (text, sandbox["reason"], sandbox["advice"]) if part)
 
 

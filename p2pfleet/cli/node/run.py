@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 @click.option("--slots", type=click.IntRange(0, 1024), help="Number of units to run at once.")
 @click.option(
     "--gpu", is_flag=True,
-    help="Also compute on the GPU, through an installed Chromium or Chrome (in node.toml: gpu).",
+    help="Also compute on the GPU, through Chrome, Chromium or Edge (in node.toml: gpu).",
 )  # fmt: skip
 @agree_option
 @located
@@ -107,9 +107,9 @@ def run(
 
 
 def _with_gpu(config: NodeConfig) -> NodeConfig:
-    from p2pfleet.node.tabs.gpu import gpu_obstacle
+    from p2pfleet.node.tabs.own_browser import browser_obstacle
 
-    if obstacle := gpu_obstacle(config):
+    if obstacle := browser_obstacle(config):
         raise obstacle
     return replace(config, devices=replace(config.devices, gpu=True))
 
@@ -184,6 +184,8 @@ def _announce(output: Output, config: NodeConfig, node: RunningNode, first: bool
         output.note(f"listening on {address}")
     for other in node.machine.projects()[1:]:
         output.note(f"also helping {other['name']}, with a share of {other['share']}")
+    if config.in_browser:
+        output.note("strangers' jobs run in a browser's sandbox, without a window")
     output.note(f"status: p2pfleet status{folder_option(config.data_dir)}")
     if output.as_json and first:
         document = {

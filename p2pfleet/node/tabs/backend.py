@@ -8,7 +8,13 @@ from typing import Final
 from msgspec.structs import replace
 
 from p2pfleet.adapters.browser.admission import ACCEPTS
-from p2pfleet.ports.sandbox import Backend, SandboxProperty, SandboxReport
+from p2pfleet.adapters.browser.engine import VERSION
+from p2pfleet.config.node_file import NodeConfig
+from p2pfleet.core.model.capability import Capability
+from p2pfleet.core.model.needs import CLASS
+from p2pfleet.core.rules.consent import version_at_least
+from p2pfleet.ports.sandbox import Backend, Sandbox, SandboxProperty, SandboxReport
+from p2pfleet.system import HAS_NAMESPACES
 
 BROWSER: Final = Backend(
     name="browser",
@@ -23,11 +29,38 @@ BROWSER: Final = Backend(
 )
 
 
-def in_tabs_only(native: SandboxReport) -> SandboxReport:
-    """Return the report of a node whose sandbox only admits models, for tabs to run.
+def stated(config: NodeConfig | None, strangers: Sandbox) -> SandboxReport:
+    """Return what a node with this executor for strangers states (``protocol/volunteers.md``).
 
-    The grade stays, because the sandbox still parses strangers' models. The numeric class is nobody
-    else's, so no publisher expects its own processor's results from the node.
+    A node that computes only in tabs declares a numeric class that is nobody else's, so that no
+    publisher expects its own processor's results from it.
     """
-    capability = replace(native.capability, numeric_class=secrets.token_bytes(32))
-    return replace(native, capability=capability, backend=BROWSER)
+    native = strangers.report
+    in_browser = not HAS_NAMESPACES if config is None else config.in_browser
+    if not (in_browser or (config and config.devices.only and config.slots)):
+        return native
+    own_class, found = secrets.token_bytes(32), native.capability
+    if strangers.executes:
+        # The sandbox still loads strangers' models, so its grade and its version count too.
+        older = VERSION if version_at_least(found.onnxruntime, VERSION) else found.onnxruntime
+        return replace(
+            native, capability=Capability(found.grade, own_class, older), backend=BROWSER
+        )
+    reason = "Strangers' models run only in a browser's sandbox, which p2pfleet does not test."
+    if config and config.trusted_publishers and in_browser:
+        reason += " Those of trusted publishers run in ordinary processes, with no sandbox."
+    admitted = "by Python code in a process of its own, without onnxruntime"
+    return SandboxReport(
+        Capability("B", own_class, VERSION),
+        (SandboxProperty("admission", True, admitted), *BROWSER.limits),
+        reason,
+        "Keep the browser up to date.",
+        BROWSER,
+    )
+
+
+def without_class(native: SandboxReport) -> SandboxReport:
+    """Return the report for the native jobs of a node that declares another class."""
+    return replace(
+        native, backend=replace(native.backend, accepts=native.backend.accepts - {CLASS})
+    )

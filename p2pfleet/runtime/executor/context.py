@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from p2pfleet.core.model.ids import PeerId
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.runtime.executor.batcher import Start
 from p2pfleet.runtime.executor.governor import Governor
@@ -14,11 +15,16 @@ from p2pfleet.runtime.power.metering import Metering
 
 Falsify = Callable[[bytes], bytes]
 """How a testnet's liar alters an output bundle before voting for it."""
+Outdated = Callable[[PeerId | None], str]
 
 
 @dataclass(frozen=True)
 class PipelineContext:
-    """The executor's services. ``falsify`` and ``slow_s`` are for testnets."""
+    """The executor's services. ``falsify`` and ``slow_s`` are for testnets.
+
+    ``outdated`` says why the tabs' engine is too old for a publisher's jobs, if it is. Visitors
+    trust no publisher, and ask with ``None``.
+    """
 
     start: Start
     submit: Submit
@@ -32,3 +38,4 @@ class PipelineContext:
     slow_s: float
     project: bytes = b""
     own: bool = False
+    outdated: Outdated = lambda publisher: ""

@@ -51,13 +51,13 @@ from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.names import SMALL_RANGE_BYTES
 from p2pfleet.core.wire.tables import decode_table, needs_of, options_of
 from p2pfleet.ports.bulk import BlobNotFound, Bulk, Packs
-from p2pfleet.ports.sandbox import Sandbox
+from p2pfleet.ports.sandbox import Backend, Sandbox
 from p2pfleet.ports.traffic import UNLIMITED, OverBudget, TrafficLimit
 from p2pfleet.runtime.crypto.private_jobs import KeyBox
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.executor.batcher import IN_MEMORY_BYTES, Batcher, fetch_together
 from p2pfleet.runtime.executor.batches import WITHHELD
-from p2pfleet.runtime.executor.context import Falsify, PipelineContext
+from p2pfleet.runtime.executor.context import Falsify, Outdated, PipelineContext
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.inputs import Inputs, packs_known
 from p2pfleet.runtime.executor.item_checks import ItemChecker, check_items, judge_tie, unable
@@ -111,6 +111,8 @@ class Executor:
         fair_share: Orders the units of different publishers.
         link_blob: Stores a model or its weights without a download, if it can. It may block.
         accepts: Another publisher's job is refused unless this has every need in its table.
+        offer_to: Gives the back end and ``accepts`` for a publisher, if they depend on it.
+        outdated: See ``PipelineContext``.
     """
 
     def __init__(
@@ -141,11 +143,12 @@ class Executor:
         is_quantised: Callable[[bytes], bool] | None = None,
         link_blob: Callable[[BlobRef], None] | None = None,
         accepts: tuple[str, ...] = DEFAULT_ACCEPTS,
+        offer_to: Callable[[PeerId], tuple[Backend, tuple[str, ...]]] | None = None,
+        outdated: Outdated = lambda publisher: "",
     ) -> None:
         self._me = me
-        self._accepts = accepts
+        self._offer_to = offer_to or (lambda publisher: (sandbox.report.backend, accepts))
         self._link_blob = link_blob
-        self._backend = sandbox.report.backend
         self._packs = packs
         self._bulk = bulk
         self._submit = submit
@@ -201,6 +204,7 @@ class Executor:
             falsify=falsify,
             slow_s=slow_s,
             project=self._project,
+            outdated=outdated,
         )
         self._own_context = replace(
             self._context, children=self._own_children, governor=unlimited, falsify=None, own=True
@@ -380,7 +384,8 @@ class Executor:
             raw = await trio.to_thread.run_sync(self._packs.read, manifest.table)
             units = await trio.to_thread.run_sync(checked_table, raw, manifest)
             needs, exact = needs_of(units), isinstance(manifest.comparison, Exact)
-            why = self._backend.refusal(needs, exact) or unaccepted(needs, self._accepts)
+            backend, accepts = self._offer_to(manifest.publisher)
+            why = backend.refusal(needs, exact) or unaccepted(needs, accepts)
             why = why if may_read(units, self._me) else NOT_CHOSEN
             if why and not own:
                 await self._submit(JobUnavailable(effect.job, why, final=True))

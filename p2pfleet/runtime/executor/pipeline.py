@@ -90,7 +90,8 @@ class JobPipeline:
         buffers = 0 if context.own else _buffer_bytes(inputs.largest, limits.output_bytes)
         self._charged = replace(self._limits, memory_bytes=self._limits.memory_bytes + buffers)
         tabs = context.children.tabs
-        self.slots = 0 if tabs and tabs.only else context.children.slots_for(self._charged)
+        native = tabs is None or tabs.native(manifest.publisher)
+        self.slots = context.children.slots_for(self._charged) if native else 0
         """How many native calls run at once."""
         self._tabs = None if tabs is None else TabRunner(job, self, tabs, context)
         self._not_for_tabs: set[int] = set()

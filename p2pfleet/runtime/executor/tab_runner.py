@@ -2,7 +2,8 @@
 
 A tab takes ready units from the job's pipeline only after it has loaded the model. Whatever goes
 wrong there, they return to the pipeline: only a native child can fail a unit. A tab's results carry
-this node's key and numeric class, so a sample of them is also computed natively.
+this node's key and numeric class, so a sample of them is also computed natively, unless the job
+may run only in tabs.
 """
 
 from __future__ import annotations
@@ -115,18 +116,22 @@ class TabRunner:
 
     @property
     def count(self) -> int:
-        """The number of tabs that take the job."""
-        return len(self._usable())
+        """The number of tabs that take the job at once."""
+        usable = self._usable()
+        local = sum(use.slot.local for use in usable)
+        most = 0 if self._work is None else self._tabs.local_most(self._work)
+        return len(usable) - max(0, local - most)
 
     async def run(self, needs: tuple[str, ...], private: bool) -> None:
         """Admit the job once a tab is here, and follow the tabs until cancelled."""
         tabs, told = self._tabs, self._units.slots
+        only = not told
         tabs.watchers.append(self._wake)
         try:
-            while not (tabs.present or tabs.only):
+            while not (only or self._candidates()):
                 await self._woken()
             unsuited = PRIVATE if private else await self._admit(needs)
-            if unsuited and tabs.only:
+            if unsuited and only:
                 why = f"this node computes only in browser tabs, and {unsuited}"
                 await self._context.submit(JobUnavailable(self._job, why, final=True))
                 return
@@ -178,9 +183,14 @@ class TabRunner:
             return str(why)
         return ""
 
+    def _candidates(self) -> list[TabSlot]:
+        """Leave out the tabs that would only take a core from a faster native child."""
+        native = self._units.slots > 0
+        return [one for one in self._tabs.present if one.tries_gpu or not native]
+
     def _survey(self, unsuited: str) -> None:
         known, self._uses = self._uses, {}
-        for slot in self._tabs.present:
+        for slot in self._candidates():
             self._uses[slot] = known.get(slot) or _Use(slot)
             why = unsuited if self._work is None else slot.misfit(self._work)
             exact = isinstance(self._units.manifest.comparison, Exact)
@@ -240,16 +250,35 @@ class TabRunner:
         assert self._work is not None
         if not self._units.offers():
             return
-        async with self._core(use):
-            child = await slot.child(self._job, self._work)
+        self._check_engine()
+        if (child := await self._child(use, self._work)) is None:
+            return
         until = trio.current_time() + max(TURN_S, TURN_LOADS * slot.load_s)
         while slot.tab.ready and not (slot.contended and trio.current_time() > until):
             if not await self._offered(use):
                 return
+            self._check_engine()
             busy_s = await self._call(use, child)
             if busy_s and slot.local and self._units.slots:
                 await self._await_gpu(use, busy_s)
             await trio.sleep(busy_s * (100 / self._context.governor.percent - 1))
+
+    def _check_engine(self) -> None:
+        if why := self._context.outdated(self._units.manifest.publisher):
+            raise _Declined(why)
+
+    async def _child(self, use: _Use, work: TabWork) -> SandboxJob | None:
+        """Load the model once it fits into the memory; ``None`` if the turn should end first."""
+        slot = use.slot
+        while True:
+            async with self._core(use):
+                if self._tabs.make_room(slot, self._job, work):
+                    return await slot.child(self._job, work)
+            await trio.sleep(LOOK_S)
+            # A job that has no tab keeps its turn, so that the others give way to it.
+            served = any(one.holds(self._job) for one in self._tabs.present)
+            if (served and slot.contended) or not self._units.offers():
+                return None
 
     async def _await_gpu(self, use: _Use, busy_s: float) -> None:
         """Leave the slot mostly to native calls while a browser on this machine tries its GPU.

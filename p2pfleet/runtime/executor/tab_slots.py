@@ -27,6 +27,8 @@ class TabSlot:
         memory_bytes: For a browser on this machine, what the owner's memory limit leaves to a job
             there; ``None`` on another device.
         traffic: The budget that its transfers count against.
+        tries_gpu: For a browser on this machine, whether this tab may use the GPU.
+        held_bytes: The most memory that its loaded job may take.
         executed: The units whose output it has supplied; of a batch, each item.
         working_on: The name of the job whose turn it is.
         declined: Why it gets no more units of an open job.
@@ -39,9 +41,11 @@ class TabSlot:
         fair_share: FairShare,
         memory_bytes: Callable[[], int] | None = None,
         traffic: TrafficLimit = UNLIMITED,
+        tries_gpu: bool = True,
     ) -> None:
         self.tab, self.memory_bytes, self.traffic = tab, memory_bytes, traffic
-        self.executed = 0
+        self.tries_gpu = tries_gpu
+        self.executed = self.held_bytes = 0
         self.working_on: str | None = None
         self.declined: dict[JobId, str] = {}
         self.models: set[Cid] = set()
@@ -58,6 +62,10 @@ class TabSlot:
     def contended(self) -> bool:
         """Whether another job waits for its turn."""
         return self._turns.contended
+
+    def holds(self, job: JobId) -> bool:
+        """Whether it has the job's model loaded."""
+        return job in self._warm
 
     def misfit(self, work: TabWork) -> str:
         """Return why a job is too large for this tab; else an empty text."""
@@ -101,6 +109,7 @@ class TabSlot:
             self.models.add(work.manifest.model)
         began = trio.current_time()
         child = self._warm[job] = self.tab.start(work)
+        self.held_bytes = _footprint(work)
         await child.load()
         self.load_s = trio.current_time() - began
         return child
@@ -113,7 +122,12 @@ class TabSlot:
     def end(self, job: JobId | None = None) -> None:
         """Kill the child of ``job``, or of any job."""
         for owner in [owner for owner in self._warm if job in (None, owner)]:
+            self.held_bytes = 0
             self._warm.pop(owner).kill()
+
+
+def _footprint(work: TabWork) -> int:
+    return work.manifest.limits.memory_bytes + 2 * work.manifest.model_bytes
 
 
 class TabSlots:
@@ -121,15 +135,53 @@ class TabSlots:
 
     Attributes:
         admit: Decides whether a job suits tabs.
-        only: Whether other publishers' units run nowhere else.
+        only: Whether other publishers' units run nowhere else, unless ``exempt`` says so.
+        budget: The memory that the tabs on this machine share with the native children, if they do.
+        native_bytes: What those children may take now.
         watchers: Called after every change of the tabs, their readiness or the pause.
     """
 
-    def __init__(self, admit: Admit, only: bool = False) -> None:
-        self.admit, self.only = admit, only
+    def __init__(
+        self,
+        admit: Admit,
+        only: bool = False,
+        exempt: Callable[[PeerId], bool] = lambda publisher: False,
+        budget: Callable[[], int] | None = None,
+    ) -> None:
+        self.admit, self.only, self._exempt, self.budget = admit, only, exempt, budget
+        self.native_bytes: Callable[[], int] = lambda: 0
         self.paused = False
         self.present: list[TabSlot] = []
         self.watchers: list[Callable[[], None]] = []
+
+    def native(self, publisher: PeerId) -> bool:
+        """Whether a publisher's units also run outside tabs."""
+        return not self.only or self._exempt(publisher)
+
+    def local_most(self, work: TabWork) -> int:
+        """Return how many tabs on this machine can hold a job at once."""
+        return len(self.present) if self.budget is None else self.budget() // _footprint(work)
+
+    def make_room(self, slot: TabSlot, job: JobId, work: TabWork) -> bool:
+        """Return whether a tab may load a job now, after unloading other idle jobs for it."""
+        if not slot.local or slot.holds(job):
+            return True
+        slot.end()
+        return self.shed(
+            _footprint(work), lambda one: one.working_on is None and not one.holds(job)
+        )
+
+    def shed(self, more: int = 0, may: Callable[[TabSlot], bool] = lambda one: True) -> bool:
+        """Unload tabs on this machine until ``more`` bytes fit; return whether they do."""
+        if self.budget is None:
+            return True
+        local = [one for one in self.present if one.local]
+        free = self.budget() - self.native_bytes() - more - sum(one.held_bytes for one in local)
+        for one in filter(may, local):
+            if free < 0:
+                free += one.held_bytes
+                one.end()
+        return free >= 0
 
     @contextmanager
     def holding(self, slot: TabSlot) -> Iterator[None]:

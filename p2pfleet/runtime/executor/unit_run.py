@@ -73,6 +73,12 @@ async def run_unit(
             for the job.
     """
     _check_may_run(consent, manifest, own)
+    if not sandbox.executes:
+        raise P2pfleetError(
+            "On this system, a stranger's model runs only in a browser, as a volunteer's work.",
+            "Run this on Linux, or add the job's publisher to trusted_publishers in node.toml if "
+            "you trust it with your files.",
+        )
     model, data, cipher, options = await _blobs(job, manifest, number, packs, fetch, secret_of)
     state, certified = await decided(options.unit_of(number))
     if options.batch:

@@ -113,6 +113,8 @@ class VisitorRuns:
             raise Unsuited("it is private")
         if largest > INPUT_BYTES_MAX:
             raise Unsuited(f"a unit's input is over {INPUT_BYTES_MAX // 2**20} MiB")
+        if why := self._context.outdated(None):
+            raise Unsuited(why)
         assert self.admission is not None
         read = partial(self._context.packs.read, manifest.model)
         work = await self.admission(manifest, pipeline.options, pipeline.inputs.needs, read)
@@ -138,6 +140,8 @@ class VisitorRuns:
 
     async def _run(self, peer: PeerId, act: Execute) -> Finished:
         job, pipeline, visitor = self._jobs[act.job], self._pipelines[act.job], self._visitors[peer]
+        if why := self._context.outdated(None):
+            raise ExecutionFault("unsuited", why)
         batched, count = pipeline.options.batch, len(pipeline.options.items_of(act.unit))
         room = min(OUTPUT_BYTES_MAX, pipeline.manifest.limits.output_bytes)
         outputs: list[bytes] = []

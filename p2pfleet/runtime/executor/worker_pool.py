@@ -74,7 +74,7 @@ class WorkerPool:
     With ``memory_bytes``, the memory limits of all children add up to no more, unless there is only
     one. The nodes of several projects can share a pool; each then passes its network's id as
     ``project``, and ``fair_share`` is a ``ProjectShares``. ``tabs`` are further slots, which pause
-    with the others.
+    with the others. ``sandbox_of`` chooses another sandbox than ``sandbox`` by the publisher.
     """
 
     def __init__(
@@ -85,11 +85,14 @@ class WorkerPool:
         fair_share: FairShare | None = None,
         memory_bytes: int | None = None,
         tabs: TabSlots | None = None,
+        sandbox_of: Callable[[PeerId], Sandbox] | None = None,
     ) -> None:
         self.tabs = tabs
+        if tabs is not None:
+            tabs.native_bytes = self._native_bytes
         self._memory_bytes = memory_bytes
-        self._lent_bytes = 0
-        self._sandbox = sandbox
+        self._lent_bytes = self._busy_bytes = 0
+        self._sandbox_of = sandbox_of or (lambda publisher: sandbox)
         self._unit_bytes = 2**40
         self.governor = governor
         self._pausing: set[bytes] = set()
@@ -175,13 +178,16 @@ class WorkerPool:
                 # Sharing doubles the time of a load, and a ramp's first child often stays alone.
                 alone = self.slots_for(limits) == 1 or (ramp is not None and ramp.single)
                 family = None if new or alone else loaded or job
-                child = await self._sandbox.start_in(family, data, limits, options)
+                child = await self._sandbox_of(publisher).start_in(family, data, limits, options)
                 del data
             else:
                 child = idle.child
             key = self._next
             self._next += 1
             self._busy[key] = (job, child, project)
+            self._busy_bytes += charged.memory_bytes
+            if self.tabs is not None:
+                self.tabs.shed()
             self.governor.take(child)
             healthy, load_s = False, 0.0
             try:
@@ -202,6 +208,7 @@ class WorkerPool:
                 raise
             finally:
                 self.governor.drop(child)
+                self._busy_bytes -= charged.memory_bytes
                 known = self._busy.pop(key, None)
                 if healthy and known is not None:
                     child.freeze()
@@ -245,6 +252,9 @@ class WorkerPool:
             room = self._memory_bytes - self._lent_bytes
             while self._idle and sum(idle.memory_bytes for idle in self._idle) > room:
                 self._idle.pop(0).child.kill()
+
+    def _native_bytes(self) -> int:
+        return self._busy_bytes + sum(idle.memory_bytes for idle in self._idle)
 
     def _warm(self) -> list[JobId]:
         return [idle.job for idle in self._idle]

@@ -9,7 +9,7 @@ import { act, toast } from "./session.js";
 let made = null;
 
 export function devicesCard({ status: { devices } }) {
-  const { paired, gpu, problem, url, code_expires_ms: expires } = devices;
+  const { paired, gpu, browser, problem, url, code_expires_ms: expires } = devices;
   const open = made && made.expires_ms === expires;
   const pair = async () => void (made = (await act("device_pair")) ?? null);
   const removal = ({ id, name }) => {
@@ -20,9 +20,11 @@ export function devicesCard({ status: { devices } }) {
   };
   const rows = paired.map((one) => [foreign(one.name), state(one), number(one.units), removal(one)]);
   if (gpu) rows.unshift(["This machine's GPU", state(gpu), number(gpu.units), ""]);
+  if (browser) rows.unshift(["This machine's browser", state(browser), number(browser.units), ""]);
   return wideCard(
     "Your devices",
     note(
+      browser && "Strangers' jobs run only in a browser's sandbox here. The node starts one without a window. ",
       devices.only ? "This node computes only in its devices. " : "A phone, a tablet or a car's screen can compute for this node in its browser. ",
       "They pause when the node does, and get no private job.",
     ),

@@ -1,4 +1,4 @@
-"""The browser that a node starts for its GPU."""
+"""The browser that a node starts on its own machine."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ import trio
 
 from p2pfleet.adapters.browser import chromium, find_chromium, run_chromium
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.system import browsers
 from tests.adapters.sandbox import models
 from tests.adapters.sandbox.guarded import ended, guarded, until
 
@@ -98,18 +99,15 @@ async def test_a_hidden_tab_goes_on_and_a_frozen_one_is_noticed(tmp_path: Path) 
     async def call(method: str, session: str = "", **params) -> dict:
         order = {"id": next(numbers), "method": method, "params": params}
         order |= {"sessionId": session} if session else {}
-        await process.stdin.send_all(json.dumps(order).encode() + b"\0")
+        browser.commands.write(json.dumps(order).encode() + b"\0")
         text = b""
         while not text.endswith(b"\0") or b'{"id":%d,' % order["id"] not in text:
-            text += await process.stdout.receive_some()
+            text += await chromium._read(browser.replies)
         return next(m for m in map(json.loads, text.split(b"\0")[:-1]) if "id" in m)["result"]
 
-    with chromium._profile(tmp_path) as (folder, user):
-        command = [*chromium._THROUGH_PIPES, find_chromium(), *chromium._FLAGS, rules]
-        process = await trio.lowlevel.open_process(
-            [*command, f"--user-data-dir={folder}"],
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE, cwd="/", start_new_session=True, **user,
-        )  # fmt: skip
+    with browsers.profile(tmp_path) as (folder, user):
+        flags = [*chromium._FLAGS, rules, f"--user-data-dir={folder}", "--log-level=3"]
+        browser = browsers.start_browser(find_chromium(), flags, user)
         try:
             async with gateway(engine_folder=ENGINE) as there:
                 target = await call("Target.createTarget", url=f"{there.url}#start")
@@ -126,4 +124,4 @@ async def test_a_hidden_tab_goes_on_and_a_frozen_one_is_noticed(tmp_path: Path) 
                 await until(lambda: any(one.ready for one in there.connected))
                 await (await loaded(there.connected[-1], work)).execute(item)
         finally:
-            await chromium._stop(process)
+            await chromium._stop(browser)

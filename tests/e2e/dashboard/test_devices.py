@@ -13,7 +13,7 @@ from playwright.sync_api import expect
 
 from p2pfleet.cli.dev.demo_answers import compare
 from p2pfleet.config.devices import DevicesConfig
-from p2pfleet.node.tabs import gpu
+from p2pfleet.node.tabs import own_browser
 from p2pfleet.resources import resource_path
 from p2pfleet.runtime.executor import tab_runner
 from p2pfleet.ui.fleet import Fleet
@@ -90,12 +90,12 @@ def test_a_cars_screen_is_paired_computes_stops_on_a_drive_and_is_removed(
 async def test_the_nodes_own_browser_without_a_gpu_computes_only_if_nothing_else_may(
     tmp_path, monkeypatch, caplog, only
 ):
-    monkeypatch.setattr(gpu, "is_root", lambda: False)  # root's browser then runs as nobody
+    monkeypatch.setattr(own_browser, "is_root", lambda: False)  # root's browser then runs as nobody
     monkeypatch.setattr(tab_runner, "TRIAL_S", 0)
     caplog.set_level("INFO")
     settings = {"devices": DevicesConfig(gpu=True, only=only), "slow_s": 0.1}
     async with two_nodes(tmp_path, **settings) as (publisher, volunteer, _):
-        view = volunteer.machine.gpu.view
+        view = volunteer.machine.browser.view
         await until(lambda: view()["state"] == "ready" or view()["problem"])
         if view()["problem"]:
             pytest.skip(view()["problem"])

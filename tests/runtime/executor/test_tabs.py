@@ -87,10 +87,13 @@ async def admit_all(manifest: Any, options: Any, needs: Any, read: Any) -> TabWo
 
 
 @asynccontextmanager
-async def rig(packs: FilePacks, admit: Any = admit_all, only: bool = False, **more: Any) -> Any:
+async def rig(
+    packs: FilePacks, admit: Any = admit_all, only: bool = False, budget: Any = None, **more: Any
+) -> Any:
     native = FakeSandbox(unit_s=0.01)
     native.units_a_call = 1
-    pool = WorkerPool(native, 1, Governor(), tabs=TabSlots(admit, only))
+    tabs = TabSlots(admit, only, budget=budget)
+    pool = WorkerPool(native, 1 if budget is None else 4, Governor(), tabs=tabs)
     async with bench(packs, workers=pool, **more) as there, trio.open_nursery() as nursery:
         found = Rig(there, native, pool)
 
@@ -355,3 +358,38 @@ async def test_a_tab_that_counts_as_traffic_gets_nothing_beyond_the_daily_limit(
         slot = await run_with(there, tab := FakeTab(), traffic=Spent())
         await there.completes()
         assert (tab.started, slot.declined) == ([], {JOB: "no traffic is left"})
+
+
+@guarded()
+async def test_tabs_on_this_machine_load_no_more_jobs_than_fit_and_take_turns(packs) -> None:
+    manifest = job_of(packs, *INPUTS)
+    one_job = manifest.limits.memory_bytes + 2 * manifest.model_bytes
+    loaded = []
+
+    class Noting(FakeTab):
+        def start(self, work: TabWork) -> FakeChild:
+            loaded.append(1 + sum(bool(slot.held_bytes) for slot in there.tabs.present))
+            return super().start(work)
+
+    async with rig(packs, only=True, budget=lambda: 2 * one_job) as there:
+        for _ in range(4):
+            there.add(Noting(unit_s=0.01), memory_bytes=lambda: 2 * one_job, tries_gpu=False)
+        for job in (JOB, OTHER):
+            await there.open(job=job, comparison=Tolerance())
+        await until(lambda: len(there.of(ev.SlotsChanged)) == 2)
+        assert set(there.slots()) == {0, 2 * tab_runner.CLAIMS_A_TAB}
+        for job in (JOB, OTHER):
+            await there.order(job=job)
+        await until(lambda: there.digests() == there.digests(OTHER) == RIGHT)
+        assert max(loaded) == 2
+        there.tabs.native_bytes = lambda: one_job + 1
+        there.tabs.shed()
+        assert not any(slot.held_bytes for slot in there.tabs.present)
+
+
+@guarded()
+async def test_a_tab_gets_nothing_if_the_network_requires_a_newer_engine(packs) -> None:
+    async with rig(packs, outdated=lambda publisher: "too old") as there:
+        slot = await run_with(there, tab := FakeTab())
+        await there.completes()
+        assert (slot.declined, tab.started) == ({JOB: "too old"}, [])

@@ -30,7 +30,11 @@ function agreed() {
 }
 
 const loopback = ["127.0.0.1", "[::1]", "localhost"].includes(location.hostname);
-const unattended = loopback && new URLSearchParams(location.hash.slice(1)).has("start");
+const asked = new URLSearchParams(loopback ? location.hash.slice(1) : "");
+const unattended = asked.has("start");
+const clear = (/** @type {string} */ id) => (/** @type {HTMLInputElement} */ (part(id)).checked = false);
+if (asked.get("gpu") === "off") clear("gpu");
+if (asked.has("own")) clear("battery"); // the node's policy judges its own machine's battery
 if (agreed() || unattended) part("start").click();
 
 export {};

@@ -2,6 +2,8 @@
 
 const MODELS_MAX = 8;
 const BYTES_MAX = 2 ** 30;
+/** The node's own browser stores nothing: the node has the models, within its disk quota. */
+const OWN = new URLSearchParams(location.hash.slice(1)).has("own");
 
 /** @typedef {{hash: string, model: Blob}} Entry */
 
@@ -25,6 +27,7 @@ const resultOf = (request) =>
  * @param {(models: IDBObjectStore, uses: IDBObjectStore) => Promise<T>} use
  */
 async function transact(use) {
+  if (OWN) return undefined;
   try {
     const opening = indexedDB.open("p2pfleet models", 1);
     opening.onupgradeneeded = () => ["models", "uses"].map((name) => opening.result.createObjectStore(name));

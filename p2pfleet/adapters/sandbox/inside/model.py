@@ -9,8 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import onnxruntime as ort
 
-from .admission import Admitted, Refusal, admit
-from .admission.contrib import REVIEWED
+from .admission import Admitted, Refusal, admit, needs_of
 from .admission.rules import BFLOAT16_REMEDY, STANDARD_REMEDY
 from .admission.weights import LOCATION
 from .bundle import (
@@ -56,9 +55,6 @@ _NO_OPERATOR = re.compile(
 
 _QUOTED_CHARS = 600
 """How much of onnxruntime's own message leaves room for a remedy."""
-
-_RELEASED_MAX_TENSORS = 64
-"""The inputs, and the outputs, that release 0.1.0 admits."""
 
 
 class ModelError(Exception):
@@ -159,7 +155,7 @@ class Model:
         self._packed_bytes = len(weights) if weights and _packs(admitted, prepack) else 0
         self._names = [spec.name for spec in self.outputs]
         self.quantised = admitted.quantised
-        self.needs = _needs(admitted, max(len(self.inputs), len(self.outputs)))
+        self.needs = needs_of(admitted, max(len(self.inputs), len(self.outputs)))
 
     def run(self, bundle: memoryview, limit: int) -> Result:
         """The outputs for the input ``bundle``; they must fit ``limit`` bytes once written."""
@@ -260,15 +256,6 @@ def _explain(error: str) -> str:
             f"cause is bfloat16 or float64. {BFLOAT16_REMEDY}"
         )
     return ""
-
-
-def _needs(admitted: Admitted, tensors: int) -> tuple[str, ...]:
-    needed = {
-        "all_contrib_ops": not admitted.contrib_used <= REVIEWED,
-        "contrib_ops": bool(admitted.contrib_used),
-        "many_tensors": tensors > _RELEASED_MAX_TENSORS,
-    }
-    return tuple(name for name in needed if needed[name])
 
 
 class Result:

@@ -12,7 +12,7 @@ from p2pfleet.core.model.ids import NetworkId, PeerId
 from p2pfleet.core.model.job import Limits
 from p2pfleet.core.model.needs import DEFAULT_ACCEPTS
 from p2pfleet.core.rules.admission import beyond
-from p2pfleet.core.rules.consent import judge_requirement, refused, unwanted
+from p2pfleet.core.rules.consent import judge_requirement, refused, unwanted, version_at_least
 from p2pfleet.core.wire.messages import Deliver, Manifest
 from p2pfleet.core.wire.verified import VerifiedDescription, VerifiedRequirement
 
@@ -30,6 +30,7 @@ class Consent(msgspec.Struct):
         owner: The network's owner, if it has one.
         choice: The owner's work filter.
         accepts: The job needs that this node meets.
+        trusted_accepts: Those for ``trusted`` publishers, if their jobs run in another back end.
         description: The project, whose publishers alone are served unless the owner names others.
     """
 
@@ -42,6 +43,7 @@ class Consent(msgspec.Struct):
     accepts: tuple[str, ...] = DEFAULT_ACCEPTS
     total_memory_mb: int = 0
     description: VerifiedDescription | None = None
+    trusted_accepts: tuple[str, ...] | None = None
 
     def take(self, requirement: VerifiedRequirement, network: NetworkId) -> Verdict:
         """Judge a requirement of the network's owner, and adopt it if it is accepted."""
@@ -107,6 +109,18 @@ class Consent(msgspec.Struct):
         if publisher in self.choice.deny or not (self.choice.strangers or self.names(publisher)):
             return False
         return not (self._unlisted(publisher) or self._refused(publisher in self.trusted))
+
+    def accepts_from(self, publisher: PeerId) -> tuple[str, ...]:
+        """Return the needs that this node meets in a publisher's jobs."""
+        native = publisher in self.trusted and self.trusted_accepts is not None
+        return (self.trusted_accepts or ()) if native else self.accepts
+
+    def outdated(self, version: str) -> str:
+        """Return why tabs with an engine of this version get no stranger's job; else nothing."""
+        minimum = None if self.requirement is None else self.requirement.requirement.onnxruntime
+        if minimum is None or version_at_least(version, minimum):
+            return ""
+        return f"the network requires onnxruntime {minimum} or newer, and tabs have {version}"
 
     def names(self, publisher: PeerId) -> bool:
         """Whether the owner allowed a publisher by name, which gives it more than executions."""

@@ -12,7 +12,14 @@ from typing import Literal, get_args
 import msgspec
 
 from p2pfleet.core.model.ids import Millis, PeerId
-from p2pfleet.core.model.needs import ALL_CONTRIB_OPS, CLASS, CONTRIB_OPS
+from p2pfleet.core.model.needs import (
+    ALL_CONTRIB_OPS,
+    BATCHES,
+    CLASS,
+    CONTRIB_OPS,
+    EVERY_NEED,
+    GENERATION,
+)
 from p2pfleet.core.rules.consent import STRANGERS_GRADES, refused
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node.state import NodeState
@@ -28,6 +35,7 @@ Cause = Literal[
     "contrib_ops",
     "all_contrib_ops",
     "numeric_class",
+    "browser",
     "version",
     "sandbox",
     "runtime",
@@ -138,6 +146,9 @@ def _obstacle(terms: JobNeeds, offer: Offer) -> tuple[Cause, int] | None:
     missing = set(terms.needs).difference(offer.accepts)
     if CONTRIB_OPS in missing:
         return "contrib_ops", 0
+    # Every native volunteer that takes batches also generates text.
+    if missing & EVERY_NEED and BATCHES in offer.accepts and GENERATION not in offer.accepts:
+        return "browser", 0
     if missing and all(need.startswith(CLASS) for need in missing):
         return "numeric_class", 0
     if missing:

@@ -3,7 +3,7 @@
     bytes -> protobuf (wire format) -> onnx_tensor, onnx_graph (the relevant parts)
           -> walk (every node, once) -> rules (one function each)
 
-Runs in the locked-down child on untrusted bytes, using only the standard library. Work is bounded:
+Runs in a child on untrusted bytes, using only the standard library. Work is bounded:
 fields are counted, nesting is limited and large data is not copied.
 """
 
@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from .contrib import REVIEWED
 from .onnx_graph import Reader
 from .protobuf import BadMessage, Buffer, Wire
 from .quantisation import quantises
@@ -18,11 +19,13 @@ from .refusal import Refusal
 from .walk import Walk
 from .weights import bind_weights
 
-__all__ = ["AN_ONNX_MODEL", "Admitted", "Refusal", "admit"]
+__all__ = ["AN_ONNX_MODEL", "Admitted", "Refusal", "admit", "needs_of"]
 
 AN_ONNX_MODEL = "an ONNX model"
 
 _ORT_FORMAT = b"ORTM"
+_RELEASED_MAX_TENSORS = 64
+"""The inputs, and the outputs, that release 0.1.0 admits."""
 
 
 class Admitted(NamedTuple):
@@ -74,3 +77,13 @@ def admit(model: Buffer, *, contrib_ops: bool | None, weights_bytes: int = 0) ->
         frozenset(walk.contrib_used),
         quantises(onnx_model),
     )
+
+
+def needs_of(admitted: Admitted, tensors: int) -> tuple[str, ...]:
+    """Return the needs of a model that has at most ``tensors`` inputs, and as many outputs."""
+    needed = {
+        "all_contrib_ops": not admitted.contrib_used <= REVIEWED,
+        "contrib_ops": bool(admitted.contrib_used),
+        "many_tensors": tensors > _RELEASED_MAX_TENSORS,
+    }
+    return tuple(name for name in needed if needed[name])

@@ -57,6 +57,11 @@ ELEMENT_TYPES = {
     25: ElementType("uint2", 2, _INT32S, elements=4),
     26: ElementType("int2", 2, _INT32S, elements=4),
 }
+DTYPE_NAMES = {
+    1: "float32", 2: "uint8", 3: "int8", 4: "uint16", 5: "int16", 6: "int32", 7: "int64",
+    9: "bool", 10: "float16", 11: "float64", 12: "uint32", 13: "uint64",
+}  # fmt: skip
+"""The types that bundles carry."""
 
 _INTEGER_FORMATS = {2: "B", 3: "b", 4: "H", 5: "h", 6: "i", 7: "q", 9: "B", 12: "I", 13: "Q"}
 _RUNS = runs((_INT32S, _INT64S, _UINT64S), (_FLOATS,))

@@ -65,7 +65,7 @@ def on_offer_wanted(node: NodeState, event: ev.OfferRequested, now: Millis) -> l
         return []
     working = node.slots > 0 and node.permission.takes_units and not (node.still or node.stopping)
     welcome = node.consent.serves(event.peer) and node.refused.get(event.peer, 0) <= now
-    offer = Offer(node.consent.most, node.consent.accepts, working and welcome)
+    offer = Offer(node.consent.most, node.consent.accepts_from(event.peer), working and welcome)
     return [Send((event.peer,), offer)]
 
 

@@ -1,0 +1,57 @@
+"""A child that admits one model and reports its signature, without onnxruntime.
+
+It reads the ``job`` message that ``alone`` describes, answers as ``serving`` does after a load, and
+exits. Only the Python code of ``admission`` sees the model.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+import msgpack
+
+from .admission import Refusal, admit, needs_of
+from .admission.onnx_graph import Reader, Value
+from .admission.onnx_tensor import DTYPE_NAMES
+from .admission.protobuf import Wire
+from .terms import EXIT_MEMORY, HEAD_BYTES, MAX_REASON_CHARS, ChildLimits
+
+
+def main() -> None:
+    """Answer for one model."""
+    modules: dict[str, Any] = sys.modules
+    modules["onnxruntime"] = None  # makes importing it an error
+    read = sys.stdin.buffer.read
+    try:
+        _, size, terms = msgpack.unpackb(read(int.from_bytes(read(HEAD_BYTES), "big")))
+        reply = msgpack.packb(_answer(read(size), ChildLimits(*terms)))
+    except MemoryError:
+        sys.exit(EXIT_MEMORY)
+    sys.stdout.buffer.write(len(reply).to_bytes(HEAD_BYTES, "big") + reply)
+
+
+def _answer(model: bytes, terms: ChildLimits) -> list[Any]:
+    try:
+        admitted = admit(model, contrib_ops=terms.contrib_ops)
+    except Refusal as refusal:
+        return _fault(str(refusal))
+    graph = Reader(Wire(model)).model().graph
+    constants = {one.name for one in graph.initializers} | {one.values.name for one in graph.sparse}
+    inputs = [value for value in graph.inputs if value.name not in constants]
+    if any(value.kind is None for value in (*inputs, *graph.outputs)):
+        return _fault("it does not declare the types of all its inputs and outputs")
+    needs = needs_of(admitted, max(len(inputs), len(graph.outputs)))
+    return ["ready", 0, _specs(inputs), _specs(graph.outputs), needs, admitted.quantised]
+
+
+def _specs(values: list[Value]) -> list[Any]:
+    return [
+        (value.name.decode(), DTYPE_NAMES[value.kind.dtype], value.kind.shape or ())
+        for value in values
+        if value.kind is not None
+    ]
+
+
+def _fault(reason: str) -> list[Any]:
+    return ["fault", 0, "model", reason.encode("utf-8", "replace").decode()[:MAX_REASON_CHARS]]

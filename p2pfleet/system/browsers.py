@@ -1,0 +1,222 @@
+"""Find an installed Edge, Chrome or Chromium, and start it with a private command channel.
+
+The channel is a pair of pipes (``--remote-debugging-pipe``). No other process can connect to it,
+and the browser exits when it closes, so the browser ends with this process, however that ends.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import IO, Any, Final, NamedTuple
+
+log = logging.getLogger(__name__)
+
+NOBODY: Final = 65534
+_VULKAN_FLAGS: Final = (
+    "--enable-gpu", "--enable-features=Vulkan", "--use-angle=vulkan", "--disable-vulkan-surface",
+)  # fmt: skip
+
+if sys.platform == "linux":
+    BROWSERS = "Chromium or Chrome"
+    INSTALL_ADVICE = "Install one (on Debian: apt-get install chromium), or name it in CHROMIUM."
+    START_ADVICE = "Its sandbox needs user namespaces, or on Debian the package chromium-sandbox."
+else:
+    BROWSERS = "Edge or Chrome"
+    INSTALL_ADVICE = "Install one, or put its program's path in the environment variable CHROMIUM."
+    START_ADVICE = "Update it, and check that no policy forbids headless mode or remote debugging."
+
+
+class Browser(NamedTuple):
+    """A started browser. The caller closes the three pipes.
+
+    Attributes:
+        commands: Takes DevTools messages, each ending in a zero byte.
+        replies: Gives the browser's messages in the same form.
+        errors: Its standard error.
+        kill: Ends it and its helper processes at once.
+    """
+
+    process: subprocess.Popen[bytes]
+    commands: IO[bytes]
+    replies: IO[bytes]
+    errors: IO[bytes]
+    kill: Callable[[], None]
+
+
+def find_browser() -> str | None:
+    """Return the program that ``CHROMIUM`` names, or else an installed browser."""
+    named = os.environ.get("CHROMIUM")
+    return next(filter(None, map(shutil.which, [named] if named else _places())), None)
+
+
+def _places() -> list[str]:
+    if sys.platform == "win32":
+        roots = map(os.environ.get, ("PROGRAMFILES(X86)", "PROGRAMFILES", "LOCALAPPDATA"))
+        folders = [Path(root) for root in roots if root]
+        programs = {"Microsoft/Edge": "msedge", "Google/Chrome": "chrome", "Chromium": "chrome"}
+        return [
+            str(folder / maker / "Application" / f"{name}.exe")
+            for maker, name in programs.items()
+            for folder in folders
+        ]
+    if sys.platform == "darwin":
+        return [
+            os.path.expanduser(f"{folder}/{name}.app/Contents/MacOS/{name}")
+            for name in ("Google Chrome", "Microsoft Edge", "Chromium")
+            for folder in ("/Applications", "~/Applications")
+        ]
+    return ["chromium", "chromium-browser", "google-chrome", "google-chrome-stable"]
+
+
+def gpu_flags() -> Sequence[str]:
+    """Return the flags that give a browser without a window this machine's GPU."""
+    if sys.platform == "linux":
+        # Without a device, the flags for Vulkan would leave WebGPU without a software adapter.
+        return ["--enable-unsafe-webgpu", *(_VULKAN_FLAGS if _devices() else ())]
+    return ["--enable-gpu"]  # WebGPU is on by default, except for drivers known to be faulty
+
+
+def _devices() -> list[Path]:
+    return [*Path("/dev/dri").glob("renderD*"), *Path("/dev").glob("nvidiactl")]
+
+
+@contextmanager
+def profile(wanted: Path) -> Iterator[tuple[Path, dict[str, Any]]]:
+    """Yield the profile's folder, and the ``user`` for :func:`start_browser`. Raises OSError.
+
+    The browser's sandbox does not work for root, whose browser therefore runs as ``nobody`` with a
+    temporary profile.
+    """
+    if sys.platform != "win32" and os.geteuid() == 0:
+        with tempfile.TemporaryDirectory(
+            prefix="p2pfleet-browser-", dir="/tmp", ignore_cleanup_errors=True
+        ) as folder:
+            os.chown(folder, NOBODY, NOBODY)
+            names = {"PATH": os.environ.get("PATH", os.defpath), "HOME": folder}
+            groups = sorted({device.stat().st_gid for device in _devices()} - {0})
+            user = {"user": NOBODY, "group": NOBODY, "extra_groups": groups, "env": names}
+            yield Path(folder), user
+    else:
+        wanted.mkdir(0o700, parents=True, exist_ok=True)
+        yield wanted.absolute(), {}
+
+
+def start_browser(program: str, arguments: Sequence[str], user: dict[str, Any]) -> Browser:
+    """Start a browser at the lowest priority, out of Ctrl-C's reach. Raises OSError."""
+    with ExitStack() as theirs, ExitStack() as ours:
+
+        def pipe() -> tuple[IO[bytes], IO[bytes]]:
+            reading, writing = os.pipe()
+            return os.fdopen(reading, "rb", 0), os.fdopen(writing, "wb", 0)
+
+        (reads, commands), (replies, writes), (errors, logs) = pipe(), pipe(), pipe()
+        for stack, files in ((theirs, (reads, writes, logs)), (ours, (commands, replies, errors))):
+            for file in files:
+                stack.enter_context(file)
+        command = [program, "--remote-debugging-pipe", *arguments]
+        process, kill = _start(command, reads.fileno(), writes.fileno(), logs.fileno(), user)
+        ours.pop_all()
+    return Browser(process, commands, replies, errors, kill)
+
+
+if sys.platform == "win32":
+
+    def _start(
+        command: list[str], reads: int, writes: int, logs: int, user: dict[str, Any]
+    ) -> tuple[subprocess.Popen[bytes], Callable[[], None]]:
+        """Start it suspended, so that it is in its job object before it has a helper process."""
+        import msvcrt
+
+        import psutil
+        import pywintypes
+        import win32con
+
+        handles = [msvcrt.get_osfhandle(reads), msvcrt.get_osfhandle(writes)]
+        for handle in handles:
+            os.set_handle_inheritable(handle, True)
+        flags = (
+            f"--remote-debugging-io-pipes={handles[0]},{handles[1]}",
+            # Without these two, the browser may start itself anew and lose the pipes.
+            "--edge-skip-compat-layer-relaunch",
+            "--do-not-de-elevate",
+        )
+        process = subprocess.Popen(
+            [command[0], *flags, *command[1:]],
+            stdin=subprocess.DEVNULL,
+            stdout=logs,
+            stderr=logs,
+            cwd=Path(command[0]).absolute().parent,
+            startupinfo=subprocess.STARTUPINFO(lpAttributeList={"handle_list": handles}),
+            creationflags=subprocess.CREATE_NEW_PROCESS_GROUP
+            | subprocess.CREATE_NO_WINDOW
+            | subprocess.IDLE_PRIORITY_CLASS
+            | win32con.CREATE_SUSPENDED,
+        )
+        try:
+            kill = _put_in_job(process.pid)
+            psutil.Process(process.pid).resume()
+        except (pywintypes.error, psutil.Error) as error:
+            process.kill()
+            process.wait()
+            raise OSError(str(error)) from error
+        return process, kill
+
+    def _put_in_job(pid: int) -> Callable[[], None]:
+        """Return the function that closes the job object, which kills all its processes.
+
+        The job also fixes their priority, which the browser would raise for a visible tab.
+        """
+        import pywintypes
+        import win32api
+        import win32con
+        import win32job
+
+        jobs: Any = win32job
+        job, kind = jobs.CreateJobObject(None, ""), jobs.JobObjectExtendedLimitInformation
+        limits = jobs.QueryInformationJobObject(job, kind)
+        basic = limits["BasicLimitInformation"]
+        basic["LimitFlags"] = jobs.JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE
+        jobs.SetInformationJobObject(job, kind, limits)
+        basic["LimitFlags"] |= jobs.JOB_OBJECT_LIMIT_PRIORITY_CLASS
+        basic["PriorityClass"] = subprocess.IDLE_PRIORITY_CLASS
+        try:
+            jobs.SetInformationJobObject(job, kind, limits)
+        except pywintypes.error as error:
+            log.warning("the browser's tabs may run at normal priority: %s", error.strerror)
+        access = win32con.PROCESS_SET_QUOTA | win32con.PROCESS_TERMINATE
+        jobs.AssignProcessToJobObject(job, win32api.OpenProcess(access, False, pid))
+        close: Callable[[], None] = job.Close
+        return close
+
+else:
+
+    def _start(
+        command: list[str], reads: int, writes: int, logs: int, user: dict[str, Any]
+    ) -> tuple[subprocess.Popen[bytes], Callable[[], None]]:
+        """The browser reads commands from descriptor 3 and answers on 4."""
+        script = 'exec nice -n 19 "$@" 3<&0 4>&1 </dev/null >&2'
+        process = subprocess.Popen(
+            ["/bin/sh", "-c", script, "sh", *command],
+            stdin=reads,
+            stdout=writes,
+            stderr=logs,
+            cwd="/",
+            start_new_session=True,
+            **user,
+        )
+
+        def kill() -> None:
+            if process.poll() is None:  # else its number may belong to another group by now
+                with suppress(ProcessLookupError, PermissionError):
+                    os.killpg(process.pid, signal.SIGKILL)
+
+        return process, kill
