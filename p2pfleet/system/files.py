@@ -181,14 +181,6 @@ def make_private_folder(folder: Path) -> None:
     folder.mkdir(mode=0o700, exist_ok=True)
 
 
-def restrict(path: Path) -> None:
-    """Let only the owner access an existing file or folder."""
-    if sys.platform == "win32":
-        windows.restrict(path)
-    else:
-        path.chmod(0o700 if path.is_dir() else 0o600)
-
-
 def exposure(path: Path, bits: int = 0o077) -> str:
     """Return why other users can access ``path``; empty if they cannot.
 
@@ -202,7 +194,7 @@ def exposure(path: Path, bits: int = 0o077) -> str:
 
 
 def restrict_command(path: Path) -> str:
-    """Return the command by which a user does what :func:`restrict` does."""
+    """Return the command by which a user closes ``path`` to all others."""
     if sys.platform == "win32":
         rights = f'"*{windows.user_sid()}:{"(OI)(CI)" * path.is_dir()}F"'
         removed = "".join(f' /remove:g "*{sid}"' for sid in windows.others_with_access(path))

@@ -92,16 +92,6 @@ def make_private_folder(path: Path) -> None:
         win32file.CreateDirectory(os.fspath(path), _owner_only(True))
 
 
-def restrict(path: Path) -> None:
-    """Replace the access control list of ``path`` by one for this user alone."""
-    entries = _owner_only(path.is_dir()).SECURITY_DESCRIPTOR.GetSecurityDescriptorDacl()
-    protected = _DACL | win32security.PROTECTED_DACL_SECURITY_INFORMATION
-    with os_errors(path):
-        win32security.SetNamedSecurityInfo(
-            os.fspath(path), win32security.SE_FILE_OBJECT, protected, None, None, entries, None
-        )
-
-
 def others_with_access(path: Path) -> list[str]:
     """Return the identifiers of other users and groups that own ``path`` or may access it."""
     with os_errors(path):
