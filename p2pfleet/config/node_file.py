@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import msgspec
-import platformdirs
 from msgspec import Meta
 
 from p2pfleet.config.addresses import (
@@ -43,6 +42,7 @@ from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.core.wire.messages import DisplayName
 from p2pfleet.system import HAS_NAMESPACES
 from p2pfleet.system.console import quote
+from p2pfleet.system.files import data_folder
 
 NODE_FILE = "node.toml"
 DATA_DIR_VARIABLE = "P2PFLEET_DATA_DIR"
@@ -386,7 +386,7 @@ def default_data_dir() -> Path:
     named = os.environ.get(DATA_DIR_VARIABLE)
     if named:
         return Path(named).expanduser().absolute()
-    return platformdirs.user_data_path("p2pfleet", appauthor=False)
+    return data_folder()
 
 
 def default_listen(network: NetworkFile) -> tuple[str, ...]:

@@ -24,6 +24,7 @@ from p2pfleet.core.model.network import (
 from p2pfleet.core.model.puzzle import DEFAULT_BITS
 from p2pfleet.resources import resource_path
 from p2pfleet.system.console import quote
+from p2pfleet.system.files import make_private_folder
 
 PROFILES = ("vehicle", "volunteer", "publisher", "bootstrap")
 DEFAULT_NETWORK = NetworkFile(
@@ -174,7 +175,7 @@ def make_folder(folder: Path) -> None:
     """Create ``folder`` and its missing parents with mode 0700."""
     try:
         for missing in reversed([one for one in (folder, *folder.parents) if not one.exists()]):
-            missing.mkdir(mode=0o700, exist_ok=True)
+            make_private_folder(missing)
         if not folder.is_dir():
             raise NotADirectoryError(20, "it is not a folder")
     except OSError as error:

@@ -213,11 +213,11 @@ def _unfinished(home: Path) -> bool:
 def _move(home: Path, source: Path, target: Path) -> None:
     """Move a project's files, and note that in a journal until all have arrived."""
     make_folder(target)
-    _journal(home).save([str(one.relative_to(home)) for one in (source, target)])
+    _journal(home).save([one.relative_to(home).as_posix() for one in (source, target)])
     with os_errors_explained(source):
         for name in PROJECT_FILES:
             if os.path.lexists(source / name):
-                (source / name).rename(target / name)
+                (source / name).replace(target / name)
         if source == home:
             (home / LEAVING).unlink(missing_ok=True)
         else:

@@ -45,7 +45,7 @@ def archive_identity(folder: Path, *also: str) -> Path | None:
         # Move the key last, so that after an interruption the folder is still its own.
         for name in (*_RECORDS, *also, IDENTITY_FILE):
             if (folder / name).exists():
-                (folder / name).rename(aside / name)
+                (folder / name).replace(aside / name)
     return aside
 
 
@@ -54,5 +54,5 @@ def finish_renewal(folder: Path) -> None:
     if (folder / NEXT_FILE).exists():
         archive_identity(folder)
         with os_errors_explained(folder):
-            (folder / NEXT_FILE).rename(folder / IDENTITY_FILE)
+            (folder / NEXT_FILE).replace(folder / IDENTITY_FILE)
             sync_folder(folder)

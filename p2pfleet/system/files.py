@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import stat
 import sys
 import tempfile
@@ -12,6 +13,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, Final
+
+import platformdirs
 
 from p2pfleet.system.console import quote
 
@@ -200,6 +203,26 @@ def restrict_command(path: Path) -> str:
         removed = "".join(f' /remove:g "*{sid}"' for sid in windows.others_with_access(path))
         return f"icacls {quote(path)} /inheritance:r /grant:r {rights}{removed}"
     return f"chmod {700 if path.is_dir() else 600} {quote(path)}"
+
+
+def link_or_copy(source: Path, target: Path) -> None:
+    """Make a file readable under a new name. Windows lets few users create symbolic links."""
+    try:
+        target.symlink_to(source)
+    except OSError:
+        shutil.copyfile(source, target)
+
+
+def data_folder() -> Path:
+    """Return the system's place for this user's p2pfleet data."""
+    return platformdirs.user_data_path("p2pfleet", appauthor=False)
+
+
+def cache_folder() -> Path:
+    """Return the folder for what p2pfleet can fetch or make again. It may be deleted."""
+    if sys.platform == "win32":  # where the usual one lies inside the data folder
+        return data_folder().with_name("p2pfleet-cache")
+    return platformdirs.user_cache_path("p2pfleet", appauthor=False).absolute()
 
 
 def user_id() -> str:

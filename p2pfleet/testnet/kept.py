@@ -11,11 +11,9 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-import platformdirs
-
 from p2pfleet.durable_file import make_folder, os_errors_explained, replace_file
 from p2pfleet.node.signals import Interruptions
-from p2pfleet.system.files import is_own, locked, user_id
+from p2pfleet.system.files import cache_folder, is_own, locked, user_id
 
 KEPT_DAYS = 14
 
@@ -54,7 +52,7 @@ def kept_folder(key: str, interruptions: Interruptions) -> Iterator[KeptFolder]:
     """
     with ExitStack() as held:
         try:
-            home = platformdirs.user_cache_path("p2pfleet", appauthor=False) / "local"
+            home = cache_folder() / "local"
             folder = _claim(home, key, held)
         except OSError:
             home = Path(tempfile.gettempdir(), f"p2pfleet-local-{user_id()}")

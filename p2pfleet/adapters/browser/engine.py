@@ -13,10 +13,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-import platformdirs
-
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.durable_file import make_folder, os_errors_explained, replace_file
+from p2pfleet.system.files import cache_folder
 
 VERSION: Final = "1.31.1"
 ARCHIVE: Final = f"onnxruntime-web-{VERSION}.tgz"
@@ -39,7 +38,7 @@ DEFAULT_REGISTRY: Final = "https://registry.npmjs.org"
 
 def engine_folder() -> Path:
     """Return the default folder of the engine. It may be deleted."""
-    return platformdirs.user_cache_path("p2pfleet", appauthor=False) / "browser"
+    return cache_folder() / "browser"
 
 
 def cached_engine(folder: Path | None = None) -> dict[str, bytes] | None:

@@ -401,7 +401,7 @@ def _story_lines(plan: Scenario, seed: int, unit: int, job: int) -> list[str]:
 
 def _write(path: Path, hashes: list[str]) -> None:
     try:
-        path.write_text("".join(f"{line}\n" for line in hashes))
+        path.write_bytes("".join(f"{line}\n" for line in hashes).encode())
     except OSError as error:
         raise P2pfleetError(
             f"{path} cannot be written: {error.strerror}.", "Choose another file for --traces."

@@ -82,7 +82,7 @@ def convert(output: Output, model: str, folder: Path, yes: bool) -> None:
             shutil.copytree(cached, part, dirs_exist_ok=True)
             # The model comes last: without its settings it would give other results.
             for file in sorted(Path(part).iterdir(), key=lambda one: one.name == "model.onnx"):
-                file.rename(folder / file.name)
+                file.replace(folder / file.name)
     record = json.loads((cached / conversion.RECORD).read_bytes())
     size = sum(record["files"].values()) / 1e6
     output.result(

@@ -26,7 +26,7 @@ from p2pfleet.config.node_file import NodeConfig, load_config
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.rules.energy.limits import below_critical
 from p2pfleet.core.rules.energy.metering import cpu_w
-from p2pfleet.node.data_dir import DataDir, folder_option
+from p2pfleet.node.data_dir import DataDir, folder_option, make_folder
 from p2pfleet.node.projects import PROJECTS
 from p2pfleet.system import HAS_NAMESPACES, usable_cores, usable_memory
 from p2pfleet.system.browsers import BROWSERS
@@ -354,7 +354,7 @@ def _file(folder: Path) -> JsonFile[Agreement]:
 
 
 def _save(folder: Path, answer: Agreement) -> None:
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    make_folder(folder)
     _file(folder).save(answer)
     give_to_owner_of(folder / AGREEMENT_FILE, folder)  # under sudo, for the service's account
 

@@ -17,7 +17,7 @@ from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import NetworkFile
-from p2pfleet.durable_file import replace_file
+from p2pfleet.durable_file import replace_file, write_new_file
 from p2pfleet.node.data_dir import DataDir, folder_option, join_network, remembered_network
 from p2pfleet.system.console import quote
 
@@ -199,8 +199,7 @@ def _network_of(found: Export, place: DataDir) -> tuple[NetworkFile | None, Path
         return None, place.folder
     with TemporaryDirectory(prefix="p2pfleet-") as made:  # 0700: a closed network's key is in it
         file = Path(made, NETWORK_FILE)
-        file.touch(0o600)
-        file.write_text(found.network, "utf-8")
+        write_new_file(file, found.network.encode())
         return load_network(file), DataDir(place.data_dir, file).folder
 
 

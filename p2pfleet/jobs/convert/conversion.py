@@ -15,7 +15,8 @@ from p2pfleet.adapters.models.reading import check_weights
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.extras import need, require
-from p2pfleet.jobs.convert.environment import Converter, cache_folder
+from p2pfleet.jobs.convert.environment import Converter
+from p2pfleet.system.files import cache_folder, link_or_copy, replace
 
 if TYPE_CHECKING:
     from p2pfleet.jobs.convert.checkpoint import Checkpoint
@@ -76,7 +77,7 @@ def convert(repository: Repository, kinds: Sequence[str], converter: Converter) 
                 for left in (work, folder):
                     shutil.rmtree(left, ignore_errors=True)
                 try:
-                    _convert(checkpoint, revision, size, converter, python, work).rename(folder)
+                    replace(_convert(checkpoint, revision, size, converter, python, work), folder)
                 finally:
                     shutil.rmtree(work, ignore_errors=True)
     return ModelSource(folder / "model.onnx", repository.name)
@@ -94,7 +95,7 @@ def _convert(
         converter.status(f"reading {repository.spec} ({size / 1e6:,.0f} MB)")
         path = repository.fetch(file)
         (source / file).parent.mkdir(parents=True, exist_ok=True)
-        (source / file).symlink_to(path)
+        link_or_copy(path, source / file)
         if file in checkpoint.settings:
             (target / file).parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(path, target / file)

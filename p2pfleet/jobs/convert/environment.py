@@ -13,12 +13,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-import platformdirs
-
 from p2pfleet.core.errors import P2pfleetError, option, usage_error, uses_keywords
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.extras import require
 from p2pfleet.system import CPU_BUILD
+from p2pfleet.system.files import cache_folder
 from p2pfleet.system.processes import VENV_PYTHON
 
 REQUIREMENTS = Path(__file__).with_name("requirements.txt")
@@ -139,8 +138,3 @@ class Converter:
                 yield
             finally:
                 lock.release()
-
-
-def cache_folder() -> Path:
-    """Return the folder of the environment and the converted models. It may be deleted."""
-    return platformdirs.user_cache_path("p2pfleet", appauthor=False).absolute()

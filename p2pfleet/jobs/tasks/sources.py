@@ -227,7 +227,7 @@ def _folder(folder: Path, suffixes: tuple[str, ...], notes: list[str]) -> list[s
         folders[:] = sorted(name for name in folders if not name.startswith("."))
         for file in files:
             if not file.startswith("."):
-                name = os.path.relpath(os.path.join(parent, file), folder)
+                name = os.path.relpath(os.path.join(parent, file), folder).replace(os.sep, "/")
                 (found if file.lower().endswith(suffixes) else others).append(name)
     if not found:
         raise usage_error(

@@ -1,4 +1,4 @@
-"""The API on Pythons that lack what macOS and Windows lack. Both are imitated on Linux."""
+"""The API on a Python that lacks what macOS lacks. tests/windows has a real Windows Python."""
 
 from __future__ import annotations
 
@@ -29,32 +29,13 @@ def not_linux():
     remove(time, "CLOCK_BOOTTIME")
     remove(socket, "AF_NETLINK", "SO_PEERCRED", "TCP_KEEPIDLE", "TCP_USER_TIMEOUT", "TCP_CORK",
            "TCP_QUICKACK", "MSG_CMSG_CLOEXEC", "MSG_MORE", "SOCK_CLOEXEC")
-
-def refusal(start):
-    from p2pfleet import P2pfleetError
-    try:
-        with start() as client:
-            client.map("model.onnx", [{"x": numpy.zeros((1, 16), "float32")}])
-    except P2pfleetError as error:
-        print(error)
-"""
-WINDOWS = """
-not_linux()
-sys.modules.update(dict.fromkeys(("fcntl", "resource", "pwd", "grp", "termios")))
-remove(os, "pread", "pwrite", "fork", "geteuid", "getuid", "O_CLOEXEC", "O_DIRECTORY", "O_NONBLOCK")
-remove(signal, "SIGKILL", "SIGSTOP", "SIGCONT", "SIGALRM", "SIGCHLD", "SIGXCPU", "SIGHUP")
-remove(time, "clock_gettime", "CLOCK_")
-from p2pfleet import Client
-import p2pfleet.system, types
-p2pfleet.system.sys = types.SimpleNamespace(platform="win32")  # trio would believe the real one
-refusal(lambda: Client(data_dir="data"))
-refusal(lambda: Client.local(1))
 """
 MACOS = """
-import libp2p, sysconfig, zeroconf
+import fcntl, libp2p, sysconfig, zeroconf
 sysconfig.get_config_vars()
 not_linux()
 sys.platform = "darwin"
+fcntl.F_FULLFSYNC = 51  # which Linux refuses, like some file systems of a Mac
 
 def no_proc(event, arguments):
     if event in ("open", "os.listdir", "os.scandir"):
@@ -69,7 +50,6 @@ sys.addaudithook(no_proc)
 stat = os.stat
 os.stat = lambda path, **how: no_proc("open", [path]) or stat(path, **how)
 from p2pfleet import Client
-refusal(lambda: Client.local(1))
 with Client(network=sys.argv[1], data_dir="data") as client:
     rows = [{"x": numpy.full((1, 16), n / 8, "float32")} for n in range(3)]
     for output in client.map("model.onnx", rows, quorum=1):
@@ -86,16 +66,9 @@ def python(code, folder, *arguments):
     return done.stdout.splitlines()
 
 
-def test_on_windows_the_api_imports_and_says_what_it_needs(tmp_path):
-    affine_model(tmp_path / "model.onnx")
-    lines = python(WINDOWS, tmp_path)
-    assert ["WSL 2" in line for line in lines] == [True, True], lines
-
-
-def test_publishing_needs_no_linux_call_and_a_local_network_says_that_it_does(tmp_path):
+def test_publishing_needs_no_linux_call(tmp_path):
     session = onnxruntime.InferenceSession(affine_model(tmp_path / "model.onnx"))
     with running_testnet(tmp_path / "net", nodes=1) as net:
-        refusal, *outputs = python(MACOS, tmp_path, net.network)
-    assert "needs Linux" in refusal
+        outputs = python(MACOS, tmp_path, net.network)
     rows = [{"x": np.full((1, 16), n / 8, "float32")} for n in range(3)]
     assert outputs == [session.run(["y"], row)[0].tobytes().hex() for row in rows]
