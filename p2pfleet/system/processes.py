@@ -175,14 +175,6 @@ def open_files_limit(pid: int = 0) -> int | None:
     return most
 
 
-def open_files_count() -> int:
-    """Return how many descriptors this process holds; on Windows, handles of every kind."""
-    import psutil
-
-    process = psutil.Process()
-    return int(process.num_handles() if sys.platform == "win32" else process.num_fds())
-
-
 def use_few_arenas() -> None:
     """Limit glibc to two malloc arenas instead of eight per core.
 

@@ -78,7 +78,7 @@ def init(output: Output, place: DataDir, profile: str, agree: bool) -> None:
         f"folder    {folder}",
         f"next      {go_on}",
         f"then      p2pfleet doctor{folder_option(folder)}",
-        f"at boot   p2pfleet service install{folder_option(folder)}",
+        f"service   p2pfleet service install{folder_option(folder)}",
     ]
     if network == DEFAULT_NETWORK:
         output.note(f"This machine has no project yet. {NO_PROJECT}")

@@ -159,7 +159,7 @@ def join(
             f"peer id   {peer}",
             f"folder    {folder}",
             f"next      {go_on}",
-            *[f"at boot   p2pfleet service install{where}"] * (bool(config.slots) and not running),
+            *[f"service   p2pfleet service install{where}"] * (bool(config.slots) and not running),
         ],
     )
     if start is None and not running and config.slots and _asks(output):
