@@ -68,13 +68,14 @@ def _places() -> list[str]:
             for maker, name in programs.items()
             for folder in folders
         ]
-    if sys.platform == "darwin":
+    elif sys.platform == "darwin":
         return [
             os.path.expanduser(f"{folder}/{name}.app/Contents/MacOS/{name}")
             for name in ("Google Chrome", "Microsoft Edge", "Chromium")
             for folder in ("/Applications", "~/Applications")
         ]
-    return ["chromium", "chromium-browser", "google-chrome", "google-chrome-stable"]
+    else:
+        return ["chromium", "chromium-browser", "google-chrome", "google-chrome-stable"]
 
 
 def gpu_flags() -> Sequence[str]:

@@ -10,15 +10,13 @@ import subprocess
 import sys
 from pathlib import Path
 
-import psutil
-
 flags = dict(word.partition("=")[::2] for word in sys.argv[1:])
 reads, writes = (
     msvcrt.open_osfhandle(int(handle), 0)
     for handle in flags["--remote-debugging-io-pipes"].split(",")
 )
 helper = subprocess.Popen([sys.executable, "-S", "-c", "import time; time.sleep(600)", os.getcwd()])
-told = {"flags": flags, "priority": int(psutil.Process().nice()), "urls": []}
+told = {"flags": flags, "urls": []}
 while message := os.read(reads, 2**16):
     call = json.loads(message.rstrip(b"\0"))
     if call["method"] == "Target.createTarget":

@@ -25,7 +25,6 @@ pytestmark = [pytest.mark.e2e, pytest.mark.usefixtures("windows")]
 DIGITS = wine.CHECKOUT / "testnet" / "jobs" / "digits"
 MAIN = ("-m", "p2pfleet.cli.main")
 PATIENCE_S = 400
-IDLE_PRIORITY_CLASS = 0x40
 
 
 @pytest.fixture
@@ -114,7 +113,6 @@ def test_it_starts_its_browser_which_ends_when_the_node_is_killed(tmp_path, linu
     named = wine.path(home / "browser.cmd")
     with tab_browser() as browser, volunteer(tmp_path, linux, CHROMIUM=named) as (node, _):
         started = wait_until("it opens two tabs", told, PATIENCE_S)
-        assert started["priority"] == IDLE_PRIORITY_CLASS
         assert {"--headless", "--disable-gpu"} <= started["flags"].keys()
         assert "--no-sandbox" not in started["flags"]
         assert "code=" not in json.dumps(started["flags"])

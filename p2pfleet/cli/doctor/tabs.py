@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, cast
+from typing import Any
 
 from p2pfleet.cli.doctor.finding import CheckContext, Finding, Level
 from p2pfleet.cli.node.control import device_text
@@ -39,7 +39,8 @@ def _browser(context: CheckContext, running: dict[str, Any], paired: bool) -> li
     from p2pfleet.system import HAS_NAMESPACES
     from p2pfleet.system.browsers import find_browser
 
-    config, level = context.config, cast("Level", "warning" if paired else "problem")
+    config = context.config
+    level: Level = "warning" if paired else "problem"
     if view := running.get("browser"):
         seen = view["problem"] or f"{device_text(view)}; tabs: {view['tabs']}"
         return [Finding("browser", level if view["problem"] else "ok", seen)]
