@@ -83,7 +83,8 @@ def gpu_flags() -> Sequence[str]:
     if sys.platform == "linux":
         # Without a device, the flags for Vulkan would leave WebGPU without a software adapter.
         return ["--enable-unsafe-webgpu", *(_VULKAN_FLAGS if _devices() else ())]
-    return ["--enable-gpu"]  # WebGPU is on by default, except for drivers known to be faulty
+    else:
+        return ["--enable-gpu"]  # WebGPU is on by default, except for known faulty drivers
 
 
 def _devices() -> list[Path]:

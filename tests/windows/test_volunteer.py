@@ -40,8 +40,8 @@ def volunteer(
     folder: Path, linux: NodeProcess, **env: str
 ) -> Iterator[tuple[subprocess.Popen[str], list[str]]]:
     """Run a Windows node with two slots; yield it and the lines of its log so far."""
-    (folder / "local" / "p2pfleet" / "Cache").mkdir(parents=True)
-    (folder / "local" / "p2pfleet" / "Cache" / "browser").symlink_to(ENGINE)
+    (folder / "local" / "p2pfleet-cache").mkdir(parents=True)
+    (folder / "local" / "p2pfleet-cache" / "browser").symlink_to(ENGINE)
     (folder / "volunteer.toml").write_text(
         'roles = ["volunteer"]\nslots = 2\nmdns = false\nupnp = false\n'
     )
