@@ -10,6 +10,7 @@ import plistlib
 import re
 import subprocess
 import sys
+import tempfile
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -231,12 +232,16 @@ def _check_printable(text: str) -> None:
 def _run(*command: str) -> str:
     """Run a system tool, and return why it failed; empty on success."""
     try:
-        done = subprocess.run(
-            command, stdin=subprocess.DEVNULL, capture_output=True, timeout=_TIMEOUT_S, check=False
-        )
+        # With a pipe, Windows would wait past the timeout for every process that inherited it.
+        with tempfile.TemporaryFile() as errors:
+            done = subprocess.run(
+                command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=errors,
+                timeout=_TIMEOUT_S, check=False,
+            )  # fmt: skip
+            errors.seek(0)
+            said = errors.read().decode("oem" if sys.platform == "win32" else "utf-8", "replace")
     except (OSError, subprocess.TimeoutExpired) as error:
         return str(error)
     if done.returncode == 0:
         return ""
-    said = done.stderr.decode("oem" if sys.platform == "win32" else "utf-8", "replace")
     return " ".join(said.split()).rstrip(".")[:300] or f"exit code {done.returncode}"

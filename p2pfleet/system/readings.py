@@ -95,7 +95,7 @@ if sys.platform == "win32":
 
         try:
             # GetLastInputInfo knows only the caller's session. Session 0 has services and SSH.
-            own = win32ts.ProcessIdToSessionId(os.getpid())
+            own = win32ts.ProcessIdToSessionId(os.getpid())  # type: ignore[no-untyped-call]
             if own == 0:
                 return None, "The node runs outside a desktop session, so it cannot see input."
             for one in win32ts.WTSEnumerateSessions():

@@ -55,3 +55,25 @@ def test_the_default_policy_has_every_reading_that_it_needs() -> None:
         "lacking": [], "kept": True, "idle priority": True, "ticks": True,
         "zone": "Europe/Berlin", "meter": "calibrated",
     }  # fmt: skip
+
+
+TASK = """
+import sys, tempfile
+from pathlib import Path
+from p2pfleet.system.login import login_item
+
+with tempfile.TemporaryDirectory(" Zo\\xeb & 100%") as folder:
+    task = login_item(Path(folder))
+    task.name += " (test)"
+    task.register(task.definition(Path(sys.executable), ["-m", "nothing", folder]))
+    stored = Path("C:/Windows/System32/Tasks", task.name)
+    assert "Zo\\xeb &amp; 100%" in stored.read_text("utf-8")
+    assert task.registered()
+    task.remove()
+    assert not stored.exists() and not task.registered()
+"""
+
+
+def test_schtasks_stores_and_deletes_the_task() -> None:
+    done = wine.run("-c", TASK)
+    assert done.returncode == 0, done.stderr
