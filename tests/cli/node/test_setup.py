@@ -46,7 +46,7 @@ def test_init_ends_with_what_to_do_next(invoke: Invoke, tmp_path: Path, profile:
     option = f" --data-dir '{Path('a folder').absolute()}'"
     assert rows["next"].endswith(option)
     assert rows["then"] == f"p2pfleet doctor{option}"
-    assert rows["at"].removeprefix("boot ").strip() == f"p2pfleet service install{option}"
+    assert rows["service"] == f"p2pfleet service install{option}"
 
 
 def test_init_joins_the_network_that_it_is_given(
