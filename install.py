@@ -186,8 +186,10 @@ class Installation:
         )
         _run("Downloading the dependencies", *uv, *hashed, *ONLY_WHEELS, *release)
         _run("Installing p2pfleet", *uv, "--no-deps", "--reinstall", *scratch.glob("*.whl"))
-        # A service may run as a user who cannot write the bytecode cache.
-        _succeeds(python, "-m", "compileall", "-qq", "-j", "0", self.environment / "lib")
+        # Sandboxes write no bytecode, and a service may run as a user who cannot. On Windows the
+        # owner runs the node, and writing thousands of files ahead of time is slow.
+        sources = self.environment / ("Lib/site-packages/p2pfleet" if WINDOWS else "lib")
+        _succeeds(python, "-m", "compileall", "-qq", "-j", "0", sources)
 
     def _empty_environment(self) -> None:
         """Remove all but the marker, so that an interrupted removal can be repeated."""
@@ -340,6 +342,8 @@ def _program(environment: Path, name: str) -> Path:
 
 
 def _run(step: str, *command: str | Path) -> None:
+    if step:
+        print(f"  {step}", flush=True)
     # With the user's PYTHONPATH, pip would count packages outside the environment as installed.
     variables = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
     variables.update(PYTHONUTF8="1", PIP_DISABLE_PIP_VERSION_CHECK="1", PIP_USER="0")

@@ -7,13 +7,16 @@
 from __future__ import annotations
 
 import itertools
+import multiprocessing
 import os
-import signal
 import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import psutil
+
+from p2pfleet import durable_file
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.adapters.store.pack_index import PackIndex
 from p2pfleet.core.model.ids import cid_of
@@ -34,7 +37,7 @@ class Countdown:
 
     def step(self) -> None:
         if self._calls == 0:
-            os.kill(os.getpid(), signal.SIGKILL)
+            psutil.Process().kill()
         self._calls -= 1
 
     def after(self, call: Callable[..., Any]) -> Callable[..., Any]:
@@ -81,9 +84,10 @@ def run(folder: Path, calls: int) -> None:
     folder.mkdir()
     promised = os.open(folder / "promised", os.O_WRONLY | os.O_CREAT)
     countdown = Countdown(calls)
-    os.pwrite = countdown.in_halves(os.pwrite)
+    durable_file.write_at = countdown.in_halves(durable_file.write_at)
     os.fsync = countdown.after(os.fsync)
-    Path.rename = countdown.after(Path.rename)  # type: ignore[method-assign]
+    os.rename = countdown.after(os.rename)
+    os.replace = countdown.after(os.replace)
     Path.unlink = countdown.after(Path.unlink)  # type: ignore[method-assign]
     PackIndex.add = countdown.after(PackIndex.add)  # type: ignore[method-assign]
     PackIndex.remove = countdown.after(PackIndex.remove)  # type: ignore[method-assign]
@@ -96,11 +100,8 @@ def run(folder: Path, calls: int) -> None:
 
 if __name__ == "__main__":
     for calls in itertools.count():
-        child = os.fork()
-        if child == 0:
-            run(Path(sys.argv[1]) / str(calls), calls)
-            os._exit(0)
-        _, status = os.waitpid(child, 0)
-        if os.WIFEXITED(status):
-            sys.exit(os.WEXITSTATUS(status))
-        assert os.WTERMSIG(status) == signal.SIGKILL
+        child = multiprocessing.Process(target=run, args=(Path(sys.argv[1]) / str(calls), calls))
+        child.start()
+        child.join()
+        if child.exitcode in (0, 1):  # it finished, or it raised
+            sys.exit(child.exitcode)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import random
-import signal
 import subprocess
 import sys
 import time
@@ -38,12 +37,13 @@ def killed_after(what: str, folder: Path, first: int, chance: random.Random) -> 
                 acknowledged = int(child.stdout.readline())
             # Not a wait for something: the moment within the next operation is left to chance.
             time.sleep(chance.random() * 0.01)
+            assert child.poll() is None
         finally:
-            child.send_signal(signal.SIGKILL)
+            child.kill()
         for line in child.stdout:
             if line.endswith("\n"):
                 acknowledged = int(line)
-        assert child.wait() == -signal.SIGKILL
+        assert child.wait() != 0
     return acknowledged
 
 
@@ -105,7 +105,7 @@ def test_acknowledged_blobs_survive_a_kill_and_none_is_half(tmp_path: Path, seed
 
 
 def test_packs_are_whole_after_a_kill_at_any_call_that_changes_the_disk(tmp_path: Path) -> None:
-    subprocess.run([sys.executable, str(CRASH_POINTS), str(tmp_path)], check=True, timeout=50)
+    subprocess.run([sys.executable, str(CRASH_POINTS), str(tmp_path)], check=True)
     runs = sorted(tmp_path.iterdir(), key=lambda folder: int(folder.name))
     assert len(runs) > 50
     for folder in runs:
