@@ -3,7 +3,7 @@
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help setup fetch install uninstall demo test test-rest test-all lint format long soak sim conformance fuzz bench bench-latency profile peers bench-sandbox bench-attack lock check-wheels release clean
+.PHONY: help setup fetch install uninstall demo test test-rest test-all test-windows lint format long soak sim conformance fuzz bench bench-latency profile peers bench-sandbox bench-attack lock check-wheels release clean
 
 VENV := .venv
 BIN := $(VENV)/bin
@@ -29,6 +29,7 @@ help:
 	@echo 'make demo          run a job on a local network of real processes'
 	@echo 'make test          lint, types and the quick tests'
 	@echo 'make test-all      everything that CI runs (make test, then make test-rest)'
+	@echo 'make test-windows  the tests of the Windows port, under Wine'
 	@echo 'make lint          ruff, mypy, import-linter and TypeScript only'
 	@echo 'make format        apply the fixes and the format of ruff'
 	@echo 'make long          tests that take over a minute each'
@@ -124,7 +125,7 @@ format: $(VENV)/.stamp
 QUICK := $(addprefix tests/,e2e/test_main_job.py api cli config core docs jobs node runtime \
     spec system testnet training adapters/inputs adapters/meter adapters/store adapters/telemetry)
 SIMULATED := $(addprefix tests/,sim conformance properties core/test_chaos.py core/test_cluster.py)
-WAITING := $(addprefix tests/,e2e adapters/network interop adapters/store/test_store_crash.py \
+WAITING := $(addprefix tests/,e2e windows adapters/network interop adapters/store/test_store_crash.py \
     cli/dev/test_testnet.py cli/jobs/test_interrupt_prompt.py jobs/convert/test_models.py)
 PYTEST = $(BIN)/python -m pytest -m 'not long and not soak'
 # File by file, so that a file's network starts once. tests/conftest.py puts the longest first.
@@ -156,6 +157,12 @@ test-rest: $(VENV)/.stamp
 	$(call group,rest -n 3 $(BY_FILE) $(call ignoring,$(QUICK) $(SIMULATED) $(WAITING)))
 
 test-all: test test-rest
+
+# With the long tests; test-rest runs the others. The first line sets up Wine or says what is missing.
+test-windows: $(VENV)/.stamp
+	$(BIN)/python -m tests.windows.wine --version
+	$(BIN)/python -m tests.fetch onnxruntime-web
+	$(BIN)/python -m pytest --group windows -n 2 $(BY_FILE) tests/windows $(ARGS)
 
 # Elsewhere the property tests draw the same examples at every run. Here they draw fresh ones.
 long: fetch
@@ -284,5 +291,5 @@ release: $(VENV)/.stamp
 clean:
 	rm -rf $(VENV) dist build .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache \
 	    .cache/interop-* .cache/debian .cache/peers .cache/hivemind .cache/turbo-seti .cache/torch .cache/p2pfleet \
-	    .cache/aarch64 .cache/wheels .cache/bench .cache/generation .cache/embedders
+	    .cache/aarch64 .cache/wheels .cache/bench .cache/generation .cache/embedders .cache/wine
 	find $(wildcard p2pfleet tests testnet protocol) -name __pycache__ -type d -prune -exec rm -rf {} +

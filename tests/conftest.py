@@ -56,6 +56,9 @@ SLOW = ("packaging", "e2e")
 LONGEST = (
     "e2e/test_main_job.py",
     "api/test_client.py",
+    "windows/test_volunteer.py",
+    "windows/test_publishing.py",
+    "windows/test_suites.py",
     "e2e/test_documented_commands.py",
     "packaging/test_release.py",
     "e2e/jobs/test_private_jobs.py",
