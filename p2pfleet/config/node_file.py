@@ -161,7 +161,8 @@ class NodeConfig(msgspec.Struct, frozen=True):
         """
         each_full = self.slots * self.memory_mb
         if self.in_browser:
-            return self.total_memory_mb or each_full + BROWSER_MB + self.slots * TAB_MB
+            # As much again as the browser takes is for its copies of the models.
+            return self.total_memory_mb or each_full + 2 * BROWSER_MB + self.slots * TAB_MB
         if self.total_memory_mb is None:
             return each_full
         return min(each_full, self.total_memory_mb - self.browser_mb)

@@ -22,7 +22,7 @@ from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
 from p2pfleet.core.model.labels import SUBJECTS
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.state.volunteer.fair_share import Account, FairShare
-from p2pfleet.runtime.views import work_view
+from p2pfleet.runtime.views import skipped_view, work_view
 
 log = logging.getLogger(__name__)
 
@@ -166,6 +166,7 @@ class WorkFilter:
                 for peer in sorted(known, key=peer_text)
             ],
             "jobs": [work_view(node, job) for job in jobs],
+            "skipped": skipped_view(node),
         }
 
 

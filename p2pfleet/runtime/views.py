@@ -182,6 +182,15 @@ def work_view(node: Node, job: Job) -> dict[str, Any]:
     }
 
 
+def skipped_view(node: Node) -> list[dict[str, str]]:
+    """Describe the last five jobs that this node refused for good, the newest first."""
+    refused = [job for job in node.ended.values() if job.state == "refused"]
+    return [
+        {"id": job.id.hex(), "name": job.manifest.name, "reason": job.reason}
+        for job in refused[:-6:-1]
+    ]
+
+
 def works_on(node: Node) -> list[dict[str, Any]]:
     """Describe the jobs in which this node holds claims."""
     held = [job for job in node.jobs.values() if job.volunteer is not None and job.volunteer.held]
@@ -364,6 +373,9 @@ def idle_reason(node: Node) -> str:
         reasons = [job.reason for job in node.jobs.values() if job.reason and not job.own]
         if reasons:
             return f"this node can take none of the {len(reasons)} jobs: {reasons[0]}"
+        last = next((job for job in reversed(node.ended.values()) if not job.own), None)
+        if last is not None and last.state == "refused":
+            return f"the last job, {last.id.hex()[:8]}, was skipped: {last.reason}"
         return "there is no job on the network"
     if not any(job.volunteer.held for job in active if job.volunteer is not None):
         return "no unit of the open jobs needs this node"

@@ -1,4 +1,4 @@
-"""Nodes of both releases on a network whose gateway has visitors."""
+"""Nodes of both releases on a network with browser tabs."""
 
 from __future__ import annotations
 
@@ -8,8 +8,13 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from p2pfleet.adapters.control.client import ControlClient
+from p2pfleet.config.network_file import load_network, save_network
+from p2pfleet.core.model.network import NetworkFile, NetworkParameters
+from tests.adapters.browser.real_tab import CACHE
+from tests.compat.test_old_nodes import run
 from tests.e2e import local
 from tests.e2e.local import COMMAND, wait_until
 from tests.e2e.tabs import gateway
@@ -45,3 +50,29 @@ def test_an_older_volunteer_forms_quorums_with_a_tab(old: Path, tmp_path: Path) 
 
         status = ControlClient(home).call("status")
         assert (status["executed"] >= 32, "project" in status, status["peers"]) == (True, False, 3)
+
+
+@pytest.mark.parametrize("old", ["0.1.0", "0.2.0"], indirect=True)
+def test_an_older_publisher_uses_a_volunteer_that_computes_in_its_browser(
+    old: Path, tmp_path: Path
+) -> None:
+    network, home = tmp_path / "network.toml", tmp_path / "volunteer"
+    save_network(network, NetworkFile(NetworkParameters("testnet-browser", testnet=True)))
+    home.mkdir(mode=0o700)
+    (home / "node.toml").write_text("mdns = false\nbrowser = true\n")
+    place = ("--network", network, "--listen", "/ip4/127.0.0.1/tcp/0")
+    command, client = [*COMMAND, "run", "--data-dir", home, *place], ControlClient(home)
+    with ExitStack() as stack:
+        process = subprocess.Popen(command, env=os.environ | {"XDG_CACHE_HOME": str(CACHE)})
+        stack.callback(stack.enter_context(process).terminate)
+        wait_until("it runs", client.alive)
+        known = replace(load_network(network), bootstrap=tuple(client.call("status")["addresses"]))
+        save_network(tmp_path / "theirs.toml", known)
+        model, files = local.affine_model(tmp_path / "m.onnx"), local.inputs(tmp_path / "in", 24)
+        run(
+            old, "submit", model, *files, "--network", tmp_path / "theirs.toml", "--quorum", 1,
+            "--data-dir", tmp_path / "data", "--output", tmp_path / "results",
+            "--tolerance",  # 0.1.0 compares exactly by default, which tabs skip
+        )  # fmt: skip
+        assert len(list((tmp_path / "results" / "outputs").iterdir())) == 24
+        assert client.call("status")["devices"]["browser"]["units"] > 0

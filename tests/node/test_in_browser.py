@@ -6,6 +6,7 @@ import json
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -27,10 +28,10 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.choice import Choice
 from p2pfleet.core.model.job import Limits
 from p2pfleet.core.model.needs import CLASS, GENERATION
-from p2pfleet.core.rules.consent import refused
 from p2pfleet.node.app import open_node
 from p2pfleet.node.tabs import backend, devices, own_browser
 from p2pfleet.ports.sandbox import ExecutionFault
+from p2pfleet.runtime.views import idle_reason
 from tests.adapters.browser.real_tab import CACHE, ENGINE
 from tests.adapters.sandbox import models
 from tests.adapters.sandbox.guarded import ended, guarded, until
@@ -116,7 +117,6 @@ async def test_a_strangers_model_runs_only_in_a_tab(tmp_path: Path, leave_linux)
         assert (stated["grade"], stated["backend"]["name"]) == ("B", "browser")
         assert stated["onnxruntime"] == engine.VERSION
         assert stated["numeric_class"] not in ("", theirs["numeric_class"])
-        assert refused(volunteer.machine.report.capability, f"{engine.VERSION}.1", trusted=False)
         assert GENERATION not in await offer(publisher, volunteer)
 
         await until(lambda: volunteer.job_service.driver.node.jobs)
@@ -124,6 +124,18 @@ async def test_a_strangers_model_runs_only_in_a_tab(tmp_path: Path, leave_linux)
             await volunteer.call("unit_run", job=job, unit=0)
         await paired(volunteer, nursery)
         await completes(publisher, job)
+
+        await submit(publisher, tmp_path, tolerance=False, audit=0)
+        node = volunteer.job_service.driver.node
+        await until(lambda: "compared exactly" in idle_reason(node))
+        assert "compared exactly" in (await volunteer.call("work"))["skipped"][0]["reason"]
+
+        assert not volunteer.job_service.executor._context.outdated(publisher.peer)
+        asked = SimpleNamespace(onnxruntime=f"{engine.VERSION}.1")
+        node.consent.requirement = SimpleNamespace(requirement=asked)
+        assert engine.VERSION in node.consent.strangers()
+        assert engine.VERSION in volunteer.job_service.executor._context.outdated(None)
+        node.consent.requirement = None
     assert not unconfined
 
 
@@ -169,7 +181,7 @@ async def test_it_starts_a_browser_with_a_tab_for_each_slot(tmp_path, leave_linu
 
 @pytest.mark.parametrize(
     ("slots", "total_mb", "tabs", "jobs_mb"),
-    [(7, 4096, 5, 2944), (1, 4096, 1, 3456), (2, None, 2, 4096), (1, 1024, 0, 512)],
+    [(7, 4096, 5, 2944), (1, 4096, 1, 3456), (2, None, 2, 4608), (1, 1024, 0, 512)],
 )
 def test_the_browser_and_its_jobs_fit_into_the_owners_memory(slots, total_mb, tabs, jobs_mb):
     wanted = DevicesConfig(browser=True)

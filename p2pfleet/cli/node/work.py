@@ -140,7 +140,10 @@ def _show(output: Output, found: dict[str, Any]) -> None:
         for job in found["jobs"]
     ]  # fmt: skip
     columns = ("job", "name", "subject", "purpose", "licence", "publisher", "units taken on")
-    lines += table(columns, jobs) if jobs else ["no jobs from other publishers"]
+    skipped = [(job["id"][:12], job["name"], job["reason"]) for job in found.get("skipped", ())]
+    lines += table(columns, jobs) if jobs else ["no jobs from other publishers"] * (not skipped)
+    if skipped:
+        lines += [*[""] * bool(jobs), *table(("skipped job", "name", "why"), skipped)]
     output.result(found, lines)
 
 

@@ -159,6 +159,7 @@ def test_the_reason_counts_volunteers_by_cause() -> None:
         (offer(accepts=accepted_needs(False)), ("contrib_ops",), "contrib_ops", "= false"),
         (offer(), ("all_contrib_ops", "contrib_ops"), "all_contrib_ops", "= true"),
         (offer(accepts=()), ("many_tensors",), "version", "upgrade"),
+        (offer(accepts=("batches",)), ("generation",), "browser", "on Linux"),
         (None, ("contrib_ops",), "version", "upgrade"),
         (None, ("many_tensors",), "version", "upgrade"),
         (offer(), ("class 00ff", "generation"), "numeric_class", "--audit 0"),
