@@ -57,8 +57,8 @@ def test_a_folder_of_pictures_is_classified_locally(home):
     for name, colour in (("Büro/数据.png", "red"), ("b.png", "blue")):
         Image.new("RGB", (8, 8), colour).save(home / "my fotos" / name)
     done = commands.p2pfleet(
-        "classify", picture_model(home / "model"), "my fotos", "--local", "--output", home / "out.csv",
-        cwd=home,
+        "classify", picture_model(home / "model"), "my fotos", "--local",
+        "--output", home / "out.csv", cwd=home,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr
     assert "\\u6570" in done.stdout + done.stderr, "code page 1252 lacks the folder's name"
