@@ -12,11 +12,13 @@ import struct
 import subprocess
 import time
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import onnxruntime
 import pytest
 
+from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.adapters.control.socket_path import SOCKET_NAME
 from tests.compat.conftest import old  # noqa: F401
 from tests.compat.test_old_nodes import run as run_release
@@ -158,7 +160,9 @@ def test_a_publisher_that_is_killed_20_times_loses_nothing(net: Testnet, home: P
                 if all(view["units"] - view["settled"] < 10 for view in views()):
                     chosen = files[len(jobs) :]
                     paths = {"model": wine.path(model), "inputs": list(map(wine.path, chosen))}
-                    jobs[node.client.call("submit", lease_s=8, **paths)["job"]] = chosen
+                    jobs[node.client.call("submit", name="killed", lease_s=8, **paths)["job"]] = (
+                        chosen
+                    )
                 votes = sum(view["votes"] for view in views())
                 wait_until(
                     "volunteers vote",
@@ -196,22 +200,30 @@ def test_a_data_folder_of_an_earlier_release_on_linux_continues_its_job(
     net: Testnet,
     home: Path,
 ) -> None:
-    model = affine_model(home / "model.onnx", layers=60, width=512)
+    model = affine_model(home / "model.onnx", layers=200, width=512)
     files = inputs(home / "in", 80, rows=64, width=512)
-    before = linux.NodeProcess(home / "linux")
-    command = [*linux.COMMAND, *map(str, Publisher(before.data_dir, net.network).arguments)]
+    folder = home / "linux"
+    client = ControlClient(folder, timeout_s=PATIENCE_S)
+    command = [*linux.COMMAND, *map(str, Publisher(folder, net.network).arguments)]
     with subprocess.Popen(command, env=os.environ | {"PYTHONPATH": str(old)}) as node:
         try:
-            wait_until("the old node answers", before.client.alive)
-            assert "version" not in before.client.call("ping")
-            data = ("--data-dir", before.data_dir, "--json")
+            wait_until("the old node answers", client.alive)
+            assert "version" not in client.call("ping")
+            data = ("--data-dir", folder, "--json")
+            volunteers = [net.client(number) for number in range(3)]
+            for volunteer in volunteers:
+                volunteer.call("pause")
             job = json.loads(run_release(old, "submit", model, home / "in", *data))["job"]["id"]
-            show = (old, "job", "show", job, *data)
-            wait_until("a unit settles", lambda: json.loads(run_release(*show))["settled"])
+            for volunteer in volunteers:
+                volunteer.call("resume")
+            with patch("p2pfleet.adapters.control.client.STABLE_METHODS", ["job"]):
+                wait_until(
+                    "units are decided", lambda: client.call("job", job=job)["certified"] > 3
+                )
         finally:
             node.kill()
-    shutil.copytree(before.data_dir, home / "windows", ignore=shutil.ignore_patterns(SOCKET_NAME))
-    kept = ledger(before.data_dir, job)
+    shutil.copytree(folder, home / "windows", ignore=shutil.ignore_patterns(SOCKET_NAME))
+    kept = ledger(folder, job)
     assert 0 < len(kept) < len(files)
 
     with Publisher(home / "windows", net.network) as after:
@@ -224,5 +236,5 @@ def test_a_data_folder_of_an_earlier_release_on_linux_continues_its_job(
     print(f"{len(kept)} of {len(files)} units were certified on Linux")
     now = ledger(after.data_dir, job)
     assert all(now[unit] == ("settled", digest) for unit, (_, digest) in kept.items())
-    assert linux.document("verify", home / "out", "--data-dir", before.data_dir)["signed"]
+    assert linux.document("verify", home / "out", "--data-dir", folder)["signed"]
     check_outputs(home / "out", model, files)
