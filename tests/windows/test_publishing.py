@@ -37,6 +37,11 @@ SAVED = 'Größe;Résumé\r\n1,5;red é cat\r\n2 €;"blue\ndog"\r\n"a;""b""";é
 ROWS = [("1,5", "red é cat"), ("2 €", "blue\ndog"), ('a;"b"', "é")]
 
 
+def tell(net: Testnet, method: str) -> None:
+    for number in range(3):
+        net.client(number).call(method)
+
+
 def check_table(file: Path) -> None:
     with file.open(encoding="utf-8-sig", newline="") as table:
         header, *rows = csv.reader(table)
@@ -131,8 +136,8 @@ def test_a_second_node_and_a_caller_without_the_secret_are_refused(
 @pytest.mark.long
 def test_a_publisher_that_is_killed_20_times_loses_nothing(net: Testnet, home: Path) -> None:
     chance = random.Random(43)
-    model = affine_model(home / "model.onnx", layers=60, width=512)
-    files = inputs(home / "in", 60, rows=64, width=512)
+    model = affine_model(home / "model.onnx", layers=150, width=512)
+    files = inputs(home / "in", 200, rows=64, width=512)
     jobs: dict[str, list[Path]] = {}
     stored: dict[tuple[str, int], bytes] = {}
 
@@ -163,6 +168,7 @@ def test_a_publisher_that_is_killed_20_times_loses_nothing(net: Testnet, home: P
                     jobs[node.client.call("submit", name="killed", lease_s=8, **paths)["job"]] = (
                         chosen
                     )
+                tell(net, "resume")
                 votes = sum(view["votes"] for view in views())
                 wait_until(
                     "volunteers vote",
@@ -175,6 +181,7 @@ def test_a_publisher_that_is_killed_20_times_loses_nothing(net: Testnet, home: P
                 time.sleep(chance.uniform(0, 1))
                 reported = sum(view["settled"] for view in views())
             node.kill()
+            tell(net, "pause")  # or they would finish the job during the slow start
             before, stored = stored, on_disk()
             print(f"kill {kill + 1}: {len(jobs)} jobs, {reported} settled, {len(stored)} stored")
             assert before.items() <= stored.items()
@@ -182,12 +189,14 @@ def test_a_publisher_that_is_killed_20_times_loses_nothing(net: Testnet, home: P
             node.start()
 
         node.wait_until_up()
+        tell(net, "resume")
+        me = node.client.call("ping")["peer"]
         for job, chosen in jobs.items():
             view = finished(node.client, job, PATIENCE_S)
             assert (view["state"], view["settled"]) == ("completed", len(chosen))
             data = ("--data-dir", node.data_dir)
             windows.document("job", "results", job, "--output", home / job, *data)
-            assert windows.document("verify", home / job, *data)["signed"]
+            assert linux.document("verify", home / job, "--publisher", me)["signed"]
             check_outputs(home / job, model, chosen)
         assert all(row["contradicted"] == 0 for row in node.client.call("reputation"))
     assert stored.items() <= on_disk().items()
@@ -210,12 +219,9 @@ def test_a_data_folder_of_an_earlier_release_on_linux_continues_its_job(
             wait_until("the old node answers", client.alive)
             assert "version" not in client.call("ping")
             data = ("--data-dir", folder, "--json")
-            volunteers = [net.client(number) for number in range(3)]
-            for volunteer in volunteers:
-                volunteer.call("pause")
+            tell(net, "pause")
             job = json.loads(run_release(old, "submit", model, home / "in", *data))["job"]["id"]
-            for volunteer in volunteers:
-                volunteer.call("resume")
+            tell(net, "resume")
             with patch("p2pfleet.adapters.control.client.STABLE_METHODS", ["job"]):
                 wait_until(
                     "units are decided", lambda: client.call("job", job=job)["certified"] > 3
