@@ -75,7 +75,7 @@ def main(arguments: list[str]) -> None:
         # A line a case: a change of the protocol shows as the lines that it changes.
         lines = ",\n".join(json.dumps(case) for case in cases)
         content = f'{{"chapter": "{chapter}", "cases": [\n{lines}\n]}}\n'
-        (folder / f"{name}.json").write_text(content, "utf-8")
+        (folder / f"{name}.json").write_text(content, "utf-8", newline="\n")
 
 
 if __name__ == "__main__":
