@@ -137,7 +137,7 @@ def test_a_second_node_and_a_caller_without_the_secret_are_refused(
 def test_a_publisher_that_is_killed_20_times_loses_nothing(net: Testnet, home: Path) -> None:
     chance = random.Random(43)
     model = affine_model(home / "model.onnx", layers=150, width=512)
-    files = inputs(home / "in", 200, rows=64, width=512)
+    files = inputs(home / "in", 260, rows=64, width=512)
     jobs: dict[str, list[Path]] = {}
     stored: dict[tuple[str, int], bytes] = {}
 
@@ -165,9 +165,11 @@ def test_a_publisher_that_is_killed_20_times_loses_nothing(net: Testnet, home: P
                 if all(view["units"] - view["settled"] < 10 for view in views()):
                     chosen = files[len(jobs) :]
                     paths = {"model": wine.path(model), "inputs": list(map(wine.path, chosen))}
-                    jobs[node.client.call("submit", name="killed", lease_s=8, **paths)["job"]] = (
-                        chosen
-                    )
+                    jobs[
+                        node.client.call("submit", name="killed", batch=1, lease_s=8, **paths)[
+                            "job"
+                        ]
+                    ] = chosen
                 tell(net, "resume")
                 votes = sum(view["votes"] for view in views())
                 wait_until(

@@ -104,6 +104,7 @@ def test_acknowledged_blobs_survive_a_kill_and_none_is_half(tmp_path: Path, seed
     assert first >= ROUNDS
 
 
+@pytest.mark.timeout(1800)  # Windows cannot fork, so each run starts an interpreter
 def test_packs_are_whole_after_a_kill_at_any_call_that_changes_the_disk(tmp_path: Path) -> None:
     subprocess.run([sys.executable, str(CRASH_POINTS), str(tmp_path)], check=True)
     runs = sorted(tmp_path.iterdir(), key=lambda folder: int(folder.name))
