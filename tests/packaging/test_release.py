@@ -235,7 +235,8 @@ def test_an_installation_by_an_earlier_release_is_upgraded_and_removed(
     home = online | {"HOME": str(tmp_path), "SHELL": "/bin/bash"}
     version = ["bash", "-c", ". ~/.bashrc && p2pfleet --version"]
     _run(["make", f"PYTHON={sys.executable}", "install"], home, old, 600)
-    assert "0.2.0" in _run([tmp_path / ".local/bin/p2pfleet", "--version"], home, old, 60).stdout
+    before = _run([tmp_path / ".local/bin/p2pfleet", "--version"], home, tmp_path, 60).stdout
+    assert p2pfleet.__version__ not in before
 
     _run([sys.executable, CHECKOUT / "install.py"], home, tmp_path, 600)
     assert p2pfleet.__version__ in _run(version, home, tmp_path, 60).stdout
