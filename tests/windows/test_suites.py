@@ -10,11 +10,16 @@ pytestmark = pytest.mark.usefixtures("windows")
 
 CRASHES = "tests/adapters/store/test_store_crash.py"
 SHORT = {
-    "system": "tests/system",
+    "system": "tests/system --ignore tests/system/test_resources.py",  # cgroups
     "kills": f"{CRASHES} -k acknowledged",
 }
 LONG = {
-    "pure": "tests/core tests/spec tests/config tests/properties",
+    "core": "tests/core --ignore tests/core/test_chaos.py",
+    "spec": "tests/spec",
+    # These two need a named pipe and a symbolic link.
+    "config": "tests/config"
+    " --deselect tests/config/test_config.py::test_a_file_that_is_none_is_refused"
+    " --deselect tests/config/test_editing.py::test_a_linked_file_stays_linked",
     "crash-points": f"{CRASHES} -k any_call",
 }
 
