@@ -18,7 +18,7 @@ if sys.platform == "win32":
 else:
     STOP: Final = (signal.SIGINT, signal.SIGTERM)
     ALARM: Final = signal.SIGALRM
-    KILL, FREEZE, THAW = int(signal.SIGKILL), int(signal.SIGSTOP), int(signal.SIGCONT)
+    KILL, FREEZE, THAW = signal.SIGKILL, signal.SIGSTOP, signal.SIGCONT
 
 GRACEFUL: Final = sys.platform != "win32"
 """Whether another process can handle the SIGTERM that it is sent. On Windows it is killed."""

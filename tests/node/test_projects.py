@@ -79,7 +79,7 @@ def test_a_crash_at_any_step_of_leaving_mixes_and_loses_nothing(tmp_path, monkey
 
         return step
 
-    for name in ("rename", "unlink"):
+    for name in ("rename", "replace", "unlink"):
         monkeypatch.setattr(Path, name, counted(getattr(Path, name)))
     for crash_at in range(100):
         home, steps = tmp_path / str(crash_at), -1

@@ -59,7 +59,7 @@ def test_status_shows_how_strong_the_sandbox_is_and_what_would_make_it_stronger(
     }  # fmt: skip
     node.answers["status"] = lambda _: {**node.status(), "sandbox": weak}
     shown = invoke("status").stdout
-    assert "grade B, onnxruntime 1.32.0 There are no user namespaces. Allow them.\n" in shown
+    assert "grade B, onnxruntime 1.32.0. There are no user namespaces. Allow them.\n" in shown
 
 
 @pytest.mark.parametrize(
