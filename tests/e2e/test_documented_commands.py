@@ -122,7 +122,7 @@ def test_every_block_of_both_pages_has_a_test_here():
 
 def test_the_demos_of_the_readme(machine):
     ((install, *demos),) = blocks(README)["Install and try it"]
-    assert install == ["make", "install"], "tests/packaging/test_release.py runs it"
+    assert install == ["python3", "install.py"], "tests/packaging/test_release.py runs it"
     laptop = machine("laptop")
     told, address = type_in(laptop, demos)
     assert "36 of 36 units done" in told
