@@ -189,10 +189,10 @@ def test_a_project_from_nothing_to_verified_results_with_and_without_its_page(
 
     children = psutil.Process(owner.client.call("ping")["pid"]).children()
     (server,) = [child for child in children if "serve" in child.cmdline()]
-    server.terminate()
-    wait_until("the page is down", lambda: not fetched(cable, link))
+    server.suspend()  # if it ended, the node would start it again
     compute()
-    assert not fetched(cable, link)
+    assert server.status() == psutil.STATUS_STOPPED
+    server.resume()
 
     mobile.enter("leave")
     assert nodes[1].process.wait(30) == 0
