@@ -47,8 +47,12 @@ class Pin:
         return _applies(self.requirement, python)
 
 
-def _applies(requirement: Requirement, python: str) -> bool:
-    environment = {"python_version": python, "python_full_version": f"{python}.0"}
+def _applies(requirement: Requirement, python: str, system: str = sys.platform) -> bool:
+    environment = {
+        "python_version": python,
+        "python_full_version": f"{python}.0",
+        "sys_platform": system,
+    }
     return requirement.marker is None or requirement.marker.evaluate(environment)
 
 
@@ -114,9 +118,11 @@ def test_every_python_and_system_gets_the_same_version_of_a_package(name: str) -
     ids=["release", "models", "build", "dev", "peers", "override"],
 )
 def test_the_pins_are_what_pyproject_allows(name: str, wanted: list[str], python: str) -> None:
-    pinned = {pin.name: pin.version for pin in _pins(name) if pin.applies(python)}
+    pins = _pins(name)
 
     for requirement in map(Requirement, wanted):
+        system = "linux" if _applies(requirement, python, "linux") else "win32"
+        pinned = {p.name: p.version for p in pins if _applies(p.requirement, python, system)}
         version = pinned.get(canonicalize_name(requirement.name))
         assert version is not None, f"{requirement} is not pinned: run `make lock`"
         assert requirement.specifier.contains(version, prereleases=True), (
@@ -162,7 +168,9 @@ def test_every_imported_package_is_declared() -> None:
                 imported |= {alias.name.partition(".")[0] for alias in node.names}
             elif isinstance(node, ast.ImportFrom) and not node.level:
                 imported.add(node.module.partition(".")[0])
-    providers = importlib.metadata.packages_distributions()
+    providers = dict(importlib.metadata.packages_distributions())
+    # pywin32 is not installed here.
+    providers |= {one: ["pywin32"] for one in imported if re.match("(py)?win(32|types|error)", one)}
 
     undeclared = {
         module
