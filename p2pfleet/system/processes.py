@@ -78,21 +78,6 @@ def lower_priority(pid: int, niceness: int = 19) -> None:
             )
 
 
-def kill_tree(pid: int) -> None:
-    """Kill a child that was started ``DETACHED``, and all that it started."""
-    if sys.platform == "win32":
-        import psutil
-
-        with suppress(psutil.Error):
-            leader = psutil.Process(pid)
-            for process in (leader, *leader.children(recursive=True)):
-                with suppress(psutil.Error):
-                    process.kill()
-    else:
-        with suppress(ProcessLookupError, PermissionError):
-            os.killpg(pid, 9)
-
-
 def end_with_parent(pid: int) -> None:
     """On Windows, kill a child and its later children when this process ends, however it ends.
 

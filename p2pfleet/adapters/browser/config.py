@@ -9,7 +9,7 @@ from typing import Final
 
 MIB: Final = 2**20
 VISITORS_SOCKET: Final = "visitors.sock"
-"""The Unix socket in the data folder to which the project page forwards ``tab/``."""
+"""The local channel in the data folder to which the project page forwards ``tab/``."""
 ADDRESS_HEADER: Final = b"x-tab-address"
 ORIGIN_HEADER: Final = b"x-tab-origin"
 
@@ -19,7 +19,7 @@ class TabsConfig:
     """The settings of :func:`serve_tabs`. Each ``own_`` limit holds for one address (IPv6: /64).
 
     Attributes:
-        visitors: The tabs are strangers. On a Unix socket, the page's process states their address
+        visitors: The tabs are strangers. On the channel, the page's process states their address
             and the page's origin.
         title: Whom a tab computes for, as its page says.
         download_bytes: The largest model, as the page announces it before Start.

@@ -1,4 +1,4 @@
-"""Address the control socket even when its path exceeds the Unix socket limit."""
+"""The control socket's name and its limit on a line."""
 
 from __future__ import annotations
 

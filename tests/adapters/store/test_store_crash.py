@@ -106,7 +106,8 @@ def test_acknowledged_blobs_survive_a_kill_and_none_is_half(tmp_path: Path, seed
 
 @pytest.mark.timeout(1800)  # Windows cannot fork, so each run starts an interpreter
 def test_packs_are_whole_after_a_kill_at_any_call_that_changes_the_disk(tmp_path: Path) -> None:
-    subprocess.run([sys.executable, str(CRASH_POINTS), str(tmp_path)], check=True)
+    limit_s = None if sys.platform == "win32" else 50
+    subprocess.run([sys.executable, str(CRASH_POINTS), str(tmp_path)], check=True, timeout=limit_s)
     runs = sorted(tmp_path.iterdir(), key=lambda folder: int(folder.name))
     assert len(runs) > 50
     for folder in runs:

@@ -50,7 +50,7 @@ sys.addaudithook(no_proc)
 stat = os.stat
 os.stat = lambda path, **how: no_proc("open", [path]) or stat(path, **how)
 from p2pfleet import Client
-with Client(network=sys.argv[1], data_dir="data") as client:
+with Client(network=sys.argv[1], data_dir="data") if sys.argv[1:] else Client.local(1) as client:
     rows = [{"x": numpy.full((1, 16), n / 8, "float32")} for n in range(3)]
     for output in client.map("model.onnx", rows, quorum=1):
         print(output.result()["y"].tobytes().hex())
@@ -66,9 +66,13 @@ def python(code, folder, *arguments):
     return done.stdout.splitlines()
 
 
-def test_publishing_needs_no_linux_call(tmp_path):
+@pytest.mark.parametrize("local", [False, True])
+def test_publishing_needs_no_linux_call(tmp_path, local):
     session = onnxruntime.InferenceSession(affine_model(tmp_path / "model.onnx"))
-    with running_testnet(tmp_path / "net", nodes=1) as net:
-        outputs = python(MACOS, tmp_path, net.network)
+    if local:  # it tracks its nodes without /proc and pidfds; they themselves run as on Linux
+        outputs = python(MACOS, tmp_path)
+    else:
+        with running_testnet(tmp_path / "net", nodes=1) as net:
+            outputs = python(MACOS, tmp_path, net.network)
     rows = [{"x": np.full((1, 16), n / 8, "float32")} for n in range(3)]
     assert outputs == [session.run(["y"], row)[0].tobytes().hex() for row in rows]
