@@ -139,7 +139,6 @@ if sys.platform == "win32":
         import msvcrt
 
         import psutil
-        import pywintypes
         import win32con
 
         handles = [msvcrt.get_osfhandle(reads), msvcrt.get_osfhandle(writes)]
@@ -166,7 +165,7 @@ if sys.platform == "win32":
         try:
             kill = _put_in_job(process.pid)
             psutil.Process(process.pid).resume()
-        except (pywintypes.error, psutil.Error) as error:
+        except (OSError, psutil.Error) as error:
             process.kill()
             process.wait()
             raise OSError(str(error)) from error
@@ -177,25 +176,18 @@ if sys.platform == "win32":
 
         The job also fixes their priority, which the browser would raise for a visible tab.
         """
-        import pywintypes
-        import win32api
-        import win32con
         import win32job
 
-        jobs: Any = win32job
-        job, kind = jobs.CreateJobObject(None, ""), jobs.JobObjectExtendedLimitInformation
-        limits = jobs.QueryInformationJobObject(job, kind)
-        basic = limits["BasicLimitInformation"]
-        basic["LimitFlags"] = jobs.JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE
-        jobs.SetInformationJobObject(job, kind, limits)
-        basic["LimitFlags"] |= jobs.JOB_OBJECT_LIMIT_PRIORITY_CLASS
-        basic["PriorityClass"] = subprocess.IDLE_PRIORITY_CLASS
+        from p2pfleet.system.windows import job_object, join_job
+
+        flags = win32job.JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE
         try:
-            jobs.SetInformationJobObject(job, kind, limits)
-        except pywintypes.error as error:
+            with_priority = flags | win32job.JOB_OBJECT_LIMIT_PRIORITY_CLASS
+            job = job_object(with_priority, PriorityClass=subprocess.IDLE_PRIORITY_CLASS)
+        except OSError as error:
             log.warning("the browser's tabs may run at normal priority: %s", error.strerror)
-        access = win32con.PROCESS_SET_QUOTA | win32con.PROCESS_TERMINATE
-        jobs.AssignProcessToJobObject(job, win32api.OpenProcess(access, False, pid))
+            job = job_object(flags)
+        join_job(job, pid)
         close: Callable[[], None] = job.Close
         return close
 

@@ -10,23 +10,59 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import psutil
 
 from p2pfleet.system import OTHER_NODES
+from p2pfleet.system.clocks import awake_s
 
 _PROCESSES_MAX = 512
 
 
 def own_cpu_s() -> float:
-    """Return the seconds used by this node and all that it started, except ``OTHER_NODES``."""
+    """Return the seconds of this node, ``DELEGATED``, and descendants except ``OTHER_NODES``."""
     if sys.platform == "linux":
-        return sum(map(_used_s, _family(os.getpid())))
+        family_s = sum(map(_used_s, _family(os.getpid())))
     else:
-        return _TRACKED.total_s()
+        family_s = _TRACKED.total_s()
+    return family_s + DELEGATED.total_s()
+
+
+class DelegatedTime:
+    """Estimates the processor time of work for this node in programs that it did not start.
+
+    The owner's browser also runs other tabs, so its processes' times cannot be used.
+    """
+
+    def __init__(self, clock: Callable[[], float] = awake_s) -> None:
+        self._lock, self._clock = threading.Lock(), clock
+        self._cores, self._total_s, self._at_s = 0, 0.0, clock()
+
+    @contextmanager
+    def one_core(self) -> Iterator[None]:
+        """Count one core as busy during the block."""
+        self._advance(1)
+        try:
+            yield
+        finally:
+            self._advance(-1)
+
+    def total_s(self) -> float:
+        """Return the seconds so far, including those of open blocks."""
+        return self._advance(0)
+
+    def _advance(self, more_cores: int) -> float:
+        with self._lock:
+            before_s, self._at_s = self._at_s, self._clock()
+            self._total_s += self._cores * (self._at_s - before_s)
+            self._cores += more_cores
+            return self._total_s
+
+
+DELEGATED = DelegatedTime()
 
 
 class TrackedTime:

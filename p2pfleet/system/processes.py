@@ -12,6 +12,11 @@ from typing import Any, Final
 from p2pfleet.system import allow_open_files
 
 if sys.platform == "win32":
+    import win32job
+
+    from p2pfleet.system.windows import job_object, join_job
+
+    _kept_job = cache(job_object)  # its handle stays open while this process runs
     _FLAGS = subprocess.CREATE_NEW_PROCESS_GROUP | subprocess.CREATE_NO_WINDOW
     DETACHED: Final[dict[str, Any]] = {"creationflags": _FLAGS}
     OWN_GROUP: Final[dict[str, Any]] = {"creationflags": subprocess.CREATE_NEW_PROCESS_GROUP}
@@ -84,32 +89,19 @@ def end_with_parent(pid: int) -> None:
     Other systems have no such call, so a child must also watch a pipe to its parent.
     """
     if sys.platform == "win32":
-        import win32api
-        import win32con
-        import win32job
-
-        from p2pfleet.system.windows import os_errors
-
-        with suppress(OSError), os_errors():  # it may have ended already
-            rights = win32con.PROCESS_SET_QUOTA | win32con.PROCESS_TERMINATE
-            job = _job(win32job.JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE)
-            win32job.AssignProcessToJobObject(job, win32api.OpenProcess(rights, False, pid))
+        with suppress(OSError):  # it may have ended already
+            join_job(_kept_job(win32job.JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE), pid)
 
 
 def limit_self(memory_bytes: int, cpu_s: int = 0) -> None:
     """Limit this process's memory and processor time. macOS may not enforce the first."""
     if sys.platform == "win32":
-        import win32api
-        import win32job
-
-        from p2pfleet.system.windows import os_errors
-
         flags = win32job.JOB_OBJECT_LIMIT_PROCESS_MEMORY
         flags |= win32job.JOB_OBJECT_LIMIT_DIE_ON_UNHANDLED_EXCEPTION
         flags |= win32job.JOB_OBJECT_LIMIT_PROCESS_TIME * bool(cpu_s)
-        with suppress(OSError), os_errors():
-            job = _job(flags, memory_bytes, cpu_s)
-            win32job.AssignProcessToJobObject(job, win32api.GetCurrentProcess())
+        with suppress(OSError):
+            job = _kept_job(flags, memory_bytes, PerProcessUserTimeLimit=cpu_s * 10_000_000)
+            join_job(job, os.getpid())
     else:
         import resource
 
@@ -117,24 +109,6 @@ def limit_self(memory_bytes: int, cpu_s: int = 0) -> None:
         for kind, value in (limits | ({resource.RLIMIT_CPU: cpu_s} if cpu_s else {})).items():
             with suppress(OSError, ValueError):  # it is lower already, or not supported
                 resource.setrlimit(kind, (value, value))
-
-
-if sys.platform == "win32":
-
-    @cache
-    def _job(flags: int, memory_bytes: int = 0, cpu_s: int = 0) -> Any:
-        """Return a job object with these limits. The cache keeps its handle open."""
-        import win32job
-
-        jobs: Any = win32job
-        job, kind = jobs.CreateJobObject(None, ""), jobs.JobObjectExtendedLimitInformation
-        limits = jobs.QueryInformationJobObject(job, kind)
-        limits["BasicLimitInformation"] |= {
-            "LimitFlags": flags,
-            "PerProcessUserTimeLimit": cpu_s * 10_000_000,
-        }
-        jobs.SetInformationJobObject(job, kind, limits | {"ProcessMemoryLimit": memory_bytes})
-        return job
 
 
 def lift_open_files_limit() -> None:

@@ -1,4 +1,4 @@
-"""The Windows calls behind ``files``: handles, access control lists and locks."""
+"""Windows' handles, access control lists, locks and job objects."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ import win32api
 import win32con
 import win32event
 import win32file
+import win32job
 import win32security
 import winerror
 
@@ -143,3 +144,21 @@ def locked(folder: Path, wait: bool) -> Iterator[None]:
         yield
     finally:
         handle.Close()
+
+
+def job_object(flags: int, memory_bytes: int = 0, **limits: int) -> Any:
+    """Return the handle of a new job object, with these fields of its basic limits."""
+    jobs: Any = win32job
+    with os_errors():
+        job, kind = jobs.CreateJobObject(None, ""), jobs.JobObjectExtendedLimitInformation
+        wanted = jobs.QueryInformationJobObject(job, kind) | {"ProcessMemoryLimit": memory_bytes}
+        wanted["BasicLimitInformation"] |= {"LimitFlags": flags, **limits}
+        jobs.SetInformationJobObject(job, kind, wanted)
+    return job
+
+
+def join_job(job: Any, pid: int) -> None:
+    """Put a process and its later children under the limits of a job object."""
+    rights = win32con.PROCESS_SET_QUOTA | win32con.PROCESS_TERMINATE
+    with os_errors():
+        win32job.AssignProcessToJobObject(job, win32api.OpenProcess(rights, False, pid))

@@ -33,6 +33,8 @@ from p2pfleet.node.tabs.pairing import (
     Paired,
     devices_file,
 )
+from p2pfleet.runtime.executor import tab_slots
+from p2pfleet.system import cpu_time
 from tests.adapters.browser.scripted_tab import ScriptedTab, onnx_compute
 from tests.adapters.sandbox.guarded import guarded, until
 from tests.e2e.local import affine_model
@@ -222,6 +224,37 @@ async def test_tabs_alone_complete_a_job_though_one_closes_and_the_node_pauses(t
         units = [one["units"] for one in (await volunteer.call("devices"))["paired"]]
         assert units[0] == 0 < units[1]
     assert [one.units for one in devices_file(tmp_path / "v").load().devices] == units
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize(("url", "counted_s"), [(None, 1000), ("https://node.example.org/", 0)])
+@guarded()
+async def test_a_tab_on_this_machine_is_not_another_program(tmp_path, monkeypatch, url, counted_s):
+    now_s = [0.0]
+    delegated = cpu_time.DelegatedTime(lambda: now_s[0])
+    for module in (cpu_time, tab_slots):
+        monkeypatch.setattr(module, "DELEGATED", delegated)
+    honest, before_s = onnx_compute(), cpu_time.own_cpu_s()
+
+    def compute(model: bytes, inputs: bytes) -> bytes:
+        now_s[0] = 1000.0
+        return honest(model, inputs)
+
+    settings = DevicesConfig(only=True, url=url)
+    async with two_nodes(tmp_path, devices=settings) as (publisher, volunteer, nursery):
+        code = (await volunteer.call("device_pair"))["code"]
+        place = ("127.0.0.1", volunteer.machine.devices._port)
+        nursery.start_soon(ScriptedTab(place, compute, secret=code).run)
+        await completes(publisher, await submit(publisher, tmp_path))
+    now_s[0] += 1000
+
+    assert delegated.total_s() == counted_s
+    assert (cpu_time.own_cpu_s() - before_s) // 1000 * 1000 == counted_s
+
+
+def test_only_an_address_of_this_machine_is_its_own() -> None:
+    addresses = ("127.0.0.1", "192.0.2.1", "")
+    assert [devices._is_own(address) for address in addresses] == [True, False, False]
 
 
 @pytest.mark.e2e

@@ -77,3 +77,30 @@ with tempfile.TemporaryDirectory(" Zo\\xeb & 100%") as folder:
 def test_schtasks_stores_and_deletes_the_task() -> None:
     done = wine.run("-c", TASK)
     assert done.returncode == 0, done.stderr
+
+
+JOB_OBJECTS = """
+import psutil, subprocess, sys
+
+PARENT = '''
+import subprocess, sys, win32api, win32job
+from p2pfleet.system.processes import end_with_parent, limit_self
+
+child = subprocess.Popen([sys.executable, "-Sc", "import time; time.sleep(200)"])
+end_with_parent(child.pid)
+assert not win32job.IsProcessInJob(win32api.GetCurrentProcess(), None)
+limit_self(2**30, 600)
+assert win32job.IsProcessInJob(win32api.GetCurrentProcess(), None)
+print(child.pid, flush=True)
+child.wait()
+'''
+with subprocess.Popen([sys.executable, "-c", PARENT], stdout=subprocess.PIPE) as parent:
+    child = psutil.Process(int(parent.stdout.readline()))
+    parent.kill()
+child.wait(100)
+"""
+
+
+def test_a_child_ends_with_its_killed_parent() -> None:
+    done = wine.run("-c", JOB_OBJECTS)
+    assert done.returncode == 0, done.stderr

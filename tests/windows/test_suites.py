@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shlex
+
 import pytest
 
 from tests.windows import wine
@@ -20,6 +22,9 @@ LONG = {
     "config": "tests/config"
     " --deselect tests/config/test_config.py::test_a_file_that_is_none_is_refused"
     " --deselect tests/config/test_editing.py::test_a_linked_file_stays_linked",
+    "properties": "tests/properties",
+    # Eight Windows nodes. The file's other tests start a command each, which is slow under Wine.
+    "main-job": "tests/e2e/test_main_job.py -k 'every_output or offline or liar'",
     "crash-points": f"{CRASHES} -k any_call",
 }
 
@@ -29,8 +34,9 @@ LONG = {
 )
 def test_they_pass_on_windows(name: str) -> None:
     options = ["-q", "--tb=short", "-p", "no:cacheprovider", "-m", "not long"]
+    chosen = shlex.split((SHORT | LONG)[name])
 
-    done = wine.run("-m", "pytest", *options, *(SHORT | LONG)[name].split(), cwd=wine.CHECKOUT)
+    done = wine.run("-m", "pytest", *options, *chosen, cwd=wine.CHECKOUT)
 
     print(done.stdout)
     assert done.returncode == 0, done.stderr

@@ -7,6 +7,7 @@ import logging
 import math
 import socket
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Any, Final
 
 import psutil
@@ -236,8 +237,10 @@ class Devices:
             self._tally()
             self._connections[device.id].dismiss(REPLACED)
         # daily_mb limits the machine's line to the internet, which a tab on the LAN does not use.
-        near = self._config.devices.url is None and not _is_global(tab.address)
-        slot = TabSlot(tab, self._fair_share, traffic=UNLIMITED if near else self._traffic)
+        direct = self._config.devices.url is None
+        traffic = UNLIMITED if direct and not _is_global(tab.address) else self._traffic
+        here = direct and _is_own(tab.address)
+        slot = TabSlot(tab, self._fair_share, traffic=traffic, paired_here=here)
         connection = self._connections[device.id] = _Connection(slot)
         try:
             with connection.scope:
@@ -292,6 +295,12 @@ def _is_global(address: str) -> bool:
         return ipaddress.ip_address(address).is_global
     except ValueError:
         return True
+
+
+def _is_own(address: str) -> bool:
+    """Whether one of this machine's interfaces has ``address``."""
+    entries = chain.from_iterable(psutil.net_if_addrs().values())
+    return address.partition("%")[0] in {entry.address.partition("%")[0] for entry in entries}
 
 
 def _lan_address() -> str:

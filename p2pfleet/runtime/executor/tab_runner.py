@@ -366,7 +366,7 @@ class TabRunner:
 
         self._context.start(self._job, watch, lambda why: [])
         try:
-            with self._metered(use, next(iter(inputs))):
+            with self._metered(use, next(iter(inputs))), use.slot.computing():
                 return await self._execute(child, inputs), slow
         finally:
             scope.cancel()
@@ -386,7 +386,7 @@ class TabRunner:
     @contextmanager
     def _metered(self, use: _Use, unit: int) -> Iterator[None]:
         """Attribute this machine's energy to a unit, if the browser runs here."""
-        metering = self._context.metering if use.slot.local else None
+        metering = self._context.metering if use.slot.local or use.slot.paired_here else None
         first = self._units.options.items_of(unit).start
         run = None if metering is None else metering.began(self._job, first)
         try:

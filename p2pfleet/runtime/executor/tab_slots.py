@@ -7,7 +7,7 @@ frozen in the middle of a unit, so a pause ends its child.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
 
 import trio
 
@@ -18,6 +18,7 @@ from p2pfleet.ports.sandbox import SandboxJob
 from p2pfleet.ports.tabs import Admit, Tab, TabWork
 from p2pfleet.ports.traffic import UNLIMITED, TrafficLimit
 from p2pfleet.runtime.executor.slots import Slots
+from p2pfleet.system.cpu_time import DELEGATED
 
 
 class TabSlot:
@@ -28,6 +29,7 @@ class TabSlot:
             there; ``None`` on another device.
         traffic: The budget that its transfers count against.
         tries_gpu: For a browser on this machine, whether this tab may use the GPU.
+        paired_here: Whether it is a paired tab in the owner's own browser on this machine.
         held_bytes: The most memory that its loaded job may take.
         executed: The units whose output it has supplied; of a batch, each item.
         working_on: The name of the job whose turn it is.
@@ -42,9 +44,10 @@ class TabSlot:
         memory_bytes: Callable[[], int] | None = None,
         traffic: TrafficLimit = UNLIMITED,
         tries_gpu: bool = True,
+        paired_here: bool = False,
     ) -> None:
         self.tab, self.memory_bytes, self.traffic = tab, memory_bytes, traffic
-        self.tries_gpu = tries_gpu
+        self.tries_gpu, self.paired_here = tries_gpu, paired_here
         self.executed = self.held_bytes = 0
         self.working_on: str | None = None
         self.declined: dict[JobId, str] = {}
@@ -55,13 +58,20 @@ class TabSlot:
 
     @property
     def local(self) -> bool:
-        """Whether the browser runs on this machine."""
+        """Whether this node has started the browser."""
         return self.memory_bytes is not None
 
     @property
     def contended(self) -> bool:
         """Whether another job waits for its turn."""
         return self._turns.contended
+
+    def computing(self) -> AbstractContextManager[None]:
+        """Count the block as the node's own processor time, if nothing else measures it.
+
+        Otherwise the node would take a tab on its machine for another program, and pause.
+        """
+        return DELEGATED.one_core() if self.paired_here else nullcontext()
 
     def holds(self, job: JobId) -> bool:
         """Whether it has the job's model loaded."""
@@ -110,7 +120,8 @@ class TabSlot:
         began = trio.current_time()
         child = self._warm[job] = self.tab.start(work)
         self.held_bytes = _footprint(work)
-        await child.load()
+        with self.computing():
+            await child.load()
         self.load_s = trio.current_time() - began
         return child
 
