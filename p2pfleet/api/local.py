@@ -11,6 +11,7 @@ import trio
 
 from p2pfleet.api.trio_client import TrioClient, open_client
 from p2pfleet.core.errors import usage_error
+from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.testnet.cluster import MAX_NODES
 from p2pfleet.testnet.temporary import temporary_network
@@ -33,8 +34,9 @@ async def local_client(nodes: int, liars: int) -> AsyncIterator[TrioClient]:
     folder, network = held.enter_context(temporary_network("local", interruptions, log.info))
     home = folder / "publisher"
     up = partial(
-        network.up, nodes, liars, interruptions, while_we_live=True, foreground=True, only_for=home
-    )
+        network.up, nodes, liars, interruptions,
+        while_we_live=True, foreground=True, only_for=[DataDir(home, None)],
+    )  # fmt: skip
     try:
         await trio.to_thread.run_sync(up)
         async with open_client(network.network_file, home) as client:

@@ -27,7 +27,7 @@ from p2pfleet.config.toml_file import write_file
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
-from p2pfleet.node.data_dir import make_folder
+from p2pfleet.node.data_dir import DataDir, make_folder
 from p2pfleet.node.owner.records import folder_key
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.system import usable_cores, usable_memory
@@ -133,7 +133,7 @@ class LocalNetwork:
         slow_s: float = 0.0,
         foreground: bool = False,
         publisher: bool = False,
-        only_for: Path | None = None,
+        only_for: Sequence[DataDir] = (),
     ) -> None:
         """Start ``nodes`` volunteers, the last ``liars`` of them lying; return when all are up and
         each sees ``peers`` others.
@@ -144,7 +144,7 @@ class LocalNetwork:
         ``slow_s`` longer than it has to. ``foreground`` runs units at normal priority, for a user
         who waits for them. ``publisher`` makes node 0 a publisher instead: only it has to see the
         others, and they link its models instead of downloading them. The volunteers trust that
-        publisher, or the one whose data folder is ``only_for``, so its jobs run natively on every
+        publisher, or those whose data folders are ``only_for``, so their jobs run natively on every
         system. Whatever goes wrong, everything that was started is stopped again.
         """
         seats = seats or (HERE,) * nodes
@@ -170,7 +170,7 @@ class LocalNetwork:
                     )
                     options += ["--foreground", "--memory-mb", str(share_mb)]
                 options += ["--beside", str(self.folder(0))] if publisher else []
-                if trusted := (self.folder(0) if publisher else only_for):
+                for trusted in [self.folder(0)] if publisher else [one.folder for one in only_for]:
                     make_folder(trusted)
                     options += ["--only-for", peer_text(folder_key(trusted).peer)]
                 if publisher:

@@ -9,7 +9,7 @@ import signal
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -166,15 +166,17 @@ def runs(process: psutil.Process) -> bool:
 
 @contextlib.contextmanager
 def running_testnet(
-    directory: Path, nodes: int, liars: int = 0, fresh: bool = False
+    directory: Path, nodes: int, liars: int = 0, fresh: bool = False, trust: Sequence[Path] = ()
 ) -> Iterator[Testnet]:
     """``nodes`` volunteers while the block runs; afterwards none of their processes is left.
 
     ``fresh`` starts them with the command ``testnet up``, which has a fork server of its own.
+    It gets ``trust`` as ``--trust``.
     """
     if fresh:
         counts = ("--nodes", str(nodes), "--liars", str(liars))
-        up = p2pfleet("testnet", "up", *counts, "--dir", directory, fresh=True)
+        trusted = (f"--trust={folder}" for folder in trust)
+        up = p2pfleet("testnet", "up", *counts, *trusted, "--dir", directory, fresh=True)
         assert up.returncode == 0, up.stderr
     else:
         network = LocalNetwork(directory, note=lambda _: None)

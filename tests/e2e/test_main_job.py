@@ -11,6 +11,7 @@ import numpy as np
 import onnxruntime
 import pytest
 
+from p2pfleet.system import HAS_NAMESPACES
 from tests.e2e.local import (
     Testnet,
     affine_model,
@@ -30,14 +31,18 @@ pytestmark = pytest.mark.e2e
 @pytest.fixture(scope="module")
 def net(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Testnet]:
     folder = tmp_path_factory.mktemp("net") / "NET"
-    with running_testnet(folder, nodes=8, liars=1, fresh=True) as running:
+    # On Linux every publisher is a stranger to the volunteers.
+    publishers = [folder.with_name("elsewhere") / "data", folder.with_name("publisher")]
+    trust = [] if HAS_NAMESPACES else publishers
+    with running_testnet(folder, nodes=8, liars=1, fresh=True, trust=trust) as running:
         yield running
 
 
 @pytest.fixture(scope="module")
-def results(net: Testnet, tmp_path_factory: pytest.TempPathFactory) -> Path:
+def results(net: Testnet) -> Path:
     """The results folder of a job that was submitted from another folder."""
-    elsewhere = tmp_path_factory.mktemp("elsewhere")
+    elsewhere = net.directory.with_name("elsewhere")
+    elsewhere.mkdir(exist_ok=True)
     model = affine_model(elsewhere / "model.onnx")
     files = inputs(elsewhere / "in", 6)
     submitted = document(
@@ -174,7 +179,7 @@ def test_a_node_started_by_hand_joins_and_takes_part(net: Testnet, tmp_path: Pat
 
 
 def test_the_liar_loses_its_vote_and_the_others_do_not(net: Testnet, tmp_path: Path) -> None:
-    with publisher(tmp_path / "publisher", net.network) as node_:
+    with publisher(net.directory.with_name("publisher"), net.network) as node_:
         model = affine_model(tmp_path / "model.onnx")
         files = [str(path) for path in inputs(tmp_path / "in", 8)]
         liar = net.client(7).call("status")["peer"]

@@ -85,6 +85,29 @@ def test_a_job_from_wildcards_is_reported_and_shown_and_ctrl_c_stops_the_node(ne
     assert not (home / "data" / "control.sock").exists()
 
 
+def test_a_testnet_runs_the_jobs_of_its_user_and_no_others(home):
+    affine_model(home / "model.onnx")
+    inputs(home / "in", 3)
+    options = {"cwd": home, "env": {"P2PFLEET_DATA_DIR": wine.path(home / "default")}}
+    submit = ("submit", "model.onnx", "in\\*.npz", "--network", "NET\\network.toml")
+    try:
+        words = commands._words(("testnet", "up", "--nodes", "3", "--dir", "NET"))
+        with wine.start(*words, **options) as up:
+            # Under Wine the nodes inherit its Linux pipes, which therefore stay open.
+            code, notes = up.wait(PATIENCE_S), up.stderr.read1()
+        assert (code, b"with no sandbox" in notes) == (0, True), notes
+        with Publisher(home / "stranger", home / "NET" / "network.toml") as stranger:
+            stranger.wait_until_up()
+            job = commands.document(*submit, "--data-dir", "stranger", **options)["job"]["id"]
+            commands.document(*submit, "--output", "results", **options)
+            assert len(list((home / "results" / "outputs").iterdir())) == 3
+            view = stranger.client.call("job", job=job)
+            assert view["votes"] == 0
+            assert [one["cause"] for one in view["waiting"]["causes"]] == ["sandbox"]
+    finally:
+        commands.document("testnet", "down", "--dir", "NET", **options)
+
+
 def test_a_project_is_made_served_and_exported(home):
     (home / "about.txt").write_bytes("Vögel zählen\r\n".encode("utf-8-sig"))
     data = ("--data-dir", home / "data")

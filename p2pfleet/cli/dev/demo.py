@@ -19,7 +19,7 @@ from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.cli.ui import open_browser
 from p2pfleet.config.network_file import load_network
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
-from p2pfleet.node.data_dir import join_network
+from p2pfleet.node.data_dir import DataDir, join_network
 from p2pfleet.node.own_publishers import remember_publisher
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.resources import resource_path
@@ -100,7 +100,7 @@ def demo(
             while_we_live=True,
             slow_s=slow_s,
             foreground=True,
-            only_for=data_dir,
+            only_for=[DataDir(data_dir, None)],
         )
         if ui:
             start_owner(network, interruptions)

@@ -14,7 +14,9 @@ from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.config.node_file import default_data_dir
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import parse_peer
+from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.signals import Interruptions
+from p2pfleet.system import HAS_NAMESPACES
 from p2pfleet.system.console import quote
 from p2pfleet.system.sessions import is_alive
 from p2pfleet.testnet.cluster import MAX_NODES, LocalNetwork, NodeRecord
@@ -50,11 +52,22 @@ testnet.add_command(run)
     "--slow", "slow_s", metavar="S", type=click.FloatRange(0, 600), default=0.0,
     help="Add S seconds of idle time to each unit, to run more nodes than there are cores.",
 )  # fmt: skip
+@click.option(
+    "--trust", metavar="DIR", multiple=True, type=click.Path(path_type=Path, file_okay=False),
+    help="Trust the publisher with this data folder; repeatable. On Windows and macOS the nodes "
+    "run only trusted jobs, with no sandbox (default there: the folder that 'submit' uses).",
+)  # fmt: skip
 @_directory
 @common
 @click.pass_obj
 def up(
-    output: Output, nodes: int, liars: int, slots: int, slow_s: float, directory: Path | None
+    output: Output,
+    nodes: int,
+    liars: int,
+    slots: int,
+    slow_s: float,
+    trust: tuple[Path, ...],
+    directory: Path | None,
 ) -> None:
     """Start nodes in the background, on 127.0.0.1 only, until 'testnet down'.
 
@@ -64,9 +77,21 @@ def up(
         raise usage_error(f"{liars} liars are too many for {nodes} nodes.", "Lower --liars.")
     network = LocalNetwork(_folder(directory), output.note)
     interruptions = Interruptions()
+    trusted = [DataDir(folder, None) for folder in trust]
+    if not trusted and not HAS_NAMESPACES:
+        # Otherwise each node would start a browser to run its own user's jobs.
+        trusted = [DataDir(None, network.network_file)]
     with interruptions.raised():
-        network.up(nodes, liars, interruptions, slots=slots, slow_s=slow_s)
-    file = quote(network.network_file)
+        network.up(nodes, liars, interruptions, slots=slots, slow_s=slow_s, only_for=trusted)
+    if not HAS_NAMESPACES:
+        folders = ", ".join(str(one.folder) for one in trusted)
+        output.note(
+            f"the nodes run jobs with no sandbox, and only those published from {folders}. For "
+            "another data folder, start them with --trust DIR"
+        )
+    file = quote(network.network_file) + (
+        f" --data-dir {quote(trusted[0].folder)}" if trust else ""
+    )
     output.result(
         _document(network, [node_row(network, node) for node in network.nodes]),
         [
