@@ -180,6 +180,8 @@ def test_a_publisher_that_is_killed_20_times_loses_nothing(net: Testnet, home: P
                     ),
                     PATIENCE_S,
                 )
+                if kill == 12:  # otherwise every kill may come before the first lot's audits end
+                    wait_until("a lot settles", lambda: views()[0]["settled"], PATIENCE_S)
                 time.sleep(chance.uniform(0, 1))
                 reported = sum(view["settled"] for view in views())
             node.kill()
