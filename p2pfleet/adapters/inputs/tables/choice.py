@@ -12,7 +12,7 @@ import pyarrow as pa
 from p2pfleet.adapters.inputs.bundles import describe
 from p2pfleet.adapters.inputs.tables.cells import element_type, is_numeric, is_text, parse_list
 from p2pfleet.adapters.inputs.tables.columnar import UNNAMED_INDEX
-from p2pfleet.adapters.inputs.tables.spelling import is_number
+from p2pfleet.adapters.inputs.tables.spelling import MISSING, is_number
 from p2pfleet.adapters.inputs.tables.table import Table, listed
 from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.ports.sandbox import TensorSpec
@@ -26,7 +26,6 @@ _IDENTIFIER = re.compile(
 )
 _TARGET = re.compile(r"labels?|targets?|class", re.IGNORECASE)
 _ZERO_PADDED = re.compile(r"0\d+")
-_MISSING = frozenset({"", "-", "?", "na", "n/a", "#n/a", "null", "none"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,7 +169,7 @@ def _candidate(table: Table, name: str, column: pa.Array) -> _Candidate | None:
     texts: list[str] = []
     if is_text(element):
         texts = [text.strip() for text in flat.drop_null()[:_SAMPLE_CELLS].to_pylist()]
-        texts = [text for text in texts if text.lower() not in _MISSING]
+        texts = [text for text in texts if text.lower() not in MISSING]
         lists = [parsed[1] for text in texts if text[0] == "[" and (parsed := parse_list(text))]
         if 2 * len(lists) > len(texts):
             lengths, texts = list(map(len, lists)), [one[0] for one in lists if one]

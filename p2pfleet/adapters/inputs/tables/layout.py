@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
-from p2pfleet.adapters.inputs.tables.spelling import is_number, readings
+from p2pfleet.adapters.inputs.tables.spelling import MISSING, is_number, readings
 from p2pfleet.adapters.inputs.tables.text import FENCE
 
 ONE_COLUMN = "\x1f"
@@ -178,13 +178,17 @@ def _header_position(records: Sequence[Record]) -> int:
     """Return the first record that is about as wide as the table, passing over a title."""
     usual = Counter(record.filled for record in reversed(records)).most_common(1)[0][0]
     numeric = _numeric_columns(records[-_SAMPLE_ROWS:])
+    narrow: int | None = None  # a header may leave all but the numeric columns unnamed
     position = 0
     for place, record in enumerate(records[:_TITLE_ROWS]):
         # pandas leaves the name of the index empty.
         unnamed_index = not record.cells[0].strip() and record.filled == len(record.cells) - 1
-        if record.filled + unnamed_index > usual / 2 or _names_all(record, numeric):
-            position = place
+        if record.filled + unnamed_index > usual / 2:
+            if narrow is None or not _has_values(record, numeric):
+                position = place
             break
+        if narrow is None and _names_all(record, numeric):
+            position = narrow = place
     # Export details can be as wide as the table. An empty line separates them from it.
     for place in range(position + 1, min(len(records) - 1, _TITLE_ROWS)):
         above, record = records[place - 1], records[place]
@@ -206,6 +210,12 @@ def _names_all(record: Record, columns: Sequence[int]) -> bool:
     """Tell whether ``record`` has text above each of these columns, of which there are some."""
     cells = [record.cells[place].strip() if place < len(record.cells) else "" for place in columns]
     return bool(cells) and all(cell[:1].isalpha() and not is_number(cell) for cell in cells)
+
+
+def _has_values(record: Record, columns: Sequence[int]) -> bool:
+    """Tell whether ``record`` has a number, or a word for a missing one, in these columns."""
+    cells = [record.cells[place].strip() for place in columns if place < len(record.cells)]
+    return any(is_number(cell) or cell.lower() in MISSING for cell in cells if cell)
 
 
 def _numeric_columns(records: Sequence[Record]) -> list[int]:

@@ -5,6 +5,9 @@ from __future__ import annotations
 import re
 import unicodedata
 
+MISSING = frozenset({"", "-", "?", "na", "n/a", "#n/a", "null", "none"})
+"""What people write for a missing number, in lower case."""
+
 _SPECIAL = {"true": "1", "false": "0", "nan": "nan", "inf": "inf", "infinity": "inf"}
 # Superscripts and fractions would become ordinary digits under NFKC.
 _PLAIN = {ord(wide): unicodedata.normalize("NFKC", wide) for wide in "０１２３４５６７８９．，－＋"}

@@ -135,6 +135,15 @@ def test_titles_empty_rows_and_headers_in_two_rows_give_the_same_table(
     assert note in notes if note else not notes
 
 
+def test_a_title_above_the_only_numeric_column_is_not_its_name() -> None:
+    rows = [["Survey"], ["id", "text", "city"], *([n, "red", "Bern"] for n in range(3))]
+    assert read(saved(book(rows)))[0] == {
+        "id": [0, 1, 2],
+        "text": ["red"] * 3,
+        "city": ["Bern"] * 3,
+    }
+
+
 def test_a_doubtful_header_is_named_or_refused() -> None:
     assert read(saved(book([["Title"], ["text"], ["a"]], "A1:D1")))[0] == {"text": ["a"]}
     merged = book([["text"], ["a"], ["b"]], "A1:D1", "A2:D2", "A3:D3")

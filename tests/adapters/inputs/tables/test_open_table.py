@@ -95,6 +95,31 @@ def test_a_saved_csv_gives_the_rows_of_a_clean_one(tmp_path: Path, form: str) ->
     assert read(save(tmp_path, SAVED[form]))[:2] == (COLUMNS, {})
 
 
+NUMBERED = "1,red,Köln\n2,blue,Bern\n3,green,Graz\n4,grey,Linz\n5,pink,Rom\n"
+
+
+@pytest.mark.parametrize("title", ["Survey\n", "Survey,,\n", "Survey,,\n2024,,\nWave two,,\n"])
+@pytest.mark.parametrize("first", ["id", ""])
+def test_a_title_above_the_only_numeric_column_is_not_its_name(
+    tmp_path: Path, title: str, first: str
+) -> None:
+    found, errors, notes = read(save(tmp_path, f"{title}{first},text,city\n{NUMBERED}"))
+
+    assert (list(found), errors) == ([first or "column_1", "text", "city"], {})
+    assert found["text"] == ["red", "blue", "green", "grey", "pink"]
+    assert "the title above it was skipped" in notes
+
+
+@pytest.mark.parametrize("first", ["0", "n/a", " NULL"])
+def test_a_header_that_names_only_the_numeric_column_keeps_the_first_row(
+    tmp_path: Path, first: str
+) -> None:
+    found, _, notes = read(save(tmp_path, f"id,,\n{first},white,Ulm\n{NUMBERED}"))
+
+    assert found["id"] == [first, "1", "2", "3", "4", "5"]
+    assert "title" not in notes
+
+
 @given(
     st.lists(st.tuples(*[st.text("ab ,;\t\"'\né", min_size=1).filter(str.strip)] * 2), min_size=1),
     st.sampled_from(",;\t"),
