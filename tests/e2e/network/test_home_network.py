@@ -30,11 +30,15 @@ import sys, trio
 from p2pfleet.adapters.network.nat.upnp import PortMapper
 
 async def main():
-    published = lambda: [(host, int(port)) for host, port in [mapper.address.split("/")[2::2]]]
-    mapper = PortMapper(
-        sys.argv[1], 0.5, lambda: print(mapper.address, flush=True),
-        lambda: published() if mapper.address else (),
-    )
+    published = []  # the first address, which an invitation goes on naming while the router is down
+
+    def changed():
+        if not published:
+            host, port = mapper.address.split("/")[2::2]
+            published.append((host, int(port)))
+        print(mapper.address, flush=True)
+
+    mapper = PortMapper(sys.argv[1], 0.5, changed, lambda: published)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(mapper.run, "0.0.0.0", 4741, int(sys.argv[2]))
         await trio.to_thread.run_sync(sys.stdin.read)
@@ -146,7 +150,9 @@ def test_a_mapping_avoids_a_neighbours_port_is_renewed_and_outlives_a_reboot_of_
     first.stdin.close()
     wait_until("the first mapping is removed", lambda: daemon.mappings() == kept)
     daemon.stop()
+    assert second.stdout.readline() == "None\n"
     daemon.start()
+    assert second.stdout.readline() == f"{public}/4742\n"
     wait_until("the second is back", lambda: daemon.mappings() == kept)
 
 
