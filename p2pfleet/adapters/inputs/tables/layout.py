@@ -178,17 +178,16 @@ def _header_position(records: Sequence[Record]) -> int:
     """Return the first record that is about as wide as the table, passing over a title."""
     usual = Counter(record.filled for record in reversed(records)).most_common(1)[0][0]
     numeric = _numeric_columns(records[-_SAMPLE_ROWS:])
-    narrow: int | None = None  # a header may leave all but the numeric columns unnamed
     position = 0
     for place, record in enumerate(records[:_TITLE_ROWS]):
         # pandas leaves the name of the index empty.
         unnamed_index = not record.cells[0].strip() and record.filled == len(record.cells) - 1
-        if record.filled + unnamed_index > usual / 2:
-            if narrow is None or not _has_values(record, numeric):
-                position = place
+        if record.filled + unnamed_index > usual / 2 or (
+            _names_all(record, numeric)
+            and not _has_wide_header(records[place + 1 : _TITLE_ROWS], numeric, usual)
+        ):
+            position = place
             break
-        if narrow is None and _names_all(record, numeric):
-            position = narrow = place
     # Export details can be as wide as the table. An empty line separates them from it.
     for place in range(position + 1, min(len(records) - 1, _TITLE_ROWS)):
         above, record = records[place - 1], records[place]
@@ -212,10 +211,16 @@ def _names_all(record: Record, columns: Sequence[int]) -> bool:
     return bool(cells) and all(cell[:1].isalpha() and not is_number(cell) for cell in cells)
 
 
-def _has_values(record: Record, columns: Sequence[int]) -> bool:
-    """Tell whether ``record`` has a number, or a word for a missing one, in these columns."""
-    cells = [record.cells[place].strip() for place in columns if place < len(record.cells)]
-    return any(is_number(cell) or cell.lower() in MISSING for cell in cells if cell)
+def _has_wide_header(records: Sequence[Record], numeric: Sequence[int], width: int) -> bool:
+    """Tell whether a record names the numeric columns and most others, before any row of data."""
+    for record in records:
+        if not _names_all(record, numeric):
+            break
+        if any(record.cells[place].strip().lower() in MISSING for place in numeric):
+            break
+        if record.filled > width / 2:
+            return True
+    return False
 
 
 def _numeric_columns(records: Sequence[Record]) -> list[int]:

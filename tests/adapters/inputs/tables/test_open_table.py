@@ -98,19 +98,16 @@ def test_a_saved_csv_gives_the_rows_of_a_clean_one(tmp_path: Path, form: str) ->
 NUMBERED = "1,red,Köln\n2,blue,Bern\n3,green,Graz\n4,grey,Linz\n5,pink,Rom\n"
 
 
-@pytest.mark.parametrize("title", ["Survey\n", "Survey,,\n", "Survey,,\n2024,,\nWave two,,\n"])
-@pytest.mark.parametrize("first", ["id", ""])
-def test_a_title_above_the_only_numeric_column_is_not_its_name(
-    tmp_path: Path, title: str, first: str
-) -> None:
-    found, errors, notes = read(save(tmp_path, f"{title}{first},text,city\n{NUMBERED}"))
+@pytest.mark.parametrize("title", ["Survey\n", "Survey,,\n", "Survey,,\nWave two,,\n"])
+def test_a_title_above_the_only_numeric_column_is_not_its_name(tmp_path: Path, title: str) -> None:
+    found, errors, notes = read(save(tmp_path, f"{title}id,text,city\n{NUMBERED}"))
 
-    assert (list(found), errors) == ([first or "column_1", "text", "city"], {})
+    assert (list(found), errors) == (["id", "text", "city"], {})
     assert found["text"] == ["red", "blue", "green", "grey", "pink"]
     assert "the title above it was skipped" in notes
 
 
-@pytest.mark.parametrize("first", ["0", "n/a", " NULL"])
+@pytest.mark.parametrize("first", ["0", "n/a", " NULL", "", ">5", "#DIV/0!"])
 def test_a_header_that_names_only_the_numeric_column_keeps_the_first_row(
     tmp_path: Path, first: str
 ) -> None:
@@ -118,6 +115,12 @@ def test_a_header_that_names_only_the_numeric_column_keeps_the_first_row(
 
     assert found["id"] == [first, "1", "2", "3", "4", "5"]
     assert "title" not in notes
+
+
+def test_sparse_rows_below_a_sparse_header_are_not_a_title(tmp_path: Path) -> None:
+    found, _, _ = read(save(tmp_path, f"id,,\n0,,\nx,white,Ulm\n{NUMBERED}"))
+
+    assert found["id"] == ["0", "x", "1", "2", "3", "4", "5"]
 
 
 @given(
