@@ -56,6 +56,11 @@ class Versions(msgspec.Struct, frozen=True):
         return (self.newest, self.minor) >= (1, 4)
 
     @property
+    def owner_powers(self) -> bool:
+        """Whether such a node reads what version 1.5 adds, such as a change of a project's key."""
+        return (self.newest, self.minor) >= (1, 5)
+
+    @property
     def common(self) -> bool:
         """Whether this node shares a major version with such a node."""
         return self.oldest <= PROTOCOL_VERSION and self.newest >= PROTOCOL_OLDEST
