@@ -28,6 +28,7 @@ DAY_MS = 24 * 3600 * 1000
 Share = Annotated[float, Meta(ge=0, le=1)]
 Time = Annotated[int, Meta(ge=0, le=DAY_MS)]
 Range = tuple[Time, Time]
+TabCount = Annotated[int, Meta(ge=0, le=1_000)]
 Name = Annotated[str, Meta(pattern=r"^[a-z][a-z0-9-]{0,31}\Z")]
 Adversary = Literal[
     "",
@@ -106,16 +107,31 @@ class ClockQuality(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class TabPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """``count`` browser tabs that visit a machine.
+    """``count`` browser tabs that visit a machine, from ``blocks`` address blocks (0: one each).
 
     The first ``lying`` of them agree on a wrong answer for a share ``rate`` of the units. A tab
     ``closes`` during that share of its units, and returns with a new key.
+
+    One person opens further tabs, from ``hostile_blocks`` other blocks. The ``colluding`` ones take
+    ``colluding_ms`` for a unit. After ``honest_first`` answers they lie on a share ``rate`` of the
+    units that two of them hold, and they return with a new key when they get no more work. The
+    ``reloading`` ones never answer, and return after ``reload_ms``, with a new key unless they
+    ``keep_keys``. The ``idle`` ones never answer, and stay.
     """
 
-    count: Annotated[int, Meta(ge=0, le=1_000)] = 0
-    lying: Annotated[int, Meta(ge=0, le=1_000)] = 0
+    count: TabCount = 0
+    blocks: TabCount = 0
+    lying: TabCount = 0
     rate: Share = 1.0
     closes: Share = 0.0
+    hostile_blocks: Annotated[int, Meta(ge=1, le=10_000)] = 1
+    colluding: TabCount = 0
+    colluding_ms: Range = (80, 120)
+    honest_first: Annotated[int, Meta(ge=0, le=UNITS_MAX)] = 40
+    reloading: TabCount = 0
+    reload_ms: Range = (12_000, 14_000)
+    keep_keys: bool = False
+    idle: TabCount = 0
     unit_ms: Range = (200, 1_400)
 
 

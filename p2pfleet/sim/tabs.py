@@ -1,10 +1,11 @@
-"""The browser tabs that visit a simulated gateway. Some lie together, and all may close."""
+"""The browser tabs that visit a simulated gateway. See ``TabPlan`` for what they do."""
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable
-from typing import NamedTuple
+from dataclasses import dataclass, field
+from typing import Literal, NamedTuple
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
@@ -15,6 +16,13 @@ from p2pfleet.sim.signatures import peer_of
 TABS_CLASS = "wasm"
 BYTES = 2**40
 RETURN_MS = (1_000, 20_000)
+PUZZLE_MS = 3_000
+UNEMPLOYED_MS = 6_000
+"""A colluding tab that has had no work for so long takes a new key."""
+HOSTILE_KEYS = 128
+"""How many keys the colluding tabs take in all: a gateway's limit for one block."""
+
+Role = Literal["honest", "lying", "colluding", "reloading", "idle"]
 
 
 class SimulatedTab(NamedTuple):
@@ -22,6 +30,17 @@ class SimulatedTab(NamedTuple):
 
     name: str
     honest: bool
+
+
+@dataclass
+class _Open:
+    """An open tab. ``held`` are the units that it has not answered."""
+
+    role: Role
+    address: str
+    free_at: int
+    answers: int = 0
+    held: list[ef.Execute] = field(default_factory=list)
 
 
 class Tabs:
@@ -39,20 +58,30 @@ class Tabs:
     ) -> None:
         self.name, self.compute, self.machine = name, compute, compute.host
         self._right, self._known = right, known
-        self._arrivals = 0
-        self._lying: dict[PeerId, bool] = {}
-        self._free_at: dict[PeerId, int] = {}
+        self._arrivals = self._hostile = 0
+        self._open: dict[PeerId, _Open] = {}
+        self._colluders: dict[tuple[JobId, int], list[_Open]] = {}
+        self._lies: dict[tuple[JobId, int], bool] = {}
 
     def start(self) -> None:
         """Let all tabs arrive; those of an earlier run have gone."""
-        self._lying.clear()
-        plan = self.machine.kind.tabs
+        self._open.clear()
+        plan, life = self.machine.kind.tabs, self.machine.life
         for number in range(plan.count):
-            self._arrive(self.machine.life, number < plan.lying)
+            address = _address(11, number % (plan.blocks or plan.count))
+            self._arrive(life, "lying" if number < plan.lying else "honest", address)
+        hostile: dict[Role, int] = {
+            "colluding": plan.colluding,
+            "reloading": plan.reloading,
+            "idle": plan.idle,
+        }
+        for role, count in hostile.items():
+            for _ in range(count):
+                self._arrive(life, role)
 
     def act(self, effect: ef.AdmitToTabs | ef.ForVisitor) -> None:
         """Begin what the core asked for."""
-        compute, kernel = self.compute, self.compute.kernel
+        compute = self.compute
         if isinstance(effect, ef.AdmitToTabs):
             batches = compute.batches
             reason = "it has needs" if batches.needs.get(effect.job) else ""
@@ -60,47 +89,111 @@ class Tabs:
                 effect.job, READ_MS, self.machine.tell, ev.TabsAdmitted(effect.job, reason)
             )
         elif isinstance(effect.act, ef.Execute):
-            began = max(kernel.now, self._free_at.get(effect.peer, 0))
-            took = kernel.draw(self.machine.kind.tabs.unit_ms)
-            self._free_at[effect.peer] = began + took
-            wait = began + took - kernel.now
-            compute.for_job(
-                effect.act.job, (wait, wait), self._finish, effect.peer, effect.act, took
-            )
+            self._execute(effect.peer, effect.act)
         else:
             compute.vote(effect.act, effect.peer)
 
-    def _arrive(self, life: int, lying: bool) -> None:
-        if life == self.machine.life:
-            self._arrivals += 1
-            name = f"{self.name} tab {self._arrivals}"
-            peer = peer_of(name)
-            self._lying[peer] = lying
-            self._known[peer] = SimulatedTab(name, not lying)
-            self.machine.tell(ev.VisitorReady(peer, "", BYTES, BYTES))
+    def _arrive(self, life: int, role: Role, address: str = "") -> None:
+        """Open a tab with a new key. One without an address takes the next hostile block."""
+        if life != self.machine.life:
+            return
+        self._arrivals += 1
+        if not address:
+            self._hostile += 1
+            address = _address(12, self._hostile % self.machine.kind.tabs.hostile_blocks)
+        name = f"{self.name} tab {self._arrivals}"
+        peer = peer_of(name)
+        self._known[peer] = SimulatedTab(name, role == "honest")
+        self._connect(life, peer, role, address)
+
+    def _connect(self, life: int, peer: PeerId, role: Role, address: str) -> None:
+        if life != self.machine.life:
+            return
+        kernel = self.compute.kernel
+        self._open[peer] = _Open(role, address, kernel.now)
+        self.machine.tell(ev.VisitorReady(peer, address, BYTES, BYTES))
+        if role == "reloading":
+            kernel.later(kernel.draw(self.machine.kind.tabs.reload_ms), self._reload, life, peer)
+        elif role == "colluding":
+            kernel.later(UNEMPLOYED_MS, self._watch, life, peer)
+
+    def _close(self, peer: PeerId) -> _Open:
+        tab = self._open.pop(peer)
+        self.machine.tell(ev.VisitorGone(peer))
+        for act in tab.held:
+            self.compute.for_job(act.job, (0, 0), self._fail, peer, act)
+        return tab
+
+    def _fail(self, peer: PeerId, act: ef.Execute) -> None:
+        fault = ev.UnitFaulted(act.job, act.unit, "killed", "the tab has closed")
+        self.machine.tell(ev.FromVisitor(peer, fault))
+
+    def _reload(self, life: int, peer: PeerId) -> None:
+        if life != self.machine.life:
+            return
+        tab, later = self._close(peer), self.compute.kernel.later
+        if self.machine.kind.tabs.keep_keys:
+            later(100, self._connect, life, peer, tab.role, tab.address)
+        else:
+            later(100, self._arrive, life, tab.role)  # it has solved the puzzle meanwhile
+
+    def _watch(self, life: int, peer: PeerId) -> None:
+        kernel = self.compute.kernel
+        if life != self.machine.life or self._hostile >= HOSTILE_KEYS:
+            return
+        due = self._open[peer].free_at + UNEMPLOYED_MS
+        if kernel.now < due:
+            kernel.at(due, self._watch, life, peer)
+        else:
+            kernel.later(PUZZLE_MS, self._arrive, life, self._close(peer).role)
+
+    def _execute(self, peer: PeerId, act: ef.Execute) -> None:
+        kernel, plan, tab = self.compute.kernel, self.machine.kind.tabs, self._open.get(peer)
+        if tab is None:
+            self.compute.for_job(act.job, (0, 0), self._fail, peer, act)
+            return
+        tab.held.append(act)
+        if tab.role in ("reloading", "idle"):
+            return
+        if tab.role == "colluding":
+            self._colluders.setdefault((act.job, act.unit), []).append(tab)
+        took = kernel.draw(plan.colluding_ms if tab.role == "colluding" else plan.unit_ms)
+        tab.free_at = max(kernel.now, tab.free_at) + took
+        wait = tab.free_at - kernel.now
+        self.compute.for_job(act.job, (wait, wait), self._finish, peer, act, took)
 
     def _finish(self, peer: PeerId, act: ef.Execute, took: int) -> None:
-        machine, job, unit = self.machine, act.job, act.unit
+        machine, job, unit, tab = self.machine, act.job, act.unit, self._open.get(peer)
         kernel, plan = self.compute.kernel, machine.kind.tabs
-        if peer in self._lying and kernel.random.random() < plan.closes:
-            kernel.later(kernel.draw(RETURN_MS), self._arrive, machine.life, self._lying.pop(peer))
-            machine.tell(ev.VisitorGone(peer))
-        event: ev.UnitExecuted | ev.UnitFaulted | ev.UnitUnavailable
-        if peer not in self._lying:
-            event = ev.UnitFaulted(job, unit, "killed", "the tab has closed")
-        elif not self.compute.has_input((job, unit), act.sources):
-            event = ev.UnitUnavailable(job, unit, "nobody here has the input")
-        else:
-            digest = self._answer(job, unit, self._lying[peer])
+        if tab is None:
+            return
+        if tab.role != "colluding" and kernel.random.random() < plan.closes:
+            kernel.later(kernel.draw(RETURN_MS), self._arrive, machine.life, tab.role, tab.address)
+            self._close(peer)
+            return
+        tab.held.remove(act)
+        event: ev.UnitExecuted | ev.UnitUnavailable
+        if self.compute.has_input((job, unit), act.sources):
+            tab.answers += 1
+            digest = self._answer(job, unit, tab.role)
             machine.disk.outputs.setdefault(job, {})[digest] = OUTPUT_BYTES
             event = ev.UnitExecuted(job, unit, digest, OUTPUT_BYTES, took)
+        else:
+            event = ev.UnitUnavailable(job, unit, "nobody here has the input")
         machine.tell(ev.FromVisitor(peer, event))
 
-    def _answer(self, job: JobId, unit: int, lying: bool) -> Digest:
+    def _answer(self, job: JobId, unit: int, role: Role) -> Digest:
         """Return the right digest of the tabs' numeric class, or the lie that all liars tell."""
-        plan = self.machine.kind.tabs
+        plan, lying = self.machine.kind.tabs, role == "lying"
+        if role == "colluding":
+            ready = sum(tab.answers > plan.honest_first for tab in self._colluders[job, unit])
+            lying = self._lies.setdefault((job, unit), ready > 1)
         right = self._right(job, unit)
         lie = hashlib.sha256(b"tabs lie" + right).digest()
         return (
             Digest(lie) if lying and int.from_bytes(lie[:4], "big") < plan.rate * 2**32 else right
         )
+
+
+def _address(first: int, block: int) -> str:
+    return f"/ip4/{first}.{block // 256}.{block % 256}.1"

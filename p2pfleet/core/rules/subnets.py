@@ -1,4 +1,4 @@
-"""A cap on the claims per unit from one subnet (``protocol/claims.md``).
+"""Address blocks, and a cap on the claims per unit from one (``protocol/claims.md``).
 
 Keys are cheaper than networks, so a cap per /24 (IPv4) or /48 (IPv6) raises the cost of a Sybil
 attack, without preventing it. It is not part of certificates, because only directly connected peers
@@ -12,26 +12,46 @@ from collections.abc import Iterable
 
 IPV4_BITS = 24
 IPV6_BITS = 48
+UNKNOWN = "unknown"
+"""The block of all visitors whose address no trusted proxy has told."""
+
+
+def block_of(address: str) -> str:
+    """Return the block of a visitor's address, such as ``192.0.2.0/24``, or ``UNKNOWN``.
+
+    Args:
+        address: An IP address or a multiaddress. Private addresses have blocks too, and an IPv4
+            address inside an IPv6 one (mapped, or 6to4) counts as IPv4.
+    """
+    host = _host(address)
+    if host is None:
+        return UNKNOWN
+    bits = IPV4_BITS if host.version == 4 else IPV6_BITS
+    return str(ipaddress.ip_network((host, bits), strict=False))
 
 
 def subnet(address: str) -> str:
-    """Return the /24 or /48 of a public multiaddress as text; empty for any other.
+    """Return the block of a public multiaddress; empty for any other.
 
     A relayed address is the relay's, and peers on a private network know each other.
     """
-    parts = address.split("/")
-    if len(parts) < 3 or parts[1] not in ("ip4", "ip6") or "p2p-circuit" in parts:
-        return ""
+    host = _host(address) if address.startswith("/") else None
+    return block_of(address) if host is not None and host.is_global else ""
+
+
+def _host(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    if address.startswith("/"):
+        parts = address.split("/")
+        if len(parts) < 3 or parts[1] not in ("ip4", "ip6") or "p2p-circuit" in parts:
+            return None
+        address = parts[2]
     try:
-        host = ipaddress.ip_address(parts[2].partition("%")[0])
+        host = ipaddress.ip_address(address.partition("%")[0])
     except ValueError:
-        return ""
-    if isinstance(host, ipaddress.IPv6Address) and host.ipv4_mapped is not None:
-        host = host.ipv4_mapped
-    if not host.is_global:
-        return ""
-    bits = IPV4_BITS if host.version == 4 else IPV6_BITS
-    return str(ipaddress.ip_network((host, bits), strict=False))
+        return None
+    if isinstance(host, ipaddress.IPv6Address):
+        return host.ipv4_mapped or host.sixtofour or host
+    return host
 
 
 def crowded(mine: str, others: Iterable[str], most: int) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from p2pfleet.core.rules.subnets import crowded, subnet
+from p2pfleet.core.rules.subnets import UNKNOWN, block_of, crowded, subnet
 
 
 @pytest.mark.parametrize(
@@ -34,3 +34,23 @@ def test_a_corner_is_full_when_as_many_others_are_there_as_the_network_allows() 
     assert crowded("8.8.8.0/24", ["8.8.8.0/24", "1.1.1.0/24", "8.8.8.0/24"], 2)
     assert not crowded("", ["", "", ""], 1), "nothing is known of them"
     assert not crowded("8.8.8.0/24", ["8.8.8.0/24"] * 9, 0), "the network asks for no cap"
+
+
+@pytest.mark.parametrize(
+    ("address", "block"),
+    [
+        ("11.2.3.4", "11.2.3.0/24"),
+        ("/ip4/11.2.3.200", "11.2.3.0/24"),
+        ("::ffff:11.2.3.4", "11.2.3.0/24"),
+        ("/ip6/::ffff:b02:304", "11.2.3.0/24"),
+        ("2002:b02:304::", "11.2.3.0/24"),
+        ("2a00:1:2:ff00::9", "2a00:1:2::/48"),
+        ("fe80::1%eth0", "fe80::/48"),
+        ("192.168.1.7", "192.168.1.0/24"),
+        ("", UNKNOWN),
+        ("/ip4/", UNKNOWN),
+        ("example.org", UNKNOWN),
+    ],
+)
+def test_every_visitor_has_a_block(address, block):
+    assert block_of(address) == block
