@@ -184,13 +184,15 @@ class PeerRefused(_Event, frozen=True, tag="PeerRefused"):
 class HelloReceived(_Event, frozen=True, tag="HelloReceived"):
     """A connected peer sent its record.
 
-    ``offers`` is false if its protocol is older than 1.2, and ``projects`` if older than 1.4.
+    ``offers`` is false if its protocol is older than 1.2, ``projects`` if older than 1.4, and
+    ``owner_powers`` if older than 1.5.
     """
 
     peer: PeerId
     record: VerifiedRecord
     offers: bool = True
     projects: bool = False
+    owner_powers: bool = False
 
 
 class JobsSummaryReceived(_Event, frozen=True, tag="JobsSummaryReceived"):
