@@ -253,6 +253,7 @@ MESSAGE = tagged(
             age_s=whole(0, 3600)), 1, 128)))),
     ("wanted", "Wanted", record(job=HASH, units=many(UNIT, 1, 1024))),
     ("excluded", "Excluded", record(job=HASH, peers=ascending(None, many(HASH, 1, 1024)))),
+    ("banned", "Banned", record(job=HASH, peers=ascending(None, many(HASH, 0, 1024)))),
     ("leaving", "Leaving", record(job=HASH)),
     ("ask", "OfferWanted", record()),
     ("offer", "Offer", record(limits=LIMITS, accepts=many(text(1, 32), 0, 16), available=boolean)),

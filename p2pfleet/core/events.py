@@ -261,6 +261,21 @@ class ExcludedReceived(_Event, frozen=True, tag="ExcludedReceived"):
     peers: tuple[PeerId, ...]
 
 
+class BannedReceived(_Event, frozen=True, tag="BannedReceived"):
+    """``peer`` lists all ``peers`` that it has banned from a job."""
+
+    peer: PeerId
+    job: JobId
+    peers: tuple[PeerId, ...]
+
+
+class BansChanged(_Event, frozen=True, tag="BansChanged"):
+    """The keys that count for nothing in this node's own jobs, by its user's order."""
+
+    volunteers: tuple[PeerId, ...]
+    visitors: tuple[PeerId, ...] = ()
+
+
 class PublisherLeaving(_Event, frozen=True, tag="PublisherLeaving"):
     """``peer``, which may be this node, published the job and is about to go offline."""
 
@@ -718,6 +733,8 @@ Event = (
     | ShardsSummaryReceived
     | WantedReceived
     | ExcludedReceived
+    | BannedReceived
+    | BansChanged
     | PublisherLeaving
     | OffersWanted
     | OfferRequested

@@ -44,6 +44,8 @@ def message_event(
             return ev.WantedReceived(peer, job, units)
         case ms.Excluded(job=job, peers=peers):
             return ev.ExcludedReceived(peer, job, peers)
+        case ms.Banned(job=job, peers=peers):
+            return ev.BannedReceived(peer, job, peers)
         case ms.Leaving(job=job):
             return ev.PublisherLeaving(job, peer)
         case ms.OfferWanted():

@@ -70,6 +70,7 @@ _CONTROL = (
     ev.PublisherLeaving,
     ev.DelegateAnswered,
     ev.ExcludedReceived,
+    ev.BannedReceived,
     ev.FollowRequested,
     ev.FramesSummaryReceived,
     ev.HelloReceived,

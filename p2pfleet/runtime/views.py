@@ -369,6 +369,8 @@ def idle_reason(node: Node) -> str:
     if not node.membership.present():
         return "no peer until the clocks agree" if node.clock_fault else "no peer is connected yet"
     active = [job for job in node.jobs.values() if job.volunteer is not None]
+    if not node.under_way and any(node.me in job.participants.banned for job in active):
+        return "a publisher has banned this node from its jobs; ask the project's contact why"
     if all(job.reason and not job.joined for job in active):
         reasons = [job.reason for job in node.jobs.values() if job.reason and not job.own]
         if reasons:

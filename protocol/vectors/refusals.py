@@ -313,6 +313,9 @@ def _changed() -> Iterable[tuple[str, str, str, bytes]]:
             (2, [bytes(32)] * 2, "order"), (2, [b"\x01" * 32, bytes(32)], "order"),
             (2, [number.to_bytes(32, "big") for number in range(1025)], "bound"),
             (2, MISSING, "fields"), (0, "Excluded", "tag"))),
+        ("message", _named("one peer banned"), (
+            (1, bytes(31), "bound"), (2, [bytes(31)], "bound"), (2, [bytes(32)] * 2, "order"),
+            (2, MISSING, "fields"))),
         ("message", _named("an offer"), (
             ((1, 0), 2**40 + 1, "bound"), ((1, 1), 0, "bound"), (2, [""], "bound"),
             (2, ["x" * 33], "bound"), (2, ["x"] * 17, "bound"), (3, 1, "type"),

@@ -50,6 +50,7 @@ from p2pfleet.core.wire.messages import (
     Admission,
     Audit,
     AuthorPosition,
+    Banned,
     Certificate,
     Claim,
     Closure,
@@ -403,6 +404,8 @@ VALID_OTHERS: tuple[tuple[str, str, Any], ...] = (
     ("message", "1024 peers excluded", Excluded(
         JOB, tuple(PeerId(number.to_bytes(32, "big")) for number in range(1024)))),
     ("message", "a publisher is leaving", Leaving(JOB)),
+    ("message", "one peer banned", Banned(JOB, (ALICE.peer,))),
+    ("message", "all bans are lifted", Banned(JOB, ())),
     ("message", "a name", Named("\u00fc" * 40)),
     ("message", "a name is withdrawn", Named("")),
     ("message", "an offer is wanted", OfferWanted()),

@@ -47,6 +47,7 @@ ASCENDING: dict[type[Any], dict[str, Callable[[Any], Any]]] = {
     ms.Keep: {"digests": lambda each: each},
     ms.Drop: {"digests": lambda each: each},
     ms.Excluded: {"peers": lambda each: each},
+    ms.Banned: {"peers": lambda each: each},
     ms.ShardsSummary: {"rows": lambda each: each.shard},
 }
 """Fields whose items stand in ascending order of a key, each key once."""
@@ -131,6 +132,7 @@ MESSAGES: tuple[Any, ...] = (
     ms.ShardsSummary,
     ms.Wanted,
     ms.Excluded,
+    ms.Banned,
     ms.Offer,
     ms.Proof,
     ms.Snapshot,

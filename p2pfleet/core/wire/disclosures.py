@@ -479,6 +479,15 @@ DISCLOSURES: tuple[Disclosure, ...] = (
         fields={"Excluded": "job peers"},
     ),
     Disclosure(
+        key="bans",
+        what="the keys of the volunteers and visitors that you have banned, without addresses",
+        to="everybody",
+        why="The other volunteers stop counting them, and a banned one can tell its owner why.",
+        off="Nothing is sent until you use 'p2pfleet project ban'.",
+        publishing=True,
+        fields={"Banned": "job peers"},
+    ),
+    Disclosure(
         key="network",
         what="which network your node is on, and the messages that it forwards",
         to="connected",

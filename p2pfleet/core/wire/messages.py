@@ -705,6 +705,18 @@ class Excluded(_Message, frozen=True, tag="excluded"):
         check_ascending(self.peers, "peers")
 
 
+class Banned(_Message, frozen=True, tag="banned"):
+    """From a job's publisher: all peers that its user has banned. They are excluded from the job
+    until a later list omits them. Since version 1.5.
+    """
+
+    job: JobIdField
+    peers: Annotated[tuple[PeerIdField, ...], Meta(max_length=EXCLUDED_MAX)]
+
+    def __post_init__(self) -> None:
+        check_ascending(self.peers, "peers")
+
+
 class Leaving(_Message, frozen=True, tag="leaving"):
     """From a job's publisher: copy its inputs now, so that it can go offline. Since version 1.3."""
 
@@ -821,6 +833,7 @@ Message = (
     | Synced
     | Wanted
     | Excluded
+    | Banned
     | Leaving
     | OfferWanted
     | Offer

@@ -116,6 +116,7 @@ SAMPLES: tuple[Any, ...] = (
     ms.ShardsSummary(SAMPLE.job, (ms.ShardRow(7, 3, 20, 5),)),
     ms.Wanted(SAMPLE.job, (0, 7)),
     ms.Excluded(SAMPLE.job, (ALICE,)),
+    ms.Banned(SAMPLE.job, (ALICE,)),
     ms.Leaving(SAMPLE.job),
     ms.Named("Ann"),
     ms.Follow(SAMPLE.job, 7, (ms.AuthorPosition(ALICE, 7, 3),)),

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import msgspec
 
 from p2pfleet.core.effects import Effect, Send
+from p2pfleet.core.events import BansChanged
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.state.job.outbox import by_shard
 from p2pfleet.core.state.job.shards import Shards
@@ -21,6 +22,8 @@ class Participants(msgspec.Struct):
 
     Attributes:
         unserved: Volunteers that the publisher does not count because of its earlier jobs.
+        banned: The peers that the publisher's user has banned. The publisher derived them from
+            ``bans_applied`` (its bans and the count of visitors), and sent them to ``bans_told``.
         shared: The last result of :meth:`sharing`, for the volunteers ``shared_with``.
     """
 
@@ -28,6 +31,9 @@ class Participants(msgspec.Struct):
     shards: Shards
     peers: dict[PeerId, bool] = {}
     unserved: dict[PeerId, bool] = {}
+    banned: frozenset[PeerId] = frozenset()
+    bans_applied: tuple[BansChanged, int] | None = None
+    bans_told: dict[PeerId, bool] = {}
     shared_with: tuple[PeerId, ...] | None = None
     shared: int = 0
 
@@ -37,7 +43,7 @@ class Participants(msgspec.Struct):
 
     def deserted(self, settlement: Settlement) -> bool:
         """Whether volunteers or visitors take part and all of them are excluded."""
-        if not settlement.excluded:
+        if not settlement.caught:
             return False
         mere_gateways = set(settlement.gateways.values()).difference(settlement.answered)
         workers = {*self.peers, *settlement.gateways} - mere_gateways
@@ -62,6 +68,7 @@ class Participants(msgspec.Struct):
     def left(self, peer: PeerId) -> None:
         """Forget a peer that has disconnected."""
         self.peers.pop(peer, None)
+        self.bans_told.pop(peer, None)
         self.shared_with = None
         self.shards.gone(peer)
 

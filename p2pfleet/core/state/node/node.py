@@ -28,6 +28,7 @@ from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.directory import Directory
 from p2pfleet.core.state.node.handlers import (
+    bans,
     blobs,
     closed,
     consent,
@@ -359,6 +360,8 @@ _HANDLERS: dict[type, Callable[[Node, Any, Millis], list[Effect]]] = {
     ev.PeerRefused: jobs.on_refused,
     ev.WantedReceived: jobs.on_wanted,
     ev.ExcludedReceived: jobs.on_excluded,
+    ev.BannedReceived: bans.on_received,
+    ev.BansChanged: bans.on_changed,
     ev.CancelRequested: jobs.on_cancel,
     ev.RemovalRequested: jobs.on_remove,
     ev.ClosureReceived: jobs.on_closure,

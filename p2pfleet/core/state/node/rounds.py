@@ -200,7 +200,7 @@ def _update_reputations(job: Job, around: RoundContext, now: Millis) -> list[Eff
     exposed += [move.peer for move in moves if conduct.note(move.peer, move.kind)]
     effects: list[Effect] = [SaveReputationUpdates(job.id, tuple(moves))] if moves else []
     excluded = job.settlement.excluded
-    if any(peer not in excluded for peer in exposed):
+    if not all(map(excluded.get, exposed)):
         told = sorted(p for p in job.participants.peers if around.present(p) and p not in excluded)
         effects += rows(job, decision.exclude(job.settlement, exposed, now, counts(job, standing)))
         effects += job.participants.tell_excluded(job.settlement, told)

@@ -6,6 +6,7 @@ import msgspec
 from msgspec.structs import replace
 
 from p2pfleet.core.effects import Effect, PeerTarget, Send, Sign
+from p2pfleet.core.events import BansChanged
 from p2pfleet.core.model.ids import JobId, Millis, NetworkId, PeerId
 from p2pfleet.core.model.permission import FREE, Permission
 from p2pfleet.core.state.job.job import Ended, Job
@@ -47,6 +48,7 @@ class NodeState(msgspec.Struct):
         frames_grown: The memory that frames have taken since the last check.
         rationed: The jobs that this check found too large.
         refused: Banned peers, with the end of each ban.
+        bans: The keys that its user has banned from its jobs; ``None`` if it never banned any.
         hindered: Why the disk takes no outputs; empty if it does.
         visits: The visitors whose tabs are ready, if this node is a gateway.
         cursor: Picks the next peer for the periodic summary.
@@ -76,6 +78,7 @@ class NodeState(msgspec.Struct):
     snapshots: dict[str, VerifiedSnapshot] = {}
     snapshot_at: dict[str, Millis] = {}
     refused: dict[PeerId, Millis] = {}
+    bans: BansChanged | None = None
     proofs: dict[PeerId, Proof] = {}
     visits: dict[PeerId, Visit] = {}
     executed: int = 0

@@ -92,7 +92,7 @@ class Disputes(msgspec.Struct):
                     settlement, unit, context, lots
                 )
                 # Once a cheat is found, keys that have passed few checks may be its others.
-                alarmed = lots.audit_ppm and (settlement.excluded or settling.tally.wrong)
+                alarmed = lots.audit_ppm and (settlement.caught or settling.tally.wrong)
                 untested = alarmed and not any(map(conduct.established, unit.voters_for))
                 limit = limit * 3 // 4 if qualifies or untested else 0
         return "optional" if self.optional < limit else ""

@@ -126,6 +126,6 @@ def _hopeless(settlement: Settlement, number: int) -> bool:
     if unit is None or not (unit.votes or unit.failures):
         return False
     stop = settlement.manifest.stop
-    if not isinstance(stop, FixedQuorum) or settlement.excluded:
+    if not isinstance(stop, FixedQuorum) or settlement.caught:
         return True
     return unit.replicas >= stop.quorum or len({v[0].digest for v in unit.votes.values()}) > 1

@@ -5,7 +5,7 @@ Applies ``rules/certificate`` to the votes that currently count.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.model.job import FixedQuorum
@@ -196,13 +196,31 @@ def exclude(
     settlement: Settlement, peers: Sequence[PeerId], now: Millis, counts: Counts
 ) -> Outcome:
     """Exclude these peers from the job, and decide their units again."""
+    fresh = sorted({peer for peer in peers if peer not in settlement.excluded})
+    settlement.excluded.update(dict.fromkeys(sorted(peers), True))
+    return _recount(settlement, fresh, now, counts)
+
+
+def ban(
+    settlement: Settlement, banned: Set[PeerId], lifted: Set[PeerId], now: Millis, counts: Counts
+) -> Outcome:
+    """Exclude the ``banned`` peers, count the ``lifted`` ones again, and decide their units."""
+    fresh = sorted(banned - settlement.excluded.keys())
+    settlement.excluded.update(dict.fromkeys(fresh, False))
+    for peer in lifted:
+        settlement.excluded.pop(peer, None)
+    return _recount(settlement, [*fresh, *sorted(lifted)], now, counts)
+
+
+def _recount(
+    settlement: Settlement, peers: Sequence[PeerId], now: Millis, counts: Counts
+) -> Outcome:
+    """Decide the units of peers that have begun or ceased to count."""
     outcome = Outcome()
-    fresh = {peer for peer in peers if peer not in settlement.excluded}
-    if not fresh:
+    if not peers:
         return outcome
     numbers: set[int] = set()
-    for peer in sorted(fresh):
-        settlement.excluded[peer] = True
+    for peer in peers:
         budget.refund(settlement, peer)
         numbers.update(settlement.answered.get(peer, ()), settlement.failed_by.get(peer, ()))
     settlement.all_dirty, settlement.active_at = True, now

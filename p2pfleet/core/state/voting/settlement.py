@@ -100,6 +100,7 @@ class Settlement(msgspec.Struct):
     - ``at_first``: the replicas that an unanswered unit needs; ``of_newcomers``: with no snapshot.
     - ``tried``, ``spent``: with a budget, each author's executions and their count by shard.
     - ``whole``: the publisher's settled units that are not pruned yet, oldest first.
+    - ``excluded``: the peers that do not count; ``False`` for one that is only banned.
     - ``drafts``: by unit and author. ``drafting``: whether the unit table needs them.
     - ``gateways``: by visitor, the node that signs for it and has its outputs.
     """
@@ -167,6 +168,11 @@ class Settlement(msgspec.Struct):
     def debt_ms(self) -> int:
         """The time after which an unrevealed commitment becomes a debt."""
         return self.manifest.trust.window_ms * DEBT_WINDOWS
+
+    @property
+    def caught(self) -> bool:
+        """Whether a peer is excluded for its answers in this job, and not just banned."""
+        return any(self.excluded.values())
 
     def unit(self, number: int) -> Unit:
         """Return a unit, creating its entry if needed. A pruned unit yields a scratch copy."""

@@ -6,6 +6,7 @@ from p2pfleet.core.effects import Effect, Sign
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.job import Confidence
 from p2pfleet.core.state.job.job import Job
+from p2pfleet.core.state.node.bans import enforce_bans
 from p2pfleet.core.state.node.gateway import gateway_round
 from p2pfleet.core.state.node.handlers import models
 from p2pfleet.core.state.node.rounds import counts, publisher_round, volunteer_round
@@ -30,7 +31,7 @@ def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     """Run the publisher's or the volunteer's round of a job, or start opening the job."""
     around = node.round_context(job)
     if job.publisher is not None:
-        effects = publisher_round(job, around, now)
+        effects = enforce_bans(node, job, now) + publisher_round(job, around, now)
         judge, kinds = job.publisher.judge, node.standing.updates[job.id]
         wall_ms = node.wall_ms(now)
         effects.extend(node.ledger.settled(job.settlement, judge, kinds, effects, now, wall_ms))

@@ -152,7 +152,7 @@ def on_excluded(node: NodeState, event: ev.ExcludedReceived, now: Millis) -> lis
         return []
     outcome = decision.exclude(job.settlement, event.peers, now, counts(job, node.standing))
     job.volunteer.rescan_at = None
-    if node.me in event.peers:
+    if node.me in event.peers and node.me not in job.participants.banned:
         job.reason = "its publisher excluded this node: its answers differed from the publisher's"
     return [*rows(job, outcome), *advance(node, job, now)]
 
