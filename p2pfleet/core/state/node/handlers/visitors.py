@@ -19,6 +19,11 @@ STATEMENTS_MAX = 2**14
 """Of other gateways, in one job."""
 
 
+def on_blocks_restored(node: NodeState, event: ev.BlocksRestored, now: Millis) -> list[Effect]:
+    node.blocks.restore(event.secret, event.lies, node.wall_ms(now))
+    return []
+
+
 def on_ready(node: NodeState, event: ev.VisitorReady, now: Millis) -> list[Effect]:
     first = not node.visits
     node.visits[event.peer] = Visit(subnet(event.address), event.memory_bytes, event.download_bytes)

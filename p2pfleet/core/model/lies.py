@@ -1,0 +1,19 @@
+"""What a gateway remembers of an address block whose visitor was caught (``protocol/tabs.md``)."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from p2pfleet.core.model.ids import PeerIdField
+
+
+class Lies(msgspec.Struct, frozen=True):
+    """``publisher`` excluded visitors of ``block`` ``count`` times, last at ``wall_ms``."""
+
+    publisher: PeerIdField
+    block: str
+    count: Annotated[int, Meta(ge=1)]
+    wall_ms: int
