@@ -247,6 +247,15 @@ class ForgetJob(_Effect, frozen=True, tag="ForgetJob"):
     job: JobId
 
 
+class DeleteJob(_Effect, frozen=True, tag="DeleteJob"):
+    """Delete another publisher's job after ``ForgetJob``, unless it has receipts or energy figures.
+
+    Does nothing to an own, an active or an unknown job.
+    """
+
+    job: JobId
+
+
 Write = (
     SaveJob
     | CloseJob
@@ -271,6 +280,7 @@ Write = (
     | SaveKeysGiven
     | SaveDelegation
     | ForgetJob
+    | DeleteJob
 )
 
 # ---- acts ------------------------------------------------------------------------------------

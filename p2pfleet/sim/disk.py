@@ -202,7 +202,13 @@ class Disk:
                 assert authors == {peer}, "a proof is made of another's frames"
                 self.proofs.setdefault(peer, (first, second))
             case ef.SaveJob():
-                self.jobs.setdefault(write.job, StoredJob(write.manifest, write.own))
+                job = self.jobs.setdefault(write.job, StoredJob(write.manifest, write.own))
+                if not job.own:
+                    job.state, job.closure = "active", None
+            case ef.DeleteJob():
+                kept = self.jobs.get(write.job)
+                if kept and not (kept.own or kept.state == "active" or kept.receipts):
+                    del self.jobs[write.job]
             case ef.CloseJob():
                 job = self.jobs[write.job]
                 job.state, job.closure = write.state, write.closure

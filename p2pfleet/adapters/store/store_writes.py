@@ -11,8 +11,10 @@ from typing import Any, Literal
 import msgspec
 
 from p2pfleet.adapters.store.database import insert_rows
+from p2pfleet.adapters.store.job_history import delete_jobs
 from p2pfleet.core.effects import (
     CloseJob,
+    DeleteJob,
     DropAcceptance,
     ForgetJob,
     ForgetJobsRecord,
@@ -81,7 +83,8 @@ def carry_out(connection: sqlite3.Connection, writes: Sequence[Write]) -> None:
 
 def _save_jobs(connection: sqlite3.Connection, writes: Sequence[SaveJob]) -> None:
     connection.executemany(
-        "INSERT INTO jobs (job, manifest, own) VALUES (?, ?, ?) ON CONFLICT (job) DO NOTHING",
+        "INSERT INTO jobs (job, manifest, own) VALUES (?, ?, ?)"
+        " ON CONFLICT (job) DO UPDATE SET state = 'active', closure = NULL WHERE own = 0",
         [(write.job, codec.encode(write.manifest), write.own) for write in writes],
     )
 
@@ -240,14 +243,14 @@ def _save_receipts(connection: sqlite3.Connection, writes: Sequence[SaveReceipt]
     if any(receipt.job != write.job for receipt, write in receipts):
         raise AssertionError("a receipt of one job is saved under another")
     _number_peers(connection, (receipt.peer for receipt, _ in receipts))
+    # A late receipt is skipped if the limit on the history has deleted its job.
     connection.executemany(
         "INSERT INTO receipts (job, peer, number, sealed)"
-        " VALUES ((SELECT number FROM jobs WHERE job = ?),"
-        "  (SELECT number FROM peers WHERE peer = ?), ?, ?)"
+        " SELECT number, (SELECT number FROM peers WHERE peer = ?), ?, ? FROM jobs WHERE job = ?"
         " ON CONFLICT (job, peer) DO UPDATE SET number = excluded.number, sealed = excluded.sealed"
         " WHERE excluded.number > receipts.number",
         [
-            (receipt.job, receipt.peer, receipt.number, codec.encode(write.receipt))
+            (receipt.peer, receipt.number, codec.encode(write.receipt), receipt.job)
             for receipt, write in receipts
         ],
     )
@@ -411,4 +414,5 @@ _WRITERS: dict[type[Write], Any] = {
     SaveKeysGiven: _save_keys_given,
     SaveDelegation: _save_delegations,
     ForgetJob: _forget_jobs,
+    DeleteJob: delete_jobs,
 }

@@ -151,8 +151,7 @@ def test_what_is_no_receipt_of_the_job_is_our_own_mistake(store: SqliteStore) ->
         with pytest.raises(AssertionError):
             store.apply([wrong])
     unknown = save_job(9).job
-    with pytest.raises(AssertionError):
-        store.apply([receipt(0, job=unknown)])
+    store.apply([receipt(0, job=unknown)])  # the limit on the history may have deleted its job
     assert store.receipts() == []
 
 
