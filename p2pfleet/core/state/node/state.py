@@ -219,6 +219,12 @@ class NodeState(msgspec.Struct):
             job.retired = None
         return not job.reason
 
+    def admits(self, publisher: PeerId) -> bool:
+        """Return whether to keep and forward a publisher's jobs. In a project, only some are."""
+        return (
+            self.consent.lists(publisher) or self.consent.names(publisher) or publisher == self.me
+        )
+
     def prefers(self, publisher: PeerId) -> bool:
         """Return whether a publisher is more than a key: connected, or named by the owner."""
         return self.membership.here(publisher) or self.consent.names(publisher)
