@@ -256,9 +256,11 @@ class TrioJob:
             await self._ended()
         if form is None:
             written = await self._link.call("results", job=self.id, output=str(path))
-            await trio.to_thread.run_sync(remember_publisher, written["job"]["publisher"])
+            view = written["job"]
         else:
-            await self._joined(lambda results: results.write(path, form, stack))
+            await self._joined(lambda results: results.save(path, form, self._files.folder, stack))
+            view = await self._link.call("job", job=self.id)
+        await trio.to_thread.run_sync(remember_publisher, view["publisher"])
         await self._link.call("fetched", job=self.id)
         return path
 

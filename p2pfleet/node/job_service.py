@@ -321,13 +321,16 @@ class JobService:
         return await self.outcomes.answers(job, units)
 
     @rpc
-    async def results(self, job: JobId, output: str, outputs: bool = True) -> View:
+    async def results(
+        self, job: JobId, output: str, outputs: bool = True, file: View | None = None
+    ) -> View:
         """Write and sign a results folder with what is decided so far; see :func:`write_results`.
 
         Without ``outputs``, only the proofs are written. A retry's results go to ``output/retry``.
+        With ``file``, the folder is the evidence of a results file with these hashes.
         Returns the views of the job and its retries.
         """
-        return _job_views(await self._write_results(job, Path(output), outputs))
+        return _job_views(await self._write_results(job, Path(output), outputs, file))
 
     @rpc
     async def scan(self, job: JobId) -> View:
@@ -348,7 +351,9 @@ class JobService:
             )
         return view
 
-    async def _write_results(self, job: JobId, output: Path, outputs: bool) -> View:
+    async def _write_results(
+        self, job: JobId, output: Path, outputs: bool, file: View | None
+    ) -> View:
         view = await self._own_view(job)
         # What follows reads the disk, which lags a moment behind the core.
         await self.driver.durable()
@@ -364,8 +369,9 @@ class JobService:
         retry_of, again = await trio.to_thread.run_sync(self.submitter.retries, job)
         # The retry comes first, because this job's signature covers its report.
         retried = {}
-        if again is not None and outputs:
-            retried[RETRY] = await self._write_results(again, output / RETRY, outputs)
+        if again is not None and (outputs or file is not None):
+            inner: View | None = None if file is None else {}
+            retried[RETRY] = await self._write_results(again, output / RETRY, outputs, inner)
         write = partial(
             write_results,
             output,
@@ -381,6 +387,7 @@ class JobService:
             batching=self.outcomes.batching(job),
             failures_of=failures_of,
             expected=expected,
+            file=file,
             retry_of=retry_of,
             signer=self.signer,
             retry_report=await trio.to_thread.run_sync(signed_retry, output, self._node.me, job),

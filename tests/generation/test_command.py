@@ -60,6 +60,7 @@ def test_a_detached_batch_gives_text_without_the_model_and_verifies(net, model):
         for line in lines("out.jsonl")
     }
     succeed("verify", "proof")
+    succeed("verify", "out.jsonl")
 
 
 @pytest.mark.long

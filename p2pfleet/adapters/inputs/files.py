@@ -66,6 +66,18 @@ def open_input_file(path: Path, signature: ModelSignature) -> Iterator[dict[str,
         yield arrays
 
 
+@contextmanager
+def open_saved_arrays(path: Path) -> Iterator[dict[str, StoredArray]]:
+    """Yield the arrays of a results file, which may hold text. Raises :class:`Refused`."""
+    with open_regular(path) as stream, ExitStack() as opened:
+        size, start = os.fstat(stream.fileno()).st_size, stream.read(_START_BYTES)
+        stream.seek(0)
+        if looks_like_safetensors(start):
+            yield open_safetensors(stream, size, lambda names: None)
+        else:
+            yield _open_members(opened.enter_context(zipfile.ZipFile(stream)), size, None, opened)
+
+
 def _open(
     stream: BinaryIO, size: int, signature: ModelSignature, opened: ExitStack
 ) -> dict[str, StoredArray]:
@@ -96,10 +108,11 @@ def _open(
 
 
 def _open_members(
-    archive: zipfile.ZipFile, size: int, signature: ModelSignature, opened: ExitStack
+    archive: zipfile.ZipFile, size: int, signature: ModelSignature | None, opened: ExitStack
 ) -> dict[str, StoredArray]:
+    """Open the inputs of a model, or without a ``signature`` any arrays."""
     members = archive.infolist()
-    if len(members) > MAX_TENSORS:
+    if signature is not None and len(members) > MAX_TENSORS:
         raise Refused(f"holds {len(members)} arrays; at most {MAX_TENSORS} are allowed")
     by_name: dict[str, zipfile.ZipInfo] = {}
     for member in members:
@@ -112,12 +125,13 @@ def _open_members(
         _check_member(member, name)
     if sum(member.compress_size for member in members) > size:
         raise Refused("is damaged: its arrays overlap")
-    check_names(by_name, signature)
+    if signature is not None:
+        check_names(by_name, signature)
     arrays = {}
     for name, member in by_name.items():
         with explained(f"array {name[:80]!r}"):
             stream = opened.enter_context(archive.open(member))
-            arrays[name] = _open_array(stream, member.file_size)
+            arrays[name] = _open_array(stream, member.file_size, signature is None)
     return arrays
 
 
@@ -140,7 +154,7 @@ def _check_member(member: zipfile.ZipInfo, name: str) -> None:
         )
 
 
-def _open_array(stream: IO[bytes], size: int) -> StoredArray:
+def _open_array(stream: IO[bytes], size: int, any_type: bool = False) -> StoredArray:
     """Open the array of an npy file of ``size`` bytes."""
     version = npy.read_magic(stream)
     if version == (1, 0):
@@ -154,7 +168,7 @@ def _open_array(stream: IO[bytes], size: int) -> StoredArray:
             "holds pickled Python objects, which are never loaded: they could run any program",
             "Make an array of numbers with np.asarray(..., dtype=...).",
         )
-    check_shape(dtype.name, shape)
+    check_shape("uint8" if any_type else dtype.name, shape)
     present = size - stream.tell()
     if not fortran or len(shape) < 2:
         return stored_array(stream, dtype, shape, present)

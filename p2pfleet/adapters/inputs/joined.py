@@ -17,7 +17,9 @@ from p2pfleet.adapters.inputs.array_writers import write_npz, write_tensors
 from p2pfleet.adapters.inputs.bundles import Array
 from p2pfleet.adapters.inputs.output_spool import OutputSpools
 from p2pfleet.adapters.inputs.reading import Refused
-from p2pfleet.adapters.inputs.result_rows import JobInputs, Join
+from p2pfleet.adapters.inputs.result_rows import ERROR, UNIT, JobInputs, Join, Names
+from p2pfleet.adapters.inputs.row_digests import JSON, TEXT, Columns
+from p2pfleet.adapters.inputs.saved_cells import ARRAY_FORMATS
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.extras import require
 from p2pfleet.system.files import replace, sync_file
@@ -25,7 +27,8 @@ from p2pfleet.system.files import replace, sync_file
 if TYPE_CHECKING:
     import pyarrow as pa
 
-ARRAY_FORMATS = ("npz", "safetensors")
+_RESPONSE = ("id", "custom_id", "response", ERROR)
+"""The fields of a line in the output of an OpenAI batch."""
 
 Finished = Iterable[tuple[int, Mapping[str, Array]]]
 """The number and the outputs of each finished item, in any order."""
@@ -46,6 +49,7 @@ def write_joined(
     job: JobInputs | None = None,
     note: Callable[[str], None] = lambda text: None,
     check: Callable[[], None] = lambda: None,
+    inspect: Callable[[Path, Columns], None] = lambda file, columns: None,
 ) -> Written:
     """Write the results of a job to one file, which replaces an earlier one atomically.
 
@@ -57,6 +61,7 @@ def write_joined(
         job: The job's inputs and failures, if they are known.
         note: Receives remarks for the user, such as a renamed column.
         check: Called before each write to the disk. It may raise, which leaves no file.
+        inspect: Receives the finished file under its temporary name, and its result columns.
 
     Raises:
         P2pfleetError: The file cannot be written, or there is nothing to write.
@@ -75,10 +80,26 @@ def write_joined(
                 _write(stream, form, join, path.parent)
                 stream.flush()
                 sync_file(stream.fileno())
+            inspect(part, _result_columns(form, join))
             replace(part, path)
         finally:
             part.unlink(missing_ok=True)
         return Written(int(join.done.sum()), join.row_counts())
+
+
+def _result_columns(form: str, join: Join) -> Columns:
+    """Return the columns that hold results and errors; none if the file has no common rows."""
+    if form == "jsonl" and join.task and join.task.json_lines:
+        return dict.fromkeys(_RESPONSE, JSON)
+    if form in ARRAY_FORMATS and join.task is None:
+        return {}
+    columns = {
+        name: TEXT if one.dtype is None else one.dtype.name for name, one in join.results.items()
+    }
+    names = Names(join.results, lambda text: None)
+    if join.task is None:
+        columns[names.own(UNIT)] = "int64"
+    return {**columns, names.own(ERROR): TEXT}
 
 
 class _CheckedFile(io.FileIO):

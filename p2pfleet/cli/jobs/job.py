@@ -15,7 +15,7 @@ from p2pfleet.cli.jobs.destination import FORMAT_NAMES, checked_destination
 from p2pfleet.cli.jobs.remove import remove
 from p2pfleet.cli.jobs.report import report
 from p2pfleet.cli.jobs.retry import retry
-from p2pfleet.cli.jobs.saving import Saved, rows_field, save_results, saved_lines, tell_missing
+from p2pfleet.cli.jobs.saving import Saved, file_fields, save_results, saved_lines, tell_missing
 from p2pfleet.cli.jobs.session import is_embedded, with_job_node
 from p2pfleet.cli.jobs.summary_text import account_lines
 from p2pfleet.cli.jobs.waiting import basis_lines, outcome, succeeded, wait_for_job
@@ -176,10 +176,10 @@ def results(
 
     Works at any time. If some units have no result yet, the exit code is 1.
 
-    A folder contains outputs, certificates and a report, which 'p2pfleet verify' checks. A table
-    has the rows in input order, with the input's columns or file name and the column error. An
-    array file has one array per output y, concatenated along the first axis, and y.unit with each
-    row's unit number.
+    A folder contains outputs, certificates and a report. A table has the rows in input order, with
+    the input's columns or file name and the column error. An array file has one array per output y,
+    concatenated along the first axis, and y.unit with each row's unit number. A file gets its
+    evidence beside it, in FILE.evidence. 'p2pfleet verify' checks a folder or a file.
 
     If no node is running, this command acts as the publisher while it collects. A new data folder
     with only the publisher's identity.key is enough to find what volunteers store. The input names
@@ -204,7 +204,7 @@ def results(
         lines += [f"retried as {again['id'][:12]}: {outcome(again)[0]}", *basis_lines(again)]
     document = {
         "output": str(saved.path), "complete": complete, "job": saved.job,
-        "retries": saved.retries, **rows_field(saved),
+        "retries": saved.retries, **file_fields(saved),
     }  # fmt: skip
     output.result(document, [*lines, *saved_lines(saved, place)])
     return ExitCode.OK if complete else ExitCode.FAILED

@@ -14,8 +14,8 @@ from p2pfleet.cli.jobs.destination import Destination
 from p2pfleet.cli.jobs.interrupt_prompt import InterruptPrompt
 from p2pfleet.cli.jobs.saving import (
     Saved,
+    file_fields,
     results_command,
-    rows_field,
     save_results,
     saved_lines,
     tell_missing,
@@ -27,6 +27,7 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.results.folder import check_results_folder
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.node.data_dir import DataDir
+from p2pfleet.node.own_publishers import remember_publisher
 
 if TYPE_CHECKING:
     from p2pfleet.api.link import Link
@@ -82,6 +83,8 @@ class Submission:
             self.unfinished.add(check_results_folder(to.path, self.first or self.job))
         saved = await save_results(link, output, place.folder, self.first or self.job, to)
         self.unfinished.discard(to.path.absolute())
+        if self.local and saved.evidence is not None:  # its identity is about to be deleted
+            remember_publisher(saved.job["publisher"])
         return saved
 
     def fetch_command(self, place: DataDir) -> str:
@@ -220,7 +223,7 @@ def finish(output: Output, found: dict[str, Any], submission: Submission, place:
         "warnings": submission.warnings,
         "terms": submission.terms,
         "resumed": submission.resumed,
-        **rows_field(saved),
+        **file_fields(saved),
     }
     if not is_over(found):
         output.result(document, [])

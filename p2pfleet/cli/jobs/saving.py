@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -15,6 +16,7 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.results.folder import check_results_folder
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.node.data_dir import DataDir
+from p2pfleet.node.scratch import scratch_folder
 
 if TYPE_CHECKING:
     from p2pfleet.api.link import Link
@@ -29,6 +31,7 @@ class Saved:
         retries: The states of its retries, in order.
         units: Number of units in a file; ``None`` for a folder.
         rows: For a file joined to an input table, its rows and those without a result.
+        evidence: For a file, the evidence beside it, unless that could not be written.
     """
 
     path: Path
@@ -36,6 +39,7 @@ class Saved:
     retries: list[dict[str, Any]]
     units: int | None = None
     rows: tuple[int, int] | None = None
+    evidence: Path | None = None
 
 
 async def save_results(
@@ -47,7 +51,7 @@ async def save_results(
     from p2pfleet.jobs.results.single_file import JobResults, from_thread
     from p2pfleet.jobs.results.writer import RETRY
 
-    units = rows = None
+    units = rows = evidence = None
     with output.while_busy(lambda: f"writing {to.path}"):
         if to.form is None:
             folder, retries = check_results_folder(to.path, job), []
@@ -57,22 +61,26 @@ async def save_results(
         else:
             call = from_thread(link.call)
             results = JobResults(call, data_dir, job, lambda text: output.note(f"note: {text}"))
+            scratch, check = partial(scratch_folder, data_dir), trio.from_thread.check_cancelled
             units, rows = await trio.to_thread.run_sync(
-                results.write, to.path, to.form, to.stack, trio.from_thread.check_cancelled
+                results.save, to.path, to.form, scratch, to.stack, check
             )
-            retries = results.views[1:]
+            retries, evidence = results.views[1:], results.evidence
     found = await link.call("job", job=job)
     with suppress(P2pfleetError):  # the data then stays on disk, which is no reason to fail
         for one in filter(is_over, (found, *retries)):
             await link.call("fetched", job=one["id"])
-    return Saved(to.path, found, retries, units, rows)
+    return Saved(to.path, found, retries, units, rows, evidence)
 
 
-def rows_field(saved: Saved | None) -> dict[str, Any]:
-    """Return the JSON field ``rows``, if the results were joined to an input table."""
-    if saved is None or saved.rows is None:
+def file_fields(saved: Saved | None) -> dict[str, Any]:
+    """Return the JSON fields of a file: ``evidence``, and ``rows`` if it has an input table's."""
+    if saved is None or saved.units is None:
         return {}
-    return {"rows": {"total": saved.rows[0], "failed": saved.rows[1]}}
+    fields: dict[str, Any] = {"evidence": saved.evidence and str(saved.evidence)}
+    if saved.rows is not None:
+        fields["rows"] = {"total": saved.rows[0], "failed": saved.rows[1]}
+    return fields
 
 
 def tell_missing(output: Output, saved: Saved) -> None:
@@ -97,6 +105,9 @@ def saved_lines(saved: Saved, place: DataDir | None) -> list[str]:
     if saved.units is None:
         publisher = saved.job["publisher"] if place is None else None
         lines.append(f"check them: {verify_command(saved.path, place, publisher)}")
+    elif saved.evidence is not None:
+        lines[-1] += f" (keep {saved.evidence.name} with it)"
+        lines.append(f"check them: {verify_command(saved.path, place)}")
     elif place is not None:
         lines.append(f"to save them with their proof: {results_command(place, saved.job['id'])}")
     return lines

@@ -1,4 +1,4 @@
-"""``verify``: recompute every certificate of a results folder or report, and check its signer."""
+"""``verify``: check a results file, folder or report against its evidence, and check its signer."""
 
 from __future__ import annotations
 
@@ -11,12 +11,14 @@ import click
 from p2pfleet.cli.hints import command
 from p2pfleet.cli.jobs.destination import unused_path
 from p2pfleet.cli.jobs.saving import results_command
+from p2pfleet.cli.jobs.verified_file import file_document, file_lines
 from p2pfleet.cli.node.control import check_peer
 from p2pfleet.cli.options import common
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.node_file import NODE_FILE, default_data_dir, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import PeerId, peer_text
+from p2pfleet.jobs.results.folder import EVIDENCE_SUFFIX, evidence_path, format_of
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.own_publishers import is_remembered
 
@@ -24,6 +26,7 @@ if TYPE_CHECKING:
     from p2pfleet.core.wire.verified import VerifiedSnapshot
     from p2pfleet.jobs.report.build import CheckedPage
     from p2pfleet.jobs.results.verify import Verification
+    from p2pfleet.jobs.results.verify_file import CheckedFile
 
 RETRIES_MAX = 16
 
@@ -33,6 +36,10 @@ RETRIES_MAX = 16
 @click.option(
     "--results", "outputs", type=click.Path(path_type=Path, file_okay=False), metavar="DIR",
     help="If RESULTS is an HTML report: also check the outputs in this results folder.",
+)  # fmt: skip
+@click.option(
+    "--evidence", type=click.Path(path_type=Path, dir_okay=False), metavar="FILE",
+    help=f"If RESULTS is a results file: its evidence (default: RESULTS{EVIDENCE_SUFFIX}).",
 )  # fmt: skip
 @click.option("--publisher", metavar="ID", help="Require the job to be from this peer id.")
 @click.option(
@@ -49,16 +56,22 @@ def verify(
     output: Output,
     results_dir: Path,
     outputs: Path | None,
+    evidence: Path | None,
     publisher: str | None,
     trust: Path | None,
     data_dir: Path | None,
 ) -> int:
-    """Check every certificate and every output in RESULTS, offline.
+    """Check RESULTS against the evidence that their publisher signed, offline.
 
-    RESULTS is a results folder or an HTML report from 'p2pfleet job report'. A report contains the
-    evidence but not the outputs; its text is checked against the evidence.
+    RESULTS is a results file such as vectors.parquet, a results folder, or an HTML report from
+    'p2pfleet job report'.
 
-    Anyone can forge a consistent folder with new keys. The exit code is therefore 0 only if the
+    In a file, the result columns are checked row by row against the evidence that was saved beside
+    it. The input's columns are not checked. In a folder, every certificate and output is checked,
+    and every other file is named; one that could be taken for a result fails the check. A report
+    contains the evidence but not the outputs; its text is checked against the evidence.
+
+    Anyone can forge consistent results with new keys. The exit code is therefore 0 only if the
     results are signed by a known publisher: your own identity, one in trusted_publishers in your
     node.toml, or the one named by --publisher. Unsigned results (format 1) are checked in full, but
     the exit code is 3 at best.
@@ -69,26 +82,38 @@ def verify(
 
     own_trust = None if trust is None else read_trust(trust)
     page: CheckedPage | None = None
-    if results_dir.is_file():
+    file: CheckedFile | None = None
+    problems: list[str] = []
+    is_file = _is_results_file(results_dir, evidence)
+    if outputs is not None and (is_file or not results_dir.is_file()):
+        raise usage_error(
+            f"{results_dir} is not an HTML report.",
+            "--results applies only to a report: leave it out.",
+        )
+    if is_file:
+        from p2pfleet.jobs.results.verify_file import check_file
+
+        evidence = evidence or evidence_path(results_dir)
+        with output.while_busy(lambda: f"checking {results_dir}"):
+            file = check_file(results_dir, evidence, own_trust)
+        found, *retries = file.jobs
+        problems += file.problems
+    elif results_dir.is_file():
         from p2pfleet.jobs.report.build import check_page
 
         page = check_page(results_dir, outputs, own_trust)
-        found = page.verification
+        found, retries = page.verification, []
     else:
         from p2pfleet.jobs.results.verify import verify_results
 
-        if outputs is not None:
-            raise usage_error(
-                f"{results_dir} is not an HTML report.",
-                "--results applies only to a report: leave it out.",
-            )
         found = verify_results(results_dir, own_trust)
-    problems = list(found.problems)
-    retries = _retries(results_dir, own_trust, problems)
+        retries = _retries(results_dir, own_trust, problems)
+    problems += found.problems
     for number, again in enumerate(retries, 1):
         problems += [f"in {'retry/' * number}: {problem}" for problem in again.problems]
         if again.publisher != found.publisher:
             problems.append(f"in {'retry/' * number}: another publisher's job")
+    unsigned = _unsigned([found, *retries], problems)
     if page is not None and page.text is False and not problems:
         problems.append("the report's text does not match its evidence: do not trust it")
     if named is not None and found.publisher != named:
@@ -114,12 +139,51 @@ def verify(
             "version": page.version, "text_checked": page.text is not None, "outputs": page.outputs,
             "format": page.format,
         }  # fmt: skip
-    output.result(document, _lines(found, problems, root, page, retries))
+    document["unsigned_files"] = unsigned
+    if file is None:
+        output.result(document, _lines(found, problems, root, page, retries, unsigned))
+    else:
+        document["file"] = {"evidence": str(evidence), **file_document(file)}
+        output.result(document, file_lines(file, problems, root))
     for doubt in doubts:
         output.note(doubt)
     if outputs is not None and (outputs / RETRY).exists():
         output.note(f"A report covers one job. To check {RETRY}/ too, run verify on {outputs}.")
     return code
+
+
+def _is_results_file(path: Path, evidence: Path | None) -> bool:
+    """Tell a results file from a folder and a report, or raise if ``path`` can be none of them."""
+    if path.is_dir():
+        if evidence is not None:
+            raise usage_error(f"{path} is a folder, which holds its evidence.", "Omit --evidence.")
+        return False
+    if path.suffix == EVIDENCE_SUFFIX:
+        raise usage_error(
+            f"{path} is the evidence, not the results.",
+            f"Name the results: {command(None, 'verify', path.with_suffix(''))}",
+        )
+    if evidence is None and not format_of(path) and not evidence_path(path).exists():
+        return False
+    if not path.exists():
+        raise usage_error(f"{path} does not exist.", "Check the name and the folder.")
+    return True
+
+
+def _unsigned(jobs: Sequence[Verification], problems: list[str]) -> list[str]:
+    """Return the paths that no signature covers. Those that look like results are problems."""
+    from p2pfleet.adapters.inputs.row_index import printable
+
+    paths = []
+    for depth, job in enumerate(jobs):
+        for path, like_result in job.unsigned:
+            paths.append("retry/" * depth + printable(path))
+            if like_result and not path.startswith("outputs/"):  # the job names those itself
+                problems.append(
+                    f"{paths[-1]} is not signed, but could be taken for a result: move it out of "
+                    "the folder"
+                )
+    return paths
 
 
 def _doubts(
@@ -135,7 +199,7 @@ def _doubts(
         )
     elif root is None:
         doubts.append(
-            "internally consistent; trust root not checked: anyone can forge such a folder with "
+            "internally consistent; trust root not checked: anyone can forge such results with "
             "new keys. If you know who published the job, name them with --publisher ID."
         )
     if page is not None and page.text is None:
@@ -220,6 +284,7 @@ def _lines(
     root: str | None,
     page: CheckedPage | None,
     retries: Sequence[Verification],
+    unsigned: Sequence[str],
 ) -> list[str]:
     lines = [
         f"job         {found.job}",
@@ -243,11 +308,13 @@ def _lines(
             f"retry       job {again.job[:12]}: {again.certified} of {again.units} units certified"
         )
         lines += _basis_lines(again, " " * 12)
+    lines += [f"not signed  {path}" for path in unsigned]
     if problems:
         lines.append(f"PROBLEMS    {len(problems)}")
         lines += [f"  - {problem}" for problem in problems]
     elif page is None:
-        lines.append("every certificate and every output holds")
+        rest = "; the files that are not signed were not checked" if unsigned else ""
+        lines.append(f"every certificate and every output holds{rest}")
     else:
         lines += _page_lines(page)
     return lines

@@ -13,6 +13,19 @@ from p2pfleet.extras import require
 
 FORMATS = ("npz", "safetensors", "parquet", "csv", "tsv", "jsonl")
 MAX_REPORT_BYTES = 256 * 2**20
+EVIDENCE_SUFFIX = ".evidence"
+
+
+def format_of(path: Path) -> str | None:
+    """Return the format of results that a file's name implies, if any."""
+    suffix = path.suffix.lower().removeprefix(".")
+    suffix = "jsonl" if suffix == "ndjson" else suffix
+    return suffix if suffix in FORMATS else None
+
+
+def evidence_path(file: Path) -> Path:
+    """Return where the evidence of a results file is saved."""
+    return file.with_name(file.name + EVIDENCE_SUFFIX)
 
 
 def destination(to: str | os.PathLike[str], asked: str | None) -> tuple[Path, str | None]:
@@ -29,9 +42,7 @@ def destination(to: str | os.PathLike[str], asked: str | None) -> tuple[Path, st
         P2pfleetError: Such a file cannot be written.
     """
     path = Path(to).expanduser().absolute()
-    suffix = path.suffix.lower().removeprefix(".")
-    suffix = "jsonl" if suffix == "ndjson" else suffix
-    form = asked or (suffix if suffix in FORMATS and not path.is_dir() else None)
+    form = asked or (None if path.is_dir() else format_of(path))
     if form is None:
         return path, None
     if form not in FORMATS:

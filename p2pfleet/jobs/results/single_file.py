@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import msgspec
 import trio
 
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.adapters.inputs.joined import Written, joined_table, write_joined
 from p2pfleet.adapters.inputs.result_rows import JobInputs
+from p2pfleet.adapters.inputs.row_digests import Columns, FileDigests, digest_file
 from p2pfleet.adapters.inputs.row_index import TaskResults, read_row_index, row_index_path
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.results.answers import AnswerStream, JobNote, Value
 from p2pfleet.jobs.results.failures import failure_text, name_of
+from p2pfleet.jobs.results.file_evidence import SignedFile, write_evidence
+from p2pfleet.jobs.results.folder import evidence_path
 from p2pfleet.jobs.results.writer import evicted
 from p2pfleet.jobs.tasks import task_results
 
@@ -51,6 +56,7 @@ class JobResults:
 
     Attributes:
         views: The views of the job and of its retries, once their results have been read.
+        evidence: The file that :meth:`save` wrote beside the results, if it could.
     """
 
     def __init__(
@@ -61,18 +67,67 @@ class JobResults:
         note: Callable[[str], None] = lambda text: None,
     ) -> None:
         self.views: list[dict[str, Any]] = []
+        self.evidence: Path | None = None
         self._call, self._data_dir, self._job, self._note = call, data_dir, job, note
         self._noted = JobNote()
         self._names: Sequence[str] = ()
         self._reasons: dict[int, str] = {}
         self._rejected: dict[int, str] = {}
 
+    def save(
+        self,
+        path: Path,
+        form: str,
+        scratch: Callable[[], AbstractContextManager[Path]],
+        stack: bool = False,
+        check: Callable[[], None] = lambda: None,
+    ) -> Written:
+        """Write one file like :meth:`write`, and the publisher's signed evidence beside it.
+
+        ``scratch`` gives an empty folder that the node can write to, which is in its data folder.
+        If only the evidence cannot be written, a note says so and the results are kept.
+        """
+        hashed: list[tuple[Columns, FileDigests]] = []
+        evidence, faults = evidence_path(path), list[str]()
+
+        def inspect(file: Path, columns: Columns) -> None:
+            try:
+                hashed.append((columns, digest_file(file, form, columns, check)))
+            except P2pfleetError as error:
+                faults.append(error.message.replace(str(file), str(path)))
+            with suppress(OSError):  # it is of the file that is about to be replaced
+                evidence.unlink()
+
+        written = self.write(path, form, stack, check, inspect)
+        for columns, found in hashed:
+            signed = msgspec.to_builtins(SignedFile.of(form, written.items, columns, found))
+            sign = partial(self._call, "results", job=self._job, outputs=False, file=signed)
+            try:
+                with scratch() as folder:
+                    sign(output=str(folder))
+                    write_evidence(evidence, folder, found.tags)
+                self.evidence = evidence
+            except P2pfleetError as error:
+                faults.append(error.message)
+            except OSError as error:
+                faults.append(f"{evidence} cannot be written: {error.strerror or error}.")
+        for fault in faults:
+            self._note(
+                f"The results are saved without evidence, so verify cannot check them: {fault}"
+            )
+        return written
+
     def write(
-        self, path: Path, form: str, stack: bool = False, check: Callable[[], None] = lambda: None
+        self,
+        path: Path,
+        form: str,
+        stack: bool = False,
+        check: Callable[[], None] = lambda: None,
+        inspect: Callable[[Path, Columns], None] = lambda file, columns: None,
     ) -> Written:
         """Write one file in input order; see :func:`write_joined`."""
-        inputs = self._inputs()
-        written = write_joined(path, form, self._outputs(), stack, inputs, self._note, check)
+        inputs, outputs = self._inputs(), self._outputs()
+        written = write_joined(path, form, outputs, stack, inputs, self._note, check, inspect)
         self._tell_rejected()
         return written
 

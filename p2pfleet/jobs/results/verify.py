@@ -39,7 +39,16 @@ from p2pfleet.jobs.results.reader import (
     read_report,
     read_snapshots,
 )
-from p2pfleet.jobs.results.writer import CERTIFICATES, FAILURES, REPORT, UNSIGNED_FORMAT, UnitLine
+from p2pfleet.jobs.results.unsigned import Unsigned, unsigned_files
+from p2pfleet.jobs.results.writer import (
+    CERTIFICATES,
+    FAILURES,
+    REPORT,
+    SIGNATURE,
+    UNSIGNED_FORMAT,
+    UnitLine,
+    malformed_path,
+)
 from p2pfleet.runtime.crypto.private_jobs import sealed_output
 
 _STATES = ("settled", "certified", "contested", "failed")
@@ -67,6 +76,8 @@ class Verification(msgspec.Struct, frozen=True):
     ``signed``: the publisher signed the report; otherwise anybody who has the manifest could have
     made the folder. ``format`` is the folder's version. ``basis`` is the ``basis_view`` of the
     signed audit tally, of an empty tally if unsigned, and ``None`` if there are problems.
+    ``unsigned`` are the other files of the folder that has the outputs. Only those in ``outputs/``
+    are among the ``problems``, because the rest cannot change what the folder proves.
     """
 
     job: str
@@ -91,6 +102,7 @@ class Verification(msgspec.Struct, frozen=True):
     signed: bool = False
     format: int = UNSIGNED_FORMAT
     basis: dict[str, Any] | None = None
+    unsigned: tuple[Unsigned, ...] = ()
 
 
 class Examined(msgspec.Struct, frozen=True):
@@ -174,15 +186,17 @@ class _Examiner:
         self.answers: dict[int, Certificate] = {}
         self.counts: Counter[str] = Counter(failed=len(self.failures))
         self.files: set[str] = set()
+        self.records: set[str] = set()  # the files of malformed items that a digest covers
         self.voters: set[PeerId] = set()
         self.weighed: Counter[Digest] = Counter()
 
     def run(self) -> Examined:
         manifest, problems, counts = self.manifest, self.problems, self.counts
         self._check_lines()
-        found = () if self.outputs is None else (self.outputs / "outputs").glob("*")
-        for name in sorted({path.name for path in found if path.name[0] != "."} - self.files):
-            problems.add(f"{name}: an output without a certificate")
+        unsigned = self._unsigned()
+        for path, like_result in unsigned:
+            if like_result and path.startswith("outputs/"):
+                problems.add(f"{path.removeprefix('outputs/')}: an output without a certificate")
         settled = {unit for unit, line in self.lines.items() if line.state == "settled"}
         for item in self.failures:
             if self.batching.unit_of(item) not in settled:
@@ -220,9 +234,17 @@ class _Examiner:
             signed=signed,
             format=self.report.format,
             basis=basis,
+            unsigned=tuple(unsigned),
         )
         evidence = self.sealed, self.frames, self.snapshots, self.answers, [*self.lines.values()]
         return Examined(verification, *evidence, self.batching, self.failures)
+
+    def _unsigned(self) -> list[Unsigned]:
+        if self.outputs is None:
+            return []
+        outputs = (f"outputs/{name}" for name in self.files)
+        own = {*self.report.hashed, REPORT, SIGNATURE, *outputs, *self.records}
+        return unsigned_files(self.outputs, own)
 
     def _answered(self, unit: int) -> int:
         """Return how many items of a unit are not listed as failures."""
@@ -301,6 +323,8 @@ class _Examiner:
         for item in span:
             if item in self.failures:
                 items.append(read_failed_record(self.outputs, item, self.failures[item]))
+                if isinstance(items[-1], bytes):
+                    self.records.add(malformed_path(Path(), item).as_posix())
                 continue
             path = outputs_path(self.outputs, item)
             files.append(path.name)

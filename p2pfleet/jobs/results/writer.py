@@ -285,6 +285,7 @@ def write_results(
     batching: Batching | None = None,
     failures_of: Callable[[int], list[Failure]] | None = None,
     expected: Expected = (),
+    file: Mapping[str, Any] | None = None,
 ) -> dict[str, Any]:
     """Write everything that is decided so far into ``folder``, and return the report.
 
@@ -300,6 +301,8 @@ def write_results(
         retry_report: The SHA-256 of the report in ``retry/``, which the signature then covers.
         failures_of: Without ``outputs``, returns the failed items of a settled unit.
         expected: An item that does not have these outputs is written as a failure.
+        file: The hashes of a results file whose evidence this is; empty for its retries. The report
+            then leaves out the inputs' names, the job's state and who was given keys.
 
     Raises:
         P2pfleetError: The folder cannot be written, or an output is missing or damaged.
@@ -394,6 +397,10 @@ def write_results(
         "keys_given": None if lock is None else _readers(store, stored.job, batching),
         "key_delegate": None if delegate is None else _delegated(store, stored.job, delegate),
     }
+    if file is not None:
+        left_out = ("course", "unit_names", "keys_given", "key_delegate")
+        report = {key: value for key, value in report.items() if key not in left_out}
+        report |= {"job": {"id": stored.job.hex()}, "file": dict(file) or None}
     # The standard library's indenting encoder would keep a string for each of a million names.
     data = msgspec.json.format(json.dumps(report).encode(), indent=1) + b"\n"
     if signer is not None:

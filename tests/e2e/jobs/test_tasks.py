@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+import zipfile
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -91,8 +92,29 @@ def test_embed_writes_a_table_and_prints_commands_that_prove_it(net: Testnet) ->
     check_table("my_texts-embeddings.parquet")
     assert json.loads(done.stdout)["rows"] == {"total": 3, "failed": 1}
     assert "1 of 3 rows have no result" in done.stderr
-    saved = succeed(*printed(done.stderr, "job results"))
-    succeed(*printed(saved.stdout, "verify"))
+    checked = json.loads(succeed(*printed(done.stderr, "verify"), "--json").stdout)
+    assert (checked["file"]["rows"], checked["voters"] >= 2) == (3, True)
+
+
+def test_a_private_job_and_its_retry_give_a_file_that_verifies(net: Testnet) -> None:
+    Path("my texts.csv").write_text(TABLE + "010,green\n011,red red\n012,blue\n")
+    network = ("--network", net.network)
+    first = p2pfleet(*EMBED, *network, "--private", "--budget", "2", "--output", "a.csv", "--json")
+    assert json.loads(first.stdout)["rows"]["failed"] > 1, first.stderr
+    job = json.loads(first.stdout)["job"]["id"]
+
+    succeed("job", "retry", job, *network, "--output", "a.csv")
+
+    checked = json.loads(succeed("verify", "a.csv", "--json").stdout)
+    assert (checked["file"]["failed_rows"], len(checked["retries"])) == (1, 1)
+    with zipfile.ZipFile("a.csv.evidence") as archive:
+        members = {name: archive.read(name) for name in archive.namelist()}
+    for secret in (b'"key"', b"keys_given", b"my texts", b"row 1"):
+        assert not any(secret in data for data in members.values())
+    with zipfile.ZipFile("a.csv.evidence", "w") as archive:
+        for name in (name for name in members if not name.startswith("retry/")):
+            archive.writestr(name, members[name])
+    assert "retry/ is missing" in p2pfleet("verify", "a.csv").stdout
 
 
 def test_a_detached_job_gives_the_same_table_later_without_a_node(net: Testnet) -> None:
@@ -103,6 +125,7 @@ def test_a_detached_job_gives_the_same_table_later_without_a_node(net: Testnet) 
     succeed("job", "results", job, "--network", net.network, "--output", "later.parquet")
 
     check_table("later.parquet")
+    succeed("verify", "later.parquet")
 
 
 def test_local_needs_no_set_up_survives_ctrl_c_and_leaves_only_the_results(
@@ -126,7 +149,8 @@ def test_local_needs_no_set_up_survives_ctrl_c_and_leaves_only_the_results(
 
     check_table("vectors.parquet")
     assert "p2pfleet job" not in done.stderr
-    assert not (tmp_path / "my data").exists()
+    succeed("verify", "vectors.parquet")
+    assert [path.name for path in (tmp_path / "my data").iterdir()] == ["own-publishers"]
     assert done.stdout == first.stdout, "the same job"
     assert list(temporary.glob("p2pfleet/local/*")) == []
     for process in psutil.process_iter():

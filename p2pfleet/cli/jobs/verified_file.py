@@ -1,0 +1,91 @@
+"""Describe a results file that ``verify`` has checked: what holds, and on whose word."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+from p2pfleet.core.model.ids import peer_text
+
+if TYPE_CHECKING:
+    from p2pfleet.jobs.results.verify_file import CheckedFile
+
+
+def file_document(file: CheckedFile) -> dict[str, Any]:
+    """Return the JSON field ``file``."""
+    return {
+        "format": file.signed.form,
+        "identical": file.identical,
+        "rows": file.rows,
+        "signed_rows": file.signed.rows if file.signed.columns else None,
+        "failed_rows": file.signed.failed if file.signed.columns else None,
+        "different_rows": list(file.different),
+        "checked_columns": [one.name for one in file.signed.columns],
+        "unchecked_columns": list(file.unchecked),
+    }
+
+
+def file_lines(file: CheckedFile, problems: Sequence[str], root: str | None) -> list[str]:
+    """Return the text for people."""
+    job, signed = file.jobs[0], file.signed
+    facts = [
+        ("job", job.job),
+        ("publisher", peer_text(job.publisher) + (f" ({root})" if root else "")),
+    ]
+    if signed.columns:
+        failed = f", of which {signed.failed:,} without a result" if signed.failed else ""
+        facts.append(("signed rows", f"{signed.rows:,}{failed}"))
+    if problems:
+        verdict = [f"PROBLEMS    {len(problems)}", *(f"  - {problem}" for problem in problems)]
+    else:
+        facts += [*_coverage(file), *_grounds(file)]
+        what = "the results of every row are" if signed.columns else "the file is"
+        verdict = [f"{what} what the publisher signed"]
+    return [*(f"{label:<12}{text}" for label, text in facts), *verdict]
+
+
+def _coverage(file: CheckedFile) -> list[tuple[str, str]]:
+    checked = ", ".join(one.name for one in file.signed.columns)
+    facts = [("checked", f"row by row: {checked}" if checked else "the file as a whole")]
+    others = ", ".join(name or "(no name)" for name in file.unchecked)
+    if file.identical and others:
+        facts += [
+            ("unchanged", "the whole file is byte for byte as the publisher saved it"),
+            ("not checked", f"that the input columns ({others}) are what the model was given"),
+        ]
+    elif file.identical:
+        facts.append(("not checked", "which inputs the model was given"))
+    else:
+        rest = f"the input's and other columns ({others})" if others else "the inputs"
+        facts.append(
+            (
+                "not checked",
+                f"{rest}: the file was saved again or edited, and they may have changed",
+            )
+        )
+    return facts
+
+
+def _grounds(file: CheckedFile) -> list[tuple[str, str]]:
+    """Say what rests on the volunteers' certificates, and what on the publisher's signature."""
+    facts = []
+    for number, job in enumerate(file.jobs):
+        of = f"retry {job.job[:12]}" if number else "the job"
+        own = ", or the publisher's own execution" if job.audited else ""
+        voters = f"{job.voters} volunteer{'s' * (job.voters != 1)}"
+        held = f"hashes of the raw outputs of {of}, by {voters}; each needed {job.rule}{own}"
+        facts.append(("certified", held if job.certified else f"no output of {of}"))
+    facts.append(
+        (
+            "on trust",
+            "only the publisher's signature says that these results were made from those outputs, "
+            "which row each belongs to, why any is missing, and that its checks were random",
+        )
+    )
+    if file.signed.units != sum(job.settled for job in file.jobs):
+        return [*facts, ("error bound", "none for this file, which has only some of the results")]
+    for number, job in enumerate(file.jobs):
+        if job.basis is not None and job.settled:
+            of = f"of retry {job.job[:12]}: " if number else ""
+            facts.append(("error bound", of + job.basis["sentence"]))
+    return facts
