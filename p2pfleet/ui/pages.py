@@ -156,8 +156,10 @@ def network_page(fleet: Fleet, chosen: Member, status: dict[str, Any] | None) ->
     members = fleet.members() if fleet.testnet else [replace(chosen, name="this machine")]
     with ThreadPoolExecutor(16) as pool:
         nodes = list(pool.map(partial(_node_row, every_s=max(2, len(members) / 8)), members))
-    reader = chosen.reader
+    reader, project = chosen.reader, status and status.get("project")
+    publishes = status and project and status["peer"] in (project["owner"], *project["publishers"])
     return {
+        "volunteers": reader.read("volunteers", 2) if publishes else None,
         "members": nodes,
         "roster": status and roster(reader, status),
         "warnings": list(_warnings(status)) if status else [],

@@ -17,6 +17,12 @@ HEARD_MAX = 1024
 KEPT_MAX = 4096
 
 
+def names_file(folder: Path) -> JsonFile[dict[str, str]]:
+    """Return the saved names of the node in ``folder``, by peer id."""
+    advice = "Delete it; volunteers tell their names again when they connect."
+    return JsonFile(folder / "names.json", {}, advice, dict[str, DisplayName])
+
+
 class Names:
     """Keeps the names of peers that ``earned`` credit in ``names.json``, and the others in memory.
 
@@ -27,10 +33,9 @@ class Names:
     def __init__(
         self, folder: Path, earned: Callable[[PeerId], bool], here: Callable[[PeerId], bool]
     ) -> None:
-        advice = "Delete it; volunteers tell their names again when they connect."
-        self._file: JsonFile[dict[str, str]] = JsonFile(
-            folder / "names.json", {}, advice, dict[str, DisplayName]
-        )
+        self.hidden: frozenset[PeerId] = frozenset()
+        """The banned peers, whose names are not shown."""
+        self._file = names_file(folder)
         self._earned = earned
         self._here = here
         self._heard: dict[PeerId, str] = {}
@@ -44,9 +49,10 @@ class Names:
             with suppress(Malformed):
                 self._kept[parse_peer(peer)] = name
 
-    def view(self) -> dict[str, str]:
-        """Return the names by peer id."""
-        return {peer_text(peer): name for peer, name in sorted((self._heard | self._kept).items())}
+    def view(self, hidden: bool = False) -> dict[str, str]:
+        """Return the names by peer id; with ``hidden``, those of banned peers too."""
+        known = sorted((self._heard | self._kept).items())
+        return {peer_text(peer): name for peer, name in known if hidden or peer not in self.hidden}
 
     def take(self, peer: PeerId, name: str) -> None:
         """Note a peer's name; an empty one withdraws it."""

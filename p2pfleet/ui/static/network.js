@@ -7,6 +7,7 @@ import { jobSummary } from "./jobs.js";
 import { membersCard } from "./members.js";
 import { badge, card, command, foreign, hero, isCaught, nameOf, note, notice, peerName, table, verdict, wideCard } from "./parts.js";
 import { act, link } from "./session.js";
+import { volunteersCard } from "./volunteers.js";
 
 const LABELS_MAX = 24;
 const LABEL_CHARS = 18;
@@ -29,6 +30,7 @@ export function networkPage(data) {
       job && jobSummary(job),
     ),
     data.roster && membersCard(data),
+    data.volunteers && volunteersCard(data),
     graphCard(peers, data.members),
     reputationCard(peers),
     nodesCard(peers, data),
@@ -161,5 +163,5 @@ function nodesCard(peers, { testnet }) {
 
 function bansCard(bans) {
   const row = (ban) => [ban.peer ? peerName(ban.peer) : ban.address, foreign(ban.reason), clock(ban.until_ms, Infinity)];
-  return wideCard("Banned", table(["Peer or address", "Reason", "Until"], bans.slice(0, ROWS_SHOWN).map(row)));
+  return wideCard("Banned for invalid messages", table(["Peer or address", "Reason", "Until"], bans.slice(0, ROWS_SHOWN).map(row)));
 }

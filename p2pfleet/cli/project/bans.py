@@ -1,0 +1,180 @@
+"""The commands that show who computes for a project, and that ban and unban them."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from p2pfleet.adapters.control.client import ControlClient
+from p2pfleet.cli.network.owner import folder_of, owners_folder
+from p2pfleet.cli.options import common
+from p2pfleet.cli.output import Output, exit_codes, table
+from p2pfleet.core.errors import ExitCode, usage_error
+from p2pfleet.core.model.ids import peer_text
+from p2pfleet.node.data_dir import folder_option
+
+if TYPE_CHECKING:
+    from p2pfleet.node.owner.bans import Ban, Bans
+
+
+@click.command(epilog=exit_codes(ExitCode.DAMAGED))
+@owners_folder
+@common
+@click.pass_obj
+def volunteers(output: Output, data_dir: Path | None) -> None:
+    """List the project's volunteers, and the address blocks of its page's visitors.
+
+    'agreed' and 'wrong' count their checked results in this node's jobs. While the node is not
+    running, only the volunteers with a name are known.
+    """
+    folder, _ = _publisher(data_dir)
+    found = _listing(folder)
+    if not found["running"]:
+        output.note("No node is running here, so only the volunteers with a name are listed.")
+    people = [
+        (one["peer"], one["name"], one["connected"], *_record(one)) for one in found["volunteers"]
+    ]
+    blocks = [(one["block"], one["tabs"], *_record(one)) for one in found["blocks"]]
+    lines = table(("volunteer", "name", "connected", "agreed", "wrong", "banned"), people)
+    if not people:
+        lines = ["No volunteer is known."]
+    if blocks:
+        lines += ["", *table(("visitors from", "tabs", "agreed", "wrong", "banned"), blocks)]
+    output.result({key: found[key] for key in ("running", "volunteers", "blocks")}, lines)
+
+
+@click.command(epilog=exit_codes(ExitCode.DAMAGED))
+@click.argument("who")
+@click.option("--reason", default="", metavar="TEXT", help="A note that only you see.")
+@owners_folder
+@common
+@click.pass_obj
+def ban(output: Output, who: str, reason: str, data_dir: Path | None) -> None:
+    """Ban WHO from this node's jobs, at once and until you unban it.
+
+    WHO is a volunteer's peer id or name, or an IP address, which bans the visitors from its block
+    (IPv4 /24, IPv6 /48). 'p2pfleet project volunteers' lists both. Their unsettled results are
+    computed again; settled ones stay.
+
+    A ban does not stop a person who comes back with a new key or from another network, and does
+    not apply to the jobs of the project's other publishers.
+    """
+    from p2pfleet.node.owner.bans import with_ban
+
+    (folder, me), now_ms = _publisher(data_dir), time.time_ns() // 10**6
+    client = ControlClient(folder)
+    if client.alive():
+        made = client.call("project_ban", who=who, reason=reason)
+    else:
+        made = _edit(folder, lambda old: with_ban(old, who, reason, _names(folder), me, now_ms))
+    undo = f"p2pfleet project unban {made['peer'] or made['block']}{folder_option(folder)}"
+    output.result({"banned": made}, [f"banned {_called(made)}", f"To undo it: {undo}"])
+
+
+@click.command(epilog=exit_codes(ExitCode.DAMAGED))
+@click.argument("who")
+@owners_folder
+@common
+@click.pass_obj
+def unban(output: Output, who: str, data_dir: Path | None) -> None:
+    """Lift the ban of WHO: a peer id, a name or an IP address."""
+    from p2pfleet.node.owner.bans import without_ban
+
+    folder, _ = _publisher(data_dir)
+    client = ControlClient(folder)
+    if client.alive():
+        lifted = client.call("project_unban", who=who)
+    else:
+        lifted = _edit(folder, lambda old: without_ban(old, who))
+    output.result({"unbanned": lifted}, [f"unbanned {_called(lifted)}"])
+
+
+@click.command(epilog=exit_codes(ExitCode.DAMAGED))
+@owners_folder
+@common
+@click.pass_obj
+def bans(output: Output, data_dir: Path | None) -> None:
+    """List the volunteers and address blocks that you have banned, the newest first.
+
+    'p2pfleet peers --banned' lists the temporary bans that the node imposes for invalid messages.
+    """
+    found = _listing(_publisher(data_dir)[0])["bans"]
+    rows = [
+        (one["peer"] or one["block"], one["name"], _day(one["since_ms"]), one["reason"])
+        for one in found
+    ]
+    lines = table(("banned", "name", "since", "reason"), rows) if rows else ["Nobody is banned."]
+    output.result({"bans": found}, lines)
+
+
+def _publisher(data_dir: Path | None) -> tuple[Path, str]:
+    """Return the folder and peer id of a project's owner or publisher, or raise."""
+    from p2pfleet.node.owner.records import folder_key
+    from p2pfleet.node.project import read_project
+
+    folder = folder_of(data_dir)
+    project = read_project(folder)
+    if project is None:
+        raise usage_error(
+            f"There is no project in {folder}.",
+            "Create one with 'p2pfleet project new', or give its folder with --data-dir.",
+        )
+    me, described = folder_key(folder, existing=True).peer, project.description
+    if me not in (described.owner, *described.publishers):
+        raise usage_error(
+            f"this machine neither owns {described.name} nor publishes its jobs.",
+            "Give the folder of your own project with --data-dir; 'p2pfleet project list' shows "
+            "it. To refuse a publisher's jobs, use 'p2pfleet work deny PEER'.",
+        )
+    return folder, peer_text(me)
+
+
+def _listing(folder: Path) -> dict[str, Any]:
+    from p2pfleet.node.owner.bans import bans_file
+
+    client = ControlClient(folder)
+    if client.alive():
+        return {"running": True, **client.call("volunteers")}
+    saved = bans_file(folder).load() or ()
+    banned, unknown = {one.who for one in saved}, {"agreed": None, "contradicted": None}
+    named = [
+        {"peer": peer, "name": name, "connected": False, **unknown, "banned": peer in banned}
+        for peer, name in sorted(_names(folder).items())
+    ]
+    listed = [one.view() for one in reversed(saved)]
+    return {"running": False, "volunteers": named, "blocks": [], "bans": listed}
+
+
+def _edit(folder: Path, change: Callable[[Bans], tuple[Bans, Ban]]) -> dict[str, Any]:
+    """Change the saved bans of a node that is not running."""
+    from p2pfleet.adapters.store import lock_data_dir
+    from p2pfleet.node.owner.bans import bans_file
+
+    with lock_data_dir(folder):
+        changed, one = change(bans_file(folder).load() or ())
+        bans_file(folder).save(changed)
+    return one.view()
+
+
+def _names(folder: Path) -> dict[str, str]:
+    from p2pfleet.node.owner.names import names_file
+
+    return names_file(folder).load()
+
+
+def _record(row: dict[str, Any]) -> tuple[Any, ...]:
+    return row["agreed"], row["contradicted"], row["banned"]
+
+
+def _called(ban: dict[str, Any]) -> str:
+    if ban["block"]:
+        return f"the visitors from {ban['block']}"
+    return f"{ban['name']} ({ban['peer']})" if ban["name"] else f"{ban['peer']}"
+
+
+def _day(wall_ms: int) -> str:
+    return time.strftime("%Y-%m-%d %H:%M", time.localtime(wall_ms // 1000))

@@ -1,0 +1,60 @@
+// A project's volunteers and visitors as its owner or a publisher sees them, and their bans.
+
+import { h } from "./dom.js";
+import { clock, number, shortPeer } from "./format.js";
+import { badge, foreign, note, table, wideCard } from "./parts.js";
+import { act, toast } from "./session.js";
+
+const ROWS_SHOWN = 100;
+
+// Names are chosen freely, so the end of the peer id always follows.
+const called = ({ peer, block, name }) => (block ? `the visitors from ${block}` : `${name} ${shortPeer(peer)}`.trim());
+const shown = ({ peer, block, name }) =>
+  block ? h("span.mono", block) : h("span", { title: peer }, name && [foreign(name), " "], h(`span.mono.peer${name ? ".id" : ""}`, shortPeer(peer)));
+
+export function volunteersCard({ volunteers: { volunteers, blocks, bans }, node, folder_option: folder }) {
+  const ban = async (who, label, reason = "") => {
+    if (!confirm(`Ban ${label}? Unsettled results from there are computed again.`)) return false;
+    const made = await act("project_ban", { who, reason }, node);
+    if (made) toast(`Banned ${called(made)}.`);
+    return made;
+  };
+  const unban = async (who) => {
+    const lifted = await act("project_unban", { who }, node);
+    if (lifted) toast(`Unbanned ${called(lifted)}.`);
+  };
+  const button = (one, banned) => {
+    const [who, word] = [one.peer ?? one.block, banned ? "Unban" : "Ban"];
+    const onclick = () => (banned ? unban(who) : ban(who, called(one)));
+    return h(`button.small${banned ? "" : ".danger"}`, { "data-key": `${word} ${who}`, "aria-label": `${word} ${called(one)}`, onclick }, word);
+  };
+  const row = (state) => (one) => [shown(one), state(one), number(one.agreed), number(one.contradicted), button(one, false)];
+  const listed = (headings, all, cells, command) => [
+    all.length > 0 && table(headings, all.slice(0, ROWS_SHOWN).map(cells)),
+    all.length > ROWS_SHOWN && note(`And ${number(all.length - ROWS_SHOWN)} more; 'p2pfleet project ${command}${folder}' lists all.`),
+  ];
+  const submit = async (event) => {
+    event.preventDefault();
+    const form = event.target;
+    const who = form.elements.who.value.trim();
+    if (await ban(who, who, form.elements.reason.value.trim())) form.reset();
+  };
+  const allowed = (one) => !one.banned;
+  const connection = (one) => (one.connected ? badge("good", "Connected") : badge("idle", "Not connected"));
+  const banRow = (one) => [shown(one), clock(one.since_ms, Infinity), one.reason, button(one, true)];
+  return wideCard(
+    "Volunteers",
+    note("A ban applies at once to this node's jobs. It does not stop somebody who comes back with a new key or from another network."),
+    h(
+      "form.entry",
+      { "data-key": "ban", onsubmit: submit },
+      h("label", "Name, peer id or IP address", h("input", { name: "who", required: true, maxlength: 80 })),
+      h("label", "Reason (only you see it)", h("input", { name: "reason", maxlength: 200 })),
+      h("button.danger", "Ban"),
+    ),
+    volunteers.length + blocks.length === 0 && note("No volunteer or visitor is known yet."),
+    listed(["Volunteer", "State", ">Agreed", ">Wrong", ">"], volunteers.filter(allowed), row(connection), "volunteers"),
+    listed(["Visitors from", ">Tabs", ">Agreed", ">Wrong", ">"], blocks.filter(allowed), row((one) => number(one.tabs)), "volunteers"),
+    listed(["Banned", "Since", "Reason", ">"], bans, banRow, "bans"),
+  );
+}
