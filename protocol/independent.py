@@ -203,6 +203,8 @@ BODY = tagged(
         network=HASH, owner=HASH, sequence=COUNT, issued_ms=COUNT,
         onnxruntime=text(0, 32, r"[0-9]{1,6}(\.[0-9]{1,6}){0,3}"))),
     ("p2pfleet/1/visitor", "Visitor", record(network=HASH, job=HASH, peer=HASH, gateway=HASH)),
+    ("p2pfleet/1/block-visitor", "BlockVisitor", record(
+        network=HASH, job=HASH, peer=HASH, gateway=HASH, block=octets(8, 8))),
     ("p2pfleet/1/description", "Description", record(
         network=HASH, owner=HASH, sequence=COUNT, issued_ms=COUNT, name=text(1, 80, f"{LINE}*"),
         purpose=text(0, 4000, f"({LINE}|\n)*"), contact=text(0, 200, f"{LINE}*"),
@@ -439,7 +441,7 @@ def open_sealed(sealed: dict[str, Any]) -> dict[str, Any]:
              "Requirement": "owner", "Frame": "author", "Snapshot": "publisher",
              "Receipt": "publisher", "Members": "owner", "Invitation": "owner",
              "Admission": "key", "Acceptance": "member", "JobsRecord": "publisher",
-             "Description": "owner", "Visitor": "peer"}  # fmt: skip
+             "Description": "owner", "Visitor": "peer", "BlockVisitor": "peer"}  # fmt: skip
     need(value[named[value["is"]]] == sealed["signer"], "signer")
     if value["is"] in ("Admission", "Acceptance"):
         inner = "invitation" if value["is"] == "Admission" else "admission"

@@ -9,6 +9,7 @@ from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.choice import Choice
 from p2pfleet.core.model.ids import Digest, JobId, PeerId
 from p2pfleet.core.model.job import PLAIN, BlobRef, Limits, RunOptions
+from p2pfleet.core.model.lies import Lies
 from p2pfleet.core.model.permission import Permission
 from p2pfleet.core.wire.messages import (
     AuthorPosition,
@@ -671,6 +672,13 @@ UnitNews = UnitExecuted | BlobArrived | CommitmentsChecked
 # ---- visitors --------------------------------------------------------------------------------
 
 
+class BlocksRestored(_Event, frozen=True, tag="BlocksRestored"):
+    """What a gateway has kept of its visitors' address blocks. It precedes the first visitor."""
+
+    secret: bytes
+    lies: tuple[Lies, ...] = ()
+
+
 class VisitorReady(_Event, frozen=True, tag="VisitorReady"):
     """A visitor's tab takes jobs within these limits. ``address`` is a multiaddress, or empty."""
 
@@ -751,6 +759,7 @@ Event = (
     | RecordSigned
     | RequirementReceived
     | DescriptionReceived
+    | BlocksRestored
     | VisitorReady
     | VisitorGone
     | TabsAdmitted

@@ -51,6 +51,7 @@ from p2pfleet.core.wire.messages import (
     Audit,
     AuthorPosition,
     Banned,
+    BlockVisitor,
     Certificate,
     Claim,
     Closure,
@@ -303,6 +304,7 @@ VALID_BODIES: tuple[tuple[str, str, Any], ...] = (
     ("body", "a requirement, everything at its most",
      Requirement(ID, OWNER.peer, 2**53 - 1, 2**53 - 1, ".".join(["999999"] * 4))),
     ("body", "a visitor", Visitor(ID, JOB, ALICE.peer, OWNER.peer)),
+    ("body", "a visitor and its block", BlockVisitor(ID, JOB, ALICE.peer, OWNER.peer, b"label 01")),
     ("body", "a description", DESCRIPTION),
     ("body", "a description, everything at its least", Description(
         ID, OWNER.peer, 0, 0, "a", "", "", (OWNER.peer,), (), "http://a", 0, 0)),

@@ -380,12 +380,18 @@ DISCLOSURES: tuple[Disclosure, ...] = (
     ),
     Disclosure(
         key="visitors",
-        what="the throw-away keys of the browser tabs that compute through your project's page",
+        what=(
+            "the throw-away keys of the browser tabs that compute through your project's page, and"
+            " which of them share an address block, but no address"
+        ),
         to="everybody",
         why="Peers fetch the tabs' outputs from your node, and count quorums of one gateway.",
         off="Leave 'visitors' in node.toml off.",
         publishing=True,
-        fields={"Visitor": "network job peer gateway"},
+        fields={
+            "Visitor": "network job peer gateway",
+            "BlockVisitor": "network job peer gateway block",
+        },
     ),
     Disclosure(
         key="model",

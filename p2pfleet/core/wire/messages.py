@@ -196,6 +196,12 @@ class Visitor(_Body, frozen=True, tag="p2pfleet/1/visitor"):
     gateway: PeerIdField
 
 
+class BlockVisitor(Visitor, frozen=True, tag="p2pfleet/1/block-visitor"):
+    """A Visitor with a label that the visitors of one address block share. Since version 1.5."""
+
+    block: Annotated[bytes, Meta(min_length=8, max_length=8)]
+
+
 class PeerChecks(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """How many checks a peer has passed (k of the credibility rule)."""
 
@@ -494,6 +500,7 @@ SignedBody = (
     | JobsRecord
     | Description
     | Visitor
+    | BlockVisitor
 )
 
 

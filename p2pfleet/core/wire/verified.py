@@ -16,6 +16,7 @@ from p2pfleet.core.model.ids import Digest, FrameHash, JobId, PeerId
 from p2pfleet.core.wire.messages import (
     Acceptance,
     Admission,
+    BlockVisitor,
     Closure,
     Description,
     Frame,
@@ -67,7 +68,7 @@ class VerifiedVisitor(msgspec.Struct, frozen=True, tag="visitor"):
     """A statement that its visitor's key signed."""
 
     sealed: Sealed
-    visitor: Visitor
+    visitor: Visitor | BlockVisitor
 
 
 class VerifiedDescription(msgspec.Struct, frozen=True, tag="description"):

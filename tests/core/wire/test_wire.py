@@ -72,6 +72,7 @@ SAMPLES: tuple[Any, ...] = (
     RECORD,
     REQUIREMENT,
     ms.Visitor(NETWORK, bytes(32), ALICE, BOB),
+    ms.BlockVisitor(NETWORK, bytes(32), ALICE, BOB, bytes(8)),
     ms.Description(NETWORK, ALICE, 5, 7, "a", "b", "c", (BOB,), ("/d",), "http://e", 1, 2),
     FRAME,
     MEMBER,
@@ -254,7 +255,7 @@ def test_an_unknown_tag_is_refused() -> None:
 
 def test_a_body_of_one_type_is_not_taken_for_another() -> None:
     bodies = [value for value in SAMPLES if isinstance(value, ms._Body)]
-    assert len(bodies) == 14
+    assert len(bodies) == 15
     for body in bodies:
         for other in bodies:
             if other is not body:

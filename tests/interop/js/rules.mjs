@@ -288,6 +288,7 @@ const BODIES = {
   'p2pfleet/1/requirement': other('requirement'),
   'p2pfleet/1/description': other('description'),
   'p2pfleet/1/visitor': other('visitor'),
+  'p2pfleet/1/block-visitor': other('visitor'),
   'p2pfleet/1/frame': other('frame'),
   'p2pfleet/1/snapshot': other('snapshot'),
   'p2pfleet/1/receipt': other('receipt'),

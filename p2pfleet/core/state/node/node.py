@@ -405,6 +405,7 @@ _HANDLERS: dict[type, Callable[[Node, Any, Millis], list[Effect]]] = {
     ev.CommitmentsMade: units.on_commitments_made,
     ev.Compared: units.on_compared,
     ev.ItemsChecked: units.on_items_checked,
+    ev.BlocksRestored: visitors.on_blocks_restored,
     ev.VisitorReady: visitors.on_ready,
     ev.VisitorGone: visitors.on_gone,
     ev.TabsAdmitted: visitors.on_admitted,

@@ -12,6 +12,7 @@ from p2pfleet.core.model.permission import FREE, Permission
 from p2pfleet.core.state.job.job import Ended, Job
 from p2pfleet.core.state.job.outbox import SendPacer
 from p2pfleet.core.state.job.visitors import Visit
+from p2pfleet.core.state.node.blocks import VisitorBlocks
 from p2pfleet.core.state.node.claim_quota import ClaimQuota
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.directory import Directory
@@ -51,6 +52,7 @@ class NodeState(msgspec.Struct):
         bans: The keys that its user has banned from its jobs; ``None`` if it never banned any.
         hindered: Why the disk takes no outputs; empty if it does.
         visits: The visitors whose tabs are ready, if this node is a gateway.
+        blocks: What it remembers of their address blocks.
         cursor: Picks the next peer for the periodic summary.
     """
 
@@ -81,6 +83,7 @@ class NodeState(msgspec.Struct):
     bans: BansChanged | None = None
     proofs: dict[PeerId, Proof] = {}
     visits: dict[PeerId, Visit] = {}
+    blocks: VisitorBlocks = msgspec.field(default_factory=VisitorBlocks)
     executed: int = 0
     incarnation: int = 0
     software: str = ""

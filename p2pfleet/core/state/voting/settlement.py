@@ -103,6 +103,7 @@ class Settlement(msgspec.Struct):
     - ``excluded``: the peers that do not count; ``False`` for one that is only banned.
     - ``drafts``: by unit and author. ``drafting``: whether the unit table needs them.
     - ``gateways``: by visitor, the node that signs for it and has its outputs.
+    - ``blocks``: by visitor, that node's key and its label for the visitor's address block.
     """
 
     job: JobId
@@ -149,6 +150,7 @@ class Settlement(msgspec.Struct):
     drafting: bool = False
     drafts: dict[int, dict[PeerId, bytes]] = {}
     gateways: dict[PeerId, PeerId] = {}
+    blocks: dict[PeerId, bytes] = {}
 
     @classmethod
     def create(cls, job: JobId, manifest: Manifest, since: Millis, judge: bool) -> Settlement:
@@ -215,6 +217,18 @@ class Settlement(msgspec.Struct):
     def nodes_of(self, peers: Iterable[PeerId]) -> list[PeerId]:
         """Return these voters with each visitor replaced by its gateway, without repetitions."""
         return list(dict.fromkeys([self.gateways.get(peer, peer) for peer in peers]))
+
+    def rests_on_one_block(self, number: int) -> bool:
+        """Whether a unit's votes would not certify it if each address block had only one."""
+        unit, once = self.units[number], dict[bytes, int]()
+        if not self.blocks or unit.audit is not None:
+            return False
+        for peer, checks in zip(unit.voters_for, unit.votes_for, strict=True):
+            person = self.blocks.get(peer, peer)
+            once[person] = max(checks, once.get(person, 0))
+        return len(once) < len(unit.voters_for) and not rule.holds(
+            self.manifest.stop, list(once.values()), unit.votes_against, self.trusting
+        )
 
     def checks(self, peer: PeerId) -> int:
         """Return a peer's checks in the trust snapshot; 0 for a newcomer."""

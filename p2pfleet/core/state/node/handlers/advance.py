@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from p2pfleet.core.effects import Effect, Sign
+from p2pfleet.core.effects import Effect, SaveReputationUpdates, Sign
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.job import Confidence
+from p2pfleet.core.rules.reputation import PROVED
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node.bans import enforce_bans
 from p2pfleet.core.state.node.gateway import gateway_round
@@ -32,6 +33,8 @@ def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     around = node.round_context(job)
     if job.publisher is not None:
         effects = enforce_bans(node, job, now) + publisher_round(job, around, now)
+        if job.settlement.gateways:
+            _exclude_liars_elsewhere(node, job, effects)
         judge, kinds = job.publisher.judge, node.standing.updates[job.id]
         wall_ms = node.wall_ms(now)
         effects.extend(node.ledger.settled(job.settlement, judge, kinds, effects, now, wall_ms))
@@ -70,6 +73,15 @@ def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
             node.openings.end(publisher, job.id)
         return begun
     return volunteer_round(job, around, now)
+
+
+def _exclude_liars_elsewhere(node: NodeState, job: Job, effects: list[Effect]) -> None:
+    """Void the votes of a visitor that was proved wrong in the other own jobs too."""
+    saved = (each for each in effects if isinstance(each, SaveReputationUpdates))
+    for peer in [move.peer for each in saved for move in each.rows if move.kind in PROVED]:
+        for other in (each for each in node.jobs.values() if each is not job):
+            if other.publisher is not None and peer in other.settlement.gateways:
+                other.publisher.judge.conduct.barred.append(peer)
 
 
 def close(node: NodeState, job: Job, completed: bool, now: Millis) -> list[Effect]:
