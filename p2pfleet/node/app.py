@@ -44,6 +44,7 @@ from p2pfleet.core.wire.verified import VerifiedAdmission
 from p2pfleet.jobs.submit.fitting_bench import SpareBench
 from p2pfleet.jobs.submit.prepare import SubmitRequest, prepare, read_signature
 from p2pfleet.jobs.submit.submitter import SUBMITTED, Submitter
+from p2pfleet.node.ban_service import BanService
 from p2pfleet.node.disk_use import watch_records
 from p2pfleet.node.job_cleanup import FinishedJobs
 from p2pfleet.node.job_service import JobService
@@ -82,12 +83,13 @@ STOP_S = 1.5
 class RunningNode:
     """A node in this process, with the methods that its control socket offers."""
 
-    def __init__(self, node_service: NodeService) -> None:
+    def __init__(self, node_service: NodeService, bans: BanService) -> None:
         self.job_service = node_service.jobs
         self.machine = node_service.machine
         self.peer = node_service.driver.node.me
         self.addresses = node_service.network.addresses
-        self.methods = rpc_methods((node_service, self.job_service), self.job_service.find_job)
+        services = (node_service, self.job_service, bans)
+        self.methods = rpc_methods(services, self.job_service.find_job)
 
     async def call(self, method: str, /, **params: Any) -> Any:
         """Call a control method directly. Raises :class:`P2pfleetError`."""
@@ -438,7 +440,8 @@ async def _running(
             jobs=jobs,
             keeper=keeper,
         )
-        running = RunningNode(service)
+        bans = BanService(config.data_dir, driver, keeper.names, visitors.gate, clock)
+        running = RunningNode(service, bans)
         try:
             if config.slots:
                 await nursery.start(watch_records, config.data_dir, packs, config.disk_mb * 2**20)
@@ -449,6 +452,7 @@ async def _running(
             nursery.start_soon(work_filter.run)
             nursery.start_soon(watch_offers, driver, clock)
             nursery.start_soon(watch_clock, driver.node, clock, driver.submit)
+            await bans.load()
             await _restore(driver, store, packs, clock, network.told, config, keeper)
             nursery.start_soon(keeper.run)
             nursery.start_soon(notices.run)

@@ -38,8 +38,8 @@ PROJECT_FILES: Final = (
     "identity.next", "published.json",
     "admission", "bans.json", "invitations.json", "machines.json", "names.json", "node.sqlite",
     "node.sqlite-shm", "node.sqlite-wal", "packs", "pin.json", "project.json", "recording",
-    "public-jobs", "share.json", "submitted", "turns.json", "work.json", "identity.key",
-    NETWORK_FILE,
+    "project-bans.json", "public-jobs", "share.json", "submitted", "turns.json", "work.json",
+    "identity.key", NETWORK_FILE,
 )  # fmt: skip
 """What belongs to a project and not to the machine, in the order in which it is moved."""
 

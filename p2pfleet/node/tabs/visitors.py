@@ -17,6 +17,7 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.puzzle import PREFIX, fits
 from p2pfleet.durable_file import os_errors_explained
+from p2pfleet.node.tabs.ban_gate import BanGate
 from p2pfleet.ports.sandbox import Sandbox
 from p2pfleet.ports.tabs import Tab, TabRefused
 from p2pfleet.runtime.crypto.visitor_keys import VisitorKey
@@ -58,6 +59,7 @@ class Visitors:
         self._places: Counter[bytes] = Counter()
         self._pruned_at = -math.inf
         self._serving = False
+        self.gate = BanGate(lambda: driver.visitor_keys)
 
     def view(self) -> dict[str, Any] | None:
         """Describe the gateway for JSON; ``None`` unless it serves visitors."""
@@ -93,13 +95,14 @@ class Visitors:
 
     async def serve(self, tab: Tab) -> None:
         """Let a tab compute under its key, until it closes or another tab presents its token."""
+        self.gate.check(tab.address)
         self._prune()
         session = self._sessions.get(tab.secret) or await self._new_session(tab)
         session.scope.cancel()
         session.scope, session.used_at = trio.CancelScope(), math.inf
         scope = session.scope
         try:
-            with scope:
+            with scope, self.gate.visit(session.key.peer, tab.address):
                 async with session.lock:
                     await self._offer(session.key, tab)
         finally:
