@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from p2pfleet.cli.project.bans import ban, bans, unban, volunteers
 from p2pfleet.cli.project.describe import new, show, update
 from p2pfleet.cli.project.page import export, serve
 from p2pfleet.cli.project.several import list_projects, share
@@ -21,3 +22,7 @@ project.add_command(list_projects)
 project.add_command(share)
 project.add_command(serve)
 project.add_command(export)
+project.add_command(volunteers)
+project.add_command(ban)
+project.add_command(unban)
+project.add_command(bans)

@@ -10,7 +10,7 @@ const ROWS_SHOWN = 100;
 // Names are chosen freely, so the end of the peer id always follows.
 const called = ({ peer, block, name }) => (block ? `the visitors from ${block}` : `${name} ${shortPeer(peer)}`.trim());
 const shown = ({ peer, block, name }) =>
-  block ? h("span.mono", block) : h("span", { title: peer }, name && [foreign(name), " "], h(`span.mono.peer${name ? ".id" : ""}`, shortPeer(peer)));
+  block ? ["Visitors from ", h("span.mono", block)] : h("span", { title: peer }, name && [foreign(name), " "], h(`span.mono.peer${name ? ".id" : ""}`, shortPeer(peer)));
 
 export function volunteersCard({ volunteers: { volunteers, blocks, bans }, node, folder_option: folder }) {
   const ban = async (who, label, reason = "") => {
@@ -41,7 +41,7 @@ export function volunteersCard({ volunteers: { volunteers, blocks, bans }, node,
   };
   const allowed = (one) => !one.banned;
   const connection = (one) => (one.connected ? badge("good", "Connected") : badge("idle", "Not connected"));
-  const banRow = (one) => [shown(one), clock(one.since_ms, Infinity), one.reason, button(one, true)];
+  const banRow = (one) => [shown(one), badge("bad", `Banned ${clock(one.since_ms, Infinity)}`), one.reason, button(one, true)];
   return wideCard(
     "Volunteers",
     note("A ban applies at once to this node's jobs. It does not stop somebody who comes back with a new key or from another network."),
@@ -54,7 +54,7 @@ export function volunteersCard({ volunteers: { volunteers, blocks, bans }, node,
     ),
     volunteers.length + blocks.length === 0 && note("No volunteer or visitor is known yet."),
     listed(["Volunteer", "State", ">Agreed", ">Wrong", ">"], volunteers.filter(allowed), row(connection), "volunteers"),
-    listed(["Visitors from", ">Tabs", ">Agreed", ">Wrong", ">"], blocks.filter(allowed), row((one) => number(one.tabs)), "volunteers"),
-    listed(["Banned", "Since", "Reason", ">"], bans, banRow, "bans"),
+    listed(["Address block", ">Tabs", ">Agreed", ">Wrong", ">"], blocks.filter(allowed), row((one) => number(one.tabs)), "volunteers"),
+    listed(["Ban", "State", "Reason", ">"], bans, banRow, "bans"),
   );
 }
