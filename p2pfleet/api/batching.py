@@ -1,6 +1,7 @@
 """Batch single units that are submitted in quick succession into one job.
 
 Otherwise every ``submit`` call would need its own manifest, signed, gossiped and stored by peers.
+A call of ``map`` that needs several jobs has them to itself, and they are audited as one series.
 """
 
 from __future__ import annotations
@@ -16,9 +17,10 @@ import trio
 
 from p2pfleet.api.background import InterruptibleFuture
 from p2pfleet.api.job import TrioJob
-from p2pfleet.api.pending import Outcome, PendingUnit
+from p2pfleet.api.pending import MapCall, Outcome, PendingUnit
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.results.error_bound import JobPart
+from p2pfleet.jobs.submit.request import Series
 
 log = logging.getLogger(__name__)
 
@@ -33,7 +35,7 @@ FAULTS_IN_A_ROW = 3
 CANCEL_S = 2.0
 BASIS_S = 10.0
 
-Publish = Callable[[Sequence[bytes]], Awaitable[TrioJob]]
+Publish = Callable[[Sequence[bytes], Series | None], Awaitable[TrioJob]]
 
 
 class SubmitBatcher:
@@ -86,17 +88,21 @@ class SubmitBatcher:
 
     async def run(self) -> None:
         """Publish the queued units until cancelled, then cancel those that are left."""
+        taken: list[PendingUnit] = []
         try:
             async with trio.open_nursery() as nursery:
                 while True:
                     await self._filled.wait()
                     self._filled = trio.Event()
                     await self._gather()
-                    await self._begin(self._take(), nursery)
+                    taken = self._take()
+                    for call, batch in _by_series(taken).items():
+                        await self._begin(batch, call, nursery)
+                    taken = []
                     if self._pending:
                         self._filled.set()
         finally:
-            for unit in self._take(math.inf):
+            for unit in (*taken, *self._take(math.inf)):
                 unit.cancel()
             await self._forget(None)
 
@@ -126,29 +132,29 @@ class SubmitBatcher:
             found, self._pending = self._pending[:taken], self._pending[taken:]
         return found
 
-    async def _begin(self, batch: list[PendingUnit], nursery: trio.Nursery) -> None:
-        """Publish ``batch`` as a job, which tries its first unit locally.
+    async def _begin(
+        self, batch: list[PendingUnit], call: MapCall | None, nursery: trio.Nursery
+    ) -> None:
+        """Publish ``batch`` as a job in the series of ``call``. It tries its first unit locally.
 
         If that fails, only this unit fails, unless ``FAULTS_IN_A_ROW`` do so in a row.
         """
         faults = 0
-        try:
-            while batch := [unit for unit in batch if not unit.cancelled]:
-                try:
-                    job = await self._publish([unit.bundle for unit in batch])
-                except Exception as fault:
-                    error = _as_error(fault)
-                    faults += 1
-                    failed = batch if faults >= FAULTS_IN_A_ROW else batch[:1]
-                    batch = batch[len(failed) :]
-                    await _resolve([(unit, error) for unit in failed])
-                    continue
-                nursery.start_soon(self._deliver, job, dict(enumerate(batch)))
-                return
-        except trio.Cancelled:
-            for unit in batch:
-                unit.cancel()
-            raise
+        while batch := [unit for unit in batch if not unit.cancelled]:
+            try:
+                series = None if call is None else call.series()
+                job = await self._publish([unit.bundle for unit in batch], series)
+            except Exception as fault:
+                error = _as_error(fault)
+                faults += 1
+                failed = batch if faults >= FAULTS_IN_A_ROW else batch[:1]
+                batch = batch[len(failed) :]
+                await _resolve([(unit, error) for unit in failed])
+                continue
+            if call is not None:
+                call.last, call.published = (job.id, call.published), call.published + len(batch)
+            nursery.start_soon(self._deliver, job, dict(enumerate(batch)))
+            return
 
     async def _deliver(self, job: TrioJob, undecided: dict[int, PendingUnit]) -> None:
         """Hand out the answers as they become final. The job ends when nobody waits any more."""
@@ -166,13 +172,11 @@ class SubmitBatcher:
 
         for unit in undecided.values():
             unit.bundle, unit.on_cancel = b"", cancelled
-        calls = {
-            id(unit.parts): unit.parts for unit in undecided.values() if unit.parts is not None
-        }
+        calls = {unit.call for unit in undecided.values() if unit.call is not None}
         parts = {call: InterruptibleFuture[JobPart]() for call in calls}
         for call, part in parts.items():
-            calls[call].append(part)
-        delivered: Counter[tuple[int, str]] = Counter()
+            call.parts.append(part)
+        delivered: Counter[tuple[MapCall | None, str]] = Counter()
         look()  # some may have been cancelled while the job was being published
         try:
             with waiting:
@@ -181,7 +185,7 @@ class SubmitBatcher:
                     outcomes = [(undecided[index], result) for index, result in new.items()]
                     await _resolve(outcomes)
                     delivered.update(
-                        (id(unit.parts), one.state) for unit, one in outcomes if not unit.cancelled
+                        (unit.call, one.state) for unit, one in outcomes if not unit.cancelled
                     )
                     for index in new:
                         del undecided[index]
@@ -218,6 +222,16 @@ class SubmitBatcher:
         if last is not None:
             with trio.move_on_after(CANCEL_S, shield=True), suppress(P2pfleetError):
                 await last.remove()
+
+
+def _by_series(units: list[PendingUnit]) -> dict[MapCall | None, list[PendingUnit]]:
+    """Set apart the units of each call that has more. The others, under ``None``, share a job."""
+    counts = Counter(unit.call for unit in units)
+    series = {call for call, n in counts.items() if call and not (call.counted and call.items == n)}
+    groups: dict[MapCall | None, list[PendingUnit]] = {}
+    for unit in units:
+        groups.setdefault(unit.call if unit.call in series else None, []).append(unit)
+    return groups
 
 
 def _as_error(error: Exception) -> P2pfleetError:

@@ -34,7 +34,7 @@ from p2pfleet.api.files import Arrays, Model, named
 from p2pfleet.api.fit import TrainStep, Volunteers, step_of
 from p2pfleet.api.job import JobWarning, Progress, TrioJob, UnitResult
 from p2pfleet.api.local import local_client
-from p2pfleet.api.pending import MapFutures, Parts, PendingUnit
+from p2pfleet.api.pending import MapCall, MapFutures, PendingUnit
 from p2pfleet.api.tasks import Classification, Status, TaskRows, TaskSource
 from p2pfleet.api.terms import Terms
 from p2pfleet.api.trio_client import Items, Job, KnownModel, TrioClient, open_client
@@ -210,7 +210,8 @@ class Client:
 
         Returns:
             An iterator of futures like those of ``submit``, in input order. Its method
-            ``error_bound`` tells how many of the results can be wrong.
+            ``error_bound`` tells how many of the results can be wrong. The whole call has the
+            audits of one job of its size; an iterator without a length gets up to three times more.
 
         Raises:
             P2pfleetError: The model, the terms or a batch is invalid.
@@ -220,7 +221,7 @@ class Client:
             known = client._know(model)
         rest = enumerate(batches)
         ahead: deque[PendingUnit] = deque()
-        parts: Parts = []
+        call = MapCall(len(batches), counted=True) if isinstance(batches, Sized) else MapCall()
         owed = client._owed
         # An iterator may be endless, so it is read further ahead only as results are consumed.
         window, most = AHEAD_MAX if isinstance(batches, Sized) else AHEAD, AHEAD_MAX
@@ -231,9 +232,10 @@ class Client:
             largest = 0
             with known.batcher.held():
                 for number, batch in rest:
+                    call.items = max(call.items, number + 1)
                     try:
                         bundle = known.bundle(named(batch, signature))
-                        ahead.append(client._enqueue(known, bundle, parts))
+                        ahead.append(client._enqueue(known, bundle, call))
                     except P2pfleetError as error:
                         for unit in ahead:  # their futures will never be handed out
                             unit.cancel()
@@ -246,6 +248,7 @@ class Client:
                         most = max(AHEAD, min(most, AHEAD_BYTES // size))
                     if len(ahead) >= min(window, most):
                         return
+                call.counted = True
 
         def futures() -> Generator[Future[dict[str, Array]], None, None]:
             nonlocal window
@@ -257,8 +260,8 @@ class Client:
                     fill()
 
         def bound() -> ErrorBound:
-            wait_for_all([unit.future() for unit in list(owed) if unit.parts is parts])
-            return error_bound_of([part.result() for part in parts])
+            wait_for_all([unit.future() for unit in list(owed) if unit.call is call])
+            return error_bound_of([part.result() for part in call.parts], "item")
 
         fill()
         return MapFutures(futures(), bound)
@@ -268,9 +271,11 @@ class Client:
         known = client.known(model, self._terms)
         return known or self._background.call(client.know, model, self._terms)
 
-    def _enqueue(self, known: KnownModel, bundle: bytes, parts: Parts | None = None) -> PendingUnit:
+    def _enqueue(
+        self, known: KnownModel, bundle: bytes, call: MapCall | None = None
+    ) -> PendingUnit:
         self._background.start()  # which says so if the client is closed
-        unit = PendingUnit(bundle, self._answered, parts)
+        unit = PendingUnit(bundle, self._answered, call)
         self._owed.add(unit)
         known.batcher.put(unit)
         return unit

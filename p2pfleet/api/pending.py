@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Generator
 from concurrent.futures import CancelledError, Future
+from dataclasses import dataclass, field
 from typing import Any
 
 from p2pfleet.adapters.inputs import Array
@@ -17,13 +18,37 @@ from p2pfleet.api.errors import fresh
 from p2pfleet.api.job import UnitResult
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.results.error_bound import ErrorBound, JobPart
+from p2pfleet.jobs.submit.request import Series
 
 Outputs = dict[str, Array]
 Outcome = UnitResult | P2pfleetError | CancelledError
-Parts = list[Future[JobPart]]
-"""One call's results in each job that has units of it; known when the job's delivery ends."""
 
 _lock = threading.Lock()
+
+
+@dataclass(eq=False)
+class MapCall:
+    """The jobs of one call of ``map``.
+
+    Attributes:
+        items: How many items it has; for an iterator, how many have been read.
+        counted: Whether ``items`` is final.
+        published: How many of them are in jobs.
+        last: The last of those jobs, and how many items came before it.
+        parts: Its results in each job; known when the job's delivery ends.
+    """
+
+    items: int = 0
+    counted: bool = False
+    published: int = 0
+    last: tuple[str, int] | None = None
+    parts: list[Future[JobPart]] = field(default_factory=list)
+
+    def series(self) -> Series:
+        """Return the place of its next job."""
+        if self.last is None:
+            return Series(self.items)
+        return Series(self.items, self.last[0], (self.last[1], self.published))
 
 
 class PendingUnit:
@@ -32,17 +57,17 @@ class PendingUnit:
     Attributes:
         bundle: Its input, until its job is published.
         on_cancel: Called when the caller cancels its future before it has an outcome.
-        parts: Shared by the units of a call that offers an error bound.
+        call: The call of ``map`` that it belongs to, if any.
     """
 
-    __slots__ = ("_future", "_on_done", "_outcome", "bundle", "on_cancel", "parts")
+    __slots__ = ("_future", "_on_done", "_outcome", "bundle", "call", "on_cancel")
 
     def __init__(
-        self, bundle: bytes, on_done: Callable[[PendingUnit], None], parts: Parts | None = None
+        self, bundle: bytes, on_done: Callable[[PendingUnit], None], call: MapCall | None = None
     ) -> None:
         """``on_done`` is called once, in any thread, when it is resolved or cancelled."""
         self.bundle = bundle
-        self.parts = parts
+        self.call = call
         self.on_cancel: Callable[[], None] | None = None
         self._on_done = on_done
         self._future: Future[Outputs] | None = None
@@ -130,8 +155,9 @@ class MapFutures(Generator[Future[Outputs], None, None]):
     def error_bound(self) -> ErrorBound:
         """Wait for the batches that were submitted so far, and bound the share of wrong results.
 
-        Call it after the iteration to cover all batches; the client may be closed by then. Do not
-        call it from a future's callback.
+        Call it after the iteration to cover all batches; the client may be closed by then. The
+        audits are planned for all of them, so a part gets a wider bound, also with ``max_wrong``.
+        Do not call it from a future's callback.
 
         Returns:
             One bound for these results, even if they come from several jobs, or share a job with

@@ -7,6 +7,7 @@ import os
 import shutil
 import sys
 import time
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import ExitStack, aclosing, closing, suppress
 from dataclasses import dataclass, replace
@@ -131,6 +132,7 @@ class TaskRows:
         self._index = Path(shutil.copy(index, self._scratch.enter_context(files.folder())))
         self._states: dict[int, str] = {}  # by item
         self._reasons: dict[int, str] = {}
+        self._rows = Counter[int]()
         self._errors: list[str | None] = []  # by row
         self._inputs: dict[str, list[Any]] = {}
         self._values: list[tuple[list[int], Any]] = []
@@ -175,7 +177,11 @@ class TaskRows:
     async def error_bound(self, job: TrioJob) -> ErrorBound:
         """Return the bound for the items whose results ``collect`` took from ``job``."""
         settled = sum(state == "settled" for state in self._states.values())
-        return error_bound_of([JobPart(await job._basis(), settled, len(self._states) - settled)])
+        rows = Counter[bool]()
+        for item, state in self._states.items():
+            rows[state == "settled"] += self._rows[item]
+        counts = settled, len(self._states) - settled, (rows[True], rows[False])
+        return error_bound_of([JobPart(await job._basis(), *counts)])
 
     def _take(self, results: Sequence[UnitResult], spools: OutputSpools) -> None:
         for result in results:
@@ -210,6 +216,7 @@ class TaskRows:
         for rows in join.batches():
             assert rows.numbers[0] == len(self._errors), "every item is in the row index"
             self._errors += rows.errors
+            self._rows.update(rows.items.tolist())
             answered = rows.numbers[join.done[rows.items]]
             self._values.append((answered.tolist(), rows.values))
             for row in () if raw.whole else answered[~np.isfinite(rows.values).all(axis=1)]:

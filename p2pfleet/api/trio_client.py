@@ -38,6 +38,7 @@ from p2pfleet.jobs.convert import Converter, find_model
 from p2pfleet.jobs.results.error_bound import ErrorBound
 from p2pfleet.jobs.submit.keywords import check_complete, merged, request_from, with_files
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
+from p2pfleet.jobs.submit.request import Series
 from p2pfleet.jobs.tasks import Task, prepare_task
 from p2pfleet.jobs.tasks.classify import Classify
 from p2pfleet.jobs.tasks.embed import Embed
@@ -183,10 +184,12 @@ class TrioClient:
             if known is None:
                 signature = await self._signature(path, terms)
 
-                async def publish(bundles: Sequence[bytes]) -> TrioJob:
+                async def publish(bundles: Sequence[bytes], series: Series | None) -> TrioJob:
                     # Whoever cancels a future must not end a job that others wait for.
                     own = {**terms, "resume": False}
-                    job = self._job(await self._ask_units("submit", path, bundles, own, None))
+                    job = self._job(
+                        await self._ask_units("submit", path, bundles, own, None, series)
+                    )
                     for text in job.warnings:
                         warnings.warn(text, JobWarning, stacklevel=2)
                     return job
@@ -464,13 +467,16 @@ class TrioClient:
         bundles: Iterable[bytes],
         terms: Mapping[str, Any],
         name: str | None,
+        series: Series | None = None,
     ) -> dict[str, Any]:
         embedded = isinstance(self._link, EmbeddedLink)
         in_memory = bundles if embedded and isinstance(bundles, list) else []
         file = await trio.to_thread.run_sync(self._files.units, () if in_memory else bundles)
         try:
             with lent(file, in_memory) if in_memory else nullcontext():
-                return await self._ask_files(method, model, [file], terms, name)
+                return await self._ask_files(
+                    method, model, [file], terms, name, more={"series": series}
+                )
         finally:
             self._files.remove(file.parent)
 

@@ -13,6 +13,7 @@ from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import Cid, Digest, JobId, PeerId
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.model.record import Record
+from p2pfleet.core.model.rows import NO_ROWS, RowLayout
 from p2pfleet.core.wire.messages import Manifest, Message, RevealItem, Sealed, SignedBody
 
 
@@ -507,6 +508,8 @@ class CheckItems(_Effect, frozen=True, tag="CheckItems"):
     check with ``failures`` is a *screening*: it first executes every item that is marked as failed
     or has an unexpected shape, and in a job with audits it brings the unit's input here from
     ``sources``. The runtime answers with ItemsChecked.
+
+    If the unit's ``layout`` counts rows, ``items`` are positions among its rows.
     """
 
     job: JobId
@@ -515,6 +518,7 @@ class CheckItems(_Effect, frozen=True, tag="CheckItems"):
     items: tuple[int, ...]
     failures: bool
     sources: tuple[PeerId, ...] = ()
+    layout: RowLayout = NO_ROWS
 
 
 class AskKeys(_Effect, frozen=True, tag="AskKeys"):

@@ -11,6 +11,7 @@ from p2pfleet.core.model.ids import Digest, JobId, PeerId
 from p2pfleet.core.model.job import PLAIN, BlobRef, Limits, RunOptions
 from p2pfleet.core.model.lies import Lies
 from p2pfleet.core.model.permission import Permission
+from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.wire.messages import (
     AuthorPosition,
     Entrusted,
@@ -487,6 +488,22 @@ class BoundRequested(_Event, frozen=True, tag="BoundRequested"):
     job: JobId
 
 
+class RowsKnown(_Event, frozen=True, tag="RowsKnown"):
+    """Where the rows are in an own job, whose units have ``batch`` items (0: no batches)."""
+
+    job: JobId
+    layout: RowLayout
+    batch: int
+
+
+class SeriesContinued(_Event, frozen=True, tag="SeriesContinued"):
+    """An own job is sampled after the job ``follows``, at its rate, halved if it ``relaxes``."""
+
+    job: JobId
+    follows: JobId
+    relaxes: bool
+
+
 class RingersKnown(_Event, frozen=True, tag="RingersKnown"):
     """An own job's ringers, and the secret that hides them in the manifest's hash."""
 
@@ -620,9 +637,9 @@ class Compared(_Event, frozen=True, tag="Compared"):
 class ItemsChecked(_Event, frozen=True, tag="ItemsChecked"):
     """The answer to CheckItems; ``failed`` are the items marked as failed, if the output was read.
 
-    ``verdict``: same, near, incomplete or different as in :class:`Compared` (different also if the
-    output is malformed), unable (the items cannot be executed here), unavailable (the input cannot
-    be had), or lost (the output is no longer here).
+    ``verdict``: same, near, incomplete or different as in :class:`Compared`, malformed (the model
+    cannot have written the output), unable (the items cannot be executed here), unavailable (the
+    input cannot be had), or lost (the output is no longer here).
     """
 
     job: JobId
@@ -781,6 +798,8 @@ Event = (
     | ProofReceived
     | RingersKnown
     | BoundRequested
+    | RowsKnown
+    | SeriesContinued
     | CancelRequested
     | RemovalRequested
     | InputsKnown

@@ -132,7 +132,7 @@ class JobService:
         lacking = shortfall(draft.manifest, network, draft.options.weights_bytes)
         ratchet = request.max_wrong is not None
         return {
-            **estimate(draft.manifest, draft.first, network, draft.options, ratchet),
+            **estimate(draft.manifest, draft.first, network, draft.options, ratchet, draft.layout),
             **told,
             "offers": lacking["offers"],
             "warnings": told["warnings"] + lacking["warnings"],

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from msgspec.structs import asdict
+
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.job import FixedQuorum, StopRule
 from p2pfleet.core.rules import error_bound
@@ -29,11 +31,18 @@ def basis_view(
         sample covers; ``block``, how many results share one audit at the job's lowest rate;
         ``wrong_share_max``, a bound on the share of wrong settled results that holds with
         ``confidence`` whatever the volunteers do (``None`` if the sample is too small to give
-        one); ``token_gap``; and ``sentence``, the same for people.
+        one); ``token_gap``; ``rows``; and ``sentence``, the same for people.
+
+        ``rows`` has the counts in rows, if the tally has them for exactly these results. The block,
+        the bound and the sentence then refer to rows.
     """
+    rows = tally.rows if tally.rows is not None and tally.rows.items == settled else None
+    counted, results = (tally, settled) if rows is None else (tally.in_rows(), rows.settled)
     block = block_units(manifest.trust.audit_ppm) if manifest.trust.audit_ppm else 1
-    block = min(block, items or manifest.units)
-    share = error_bound.wrong_share_max(tally, block, settled)
+    block = min(block, (items or manifest.units) if rows is None else rows.total)
+    share = error_bound.wrong_share_max(counted, block, results)
+    unchecked = error_bound.unaudited(counted, results)
+    noun = "unit" if rows is None else "row"
     return {
         "settled": settled,
         "executed": tally.executed,
@@ -43,6 +52,7 @@ def basis_view(
         "findings": tally.findings,
         "skipped": tally.skipped,
         "ratchet": tally.ratchet,
+        "level": tally.level,
         "one_gateway": tally.one_gateway,
         "covered": tally.covered,
         "unaudited": error_bound.unaudited(tally, settled),
@@ -50,26 +60,32 @@ def basis_view(
         "wrong_share_max": share,
         "confidence": None if share is None else CONFIDENCE,
         "token_gap": token_gap,
-        "sentence": _sentence(manifest.stop, tally, settled, share, token_gap),
+        "rows": None if rows is None else {**asdict(rows), "unaudited": unchecked},
+        "sentence": _sentence(manifest.stop, counted, results, share, token_gap, noun),
     }
 
 
 def _sentence(
-    stop: StopRule, tally: AuditTally, settled: int, share: float | None, token_gap: float
+    stop: StopRule,
+    tally: AuditTally,
+    settled: int,
+    share: float | None,
+    token_gap: float,
+    noun: str,
 ) -> str:
     if not settled:
         return "no result is settled yet"
     if share is None and not (tally.executed or tally.wrong or tally.skipped or tally.near):
         return f"no audit is recorded: the results rest on {_votes(stop)}"
-    text = f"{tally.executed:,} of {settled:,} units re-executed here{findings_text(tally)}"
+    text = f"{tally.executed:,} of {settled:,} {noun}s re-executed here{findings_text(tally)}"
     if share == 0:
         text += ": every result is the publisher's own or was checked against it"
     elif share is None or share >= 1:
         rest = "the others" if tally.executed else "the results"
         text += f": too few to bound the error, so {rest} rest on {_votes(stop)}"
     else:
-        text += f": {bound_text(share, error_bound.unaudited(tally, settled))}"
-    return text + caveats_text(tally, token_gap)
+        text += f": {bound_text(share, error_bound.unaudited(tally, settled), noun)}"
+    return text + caveats_text(tally, token_gap, noun)
 
 
 def findings_text(tally: AuditTally) -> str:
@@ -88,20 +104,20 @@ def findings_text(tally: AuditTally) -> str:
     return text
 
 
-def bound_text(share: float, unchecked: int) -> str:
-    """State a bound between 0 and 1, which includes ``unchecked`` units."""
+def bound_text(share: float, unchecked: int, noun: str) -> str:
+    """State a bound between 0 and 1, which includes ``unchecked`` results, each a ``noun``."""
     text = f"under {100 * share:g} % are wrong, with {100 * CONFIDENCE:g} % confidence"
     if unchecked:
-        text += f"; that counts {unchecked:,} unchecked unit{'s' * (unchecked > 1)} as wrong"
+        text += f"; that counts {unchecked:,} unchecked {noun}{'s' * (unchecked > 1)} as wrong"
     return text
 
 
-def caveats_text(tally: AuditTally, token_gap: float) -> str:
+def caveats_text(tally: AuditTally, token_gap: float, noun: str) -> str:
     """Say what limits the votes and the audits. Each clause begins with a semicolon."""
     text = ""
     if tally.one_gateway:
         text += (
-            f"; for {tally.one_gateway:,} unit{'s' * (tally.one_gateway > 1)} the whole quorum "
+            f"; for {tally.one_gateway:,} {noun}{'s' * (tally.one_gateway > 1)} the whole quorum "
             "came through one gateway for browser tabs"
         )
     if tally.near:

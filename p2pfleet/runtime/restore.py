@@ -20,6 +20,7 @@ from p2pfleet.core.effects import UnitRow
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.ids import Digest, JobId, PeerId
 from p2pfleet.core.model.network import NetworkFile
+from p2pfleet.core.model.rows import NO_ROWS, StoredLayout
 from p2pfleet.core.rules.admission import ringers_hash
 from p2pfleet.core.rules.closed import acceptance_order
 from p2pfleet.core.state.peers.roster import Roster
@@ -77,6 +78,10 @@ async def restore(
             await submit(job)
             if job.state == "active":
                 jobs[stored.job] = job
+            if job.state == "active" and job.own:
+                note = notes / f"{stored.job.hex()}.json"
+                for event in await trio.to_thread.run_sync(_rows, note, stored.job):
+                    await submit(event)
     frames = [frame for of, frame in await trio.to_thread.run_sync(store.frames) if of in jobs]
     for start in range(0, len(frames), FRAMES_AT_ONCE):
         chunk = frames[start : start + FRAMES_AT_ONCE]
@@ -187,6 +192,22 @@ def _job(store: Store, stored: StoredJob) -> ev.JobRestored | None:
         keys_given=tuple(store.keys_given(stored.job)) if due or delegation else (),
         delegation=None if delegation is None else delegation.box,
     )
+
+
+class _RowsNote(msgspec.Struct):
+    """The part of a publisher's note on a job that says where its rows are."""
+
+    layout: StoredLayout
+
+
+def _rows(note: Path, job: JobId) -> list[ev.RowsKnown]:
+    """Read a job's layout from its note. Without one, the job's bound counts units."""
+    try:
+        stored = msgspec.json.decode(note.read_bytes(), type=_RowsNote).layout
+    except (OSError, msgspec.MsgspecError):
+        return []
+    layout = stored.layout()
+    return [] if layout == NO_ROWS else [ev.RowsKnown(job, layout, stored.batch)]
 
 
 class _RingerNote(msgspec.Struct):

@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from p2pfleet.core.model.audit import RowTally
 from p2pfleet.core.model.ids import JobId, Millis, PeerId, peer_text
 from p2pfleet.core.model.job import PRIORITIES, Effort, FixedQuorum, StopRule
 from p2pfleet.core.model.labels import Labels
@@ -51,8 +52,11 @@ def job_view(node: Node, job: Job, now: Millis, custody: dict[str, Any]) -> dict
         reason += f"; browser tabs that have taken part: {len(job.settlement.gateways):,}"
     if waiting is not None and not_for_tabs:
         reason += f"; browser tabs skip the job, because {not_for_tabs}"
+    ended = job.ended("active", None, now)
+    waiting_rows = 0 if job.publisher is None else job.publisher.judge.rows_waiting()
     return {
-        **ended_view(job.ended("active", None, now)),
+        **ended_view(ended),
+        "rows": _rows_view(ended.audits.rows, waiting_rows),
         "running": job.settlement.running(now),
         "auditing": _auditing(job),
         "reason": job.reason or _stranded_reason(job) or reason,
@@ -110,6 +114,8 @@ def ended_view(job: Ended) -> dict[str, Any]:
     # An own job that was recalled into a new data folder can end before its votes have arrived.
     counted = job.own and (seen == units or not completed)
     decided = seen - job.counts.get("contested", 0)
+    rows = job.audits.rows
+    items = settled if rows is None else max(settled, rows.items)  # more than units, in batches
     return {
         "id": job.id.hex(),
         "name": job.manifest.name,
@@ -136,11 +142,19 @@ def ended_view(job: Ended) -> dict[str, Any]:
         "reason": job.reason,
         "waiting": None,
         "failures": [{"unit": unit, "reason": reason} for unit, reason in job.failures],
-        "basis": basis_view(job.manifest, job.audits, settled) if job.own else None,
+        "basis": basis_view(job.manifest, job.audits, items) if job.own else None,
+        "rows": _rows_view(rows, 0),
         "custody": None,
         "key_delegate": None,
         "energy": None,
     }
+
+
+def _rows_view(rows: RowTally | None, waiting: int) -> dict[str, int] | None:
+    """Count the rows of an own task or table. ``waiting`` have a result that is not final yet."""
+    if rows is None:
+        return None
+    return {"total": rows.total, "computed": rows.settled + waiting, "settled": rows.settled}
 
 
 def spent_view(told: Sequence[tuple[int, bool]], earned: int) -> dict[str, Any]:
@@ -202,7 +216,8 @@ def _auditing(job: Job) -> bool:
     if job.publisher is None:
         return False
     judge = job.publisher.judge
-    return bool(judge.settling.drawn) or (judge.busy and not judge.stalls.stranded)
+    sampling = judge.settling.drawn or (judge.settling.follows and judge.settling.listed)
+    return bool(sampling) or (judge.busy and not judge.stalls.stranded)
 
 
 def _stranded_reason(job: Job) -> str:

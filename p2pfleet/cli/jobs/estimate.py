@@ -45,7 +45,8 @@ def estimate_lines(found: dict[str, Any]) -> list[str]:
     }  # fmt: skip
     reasons = found["rests_on"]
     return [
-        f"{'units':<11}{found['units']}",
+        f"{'units':<11}{found['units']}"
+        + (f", with {found['rows']:,} rows" if found["rows"] else ""),
         *(
             f"{name:<11}{f'about {text}' if text else 'unknown'}  ({reasons[key]})"
             for key, (name, text) in rows.items()

@@ -5,6 +5,23 @@ from __future__ import annotations
 import msgspec
 
 
+class RowTally(msgspec.Struct, frozen=True, array_like=True):
+    """The counts of :class:`AuditTally` in the user's rows, for a task or a table.
+
+    Attributes:
+        total: The job's rows.
+        items: The settled items whose rows are counted here.
+        settled: Their rows.
+    """
+
+    total: int
+    items: int = 0
+    settled: int = 0
+    executed: int = 0
+    covered: int = 0
+    one_gateway: int = 0
+
+
 class AuditTally(msgspec.Struct, frozen=True, array_like=True):
     """What the publisher executed itself, and what it found.
 
@@ -18,11 +35,12 @@ class AuditTally(msgspec.Struct, frozen=True, array_like=True):
         findings: Those of ``wrong`` that the random sample found.
         covered: Units not executed here that were settled in a lot whose sample passed.
         level: How many times the sampling rate is doubled at present.
-        checked: Those of ``executed`` that were single items of a batch. The certificates of all
-            others have ``audit``.
+        checked: Those of ``executed`` that were single items of a batch, or whose rows were all
+            drawn. The certificates of all others have ``audit``.
         skipped: Drawn results that the publisher could not execute.
         ratchet: 1 if the job asked for a bound, so that a raised sampling rate never falls.
         one_gateway: Settled results whose whole quorum came through a single gateway.
+        rows: The same in rows, if the job counts them.
     """
 
     executed: int = 0
@@ -35,3 +53,20 @@ class AuditTally(msgspec.Struct, frozen=True, array_like=True):
     skipped: int = 0
     ratchet: int = 0
     one_gateway: int = 0
+    rows: RowTally | None = None
+
+    def in_rows(self) -> AuditTally:
+        """Return the tally whose results are rows."""
+        rows = self.rows
+        assert rows is not None
+        return msgspec.structs.replace(
+            self,
+            executed=rows.executed,
+            checked=rows.executed * (rows.settled > rows.items),
+            covered=rows.covered,
+            one_gateway=rows.one_gateway,
+        )
+
+
+COUNTS = tuple(name for name in AuditTally.__struct_fields__ if name != "rows")
+"""The fields of :class:`AuditTally` that are numbers."""

@@ -5,7 +5,7 @@ executed again. Blocks are settled together, in lots. A cheat who puts k wrong r
 with blocks of size B passes with probability at most (1 - 1/B)^k, so it expects to get at most
 B/e of them through: 1/(e n) of a lot of n blocks, whatever its number of keys.
 
-In a batched job, ``units`` are its items.
+Here ``units`` are what the user counts: rows in a task or a table, and otherwise items.
 """
 
 from __future__ import annotations
@@ -69,6 +69,16 @@ def lot_units(audit_ppm: int, units: int) -> int:
         return 1
     blocks = _ceil(units, block)
     return block * _ceil(blocks, max(2, blocks // LOT_BLOCKS))
+
+
+def relaxes(audit_ppm: int, first: int, last: int) -> bool:
+    """Whether a series lowers a raised rate between its items ``first`` and ``last``.
+
+    Its jobs have short lots, through which a cheat expects to get a whole block of results before a
+    finding. Lowering the rate once in two lots' length keeps that below 1 %.
+    """
+    period = 2 * LOT_BLOCKS * block_units(audit_ppm)
+    return first // period < last // period
 
 
 def optional_checks(units: int, batch: int = 0) -> int:

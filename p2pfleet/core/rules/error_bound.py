@@ -39,15 +39,19 @@ def wrong_share_max(tally: AuditTally, block: int, settled: int) -> float | None
         return 0.0
     if not tally.covered:
         return None
-    misses = tally.findings + tally.skipped
-    if tally.ratchet and not tally.skipped:
-        limit = min(math.ceil(RATCHET_BLOCKS * block), tally.covered)
-    else:
-        limit = unfound_limit(block, misses, risk_at(misses), tally.covered)
+    limit = escaped_limit(tally, block)
     if limit > tally.covered:
         return None
     wrong = limit + unaudited(tally, settled)
     return float(Context(2, ROUND_CEILING).divide(Decimal(wrong), Decimal(settled)))
+
+
+def escaped_limit(tally: AuditTally, block: int) -> int:
+    """Return how many covered results can be wrong; more than are covered if nothing limits it."""
+    if tally.ratchet and not tally.skipped:
+        return min(math.ceil(RATCHET_BLOCKS * block), tally.covered)
+    misses = tally.findings + tally.skipped
+    return unfound_limit(block, misses, risk_at(misses), tally.covered)
 
 
 def risk_at(misses: int) -> float:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Annotated, Any
 
+import msgspec
 from msgspec.structs import replace
 
 from p2pfleet.core.errors import Malformed
-from p2pfleet.core.model.audit import AuditTally
+from p2pfleet.core.model.audit import COUNTS, AuditTally, RowTally
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.jobs.results.batches import Batching
 from p2pfleet.runtime.basis import basis_view
@@ -21,8 +22,10 @@ _EVENTS_ALLOWED = 1_000
 def tally_of(basis: Mapping[str, Any] | None) -> AuditTally:
     """Return the counts that a ``basis_view`` was made from; an empty tally for ``None``."""
     counts = basis or {}
+    rows = counts.get("rows")
     return AuditTally(
-        **{name: counts[name] for name in AuditTally.__struct_fields__ if name in counts}
+        **{name: counts[name] for name in COUNTS if name in counts},
+        rows=rows and RowTally(**{name: rows[name] for name in RowTally.__struct_fields__}),
     )
 
 
@@ -35,6 +38,10 @@ def restated(
     the wrong results that the bound allows for, so it holds for the rest.
     """
     tally = tally_of(basis)
+    if not batching.size and (tally.rows is None or tally.rows.items != settled):
+        # Without the counts in rows, a verifier accepts only executions that certificates show.
+        executed, covered = tally.executed - tally.checked, tally.covered + tally.checked
+        tally = replace(tally, executed=executed, covered=covered, checked=0)
     covered = max(0, min(tally.covered, settled - tally.executed))
     token_gap = (basis or {}).get("token_gap", 0.0)
     return basis_view(manifest, replace(tally, covered=covered), settled, batching.items, token_gap)
@@ -59,10 +66,12 @@ def checked_basis(
     """
     if not isinstance(claimed, dict):
         raise Malformed("it is missing")
+    if claimed.get("rows") is not None:
+        _check_rows(claimed["rows"], settled, bool(manifest.trust.audit_ppm))
     tally = tally_of(claimed)
-    for name in AuditTally.__struct_fields__:
+    for name in COUNTS:
         count = getattr(tally, name)
-        most = max(batching.items, _EVENTS_ALLOWED * (name in _EVENTS))
+        most = max(batching.items, _EVENTS_ALLOWED * (name in (*_EVENTS, "level")))
         if type(count) is not int or not 0 <= count <= most:
             raise Malformed(f"{name!r} is not a number from 0 to {most}")
     token_gap = claimed.get("token_gap", 0.0)
@@ -71,7 +80,7 @@ def checked_basis(
     if claimed.get("settled") != settled:
         raise Malformed(f"it does not refer to the {settled} settled units")
     # The items that were drawn from a batch leave no entry in its certificate.
-    if tally.checked > (tally.executed if batching.size else 0):
+    if tally.checked > (tally.executed if batching.size or tally.rows else 0):
         raise Malformed(f"it cannot have checked {tally.checked} single items of batches")
     if tally.executed - tally.checked > audited:
         raise Malformed(
@@ -86,3 +95,16 @@ def checked_basis(
     if claimed.get("wrong_share_max") != basis["wrong_share_max"]:
         raise Malformed("its error bound does not follow from its counts")
     return basis
+
+
+def _check_rows(claimed: Any, settled: int, sampled: bool) -> None:
+    """Raise :class:`Malformed` unless the counts in rows fit each other and the settled items."""
+    try:
+        counts = msgspec.convert(claimed, dict[str, Annotated[int, msgspec.Meta(ge=0, lt=2**53)]])
+        rows = RowTally(**{name: counts[name] for name in RowTally.__struct_fields__})
+    except (msgspec.ValidationError, KeyError):
+        raise Malformed("'rows' is not a set of counts") from None
+    if rows.items != settled or not settled <= rows.settled <= rows.total:
+        raise Malformed(f"its rows are not those of the {settled} settled units")
+    if rows.executed + rows.covered > rows.settled or (rows.covered and not sampled):
+        raise Malformed(f"it covers more than the sample can of {rows.settled} settled rows")

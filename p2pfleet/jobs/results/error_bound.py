@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from decimal import ROUND_CEILING, Context, Decimal
+from itertools import accumulate
 from typing import Any, NamedTuple
 
-from p2pfleet.core.model.audit import AuditTally
-from p2pfleet.core.rules.error_bound import CONFIDENCE, risk_at, unfound_limit
+from msgspec.structs import asdict, replace
+
+from p2pfleet.core.model.audit import COUNTS, AuditTally
+from p2pfleet.core.rules.error_bound import CONFIDENCE, escaped_limit
 from p2pfleet.jobs.results.basis import tally_of
 from p2pfleet.runtime.basis import bound_text, caveats_text, findings_text
 
@@ -18,20 +20,21 @@ from p2pfleet.runtime.basis import bound_text, caveats_text, findings_text
 class ErrorBound:
     """How many of some results can be wrong, judging by the publisher's own audits.
 
-    It counts units: a batch of ``map``, a prompt of ``generate``, or a group of texts or pictures
-    of ``embed`` and ``classify``. Failed units are left out. ``str()`` gives the sentence.
+    A result is a row of a task or a table (a text, a picture, a prompt), or else a unit: an item of
+    ``map``, or a piece of a job's arrays. Failed ones are left out. ``str()`` gives the sentence.
 
     Attributes:
         wrong_share_max: The share of wrong results is at most this, from 0 to 1, whatever the
             volunteers do. ``None`` if the audits give no bound.
         confidence: The probability that the bound holds for all these results together: 0.95, or
             ``None`` without a bound.
-        units: Units with a result.
+        units: Units with a result. A unit of a task holds one row or several.
         unchecked: Those of them that no audit covers. The bound counts them as wrong.
         jobs: The number of jobs that computed them.
-        executed: Units of these jobs that the publisher executed again.
+        executed: Units of these jobs that the publisher executed again, whole.
         wrong: Results of these jobs that it found wrong and replaced.
         sentence: All this for people. Its wording may change.
+        rows: Rows with a result; ``None`` if the bound counts units.
     """
 
     wrong_share_max: float | None
@@ -42,100 +45,124 @@ class ErrorBound:
     executed: int
     wrong: int
     sentence: str
+    rows: int | None = None
 
     def __str__(self) -> str:
         return self.sentence
 
 
 class JobPart(NamedTuple):
-    """Some results of one job. ``basis`` is the job's, from after they settled, if it is known."""
+    """Some results of one job. ``basis`` is the job's, from after they settled, if it is known.
+
+    ``settled`` and ``unsettled`` count items, and ``rows`` has the rows of both, if they are known.
+    """
 
     basis: Mapping[str, Any] | None
     settled: int
     unsettled: int = 0
+    rows: tuple[int, int] | None = None
 
     @classmethod
     def of(cls, view: Mapping[str, Any]) -> JobPart:
         """Return all settled results of the job that ``view`` describes."""
-        return cls(view.get("basis"), view["settled"])
+        rows = (view.get("basis") or {}).get("rows")
+        return cls(view.get("basis"), view["settled"], 0, rows and (rows["settled"], 0))
+
+    def in_rows(self) -> JobPart | None:
+        """Return the same part with all its counts in rows, if they are known."""
+        basis = self.basis
+        if self.rows is None or basis is None or not basis.get("rows"):
+            return None
+        counts = {**asdict(tally_of(basis).in_rows()), **basis["rows"], "rows": None}
+        return JobPart({**basis, **counts}, *self.rows)
+
+    @property
+    def unchecked(self) -> int:
+        """How many of its results may be outside the sample."""
+        if self.basis is None:
+            return self.settled + self.unsettled
+        late = max(0, self.settled - self.basis["settled"])
+        return int(min(self.settled, self.basis["unaudited"] + late)) + self.unsettled
 
 
-def error_bound_of(parts: Sequence[JobPart]) -> ErrorBound:
-    """Return the bound for the results of ``parts`` together, each of another job."""
-    units = sum(part.settled + part.unsettled for part in parts)
-    bases = [part.basis for part in parts if part.basis is not None]
-    tallies = [tally_of(basis) for basis in bases]
-    tally = AuditTally(
-        **{
-            name: sum(getattr(one, name) for one in tallies)
-            for name in AuditTally.__struct_fields__
-        }
-    )
-    risks = [_risk(part, len(parts)) for part in parts]
-    unchecked = sum(count for _, count in risks)
-    if len(parts) == len(bases) == 1 and units == parts[0].settled == bases[0]["settled"]:
-        share, sentence = bases[0]["wrong_share_max"], bases[0]["sentence"]
+def error_bound_of(parts: Sequence[JobPart], noun: str = "unit") -> ErrorBound:
+    """Return the bound for the results of ``parts`` together.
+
+    Args:
+        parts: Each of another job, in the order in which the jobs were sampled.
+        noun: What the sentence calls an item, unless it counts rows.
+    """
+    by_row = [found for part in parts if (found := part.in_rows()) is not None]
+    has_rows = bool(parts) and len(by_row) == len(parts)
+    counted = by_row if has_rows else parts
+    results = sum(part.settled + part.unsettled for part in counted)
+    first = counted[0].basis if len(counted) == 1 else None
+    whole = first and not first.get("rows") and results == counted[0].settled == first["settled"]
+    if first and whole and (has_rows or noun == "unit"):
+        share, sentence = first["wrong_share_max"], first["sentence"]
     else:
-        most = Decimal(sum(limit for limit, _ in risks) + unchecked)
-        share = float(Context(2, ROUND_CEILING).divide(most, units)) if units else None
-        sentence = _sentence(bases, tally, len(parts), units, share, unchecked)
+        share = _share(counted, results)
+        sentence = _sentence(counted, results, share, "row" if has_rows else noun)
     if share is not None and share >= 1:
         share = None
-    confidence = None if share is None else CONFIDENCE
+    tally = _pooled(parts)
     return ErrorBound(
-        share, confidence, units, unchecked, len(parts), tally.executed, tally.wrong, sentence
+        wrong_share_max=share,
+        confidence=None if share is None else CONFIDENCE,
+        units=sum(part.settled + part.unsettled for part in parts),
+        unchecked=sum(part.unchecked for part in parts),
+        jobs=len(parts),
+        executed=tally.executed,
+        wrong=tally.wrong,
+        sentence=sentence,
+        rows=results if has_rows else None,
     )
 
 
-def _risk(part: JobPart, jobs: int) -> tuple[int, int]:
-    """Return how many of a part's results can be wrong in spite of the sample, and the unchecked.
+def _pooled(parts: Sequence[JobPart]) -> AuditTally:
+    """Return the tally of all jobs as one sample.
 
-    All wrong results of the job may be in this part.
+    It has a ratchet if each job has one, and took over the rate that earlier findings had raised.
     """
-    basis = part.basis
-    if basis is None:
-        return 0, part.settled + part.unsettled
-    late = max(0, part.settled - basis["settled"])
-    unchecked = min(part.settled, basis["unaudited"] + late)
-    return min(_unfound(basis, jobs), part.settled - unchecked), unchecked + part.unsettled
+    bases = [part.basis for part in parts if part.basis is not None]
+    tallies = [tally_of(basis) for basis in bases]
+    found = accumulate(tally.findings for tally in tallies)
+    ratchet = all(
+        tally.ratchet and (at == 0 or tally.level >= findings or basis["block"] >> tally.level <= 1)
+        for at, (basis, tally, findings) in enumerate(zip(bases, tallies, found, strict=True))
+    )
+    sums = {name: sum(getattr(one, name) for one in tallies) for name in COUNTS}
+    return replace(AuditTally(**sums), ratchet=int(ratchet))
 
 
-def _unfound(basis: Mapping[str, Any], jobs: int) -> int:
-    """Return a limit on the wrong results that a job's sample missed.
+def _share(parts: Sequence[JobPart], results: int) -> float | None:
+    """Bound the share of wrong results. All that the jobs' samples missed may be in these parts.
 
-    Each of the ``jobs`` gets an equal share of the 5 % risk, so that all limits hold together.
+    Every result was drawn at the lowest of the jobs' rates or more, so one limit holds for all.
     """
-    tally, share = tally_of(basis), basis["wrong_share_max"]
-    if share is None:
-        return tally.covered
-    if jobs == 1:
-        limit = math.floor(Decimal(str(share)) * basis["settled"]) - basis["unaudited"]
-    else:
-        misses = tally.findings + tally.skipped
-        limit = unfound_limit(basis["block"], misses, risk_at(misses) / jobs, tally.covered)
-    return int(min(limit, tally.covered))
+    unchecked = sum(part.unchecked for part in parts)
+    tally = _pooled(parts)
+    blocks = (part.basis["block"] for part in parts if part.basis and part.basis["covered"])
+    escaped = min(escaped_limit(tally, max(blocks, default=1)), tally.covered)
+    most = Decimal(min(results, escaped + unchecked))
+    return float(Context(2, ROUND_CEILING).divide(most, results)) if results else None
 
 
-def _sentence(
-    bases: Sequence[Mapping[str, Any]],
-    tally: AuditTally,
-    jobs: int,
-    units: int,
-    share: float | None,
-    unchecked: int,
-) -> str:
-    if not units:
+def _sentence(parts: Sequence[JobPart], results: int, share: float | None, noun: str) -> str:
+    if not results:
         return "no result is settled yet"
-    settled = sum(basis["settled"] for basis in bases)
-    text = f"{tally.executed:,} of {settled:,} units{f' in {jobs:,} jobs' * (jobs > 1)}"
+    bases, tally = [part.basis for part in parts if part.basis is not None], _pooled(parts)
+    settled, jobs = sum(basis["settled"] for basis in bases), len(parts)
+    text = f"{tally.executed:,} of {settled:,} {noun}s{f' in {jobs:,} jobs' * (jobs > 1)}"
     text += f" re-executed here{findings_text(tally)}: "
     if not bases:
         text = "no audit is recorded, so nothing bounds the error"
     elif share == 0:
         text += "every result is the publisher's own or was checked against it"
     elif share is None or share >= 1:
-        text += f"too few to bound the error of these {units:,} results"
+        text += f"too few to bound the error of these {results:,} results"
     else:
-        text += f"of these {units:,} results, " * (units != settled) + bound_text(share, unchecked)
+        text += f"of these {results:,} results, " * (results != settled)
+        text += bound_text(share, sum(part.unchecked for part in parts), noun)
     token_gap = max((basis.get("token_gap", 0.0) for basis in bases), default=0.0)
-    return text + caveats_text(tally, token_gap)
+    return text + caveats_text(tally, token_gap, noun)

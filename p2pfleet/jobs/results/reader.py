@@ -43,6 +43,7 @@ from p2pfleet.jobs.results.writer import (
     MANIFEST,
     REPORT,
     RETRY,
+    ROWS_FORMAT,
     SIGNATURE,
     SNAPSHOTS,
     TABLE,
@@ -88,14 +89,21 @@ class Report(msgspec.Struct, frozen=True):
         return int(self.fields.get("format", UNSIGNED_FORMAT))
 
     @property
+    def batched(self) -> bool:
+        """Whether the folder has the files of a job in batches."""
+        return self.format == BATCH_FORMAT or (
+            self.format == ROWS_FORMAT and "batch" in self.fields
+        )
+
+    @property
     def hashed(self) -> tuple[str, ...]:
         """The files whose hashes it must have."""
-        return BATCH_HASHED if self.format == BATCH_FORMAT else HASHED
+        return BATCH_HASHED if self.batched else HASHED
 
     @property
     def line(self) -> type[UnitLine]:
         """The type of the lines in certificates.jsonl."""
-        return BatchLine if self.format == BATCH_FORMAT else UnitLine
+        return BatchLine if self.batched else UnitLine
 
 
 def read_report(folder: Path) -> Report:
@@ -108,8 +116,8 @@ def read_report(folder: Path) -> Report:
     version = fields.get("format", UNSIGNED_FORMAT)
     if type(version) is not int or version < UNSIGNED_FORMAT:
         return Report(b"", {})
-    if version > BATCH_FORMAT:
-        raise newer_format(folder, version, BATCH_FORMAT)
+    if version > ROWS_FORMAT:
+        raise newer_format(folder, version, ROWS_FORMAT)
     return Report(data, fields)
 
 
@@ -264,7 +272,7 @@ def read_batching(
     folder: Path, manifest: Manifest, report: Report, problems: Problems
 ) -> Batching | None:
     """Return how the job is batched, by the table that its manifest names; ``None`` if invalid."""
-    if report.format != BATCH_FORMAT:
+    if not report.batched:
         return Batching(manifest.units)
     try:
         data = read_bounded(folder / TABLE, MAX_TABLE_BYTES)

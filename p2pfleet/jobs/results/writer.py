@@ -79,6 +79,8 @@ UNSIGNED_FORMAT = 1
 """The version of a folder without a signature, and of one whose report names no version."""
 FORMAT = 2
 BATCH_FORMAT = 3
+ROWS_FORMAT = 4
+"""Format 2 or 3 whose error bound counts rows."""
 """The version of the folder of a batched job, and the newest."""
 
 
@@ -382,11 +384,12 @@ def write_results(
     # A running job may have settled more units since ``view`` was taken.
     spans = (batching.span(line.unit) for line in lines if line.state == "settled")
     settled = sum(map(len, spans)) - len(failures)
+    basis = restated(view.get("basis"), manifest, batching, settled)
     report = {
-        "format": form,
+        "format": ROWS_FORMAT if basis["rows"] and signer is not None else form,
         **({"batch": batching.size} if batching.size else {}),
         "job": dict(view),
-        "basis": restated(view.get("basis"), manifest, batching, settled),
+        "basis": basis,
         "network": msgspec.to_builtins(NetworkText.of(network)),
         "course": course_at(store, stored, map(opened, frames.values()), batching),
         "retry_of": retry_of,

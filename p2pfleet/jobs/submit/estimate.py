@@ -18,6 +18,7 @@ from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.job import PLAIN, FixedQuorum, RunOptions
 from p2pfleet.core.model.metering import MeterConfig
+from p2pfleet.core.model.rows import NO_ROWS, RowLayout
 from p2pfleet.core.rules import audit, certificate, error_bound
 from p2pfleet.core.rules.custody import COPIES
 from p2pfleet.core.rules.energy.metering import cpu_w
@@ -113,6 +114,7 @@ def estimate(
     network: NetworkCapacity,
     options: RunOptions = PLAIN,
     ratchet: bool = False,
+    layout: RowLayout = NO_ROWS,
 ) -> dict[str, Any]:
     """What the job would take, if every unit is like the ``first``, which has run here.
 
@@ -121,13 +123,14 @@ def estimate(
     no connected volunteer can take it. ``rests_on`` has the assumption behind each figure.
     The publisher executes ``audits`` units; if none is wrong, the job prints the bound
     ``wrong_share_max``, which ``ratchet`` (a bound was asked for) affects. ``quorums`` repeats
-    these figures for quorum 2 and quorum 1. Units and executions count items.
+    these figures for quorum 2 and quorum 1. Units and executions count items. If ``layout`` counts
+    ``rows``, the bound refers to them, and ``audits`` is the work of auditing them, in units.
     """
     replicas = _replicas(manifest, network.checks)
     items, volunteers = options.items or manifest.units, len(network.slots)
     # A model runs on one thread, so its processor time is what a unit takes on an idle machine.
     unit_s = first.cpu_us / 1e6 if options.batch else max(1, first.cpu_ms) / 1000
-    course = partial(_course, manifest, network, options, unit_s, ratchet)
+    course = partial(_course, manifest, network, options, unit_s, ratchet, layout)
     own = course(replicas)
     executions = own["executions"]
     moved = _moved(manifest, items * len(first.outputs), executions / items, volunteers)
@@ -135,6 +138,7 @@ def estimate(
     quorums = [{"quorum": quorum, **course(quorum)} for quorum in (2, 1)]
     return {
         "units": items,
+        "rows": sum(layout.counts) or None,
         "unit_seconds": unit_s,
         "replicas": replicas,
         **own,
@@ -155,6 +159,7 @@ def _course(
     options: RunOptions,
     unit_s: float,
     ratchet: bool,
+    layout: RowLayout,
     replicas: int,
 ) -> dict[str, Any]:
     """Return the executions, time, audits and bound of the job with ``replicas`` for each unit."""
@@ -164,10 +169,13 @@ def _course(
         executions = min(budget * batch, executions)
     settled, audits, bound = executions // replicas, 0, None
     if manifest.trust.audit_ppm:
-        block = min(audit.block_units(manifest.trust.audit_ppm), items)
-        audits = -(-settled // block)
-        tally = AuditTally(executed=audits, covered=settled - audits, ratchet=ratchet)
-        bound = error_bound.wrong_share_max(tally, block, settled)
+        total = sum(layout.counts) or items
+        block = min(audit.block_units(manifest.trust.audit_ppm), total)
+        results, together = settled * total // items, layout.step or -(-total // items)
+        executed = min(results, -(-results // block) * together)
+        audits = -(-executed * items // total)
+        tally = AuditTally(executed=executed, covered=results - executed, ratchet=ratchet)
+        bound = error_bound.wrong_share_max(tally, block, results)
     seconds = None
     if slots := sum(network.slots):
         turns = -(-executions // (slots * batch))

@@ -48,9 +48,14 @@ class Samples:
 
     The last two differ when units hold equally many tokens: attention grows with the square of
     the length. Of equal units the earliest is kept, so a uniform job has no further sample.
+
+    Attributes:
+        lengths: The length of each unit along ``axis`` of the input ``lead``, or of its first.
     """
 
-    def __init__(self, leading: int = 1) -> None:
+    def __init__(self, leading: int = 1, lead: str = "", axis: int = 0) -> None:
+        self.lengths: list[int] = []
+        self._lead, self._axis, self._length = lead, axis, 0
         self._leading = leading
         self._first: list[Sample] = []
         self._best: dict[str, tuple[int, Sample]] = {}
@@ -64,10 +69,15 @@ class Samples:
         try:
             entries = self._reader.read(memoryview(sample.inputs))
         except BadBundle:  # the sandbox will say what is wrong with it
+            self.lengths.append(0)
             return
         if entries is self._last:
+            self.lengths.append(self._length)
             return
         self._last = entries
+        shape = next((one.shape for one in entries if self._lead in ("", one.name)), ())
+        self._length = shape[self._axis] if self._axis < len(shape) else 0
+        self.lengths.append(self._length)
         tensors = [(one.stop - one.start, max(one.shape[1:], default=1)) for one in entries]
         scores = {
             "largest": sum(size for size, _ in tensors),

@@ -37,6 +37,7 @@ from p2pfleet.core.model.job import (
 )
 from p2pfleet.core.model.labels import Labels
 from p2pfleet.core.model.needs import WEIGHTS
+from p2pfleet.core.model.rows import NO_ROWS, RowLayout
 from p2pfleet.core.rules.comparison import FLOATS
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest, Ringer
@@ -54,13 +55,21 @@ from p2pfleet.jobs.submit.fingerprint import SameJob
 from p2pfleet.jobs.submit.fitting_bench import DEFAULT_NODE, FittingBench, SpareBench
 from p2pfleet.jobs.submit.generation import trial as generation
 from p2pfleet.jobs.submit.generation.decoder import store_decoder
-from p2pfleet.jobs.submit.items import InputFiles, Items, Samples, all_stored_items, pack_items
+from p2pfleet.jobs.submit.items import (
+    InputFiles,
+    Items,
+    Samples,
+    all_stored_items,
+    pack_items,
+    stored_items,
+)
 from p2pfleet.jobs.submit.keywords import check_complete
 from p2pfleet.jobs.submit.limits import MEMORY, OUTPUT, fitted
 from p2pfleet.jobs.submit.packing import parted
 from p2pfleet.jobs.submit.pinning import pin_class
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.submit.retry import StoredUnits
+from p2pfleet.jobs.submit.row_layout import indexed_rows, row_inputs
 from p2pfleet.jobs.submit.sizing import measures, sized, small_units
 from p2pfleet.jobs.submit.submission import (
     LEAST_LIMITS,
@@ -77,7 +86,7 @@ from p2pfleet.jobs.submit.submission import (
     told,
     window_ms,
 )
-from p2pfleet.jobs.submit.trial import Trial, cannot_load, unconfined
+from p2pfleet.jobs.submit.trial import Trial, cannot_load, split_axis, unconfined
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature, Sandbox
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
@@ -113,6 +122,7 @@ class PreparedJob(msgspec.Struct, frozen=True):
         first: The trial's execution of the first item.
         needs: What the job requires of volunteers.
         max_wrong: The error bound that was asked for.
+        layout: Where the user's rows are.
     """
 
     manifest: Manifest
@@ -129,6 +139,7 @@ class PreparedJob(msgspec.Struct, frozen=True):
     first: Execution | None = None
     needs: tuple[str, ...] = ()
     max_wrong: float | None = None
+    layout: RowLayout = NO_ROWS
 
     @property
     def options(self) -> RunOptions:
@@ -161,6 +172,7 @@ async def prepare(
     most: Limits = DEFAULT_NODE,
     rows: Path | None = None,
     stored: StoredUnits | None = None,
+    known_rows: RowLayout | None = None,
     survey: Survey | None = None,
     spare: SpareBench | None = None,
     adopt: Callable[[Manifest, UnitTable, bytes, WarmChild], None] | None = None,
@@ -176,6 +188,7 @@ async def prepare(
         most: What this node's configuration gives one unit.
         rows: Where to write the row index of input tables, unless the request brings its own.
         stored: For a retry, the model and inputs to use instead of the request's files.
+        known_rows: For a retry, the rows of its items.
         survey: Tells who is connected, of the chosen volunteers if there are any.
         spare: May have a child with the model loaded.
         adopt: Takes over the trial's child, so that audits need not load the model again.
@@ -215,6 +228,7 @@ async def prepare(
         await job.try_and_pack(source, audience, 1 if stored is None else RETRY_SAMPLES, cleanup)
         await job.finish_table(audience, min(max(1, crowd()), 1_000_000))
         fingerprint = files.marks.of(job.request, job.cid)
+        await job.find_rows(rows, known_rows)
         await job.fit_limits(files)
         ringers = await job.trial.ringers(
             job.request, packs, job.table, job.names, job.keep, job.lock
@@ -228,7 +242,7 @@ async def prepare(
         (job.cid, manifest.table, *weights, *job.table.packs, *ringers.blobs),
         job.names,
         (*unconfined(sandbox.report), *job.warnings, *job.trial.warnings),
-        (*job.notes, *audit_notes(request, len(job.names)), *job.trial.notes),
+        (*job.notes, *audit_notes(request, job.layout, len(job.names)), *job.trial.notes),
         ringers.ringers,
         ringers.secret if ringers.ringers else b"",
         job.table,
@@ -238,6 +252,7 @@ async def prepare(
         job.first,
         job.needs,
         request.max_wrong,
+        job.layout,
     )
 
 
@@ -329,7 +344,9 @@ class _Preparation:
         request, bench = self.request, self.bench
         # No axes at all is also how onnxruntime shows an undeclared shape.
         fixed = all(one.shape and None not in one.shape for one in bench.child.signature.outputs)
-        samples, trial = Samples(leading), Trial(bench, request)
+        axis = split_axis(request)
+        lead = next(iter(row_inputs(bench.child.signature, axis)), "")
+        samples, trial = Samples(leading, lead, axis), Trial(bench, request)
         if request.decoding is not None:
             trial = generation.GenerationTrial(bench, request, self.quantised, self.own_class)
             samples = trial.prompts
@@ -354,6 +371,7 @@ class _Preparation:
             table = await trio.to_thread.run_sync(pack_items, again, better, self.keep, self.lock)
             size, note = better, remark
         self.trial, self.table, self.size, self.names = trial, table, size, items.names
+        self.samples = samples
         self.notes += filter(None, [note])
 
     async def finish_table(self, audience: Audience, crowd: int) -> None:
@@ -384,6 +402,17 @@ class _Preparation:
                 f"The job has {len(table.units)} units, too many for one unit table.",
                 f"Make larger units with {option('split', 'AXIS:SIZE')}, or publish several jobs.",
             )
+
+    async def find_rows(self, index: Path | None, known: RowLayout | None) -> None:
+        """Find the rows of a task or a table, and the outputs that follow the inputs' length."""
+        if known is None:
+            known = await trio.to_thread.run_sync(indexed_rows, index, len(self.names))
+
+        def read_item(item: int) -> bytes:
+            unit, place = divmod(item, self.size)
+            return stored_items(self.packs, self.table, unit, self.size > 1, self.lock)[place]
+
+        self.layout = await self.trial.row_layout(known, self.samples, read_item)
 
     async def fit_limits(self, files: InputFiles) -> None:
         """Test that rows are independent where inputs were cut, then fit the open limits."""
@@ -423,7 +452,7 @@ class _Preparation:
                 # Under a fixed quorum all votes count alike, so no snapshot is handed out.
                 snapshot=Digest(snapshot) if snapshot and request.confidence else None,
                 ringers=ringers,
-                audit_ppm=audit_ppm(request, len(self.names)),
+                audit_ppm=audit_ppm(request, sum(self.layout.counts) or len(self.names)),
                 crowd=self.crowd,
                 window_ms=window_ms(request),
             ),

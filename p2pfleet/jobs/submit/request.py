@@ -65,6 +65,20 @@ class Term:
             )
 
 
+class Series(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A job's place among the jobs of one call of ``map``, which are audited as one.
+
+    Attributes:
+        items: The items of the call, or as many as have been read.
+        follows: The id of the job before this one, in hexadecimal.
+        passed: The items of the call before and after that job.
+    """
+
+    items: int
+    follows: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$")] | None = None
+    passed: tuple[int, int] = (0, 0)
+
+
 class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """A job as a researcher asks for it. Creating one checks its terms.
 
@@ -82,6 +96,7 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
         full_optimization: Whether the job may use onnxruntime's highest optimisation level.
         resume_completed: ``resume`` also finds a completed job whose results were never fetched.
             It always does for a task, which has ``rows``.
+        series: Set if the job is one of several that share an error bound.
 
     Raises:
         P2pfleetError: A term is out of range, or two contradict each other.
@@ -100,6 +115,7 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     full_optimization: bool = True
     sheet: str | None = None
     resume_completed: bool = False
+    series: Series | None = None
 
     # fmt: off
     quorum: Annotated[int | None, Term(
@@ -127,13 +143,13 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
         "``False`` means {exact}.", type="bool | Mapping[str, tuple[float, float]]",
     )] = None
     audit: Annotated[float | None, Term(
-        "Fraction of units that the publisher re-executes to check the results (default: 10 % up "
-        "to 840 units, 84 units up to 4,200, 2 % up to 15,000, then 300 units or the square root "
-        "of the job if that is more). With 0, there is no error bound and volunteers of every "
-        "numeric class take part.", 0, 1, "SHARE",
+        "Fraction of the rows (of arrays: units) that the publisher re-executes to check the "
+        "results (default: 10 % up to 840, 84 up to 4,200, 2 % up to 15,000, then 300 or the "
+        "square root of the job if that is more). With 0, there is no error bound and volunteers "
+        "of every numeric class take part.", 0, 1, "SHARE",
     )] = None
     max_wrong: Annotated[float | None, Term(
-        "Instead of {audit}: audit enough units for an error bound of at most this share, e.g. "
+        "Instead of {audit}: audit enough results for an error bound of at most this share, e.g. "
         "0.1% or 0.001. That takes about 4.3 / share audits, whatever the job's size.",
         metavar="SHARE", type="float | str",
     )] = None

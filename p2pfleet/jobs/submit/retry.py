@@ -9,6 +9,7 @@ from typing import Any
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.model.job import PrivateTable, UnitTable
+from p2pfleet.core.model.rows import NO_ROWS, RowLayout
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.tables import decode_table, options_of
 from p2pfleet.jobs.submit.items import stored_items
@@ -24,6 +25,7 @@ class Retried:
     Attributes:
         names: What each of ``units`` is called.
         inputs: The fingerprint of the job's input files.
+        rows: The rows in each of ``units``, if the job counted them.
     """
 
     job: JobId
@@ -31,6 +33,7 @@ class Retried:
     units: tuple[int, ...]
     names: tuple[str, ...]
     inputs: str
+    rows: RowLayout = NO_ROWS
 
     def told(self) -> dict[str, Any]:
         """Return what the job's note and the report of its results say about the retry."""

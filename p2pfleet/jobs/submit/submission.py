@@ -26,6 +26,7 @@ from p2pfleet.core.model.job import (
     UnitTable,
 )
 from p2pfleet.core.model.needs import CLASS
+from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.rules import audit, error_bound, terms
 from p2pfleet.core.rules.comparison import FLOATS, misplaced
 from p2pfleet.core.rules.credibility import replicas_missing
@@ -69,7 +70,7 @@ def comparable(request: SubmitRequest) -> dict[str, Any]:
     and change the job.
     """
     fields: dict[str, Any] = msgspec.to_builtins(msgspec.structs.asdict(request))
-    del fields["rows"], fields["full_optimization"], fields["resume_completed"]
+    del fields["rows"], fields["full_optimization"], fields["resume_completed"], fields["series"]
     for newer in ("columns", "sheet", "batch", "decoding", "max_wrong"):
         if fields[newer] is None:
             del fields[newer]
@@ -147,7 +148,11 @@ def comparison_of(
 
 
 def audit_ppm(request: SubmitRequest, units: int = 1) -> int:
-    """Return the share of a job's ``units`` that its publisher executes again, in millionths."""
+    """Return the share of a job's results that its publisher executes again, in millionths.
+
+    ``units`` are its rows, or else its items. A job of a series has the rate of the whole series.
+    """
+    units = max(units, 0 if request.series is None else request.series.items)
     if request.max_wrong is not None:
         block = error_bound.block_for(request.max_wrong, units)
         # Of the rates that give this block, the highest is the share that is really executed.
@@ -157,15 +162,27 @@ def audit_ppm(request: SubmitRequest, units: int = 1) -> int:
     return _parts(Decimal(str(request.audit)), 10**6)
 
 
-def audit_notes(request: SubmitRequest, units: int) -> tuple[str, ...]:
-    """Return a note if ``max_wrong`` makes the publisher execute half of the job or more."""
-    if request.max_wrong is None or (block := audit.block_units(audit_ppm(request, units))) > 2:
+def audit_notes(request: SubmitRequest, layout: RowLayout, items: int) -> tuple[str, ...]:
+    """Return a note if the audits make the publisher execute half of the job or more."""
+    results, noun = sum(layout.counts) or items, "rows" if layout.counts else "units"
+    if not (ppm := audit_ppm(request, results)):
+        return ()
+    block = audit.block_units(ppm)
+    if request.audit is None and results > items and not layout.step:
+        executed = sum(count * min(1, count / block) for count in layout.counts) / results
+        if executed >= 1 / 2 and items > 1:
+            return (
+                f"rows cannot be checked one by one with this model and these options, so this "
+                f"machine checks whole groups: about {executed:.0%} of the {results:,} rows; a "
+                f"lower {option('audit')} saves work, and widens the error bound",
+            )
+    if request.max_wrong is None or block > 2:
         return ()
     part = "all" if block == 1 else "half"
     return (
         f"for a bound of {100 * request.max_wrong:g} %, this machine executes {part} of the "
-        f"{units:,} units itself, so volunteers save it {'no' if block == 1 else 'little'} work; "
-        f"a larger {option('max_wrong')} needs fewer audits",
+        f"{results:,} {noun} itself, so volunteers save it {'no' if block == 1 else 'little'} "
+        f"work; a larger {option('max_wrong')} needs fewer audits",
     )
 
 

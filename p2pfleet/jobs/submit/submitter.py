@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -22,6 +22,8 @@ from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.core.model.ids import JobId, PeerId, sha256
 from p2pfleet.core.model.job import StopRule
 from p2pfleet.core.model.needs import BATCHES, CLASS
+from p2pfleet.core.model.rows import NO_ROWS, RowLayout, StoredLayout
+from p2pfleet.core.rules import audit
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.durable_file import replace_file
@@ -121,8 +123,8 @@ class Submitter:
                     f"Check {option('quorum')}, {option('confidence')}, {option('replicas_max')} "
                     f"and {option('expires_h')} (30 days at most).",
                 )
-            if request.max_wrong is not None:
-                await self._driver.carry_out(ev.BoundRequested(sealed_id))
+            for event in _audit_plan(sealed_id, request, draft):
+                await self._driver.carry_out(event)
             if draft.table is not None:
                 await self._driver.submit(
                     await trio.to_thread.run_sync(
@@ -166,7 +168,7 @@ class Submitter:
                     f"The job's stored inputs were deleted to make room, and {error.message}",
                     "Restore the files, or publish the job again.",
                 ) from error
-        draft = await self._draft(request, holder, rows, {}, stored)
+        draft = await self._draft(request, holder, rows, {}, stored, retried.rows)
         if (draft.inputs, draft.manifest.model) != (retried.inputs, retried.manifest.model):
             raise usage_error(
                 "The model or the inputs have changed since the job was published.",
@@ -181,6 +183,7 @@ class Submitter:
         rows: StagedRows,
         notes: Mapping[JobId, Mapping[str, Any]],
         stored: StoredUnits | None = None,
+        known_rows: RowLayout | None = None,
     ) -> PreparedJob:
         """``holder`` holds the blobs; ``notes`` are those of unfinished jobs, which it may be."""
         node = self._driver.node
@@ -204,6 +207,7 @@ class Submitter:
             most=self._most,
             rows=rows.path,
             stored=stored,
+            known_rows=known_rows,
             survey=partial(self._survey, request.model_class),
         )
         await self._check_listed()  # a description may have arrived meanwhile
@@ -279,7 +283,9 @@ class Submitter:
             asked["units"] = [known[unit] for unit in units]
             known_names = UnitNames.of(note["unit_names"])
             names = tuple(known_names[unit] for unit in units)
-            retried = Retried(job, manifest, tuple(units), names, note["inputs"])
+            retried = Retried(
+                job, manifest, tuple(units), names, note["inputs"], _rows_of(note, units)
+            )
         except (KeyError, IndexError, TypeError, ValueError) as error:
             raise P2pfleetError(
                 "This node no longer has the job's original request.",
@@ -311,6 +317,7 @@ class Submitter:
             "unit_names": names.stored(),
             "ringers": [[ringer.unit, ringer.digest.hex()] for ringer in draft.ringers],
             "ringers_secret": draft.ringers_secret.hex(),
+            "layout": StoredLayout.of(draft.layout, draft.options.batch),
         }
         replace_file(self._place(job), msgspec.json.encode(note))
 
@@ -343,6 +350,25 @@ class Submitter:
 
     def _rows_of(self, job: JobId) -> Path:
         return row_index_path(self._data_dir, job.hex())
+
+
+def _audit_plan(job: JobId, request: SubmitRequest, draft: PreparedJob) -> Iterator[ev.Event]:
+    """Yield what the core must know of a new job before it draws a sample."""
+    series, ppm = request.series, draft.manifest.trust.audit_ppm
+    if series is not None and series.follows is not None and ppm:
+        relaxes = request.max_wrong is None and audit.relaxes(ppm, *series.passed)
+        yield ev.SeriesContinued(job, JobId(bytes.fromhex(series.follows)), relaxes)
+    if request.max_wrong is not None:
+        yield ev.BoundRequested(job)
+    if draft.layout != NO_ROWS:
+        yield ev.RowsKnown(job, draft.layout, draft.options.batch)
+
+
+def _rows_of(note: Mapping[str, Any], items: Sequence[int]) -> RowLayout:
+    """Return the rows of some items of the job with this note."""
+    layout = msgspec.convert(note["layout"], StoredLayout).layout() if "layout" in note else NO_ROWS
+    counts = tuple(layout.counts[item] for item in items if layout.counts)
+    return RowLayout(counts, task=layout.task, vocabulary=layout.vocabulary)
 
 
 def _fitted(note: Mapping[str, Any]) -> list[str]:

@@ -6,7 +6,9 @@ batching, measures it and the most demanding other units, and computes the ringe
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 
 import msgspec
 import trio
@@ -15,6 +17,7 @@ from p2pfleet.adapters.inputs import parse_split
 from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.core.model.ids import Cid
 from p2pfleet.core.model.job import Comparison, Exact, RunOptions, UnitTable
+from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.rules.comparison import FLOATS
 from p2pfleet.core.rules.consent import STRANGERS_GRADES
 from p2pfleet.core.wire.tables import options_of
@@ -26,6 +29,7 @@ from p2pfleet.jobs.submit.limits import BY_FAULT, Usage, shortfall
 from p2pfleet.jobs.submit.pinning import EXACT, QUANTISED, SENSITIVE
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.submit.ringers import TIME_LIMIT_MS, Bench, Ringers, compute, how_many
+from p2pfleet.jobs.submit.row_layout import Ran, smallest_step, with_shapes
 from p2pfleet.jobs.submit.submission import comparison_of, limits_of
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.sandbox import (
@@ -116,6 +120,33 @@ class Trial:
         if verdict in ("steady", "untested") or (quantised and verdict == "ill-conditioned"):
             self.warnings += await batch_warnings(self._bench, self._request, self._ran)
 
+    async def row_layout(
+        self, known: RowLayout, samples: Samples, read_item: Callable[[int], bytes]
+    ) -> RowLayout:
+        """Complete the layout that is ``known`` from the row index, and try single rows.
+
+        ``read_item`` returns an item's input, and blocks.
+        """
+        bench, axis = self._bench, split_axis(self._request)
+        ran = [Ran(sample.number, sample.inputs, done.outputs) for sample, done in self._ran]
+        layout = await trio.to_thread.run_sync(
+            with_shapes, known, bench.child.signature, axis, samples.lengths, ran
+        )
+        if not layout.lengths or (most := max(layout.counts, default=0)) < 2:
+            return layout
+
+        async def run(inputs: bytes) -> Execution:
+            return await bench.attempt(lambda child: child.execute(inputs))
+
+        tried = max(ran, key=lambda each: layout.counts[each.item])
+        if layout.counts[tried.item] <= math.gcd(*set(layout.lengths)) < most:
+            item = layout.counts.index(most)
+            inputs = await trio.to_thread.run_sync(read_item, item)
+            with suppress(ExecutionFault):
+                tried = Ran(item, inputs, (await run(inputs)).outputs)
+        step = await smallest_step(layout, tried, run, self.comparison)
+        return msgspec.structs.replace(layout, step=step)
+
     async def class_dependence(self, quantised: bool) -> str:
         """Return why processors of two numeric classes may not give the same answer, or ""."""
         if quantised:
@@ -147,6 +178,11 @@ class Trial:
         self.warnings += report.warnings
         self.notes += report.notes
         return ringers
+
+
+def split_axis(request: SubmitRequest) -> int:
+    """Return the axis along which a request's inputs have their rows."""
+    return 0 if request.split is None else parse_split(request.split).axis
 
 
 def _advice(fault: ExecutionFault, otherwise: str) -> str:
@@ -250,8 +286,7 @@ async def batch_warnings(
     Raises:
         P2pfleetError: It does, and the request is strict.
     """
-    axis = 0 if request.split is None else parse_split(request.split).axis
-    signature = bench.child.signature
+    axis, signature = split_axis(request), bench.child.signature
     for unit, execution in ran:
         found = await batch_dependence(bench.run, signature, axis, unit.inputs, execution.outputs)
         if found == "":

@@ -1,9 +1,10 @@
-"""Screen the stored outputs of an own job, and compare single items with executions here."""
+"""Screen the stored outputs of an own job, and compare items and rows with executions here."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 
 import trio
 
@@ -11,6 +12,7 @@ from p2pfleet.core.effects import CheckItems, Compare
 from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.events import Event, ItemsChecked
 from p2pfleet.core.model.ids import cid_from_sha256
+from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.wire.batches import Item, decode_batch, decode_inputs, encode_batch
 from p2pfleet.core.wire.generation import draft_of, with_draft
 from p2pfleet.ports.bulk import BlobNotFound, Bulk, Packs
@@ -19,10 +21,12 @@ from p2pfleet.runtime.executor.batcher import fetch_into_memory
 from p2pfleet.runtime.executor.comparison import verdict
 from p2pfleet.runtime.executor.outputs import TIMEOUT_S, UNAVAILABLE, Outputs
 from p2pfleet.runtime.executor.pipeline import JobPipeline
+from p2pfleet.runtime.executor.rows import cut_rows
 from p2pfleet.runtime.executor.signature import Signature, check_answer
 
 log = logging.getLogger(__name__)
 
+MALFORMED = "malformed"
 ON_EVERY_MACHINE = ("model:", "input:", "output:")
 """Failures that do not depend on the machine. After any other, a volunteer may have a result."""
 
@@ -53,38 +57,51 @@ class ItemChecker:
         """Only these checks hold an output and its input in memory while they wait for a child."""
         self._signature: Signature | None = None
 
-    def suspects(self, claimed: Sequence[Item]) -> list[int]:
+    def suspects(self, claimed: Mapping[int, Item], layout: RowLayout) -> list[int]:
         """Return the positions of the suspect items; see :meth:`Signature.suspects`. Blocks."""
-        places = [n for n, item in enumerate(claimed) if isinstance(item, bytes)]
-        bundles = [item for item in claimed if isinstance(item, bytes)]
+        places = [n for n, item in claimed.items() if isinstance(item, bytes)]
+        bundles = [item for item in claimed.values() if isinstance(item, bytes)]
         decoding = self.pipeline.options.decoding
-        if decoding is not None:
-            check_answer(bundles[0], decoding)
-            return []
+        if decoding is not None:  # a model can have more tokens than its tokenizer
+            return places if check_answer(bundles[0], decoding) >= layout.vocabulary > 0 else []
         if self._signature is None:
             declared = self.outputs.declared(self.pipeline.manifest.model)
-            self._signature = self._signature or Signature(declared)
-        return [places[n] for n in self._signature.suspects(bundles)]
+            self._signature = self._signature or Signature(declared, layout)
+        lengths = [layout.lengths[n] for n in places] if layout.lengths else ()
+        return [places[n] for n in self._signature.suspects(bundles, lengths)]
 
-    def compare(self, claimed: Sequence[Item], own: Sequence[Item]) -> str:
+    def misshapen(self, claimed: Mapping[int, Item], layout: RowLayout) -> bool:
+        """Whether an item of a task lacks the shape of its rows. Blocks."""
+        signature = self._signature
+        if signature is None or not (layout.task and layout.lengths):
+            return False
+        return any(
+            isinstance(item, bytes) and signature.lacks_rows(item, layout.lengths[n])
+            for n, item in claimed.items()
+        )
+
+    def compare(self, claimed: Mapping[int, Item], own: Sequence[Item], layout: RowLayout) -> str:
         """Return the verdict on items that were executed here, and learn from them. Blocks."""
-        if self._signature is not None:
-            for bundle in own:
-                if isinstance(bundle, bytes):
-                    self._signature.learn(bundle)
+        for n, bundle in zip(claimed, own, strict=True):
+            if self._signature is not None and isinstance(bundle, bytes):
+                self._signature.learn(bundle, layout.lengths[n] if layout.lengths else None)
         pairs = [
             (theirs, mine)
-            for theirs, mine in zip(claimed, own, strict=True)
+            for theirs, mine in zip(claimed.values(), own, strict=True)
             if isinstance(mine, bytes)
             or isinstance(theirs, str)
             or mine.startswith(ON_EVERY_MACHINE)
         ]
-        found = "same"
-        if pairs:
-            manifest = self.pipeline.manifest
-            theirs, mine = (encode_batch(side) for side in zip(*pairs, strict=True))
-            found = self.outputs.verdict(theirs, mine, manifest.comparison, manifest.model, True)
+        found = self.verdict(pairs) if pairs else "same"
+        if found == "different" and self.misshapen(claimed, layout):
+            return MALFORMED
         return "unable" if found == "same" and len(pairs) < len(own) else found
+
+    def verdict(self, pairs: Sequence[tuple[Item, Item]]) -> str:
+        """Return the worst verdict on pairs of a claimed and an own item. Blocks."""
+        manifest = self.pipeline.manifest
+        theirs, mine = (encode_batch(side) for side in zip(*pairs, strict=True))
+        return self.outputs.verdict(theirs, mine, manifest.comparison, manifest.model, True)
 
 
 class _Concluded(Exception):
@@ -103,8 +120,14 @@ class _Check:
         self._count = len(pipeline.options.items_of(effect.unit))
         self._cipher = None if pipeline.ciphers is None else pipeline.ciphers.here(effect.unit)
         self._found = "same"
+        self._misshapen = False
 
     async def verdict(self) -> str:
+        found = await self._check()
+        # Without an execution a task's wrong shape proves nothing, but it must not settle either.
+        return "incomplete" if self._misshapen and found in ("unable", UNAVAILABLE) else found
+
+    async def _check(self) -> str:
         effect, checker = self._effect, self._checker
         try:
             doubted = await trio.to_thread.run_sync(self._parse, limiter=checker.outputs.readers)
@@ -135,13 +158,15 @@ class _Check:
 
     def _parse(self) -> list[int]:
         """Return the items that a screening executes: the failed and the suspect ones."""
+        layout = self._effect.layout
         try:
             claimed = self._claimed()
             self.failed = tuple([n for n, item in enumerate(claimed) if isinstance(item, str)])
-            suspects = self._checker.suspects(claimed)
+            suspects = self._checker.suspects(dict(enumerate(claimed)), layout)
         except Malformed as error:
             self._note(error)
-            raise _Concluded("different") from None
+            raise _Concluded(MALFORMED) from None
+        self._misshapen = self._checker.misshapen({n: claimed[n] for n in suspects}, layout)
         return sorted([*self.failed, *suspects]) if self._effect.failures else []
 
     async def _keep_input(self) -> None:
@@ -166,20 +191,21 @@ class _Check:
         return [data]
 
     async def _execute(self, doubted: list[int]) -> None:
-        checker = self._checker
+        checker, layout = self._checker, self._effect.layout
         claimed = await trio.to_thread.run_sync(self._claimed)
         bundles = await self._inputs(claimed)
 
         async def compare(group: Sequence[int]) -> None:
             own = await self._pipeline.run_items(self._effect.unit, [bundles[n] for n in group])
-            found = await trio.to_thread.run_sync(checker.compare, [claimed[n] for n in group], own)
+            theirs = {n: claimed[n] for n in group}
+            found = await trio.to_thread.run_sync(checker.compare, theirs, own, layout)
             if found == "unable":  # it must not hide a later item that differs
                 self._found = found
             elif found != "same":
                 raise _Concluded(found)
 
         def still_doubted(numbers: list[int]) -> list[int]:
-            suspects = {numbers[n] for n in checker.suspects([claimed[n] for n in numbers])}
+            suspects = set(checker.suspects({n: claimed[n] for n in numbers}, layout))
             return [n for n in numbers if n in suspects or isinstance(claimed[n], str)]
 
         size = 1  # groups double, so that a false failure costs about one execution
@@ -190,9 +216,41 @@ class _Check:
                 try:
                     doubted = await trio.to_thread.run_sync(still_doubted, doubted)
                 except Malformed:  # by a dtype that only the execution has shown
-                    raise _Concluded("different") from None
-        if self._effect.items:
-            await compare(self._effect.items)
+                    raise _Concluded(MALFORMED) from None
+        whole: Sequence[int] = self._effect.items
+        if whole and layout.counts:
+            whole = await self._check_rows(claimed, bundles)
+        if whole:
+            await compare(whole)
+
+    async def _check_rows(self, claimed: Sequence[Item], bundles: Sequence[bytes]) -> list[int]:
+        """Execute the drawn rows alone, where that is possible; return the items that remain.
+
+        A row may differ only because it ran alone. So its item remains, and decides.
+        """
+        parts, whole = await trio.to_thread.run_sync(self._cut, claimed, bundles)
+        if parts:
+            inputs = [part for part, _ in parts.values()]
+            own = await self._pipeline.run_items(self._effect.unit, inputs)
+            for (n, (_, theirs)), mine in zip(parts.items(), own, strict=True):
+                if await trio.to_thread.run_sync(self._checker.verdict, [(theirs, mine)]) != "same":
+                    whole.append(n)
+        return whole
+
+    def _cut(
+        self, claimed: Sequence[Item], bundles: Sequence[bytes]
+    ) -> tuple[dict[int, tuple[bytes, bytes]], list[int]]:
+        """Return the input and output of each item's drawn rows, and the items that stay whole."""
+        layout, drawn = self._effect.layout, set(self._effect.items)
+        parts, whole = {}, []
+        for n, span in enumerate(layout.spans()):
+            rows, output = [row - span.start for row in span if row in drawn], claimed[n]
+            if layout.step and 0 < len(rows) < len(span) and isinstance(output, bytes):
+                with suppress(Malformed):
+                    parts[n] = cut_rows(layout, layout.lengths[n], rows, bundles[n], output)
+            if rows and n not in parts:
+                whole.append(n)
+        return parts, whole
 
 
 async def judge_tie(effect: Compare, pipeline: JobPipeline, packs: Packs, bulk: Bulk) -> str:

@@ -78,11 +78,12 @@ function controls(job, active) {
 }
 
 function trustCard(job) {
-  const { wrong_share_max: share, confidence, executed, wrong, sentence: basis } = job.basis;
+  const { wrong_share_max: share, confidence, wrong, rows, sentence: basis } = job.basis;
+  const { settled, executed } = rows ?? job.basis;
   const bound =
     share == null
       ? ["Error bound", h("span.unknown", job.state === "active" ? "Not yet" : "None"), "too few audits"]
-      : ["Error bound", share ? `< ${rounded(share * 100)} %` : "0 %", `of ${count(job.basis.settled, "final result")}${share ? `, with ${confidence * 100} % confidence` : ", all checked"}`];
+      : ["Error bound", share ? `< ${rounded(share * 100)} %` : "0 %", `of ${count(settled, rows ? "final row" : "final result")}${share ? `, with ${confidence * 100} % confidence` : ", all checked"}`];
   return card(
     "Can I trust it?",
     tiles([

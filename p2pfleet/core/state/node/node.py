@@ -29,6 +29,7 @@ from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.directory import Directory
 from p2pfleet.core.state.node.handlers import (
     bans,
+    audits,
     blobs,
     closed,
     consent,
@@ -342,8 +343,10 @@ _HANDLERS: dict[type, Callable[[Node, Any, Millis], list[Effect]]] = {
     ev.JobUnavailable: blobs.on_unavailable,
     ev.InputsKnown: blobs.on_inputs_known,
     ev.PublisherLeaving: blobs.on_leaving,
-    ev.RingersKnown: blobs.on_ringers_known,
-    ev.BoundRequested: blobs.on_bound_requested,
+    ev.RingersKnown: audits.on_ringers_known,
+    ev.BoundRequested: audits.on_bound_requested,
+    ev.RowsKnown: audits.on_rows_known,
+    ev.SeriesContinued: audits.on_series_continued,
     ev.ChallengeAnswered: blobs.on_challenge_answered,
     ev.BlobFailed: blobs.on_blob_failed,
     ev.MembersReceived: closed.on_members,

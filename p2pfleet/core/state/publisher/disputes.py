@@ -33,7 +33,7 @@ class Disputes(msgspec.Struct):
         dissent: The finished comparisons of such answers, by unit.
         doubted: Units that wait to be executed.
         checking: Units whose execution or comparison may yet expose a voter.
-        optional: How many items the optional executions have taken.
+        optional: How many results the optional executions have taken.
     """
 
     uncompared: dict[int, bool] = {}
@@ -80,7 +80,7 @@ class Disputes(msgspec.Struct):
         if number in settlement.stuck:
             return "needed"
         unit, lots = settlement.units[number], settling.lots
-        limit = plan.optional_checks(lots.units, lots.options.batch)
+        limit = plan.optional_checks(lots.units, -(-lots.units // settlement.manifest.units))
         if unit.certificate is None:
             limit *= bool(unit.votes_against and unit.used > settlement.of_newcomers)
         elif not refuted:
@@ -88,9 +88,7 @@ class Disputes(msgspec.Struct):
             if any(map(conduct.proven, disputing)):
                 return "needed"
             if not disputing:  # a quarter is kept for disputes, each of which exposes somebody
-                qualifies = not lots.options.batch and self.qualifies(
-                    settlement, unit, context, lots
-                )
+                qualifies = not lots.in_parts and self.qualifies(settlement, unit, context, lots)
                 # Once a cheat is found, keys that have passed few checks may be its others.
                 alarmed = lots.audit_ppm and (settlement.caught or settling.tally.wrong)
                 untested = alarmed and not any(map(conduct.established, unit.voters_for))

@@ -32,7 +32,7 @@ class Output(msgspec.Struct):
         refuted: It is malformed or an item differs from the publisher's; it must not be settled.
         credited: Its voters have earned the one check that a batch can give.
         failed: The items that it marks as failed; ``None`` if it could not be read.
-        passed: The items that were executed here and agreed.
+        passed: The items that were executed here and agreed; the rows, if an item has several.
         fetches: How many screenings found no input.
     """
 

@@ -14,6 +14,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from itertools import islice
 
+from msgspec.structs import replace
+
 from p2pfleet.core.effects import CheckItems, Effect, ReputationUpdate, SaveUnits
 from p2pfleet.core.events import CommitmentsChecked
 from p2pfleet.core.model.ids import Digest
@@ -90,7 +92,7 @@ class Judge(JudgeState):
         self.disputes.checking.pop(number, None)
         settlement.touched[number] = True
         unit, invented = settlement.unit(number), fault.kind in ON_EVERY_MACHINE
-        if number in self.settling.drawn and not self.settling.lots.options.batch:
+        if number in self.settling.drawn and not self.settling.lots.in_parts:
             self.settling.judge(settlement, number, "different" if invented else "unable")
         if unit.certificate is not None:
             if not invented:  # this machine may be too small for it
@@ -179,16 +181,17 @@ class Judge(JudgeState):
         if self.items.output(number, digest).screened:
             return True
         if self.items.may_screen(number):
-            unit, lots, items = settlement.units[number], self.settling.lots, []
+            unit, lots = settlement.units[number], self.settling.lots
+            items: tuple[int, ...] = ()
             # The failures of a batch that was executed here only have to be counted.
             failures = unit.audit is None
-            small = failures and lots.options.batch and lots.audit_ppm and not lots.draws_all
+            small = failures and lots.in_parts and lots.audit_ppm and not lots.always_drawn(number)
             if small and self.disputes.qualifies(settlement, unit, context, lots):
-                self.disputes.optional += 1
-                items.append(
-                    lots.chance(self.settling.sampling_secret + settlement.job, lots.size(number))
-                )
-            check = CheckItems(settlement.job, number, digest, tuple(items), failures)
+                secret = self.settling.sampling_secret + settlement.job
+                place = lots.chance(secret, lots.size(number))
+                items = self.settling.executed_with(number, [place])
+                self.disputes.optional += len(items)
+            check = CheckItems(settlement.job, number, digest, items, failures)
             self.items.start(check, screening=True)
         return False
 
@@ -223,7 +226,7 @@ class Judge(JudgeState):
                 del disputes.uncompared[number]
                 due.append(number)
         settlement.touched.update(dict.fromkeys(due, True))
-        if not (disputes.pending and self.settling.lots.audit_ppm):
+        if not ((disputes.pending or self.settling.follows) and self.settling.lots.audit_ppm):
             effects += self._sample(settlement, context)
         if self.stalls.queue and not disputes.doubted:
             effects += self._take_over(settlement, context)
@@ -232,7 +235,11 @@ class Judge(JudgeState):
         sources = context.sources()
         if not self.executions.opened:
             return effects + self.executions.open_job(settlement, sources)
-        return [*effects, *self.executions.send(settlement, sources), *self.items.send(sources)]
+        checks = [
+            replace(check, layout=self.settling.layout_of(check.unit))
+            for check in self.items.send(sources)
+        ]
+        return [*effects, *self.executions.send(settlement, sources), *checks]
 
     def _execute_doubted(self, settlement: Settlement, context: Context) -> None:
         """Execute one at a time: each may exclude a peer, and so remove the reason for others."""
@@ -266,11 +273,10 @@ class Judge(JudgeState):
             number = settling.draw(settlement, last)
             if number is None:
                 break
-            if settling.lots.options.batch:
+            if settling.lots.in_parts:
                 output = self.items.outputs[number]  # some items may have passed before a finding
-                items = tuple(
-                    n for n in settling.lots.drawn[number].items if n not in output.passed
-                )
+                places = (n for n in settling.lots.drawn[number].items if n not in output.passed)
+                items = settling.executed_with(number, places)
                 check = CheckItems(settlement.job, number, output.digest, items, False)
                 self.items.start(check, screening=False)
             else:
@@ -313,12 +319,10 @@ class Judge(JudgeState):
     def _settle_executed(
         self, settlement: Settlement, number: int, digest: Digest, context: Context
     ) -> list[Effect]:
-        answered = 1
-        if self.settling.lots.options.batch:
-            if not self._screened(settlement, number, digest, context):
-                return []
-            answered = self.settling.answered(number, self.items.outputs[number])
-        self.settling.count(executed=answered)
+        batched = self.settling.lots.options.batch
+        if batched and not self._screened(settlement, number, digest, context):
+            return []
+        self.settling.count_executed(number, self.items.outputs[number] if batched else None)
         return [self._settle(settlement, [number])]
 
     def _settle(self, settlement: Settlement, numbers: list[int]) -> Effect:

@@ -4,9 +4,10 @@ The plan is in ``rules/audit``. The draw is made only when a block is complete, 
 are fixed before anybody, the publisher included, knows which one is audited. Nothing cancels a
 draw, and blocks pass in the order of their draws: delaying one audit lets no later block through.
 
-In a batched job, blocks and lots count items. A block holds as many whole batches as fit, one at
-least. Its items are cut into runs of the block size, and one place of each run is drawn; a place
-beyond the last item is a blank. So every item is drawn with the probability of a plain unit.
+Where a unit holds several results (the items of a batch, or the user's rows), blocks and lots count
+those. A block holds as many units as fit if all were the largest, one at least. Its results are cut
+into runs of the block size, and one place of each run is drawn; a place beyond the last result is a
+blank. So every result is drawn with the probability of a plain unit, whatever its unit's size.
 """
 
 from __future__ import annotations
@@ -50,12 +51,15 @@ class Lots(msgspec.Struct):
     """The results of one job that wait for their lot.
 
     Attributes:
-        units: The job's items.
+        units: The job's results: its rows, or else its items.
+        sizes: The rows of each unit, if some item has several.
+        largest: The most results in one unit.
         waiting: Results in no block yet, in order of arrival.
         blocks: Blocks that have not joined the lot, by their numbers, which grow.
         block_of: The number of each unit's block.
         drawn: The audits that are under way, by the unit that was drawn.
         passed: Results of the current lot; ``False`` where the sample does not cover them.
+        filled: How many results ``passed`` holds.
         audits: Plain units that left the current lot because they were drawn.
         level: How many times the sampling rate is doubled.
         ratchet: Whether a raised rate stays raised.
@@ -73,11 +77,27 @@ class Lots(msgspec.Struct):
     level: int = 0
     draws: int = 0
     ratchet: bool = False
+    sizes: tuple[int, ...] = ()
+    largest: int = 1
+    filled: int = 0
+
+    def __post_init__(self) -> None:
+        self.largest = max(self.sizes, default=self.options.batch or 1)
+
+    @property
+    def in_parts(self) -> bool:
+        """Whether an audit executes parts of a unit, instead of the unit."""
+        return bool(self.options.batch or self.sizes)
+
+    def keep(self, number: int, covered: bool) -> None:
+        """Put a unit into the current lot."""
+        self.filled += self.size(number) * (number not in self.passed)
+        self.passed[number] = covered
 
     def add(self, number: int, checkable: bool = True) -> None:
         """Queue a certified result. One that is not ``checkable`` stays outside the sample."""
         if not (self.audit_ppm and checkable):
-            self.passed[number] = False
+            self.keep(number, covered=False)
         elif number in self.drawn:
             self.drawn[number].requeue = True
         else:
@@ -86,7 +106,8 @@ class Lots(msgspec.Struct):
     def remove(self, number: int) -> None:
         """Take out a result that is no longer to be settled with a lot. Its audit goes on."""
         self.waiting.pop(number, None)
-        self.passed.pop(number, None)
+        if self.passed.pop(number, None) is not None:
+            self.filled -= self.size(number)
         if number in self.block_of:
             del self.blocks[self.block_of.pop(number)].units[number]
         if number in self.drawn:
@@ -96,7 +117,7 @@ class Lots(msgspec.Struct):
         """Return the unit to audit for the next block; only the ``last`` block may be short."""
         while self.waiting:
             size = plan.block_units(self.audit_ppm, self.level)
-            size = max(1, size // (self.options.batch or 1))
+            size = max(1, size // self.largest)
             if len(self.waiting) < size and not last:
                 return None
             block, units = self.draws, dict.fromkeys(islice(self.waiting, size), True)
@@ -111,7 +132,7 @@ class Lots(msgspec.Struct):
         return None
 
     def _draw_from(self, block: int, secret: bytes, blanks: bool) -> int | None:
-        """Draw a block's items, which lie in one unit; without ``blanks``, at least one."""
+        """Draw a block's results, which lie in one unit; without ``blanks``, at least one."""
         size, units = plan.block_units(self.audit_ppm, self.level), self.blocks[block].units
         total = sum(map(self.size, units))
         span = size if blanks else min(size, total)
@@ -132,13 +153,13 @@ class Lots(msgspec.Struct):
         return int.from_bytes(sha256(secret + self.draws.to_bytes(8, "big")), "big") % count
 
     def size(self, number: int) -> int:
-        """Return how many items a unit has."""
-        return len(self.options.items_of(number))
+        """Return how many results a unit has."""
+        return self.sizes[number] if self.sizes else len(self.options.items_of(number))
 
     def accept(self, number: int) -> None:
         """Pass the block of a drawn unit whose audit agreed."""
         block = self._end_audit(number)
-        if not self.options.batch:  # it is settled on its own
+        if not self.in_parts:  # it is settled on its own
             self.remove(number)
             self.audits += block in self.blocks
         self._close(block, covered=True)
@@ -160,6 +181,7 @@ class Lots(msgspec.Struct):
         covered = [each for each, covers in self.passed.items() if covers]
         again = [*covered, *self.block_of, *self.waiting]
         self.passed = {each: False for each, covers in self.passed.items() if not covers}
+        self.filled = sum(map(self.size, self.passed))
         self.waiting, self.blocks, self.block_of, self.audits = {}, {}, {}, 0
         for each in again:
             self.add(each)
@@ -182,26 +204,23 @@ class Lots(msgspec.Struct):
             del self.blocks[each]
             for number in first.units:
                 del self.block_of[number]
-                self.passed[number] = first.covered
+                self.keep(number, first.covered)
         return True
 
     def take(self, last: bool) -> dict[int, bool]:
         """Return the lot if it is full or the ``last``: by unit, whether the sample covers it."""
         ppm = self.audit_ppm
-        batch, final = self.options.batch or 1, self.options.unit_of(self.units - 1)
-        items = len(self.passed) * batch - (final in self.passed) * (batch - self.size(final))
-        full = not ppm or items + self.audits >= plan.lot_units(ppm, self.units)
+        full = not ppm or self.filled + self.audits >= plan.lot_units(ppm, self.units)
         if not (full or last):
             return {}
         if full and self.level and not self.ratchet and plan.has_many_lots(ppm, self.units):
             self.level -= 1
-        lot, self.passed, self.audits = self.passed, {}, 0
+        lot, self.passed, self.filled, self.audits = self.passed, {}, 0, 0
         return lot
 
-    @property
-    def draws_all(self) -> bool:
-        """Whether every batch is large enough to have an item drawn."""
-        return self.options.batch >= plan.block_units(self.audit_ppm, self.level)
+    def always_drawn(self, number: int) -> bool:
+        """Whether a unit is so large that some of its results will be drawn."""
+        return self.size(number) >= plan.block_units(self.audit_ppm, self.level)
 
     @property
     def sampled(self) -> bool:

@@ -11,9 +11,10 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from p2pfleet.core.effects import Effect, ReputationUpdate, SaveAudits, SaveUnits
-from p2pfleet.core.model.audit import AuditTally
-from p2pfleet.core.model.ids import Digest
+from p2pfleet.core.model.audit import AuditTally, RowTally
+from p2pfleet.core.model.ids import Digest, JobId
 from p2pfleet.core.model.job import RunOptions
+from p2pfleet.core.model.rows import NO_ROWS, RowLayout
 from p2pfleet.core.rules import certificate as rule
 from p2pfleet.core.state.publisher.context import Context
 from p2pfleet.core.state.publisher.items import Output
@@ -33,6 +34,8 @@ class Settling(msgspec.Struct):
     - ``drawn``: the output that each drawn unit had at the draw, until its verdict.
     - ``overturned``: the last output of each unsettled unit that is counted in ``tally.wrong``.
     - ``saved``: the tally as the store has it.
+    - ``follows``: the job before this one in a series, until it ends; nothing is drawn till then.
+    - ``relaxes``: how many doublings of that job's rate this one does not take over.
     """
 
     sampling_secret: bytes
@@ -43,6 +46,9 @@ class Settling(msgspec.Struct):
     spare: SpareVotes = msgspec.field(default_factory=SpareVotes)
     tally: AuditTally = AuditTally()
     saved: AuditTally = AuditTally()
+    layout: RowLayout = NO_ROWS
+    follows: JobId | None = None
+    relaxes: int = 0
 
     def restore(self, tally: AuditTally) -> None:
         """Continue from the tally that was saved before a restart."""
@@ -54,14 +60,44 @@ class Settling(msgspec.Struct):
         self.lots.ratchet = True
         self.tally = msgspec.structs.replace(self.tally, ratchet=1)
 
+    def take_over(self, earlier: AuditTally) -> None:
+        """Start sampling at the rate at which the job before it in a series has ended."""
+        self.follows = None
+        self.lots.level = max(self.lots.level, earlier.level - self.relaxes)
+
     def learn(self, settlement: Settlement, options: RunOptions) -> None:
         """Count items from now on, if the table has batches. A recovered job learns that late."""
-        lots = self.lots
-        if options.batch and not lots.options.batch:
-            self.lots = Lots(lots.audit_ppm, options.items, options)
-            self.lots.level, self.lots.ratchet = lots.level, lots.ratchet
-            settlement.touched.update(dict.fromkeys(self.listed, True))
-            self.listed = {}
+        if options.batch and not self.lots.options.batch:
+            self._recount(settlement, options.items, options)
+
+    def learn_rows(self, settlement: Settlement, layout: RowLayout, batch: int) -> None:
+        """Check shapes by ``layout``, and count its rows if it has any."""
+        self.layout, counts = layout, layout.counts
+        total = sum(counts)
+        if total > len(counts):
+            step = batch or 1
+            sizes = tuple(sum(counts[at : at + step]) for at in range(0, len(counts), step))
+            self._recount(settlement, total, RunOptions(batch, len(counts) * bool(batch)), sizes)
+        if counts and self.tally.rows is None:
+            self.tally = msgspec.structs.replace(self.tally, rows=RowTally(total))
+
+    def _recount(
+        self, settlement: Settlement, results: int, options: RunOptions, sizes: tuple[int, ...] = ()
+    ) -> None:
+        old = self.lots
+        self.lots = Lots(
+            old.audit_ppm, results, options, level=old.level, ratchet=old.ratchet, sizes=sizes
+        )
+        settlement.touched.update(dict.fromkeys(self.listed, True))
+        self.listed = {}
+
+    def layout_of(self, number: int) -> RowLayout:
+        """Return the layout of a unit's items."""
+        return self.layout.part(self.lots.options.items_of(number))
+
+    def executed_with(self, number: int, places: Iterable[int]) -> tuple[int, ...]:
+        """Return the results of a unit that an audit of these ``places`` in it executes."""
+        return self.layout_of(number).executed_with(places) if self.lots.sizes else tuple(places)
 
     def add(self, number: int, digest: Digest, checkable: bool) -> None:
         """Queue a screened output for its lot, unless it is queued."""
@@ -88,7 +124,7 @@ class Settling(msgspec.Struct):
             self.count(skipped=self.lots.skip(number))
         elif verdict == "same":
             self.lots.accept(number)
-            if not self.lots.options.batch:
+            if not self.lots.in_parts:
                 self.listed.pop(number, None)
         else:
             self.count(findings=self.lots.reject(number))
@@ -117,29 +153,64 @@ class Settling(msgspec.Struct):
         """
         lot = self.lots.take(last)
         for number in sorted({n for n, _, _ in opening if n in lot}) if lot else ():
-            self.lots.passed[number] = lot.pop(number)
+            self.lots.keep(number, lot.pop(number))
         if not lot:
             return [], []
-        checked = covered = 0
         winners = {}
         for number in lot:
             del self.listed[number]
             output = outputs[number]
-            passed = len(output.passed.difference(output.failed or ()))
-            checked += passed
-            covered += lot[number] * max(0, self.answered(number, output) - passed)
+            self._count_sampled(number, output, covered=lot[number])
             if output.credited:
                 continue  # another update would replace the check that its voters have earned
             counted = ballots.counted(settlement, number, context.now, context.counts)
             winners[number] = rule.candidate(output.digest, counted)
-        self.count(executed=checked, checked=checked, covered=covered)
         return list(lot), self.spare.weigh(settlement, winners, context.checks)
 
-    def answered(self, number: int, output: Output) -> int:
+    def _count_sampled(self, number: int, output: Output, covered: bool) -> None:
+        """Count a unit of a lot: its results that were executed, and the others if ``covered``."""
+        spans = self._rows_of(number, output)
+        passed = [len(output.passed.intersection(span)) for span in spans if output.passed]
+        if self.lots.sizes:
+            checked = sum(count == len(span) for count, span in zip(passed, spans, strict=False))
+        else:
+            checked = len(output.passed.difference(output.failed or ()))
+        others = max(0, self._answered(number, output) - checked)
+        self.count(executed=checked, checked=checked, covered=covered * others)
+        self._count_rows(spans, sum(passed), covered)
+
+    def count_executed(self, number: int, output: Output | None) -> None:
+        """Count a unit that was executed here. ``output`` is needed of a batch only."""
+        self.count(executed=self._answered(number, output))
+        spans = self._rows_of(number, output)
+        self._count_rows(spans, sum(map(len, spans)), covered=False)
+
+    def _count_rows(self, spans: list[range], executed: int, covered: bool) -> None:
+        if spans:
+            rows = sum(map(len, spans))
+            others = covered * (rows - executed)
+            self._add_rows(items=len(spans), settled=rows, executed=executed, covered=others)
+
+    def _add_rows(self, **more: int) -> None:
+        rows = self.tally.rows
+        assert rows is not None
+        sums = {name: getattr(rows, name) + count for name, count in more.items()}
+        self.tally = msgspec.structs.replace(self.tally, rows=msgspec.structs.replace(rows, **sums))
+
+    def _answered(self, number: int, output: Output | None) -> int:
         """Return how many items of a screened output are known to have a result."""
         if not self.lots.options.batch:
             return 1
-        return 0 if output.failed is None else self.lots.size(number) - len(output.failed)
+        if output is None or output.failed is None:
+            return 0
+        return len(self.lots.options.items_of(number)) - len(output.failed)
+
+    def _rows_of(self, number: int, output: Output | None) -> list[range]:
+        """Return the rows of those items; nothing in a job that does not count rows."""
+        if not (self.layout.counts and self._answered(number, output)):
+            return []
+        failed = set(() if output is None else output.failed or ())
+        return [span for n, span in enumerate(self.layout_of(number).spans()) if n not in failed]
 
     def settle(self, settlement: Settlement, numbers: Iterable[int]) -> Effect:
         """Make these units final."""
@@ -148,14 +219,20 @@ class Settling(msgspec.Struct):
             self.overturned.pop(number, None)
             self.remove(number)
             if settlement.gateways and _of_one_gateway(settlement, number):
-                self.count(one_gateway=self.lots.size(number))
+                self._count_unit("one_gateway", number)
             rows.append(settlement.settle(number))
         return SaveUnits(settlement.job, tuple(rows))
+
+    def _count_unit(self, name: str, number: int) -> None:
+        """Add a unit's items and its rows to the count ``name``."""
+        self.count(**{name: len(self.lots.options.items_of(number))})
+        if self.layout.counts:
+            self._add_rows(**{name: self.lots.size(number)})
 
     def count(self, **more: int) -> None:
         """Add to the counts of the tally."""
         # A crash between a verdict and its Audit entry has a unit counted twice.
-        most = self.lots.units
+        most = len(self.layout.counts) or self.lots.units
         sums = {name: min(most, getattr(self.tally, name) + count) for name, count in more.items()}
         self.tally = msgspec.structs.replace(self.tally, **sums)
 

@@ -59,6 +59,14 @@ class JudgeState(msgspec.Struct):
         executing = self.executions.running or self.executions.answers or self.items.running
         return bool(executing or self.draws or self.trials or self.disputes.doubted)
 
+    def rows_waiting(self) -> int:
+        """Return how many rows have a result here that is not settled yet."""
+        if not self.settling.layout.counts:
+            return 0
+        return sum(
+            self.settling.lots.size(n) for n, one in self.items.outputs.items() if not one.refuted
+        )
+
     def tries(self, number: int) -> bool:
         """Whether a unit is queued for execution here, executing, or being compared."""
         return (

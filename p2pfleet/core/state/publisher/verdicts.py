@@ -25,7 +25,7 @@ def answered(
 ) -> list[Effect]:
     """Begin to judge a unit by the publisher's own answer to it."""
     trial, drawn = OutputComparison(digest, "audited"), judge.settling.drawn.get(number)
-    if drawn is None or judge.settling.lots.options.batch:
+    if drawn is None or judge.settling.lots.in_parts:
         return begin(judge, settlement, number, trial, context)
     judge.draws[number] = trial
     return _compare(judge, settlement, number, trial, {drawn} - {digest}, fetch=False)
@@ -137,7 +137,7 @@ def _audit(
 
 def _update(judge: JudgeState, number: int, peer: PeerId, kind: str) -> None:
     # Delete the batch's earlier check first: replaced in place, the fault would spare later checks.
-    if kind in PROVED and judge.settling.lots.options.batch:
+    if kind in PROVED and judge.settling.lots.in_parts:
         judge.conduct.updates.append(ReputationUpdate(number, peer, ""))
     judge.conduct.updates.append(ReputationUpdate(number, peer, kind))
 
@@ -148,7 +148,7 @@ def items_checked(
     """Judge an output and its voters by some of its items."""
     number, settling = check.unit, judge.settling
     unit, output = settlement.unit(number), judge.items.output(number, check.digest)
-    if settling.lots.options.batch and number in settling.drawn:
+    if settling.lots.in_parts and number in settling.drawn:
         settling.judge(settlement, number, verdict)
     if verdict == "lost":  # the unit is reviewed when its output has been fetched again
         judge.outputs.here.pop(check.digest, None)
@@ -171,8 +171,8 @@ def items_checked(
         output.refuted = True
         settling.overturn(settlement, number, check.digest)
         # The others are judged when the whole unit is executed.
-        for peer in voters if verdict == "different" else ():
-            if not context.is_foreign(peer):
+        for peer in voters if verdict in ("different", "malformed") else ():
+            if verdict == "malformed" or not context.is_foreign(peer):
                 _update(judge, number, peer, "failed audit")
 
 

@@ -18,6 +18,7 @@ from p2pfleet.core.model.comparison import OutputTolerance, Tolerance
 from p2pfleet.core.model.decoding import DRAFT_TOKENS_MAX, Decoding
 from p2pfleet.core.model.job import Exact, RunOptions
 from p2pfleet.core.model.needs import UNIT_DECODING
+from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.wire.generation import TOKEN_BYTES, draft_of, prompt_bundle, with_draft
 from p2pfleet.jobs.submit.fitting_bench import FittingBench
 from p2pfleet.jobs.submit.items import Sample, Samples
@@ -145,6 +146,10 @@ class GenerationTrial(Trial):
 
     async def check_rows(self, quantised: bool) -> None:
         """Do nothing: a unit is one prompt."""
+
+    async def row_layout(self, known: RowLayout, *_: object) -> RowLayout:
+        """Return ``known``: an answer has no rows."""
+        return known
 
     async def class_dependence(self, quantised: bool) -> str:
         """Return nothing: :meth:`measure` pins the job through its decoding."""

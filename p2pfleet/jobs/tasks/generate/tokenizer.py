@@ -30,6 +30,7 @@ class PromptEncoder:
         context: The most tokens that a prompt and its answer may have together.
         end_tokens: The tokens that end an answer.
         packed: The tokenizer, for the row index.
+        vocabulary: Its number of tokens.
         template: ``None`` if texts are continued as they are.
         escaped: The number of prompts in which a special token was read as plain text.
         speller: Spells stop strings in the model's tokens.
@@ -53,6 +54,8 @@ class PromptEncoder:
         self._mark = secrets.token_hex(16)
         self._end_mark = f"{secrets.token_hex(16)} "
         self.packed = packed_tokenizer(spec)
+        self.vocabulary = len(spec["model"].get("vocab", ()))
+        self.vocabulary += sum(one["id"] >= self.vocabulary for one in spec.get("added_tokens", ()))
         self.template = None if raw else read_template(model, settings)
         if self.template is None and not raw:
             notes.append(f"{model.name} has no chat template, so it continues each text as it is")

@@ -40,6 +40,7 @@ class UnitWriter:
         self._sampling: tuple[int, int] | None = None
         self._requests = self._longest = self._shortened = self._continued = 0
         job.about.update(end_tokens=encoder.end_tokens, tokenizer=encoder.packed)
+        job.about["vocabulary"] = encoder.vocabulary
         job.about["continues"] = encoder.template is None
 
     def write(self, chunk: Chunk, requests: Sequence[Request]) -> None:

@@ -106,21 +106,6 @@ def on_leaving(node: NodeState, event: ev.PublisherLeaving, now: Millis) -> list
     return []
 
 
-def on_ringers_known(node: NodeState, event: ev.RingersKnown, now: Millis) -> list[Effect]:
-    job = node.jobs.get(event.job)
-    if job is not None and job.publisher is not None:
-        job.publisher.judge.know(event.secret, event.ringers)
-    return []
-
-
-def on_bound_requested(node: NodeState, event: ev.BoundRequested, now: Millis) -> list[Effect]:
-    job = node.jobs.get(event.job)
-    if job is None or job.publisher is None:
-        return []
-    job.publisher.judge.settling.keep_rate()
-    return advance(node, job, now)
-
-
 def on_challenge_answered(
     node: NodeState, event: ev.ChallengeAnswered, now: Millis
 ) -> list[Effect]:

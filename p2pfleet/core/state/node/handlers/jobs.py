@@ -22,6 +22,7 @@ from p2pfleet.core.rules.admission import judge_closure, judge_manifest
 from p2pfleet.core.state.job.job import REMOVED, Job
 from p2pfleet.core.state.node.handlers import shards
 from p2pfleet.core.state.node.handlers.advance import advance, close, sign_snapshot
+from p2pfleet.core.state.node.handlers.audits import continue_series
 from p2pfleet.core.state.node.handlers.trust import weigh
 from p2pfleet.core.state.node.job_registry import worked_for
 from p2pfleet.core.state.node.rounds import counts, rows
@@ -218,6 +219,7 @@ def end(node: NodeState, job: Job, state: str, closure: Sealed | None, now: Mill
         if totals:
             effects.append(SaveRecords(tuple(totals)))
             effects.extend(sign_snapshot(node, job.manifest.trust.model_class, now))
+        effects.extend(continue_series(node, job, now))
     else:
         effects.append(ForgetJob(job.id))
     return [*effects, ShutJob(job.id, keep=job.own)]

@@ -1,0 +1,59 @@
+"""Handle what only the publisher knows of how an own job is audited."""
+
+from __future__ import annotations
+
+from p2pfleet.core import events as ev
+from p2pfleet.core.effects import Effect
+from p2pfleet.core.model.audit import AuditTally
+from p2pfleet.core.model.ids import Millis
+from p2pfleet.core.state.job.job import Job
+from p2pfleet.core.state.node.handlers.advance import advance
+from p2pfleet.core.state.node.state import NodeState
+
+
+def on_ringers_known(node: NodeState, event: ev.RingersKnown, now: Millis) -> list[Effect]:
+    job = node.jobs.get(event.job)
+    if job is not None and job.publisher is not None:
+        job.publisher.judge.know(event.secret, event.ringers)
+    return []
+
+
+def on_bound_requested(node: NodeState, event: ev.BoundRequested, now: Millis) -> list[Effect]:
+    job = node.jobs.get(event.job)
+    if job is None or job.publisher is None:
+        return []
+    job.publisher.judge.settling.keep_rate()
+    return advance(node, job, now)
+
+
+def on_rows_known(node: NodeState, event: ev.RowsKnown, now: Millis) -> list[Effect]:
+    job = node.jobs.get(event.job)
+    if job is None or job.publisher is None:
+        return []
+    job.publisher.judge.settling.learn_rows(job.settlement, event.layout, event.batch)
+    return advance(node, job, now)
+
+
+def on_series_continued(node: NodeState, event: ev.SeriesContinued, now: Millis) -> list[Effect]:
+    job = node.jobs.get(event.job)
+    if job is None or job.publisher is None:
+        return []
+    settling = job.publisher.judge.settling
+    settling.follows, settling.relaxes = event.follows, event.relaxes
+    if event.follows not in node.jobs:
+        ended = node.ended.get(event.follows)
+        settling.take_over(AuditTally() if ended is None else ended.audits)
+    return advance(node, job, now)
+
+
+def continue_series(node: NodeState, ended: Job, now: Millis) -> list[Effect]:
+    """Let the job that follows an own job, which has just ended, start sampling."""
+    assert ended.publisher is not None
+    earlier = ended.publisher.judge.settling
+    effects: list[Effect] = []
+    for job in node.jobs_of(node.me):
+        if job.publisher is not None and job.publisher.judge.settling.follows == ended.id:
+            job.publisher.judge.settling.take_over(earlier.tally)
+            job.publisher.judge.settling.follows = earlier.follows  # it was cancelled while waiting
+            effects += advance(node, job, now)
+    return effects
