@@ -88,21 +88,17 @@ class SubmitBatcher:
 
     async def run(self) -> None:
         """Publish the queued units until cancelled, then cancel those that are left."""
-        taken: list[PendingUnit] = []
         try:
             async with trio.open_nursery() as nursery:
                 while True:
                     await self._filled.wait()
                     self._filled = trio.Event()
                     await self._gather()
-                    taken = self._take()
-                    for call, batch in _by_series(taken).items():
-                        await self._begin(batch, call, nursery)
-                    taken = []
+                    await self._begin_all(self._take(), nursery)
                     if self._pending:
                         self._filled.set()
         finally:
-            for unit in (*taken, *self._take(math.inf)):
+            for unit in self._take(math.inf):
                 unit.cancel()
             await self._forget(None)
 
@@ -131,6 +127,15 @@ class SubmitBatcher:
             self._bytes -= size
             found, self._pending = self._pending[:taken], self._pending[taken:]
         return found
+
+    async def _begin_all(self, units: list[PendingUnit], nursery: trio.Nursery) -> None:
+        try:
+            for call, batch in _by_series(units).items():
+                await self._begin(batch, call, nursery)
+        except trio.Cancelled:
+            for unit in units:
+                unit.cancel()
+            raise
 
     async def _begin(
         self, batch: list[PendingUnit], call: MapCall | None, nursery: trio.Nursery

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.job import FixedQuorum, StopRule
@@ -36,7 +36,11 @@ def basis_view(
         ``rows`` has the counts in rows, if the tally has them for exactly these results. The block,
         the bound and the sentence then refer to rows.
     """
-    rows = tally.rows if tally.rows is not None and tally.rows.items == settled else None
+    if tally.rows is not None and tally.rows.items != settled:
+        # Without the counts in rows, a verifier accepts only executions that certificates show.
+        executed, covered = tally.executed - tally.checked, tally.covered + tally.checked
+        tally = replace(tally, executed=executed, covered=covered, checked=0, rows=None)
+    rows = tally.rows
     counted, results = (tally, settled) if rows is None else (tally.in_rows(), rows.settled)
     block = block_units(manifest.trust.audit_ppm) if manifest.trust.audit_ppm else 1
     block = min(block, (items or manifest.units) if rows is None else rows.total)

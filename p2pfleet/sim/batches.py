@@ -1,4 +1,4 @@
-"""The contents of simulated outputs: wrong and failed items, and generated tokens."""
+"""The contents of simulated outputs: wrong rows, wrong and failed items, and generated tokens."""
 
 from __future__ import annotations
 
@@ -8,14 +8,16 @@ from typing import Literal
 from p2pfleet.core import effects as ef
 from p2pfleet.core.model.ids import Digest, JobId
 from p2pfleet.core.model.job import PLAIN, RunOptions
+from p2pfleet.core.model.rows import NO_ROWS, RowLayout
 from p2pfleet.core.wire.generation import TOKEN_BYTES
 
 ANSWER_TOKENS = 64
 CHECK_SHARE = 0.15
 """The time of a teacher-forced pass, as a share of generating the answer."""
 
-Lie = Literal["different", "near", "incomplete", "malformed"]
-"""How an item is wrong: far off, just beyond the tolerance, marked as failed, or unreadable."""
+Lie = Literal["different", "near", "incomplete", "malformed", "misshapen"]
+"""How an item is wrong: far off, just beyond the tolerance, marked as failed, unreadable, or with
+another number of rows."""
 
 
 class Batches:
@@ -24,11 +26,15 @@ class Batches:
     def __init__(self) -> None:
         self._jobs: dict[JobId, tuple[RunOptions, float]] = {}
         self._lies: dict[Digest, tuple[int, Lie]] = {}
+        self._layouts: dict[JobId, RowLayout] = {}
         self.needs: dict[JobId, tuple[str, ...]] = {}
 
-    def add(self, job: JobId, options: RunOptions, failing: float) -> None:
+    def add(
+        self, job: JobId, options: RunOptions, failing: float, layout: RowLayout = NO_ROWS
+    ) -> None:
         """Note a job, of whose items the share ``failing`` fails on every machine."""
         self._jobs[job] = (options, failing)
+        self._layouts[job] = layout
 
     def options(self, job: JobId) -> RunOptions:
         """Return how a job's items are batched."""
@@ -37,6 +43,28 @@ class Batches:
     def size(self, job: JobId, unit: int) -> int:
         """Return how many items a unit has."""
         return len(self.options(job).items_of(unit))
+
+    def spans(self, job: JobId, unit: int) -> list[range]:
+        """Return the rows of each item of a unit. Without a layout, an item is one row."""
+        layout = self._layouts.get(job, NO_ROWS).part(self.options(job).items_of(unit))
+        return layout.spans() or [range(n, n + 1) for n in range(self.size(job, unit))]
+
+    def rows(self, job: JobId, unit: int) -> int:
+        """Return how many rows a unit has."""
+        if not self._layouts.get(job, NO_ROWS).counts:
+            return self.size(job, unit)
+        return self.spans(job, unit)[-1].stop
+
+    def wrong_rows(self, job: JobId, unit: int, digest: Digest) -> set[int]:
+        """Return the wrong rows of a wrong output. A lie on few items is also on few rows."""
+        count, how = self._lies.get(digest, (0, "different"))
+        spans, wrong = self.spans(job, unit), set[int]()
+        for item in self.falsified(job, unit, digest):
+            rows = spans[item]
+            if count and how in ("different", "near"):
+                rows = rows[int.from_bytes(digest[:4]) % len(rows) :][:count]
+            wrong.update(rows)
+        return wrong
 
     def lie(self, digest: Digest, items: int, how: Lie) -> None:
         """Note that a wrong output falsifies so many items (0: all), and how."""
@@ -58,23 +86,31 @@ class Batches:
     def mismatch(self, job: JobId, digest: Digest) -> str:
         """Return the verdict on a wrong output."""
         how = self.how(job, digest)
-        return "different" if how == "malformed" else how
+        return "different" if how in ("malformed", "misshapen") else how
 
     def check(self, effect: ef.CheckItems, verdict: str) -> tuple[str, tuple[int, ...], int]:
         """Check some items of an output that has this ``verdict`` as a whole.
 
         Returns:
-            The verdict of the check, the items marked as failed, and how many it executes.
+            The verdict of the check, the items marked as failed, and how many rows it executes.
         """
         job, unit, digest = effect.job, effect.unit, effect.digest
         wrong = set() if verdict == "same" else self.falsified(job, unit, digest)
         failed = sorted(self.failing(job, unit) | (wrong if verdict == "incomplete" else set()))
-        if self.how(job, digest) == "malformed":
-            return verdict, tuple(failed), 0
+        how, spans = self.how(job, digest), self.spans(job, unit)
+        if how == "malformed":
+            return how, tuple(failed), 0
+        if how == "misshapen" and wrong and effect.layout.task and effect.failures:
+            return "malformed", tuple(failed), len(spans[min(wrong)])
         for done, item in enumerate(failed if effect.failures else (), 1):
             if item in wrong:
                 return verdict, tuple(failed), done
-        executed = len(effect.items) + len(failed) * effect.failures
+        executed = sum(len(spans[item]) for item in failed) * effect.failures
+        if effect.layout.counts:
+            wrong = self.wrong_rows(job, unit, digest) if wrong else wrong
+            executed += len(effect.items)
+        else:
+            executed += sum(len(spans[item]) for item in effect.items)
         return "same" if wrong.isdisjoint(effect.items) else verdict, tuple(failed), executed
 
     def failing(self, job: JobId, unit: int) -> set[int]:

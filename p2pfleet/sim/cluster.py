@@ -137,7 +137,9 @@ class Cluster:
         machine.disk.pack_sizes[job] = told_of(packs)
         machine.disk.options[job] = plan.options
         machine.disk.needs[job] = self.world.batches.needs[job] = _needs(plan, machine)
-        self.world.batches.add(job, plan.options, plan.failing)
+        self.world.batches.add(job, plan.options, plan.failing, plan.layout)
+        if plan.rows is not None:
+            machine.disk.rows[job] = ev.RowsKnown(job, plan.layout, plan.batch)
         self.world.divergent[job] = plan.divergent
         self.world.salts[job] = salt
         if ringers is not None:
@@ -194,6 +196,8 @@ class Cluster:
         machine.tell(ev.ManifestReceived(machine.peer, verified))
         if plan.max_wrong is not None:
             machine.tell(ev.BoundRequested(verified.job))
+        if verified.job in machine.disk.rows:
+            machine.tell(machine.disk.rows[verified.job])
         machine.tell(machine.disk.inputs_known(verified.job))
         known = machine.disk.ringers.get(verified.job)
         if known is not None:
@@ -310,9 +314,10 @@ def _needs(plan: JobPlan, publisher: Machine) -> tuple[str, ...]:
 
 
 def _audit_ppm(plan: JobPlan) -> int:
+    results = sum(plan.layout.counts) or plan.units
     if plan.max_wrong is not None:
-        return audit.ppm_for_block(error_bound.block_for(plan.max_wrong, plan.units))
-    return audit.default_ppm(plan.units) if plan.audit is None else round(plan.audit * 1_000_000)
+        return audit.ppm_for_block(error_bound.block_for(plan.max_wrong, results))
+    return audit.default_ppm(results) if plan.audit is None else round(plan.audit * 1_000_000)
 
 
 def _stop(plan: JobPlan) -> StopRule:

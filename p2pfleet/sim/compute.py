@@ -125,7 +125,7 @@ class Compute:
     """Runs what the core asks for in ``slots`` children; all of it ends with the power.
 
     Units of jobs that this machine publishes take no slot: they run beside, on ``cores``.
-    ``executed`` counts items, and ``audited`` those of own jobs.
+    ``executed`` counts rows (items, in a job without a layout), and ``audited`` those of own jobs.
     """
 
     def __init__(self, kernel: Kernel, host: Host, batches: Batches | None = None) -> None:
@@ -379,7 +379,8 @@ class Compute:
         if count:
             if self.kernel.chance(self.host.kind.fails):
                 verdict = "unable"
-            wait_ms += self._on_a_core(count * self.host.unit_ms())
+            items, rows = self.batches.size(job, unit), self.batches.rows(job, unit)
+            wait_ms += self._on_a_core(-(-count * self.host.unit_ms() * items // rows))
         answer = ev.ItemsChecked(job, unit, digest, verdict, failed)
         self.for_job(job, (wait_ms, wait_ms), self.host.tell, answer)
 
@@ -433,8 +434,8 @@ class Compute:
             self._frozen.append((task, token))
             return
         self.busy_ms += wall_ms
-        self.executed += self.batches.size(*task)
-        self.audited += self.batches.size(*task) * self._is_own(task)
+        self.executed += self.batches.rows(*task)
+        self.audited += self.batches.rows(*task) * self._is_own(task)
         if self.kernel.chance(self.host.kind.fails):
             kind = ("wall", "crash", "killed")[self.kernel.random.randrange(3)]
             del self._under_way[task]

@@ -73,7 +73,7 @@ class Disk:
     """What survives; ``unsynced`` is the transaction under way.
 
     ``outputs``, ``packs``, ``inputs`` (by job) and ``models`` are blobs, which are whole or not
-    there; ``ringers`` are the publisher's notes on its own jobs (secret and ringers) and
+    there; ``ringers`` (secret and ringers) and ``rows`` are the publisher's notes on its jobs and
     ``pack_sizes`` what their tables say, written beside the store before a job is published.
     """
 
@@ -88,6 +88,7 @@ class Disk:
         self.records: dict[tuple[str, PeerId], Record] = {}
         self.proofs: dict[PeerId, tuple[Sealed, Sealed]] = {}
         self.ringers: dict[JobId, tuple[bytes, tuple[Ringer, ...]]] = {}
+        self.rows: dict[JobId, ev.RowsKnown] = {}
         self.models: dict[JobId, bool] = {}
         self.inputs: dict[JobId, dict[int, bool]] = {}
         self.packs: dict[JobId, dict[Digest, bool]] = {}
@@ -133,6 +134,7 @@ class Disk:
             "records",
             "proofs",
             "ringers",
+            "rows",
             "models",
             "pack_sizes",
             "options",
@@ -281,6 +283,8 @@ class Disk:
             yield ev.JobsRecordReceived(me, opened(sealed, VerifiedJobsRecord))
         for known in self.pack_sizes:
             if known in self.jobs and self.jobs[known].state == "active":
+                if known in self.rows:
+                    yield self.rows[known]
                 yield self.inputs_known(known)
         for known, (secret, ringers) in self.ringers.items():
             if known in self.jobs and self.jobs[known].state == "active":

@@ -28,8 +28,11 @@ class BoundRate(msgspec.Struct, frozen=True):
 
 
 def bound_rate(outcomes: Sequence[Outcome]) -> BoundRate:
-    """Test whether the bounds of these runs miss more often than their confidence allows."""
-    bounds = [bound for outcome in outcomes for bound in outcome.bounds]
+    """Test whether the bounds of these runs miss more often than their confidence allows.
+
+    A job that its publisher executed in full cannot miss, and is left out.
+    """
+    bounds = [b for outcome in outcomes for b in outcome.bounds if b.executed < b.settled]
     count, missed = len(bounds), sum(bound.missed for bound in bounds)
     fewer = math.fsum(
         math.exp(

@@ -17,6 +17,7 @@ from msgspec import Meta
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import RunOptions, Trust
+from p2pfleet.core.model.rows import NO_ROWS, RowLayout
 from p2pfleet.core.rules import terms
 from p2pfleet.sim.batches import ANSWER_TOKENS
 
@@ -29,6 +30,7 @@ Share = Annotated[float, Meta(ge=0, le=1)]
 Time = Annotated[int, Meta(ge=0, le=DAY_MS)]
 Range = tuple[Time, Time]
 TabCount = Annotated[int, Meta(ge=0, le=1_000)]
+RowCount = Annotated[int, Meta(ge=1, le=4_096)]
 Name = Annotated[str, Meta(pattern=r"^[a-z][a-z0-9-]{0,31}\Z")]
 Adversary = Literal[
     "",
@@ -183,6 +185,9 @@ class JobPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ``failing`` of them fails everywhere. Everything that is counted in units then counts items.
     With ``generation`` its answers are checked by draft.
 
+    With ``rows`` it is a task: one item in ten has the second number of rows, and the others the
+    first. Audits and the bound then count rows, which are executed alone if ``rows_alone``.
+
     A ``pinned`` job is only for the publisher's numeric class; by default it is one with audits
     whose classes disagree. With ``max_wrong`` it asks for that bound instead of an audit rate. With
     ``collected_ms`` it is detached: its publisher soon leaves, and returns so much later with
@@ -215,6 +220,16 @@ class JobPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     max_wrong: Annotated[float, Meta(gt=0, lt=1)] | None = None
     collected_ms: Time = 0
     evicted: Share = 0.0
+    rows: tuple[RowCount, RowCount] | None = None
+    rows_alone: bool = True
+
+    @property
+    def layout(self) -> RowLayout:
+        """Where its publisher knows the rows to be."""
+        if self.rows is None:
+            return NO_ROWS
+        counts = tuple(self.rows[item % 10 == 9] for item in range(self.units))
+        return RowLayout(counts, counts, step=int(self.rows_alone), task=True)
 
     @property
     def options(self) -> RunOptions:

@@ -364,7 +364,7 @@ def test_terms_that_mean_nothing_are_refused() -> None:
     assert "tolerance cannot be 3" in sentence(Client, tolerance=3)
     assert "unknown subject" in sentence(Client, subject="golf")
     of_a_job = {"model", "inputs", "name", "split", "unit_seconds", "units", "rows", "columns"}
-    of_a_job |= {"decoding", "full_optimization", "sheet", "resume_completed"}
+    of_a_job |= {"decoding", "full_optimization", "sheet", "resume_completed", "series"}
     words = set(SubmitRequest.__struct_fields__) - of_a_job
     assert set(Terms.__annotations__) == words - {"tolerances"} | {"exact"}
 
@@ -498,9 +498,35 @@ def test_a_map_over_several_jobs_has_one_bound_for_its_own_results(
         assert [future.result()["y"][0] for future in futures] == list(range(0, 600, 2))
     assert futures.error_bound() == early
     assert (early.units, early.jobs, early.executed, early.confidence) == (300, 3, 75, 0.95)
-    # 0.75 ** 15 is the first power below a third of the risk.
-    assert early.wrong_share_max == 3 * 15 / 300
+    # 0.75 ** 11 is the first power below the risk.
+    assert early.wrong_share_max == 0.037
+    assert "75 of 300 items in 3 jobs" in early.sentence
     assert (other.error_bound().units, other.error_bound().wrong_share_max) == (100, 0.11)
+
+
+@pytest.mark.parametrize("sized", [True, False])
+def test_the_jobs_of_one_map_share_the_audits_of_one_job(
+    client: Client, computer: LoneComputer, monkeypatch: pytest.MonkeyPatch, sized: bool
+) -> None:
+    monkeypatch.setattr("p2pfleet.api.client.AHEAD", 500)
+    monkeypatch.setattr("p2pfleet.api.client.AHEAD_MAX", 1_000)
+    monkeypatch.setattr(batching, "UNITS_MAX", 500)
+    submitted, submit = [], LoneComputer._submit
+
+    async def noting(self, **params):
+        submitted.append(params["series"])
+        return await submit(self, **params)
+
+    monkeypatch.setattr(LoneComputer, "_submit", noting)
+    items = [np.zeros(3, F32)] * 2_000
+    for future in client.map(DOUBLE, items if sized else iter(items)):
+        future.result()
+    found = [10**6 // job.draft.manifest.trust.audit_ppm for job in computer.new_jobs]
+    assert (set(found) if sized else {found[-1]}) == {24}, "the block of one job of 2,000 items"
+    assert max(found) == 24
+    jobs = list(computer.jobs)[computer.earlier :]
+    assert len(jobs) >= 4
+    assert [series.get("follows") for series in submitted] == [None, *jobs[:-1]]
 
 
 def test_the_futures_of_a_map_are_a_generator(client: Client) -> None:

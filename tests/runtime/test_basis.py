@@ -6,7 +6,7 @@ from itertools import product
 
 import pytest
 
-from p2pfleet.core.model.audit import AuditTally
+from p2pfleet.core.model.audit import AuditTally, RowTally
 from p2pfleet.core.model.ids import cid_of
 from p2pfleet.core.model.job import Confidence, Exact, FixedQuorum, Limits, Trust
 from p2pfleet.core.wire.messages import Manifest
@@ -31,6 +31,20 @@ def test_a_clean_sample_gives_the_rule_of_three():
         "400 of 20,000 units re-executed here, none wrong: "
         "under 0.75 % are wrong, with 95 % confidence"
     )
+
+
+def test_a_task_is_bounded_in_rows_and_still_counts_its_units():
+    rows = RowTally(total=20_000, items=50, settled=20_000, executed=400, covered=19_600)
+    tally = AuditTally(executed=2, checked=1, covered=48, rows=rows)
+    found = basis(50, tally)
+    assert (found["settled"], found["executed"], found["covered"]) == (50, 2, 48)
+    assert (found["wrong_share_max"], found["rows"]["executed"]) == (0.0075, 400)
+    assert found["sentence"].startswith(
+        "400 of 20,000 rows re-executed here, none wrong: under 0.75"
+    )
+    stale = basis(51, tally)
+    assert (stale["rows"], stale["wrong_share_max"], stale["checked"]) == (None, None, 0)
+    assert "1 of 51 units" in stale["sentence"]
 
 
 def test_executions_outside_the_sample_do_not_tighten_the_bound():

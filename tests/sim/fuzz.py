@@ -4,7 +4,8 @@
     python -m tests.sim.fuzz --seeds 100 --only plain --without "withdrawn draws count"
 
 The seed selects the kind of job and the quorum. With ``--without``, one rule of the publisher is
-removed, and the search is expected to fail. Exits with 1 if it does.
+removed, and the search is expected to fail. Exits with 1 if it does. A bound counts only if the
+publisher did not execute the whole job.
 """
 
 from __future__ import annotations
@@ -18,8 +19,11 @@ from functools import partial
 from itertools import count, islice
 from unittest.mock import patch
 
+from msgspec.structs import replace
+
+from p2pfleet.core.rules import audit
 from p2pfleet.core.state.publisher.conduct import Conduct
-from p2pfleet.core.state.publisher.lots import Lots
+from p2pfleet.core.state.publisher.lots import Draw, Lots
 from p2pfleet.core.state.publisher.settling import Settling
 from p2pfleet.sim.rates import bound_rate
 from p2pfleet.sim.run import simulate
@@ -31,13 +35,14 @@ from p2pfleet.sim.scenario import (
     MachineKind,
     NetworkQuality,
     Scenario,
+    TabPlan,
 )
 
-KINDS = ("plain", "batched", "detached", "quantised", "generation")
+KINDS = ("plain", "batched", "detached", "quantised", "generation", "task", "task")
 
 
 def scenario(seed):
-    """Three honest volunteers of the publisher's class, one of another, and the adversary."""
+    """Three honest volunteers of the publisher's class, one of another, the adversary, and tabs."""
     chance = random.Random(seed)
     kind, quorum = KINDS[seed % len(KINDS)], 1 + seed % 2
     terms = {"units": 160, "divergent": 0.5}
@@ -53,9 +58,20 @@ def scenario(seed):
         terms |= {"max_wrong": 0.2 if terms["units"] < 1_000 else 0.05}
     elif terms["units"] < 1_000 and chance.random() < 0.5:  # a tight bound is easier to break
         terms |= {"audit": 0.25}
-    ms = 1_000 // terms.get("batch", 1)
+    if kind == "task" or (kind in ("batched", "quantised") and chance.random() < 0.4):
+        terms |= {"rows": (2, chance.choice((20, 200))), "rows_alone": chance.random() < 0.8}
+        terms.pop("audit", None)
+    tabs = TabPlan()
+    if kind in ("plain", "batched", "task") and chance.random() < 0.5:
+        tabs = TabPlan(
+            count=4, blocks=chance.choice((0, 1, 2)), lying=chance.choice((0, 2)),
+            rate=chance.choice((0.05, 0.3, 1.0)), closes=chance.choice((0, 0.02)),
+            colluding=chance.choice((0, 2)), hostile_blocks=chance.choice((1, 2)), honest_first=5,
+            reloading=chance.choice((0, 1)),
+        )  # fmt: skip
+    ms, cores = 1_000 // terms.get("batch", 1), chance.choice((1, 4))
     machines = (
-        MachineKind(name="publisher", slots=0, unit_ms=(400, 600), cores=chance.choice((1, 4))),
+        MachineKind(name="publisher", slots=0, unit_ms=(400, 600), cores=cores, tabs=tabs),
         MachineKind(name="honest", count=3, unit_ms=(ms // 4, ms)),
         MachineKind(name="other", numeric_class="b", unit_ms=(ms // 4, ms)),
         MachineKind(
@@ -94,7 +110,28 @@ def _inputs_after_the_draw(add=Lots.add):
     return [patch.object(Lots, "add", lambda self, number, checkable=True: add(self, number))]
 
 
+def _units_drawn_equally(draw=Lots._draw_from):
+    """Draw one unit in a block's size, whatever its rows, and audit all of it."""
+
+    def equally(self, block, secret, blanks):
+        if not self.sizes:
+            return draw(self, block, secret, blanks)
+        for number in self.blocks[block].units:
+            if not self.chance(secret, audit.block_units(self.audit_ppm, self.level)):
+                self.drawn[number] = Draw(block, tuple(range(self.size(number))))
+                return number
+        return None
+
+    return [patch.object(Lots, "_draw_from", equally)]
+
+
+def _shapes_unchecked(layout_of=Settling.layout_of):
+    return [patch.object(Settling, "layout_of", lambda *at: replace(layout_of(*at), task=False))]
+
+
 RULES = {
+    "rows are drawn": _units_drawn_equally,
+    "shapes are screened": _shapes_unchecked,
     "withdrawn draws count": _withdrawn_draws_pass,
     "near counts": _near_passes,
     "unchecked counts": _unchecked_is_covered,
@@ -129,9 +166,12 @@ def main():
     for name in sorted({each.scenario for each in runs}):
         some = [each for each in runs if each.scenario == name]
         rate, units = bound_rate(some), sum(each.units for each in some)
+        bounds = [bound for each in some for bound in each.bounds if bound.executed < bound.settled]
+        rows = max(1, sum(bound.settled for bound in bounds))
         print(
             f"{name:22} {len(some):4} runs, {rate.printed:4} bounds, {rate.missed:3} missed; "
-            f"wrong {sum(each.wrong for each in some) / units:6.2%}, "
+            f"in those, wrong {sum(bound.wrong for bound in bounds) / rows:6.2%} and "
+            f"executed here {sum(bound.executed for bound in bounds) / rows:4.0%}; "
             f"failed {sum(each.failed for each in some) / units:6.2%}, "
             f"longest {max(each.ended_ms for each in some) // 1000:5} s"
         )

@@ -13,11 +13,13 @@ from tests.sim.fuzz import KINDS, RULES, run
 from tests.sim.worlds import table, world
 
 FIRST_SEEDS = {
-    "withdrawn draws count": 5,
-    "near counts": 10,
-    "unchecked counts": 17,
-    "inputs come before the draw": 17,
-    "the class is enforced": 8,
+    "rows are drawn": 5,
+    "shapes are screened": 5,
+    "withdrawn draws count": 0,
+    "near counts": 0,
+    "unchecked counts": 2,
+    "inputs come before the draw": 2,
+    "the class is enforced": 3,
 }
 """Where each search begins. It goes on with the same kind of job, since any change moves traces."""
 
@@ -28,7 +30,7 @@ def broken(outcome):
 
 def test_every_kind_of_job_ends_with_a_true_bound_at_both_quorums():
     runs = [run(seed) for seed in range(2 * len(KINDS))]
-    assert len({each.scenario for each in runs}) == 2 * len(KINDS)
+    assert len({each.scenario for each in runs}) == 2 * len(set(KINDS))
     assert [each.violations for each in runs] == [()] * len(runs)
     assert all(each.settled + each.failed == each.units for each in runs)
     assert bound_rate(runs).printed >= len(KINDS)

@@ -38,10 +38,6 @@ def restated(
     the wrong results that the bound allows for, so it holds for the rest.
     """
     tally = tally_of(basis)
-    if not batching.size and (tally.rows is None or tally.rows.items != settled):
-        # Without the counts in rows, a verifier accepts only executions that certificates show.
-        executed, covered = tally.executed - tally.checked, tally.covered + tally.checked
-        tally = replace(tally, executed=executed, covered=covered, checked=0)
     covered = max(0, min(tally.covered, settled - tally.executed))
     token_gap = (basis or {}).get("token_gap", 0.0)
     return basis_view(manifest, replace(tally, covered=covered), settled, batching.items, token_gap)

@@ -98,10 +98,10 @@ def error_bound_of(parts: Sequence[JobPart], noun: str = "unit") -> ErrorBound:
     results = sum(part.settled + part.unsettled for part in counted)
     first = counted[0].basis if len(counted) == 1 else None
     whole = first and not first.get("rows") and results == counted[0].settled == first["settled"]
+    share = first["wrong_share_max"] if first and whole else _share(counted, results)
     if first and whole and (has_rows or noun == "unit"):
-        share, sentence = first["wrong_share_max"], first["sentence"]
+        sentence = first["sentence"]
     else:
-        share = _share(counted, results)
         sentence = _sentence(counted, results, share, "row" if has_rows else noun)
     if share is not None and share >= 1:
         share = None

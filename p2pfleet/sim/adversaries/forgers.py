@@ -232,6 +232,7 @@ class Fuzzer(Forger):
             (("different",), ("near",), chance.sample(get_args(Lie), 2), get_args(Lie))
         )
         self._rate = chance.choice((0.05, 0.15, 0.3, 0.5, 1.0))
+        self._least_rows = chance.choice((0, 10, 10))
         self._items = chance.choice((0, 1, 3))
         self._pace = chance.choice((0.3, 1.0, 1.0))
         self._loyalty = chance.choice((0.0, 0.0, 0.9))
@@ -344,9 +345,12 @@ class Fuzzer(Forger):
 
     def _output(self, job: JobId, number: int, lie: bool = False) -> Digest:
         disk, digest = self.machine.disk, self.right(job, number)
-        if lie or self._chance.random() < self._rate:
+        batches = self.machine.world.batches
+        rows, items = batches.rows(job, number), batches.size(job, number)
+        worth = rows == items or rows >= self._least_rows * items  # large units spoil more rows
+        if lie or (worth and self._chance.random() < self._rate):
             digest = Digest(self._chance.randbytes(32))
-            self.machine.world.batches.lie(digest, self._items, self._chance.choice(self._lies))
+            batches.lie(digest, self._items, self._chance.choice(self._lies))
             if self._does("withhold input"):
                 disk.inputs[job].pop(number, None)
         if self._does("withhold output"):

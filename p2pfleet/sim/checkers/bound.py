@@ -20,11 +20,15 @@ IMPOSSIBLE = 1e-6
 
 
 class PrintedBound(msgspec.Struct, frozen=True):
-    """A job's ``wrong_share_max`` beside its settled results and the wrong ones among them."""
+    """A job's ``wrong_share_max`` beside its settled results, and the wrong and executed ones.
+
+    They are the user's rows, unless the publisher does not know those and counts units.
+    """
 
     wrong_share_max: float
     settled: int
     wrong: int
+    executed: int = 0
 
     @property
     def missed(self) -> bool:
@@ -64,7 +68,10 @@ class Bound(Checker):
                 judge.settling.drawn[act.unit],
                 judge.settling.lots.drawn[act.unit].items,
             )
-            wrong = self.cluster.world.batches.falsified(act.job, act.unit, digest)
+            batches, in_rows = self.cluster.world.batches, act.job in machine.disk.rows
+            wrong = (batches.wrong_rows if in_rows else batches.falsified)(
+                act.job, act.unit, digest
+            )
             if machine.compute.verdict(act.job, act.unit, digest) != "same" and wrong & {*items}:
                 self.hit[act.job] = machine.life
         if asks:
@@ -80,6 +87,11 @@ class Bound(Checker):
         settled, wrong, uncheckable = self._count(machine, job)
         tally, ppm = machine.disk.jobs[job].audits, manifest.trust.audit_ppm
         items = self.cluster.world.batches.options(job).items or manifest.units
+        if job in machine.disk.rows:
+            if tally.rows is None or tally.rows.settled != settled:
+                self.violated(machine.name, f"miscounts its {settled} settled rows", job)
+                return
+            items, tally = tally.rows.total, tally.in_rows()
         block = min(block_units(ppm), items) if ppm else 1
         if uncheckable > error_bound.unaudited(tally, settled):
             text = f"counts some of {uncheckable} results as covered whose input it never had"
@@ -90,7 +102,7 @@ class Bound(Checker):
         share = error_bound.wrong_share_max(tally, block, settled)
         if share is None:
             return
-        printed = PrintedBound(share, settled, wrong)
+        printed = PrintedBound(share, settled, wrong, tally.executed)
         self.printed.append(printed)
         lucky = error_bound.unfound_limit(block, misses, IMPOSSIBLE, tally.covered)
         if printed.missed and wrong > min(lucky, tally.covered) + error_bound.unaudited(
@@ -100,16 +112,19 @@ class Bound(Checker):
             self.violated(machine.name, text, job)
 
     def _count(self, machine: Machine, job: JobId) -> tuple[int, int, int]:
-        """Count the settled items with a result, the wrong ones, and those without an input."""
+        """Count the settled rows with a result, the wrong ones, and those without an input."""
         batches, settled, wrong, uncheckable = self.cluster.world.batches, 0, 0, 0
         for number, row in machine.disk.jobs[job].units.items():
             if row.state != "settled":
                 continue
             certificate = decode(row.detail, Certificate, MAX_FRAME_BYTES)
-            results = batches.size(job, number) - len(batches.failing(job, number))
+            spans, failing = batches.spans(job, number), batches.failing(job, number)
+            in_rows = job in machine.disk.rows
+            results = sum(len(s) if in_rows else 1 for n, s in enumerate(spans) if n not in failing)
             verdict = machine.compute.verdict(job, number, certificate.digest)
             if verdict != "same":
-                falsified = len(batches.falsified(job, number, certificate.digest))
+                wrong_ones = batches.wrong_rows if in_rows else batches.falsified
+                falsified = len(wrong_ones(job, number, certificate.digest))
                 results -= falsified * (verdict == "incomplete")
                 wrong += falsified * (verdict != "incomplete")
             settled += results

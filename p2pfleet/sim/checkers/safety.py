@@ -78,6 +78,8 @@ class Safety(Checker):
                 self.violated(machine.name, "a false failure was settled", job, row.unit)
             if how == "malformed" and job in machine.disk.models:
                 self.violated(machine.name, "a malformed output was settled", job, row.unit)
+            if how == "misshapen" and job in machine.disk.rows:
+                self.violated(machine.name, "an output without its rows was settled", job, row.unit)
             allows = self.cluster.scenario.expect.allows
             if allows(before) and not allows(len(self.wrong)):
                 self.violated(machine.name, "a wrong result was settled", job, row.unit)

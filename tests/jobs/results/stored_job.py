@@ -73,7 +73,7 @@ def resuming(data, job, monkeypatch):
     """
 
     async def resume(self, method, *arguments, more=None):
-        if more is not None:
+        if more and "rows" in more:
             index = row_index_path(data, job)
             index.parent.mkdir(exist_ok=True)
             shutil.copy(more["rows"], index)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from p2pfleet.cli.jobs.saving import Saved, saved_lines
-from p2pfleet.core.model.audit import AuditTally
+from p2pfleet.core.model.audit import AuditTally, RowTally
 from p2pfleet.jobs.results.error_bound import JobPart, error_bound_of
 from tests.runtime.test_basis import basis
 
@@ -25,10 +25,46 @@ def test_a_whole_job_has_its_own_bound():
 @pytest.mark.parametrize("jobs", [2, 10, 100])
 def test_the_bound_of_several_jobs_holds_for_all_of_them_together(jobs):
     found = error_bound_of([JobPart(CLEAN, 20_000)] * jobs)
-    escapes = (1 - 1 / BLOCK) ** (found.wrong_share_max * 20_000)
-    assert 0.02 < jobs * escapes <= 0.05
+    escapes = (1 - 1 / BLOCK) ** (found.wrong_share_max * 20_000 * jobs)
+    assert 0.04 < escapes <= 0.05
     assert (found.confidence, found.executed) == (0.95, 400 * jobs)
     assert f"in {jobs} jobs" in found.sentence
+
+
+def test_the_lowest_rate_of_the_jobs_decides():
+    sparse = {**CLEAN, "block": 10 * BLOCK}
+    found = error_bound_of([JobPart(CLEAN, 20_000), JobPart(sparse, 20_000)])
+    assert found.wrong_share_max == 0.038
+
+
+def test_a_bound_that_was_asked_for_needs_the_raised_rate_in_every_later_job():
+    def share(level):
+        counts = {"executed": 400, "covered": 19_600, "ratchet": 1}
+        first = basis(20_000, AuditTally(wrong=2, findings=2, level=2, **counts))
+        later = basis(20_000, AuditTally(level=level, **counts))
+        return error_bound_of([JobPart(first, 20_000), JobPart(later, 20_000)]).wrong_share_max
+
+    assert share(2) == 0.0054  # 4.26 blocks
+    assert share(1) == 0.017
+
+
+def test_a_task_and_its_retry_are_bounded_in_rows():
+    def part(units, rows):
+        counts = RowTally(rows, units, rows, rows // BLOCK, rows - rows // BLOCK)
+        return JobPart.of(
+            {"settled": units, "basis": basis(units, AuditTally(covered=units, rows=counts))}
+        )
+
+    alone, both = (
+        error_bound_of([part(100, 9_000)]),
+        error_bound_of([part(100, 9_000), part(9, 1_000)]),
+    )
+    assert (alone.units, alone.rows, alone.wrong_share_max) == (100, 9_000, 0.017)
+    assert (both.units, both.rows, both.wrong_share_max) == (109, 10_000, 0.015)
+    assert "200 of 10,000 rows in 2 jobs" in both.sentence
+    some = error_bound_of([part(100, 9_000)._replace(settled=99, unsettled=1, rows=(8_100, 900))])
+    assert some.wrong_share_max == 0.12
+    assert "900 unchecked rows" in some.sentence
 
 
 def test_findings_and_skipped_audits_widen_a_combined_bound():
@@ -70,4 +106,4 @@ def test_saved_results_of_a_job_and_its_retry_get_one_bound():
     first, retry = {"settled": 20_000, "basis": CLEAN}, {"settled": 4, "basis": None}
     line = saved_lines(Saved(Path("all.npz"), first, [retry], units=20_004), None)[0]
     assert "in 2 jobs" in line
-    assert "under 0.94 %" in line
+    assert "under 0.77 %" in line

@@ -79,8 +79,8 @@ def test_batches_are_compared_item_by_item(theirs, ours, rule, verdict):
         (output(at3=item(99)), (3, 6), ("different", (), [3, 6])),
         (output(at3=item(4.004)), (3,), ("near", (), [3])),
         (encode_batch([FAILED] * 8), (), ("incomplete", tuple(range(8)), [0])),
-        (encode_batch(ITEMS[:7]), (), ("different", None, [])),
-        (b"junk", (), ("different", None, [])),
+        (encode_batch(ITEMS[:7]), (), ("malformed", None, [])),
+        (b"junk", (), ("malformed", None, [])),
     ],
     ids=["nothing drawn", "missed", "found", "near", "false failures", "short", "junk"],
 )
@@ -120,7 +120,7 @@ async def test_the_items_of_a_private_batch_are_checked(packs):
         sealed = LOCK.seal("output", output(at3=item(99)))
         assert (await check(there, sealed, (2,)))[0] == "same"
         assert (await check(there, sealed, (3,)))[0] == "different"
-        assert (await check(there, output()))[0] == "different", "it is not encrypted"
+        assert (await check(there, output()))[0] == "malformed", "it is not encrypted"
 
 
 @guarded()

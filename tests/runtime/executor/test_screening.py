@@ -86,12 +86,12 @@ async def test_one_malformed_item_refutes_its_batch_without_an_execution(packs, 
     async with bench(packs) as there:
         await there.open(batched_job(packs, private))
         sealed = CIPHER.unit(0).seal("output", claimed) if private else claimed
-        assert await check(there, sealed) == ("different", (1,), [])
+        assert await check(there, sealed) == ("malformed", (1,), [])
 
 
 @pytest.mark.parametrize(
     ("claimed", "verdict", "executions"),
-    [(item(9), "same", 0), (item(1, 1), "different", 1), (MALFORMED["name"], "different", 0)],
+    [(item(9), "same", 0), (item(1, 1), "different", 1), (MALFORMED["name"], "malformed", 0)],
 )
 @guarded()
 async def test_a_plain_unit_is_one_item(packs, claimed, verdict, executions):
@@ -147,7 +147,7 @@ async def test_a_wrong_or_missing_declaration_costs_one_execution_a_job(packs, d
         await there.open(batched_job(packs))
         assert await check(there, output()) == ("same", (), [0])
         assert await check(there, output(at3=item(99))) == ("same", (), [0])
-        assert await check(there, output(at3=MALFORMED["dtype"])) == ("different", (), [0])
+        assert await check(there, output(at3=MALFORMED["dtype"])) == ("malformed", (), [0])
     assert len(reads) == 1
 
 
@@ -155,7 +155,7 @@ async def test_a_wrong_or_missing_declaration_costs_one_execution_a_job(packs, d
 async def test_a_dtype_that_the_first_execution_shows_holds_for_the_same_batch(packs):
     async with bench(packs, declared_outputs=lambda _: [DeclaredOutput("y", None, None)]) as there:
         await there.open(batched_job(packs))
-        assert await check(there, output(at3=MALFORMED["dtype"])) == ("different", (), [0])
+        assert await check(there, output(at3=MALFORMED["dtype"])) == ("malformed", (), [0])
 
 
 @guarded()
@@ -194,14 +194,14 @@ async def test_an_item_that_cannot_be_executed_here_hides_no_false_failure(packs
     [
         (answer([5]), "same"),
         (answer([5, 0, 7]), "same"),
-        (answer([5, 6, 7, 8]), "different"),
-        (answer([]), "different"),
-        (answer([5, -1]), "different"),
-        (answer([5, 6], rows=1), "different"),
-        (answer([5, 6], columns=3), "different"),
-        (answer([[5, 6]]), "different"),
-        (bundle(tokens=np.int32([5])), "different"),
-        (bundle(), "different"),
+        (answer([5, 6, 7, 8]), "malformed"),
+        (answer([]), "malformed"),
+        (answer([5, -1]), "malformed"),
+        (answer([5, 6], rows=1), "malformed"),
+        (answer([5, 6], columns=3), "malformed"),
+        (answer([[5, 6]]), "malformed"),
+        (bundle(tokens=np.int32([5])), "malformed"),
+        (bundle(), "malformed"),
     ],
     ids=range(10),
 )
@@ -231,7 +231,7 @@ async def test_each_pack_of_a_recovered_job_is_asked_for_once(packs):
             }
         assert found == {n: ("same" if n < 20 else "unavailable", ()) for n in range(40)}
         assert there.peers.sources == [KEEPER, KEEPER]
-        assert await screen(there, b"junk", 30, (KEEPER,)) == ("different", ())
+        assert await screen(there, b"junk", 30, (KEEPER,)) == ("malformed", ())
         there.peers.shelf = Peers((b"".join(shelf[1]),)).shelf
         await trio.sleep(ASK_AGAIN_S)
         assert await screen(there, item(1), 30, (KEEPER,)) == ("same", ())

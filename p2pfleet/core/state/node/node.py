@@ -28,8 +28,8 @@ from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.directory import Directory
 from p2pfleet.core.state.node.handlers import (
-    bans,
     audits,
+    bans,
     blobs,
     closed,
     consent,
