@@ -6,6 +6,7 @@ ever, and run in the sandbox.
 
 from __future__ import annotations
 
+import secrets
 import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
@@ -64,7 +65,10 @@ class LoneJob:
 class LoneComputer:
     """``volunteers`` is what jobs say of them, and ``tally`` of the audits of so many results."""
 
-    def __init__(self, packs: FilePacks, sandbox: Sandbox, nursery: trio.Nursery) -> None:
+    def __init__(
+        self, packs: FilePacks, sandbox: Sandbox, nursery: trio.Nursery, folder: Path
+    ) -> None:
+        self._folder = folder
         self.jobs: dict[str, LoneJob] = {}
         self.earlier = 0
         self.volunteers = 1
@@ -107,8 +111,10 @@ class LoneComputer:
         return {**estimate(draft.manifest, draft.first, here), **told_of([draft])}
 
     async def _draft(self, params: dict[str, Any]) -> PreparedJob:
+        request = request_of(params)
         return await prepare(
-            request_of(params),
+            request,
+            rows=Path(request.rows or self._folder / secrets.token_hex(8)),
             packs=self._packs,
             sandbox=self._sandbox,
             network=NetworkId(bytes(32)),
@@ -249,7 +255,7 @@ def lone_link(folder: Path, opened: Callable[[LoneComputer], None]) -> Callable[
             raise P2pfleetError("there is no network here.", "Leave it out.", ExitCode.USAGE)
         packs = FilePacks(Path(tempfile.mkdtemp(dir=folder)), 2**30)
         async with open_sandbox(CONFIG) as sandbox, trio.open_nursery() as nursery:
-            computer = LoneComputer(packs, sandbox, nursery)
+            computer = LoneComputer(packs, sandbox, nursery, folder)
             opened(computer)
             yield computer
             nursery.cancel_scope.cancel()

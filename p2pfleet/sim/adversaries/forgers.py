@@ -318,7 +318,7 @@ class Fuzzer(Forger):
 
     def _work(self, job: Job, publisher: Machine) -> None:
         settlement, units = job.settlement, job.settlement.units
-        by_peer = self.machine.world.by_peer
+        party = self.machine.world.party
         if self._does("dissent"):
             voted = [n for n, unit in units.items() if unit.votes and not unit.final]
             numbers = self._chance.sample(voted, min(len(voted), UNITS_A_STEP))
@@ -327,7 +327,7 @@ class Fuzzer(Forger):
                 n
                 for n in range(job.manifest.units)
                 if (n not in units or (units[n].state == "open" and not units[n].votes_for))
-                and not any(by_peer[peer].honest for peer in settlement.leases.units.get(n, ()))
+                and not any(party(peer).honest for peer in settlement.leases.units.get(n, ()))
             )
             numbers = list(islice(free, UNITS_A_STEP))
         keys = self._keys_for(job, publisher) if numbers else []
