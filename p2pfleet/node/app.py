@@ -74,6 +74,7 @@ from p2pfleet.runtime.inbound import announcement_validator, receive
 from p2pfleet.runtime.offers import watch_offers
 from p2pfleet.runtime.recording import Recorder
 from p2pfleet.runtime.restore import restore
+from p2pfleet.runtime.unlisted import forwards
 from p2pfleet.system import memory_for_own_jobs, usable_cores
 from p2pfleet.system.processes import lift_open_files_limit, use_few_arenas
 
@@ -262,7 +263,7 @@ async def _running(
     traffic = machine.traffic.for_node(publishing)
 
     def belongs(peer: PeerId) -> bool:
-        return gate.node is None or gate.node.roster.member(peer)
+        return forwards(gate.node, peer)
 
     async with (
         open_network(
@@ -505,6 +506,7 @@ async def _restore(
     own = [(job.id, job.manifest) for job in driver.node.jobs.values() if job.own]
     for event in await trio.to_thread.run_sync(_inputs, own, packs):
         await driver.submit(event)
+    await trio.to_thread.run_sync(store.compact)
     await driver.carry_out(ev.RestoreFinished())
 
 

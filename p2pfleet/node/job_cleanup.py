@@ -86,8 +86,10 @@ class FinishedJobs:
                 continue
             stored = self._store.job(JobId(owner))
             if stored is None:
-                continue  # the store may have been lost while peers still know the job
-            if stored.state == REMOVED:
+                # With a note, the store may have been lost while peers still know the job.
+                if not (self._notes / f"{owner.hex()}.json").exists():
+                    self._packs.unpin(owner)
+            elif stored.state == REMOVED:
                 self.clear(stored.job)
             elif not stored.own and _is_over(stored):
                 self._packs.unpin(owner)

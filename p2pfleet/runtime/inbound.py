@@ -112,16 +112,16 @@ def announcement_validator(
     """Return the check that gossip must pass before it is forwarded.
 
     It accepts manifests and closures of this network whose publisher solves the key puzzle,
-    ``belongs`` to the network, and is within its rate limit.
+    ``belongs`` to the closed network or the project, and is within its rate limit.
     """
     budget = PublishBudget(clock)
 
     def judge(publisher: PeerId, announcement: bytes, verdict: Verdict) -> Verdict:
         if not isinstance(verdict, Accept):
             return verdict
-        # Ignore, not reject: the forwarder may know a newer member list.
+        # Ignore, not reject: the forwarder may know another member list or description.
         if not belongs(publisher):
-            return Ignore("the publisher is not known to belong to this closed network")
+            return Ignore("the publisher is not known to belong to this network or project")
         if not budget.allows(publisher, announcement):
             return Ignore("the publisher announces too much")
         return verdict

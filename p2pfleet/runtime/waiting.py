@@ -82,6 +82,11 @@ _WORDS: dict[Cause, tuple[str, str]] = {
         "{is} excluded for wrong results",
         "'p2pfleet reputation' shows why volunteers are excluded.",
     ),
+    "unlisted": (
+        "{is} not available to this node, which is not one of the project's publishers",
+        "Ask the project's owner to run 'p2pfleet project update --publisher PEER' with this "
+        "node's peer id, which 'p2pfleet status' shows. The job then continues by itself.",
+    ),
     "unavailable": (
         "{is} not available",
         "A volunteer is not available while it is paused, which is usual in the first minute after "

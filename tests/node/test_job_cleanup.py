@@ -217,6 +217,17 @@ def test_a_start_lets_go_of_what_a_killed_process_held(opened: Callable[[], Publ
     assert strange not in here.packs.owners()
 
 
+def test_a_start_unpins_a_deleted_job_but_not_an_own_one_that_the_store_lost(
+    opened: Callable[[], Publisher],
+) -> None:
+    here, deleted, lost = opened(), b"d" * 32, b"l" * 32
+    (here.notes / f"{lost.hex()}.json").write_text("{}")
+    for job in (deleted, lost):
+        here.packs.pin(job, [cid_of(MODEL)])
+    here.shelf.tidy()
+    assert here.packs.owners() == [lost]
+
+
 def test_row_indexes_go_with_their_job_and_staged_ones_at_the_next_start(
     opened: Callable[[], Publisher],
 ) -> None:

@@ -1,10 +1,10 @@
-"""The scenario with a flood of jobs fails when connected publishers get no preference."""
+"""The scenario with a flood of jobs fails unless places are shared between the senders."""
 
 from __future__ import annotations
 
 import pytest
 
-from p2pfleet.core.state.node.node import Node
+from p2pfleet.core.state.node import eviction
 from p2pfleet.resources import resource_path
 from p2pfleet.sim.run import simulate
 from p2pfleet.sim.scenario import load_scenario
@@ -16,5 +16,5 @@ def test_a_flood_keeps_a_publisher_out_unless_its_connection_counts(
 ) -> None:
     flood = load_scenario(resource_path("testnet", "scenarios", "job-flood.toml"))
     assert shipped("job-flood", 1).settled == 4
-    monkeypatch.setattr(Node, "prefers", lambda *_: False)
+    monkeypatch.setattr(eviction, "_sender", lambda *_: None)
     assert simulate(flood, 1).settled == 0

@@ -38,6 +38,7 @@ _BUSY_TIMEOUT_SECONDS = 5.0
 _LOG_KEPT_BYTES = 16 * 2**20
 # A cache that fills soon: what a node takes in memory shows in its first minutes.
 _CACHE_KIB = 512
+_COMPACT_BYTES = 2**20
 _HEAD_BYTES = 512
 _ROWS_AT_ONCE = 64
 _MAGIC = b"SQLite format 3\x00"
@@ -127,6 +128,20 @@ class Database:
         """All rows of a query, as tuples, of what is committed. Raises as ``transaction``."""
         with self._read_lock, _explained(self._path, self._kind):
             return self._reader.execute(query, parameters).fetchall()
+
+    def compact(self) -> None:
+        """Rewrite the file if over half of it is free. A failure leaves it as it was."""
+        with self._write_lock:
+            try:
+                free, pages, size = (
+                    self._writer.execute(f"PRAGMA {name}").fetchone()[0]
+                    for name in ("freelist_count", "page_count", "page_size")
+                )
+                if 2 * free > pages and free * size >= _COMPACT_BYTES:
+                    self._writer.execute("VACUUM")
+                    self._writer.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+            except sqlite3.Error as error:
+                _log.info("%s keeps its size: %s", self._path, error)
 
     def damaged(self, reason: str) -> P2pfleetError:
         """The error to raise when what was read makes no sense."""

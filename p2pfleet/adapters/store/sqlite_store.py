@@ -108,6 +108,10 @@ class SqliteStore:
         with self._database.transaction() as connection:
             carry_out(connection, writes)
 
+    def compact(self) -> None:
+        """Shrink the file if most of it is unused, as after the deletion of a flood of jobs."""
+        self._database.compact()
+
     def next_incarnation(self, now_ms: int) -> int:
         with self._database.transaction() as connection:
             row = connection.execute("SELECT value FROM node WHERE name = 'incarnation'").fetchone()

@@ -2,24 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import msgspec
 
-from p2pfleet.core.model.ids import JobId, PeerId
+from p2pfleet.core.model.ids import JobId, Millis, PeerId
+from p2pfleet.core.rules.backoff import backoff
 from p2pfleet.core.state.job.job import Ended, Job
 
 JOBS_MAX = 512
 JOBS_A_PUBLISHER = 128
 ENDED_MAX = 256
 TOMBSTONES_MAX = 65_536
+DROPPED_MAX = 4_096
+RETURN_MS = 60_000
+RETURN_MAX_MS = 6 * 3_600_000
 
 
 def worked_for(job: Job) -> bool:
-    """Return whether a job is this node's own, or this node has signed frames of it."""
+    """Return whether a job is this node's own, or the node or its visitors have taken part."""
     me = job.shards.me
     return (
-        job.own or bool(job.outbox.sequences) or any(me in log.entries for log in job.logs.values())
+        job.own
+        or bool(job.outbox.sequences)
+        or (job.volunteer is not None and bool(job.volunteer.held))
+        or any(me in log.entries for log in job.logs.values())
+        or (job.visitors is not None and bool(job.visitors.statements))
     )
 
 
@@ -27,62 +33,78 @@ class JobRegistry(msgspec.Struct):
     """The ``open`` jobs in the order of first sight, and the ``ended`` in that of their end.
 
     Attributes:
+        sources: The peer that delivered each open job.
         tombstones: The expiry (wall clock) of ended jobs. They keep a job from starting again when
             a peer that missed its end announces it.
         unworked: The tombstones of jobs that this node did nothing for, oldest first. Anybody can
-            create these in bulk.
-        lost_worked: Whether another tombstone was evicted, so that its job may start again.
+            create these in bulk. The value is false for a restored job, whose frames are gone.
+        dropped: The jobs that this node worked for and dropped in its present incarnation.
+        lost_worked: Whether such a job, or the tombstone of one, was forgotten.
+        return_at: When a ``dropped`` job may next return; ``returns`` counts how often one did.
     """
 
     open: dict[JobId, Job] = {}
     ended: dict[JobId, Ended] = {}
+    sources: dict[JobId, PeerId] = {}
     tombstones: dict[JobId, int] = {}
     unworked: dict[JobId, bool] = {}
+    dropped: dict[JobId, bool] = {}
     lost_worked: bool = False
+    return_at: Millis = Millis(0)
+    returns: int = 0
 
     def knows(self, job: JobId) -> bool:
-        """Whether the job is open here, or has been."""
+        """Whether the job is open here, or has ended."""
         return job in self.open or job in self.tombstones
 
-    def crowded(self, publisher: PeerId) -> bool:
-        """Whether there is no room for another job of this publisher."""
-        theirs = sum(job.manifest.publisher == publisher for job in self.open.values())
-        return len(self.open) >= JOBS_MAX or theirs >= JOBS_A_PUBLISHER
+    def full_for(self, publisher: PeerId) -> bool:
+        """Whether a publisher has as many open jobs as one may."""
+        theirs = sum([job.sealed.manifest.publisher == publisher for job in self.open.values()])
+        return theirs >= JOBS_A_PUBLISHER
 
-    def gives_way(self, publisher: PeerId, preferred: Callable[[PeerId], bool]) -> Job | None:
-        """Choose the job to evict from a full table for another one of ``publisher``, if any.
+    def add(self, job: Job) -> None:
+        """Register an open job."""
+        self.ended.pop(job.id, None)
+        self.open[job.id] = job
 
-        The publisher with the most jobs loses one, unless ``publisher`` would then have as many;
-        jobs that this node has done nothing for go first. If all have one job, a ``preferred``
-        publisher takes the place of such a job whose publisher is not.
+    def must_wait(self, job: JobId, now: Millis) -> bool:
+        """Whether a dropped job may not return yet.
+
+        Its return starts a new incarnation, and every job's frame log holds only so many of those.
         """
-        theirs: dict[PeerId, list[Job]] = {}
-        for job in self.open.values():
-            if not job.own:
-                theirs.setdefault(job.manifest.publisher, []).append(job)
-        share = len(theirs.get(publisher, ())) + 1
-        larger = [jobs for jobs in theirs.values() if len(jobs) > share]
-        unworked = [jobs for jobs in larger if not all(map(worked_for, jobs))]
-        among = max(unworked or larger, key=len, default=[])
-        if not among and publisher not in theirs and preferred(publisher):
-            others = (jobs[0] for other, jobs in theirs.items() if not preferred(other))
-            among = [job for job in others if not worked_for(job)]
-        return min(reversed(among), key=lambda job: (worked_for(job), job.joined), default=None)
+        return job in self.dropped and now < self.return_at
 
-    def forget(self, job: JobId) -> None:
-        """Drop an ended job and its tombstone, so that it may start again."""
-        self.ended.pop(job, None)
-        self.tombstones.pop(job, None)
-        self.unworked.pop(job, None)
+    def needs_incarnation(self, job: JobId, now: Millis) -> bool:
+        """Return whether to start a new incarnation for ``job``, and assume that it is started.
 
-    def end(self, ended: Ended) -> tuple[JobId, ...]:
-        """Close a job and return the jobs whose entries in ``ended`` were evicted for it.
+        A job that starts again in one incarnation would reuse frame numbers.
+        """
+        if job in self.dropped:
+            self.return_at = Millis(now + backoff(RETURN_MS, RETURN_MAX_MS, self.returns))
+            self.returns += 1
+        elif not self.lost_worked:
+            return False
+        self.dropped, self.lost_worked = {}, False
+        return True
+
+    def drop(self, job: Job) -> None:
+        """Forget an open job without a tombstone, so that it may return."""
+        del self.open[job.id]
+        self.sources.pop(job.id, None)
+        if worked_for(job):
+            self.dropped[job.id] = True
+            if len(self.dropped) > DROPPED_MAX:
+                self.dropped, self.lost_worked = {}, True
+
+    def end(self, ended: Ended, restored: bool = False) -> list[Ended]:
+        """Close a job and return the entries of ``ended`` that were evicted for it.
 
         Jobs that this node did nothing for are evicted first while they fill half of a table.
         """
         job = self.open.pop(ended.id, None)
+        self.sources.pop(ended.id, None)
         if job is not None and not worked_for(job):
-            self.unworked[ended.id] = True
+            self.unworked[ended.id] = not restored
         self.ended[ended.id] = ended
         self.tombstones[ended.id] = ended.manifest.expires_ms
         if len(self.tombstones) > TOMBSTONES_MAX:
@@ -93,13 +115,22 @@ class JobRegistry(msgspec.Struct):
             del self.tombstones[gone]
             self.lost_worked |= not self.unworked.pop(gone, False)
         if len(self.ended) <= ENDED_MAX:
-            return ()
+            return []
         unworked = [one for one in self.ended if one in self.unworked]
         oldest = unworked[0] if 2 * len(unworked) >= ENDED_MAX else next(iter(self.ended))
-        del self.ended[oldest]
-        return (oldest,)
+        return [self.ended.pop(oldest)]
+
+    def worked(self, job: JobId) -> bool:
+        """Whether this node has worked for an open job, or may have for one in ``ended``."""
+        if job in self.open:
+            return worked_for(self.open[job])
+        return job in self.ended and not self.unworked.get(job)
 
     def sweep(self, wall_ms: int) -> None:
         """Drop the tombstones of jobs that nobody may announce any more."""
         self.tombstones = {job: until for job, until in self.tombstones.items() if until >= wall_ms}
-        self.unworked = {job: True for job in self.unworked if job in self.tombstones}
+        self.unworked = {
+            job: sure
+            for job, sure in self.unworked.items()
+            if job in self.tombstones or job in self.ended
+        }

@@ -3,6 +3,9 @@
 Only a few jobs per publisher are opened at once. After a failure, that publisher's next job waits,
 with a back-off that grows with consecutive failures. A successful opening or a greeting from the
 publisher resets it.
+
+Keys are free, so the jobs of all distant publishers (neither connected nor named by the owner)
+also pass through one further queue. They cannot occupy the downloads that other jobs need.
 """
 
 from __future__ import annotations
@@ -16,6 +19,8 @@ from p2pfleet.core.model.ids import JobId, Millis, PeerId
 from p2pfleet.core.rules.backoff import backoff
 
 AT_ONCE = 4
+DISTANT = PeerId(b"")
+"""The key of the queue that all distant publishers share."""
 PAUSE_MS = 1_000
 PAUSE_MAX_MS = 15_000
 PUBLISHERS_MAX = 1_024
@@ -39,31 +44,49 @@ class OpenQueue(msgspec.Struct):
     rest_until: dict[JobId, Millis] = {}
 
     def wait(
-        self, publisher: PeerId, job: JobId, now: Millis, wanted: Callable[[JobId], bool]
+        self,
+        publisher: PeerId,
+        job: JobId,
+        now: Millis,
+        wanted: Callable[[JobId], bool],
+        distant: bool = False,
     ) -> bool:
         """Queue a job and return whether it must wait; drop leading jobs no longer ``wanted``."""
-        queued = self.queued.setdefault(publisher, {})
+        if self._waits(publisher, job, now, wanted):
+            self._remove(DISTANT, job)
+            return True
+        return distant and self._waits(DISTANT, job, now, wanted)
+
+    def _waits(self, key: PeerId, job: JobId, now: Millis, wanted: Callable[[JobId], bool]) -> bool:
+        queued = self.queued.setdefault(key, {})
         queued[job] = True
         while (first := next(iter(queued))) != job and not wanted(first):
             del queued[first]
-        room = AT_ONCE - len(self.begun.get(publisher, ()))
-        if room <= 0 or now < self.until.get(publisher, now):
-            return True
-        return job not in islice(queued, room)
+        return now < self.until.get(key, now) or job not in self.next_up(key)
 
-    def begin(self, publisher: PeerId, job: JobId) -> None:
+    def next_up(self, key: PeerId) -> list[JobId]:
+        """Return the jobs at the head of a queue for which there is room."""
+        room = AT_ONCE - len(self.begun.get(key, ()))
+        return list(islice(self.queued.get(key, ()), max(0, room)))
+
+    def begin(self, publisher: PeerId, job: JobId, distant: bool = False) -> None:
         """Note that a job is being opened."""
         self.end(publisher, job)
-        self.begun.setdefault(publisher, {})[job] = True
+        for key in (publisher, DISTANT) if distant else (publisher,):
+            self.begun.setdefault(key, {})[job] = True
 
     def end(self, publisher: PeerId, job: JobId) -> None:
         """Remove a job from the queue and from the openings in progress. Idempotent."""
+        self._remove(publisher, job)
+        self._remove(DISTANT, job)
+
+    def _remove(self, key: PeerId, job: JobId) -> None:
         for jobs in (self.begun, self.queued):
-            theirs = jobs.get(publisher)
+            theirs = jobs.get(key)
             if theirs is not None:
                 theirs.pop(job, None)
                 if not theirs:
-                    del jobs[publisher]
+                    del jobs[key]
 
     def fail(self, publisher: PeerId, now: Millis) -> None:
         """Back off after a job of a publisher could not be opened."""

@@ -23,18 +23,25 @@ from p2pfleet.core.wire.messages import Deliver, Follow, JobsSummary
 ANSWER_EVERY_MS = 500
 ENDED_TOLD = 64
 SUBJECTS = 16
+BEYOND_ROOM = 16
+"""The manifests of each kind that a peer is offered although its table is full."""
 _JOBS = b""
 _FOLLOW = b"follow"
 
 
 class Repair(msgspec.Struct):
-    """When each peer was last answered on a subject: a job's shard, or the list of jobs."""
+    """When each peer was last answered on a subject: a job's shard, or the list of jobs.
+
+    ``offered`` is each peer's position in the rotation of manifests.
+    """
 
     answered: dict[tuple[PeerId, bytes], Millis] = {}
+    offered: dict[PeerId, int] = {}
 
     def forget(self, peer: PeerId) -> None:
         """Forget a peer that has disconnected."""
         self.answered = {key: at for key, at in self.answered.items() if key[0] != peer}
+        self.offered.pop(peer, None)
 
     def forget_job(self, job: JobId) -> None:
         """Forget a job that has ended."""
@@ -57,16 +64,29 @@ class Repair(msgspec.Struct):
     def answer_jobs(
         self, book: JobRegistry, theirs: ev.JobsSummaryReceived, now: Millis
     ) -> list[Effect]:
-        """Send the manifests that a peer lacks, and the closures of jobs that it thinks open."""
+        """Send the manifests that a peer lacks, and the closures of jobs that it thinks open.
+
+        Jobs go first that this node takes part in or has from their publisher. A peer that has
+        little room is offered a few of these and of the others, in rotation.
+        """
         peer = theirs.peer
         if not self._due(peer, _JOBS, now):
             return []
         known = {*theirs.open, *theirs.closed}
-        effects: list[Effect] = [
-            Send((peer,), Deliver(job.sealed.sealed))
-            for job_id, job in sorted(book.open.items())
-            if job_id not in known
-        ]
+        first: list[Job] = []
+        others: list[Job] = []
+        for job_id, job in sorted(book.open.items()):
+            if job_id not in known:
+                vouched = job.joined or book.sources.get(job_id) == job.manifest.publisher
+                (first if vouched else others).append(job)
+        most = max(0, JOBS_MAX - len(theirs.open)) + BEYOND_ROOM
+        effects: list[Effect] = []
+        for jobs in (first, others):
+            start = self.offered.get(peer, 0) % len(jobs) if len(jobs) > most else 0
+            offered = (jobs[start:] + jobs[:start])[:most]
+            effects.extend(Send((peer,), Deliver(job.sealed.sealed)) for job in offered)
+        if max(len(first), len(others)) > most:
+            self.offered[peer] = self.offered.get(peer, 0) + most
         for job_id in sorted(set(theirs.open)):
             ended = book.ended.get(job_id)
             if ended is not None and ended.closure is not None:

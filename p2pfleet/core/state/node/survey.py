@@ -41,6 +41,7 @@ Cause = Literal[
     "runtime",
     "not_chosen",
     "distrusted",
+    "unlisted",
     "unavailable",
     "willing",
     "unknown",
@@ -126,8 +127,9 @@ def _cause(node: NodeState, terms: JobNeeds, peer: PeerId, now: Millis) -> tuple
         return "distrusted", 0
     if not node.standing.served(peer, terms.manifest.trust.model_class):
         return "distrusted", 0
+    unavailable: Cause = "unavailable" if node.consent.lists(node.me) else "unlisted"
     if peer in terms.joined:
-        return "working" if offer is None or offer.available else "unavailable", 0
+        return "working" if offer is None or offer.available else unavailable, 0
     if terms.needs and peer in node.membership.older:
         return "version", 0
     if offer is not None:
@@ -139,7 +141,7 @@ def _cause(node: NodeState, terms: JobNeeds, peer: PeerId, now: Millis) -> tuple
     capability, asked = node.membership.records[peer].capability, node.consent.requirement
     if refused(capability, None if asked is None else asked.requirement.onnxruntime, False):
         return "runtime" if capability.grade in STRANGERS_GRADES else "sandbox", 0
-    return "unknown" if offer is None else "unavailable", 0
+    return "unknown" if offer is None else unavailable, 0
 
 
 def _obstacle(terms: JobNeeds, offer: Offer) -> tuple[Cause, int] | None:

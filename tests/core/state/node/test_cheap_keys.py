@@ -232,13 +232,14 @@ def replay(bench: Bench, name: str) -> None:
 
 
 def test_evicting_a_job_and_bringing_it_again_reuses_no_frame_number(monkeypatch) -> None:
-    monkeypatch.setattr(job_registry, "JOBS_MAX", 2)
+    monkeypatch.setattr(job_registry, "JOBS_MAX", 4)
     bench = Bench()
     bench.meet(BOB)
-    _, second = (work(bench, announce(bench, MALLORY, name)) for name in "ab")
+    *_, last = (work(bench, announce(bench, MALLORY, name)) for name in "abcd")
     close(bench, announce(bench, DAVE))
-    assert second not in bench.node.jobs
-    replay(bench, "b")
+    assert last not in bench.node.jobs
+    replay(bench, "d")
+    assert bench.node.jobs[last].outbox.sequences
     assert_numbers_unique(bench)
 
 

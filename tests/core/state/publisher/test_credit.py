@@ -509,6 +509,7 @@ def knowing(me: PeerId, slots: int = 1) -> Node:
     node = started(me, slots)
     source = me if me == PAULA else PAULA
     node.handle(ev.ManifestReceived(source, unseal(seal(MANIFEST))), NOW)  # type: ignore[arg-type]
+    node.jobs[JOB].outbox.sequences[0] = 1  # it has signed a frame
     return node
 
 
@@ -546,6 +547,7 @@ def test_a_receipt_is_forgotten_with_its_job() -> None:
         one = seal(msgspec.structs.replace(MANIFEST, salt=number.to_bytes(16, "big")))
         jobs.append(ms.job_id(one))
         node.handle(ev.ManifestReceived(PAULA, unseal(one)), NOW)  # type: ignore[arg-type]
+        node.jobs[jobs[-1]].outbox.sequences[0] = 1
         node.handle(ev.ReceiptReceived(PAULA, verified(receipt(job=jobs[-1]))), NOW)
         assert jobs[-1] in node.ledger.held
         closure = seal(ms.Closure(TERMS.id, jobs[-1], PAULA, True, WALL_MS))

@@ -10,6 +10,7 @@ from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node.bans import enforce_bans
 from p2pfleet.core.state.node.gateway import gateway_round
 from p2pfleet.core.state.node.handlers import models
+from p2pfleet.core.state.node.open_queue import DISTANT
 from p2pfleet.core.state.node.rounds import counts, publisher_round, volunteer_round
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.wire.messages import Closure, Snapshot
@@ -26,6 +27,12 @@ def advance(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     if job.visitors is not None and job.visitors.suits:
         job.visitors.touch({**job.settlement.touched, **job.settlement.dirty})
     return _own_round(node, job, now) + gateway_round(node, job, now)
+
+
+def open_next(node: NodeState, now: Millis) -> list[Effect]:
+    """Start opening the jobs of distant publishers whose turn has come."""
+    jobs = [node.jobs[job] for job in node.openings.next_up(DISTANT)]
+    return [effect for job in jobs for effect in advance(node, job, now)]
 
 
 def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
@@ -60,7 +67,8 @@ def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
         if volunteer.opening:
             return []
         publisher = job.manifest.publisher
-        if node.openings.wait(publisher, job.id, now, node.waits_to_open):
+        distant = not node.prefers(publisher)
+        if node.openings.wait(publisher, job.id, now, node.waits_to_open, distant):
             volunteer.open_at = None
             return []
         postponed = models.postpone(node, job, now)
@@ -68,7 +76,7 @@ def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
             return postponed
         begun = volunteer.start_opening(job.settlement, node.sources(job))
         if begun:
-            node.openings.begin(publisher, job.id)
+            node.openings.begin(publisher, job.id, distant)
         else:
             node.openings.end(publisher, job.id)
         return begun

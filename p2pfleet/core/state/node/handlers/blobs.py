@@ -9,7 +9,7 @@ from p2pfleet.core.model.job import PLAIN
 from p2pfleet.core.model.needs import DRAFTS
 from p2pfleet.core.state.job.private import Private
 from p2pfleet.core.state.node.handlers import models, shards
-from p2pfleet.core.state.node.handlers.advance import advance
+from p2pfleet.core.state.node.handlers.advance import advance, open_next
 from p2pfleet.core.state.node.handlers.jobs import end
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.state.volunteer.volunteer import LISTEN_MS
@@ -40,7 +40,7 @@ def on_opened(node: NodeState, event: ev.JobOpened, now: Millis) -> list[Effect]
     for other in node.jobs_of(job.manifest.publisher):  # they may have waited for this one
         if other.waits_to_open:
             effects.extend(advance(node, other, now))
-    return effects
+    return effects + open_next(node, now)
 
 
 def on_slots(node: NodeState, event: ev.SlotsChanged, now: Millis) -> list[Effect]:
@@ -63,11 +63,12 @@ def on_unavailable(node: NodeState, event: ev.JobUnavailable, now: Millis) -> li
         return []
     job.reason = event.reason
     if event.final:
-        return end(node, job, "refused", None, now)
+        return end(node, job, "refused", None, now) + open_next(node, now)
     if job.volunteer.open:
         return models.suspend(node, job, event.reason, now)
     job.volunteer.not_opened(now)
-    return [models.unpin(job)]  # else what did arrive would stay pinned, outside every share
+    # Without the unpinning, what did arrive would stay outside every share.
+    return [models.unpin(job), *open_next(node, now)]
 
 
 def on_inputs_known(node: NodeState, event: ev.InputsKnown, now: Millis) -> list[Effect]:

@@ -12,8 +12,16 @@ from p2pfleet.core.wire.messages import Deliver
 
 
 def look_again(node: NodeState, now: Millis) -> list[Effect]:
-    """Continue or leave each job, because what this node may run has changed."""
+    """Continue or leave each job, because what this node may run has changed.
+
+    In a project the node asks for the jobs that it ignored so far. The next tick drops those of
+    unlisted publishers; by then the frames that release their claims are signed and sent.
+    """
     effects: list[Effect] = []
+    if node.restored and node.consent.description is not None:
+        effects.extend(node.broadcast(node.repair.known_jobs(node.book)))
+        if not all(node.admits(job.manifest.publisher) for job in node.jobs.values()):
+            node.jobs_summary_at = now
     for job in node.jobs.values():
         if node.consents(job):
             effects.extend(advance(node, job, now))

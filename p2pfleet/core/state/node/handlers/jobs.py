@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import msgspec
 
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import (
     CloseJob,
+    DeleteJob,
     Effect,
     ForgetJob,
     Gossip,
@@ -16,15 +19,15 @@ from p2pfleet.core.effects import (
     ShutJob,
 )
 from p2pfleet.core.errors import Accept, Ignore, Reject
-from p2pfleet.core.model.ids import Millis, PeerId
+from p2pfleet.core.model.ids import JobId, Millis, PeerId
 from p2pfleet.core.rules import claims, custody, sortition
 from p2pfleet.core.rules.admission import judge_closure, judge_manifest
-from p2pfleet.core.state.job.job import REMOVED, Job
+from p2pfleet.core.state.job.job import REMOVED, Ended, Job
+from p2pfleet.core.state.node import eviction, job_registry
 from p2pfleet.core.state.node.handlers import shards
 from p2pfleet.core.state.node.handlers.advance import advance, close, sign_snapshot
 from p2pfleet.core.state.node.handlers.audits import continue_series
 from p2pfleet.core.state.node.handlers.trust import weigh
-from p2pfleet.core.state.node.job_registry import worked_for
 from p2pfleet.core.state.node.rounds import counts, rows
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.state.publisher.judge import Judge
@@ -52,7 +55,7 @@ def new_job(node: NodeState, sealed: VerifiedManifest, own: bool, now: Millis) -
         node.ledger.begin(job.id, sealed.manifest)
     else:
         node.consents(job)
-    node.jobs[sealed.job] = job
+    node.book.add(job)
     return job
 
 
@@ -68,21 +71,20 @@ def on_manifest(node: NodeState, event: ev.ManifestReceived, now: Millis) -> lis
     verdict = judge_manifest(sealed.manifest, node.membership.terms, node.wall_ms(now))
     if not isinstance(verdict, Accept):
         return [] if own else [Report(source, verdict)]
-    if not own and node.refused.get(sealed.manifest.publisher, 0) > now:
+    publisher = sealed.manifest.publisher
+    if not node.admits(publisher) or node.book.must_wait(sealed.job, now):
+        return []  # no verdict: an honest sender may hold another description, or none
+    if not own and node.refused.get(publisher, 0) > now:
         return [Report(source, Ignore("its publisher is refused here"))]
     room: list[Effect] = []
-    if not own and node.book.crowded(sealed.manifest.publisher):
-        other = node.book.gives_way(sealed.manifest.publisher, node.prefers)
+    if not own and node.book.full_for(publisher):
+        return [Report(source, Ignore("too many jobs of its publisher are known already"))]
+    if not own and len(node.jobs) >= job_registry.JOBS_MAX:
+        other = eviction.victim(node, publisher, source, now)
         if other is None:
             return [Report(source, Ignore("too many jobs are known already"))]
-        room = end(node, other, "refused", None, now)
-        # A job that starts again would reuse frame numbers and answer its units a second time in
-        # one incarnation, so a job that this node wrote frames of keeps its tombstone.
-        if not worked_for(other):
-            node.book.forget(other.id)
-            node.ledger.forget((other.id,))
-    if node.book.lost_worked:  # this may be such a job: continue in a new incarnation
-        node.book.lost_worked = False
+        room = drop(node, other)
+    if node.book.needs_incarnation(sealed.job, now):
         node.outlive(node.incarnation)
     if recalled:
         return [*room, *_recall(node, source, sealed, now)]
@@ -98,6 +100,7 @@ def on_manifest(node: NodeState, event: ev.ManifestReceived, now: Millis) -> lis
         effects.extend(node.broadcast(Deliver(sealed.sealed)))
         effects.extend(job.frame_sync.introduce(job, node.membership.present(), now))
     else:
+        node.book.sources[job.id] = source
         effects.append(Report(source, Accept()))
         if node.membership.here(source):
             job.participants.join(source)
@@ -197,13 +200,10 @@ def on_closure(node: NodeState, event: ev.ClosureReceived, now: Millis) -> list[
 
 
 def end(node: NodeState, job: Job, state: str, closure: Sealed | None, now: Millis) -> list[Effect]:
-    """Stop work on a job. Another publisher's job is deleted from the store."""
+    """Stop work on a job. Of another publisher's job, the store keeps manifest and closure."""
     effects = node.settle_last_lot(job, now)
-    node.ledger.forget(node.book.end(job.ended(state, closure, now)))
-    node.repair.forget_job(job.id)
-    node.openings.end(job.manifest.publisher, job.id)
-    for known in _CACHES:  # else its entries stay until thousands of others evict them
-        known.cache_clear()
+    evicted = node.book.end(job.ended(state, closure, now))
+    _release(node, job)
     if job.publisher is not None:
         judge, kinds = job.publisher.judge, node.standing.updates.get(job.id, {})
         wall_ms = node.wall_ms(now)
@@ -222,4 +222,42 @@ def end(node: NodeState, job: Job, state: str, closure: Sealed | None, now: Mill
         effects.extend(continue_series(node, job, now))
     else:
         effects.append(ForgetJob(job.id))
-    return [*effects, ShutJob(job.id, keep=job.own)]
+    return [*effects, *delete(node, evicted), ShutJob(job.id, keep=job.own)]
+
+
+def drop(node: NodeState, job: Job) -> list[Effect]:
+    """Delete another publisher's open job. It leaves no tombstone, so it may return."""
+    node.book.drop(job)
+    node.ledger.forget((job.id,))
+    _release(node, job)
+    return discard(job.id)
+
+
+def discard(job: JobId) -> list[Effect]:
+    """Return the effects that delete another publisher's job that the store has as active."""
+    closed = CloseJob(job, "refused", None)
+    return [closed, ForgetJob(job), DeleteJob(job), ShutJob(job, keep=False)]
+
+
+def delete(node: NodeState, evicted: Iterable[Ended]) -> list[Effect]:
+    """Delete what is left of jobs that are no longer in ``node.ended``, except for own jobs."""
+    jobs = [one.id for one in evicted if not one.own]
+    node.ledger.forget(jobs)
+    return [DeleteJob(job) for job in jobs]
+
+
+def drop_unlisted(node: NodeState) -> list[Effect]:
+    """Delete the open and ended jobs of publishers that the project no longer lists."""
+    ended = [one for one in node.ended.values() if not node.admits(one.manifest.publisher)]
+    effects = delete(node, [node.ended.pop(one.id) for one in ended])
+    for job in list(node.jobs.values()):
+        if not node.admits(job.manifest.publisher):
+            effects.extend(drop(node, job))
+    return effects
+
+
+def _release(node: NodeState, job: Job) -> None:
+    node.repair.forget_job(job.id)
+    node.openings.end(job.manifest.publisher, job.id)
+    for known in _CACHES:  # else its entries stay until thousands of others evict them
+        known.cache_clear()

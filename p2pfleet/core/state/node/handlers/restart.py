@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from p2pfleet.core import events as ev
-from p2pfleet.core.effects import Effect
+from p2pfleet.core.effects import DeleteJob, Effect
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.network import CLOCK_SKEW_MS
 from p2pfleet.core.state.job import intake
 from p2pfleet.core.state.job.private import Private
 from p2pfleet.core.state.node.handlers.advance import advance, sign_snapshot
-from p2pfleet.core.state.node.handlers.jobs import new_job
+from p2pfleet.core.state.node.handlers.jobs import delete, discard, new_job
 from p2pfleet.core.state.node.handlers.trust import proved
 from p2pfleet.core.state.node.handlers.visitors import remember
 from p2pfleet.core.state.node.rounds import counts, rows
@@ -30,6 +30,11 @@ def on_proof_restored(node: NodeState, event: ev.ProofRestored, now: Millis) -> 
 
 
 def on_job_restored(node: NodeState, event: ev.JobRestored, now: Millis) -> list[Effect]:
+    # A refused job is judged again, since the cause may be gone.
+    unwanted = event.state == "refused" or not node.admits(event.manifest.manifest.publisher)
+    if unwanted and not event.own:
+        known = event.manifest.job
+        return discard(known) if event.state == "active" else [DeleteJob(known)]
     job = new_job(node, event.manifest, event.own, now)
     lasted = node.wall_ms(now) - event.manifest.manifest.issued_ms
     lasted -= 0 if event.own else CLOCK_SKEW_MS
@@ -58,9 +63,9 @@ def on_job_restored(node: NodeState, event: ev.JobRestored, now: Millis) -> list
             job.private.delegation.restore(event.delegation, event.keys_given)
     if event.state != "active":
         closure = None if event.closure is None else event.closure.sealed
-        node.ledger.forget(node.book.end(job.ended(event.state, closure, now)))
         node.standing.drop(job.id)
         node.ledger.open.pop(job.id, None)
+        return delete(node, node.book.end(job.ended(event.state, closure, now), restored=True))
     return []
 
 

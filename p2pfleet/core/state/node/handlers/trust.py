@@ -36,7 +36,8 @@ def on_snapshot(node: NodeState, event: ev.SnapshotReceived, now: Millis) -> lis
         node.snapshots[snapshot.snapshot.model_class] = snapshot
     effects: list[Effect] = []
     for job in node.jobs.values():
-        if isinstance(job.manifest.stop, Confidence):
+        # A job that is not open yet takes no disk; its first summary brings the snapshot.
+        if job.joined and isinstance(job.manifest.stop, Confidence):
             effects.extend(weigh(node, job, snapshot, now))
     return effects
 
@@ -112,7 +113,8 @@ def on_receipt(node: NodeState, event: ev.ReceiptReceived, now: Millis) -> list[
     if event.source == node.me:
         return node.ledger.issued(event.receipt, node.membership.here(body.peer))
     known = node.jobs.get(body.job) or node.ended.get(body.job)
-    manifest = None if known is None else known.manifest
+    # A receipt keeps its job in the store, so one for no work counts as one for an unknown job.
+    manifest = known.manifest if known is not None and node.book.worked(body.job) else None
     terms = node.membership.terms
     effects = node.ledger.received(event.source, event.receipt, node.me, manifest, terms)
     if manifest is not None and event.source == manifest.publisher and body.job in node.ended:
