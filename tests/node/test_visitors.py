@@ -9,10 +9,13 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from p2pfleet.core import events as ev
+from p2pfleet.core.model.lies import Lies
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.core.model.puzzle import fits
+from p2pfleet.core.state.node.blocks import ENTRIES_MAX
 from p2pfleet.core.wire.messages import Visitor
 from p2pfleet.node.tabs import visitors
+from p2pfleet.node.tabs.block_file import BlockFile
 from p2pfleet.ports.tabs import TabRefused
 from p2pfleet.runtime.crypto.signing import open_sealed
 from p2pfleet.runtime.crypto.visitor_keys import VisitorKey
@@ -101,15 +104,46 @@ def test_a_token_moves_its_key_to_the_newer_tab_and_expires():
     run(test)
 
 
-@pytest.mark.parametrize(
-    ("address", "most"), [("2001:db8::{}", 32), ("11.0.{}.1", 50), ("::ffff:11.0.{}.1", 50)]
-)
-def test_new_keys_are_limited_for_an_address_and_in_all(address, most):
+@pytest.mark.parametrize("address", ["2001:db8:0:{}::1", "11.0.0.{}", "::ffff:11.0.0.{}"])
+def test_new_keys_are_limited_for_a_block(address, monkeypatch):
+    monkeypatch.setattr(visitors, "OWN_KEYS_MAX", 32)
+
     async def test(gateway):
-        tabs = [await gateway.visit(FakeTab(address=address.format(n))) for n in range(60)]
-        assert [bool(tab.refused) for tab in tabs] == [False] * most + [True] * (60 - most)
+        tabs = [await gateway.visit(FakeTab(address=address.format(n))) for n in range(40)]
+        assert [bool(tab.refused) for tab in tabs] == [False] * 32 + [True] * 8
         assert not (await gateway.visit(tabs[0])).refused
+        assert not (await gateway.visit(FakeTab(address="11.0.1.1"))).refused
         await trio.sleep(visitors.RESUME_S)
         assert not (await gateway.visit(FakeTab(address=address.format(0)))).refused
 
     run(test)
+
+
+def test_a_block_that_has_all_keys_must_share_them():
+    async def test(gateway):
+        async def keys(address):
+            return sum(
+                [not (await gateway.visit(FakeTab(address=address))).refused for _ in range(60)]
+            )
+
+        assert await keys("11.0.0.1") == 50
+        assert await keys("11.0.1.1") == 25
+        assert len(gateway.visitors._sessions) == 50
+
+    run(test)
+
+
+def test_lies_and_the_secret_are_kept_and_a_damaged_file_is_replaced(tmp_path, caplog):
+    lies = [Lies(bytes(32), f"2a00:ffff:{n:x}::/48", 1, 2**41) for n in range(ENTRIES_MAX)]
+
+    async def main():
+        first = await BlockFile(tmp_path).load()
+        await BlockFile(tmp_path).save(first.secret, lies)
+        again = await BlockFile(tmp_path).load()
+        assert (again.secret, again.lies[-1], len(again.lies)) == (first.secret, lies[-1], 4_096)
+        (tmp_path / "blocks.json").write_text('{"secret": ""}')
+        fresh = await BlockFile(tmp_path).load()
+        assert (len(fresh.secret), fresh.lies) == (32, ())
+        assert "blocks.json cannot be read" in caplog.text
+
+    trio.run(main)

@@ -16,7 +16,9 @@ ORIGIN_HEADER: Final = b"x-tab-origin"
 
 @dataclass(frozen=True, kw_only=True)
 class TabsConfig:
-    """The settings of :func:`serve_tabs`. Each ``own_`` limit holds for one address (IPv6: /64).
+    """The settings of :func:`serve_tabs`. Each ``own_`` limit holds for one party.
+
+    A party is an address block of visitors, or otherwise one address (IPv6: /64).
 
     Attributes:
         visitors: The tabs are strangers. On the channel, the page's process states their address
@@ -37,7 +39,7 @@ class TabsConfig:
     title: str = "p2pfleet"
     download_bytes: int | Callable[[], int] = 512 * MIB
     tabs_max: int = 500
-    own_tabs_max: int = 16
+    own_tabs_max: int = 64
     message_bytes: int = 32 * MIB
     buffer_bytes: int = 256 * MIB
     own_buffer_bytes: int = 64 * MIB

@@ -1,4 +1,4 @@
-"""Count connections, tabs, buffered bytes and traffic, in all and for each address."""
+"""Count connections, tabs, buffered bytes and traffic, in all and for each party."""
 
 from __future__ import annotations
 
@@ -11,20 +11,13 @@ from typing import Final
 import trio
 
 from p2pfleet.adapters.browser.config import TabsConfig
+from p2pfleet.adapters.browser.places import Places
+from p2pfleet.core.rules.subnets import UNKNOWN, block_of
 from p2pfleet.core.rules.token_bucket import TokenBucket
 
-REQUESTS_MAX, OWN_REQUESTS_MAX = 1024, 64
+REQUESTS_MAX, OWN_REQUESTS_MAX = 1024, 128
 BURST_S: Final = 120
 ADDRESSES_MAX: Final = 16_384
-
-
-def party_of(address: str) -> bytes:
-    """Return what an address is counted as: itself, its /64, or nothing if it is unknown."""
-    try:
-        parsed = ipaddress.ip_address(address)
-    except ValueError:
-        return b""
-    return (getattr(parsed, "ipv4_mapped", None) or parsed).packed[:8]
 
 
 class Quota:
@@ -56,12 +49,25 @@ class Limits:
 
     def __init__(self, config: TabsConfig) -> None:
         self.requests = Quota(REQUESTS_MAX, OWN_REQUESTS_MAX)
-        self.tabs = Quota(config.tabs_max, config.own_tabs_max)
+        self.tabs = Places(config.tabs_max, config.own_tabs_max, shared=config.visitors)
         self.buffers = Quota(config.buffer_bytes, config.own_buffer_bytes)
         self.message_bytes = config.message_bytes
         self._config = config
         self._traffic = _bucket(config.bytes_per_s)
         self._own_traffic: OrderedDict[bytes, TokenBucket] = OrderedDict()
+
+    def party_of(self, address: str) -> bytes:
+        """Return what an address is counted as; nothing if it is unknown.
+
+        A visitor counts with its block. An owner's device counts by itself, or with its /64.
+        """
+        block = block_of(address)
+        if block == UNKNOWN:
+            return b""
+        if self._config.visitors:
+            return block.encode()
+        parsed = ipaddress.ip_address(address)
+        return (getattr(parsed, "ipv4_mapped", None) or parsed).packed[:8]
 
     async def pace(self, party: bytes, size: int) -> None:
         """Wait until ``size`` more bytes are within the limits. Reconnecting resets nothing."""

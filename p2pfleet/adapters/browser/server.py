@@ -17,7 +17,7 @@ from wsproto.handshake import H11Handshake
 from wsproto.utilities import ProtocolError
 
 from p2pfleet.adapters.browser.config import ADDRESS_HEADER, ORIGIN_HEADER, TabsConfig
-from p2pfleet.adapters.browser.limits import REQUESTS_MAX, Limits, party_of
+from p2pfleet.adapters.browser.limits import REQUESTS_MAX, Limits
 from p2pfleet.adapters.browser.link import CHUNK_BYTES, Link
 from p2pfleet.adapters.browser.messages import VERSION, Hello, Violation
 from p2pfleet.adapters.browser.models import Models
@@ -113,15 +113,15 @@ class _Server:
         stream: trio.abc.Stream = raw
         if self._tls is not None:
             stream = trio.SSLStream(raw, self._tls, server_side=True, https_compatible=True)
-        request = None
-        with self._limits.requests.hold(party_of(address)) as allowed, trio.move_on_after(HEAD_S):
+        request, party = None, self._limits.party_of(address)
+        with self._limits.requests.hold(party) as allowed, trio.move_on_after(HEAD_S):
             request = await read_request(stream) if allowed else None
         if request is None:
             return
         origin = ""
         if local and self._config.visitors:
             address, origin = request.header(ADDRESS_HEADER), request.header(ORIGIN_HEADER)
-        party = party_of(address)
+        party = self._limits.party_of(address)
         if request.method not in (b"GET", b"HEAD"):
             response = plain(405, "Only GET and HEAD are allowed.")
         elif request.path != "socket":
@@ -159,32 +159,41 @@ class _Server:
     async def _converse(self, link: Link, request: Request, address: str) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_until_gone, link.write, nursery.cancel_scope)
-            with self._limits.tabs.hold(party_of(address)) as allowed:
-                try:
-                    if allowed:
-                        await self._use(link, request, address)
-                    else:
-                        link.send("full")
-                except* TabRefused as refusals:
-                    link.send("refused", text=_first(refusals))
-                except* Violation as violations:
-                    log.debug("a tab at %s sent %s", address or "?", _first(violations))
-                    link.send("refused", text=f"This tab sent {_first(violations)}.")
-                except* (TabGone, trio.TooSlowError):
-                    pass
+            try:
+                await self._admit(link, request, address)
+            except* TabRefused as refusals:
+                link.send("refused", text=_first(refusals))
+            except* Violation as violations:
+                log.debug("a tab at %s sent %s", address or "?", _first(violations))
+                link.send("refused", text=f"This tab sent {_first(violations)}.")
+            except* (TabGone, trio.TooSlowError):
+                pass
             link.close()
             nursery.cancel_scope.deadline = trio.current_time() + CLOSE_S
             await link.linger()
 
-    async def _use(self, link: Link, request: Request, address: str) -> None:
-        with trio.fail_after(HEAD_S):
+    async def _admit(self, link: Link, request: Request, address: str) -> None:
+        """Read a tab's greeting, and use the tab while it has a place."""
+        party = self._limits.party_of(address)
+        with self._limits.requests.hold(party) as allowed, trio.fail_after(HEAD_S):
+            if not allowed:
+                link.send("full")
+                return
             hello = await link.receive()
         if not isinstance(hello, Hello):
             raise Violation("no greeting")
         if hello.version != VERSION or hello.build not in ("", self._site.build):
             raise TabRefused("The node was updated. Reload this page.")
         tab = BrowserTab(link, hello, address, request.browser(), self._limits, self._models)
-        link.send("welcome")
+        with self._limits.tabs.hold(party, tab) as place:
+            if place is not None:
+                with place:
+                    await self._use(tab)
+                    return
+        link.send("full")
+
+    async def _use(self, tab: BrowserTab) -> None:
+        tab.link.send("welcome")
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(tab.listen)

@@ -9,10 +9,11 @@ from typing import Any, Final
 import trio
 
 from p2pfleet.adapters.browser.child import TabChild
-from p2pfleet.adapters.browser.limits import Limits, party_of
+from p2pfleet.adapters.browser.limits import Limits
 from p2pfleet.adapters.browser.link import Link
 from p2pfleet.adapters.browser.messages import Beat, Done, Hello, Reply, Solved, Violation
 from p2pfleet.adapters.browser.models import Models
+from p2pfleet.adapters.browser.places import NEVER
 from p2pfleet.ports.sandbox import ExecutionFault, SandboxJob
 from p2pfleet.ports.tabs import TabGone, TabWork
 
@@ -41,7 +42,7 @@ class BrowserTab:
         self.address, self.browser, self.secret = address, browser, hello.secret
         self.memory_bytes, self.download_bytes = hello.memory, hello.download
         self.link, self.models, self.message_bytes = link, models, limits.message_bytes
-        self._buffers, self._party = limits.buffers, party_of(address)
+        self._buffers, self._party = limits.buffers, limits.party_of(address)
         self._willing, self._silent, self._gone = hello.ready, False, False
         self._ready = hello.ready
         self._changed = trio.Event()
@@ -49,6 +50,8 @@ class BrowserTab:
         self._ids = itertools.count(1)
         self._requests: dict[int, _Request] = {}
         self._shown = ""
+        self.answered_at = NEVER
+        self.asked_at: float | None = None
 
     @property
     def ready(self) -> bool:
@@ -104,6 +107,8 @@ class BrowserTab:
         abandoned = [key for key, one in self._requests.items() if one.answered.is_set()]
         for key in abandoned[:-UNANSWERED_MAX]:
             del self._requests[key]
+        if self.asked_at is None:
+            self.asked_at = trio.current_time()
         self.link.expect_reply()
         self.link.send(kind, payload, id=number, **fields)
         try:
@@ -158,6 +163,10 @@ class BrowserTab:
             with self._buffers.hold(self._party, size if size > SMALL_BYTES else 0) as fits:
                 wanted = fits and not request.answered.is_set()
                 payload = await self.link.receive_payload(size, keep=wanted)
+        if isinstance(reply, Done | Solved):
+            self.asked_at = None
+        if isinstance(reply, Done):
+            self.answered_at = trio.current_time()
         busy = ExecutionFault("killed", "the node is receiving too many outputs at once")
         request.result = (reply, payload) if fits else busy
         request.answered.set()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import secrets
+import time
 from collections import Counter
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -16,8 +17,10 @@ from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.puzzle import PREFIX, fits
+from p2pfleet.core.rules.subnets import block_of
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.node.tabs.ban_gate import BanGate
+from p2pfleet.node.tabs.block_file import BlockFile
 from p2pfleet.ports.sandbox import Sandbox
 from p2pfleet.ports.tabs import Tab, TabRefused
 from p2pfleet.runtime.crypto.visitor_keys import VisitorKey
@@ -29,10 +32,11 @@ log = logging.getLogger(__name__)
 
 RESUME_S: Final = 600.0
 """How long after its last connection a tab gets the same key again."""
-OWN_KEYS_MAX: Final = 32
+OWN_KEYS_MAX: Final = 128
 KEYS_A_TAB: Final = 10
-"""Limits on the keys that can be resumed: of one address, and for each of ``visitors_max``."""
+"""Limits on the keys that can be resumed: of one block, and for each of ``visitors_max``."""
 PUZZLE_S: Final = 600.0
+SAVE_S: Final = 1.0
 DOWNLOAD_BYTES: Final = 100 * 2**20
 """The page announces models of this size, unless an open job has a larger one."""
 
@@ -42,7 +46,7 @@ class _Session:
     """A visitor's key. ``lock`` is held by the connection that uses it, which ``scope`` ends."""
 
     key: VisitorKey
-    place: bytes
+    block: str
     used_at: float = math.inf
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     lock: trio.StrictFIFOLock = field(default_factory=trio.StrictFIFOLock)
@@ -56,7 +60,6 @@ class Visitors:
     ) -> None:
         self._config, self._driver, self._runs, self._sandbox = config, driver, runs, sandbox
         self._sessions: dict[str, _Session] = {}
-        self._places: Counter[bytes] = Counter()
         self._pruned_at = -math.inf
         self._serving = False
         self.gate = BanGate(lambda: driver.visitor_keys)
@@ -81,17 +84,27 @@ class Visitors:
         self._runs.admission = browser.admission(self._sandbox)
         file = config.data_dir / browser.VISITORS_SOCKET
         task_status.started()
+        blocks = BlockFile(config.data_dir)
+        await self._driver.submit(await blocks.load())
         try:
             with ExitStack() as stack:
                 with os_errors_explained(file):
                     listener = stack.enter_context(channel.listen(file))
                 async with browser.serve_tabs(self.serve, listener, settings):
                     self._serving = True
-                    await trio.sleep_forever()
+                    while True:
+                        await trio.sleep(SAVE_S)
+                        await self._save(blocks)
         except P2pfleetError as error:
             log.warning("visitors cannot compute: %s", error)
         finally:
             self._serving = False
+            with trio.move_on_after(SAVE_S, shield=True):
+                await self._save(blocks)
+
+    async def _save(self, file: BlockFile) -> None:
+        blocks = self._driver.node.blocks
+        await file.save(blocks.secret, blocks.current(time.time_ns() // 10**6))
 
     async def serve(self, tab: Tab) -> None:
         """Let a tab compute under its key, until it closes or another tab presents its token."""
@@ -126,27 +139,42 @@ class Visitors:
                 await self._driver.submit(ev.VisitorGone(key.peer))
 
     async def _new_session(self, tab: Tab) -> _Session:
-        from p2pfleet.adapters.browser.limits import party_of
-
-        place, terms, key = party_of(tab.address), self._config.network.terms, VisitorKey()
-        self._check_room(place)
+        block, terms, key = block_of(tab.address), self._config.network.terms, VisitorKey()
+        self._displaced(block)
         if not fits(terms, key.peer):
             with trio.move_on_after(PUZZLE_S):
                 key = key.plus(await tab.solve(PREFIX + terms.id, key.peer, terms.puzzle_bits))
             if not fits(terms, key.peer):
                 raise TabRefused("This browser did not solve the project's key puzzle.")
-            self._check_room(place)
+        if displaced := self._displaced(block):
+            del self._sessions[displaced]
         token = secrets.token_urlsafe(24)
-        session = self._sessions[token] = _Session(key, place)
-        self._places[place] += 1
+        session = self._sessions[token] = _Session(key, block)
         self._driver.visitor_keys[key.peer] = key
         tab.remember(token)
         return session
 
-    def _check_room(self, place: bytes) -> None:
-        most = KEYS_A_TAB * self._config.visitors_max
-        if self._places[place] >= OWN_KEYS_MAX or len(self._sessions) >= most:
-            raise TabRefused("Too many tabs have started lately. Try again in ten minutes.")
+    def _displaced(self, block: str) -> str:
+        """Return the token that a new key of ``block`` replaces; empty if there is room.
+
+        That is an unused one of the block with the most keys, so no block locks others out.
+
+        Raises:
+            TabRefused: The block has had its share.
+        """
+        sessions = self._sessions
+        keys = Counter(one.block for one in sessions.values())
+        if keys[block] < OWN_KEYS_MAX:
+            if len(sessions) < KEYS_A_TAB * self._config.visitors_max:
+                return ""
+            unused = [
+                (-keys[one.block], one.used_at, token)
+                for token, one in sessions.items()
+                if one.used_at < math.inf and keys[one.block] > keys[block]
+            ]
+            if unused:
+                return min(unused)[-1]
+        raise TabRefused("Too many tabs have started on your network. Try again in ten minutes.")
 
     def _prune(self) -> None:
         """Forget the tokens that have expired, and the keys that no open job can still need."""
@@ -157,7 +185,6 @@ class Visitors:
         self._sessions = {
             k: one for k, one in self._sessions.items() if now < one.used_at + RESUME_S
         }
-        self._places = Counter(one.place for one in self._sessions.values())
         needed = {one.key.peer for one in self._sessions.values()}.union(node.visits)
         needed.update(*(job.visitors.workers for job in node.jobs.values() if job.visitors))
         for peer in keys.keys() - needed:

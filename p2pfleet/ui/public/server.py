@@ -28,12 +28,12 @@ from p2pfleet.ui.public.tabs import tunnel
 log = logging.getLogger(__name__)
 
 CONNECTIONS_MAX, OWN_CONNECTIONS_MAX = 512, 64
-TUNNELS_MAX, OWN_TUNNELS_MAX = 4096, 64
+TUNNELS_MAX, OWN_TUNNELS_MAX = 4096, 256
 """Connections that are forwarded to the node. They last, and count apart from the others."""
 CONNECTION_S: Final = 15.0
 # Twice the limits on requests, so that a visitor who exceeds those is told so.
 ALL_CONNECTIONS: Final = Rate(per_s=1000, burst=2000)
-OWN_CONNECTIONS: Final = Rate(per_s=20, burst=400)
+OWN_CONNECTIONS: Final = Rate(per_s=20, burst=1400)
 BATCH_S, BATCH_MAX = 0.05, 64
 """Connections are accepted this often. A batch halves the processor time of each."""
 STOP_S: Final = 3.0

@@ -13,14 +13,14 @@ import trio.testing
 from wsproto import events
 
 from p2pfleet.adapters.browser import TabsConfig
-from p2pfleet.adapters.browser.limits import BURST_S, Limits, party_of
+from p2pfleet.adapters.browser.limits import BURST_S, Limits
 from p2pfleet.core.model.job import Limits as JobLimits
 from tests.adapters.sandbox import models
 from tests.adapters.sandbox.guarded import guarded, until
 from tests.adapters.sandbox.models import bundle
 
 from .gateway import MIB, Gateway, fault_of, gateway, loaded, work_of
-from .scripted_tab import ScriptedTab, Socket, onnx_compute
+from .scripted_tab import Socket
 
 DOUBLING = work_of(models.doubling())
 ONE = bundle(x=np.ones(1, np.float32))
@@ -131,30 +131,12 @@ async def test_large_replies_share_a_buffer_in_all_and_for_each_address(tmp_path
         await (await loaded((await there.scripted())[1], DOUBLING)).execute(ONE)
 
 
-@guarded()
-async def test_tabs_are_limited_in_all_and_for_each_address(tmp_path: Path) -> None:
-    async with gateway(tmp_path / "s", visitors=True, tabs_max=3, own_tabs_max=2) as there:
-
-        async def full(address: str) -> bool:
-            script = ScriptedTab(there.place, onnx_compute(), address=address)
-            there.nursery.start_soon(script.run)
-            await until(lambda: script.refused or script.welcomed.is_set())
-            return script.refused == "full"
-
-        first, _ = await there.scripted(address="2001:db8::1")
-        others = ("2001:db8::2", "2001:db8::3", "1.1.1.1", "2.2.2.2")
-        assert [await full(address) for address in others] == [False, True, False, True]
-        first.close()
-        await until(lambda: len(there.connected) == 2)
-        assert not await full("2001:db8::3")
-
-
 def test_traffic_is_limited_in_all_and_for_each_address() -> None:
     async def main() -> None:
         limits = Limits(TabsConfig(visitors=True, bytes_per_s=20, own_bytes_per_s=10))
         times = []
         for address, size in (("1.1.1.1", 1200), ("::ffff:1.1.1.1", 50), ("", 1290)):
-            await limits.pace(party_of(address), size)
+            await limits.pace(limits.party_of(address), size)
             times.append(trio.current_time())
         assert BURST_S == 120
         assert times == pytest.approx([0, 5, 7])

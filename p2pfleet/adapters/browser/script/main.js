@@ -96,7 +96,7 @@ class Session {
         this.#offline = null;
         break;
       case "full":
-        this.#offline = ["Waiting", "There is no room for more tabs, in all or from your address. Trying again."];
+        this.#offline = ["Waiting", "There is no room for more tabs, in all or from your network. Trying again."];
         break;
       case "refused":
         if (!dropCode()) this.#stop("Not accepted", order.text);
