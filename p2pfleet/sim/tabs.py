@@ -67,6 +67,8 @@ class Tabs:
         """Let all tabs arrive; those of an earlier run have gone."""
         self._open.clear()
         plan, life = self.machine.kind.tabs, self.machine.life
+        if plan.count or plan.colluding or plan.reloading or plan.idle:
+            self.machine.tell(ev.BlocksRestored(hashlib.sha256(self.name.encode()).digest()))
         for number in range(plan.count):
             address = _address(11, number % (plan.blocks or plan.count))
             self._arrive(life, "lying" if number < plan.lying else "honest", address)

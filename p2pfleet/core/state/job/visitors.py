@@ -1,8 +1,8 @@
-"""A gateway's side of one job: claim units and vote under the keys of its visitors.
+"""A gateway's side of one job: keep claims and vote under the keys of its visitors.
 
 A visitor's tab only computes (``protocol/tabs.md``). All visitors share the gateway's view of the
 job, so an event costs the same for one visitor as for hundreds. The runtime answers each
-``Execute`` with exactly one event, also when the tab has gone.
+``Execute`` with exactly one event, also when the tab has gone. ``hand_out`` chooses the units.
 """
 
 from __future__ import annotations
@@ -12,42 +12,36 @@ from itertools import islice
 
 import msgspec
 
-from p2pfleet.core.effects import (
-    Compare,
-    Effect,
-    Execute,
-    ForVisitor,
-    MakeCommitments,
-    Sign,
-)
+from p2pfleet.core.effects import Compare, Effect, ForVisitor, MakeCommitments
 from p2pfleet.core.model.ids import Digest, FrameHash, JobId, Millis, PeerId
-from p2pfleet.core.rules.subnets import crowded
+from p2pfleet.core.state.job.other_voters import OtherVoters
 from p2pfleet.core.state.job.outbox import FLUSH_MAX_MS, FLUSH_MS, Outbox
 from p2pfleet.core.state.volunteer.answers import Answers
 from p2pfleet.core.state.voting.settlement import Counts, Settlement
-from p2pfleet.core.wire.messages import Claim, Entry, Release, Reveal, Sealed, Visitor
+from p2pfleet.core.wire.messages import Claim, Entry, Release, Reveal, Sealed
 
 SWEEP_MS = 100
 FRAME_MS = 4
 """With many visitors, their frames leave about this far apart on average."""
-HOLD_MS, HELD_MAX = 1_000, 16
-"""A visitor holds about this much work: two units at least, and ``HELD_MAX`` at most."""
 FIRST_PATIENCE_MS, PATIENCE_MS, PATIENCE_TIMES = 15_000, 5_000, 3
 """A claim is released after so many times the usual duration, so that others take the unit."""
+SHORT_PATIENCE_MS = 2_000
+"""Replaces ``FIRST_PATIENCE_MS`` while a visitor that has answered is without work."""
+PROBATION_MAX = 16
+"""Each lapse doubles the answers that end a visitor's probation, up to so many."""
 SCAN_UNITS = 2_048
 """Also how many started units may wait for a partner before no new one is started."""
 REST_MS = 1_000
 FAULTS_MAX = 2
-AUTHORS_MAX = 700
-"""Nodes ignore the frames of unconnected authors beyond 1,024 (``protocol/frames.md``)."""
 
 
 class Visit(msgspec.Struct):
     """A visitor whose tab is ready, and the ``job`` whose units it got last.
 
-    ``subnet`` is empty unless its address is public.
+    ``subnet`` is its address ``block`` if that is public, and otherwise empty.
     """
 
+    block: str
     subnet: str
     memory_bytes: int
     download_bytes: int
@@ -55,30 +49,41 @@ class Visit(msgspec.Struct):
 
 
 class Hold(msgspec.Struct):
-    """A unit in a tab. Its claim is released at ``overdue_at``; a later answer still counts."""
+    """A unit in a tab. Its claim is released at ``overdue_at``; a later answer still counts.
 
+    ``overdue_at`` is ``None`` after that, and for a unit that was given without a claim.
+    """
+
+    since: Millis
     renew_at: Millis
-    overdue_at: Millis
-    claimed: bool = True
+    overdue_at: Millis | None
+    claimed: bool
 
 
 class Worker(msgspec.Struct):
     """One visitor in one job.
 
     Attributes:
+        introduced: Whether its statement is signed, as it is at its first claim.
         tried: The units that it was given. It gets none twice.
         unsigned: Its claims that wait for their frame.
         faults: How often the job failed in its tab, or was too slow there.
+        lapses: Its claims that ended without an answer, or were overdue.
+        probation: How many answers it must give before units are claimed for it in advance.
     """
 
     answers: Answers
+    block: str
     subnet: str
+    introduced: bool = False
     outbox: Outbox = msgspec.field(default_factory=Outbox)
     held: dict[int, Hold] = {}
     tried: dict[int, bool] = {}
     unsigned: int = 0
     mean_ms: float | None = None
     faults: int = 0
+    lapses: int = 0
+    probation: int = 0
     rests_until: Millis = Millis(0)
 
 
@@ -90,7 +95,11 @@ class GatewayContext(msgspec.Struct, frozen=True):
         is_idle: Whether one of them holds no unit of any job.
         present: Whether a peer is connected, or is this node.
         takes: Whether this node may claim in a shard now.
-        has_room: Whether peers accept a further author in a shard.
+        authors: How many authors a shard has.
+        volunteers: Returns the connected volunteers that count, and this node if it computes.
+        serves: Whether a ready visitor may have units of this publisher now.
+        has_lied: Whether a lie to this publisher is remembered for a block.
+        label: A block's name for other nodes.
         cap: The network's ``votes_a_subnet``.
     """
 
@@ -103,7 +112,11 @@ class GatewayContext(msgspec.Struct, frozen=True):
     visits: dict[PeerId, Visit]
     is_idle: Callable[[PeerId], bool]
     takes: Callable[[int], bool]
-    has_room: Callable[[int], bool]
+    authors: Callable[[int], int]
+    volunteers: Callable[[], Iterable[PeerId]]
+    serves: Callable[[PeerId], bool]
+    has_lied: Callable[[str], bool]
+    label: Callable[[str], bytes]
     cap: int
 
 
@@ -114,6 +127,7 @@ class JobVisitors(msgspec.Struct):
         asked: Whether the runtime was asked if the job suits tabs; ``suits`` and ``refusal`` are
             its answer.
         statements: The visitors' signed statements. ``told`` are the peers that have all of them.
+        labels: Those that also label a visitor's block, for the publisher.
         units: By unit, the visitors that hold or have answered it. ``outputs``: units by digest.
         wanted: Started units that may need a replica; ``True`` if that was checked since.
         changed: By visitor, its units that changed since its last step.
@@ -121,12 +135,20 @@ class JobVisitors(msgspec.Struct):
         unflushed: Those with entries to sign at ``flush_at``.
         exhausted: Whether the scan from ``cursor`` has found no new unit since the last sweep.
         usual_ms: The moving average of all visitors' time for a unit.
+        unclaimed: Answers given on probation, as (visitor, unit, digest, length).
+        lapsed: The blocks in which a claim has lapsed.
+        authors: By block, how many visitors are introduced; ``introduced`` is the sum.
+        earlier: By unit, the labels of the blocks of those that voted before a restart.
+        labelled: The blocks of those labels, as far as their visitors have returned.
+        able: By block, the visitors that can be expected to vote. A cache until the next sweep.
+        waiting: Until when a block takes no started unit, because all were for other blocks.
     """
 
     asked: bool = False
     suits: bool = False
     refusal: str = ""
     statements: list[Sealed] = []
+    labels: list[Sealed] = []
     told: dict[PeerId, bool] = {}
     workers: dict[PeerId, Worker] = {}
     units: dict[int, list[PeerId]] = {}
@@ -140,6 +162,29 @@ class JobVisitors(msgspec.Struct):
     usual_ms: float | None = None
     sweep_at: Millis | None = None
     flush_at: Millis | None = None
+    unclaimed: list[tuple[PeerId, int, Digest, int]] = []
+    lapsed: dict[str, bool] = {}
+    authors: dict[str, int] = {}
+    introduced: int = 0
+    earlier: dict[int, dict[PeerId, bytes]] = {}
+    labelled: dict[bytes, str] = {}
+    able: dict[str, list[PeerId]] | None = None
+    waiting: dict[str, Millis] = {}
+    others: OtherVoters = msgspec.field(default_factory=OtherVoters)
+
+    def on_probation(self, peer: PeerId) -> bool:
+        """Whether a visitor's claim has lapsed lately, or it is new and anybody's has."""
+        worker = self.workers.get(peer)
+        if worker is None or worker.mean_ms is None:
+            return bool(self.lapsed)
+        return worker.probation > 0
+
+    def is_expected(self, peer: PeerId) -> bool:
+        """Whether others may wait for a visitor's votes."""
+        worker = self.workers.get(peer)
+        if worker is not None and any(hold.overdue_at for hold in worker.held.values()):
+            return not worker.probation
+        return not self.on_probation(peer)
 
     # ---- news --------------------------------------------------------------------------------
 
@@ -160,7 +205,11 @@ class JobVisitors(msgspec.Struct):
         worker.mean_ms = _average(worker.mean_ms, wall_ms)
         # One slow or lying tab must not make the others wait for ever longer.
         self.usual_ms = _average(self.usual_ms, min(wall_ms, 2 * (self.usual_ms or wall_ms) + 1))
-        worker.answers.add(number, digest, length)
+        worker.probation = max(0, worker.probation - 1)
+        if peer in self.units.get(number, ()):
+            worker.answers.add(number, digest, length)
+        else:
+            self.unclaimed.append((peer, number, digest, length))
         self.outputs.setdefault(digest, []).append(number)
         self.changed.setdefault(peer, [])
 
@@ -175,9 +224,11 @@ class JobVisitors(msgspec.Struct):
         hold = worker.held.pop(number, None)
         if hold is not None and hold.claimed:
             self.write(settlement, peer, [Release((number,))])
+        if hold is not None and hold.overdue_at and kind:  # no kind: the input is unavailable
+            self._lapse(worker)
         if hold is not None and kind != "wall":  # the same visitor may be back after a reload
             del worker.tried[number]
-        if peer in self.units[number]:
+        if peer in self.units.get(number, ()):
             self.units[number].remove(peer)
         self.wanted[number] = False
         self.changed.setdefault(peer, [])
@@ -190,7 +241,7 @@ class JobVisitors(msgspec.Struct):
         entries: tuple[Entry, ...],
         now: Millis,
     ) -> None:
-        """Note a signed frame of a visitor. After a restart, only its outputs are remembered."""
+        """Note a signed frame of a visitor. After a restart, only its votes are remembered."""
         worker = self.workers.get(peer)
         if worker is not None:
             worker.answers.written(settlement, frame, entries, now)
@@ -199,6 +250,9 @@ class JobVisitors(msgspec.Struct):
         for entry in entries:
             for item in entry.items if isinstance(entry, Reveal) else ():
                 self.outputs.setdefault(item.digest, []).append(item.unit)
+                if peer in settlement.blocks and not settlement.unit(item.unit).final:
+                    label = settlement.blocks[peer].removeprefix(settlement.gateways[peer])
+                    self.earlier.setdefault(item.unit, {})[peer] = label
 
     def write(self, settlement: Settlement, peer: PeerId, entries: list[Entry]) -> None:
         """Queue entries for a visitor's next frame."""
@@ -208,34 +262,35 @@ class JobVisitors(msgspec.Struct):
 
     # ---- a round -----------------------------------------------------------------------------
 
-    def advance(self, settlement: Settlement, context: GatewayContext) -> list[Effect]:
+    def advance(
+        self,
+        settlement: Settlement,
+        context: GatewayContext,
+        hand_out: Callable[[Iterable[PeerId]], list[Effect]],
+    ) -> list[Effect]:
         """Take the next step for the visitors with news, and for all of them at each sweep."""
-        now, changed = context.now, self.changed
+        now, changed, visits = context.now, self.changed, context.visits
         self.changed = {}
         sweeps = self.sweep_at is None or self.sweep_at <= now
+        idle = list(filter(context.is_idle, visits)) if sweeps else []
         if sweeps:
-            self.exhausted = False
+            self._sweep(settlement, context, bool(idle))
             changed = {**{peer: [] for peer in self.active}, **changed}
+        hurried = any(p in self.workers and self.workers[p].mean_ms for p in idle)
         effects: list[Effect] = []
         for peer, numbers in changed.items():
             effects += self._answer(settlement, peer, numbers, context)
-            self._keep_claims(settlement, peer, now)
-        visits = context.visits
-        hungry = {p: True for p in changed if p in visits and visits[p].job == settlement.job}
-        if sweeps:
-            if len(self.wanted) > 4 * SCAN_UNITS:
-                self.wanted = {number: True for number, checked in self.wanted.items() if checked}
-            if idle := list(filter(context.is_idle, visits)):
-                hungry = dict.fromkeys(idle, True) | hungry
-                for number in islice(settlement.begun, 4 * SCAN_UNITS):  # claims lapse silently
-                    self.wanted.setdefault(number, False)
-        effects += self._hand_out(settlement, list(hungry), context)
+            self._keep_claims(settlement, peer, now, hurried)
+        busy = (p for p in changed if p in visits and visits[p].job == settlement.job)
+        effects += hand_out(dict.fromkeys([*idle, *busy]))
         for peer in changed:
             worker, answers = self.workers[peer], self.workers[peer].answers
             if worker.held or answers.batches or answers.compare_at:
                 self.active[peer] = True
             else:
                 self.active.pop(peer, None)
+                if not (worker.introduced or peer in visits):
+                    del self.workers[peer]
         if sweeps:
             self.sweep_at = Millis(now + SWEEP_MS) if self.active or context.visits else None
         if self.unflushed and self.flush_at is None:
@@ -272,8 +327,34 @@ class JobVisitors(msgspec.Struct):
         self.asked = self.suits = False
         for peer in self.active:
             for number in self.workers[peer].held:
-                self.units[number].remove(peer)
+                if peer in self.units.get(number, ()):
+                    self.units[number].remove(peer)
             self.workers[peer].held.clear()
+
+    def _sweep(self, settlement: Settlement, context: GatewayContext, anybody_idle: bool) -> None:
+        """Drop what was cached since the last sweep, and look at the units and the peers again."""
+        self.exhausted, self.able = False, None
+        self.waiting = {block: at for block, at in self.waiting.items() if context.now < at}
+        if len(self.wanted) > 4 * SCAN_UNITS:
+            self.wanted = {number: True for number, checked in self.wanted.items() if checked}
+        if anybody_idle:
+            for number in islice(settlement.begun, 4 * SCAN_UNITS):  # claims lapse silently
+                self.wanted.setdefault(number, False)
+        if self.earlier:
+            self.earlier = {n: on for n, on in self.earlier.items() if not settlement.unit(n).final}
+            blocks = {visit.block for visit in context.visits.values()}
+            for block in sorted(blocks.difference(self.labelled.values())):
+                self.labelled[context.label(block)] = block
+
+        def is_other(peer: PeerId) -> bool:
+            return settlement.gateways.get(peer) != context.me and context.counts(peer)
+
+        self.others.look(settlement, is_other, context.now)
+
+    def _lapse(self, worker: Worker) -> None:
+        worker.probation = min(PROBATION_MAX, 2 ** min(worker.lapses, PROBATION_MAX))
+        worker.lapses += 1
+        self.lapsed[worker.block] = True
 
     def _answer(
         self, settlement: Settlement, peer: PeerId, numbers: list[int], context: GatewayContext
@@ -297,138 +378,23 @@ class JobVisitors(msgspec.Struct):
             ForVisitor(peer, one) for one in asked if isinstance(one, Compare | MakeCommitments)
         ]
 
-    def _keep_claims(self, settlement: Settlement, peer: PeerId, now: Millis) -> None:
+    def _keep_claims(
+        self, settlement: Settlement, peer: PeerId, now: Millis, hurried: bool
+    ) -> None:
         """Renew a visitor's claims, and release those that take too long."""
-        for number, hold in self.workers[peer].held.items():
-            if hold.claimed and hold.overdue_at <= now:
+        worker = self.workers[peer]
+        short_ms = max(SHORT_PATIENCE_MS, PATIENCE_TIMES * (self.usual_ms or 0))
+        for number, hold in worker.held.items():
+            if hold.overdue_at is not None and hold.overdue_at <= now:
+                hold.overdue_at = None
+                self._lapse(worker)
+            early = hurried and worker.mean_ms is None and now - hold.since >= short_ms
+            if hold.claimed and (early or hold.overdue_at is None):
                 hold.claimed, self.wanted[number] = False, False
                 self.write(settlement, peer, [Release((number,))])
             elif hold.claimed and hold.renew_at <= now:
                 hold.renew_at = Millis(now + settlement.manifest.lease_ms // 2)
                 self.write(settlement, peer, [Claim((number,))])
-
-    # ---- claims ------------------------------------------------------------------------------
-
-    def _hand_out(
-        self, settlement: Settlement, peers: list[PeerId], context: GatewayContext
-    ) -> list[Effect]:
-        """Give these visitors units in turn, so that each gets one before any gets two."""
-        effects: list[Effect] = []
-        while peers:
-            fed = []
-            for peer in peers:
-                if self.exhausted and not self.wanted:
-                    return effects
-                if not self._has_room(settlement, peer, context):
-                    continue
-                number = self._started_unit(settlement, peer, context)
-                if number is None and not self.exhausted:
-                    number = self._new_unit(settlement, peer, context)
-                    self.exhausted = number is None
-                if number is not None:
-                    effects += self._claim(settlement, peer, number, context)
-                    fed.append(peer)
-            peers = fed
-        return effects
-
-    def _has_room(self, settlement: Settlement, peer: PeerId, context: GatewayContext) -> bool:
-        visit, terms, now = context.visits[peer], settlement.manifest, context.now
-        fits = terms.limits.memory_bytes <= visit.memory_bytes
-        if not (fits and terms.model_bytes <= visit.download_bytes and context.counts(peer)):
-            return False
-        worker = self.workers.get(peer)
-        if worker is None:
-            return True
-        most = max(2, min(HELD_MAX, int(HOLD_MS / (worker.mean_ms or HOLD_MS))))
-        if len(worker.held) >= most or worker.faults >= FAULTS_MAX or now < worker.rests_until:
-            return False
-        allowed = settlement.leases.room(peer, now, settlement.in_debt(peer, now))
-        return allowed > worker.unsigned and all(hold.claimed for hold in worker.held.values())
-
-    def _started_unit(
-        self, settlement: Settlement, peer: PeerId, context: GatewayContext
-    ) -> int | None:
-        found, needless = None, []
-        tried = self.workers[peer].tried if peer in self.workers else {}
-        for number, checked in self.wanted.items():
-            if checked and number in tried:
-                continue
-            if not self._needs_replica(settlement, number, context):
-                needless.append(number)
-                continue
-            self.wanted[number] = True
-            if self._may_take(settlement, peer, number, context):
-                found = number
-                break
-        for number in needless:
-            del self.wanted[number]
-        return found
-
-    def _new_unit(
-        self, settlement: Settlement, peer: PeerId, context: GatewayContext
-    ) -> int | None:
-        total, units = settlement.manifest.units, settlement.units
-        if len(self.wanted) >= SCAN_UNITS or settlement.count("open") == 0:
-            return None
-        for _ in range(min(total, SCAN_UNITS)):
-            number, self.cursor = self.cursor, (self.cursor + 1) % total
-            if (
-                number not in settlement.begun
-                and (number not in units or units[number].state == "open")
-                and self._needs_replica(settlement, number, context)
-                and self._may_take(settlement, peer, number, context)
-            ):
-                return number
-        return None
-
-    def _needs_replica(self, settlement: Settlement, number: int, context: GatewayContext) -> bool:
-        unit = settlement.units.get(number)
-        if (unit is not None and unit.final) or not context.takes(settlement.shard(number)):
-            return False
-        flying = set(settlement.flying(number, context.now, context.counts))
-        for peer in filter(context.counts, self.units.get(number, ())):
-            # What the gateway knows of its own visitors is ahead of their frames.
-            hold = self.workers[peer].held.get(number)
-            if hold is not None and not hold.claimed:
-                flying.discard(peer)
-            elif unit is None or peer not in unit.commits:
-                flying.add(peer)
-        return settlement.missing(number, sorted(flying), context.now) > 0
-
-    def _may_take(
-        self, settlement: Settlement, peer: PeerId, number: int, context: GatewayContext
-    ) -> bool:
-        worker, now = self.workers.get(peer), context.now
-        if worker is not None and number in worker.tried:
-            return False
-        if worker is None and not context.has_room(settlement.shard(number)):
-            return False
-        others = (self.workers[one].subnet for one in self.units.get(number, ()))
-        if crowded(context.visits[peer].subnet, others, context.cap):
-            return False
-        return now >= settlement.everybody_at or settlement.eligible_at(number, peer, now) <= now
-
-    def _claim(
-        self, settlement: Settlement, peer: PeerId, number: int, context: GatewayContext
-    ) -> list[Effect]:
-        terms, now = settlement.manifest, context.now
-        effects: list[Effect] = []
-        if peer not in self.workers:
-            self.workers[peer] = Worker(Answers(peer), context.visits[peer].subnet)
-            effects.append(Sign(Visitor(terms.network, settlement.job, peer, context.me)))
-        worker = self.workers[peer]
-        patience = FIRST_PATIENCE_MS if worker.mean_ms is None else PATIENCE_MS
-        usual = int(PATIENCE_TIMES * (self.usual_ms or 0) * (1 + len(worker.held)))
-        longest = settlement.leases.hold_ms - FLUSH_MAX_MS  # it must not lapse
-        overdue_at = now + min(longest, max(patience, usual))
-        worker.held[number] = Hold(Millis(now + terms.lease_ms // 2), Millis(overdue_at))
-        worker.tried[number] = self.active[peer] = True
-        worker.unsigned += 1
-        context.visits[peer].job = settlement.job
-        self.units.setdefault(number, []).append(peer)
-        self.wanted[number] = False
-        self.write(settlement, peer, [Claim((number,))])
-        return [*effects, ForVisitor(peer, Execute(settlement.job, number, context.sources()))]
 
 
 def _average(mean: float | None, value: float) -> float:

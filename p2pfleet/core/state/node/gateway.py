@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from p2pfleet.core.effects import AdmitToTabs, Effect, Send
 from p2pfleet.core.model.ids import Millis, PeerId
+from p2pfleet.core.state.job.hand_out import HandOut
 from p2pfleet.core.state.job.job import Job
-from p2pfleet.core.state.job.visitors import AUTHORS_MAX, GatewayContext, JobVisitors
+from p2pfleet.core.state.job.visitors import GatewayContext, JobVisitors
 from p2pfleet.core.state.node.rounds import counts
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.wire.messages import Deliver
@@ -26,20 +29,39 @@ def gateway_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     # An older publisher would not know where a visitor's outputs are.
     served = job.own or terms.publisher in visitors.told
     wanted = served and terms.effort.budget is None and (deadline_at is None or now < deadline_at)
+    blocks, wall_ms, counting = node.blocks, node.wall_ms(now), counts(job, node.standing)
+    for peer in job.settlement.excluded:
+        if peer in visitors.workers and peer not in job.participants.banned:
+            blocks.note_lie(terms.publisher, peer, visitors.workers[peer].block, wall_ms)
     context = GatewayContext(
         me=node.me,
         incarnation=node.incarnation,
         now=now,
-        counts=counts(job, node.standing),
+        counts=counting,
         present=lambda peer: peer == node.me or node.membership.here(peer),
         sources=lambda: node.sources(job),
         visits=node.visits,
         is_idle=lambda peer: _is_idle(node, peer),
         takes=lambda shard: wanted and not node.hindered and job.takes(shard),
-        has_room=lambda shard: len(job.log(shard).next) < AUTHORS_MAX,
+        authors=lambda shard: len(job.log(shard).next),
+        volunteers=lambda: filter(counting, _volunteers(node, job)),
+        serves=lambda peer: blocks.serves(terms.publisher, peer, node.visits[peer].block, wall_ms),
+        has_lied=lambda block: blocks.count(terms.publisher, block, wall_ms) > 0,
+        label=lambda block: blocks.label(job.id, block),
         cap=node.membership.terms.votes_a_subnet,
     )
-    return effects + visitors.advance(job.settlement, context)
+    hand_out = HandOut(visitors, job.settlement, context)
+    effects += hand_out.claim_answers()
+    return effects + visitors.advance(job.settlement, context, hand_out.give)
+
+
+def _volunteers(node: NodeState, job: Job) -> Iterator[PeerId]:
+    """Yield the nodes that have slots for a job, as far as this node can tell."""
+    if node.slots and not (job.own or node.still):
+        yield node.me
+    for peer in node.membership.volunteers():
+        if node.membership.records[peer].slots and peer != job.manifest.publisher:
+            yield peer
 
 
 def _is_idle(node: NodeState, peer: PeerId) -> bool:
@@ -65,4 +87,9 @@ def _introduce(node: NodeState, job: Job, visitors: JobVisitors) -> list[Effect]
         if peer in node.membership.described and peer not in visitors.told
     )
     visitors.told.update(dict.fromkeys(peers, True))
-    return [Send(peers, Deliver(sealed)) for sealed in visitors.statements] if peers else []
+    publisher = (job.manifest.publisher,)
+    labelled = visitors.labels if publisher[0] in peers else []
+    return [
+        *(Send(publisher, Deliver(sealed)) for sealed in labelled),
+        *(Send(peers, Deliver(sealed)) for sealed in (visitors.statements if peers else [])),
+    ]

@@ -9,8 +9,7 @@ from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import Reject
 from p2pfleet.core.model.job import Effort
-from p2pfleet.core.state.job import visitors
-from p2pfleet.core.state.node import gateway
+from p2pfleet.core.state.job import hand_out, visitors
 from p2pfleet.core.wire import messages as ms
 from tests.core.bench import Bench, entries, only
 from tests.core.samples import (
@@ -106,7 +105,7 @@ def test_the_cap_for_a_subnet_applies_to_the_visitors_addresses(address, replica
 
 def test_no_further_visitor_starts_in_a_shard_that_has_too_many_authors(monkeypatch):
     bench, _ = serving(units=100)
-    monkeypatch.setattr(gateway, "AUTHORS_MAX", 1)
+    monkeypatch.setattr(hand_out, "AUTHORS_MAX", 1)
     bench.tell(ev.VisitorReady(TABS[1], **ROOMY))
     bench.wait(2_000)
     assert {tab for tab, _ in handed(bench)} == {TABS[0]}

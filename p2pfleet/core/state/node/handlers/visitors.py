@@ -7,12 +7,12 @@ from p2pfleet.core.effects import Effect, Report, SaveVisitor, Send
 from p2pfleet.core.errors import Accept
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.rules.admission import judge_visitor
-from p2pfleet.core.rules.subnets import subnet
+from p2pfleet.core.rules.subnets import block_of, subnet
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.job.visitors import JobVisitors, Visit
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.state import NodeState
-from p2pfleet.core.wire.messages import Deliver
+from p2pfleet.core.wire.messages import BlockVisitor, Deliver, Visitor
 from p2pfleet.core.wire.verified import VerifiedVisitor
 
 STATEMENTS_MAX = 2**14
@@ -26,7 +26,10 @@ def on_blocks_restored(node: NodeState, event: ev.BlocksRestored, now: Millis) -
 
 def on_ready(node: NodeState, event: ev.VisitorReady, now: Millis) -> list[Effect]:
     first = not node.visits
-    node.visits[event.peer] = Visit(subnet(event.address), event.memory_bytes, event.download_bytes)
+    node.blocks.secret = node.blocks.secret or node.sampling_secret
+    node.visits[event.peer] = Visit(
+        block_of(event.address), subnet(event.address), event.memory_bytes, event.download_bytes
+    )
     effects: list[Effect] = []
     for job in list(node.jobs.values()) if first else ():
         if job.volunteer is None:
@@ -57,6 +60,7 @@ def on_answer(node: NodeState, event: ev.FromVisitor, now: Millis) -> list[Effec
     answers = visitors.workers[peer].answers
     match answer:
         case ev.UnitExecuted():
+            node.blocks.note_answer(peer)
             visitors.executed(peer, answer.unit, answer.digest, answer.length, answer.wall_ms)
         case ev.UnitFaulted():
             visitors.failed(settlement, peer, answer.unit, answer.kind, now)
@@ -84,21 +88,32 @@ def on_statement(node: NodeState, event: ev.VisitorReceived, now: Millis) -> lis
     if not isinstance(verdict, Accept):
         return [Report(source, verdict)]
     job = node.jobs.get(body.job)
-    if job is None or body.peer in job.settlement.gateways:
+    if job is None:
         return []
-    if source != node.me and len(job.settlement.gateways) >= STATEMENTS_MAX:
-        return []
-    remember(node, job, event.visitor)
-    effects: list[Effect] = [SaveVisitor(job.id, sealed)]
-    if source == node.me and job.visitors is not None and job.visitors.told:
-        effects.append(Send(tuple(sorted(job.visitors.told)), Deliver(sealed)))
+    settlement, effects = job.settlement, list[Effect]()
+    if body.peer not in settlement.gateways:
+        if source != node.me and len(settlement.gateways) >= STATEMENTS_MAX:
+            return []
+        effects.append(SaveVisitor(job.id, sealed))
+    _note(job, body)
+    if source == node.me and job.visitors is not None:
+        peers, labelled = sorted(job.visitors.told), isinstance(body, BlockVisitor)
+        (job.visitors.labels if labelled else job.visitors.statements).append(sealed)
+        peers = [peer for peer in peers if peer == job.manifest.publisher or not labelled]
+        effects += [Send(tuple(peers), Deliver(sealed))] if peers else []
     return effects
 
 
 def remember(node: NodeState, job: Job, statement: VerifiedVisitor) -> None:
-    """Note through which gateway a visitor takes part in a job."""
-    body = statement.visitor
-    job.settlement.gateways[body.peer] = body.gateway
-    if body.gateway == node.me:
+    """Restore a stored statement."""
+    _note(job, statement.visitor)
+    if statement.visitor.gateway == node.me:
         job.visitors = job.visitors or JobVisitors()
         job.visitors.statements.append(statement.sealed)
+
+
+def _note(job: Job, body: Visitor) -> None:
+    """Note through which gateway a visitor takes part in a job, and from which of its blocks."""
+    gateway = job.settlement.gateways.setdefault(body.peer, body.gateway)
+    if isinstance(body, BlockVisitor) and gateway == body.gateway:
+        job.settlement.blocks.setdefault(body.peer, gateway + body.block)
