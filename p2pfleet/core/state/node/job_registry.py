@@ -25,7 +25,7 @@ def worked_for(job: Job) -> bool:
         or bool(job.outbox.sequences)
         or (job.volunteer is not None and bool(job.volunteer.held))
         or any(me in log.entries for log in job.logs.values())
-        or (job.visitors is not None and bool(job.visitors.statements))
+        or (job.visitors is not None and bool(job.visitors.workers or job.visitors.statements))
     )
 
 

@@ -228,6 +228,9 @@ def end(node: NodeState, job: Job, state: str, closure: Sealed | None, now: Mill
 def drop(node: NodeState, job: Job) -> list[Effect]:
     """Delete another publisher's open job. It leaves no tombstone, so it may return."""
     node.book.drop(job)
+    for visit in node.visits.values():
+        if visit.job == job.id:
+            visit.job = None
     node.ledger.forget((job.id,))
     _release(node, job)
     return discard(job.id)
