@@ -30,7 +30,7 @@ REFRESH_S: Final = 2.0
 STALE_S, WAIT_S = 10.0, 2.0
 """A visitor waits at most ``WAIT_S`` for a new page if the prepared one is ``STALE_S`` old."""
 ALL_REQUESTS: Final = Rate(per_s=500, burst=1000)
-OWN_REQUESTS: Final = Rate(per_s=10, burst=200)  # a lecture hall shares one address
+OWN_REQUESTS: Final = Rate(per_s=10, burst=700)  # a class shares one address; a tab needs 20
 _HEADERS: Final = {"Cache-Control": "no-cache", "X-Content-Type-Options": "nosniff"}
 _PAGE_HEADERS: Final = {
     **_HEADERS,
