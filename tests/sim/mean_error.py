@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from functools import cache
+from itertools import pairwise
 from statistics import fmean, stdev
 
 from p2pfleet.core.model.job import RunOptions
@@ -47,6 +48,24 @@ def lots_of(items):
 def optimum(items):
     """Return the highest mean share of wrong results in a job of this size."""
     return best_cheat(items)(lots_of(items), 0)[0] / items
+
+
+def series_optimum(items, window):
+    """Return the same for a call of ``map``, whose first job has ``window`` items, others half."""
+    ppm, ends = audit.default_ppm(items), [0, *range(window, items, window // 2), items]
+    levels = range(audit.block_units(ppm).bit_length())
+    later = [0.0] * len(levels)  # by the level at which the rest begins
+    for start, end in reversed(list(pairwise(ends))):
+        relaxes = audit.relaxes(ppm, start, end)
+        later = [later[max(0, level - relaxes)] for level in levels]
+        for _ in range(math.ceil((end - start) / audit.lot_units(ppm, end - start))):
+            best = later[-1:]
+            for level in reversed(levels[:-1]):
+                block = audit.block_units(ppm, level)
+                passes = ((k, (1 - 1 / block) ** k) for k in range(3 * block))
+                best.insert(0, max(p * (k + later[level]) + (1 - p) * best[0] for k, p in passes))
+            later = best
+    return later[0] / items
 
 
 def play(items, batch, seed, best, ppm=None, ratchet=False):

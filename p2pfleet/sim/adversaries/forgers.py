@@ -7,7 +7,7 @@ and stop using a key once it is excluded.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 from typing import get_args
 
@@ -323,9 +323,12 @@ class Fuzzer(Forger):
             voted = [n for n, unit in units.items() if unit.votes and not unit.final]
             numbers = self._chance.sample(voted, min(len(voted), UNITS_A_STEP))
         else:
+            order: Iterable[int] = range(job.manifest.units)
+            if self._least_rows and job.id in publisher.disk.rows:
+                order = sorted(order, key=lambda n: -self.machine.world.batches.rows(job.id, n))
             free = (
                 n
-                for n in range(job.manifest.units)
+                for n in order
                 if (n not in units or (units[n].state == "open" and not units[n].votes_for))
                 and not any(party(peer).honest for peer in settlement.leases.units.get(n, ()))
             )
@@ -347,10 +350,11 @@ class Fuzzer(Forger):
         disk, digest = self.machine.disk, self.right(job, number)
         batches = self.machine.world.batches
         rows, items = batches.rows(job, number), batches.size(job, number)
-        worth = rows == items or rows >= self._least_rows * items  # large units spoil more rows
-        if lie or (worth and self._chance.random() < self._rate):
+        greedy = self._least_rows and rows > items  # it spoils all rows of the large units only
+        rate = self._rate * (not greedy or rows >= self._least_rows * items)
+        if lie or self._chance.random() < rate:
             digest = Digest(self._chance.randbytes(32))
-            batches.lie(digest, self._items, self._chance.choice(self._lies))
+            batches.lie(digest, 0 if greedy else self._items, self._chance.choice(self._lies))
             if self._does("withhold input"):
                 disk.inputs[job].pop(number, None)
         if self._does("withhold output"):
