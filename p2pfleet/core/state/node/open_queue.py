@@ -10,7 +10,7 @@ also pass through one further queue. They cannot occupy the downloads that other
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Mapping
 from itertools import islice
 
 import msgspec
@@ -74,6 +74,12 @@ class OpenQueue(msgspec.Struct):
         self.end(publisher, job)
         for key in (publisher, DISTANT) if distant else (publisher,):
             self.begun.setdefault(key, {})[job] = True
+
+    def pass_turn(self, sources: Mapping[JobId, PeerId], job: JobId) -> None:
+        """Move the distant jobs from the same peer as ``job`` to the back, so peers take turns."""
+        queued, source = self.queued.get(DISTANT, {}), sources.get(job)
+        for other in [one for one in queued if sources.get(one) == source]:
+            queued[other] = queued.pop(other)
 
     def end(self, publisher: PeerId, job: JobId) -> None:
         """Remove a job from the queue and from the openings in progress. Idempotent."""

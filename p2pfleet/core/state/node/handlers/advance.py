@@ -10,7 +10,7 @@ from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node.bans import enforce_bans
 from p2pfleet.core.state.node.gateway import gateway_round
 from p2pfleet.core.state.node.handlers import models
-from p2pfleet.core.state.node.open_queue import DISTANT
+from p2pfleet.core.state.node.open_queue import AT_ONCE, DISTANT
 from p2pfleet.core.state.node.rounds import counts, publisher_round, volunteer_round
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.wire.messages import Closure, Snapshot
@@ -31,8 +31,11 @@ def advance(node: NodeState, job: Job, now: Millis) -> list[Effect]:
 
 def open_next(node: NodeState, now: Millis) -> list[Effect]:
     """Start opening the jobs of distant publishers whose turn has come."""
-    jobs = [node.jobs[job] for job in node.openings.next_up(DISTANT)]
-    return [effect for job in jobs for effect in advance(node, job, now)]
+    effects: list[Effect] = []
+    for _ in range(AT_ONCE):  # each opening changes the order
+        for job in node.openings.next_up(DISTANT)[:1]:
+            effects.extend(advance(node, node.jobs[job], now))
+    return effects
 
 
 def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
@@ -77,6 +80,8 @@ def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
         begun = volunteer.start_opening(job.settlement, node.sources(job))
         if begun:
             node.openings.begin(publisher, job.id, distant)
+            if distant:
+                node.openings.pass_turn(node.book.sources, job.id)
         else:
             node.openings.end(publisher, job.id)
         return begun
