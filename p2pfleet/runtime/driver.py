@@ -31,6 +31,7 @@ from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import (
     Deliver,
     Entrust,
+    JobsSummary,
     KeysWanted,
     Manifest,
     Message,
@@ -51,6 +52,7 @@ from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.executor.executor import Executor, ExecutorEffect
 from p2pfleet.runtime.recording import Recorder
 from p2pfleet.runtime.traffic import Traffic, kind_of
+from p2pfleet.runtime.unlisted import UnlistedFilter
 
 log = logging.getLogger(__name__)
 
@@ -127,6 +129,7 @@ class Driver:
         self._clock = clock
         self._recorder = recorder
         self._disk = disk or DiskWatch()
+        self._unlisted = UnlistedFilter(node)
         self.traffic = Traffic()
         self.visitor_keys: dict[PeerId, VisitorKey] = {}
         self.on_units: Callable[[ef.SaveUnits], None] = lambda saved: None
@@ -189,7 +192,8 @@ class Driver:
                 batch = await self._wait()
                 effects: list[Effect] = []
                 for event in together([event for event, _ in batch]):
-                    effects.extend(self._step(event))
+                    if not self._unlisted.discards(event):
+                        effects.extend(self._step(event))
                 await self._write(effects, awaited=any(done is not None for _, done in batch))
                 for effect in effects:
                     if type(effect) not in _WRITES:
@@ -288,6 +292,9 @@ class Driver:
                 self._executor.act(effect)
             case ef.Sign():
                 raise AssertionError("signed in _step")
+            case ef.Send(peers=peers, message=JobsSummary() as summary):
+                for peer in peers:
+                    self._send((peer,), self._unlisted.summary_for(peer, summary))
             case ef.Send(peers=peers, message=message):
                 self._send(peers, message)
             case ef.SendFrames():

@@ -393,6 +393,8 @@ def idle_reason(node: Node) -> str:
         last = next((job for job in reversed(node.ended.values()) if not job.own), None)
         if last is not None and last.state == "refused":
             return f"the last job, {last.id.hex()[:8]}, was skipped: {last.reason}"
+        if node.consent.description is not None:
+            return "the project's publishers have no job for this node"
         return "there is no job on the network"
     if not any(job.volunteer.held for job in active if job.volunteer is not None):
         return "no unit of the open jobs needs this node"

@@ -224,6 +224,7 @@ class Node(NodeState):
         if self.jobs_summary_at is not None and self.jobs_summary_at <= now:
             self.tell_jobs_later(now)
             self.book.sweep(self.agreed_ms(now) - CLOCK_SKEW_MS)
+            effects.extend(jobs.drop_unlisted(self))
             self.openings.sweep(self.jobs)
             if self.rationed:
                 effects.extend(frames.make_room(self, now))

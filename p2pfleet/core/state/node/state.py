@@ -199,6 +199,8 @@ class NodeState(msgspec.Struct):
             self.incarnation += steps * INCARNATION_STEP
             for job in self.jobs.values():
                 job.outbox.sequences.clear()
+                for worker in () if job.visitors is None else job.visitors.workers.values():
+                    worker.outbox.sequences.clear()
 
     def announce_later(self, now: Millis) -> None:
         """Schedule the next announcement of the own jobs."""

@@ -92,7 +92,10 @@ def on_statement(node: NodeState, event: ev.VisitorReceived, now: Millis) -> lis
         return []
     settlement, effects = job.settlement, list[Effect]()
     if body.peer not in settlement.gateways:
-        if source != node.me and len(settlement.gateways) >= STATEMENTS_MAX:
+        # All jobs that are not open here share one limit, since anybody can announce hundreds.
+        sharing = [job] if job.joined else [one for one in node.jobs.values() if not one.joined]
+        known = sum(len(one.settlement.gateways) for one in sharing)
+        if source != node.me and known >= STATEMENTS_MAX:
             return []
         effects.append(SaveVisitor(job.id, sealed))
     _note(job, body)
