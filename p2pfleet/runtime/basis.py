@@ -58,6 +58,7 @@ def basis_view(
         "ratchet": tally.ratchet,
         "level": tally.level,
         "one_gateway": tally.one_gateway,
+        "one_block": tally.one_block,
         "covered": tally.covered,
         "unaudited": error_bound.unaudited(tally, settled),
         "block": block,
@@ -123,6 +124,11 @@ def caveats_text(tally: AuditTally, token_gap: float, noun: str) -> str:
         text += (
             f"; for {tally.one_gateway:,} {noun}{'s' * (tally.one_gateway > 1)} the whole quorum "
             "came through one gateway for browser tabs"
+        )
+    if tally.one_block:
+        text += (
+            f"; for {tally.one_block:,} {noun}{'s' * (tally.one_block > 1)} it took several tabs "
+            "from one address block, perhaps of one person, to reach the quorum"
         )
     if tally.near:
         text += (

@@ -20,6 +20,7 @@ class RowTally(msgspec.Struct, frozen=True, array_like=True):
     executed: int = 0
     covered: int = 0
     one_gateway: int = 0
+    one_block: int = 0
 
 
 class AuditTally(msgspec.Struct, frozen=True, array_like=True):
@@ -40,6 +41,7 @@ class AuditTally(msgspec.Struct, frozen=True, array_like=True):
         skipped: Drawn results that the publisher could not execute.
         ratchet: 1 if the job asked for a bound, so that a raised sampling rate never falls.
         one_gateway: Settled results whose whole quorum came through a single gateway.
+        one_block: Those whose quorum needed several visitors from one address block.
         rows: The same in rows, if the job counts them.
     """
 
@@ -53,6 +55,7 @@ class AuditTally(msgspec.Struct, frozen=True, array_like=True):
     skipped: int = 0
     ratchet: int = 0
     one_gateway: int = 0
+    one_block: int = 0
     rows: RowTally | None = None
 
     def in_rows(self) -> AuditTally:
@@ -65,6 +68,7 @@ class AuditTally(msgspec.Struct, frozen=True, array_like=True):
             checked=rows.executed * (rows.settled > rows.items),
             covered=rows.covered,
             one_gateway=rows.one_gateway,
+            one_block=rows.one_block,
         )
 
 

@@ -220,6 +220,8 @@ class Settling(msgspec.Struct):
             self.remove(number)
             if settlement.gateways and _of_one_gateway(settlement, number):
                 self._count_unit("one_gateway", number)
+            if settlement.blocks and settlement.rests_on_one_block(number):
+                self._count_unit("one_block", number)
             rows.append(settlement.settle(number))
         return SaveUnits(settlement.job, tuple(rows))
 
