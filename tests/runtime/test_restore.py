@@ -32,6 +32,7 @@ from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import Digest, JobId, NetworkId, sha256
 from p2pfleet.core.model.job import Trust
 from p2pfleet.core.model.record import Record
+from p2pfleet.core.model.rows import RowLayout, StoredLayout
 from p2pfleet.core.rules import commitment
 from p2pfleet.core.rules.admission import ringers_hash
 from p2pfleet.core.wire.messages import OpenRingers, RevealItem, Ringer, Sealed
@@ -197,6 +198,17 @@ async def test_a_damaged_note_means_no_ringers_and_is_logged(
     assert [type(event) for event in events] == [ev.RecordsRestored] + [ev.JobRestored] * 2
     (warning,) = warnings(caplog)
     assert f"ringers of job {OWN_JOB.hex()[:12]} are lost" in warning
+
+
+@guarded()
+async def test_the_rows_of_an_own_job_are_restored_before_its_frames(
+    store: SqliteStore, tmp_path: Path
+) -> None:
+    layout = RowLayout((3, 3, 1), (3, 3, 3), 0, ("x",), (("y", (None, 2)),), 1, task=True)
+    stored = msgspec.to_builtins(StoredLayout.of(layout, 0))
+    events = await told(store, note(tmp_path, NOTE | {"layout": stored}))
+    at = events.index(ev.RowsKnown(OWN_JOB, layout, 0))
+    assert events[at - 1].manifest.job == OWN_JOB
 
 
 @guarded()

@@ -14,6 +14,7 @@ from p2pfleet.core.wire.tensors import decode_bundle, encode_bundle
 from tests.adapters.browser.scripted_tab import onnx_compute
 from tests.e2e import local
 from tests.e2e.tabs.gateway import project, scripted_tabs
+from tests.jobs.submit.test_row_layout import DOUBLE
 from tests.jobs.tasks.tiny import text_model, tokens_of, unit, write
 
 pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore::p2pfleet.JobWarning")]
@@ -81,3 +82,17 @@ def test_an_output_with_one_vector_is_computed_again(birds):
     short = spoiling(lambda one: replace(one, shape=(1, 4), data=one.data[:16]))
     bound, wrong = embed(birds, short, 3)
     assert (wrong, bound.wrong, bound.rows) == (0, 1, 2_100)
+
+
+@pytest.mark.parametrize(("terms", "most"), [({}, 0.036), ({"max_wrong": 0.05}, 0.05)])
+def test_a_map_of_several_jobs_has_one_bound_and_one_budget(birds, monkeypatch, terms, most):
+    monkeypatch.setattr("p2pfleet.api.batching.UNITS_MAX", 400)
+    items = [np.full((1, 2), n, np.float32) for n in range(2_000)]
+    client = Client(data_dir=birds.gateway.data_dir, network=birds.network.network_file)
+    with scripted_tabs(birds, [HONEST, HONEST]), client:
+        futures = client.map(DOUBLE, items, batch=50, **terms)
+        assert [one.result()["y"][0, 0] for one in futures] == list(range(0, 4_000, 2))
+    bound = futures.error_bound()
+    assert (bound.units, bound.jobs) == (2_000, 5)
+    assert 0.03 < bound.wrong_share_max <= most
+    assert bound.executed < 130, "five jobs of their own would take 200 or 430"

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from p2pfleet.adapters.inputs import outputs_path, write_outputs
+from p2pfleet.core.model.audit import RowTally
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.core.model.job import RunOptions, UnitInput, UnitTable
 from p2pfleet.core.wire.batches import encode_batch
@@ -163,6 +164,44 @@ def test_a_forgery_fails(folder, name):
 def test_the_audit_tally_is_held_against_the_items(tmp_path, counts, problem):
     problems = verify_results(write(batched(), tmp_path, view={"basis": counts})).problems
     assert problem in problems[0] if problem else problems == ()
+
+
+ROWS = {"total": 1_700, "items": 7, "settled": 700, "executed": 70, "covered": 0}
+
+
+def with_rows(tmp_path):
+    basis = {"rows": dict.fromkeys(RowTally.__struct_fields__, 0) | ROWS}
+    return write(batched(), tmp_path, view={"basis": basis})
+
+
+def change_rows(folder, **counts):
+    report = json.loads((folder / REPORT).read_text())
+    report["basis"]["rows"] |= counts
+    sign(folder, report)
+
+
+def test_a_folder_whose_bound_counts_rows_has_format_4(tmp_path):
+    change_rows(with_rows(tmp_path), executed=700, covered=0)
+    assert "does not follow" in verify_results(tmp_path).problems[0]
+    change_rows(tmp_path, executed=70)
+    found = verify_results(tmp_path)
+    assert (found.problems, found.format, found.settled) == ((), 4, 7)
+    assert found.basis["sentence"].startswith("70 of 700 rows")
+
+
+@pytest.mark.parametrize(
+    ("counts", "problem"),
+    [
+        ({"items": 6}, "not those of the 7"),
+        ({"settled": 1_701}, "not those of the 7"),
+        ({"covered": 1}, "covers more"),
+        ({"executed": -1}, "not a set of counts"),
+        ({"total": "many"}, "not a set of counts"),
+    ],
+)
+def test_the_counts_in_rows_must_fit_each_other(tmp_path, counts, problem):
+    change_rows(with_rows(tmp_path), **counts)
+    assert problem in verify_results(tmp_path).problems[0]
 
 
 def test_a_job_without_batches_cannot_claim_checks_of_single_items(tmp_path):

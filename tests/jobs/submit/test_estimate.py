@@ -8,6 +8,7 @@ import pytest
 from p2pfleet.cli.jobs.estimate import estimate_lines
 from p2pfleet.core.model.job import Confidence, Effort, FixedQuorum, Limits, Trust
 from p2pfleet.core.model.metering import MeterConfig
+from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.rules.audit import default_ppm
 from p2pfleet.core.state.node.survey import JobNeeds
 from p2pfleet.core.wire.messages import Manifest
@@ -36,8 +37,15 @@ def test_an_estimate_multiplies_the_first_unit() -> None:
     assert found["seconds"] == 460, "250 on each core, with 30 ms for each beside it"
     # Twice the inputs, the model to four, the outputs once, and three copies of both.
     assert found["transfer_bytes"] == 33_000_000
-    unexplained = {"units", "executions", "volunteers", "quorums", "rests_on"}
+    unexplained = {"units", "rows", "executions", "volunteers", "quorums", "rests_on"}
     assert set(found["rests_on"]) == set(found) - unexplained
+
+
+@pytest.mark.parametrize(("step", "audits"), [(1, 20), (0, 200)])
+def test_an_estimate_of_a_table_bounds_its_rows(step: int, audits: int) -> None:
+    manifest = msgspec.structs.replace(MANIFEST, trust=Trust(audit_ppm=20_000))
+    found = estimate(manifest, FIRST, FOUR, layout=RowLayout((10,) * 1_000, step=step))
+    assert (found["rows"], found["audits"], found["wrong_share_max"]) == (10_000, audits, 0.015)
 
 
 def audited(units: int, ppm: int | None = None) -> Manifest:

@@ -9,11 +9,13 @@ from p2pfleet.api.errors import checked_terms
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.audit import AuditTally
+from p2pfleet.core.model.rows import NO_ROWS
 from p2pfleet.core.rules.audit import block_units
 from p2pfleet.core.rules.error_bound import wrong_share_max
 from p2pfleet.jobs.submit.keywords import merged, request_from
 from p2pfleet.jobs.submit.submission import SubmitRequest, audit_notes, audit_ppm, comparable
 from tests.adapters.sandbox import models
+from tests.jobs.submit.test_row_layout import DOUBLE
 from tests.jobs.submit.test_trial import publisher, running
 
 __all__ = ["publisher", "running"]
@@ -68,7 +70,7 @@ def test_the_audits_do_not_grow_with_the_job():
     [(800, 10**6, "all of the 800"), (900, 500_000, "half of the 900"), (1300, 333_333, "")],
 )
 def test_a_job_that_the_publisher_would_execute_itself_gets_a_note(items, ppm, words):
-    notes = audit_notes(asking(0.01), items)
+    notes = audit_notes(asking(0.01), NO_ROWS, items)
     assert audit_ppm(asking(0.01), items) == ppm
     assert [words in note for note in notes] == ([True] if words else [])
 
@@ -97,8 +99,21 @@ def test_the_core_learns_durably_of_each_job_and_retry_that_asks_for_a_bound(pub
     assert publisher.submit(*job, split="0", max_wrong=0.05, resume=True) == first
     second = retry(first)
     fourth = retry(retry(second, audit=0.5), max_wrong=0.2)
-    assert publisher.durable == [ev.BoundRequested(one) for one in (first, second, fourth)]
+    asked = [event for event in publisher.durable if isinstance(event, ev.BoundRequested)]
+    assert asked == [ev.BoundRequested(one) for one in (first, second, fourth)]
     assert [(one.terms()["audit"], one.terms()["max_wrong"]) for one in publisher.drafts] == [
         (0.090909, 0.05), (1, 0.05), (0.5, None), (0.25, 0.2),
     ]  # fmt: skip
     assert any("all of the 100 units" in note for note in publisher.drafts[1].notes)
+
+
+def test_a_retry_of_a_table_counts_the_rows_of_its_own_units(publisher, tmp_path):
+    table = tmp_path / "table.csv"
+    table.write_text("a,b\n" + "".join(f"{n}.5,1.5\n" for n in range(70)))
+    (tmp_path / "double.onnx").write_bytes(DOUBLE)
+    request = SubmitRequest(str(tmp_path / "double.onnx"), (str(table),), "table", split="0:30")
+    job = publisher.run(publisher.submitter.submit, request, publisher.drafts.append)
+    manifest, note = publisher.drafts[0].manifest, publisher.drafts.append
+    publisher.run(publisher.submitter.retry, job, manifest, [0, 2], {}, note)
+    told = [event.layout for event in publisher.durable if isinstance(event, ev.RowsKnown)]
+    assert [(one.counts, one.step) for one in told] == [((30, 30, 10), 1), ((30, 10), 1)]

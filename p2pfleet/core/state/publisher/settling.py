@@ -72,10 +72,12 @@ class Settling(msgspec.Struct):
 
     def learn_rows(self, settlement: Settlement, layout: RowLayout, batch: int) -> None:
         """Check shapes by ``layout``, and count its rows if it has any."""
-        self.layout, counts = layout, layout.counts
-        total = sum(counts)
+        counts, step = layout.counts, batch or 1
+        lengths = {len(each) for each in (counts, layout.lengths) if each}
+        if any(-(-items // step) != settlement.manifest.units for items in lengths):
+            return  # the note that held it is damaged
+        self.layout, total = layout, sum(counts)
         if total > len(counts):
-            step = batch or 1
             sizes = tuple(sum(counts[at : at + step]) for at in range(0, len(counts), step))
             self._recount(settlement, total, RunOptions(batch, len(counts) * bool(batch)), sizes)
         if counts and self.tally.rows is None:

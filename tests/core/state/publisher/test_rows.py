@@ -112,6 +112,12 @@ def test_a_wrong_shape_counts_against_voters_of_any_class_and_is_computed_again(
     assert tally(told).rows.settled == 100
 
 
+def test_a_layout_that_does_not_fit_the_job_is_ignored():
+    bench, job, _ = publishing(votes=(), units=3)
+    bench.tell(ev.RowsKnown(job, RowLayout((5, 5)), 0))
+    assert bench.publisher().judge.settling.tally.rows is None
+
+
 def test_progress_counts_rows_before_they_are_final():
     bench, job, poll = task()
     vote(bench, poll, [0, 7])
