@@ -24,6 +24,7 @@ import independent_custody as keeping
 import independent_generation as decoding
 import independent_private as sealing
 import independent_shards as parting
+import independent_succession as succeeding
 import independent_trust as trust
 import independent_versions as ageing
 from nacl.signing import SigningKey
@@ -138,6 +139,15 @@ def visitors(case: dict[str, Any]) -> Iterator[Any]:
     yield network, case["network_id"]
     sender = visitor["gateway"] if case["from_gateway"] else "00" * 32
     yield rules.judge_visitor(visitor, network, bits, sender), case["verdict"]
+
+
+def succession(case: dict[str, Any]) -> Iterator[Any]:
+    state: succeeding.State = ([], None)
+    for message in filter(None, (case["held"], case["offered"])):
+        verdict, state = succeeding.receive(case["network"], state, message)
+    yield verdict, case["verdict"]
+    yield [one["hash"] for one in state[0]], case["changes"]
+    yield state[1] and state[1]["hash"], case["description"]
 
 
 def requirements(case: dict[str, Any]) -> Iterator[Any]:
@@ -537,7 +547,7 @@ FILES: dict[str, Callable[[dict[str, Any]], Iterator[Any]]] = {
     "speaking": speaking, "custody": custody, "shards": shards, "private": private,
     "offers": offers, "batches": batches,
     "generation": generation,
-    "weights": weights,
+    "weights": weights, "succession": succession,
 }  # fmt: skip
 
 

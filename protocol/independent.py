@@ -128,6 +128,16 @@ def versions(reader: Reader) -> Reader:
     return read
 
 
+def key_change(reader: Reader) -> Reader:
+    def read(value: Any) -> dict[str, Any]:
+        found: dict[str, Any] = reader(value)
+        plain = found["sequence"] == 0 and not found["revoked"]
+        need(found["sequence"] > 0 if found["kind"] == "recover" else plain, "bound")
+        return found
+
+    return read
+
+
 VERSION = whole(0, 65535)
 HASH, CID, KEY_SIGNATURE = octets(32, 32), octets(36, 36), octets(64, 64)
 UNIT, COUNT, ATTEMPT = whole(0, 999_999), whole(0, 2**53 - 1), whole(0, 255)
@@ -211,6 +221,9 @@ BODY = tagged(
         publishers=ascending(None, many(HASH, 1, 64)),
         addresses=many(text(2, 200, "/[!-~]+"), 0, 16), page=text(0, 200, PAGE),
         download_mb=whole(0, 2**20), memory_mb=whole(0, 2**20))),
+    ("p2pfleet/1/key-change", "KeyChange", key_change(record(
+        network=HASH, signer=HASH, kind=text(0, 7, "replace|appoint|recover"), key=HASH,
+        issued_ms=COUNT, sequence=COUNT, revoked=many(HASH, 0, 32)))),
     ("p2pfleet/1/members", "Members", record(
         network=HASH, owner=HASH, page=whole(0, 15), sequence=COUNT, issued_ms=COUNT,
         entries=ascending("peer", many(record(
@@ -261,6 +274,8 @@ MESSAGE = tagged(
     ("offer", "Offer", record(limits=LIMITS, accepts=many(text(1, 32), 0, 16), available=boolean)),
     ("spent", "Spent", record(job=HASH, step=whole(0, 95), measured=boolean)),
     ("name", "Named", record(name=text(0, 40, f"{LINE}*"))),
+    ("succession", "Succession", record(
+        changes=many(SEALED, 1, 18), description=SEALED, parting=nullable(SEALED))),
     ("proof", "Proof", record(first=SEALED, second=SEALED)),
     ("roster", "RosterSummary", record(
         pages=many(COUNT, 16, 16), accepted=many(HASH, 16, 16))),
@@ -441,7 +456,8 @@ def open_sealed(sealed: dict[str, Any]) -> dict[str, Any]:
              "Requirement": "owner", "Frame": "author", "Snapshot": "publisher",
              "Receipt": "publisher", "Members": "owner", "Invitation": "owner",
              "Admission": "key", "Acceptance": "member", "JobsRecord": "publisher",
-             "Description": "owner", "Visitor": "peer", "BlockVisitor": "peer"}  # fmt: skip
+             "Description": "owner", "Visitor": "peer", "BlockVisitor": "peer",
+             "KeyChange": "signer"}  # fmt: skip
     need(value[named[value["is"]]] == sealed["signer"], "signer")
     if value["is"] in ("Admission", "Acceptance"):
         inner = "invitation" if value["is"] == "Admission" else "admission"

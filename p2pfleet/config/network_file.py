@@ -32,6 +32,7 @@ from p2pfleet.core.model.network import (
     SignedPage,
     SignedRequirement,
 )
+from p2pfleet.core.wire.messages import KEY_CHANGES_MAX
 from p2pfleet.system.files import exposure, restrict_command
 
 NETWORK_FILE = "network.toml"
@@ -44,6 +45,7 @@ _NETWORK_KEYS: dict[str, Any] = {
     "bootstrap": Annotated[tuple[str, ...], Meta(max_length=MAX_BOOTSTRAP)],
     "parameters": dict[str, Any],
     "requirement": dict[str, Any],
+    "succession": dict[str, Any],
     "swarm_key": Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")],
     "members": Annotated[tuple[dict[str, Any], ...], Meta(max_length=MEMBER_PAGES)],
 }
@@ -68,6 +70,13 @@ _PAGE_KEYS: dict[str, Any] = {
     "entries": Annotated[
         tuple[Annotated[tuple[str, ...], Meta(min_length=1, max_length=3)], ...],
         Meta(max_length=MEMBERS_A_PAGE),
+    ],
+}
+_SUCCESSION_KEYS: dict[str, Any] = {
+    "key": Annotated[str, Meta(max_length=80)],
+    "changes": Annotated[
+        tuple[Annotated[str, Meta(pattern=r"^([0-9a-f]{2})+\Z")], ...],
+        Meta(min_length=1, max_length=KEY_CHANGES_MAX),
     ],
 }
 _REMOVED = "removed"
@@ -99,6 +108,7 @@ def load_network(path: Path) -> NetworkFile:
     if "requirement" in values:
         owned = "owner" in values.get("parameters", {})
         requirement = _requirement(values["requirement"], owned, mistakes)
+    succession = _succession(values["succession"], mistakes) if "succession" in values else {}
     closed = parameters.get("closed", False)
     if closed and "owner" not in values.get("parameters", {}):
         mistakes.add("parameters.closed", "a closed network needs an owner to sign its member list")
@@ -121,7 +131,18 @@ def load_network(path: Path) -> NetworkFile:
         requirement,
         tuple(page for page in pages if page is not None),
         bytes.fromhex(values["swarm_key"]) if "swarm_key" in values else None,
+        **succession,
     )
+
+
+def _succession(table: Mapping[str, Any], mistakes: Mistakes) -> dict[str, Any]:
+    values = checked(table, _SUCCESSION_KEYS, mistakes, "succession.")
+    if missing := [key for key in _SUCCESSION_KEYS if key not in table]:
+        mistakes.add("succession", f"lacks {', '.join(missing)}")
+    if len(values) < len(_SUCCESSION_KEYS):
+        return {}
+    (key,) = checked_peers((values["key"],), "succession.key", mistakes) or (None,)
+    return {"successor": key, "changes": tuple(map(bytes.fromhex, values["changes"]))}
 
 
 def _page(table: Mapping[str, Any], mistakes: Mistakes) -> SignedPage | None:
@@ -182,6 +203,16 @@ def save_network(path: Path, network: NetworkFile) -> None:
         lines.append(f"owner = {quoted(peer_text(network.parameters.owner))}")
     if network.parameters.closed:
         lines.append("closed = true")
+    if network.successor is not None:
+        lines += [
+            "",
+            "# The key that has replaced the owner's, and the signed changes that lead to it.",
+            "[succession]",
+            f"key = {quoted(peer_text(network.successor))}",
+            "changes = [",
+            *(f"    {quoted(change.hex())}," for change in network.changes),
+            "]",
+        ]
     if network.requirement is not None:
         lines += [
             "",

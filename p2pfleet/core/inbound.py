@@ -26,7 +26,8 @@ def message_event(
             if not isinstance(record, vf.VerifiedRecord) or record.record.peer != peer:
                 return Reject("the record in the hello is not the sender's own")
             versions = Versions.of(message)
-            return ev.HelloReceived(peer, record, versions.offers, versions.projects)
+            reads = versions.offers, versions.projects, versions.owner_powers
+            return ev.HelloReceived(peer, record, *reads)
         case ms.JobsSummary(open=open_jobs, closed=closed):
             return ev.JobsSummaryReceived(peer, open_jobs, closed)
         case ms.FramesSummary(job=job, positions=positions, snapshot=snapshot):
@@ -56,6 +57,10 @@ def message_event(
             return ev.SpentReceived(peer, job, step, measured)
         case ms.Named(name=name):
             return ev.NameReceived(peer, name)
+        case ms.Succession(changes=changes, description=description, parting=parting):
+            last = None if parting is None else verify(parting)
+            whole = vf.with_changes(verify(description), map(verify, changes), last)
+            return ev.DescriptionReceived(peer, whole)
         case ms.KeysWanted(job=job, recipient=recipient, units=units):
             return ev.KeysRequested(peer, job, recipient, units)
         case ms.UnitKeys(job=job, units=units, box=box):
@@ -100,6 +105,8 @@ def body_event(peer: PeerId, verified: vf.Verified) -> ev.Event | Ignore:
             return ev.AcceptanceReceived(peer, verified)
         case vf.VerifiedRecord():
             return ev.RecordReceived(peer, verified)
+        case vf.VerifiedKeyChange():
+            return Ignore("a key change outside its chain")
         case vf.VerifiedInvitation() | vf.VerifiedAdmission():
             return Ignore("an invitation outside a handshake")
 

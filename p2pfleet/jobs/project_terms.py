@@ -21,13 +21,12 @@ async def check_listed(driver: Driver, within_s: float) -> None:
     """
     node, members = driver.node, driver.node.membership
     deadline = trio.current_time() + within_s
-    while not node.consent.lists(node.me):
+    while node.consent.description is not None and not node.consent.lists(node.me):
         if any(
             one.available for peer, (_, one) in members.offers.items() if peer in members.described
         ):
             return
         if trio.current_time() >= deadline:
-            assert node.consent.description is not None
             project, me = node.consent.description.description, peer_text(node.me)
             contact = f" ({project.contact})" if project.contact else ""
             raise usage_error(

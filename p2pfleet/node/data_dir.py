@@ -108,11 +108,12 @@ def join_network(folder: Path, network: NetworkFile) -> None:
             f"({network.id.hex()[:8]}).",
             f"Choose another {option('data_dir')} for this network.",
         )
-    if network.requirement is not None or network.pages:
+    replaced = bool(network.changes or (known is not None and known.changes))
+    if network.requirement is not None or network.pages or replaced:
         from p2pfleet.runtime.crypto.membership import check_signatures, merged_pages
 
         check_signatures(network)
-        if known is not None and network.pages:
+        if known is not None and (network.pages or replaced):
             network = merged_pages(known, network)
     make_folder(folder)
     if known is None and os.path.lexists(folder / "identity.key"):

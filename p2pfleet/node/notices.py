@@ -94,6 +94,10 @@ class Notices:
         """Return the ``identity`` field of ``status``."""
         copied = self.network.copied
         warning = f"{COPIED}. {copy_remedy(self.folder, self.node.roster.closed)}"
+        if self.node.consent.description is not None and self.node.consent.signer == self.node.me:
+            warning += (
+                ". If you made no copy, the project's key was stolen: p2pfleet project recover"
+            )
         return {"copied": copied, "warning": warning if copied else ""}
 
     def outside(self) -> str:

@@ -1,151 +1,34 @@
-"""Read, verify and write ``project.json``: a network's parameters and its signed description.
-
-The file in a project's folder has the same bytes as ``<page>/project.json``
-(``protocol/projects.md``).
-"""
+"""Read, keep and sign the ``project.json`` of a data folder (``protocol/projects.md``)."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Any
 
-import msgspec
+from msgspec.structs import asdict, replace
 
-from p2pfleet.config.addresses import check_bootstrap
 from p2pfleet.config.network_file import MAX_BOOTSTRAP, NETWORK_FILE, load_network, save_network
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, usage_error
-from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
+from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters, network_id
 from p2pfleet.core.wire.codec import decode, encode
-from p2pfleet.core.wire.messages import Description, Sealed
+from p2pfleet.core.wire.messages import SEQUENCE_MAX, Description
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.core.wire.verified import VerifiedDescription
 from p2pfleet.durable_file import os_errors_explained, replace_file
+from p2pfleet.node.project_document import MAX_DOCUMENT_BYTES, PROJECT_FILE, Project, parse_project
 from p2pfleet.system.files import locked
 
 if TYPE_CHECKING:
+    from p2pfleet.adapters.store import JsonFile
     from p2pfleet.runtime.crypto.signing import Signer
 
-PROJECT_FILE = "project.json"
-MAX_DOCUMENT_BYTES = 64 * 1024
-FINGERPRINT_DIGITS = 32
-
-
-class _Network(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    name: str
-    testnet: bool
-    owner: str
-    puzzle_bits: int
-    votes_a_subnet: int
-    closed: bool
-
-
-class _Description(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    sequence: int
-    issued_ms: int
-    name: str
-    purpose: str
-    contact: str
-    publishers: tuple[str, ...]
-    addresses: tuple[str, ...]
-    page: str
-    download_mb: int
-    memory_mb: int
-
-
-class _Document(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    format: Literal["p2pfleet-project/1"]
-    network: _Network
-    description: _Description
-    signature: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{128}\Z")]
-
-
-@dataclass(frozen=True)
-class Project:
-    """A network's parameters, with a description that the network's owner signed."""
-
-    parameters: NetworkParameters
-    verified: VerifiedDescription
-
-    @property
-    def description(self) -> Description:
-        return self.verified.description
-
-    @property
-    def network(self) -> NetworkFile:
-        """The network, with the description's addresses as its bootstrap addresses."""
-        usable = (one for one in self.description.addresses if check_bootstrap(one) is None)
-        return NetworkFile(self.parameters, tuple(usable))
-
-    @property
-    def fingerprint(self) -> str:
-        """The first 128 bits of the network id, which is a hash over the owner's key."""
-        return self.description.network.hex()[:FINGERPRINT_DIGITS]
-
-    @property
-    def link(self) -> str:
-        """What a volunteer gives to ``p2pfleet join``."""
-        return f"{self.description.page}#{self.fingerprint}"
-
-    @property
-    def document(self) -> bytes:
-        """The content of ``project.json``."""
-        owner = peer_text(self.description.owner)
-        document = _Document(
-            "p2pfleet-project/1",
-            _Network(**msgspec.structs.asdict(self.parameters) | {"owner": owner}),
-            _Description(**self._fields()),
-            self.verified.sealed.signature.hex(),
-        )
-        return msgspec.json.format(msgspec.json.encode(document)) + b"\n"
-
-    def replaces(self, other: Project) -> bool:
-        """Whether this is a newer description of the same network."""
-        newer = self.description.sequence > other.description.sequence
-        return newer and self.parameters == other.parameters
-
-    def view(self) -> dict[str, Any]:
-        """Return the project as ``status`` and ``--json`` show it."""
-        return self._fields() | {
-            "link": self.link,
-            "fingerprint": self.fingerprint,
-            "owner": peer_text(self.description.owner),
-            "closed": self.parameters.closed,
-        }
-
-    def _fields(self) -> dict[str, Any]:
-        fields = {key: getattr(self.description, key) for key in _Description.__struct_fields__}
-        fields["publishers"] = [peer_text(one) for one in self.description.publishers]
-        fields["addresses"] = list(self.description.addresses)
-        return fields
-
-
-def parse_project(document: bytes) -> Project:
-    """Decode ``project.json`` and verify the owner's signature.
-
-    Raises:
-        Malformed: The bytes are too many, are no such document, or were changed after signing.
-    """
-    from p2pfleet.runtime.crypto.signing import open_sealed
-
-    if len(document) > MAX_DOCUMENT_BYTES:
-        raise Malformed(f"it is larger than the limit of {MAX_DOCUMENT_BYTES // 1024} KiB")
-    try:
-        found = msgspec.json.decode(document.removeprefix(b"\xef\xbb\xbf"), type=_Document)
-        owner = parse_peer(found.network.owner)
-        parameters = NetworkParameters(**msgspec.structs.asdict(found.network) | {"owner": owner})
-        parameters = decode(encode(parameters), NetworkParameters, MAX_FRAME_BYTES)
-        publishers = tuple(map(parse_peer, found.description.publishers))
-        fields = msgspec.structs.asdict(found.description) | {"publishers": publishers}
-        body = encode(Description(network_id(parameters), owner, **fields))
-    except (msgspec.MsgspecError, ValueError, OverflowError, RecursionError) as error:
-        raise Malformed(ascii(str(error))[1:-1][:200]) from error
-    verified = open_sealed(Sealed(body, owner, bytes.fromhex(found.signature)))
-    assert isinstance(verified, VerifiedDescription)
-    return Project(parameters, verified)
+__all__ = [
+    "MAX_DOCUMENT_BYTES", "PROJECT_FILE", "Project", "check_owner", "keep_project", "parse_project",
+    "pins", "put_project", "read_project", "sign_description", "sign_project",
+]  # fmt: skip
 
 
 def read_project(folder: Path) -> Project | None:
@@ -169,36 +52,71 @@ def read_project(folder: Path) -> Project | None:
         ) from error
 
 
-def save_project(folder: Path, project: Project) -> None:
-    """Write ``project`` into ``folder``, durably."""
-    with os_errors_explained(folder / PROJECT_FILE):
-        replace_file(folder / PROJECT_FILE, project.document)
+def pins(folder: Path) -> JsonFile[tuple[str, ...]]:
+    """Return the file of the links, without their scheme, by which ``folder`` has joined."""
+    from p2pfleet.adapters.store import JsonFile
+
+    advice = "Delete it, and join again with the project's whole link."
+    return JsonFile(folder / "pin.json", (), advice, tuple[str, ...])
 
 
 def keep_project(folder: Path, project: Project, me: PeerId | None = None) -> None:
-    """Save ``project`` unless ``folder`` has a newer one, and replace the earlier description's
-    addresses in the network file by its own. The addresses of the node ``me`` are left out.
+    """Save what is new in ``project``, and bring the network file in line with it.
+
+    That file gets the description's addresses, except those of the node ``me``, and the new key.
 
     Raises:
         P2pfleetError: A file cannot be read or written.
     """
     with _locked(folder):
         known = read_project(folder)
-        if known is None or project.replaces(known):
+        project = project if known is None else known.updated(project)
+        if project != known:
             _replace(folder, known, project, me)
 
 
-def _replace(folder: Path, known: Project | None, project: Project, me: PeerId | None) -> None:
-    if (folder / NETWORK_FILE).exists():
-        network = load_network(folder / NETWORK_FILE)
-        old = () if known is None else known.description.addresses
-        new = [one for one in project.network.bootstrap if not me or peer_text(me) not in one]
-        others = [one for one in network.bootstrap if one not in old]
-        bootstrap = tuple(dict.fromkeys((*new, *others)))[:MAX_BOOTSTRAP]
-        if bootstrap != network.bootstrap and network.parameters == project.parameters:
-            network = msgspec.structs.replace(network, bootstrap=bootstrap)
-            save_network(folder / NETWORK_FILE, network)
-    save_project(folder, project)
+def put_project(
+    folder: Path, project: Project, me: PeerId | None, network: NetworkFile | None = None
+) -> None:
+    """Save ``project`` whatever ``folder`` holds, and with it a ``network`` file that fits it."""
+    with _locked(folder):
+        _replace(folder, read_project(folder), project, me, network)
+
+
+def _replace(
+    folder: Path,
+    known: Project | None,
+    project: Project,
+    me: PeerId | None,
+    network: NetworkFile | None = None,
+) -> None:
+    with os_errors_explained(folder / PROJECT_FILE):
+        replace_file(folder / PROJECT_FILE, project.document)
+    if not (folder / NETWORK_FILE).exists():
+        return
+    before, wanted = load_network(folder / NETWORK_FILE), project.network
+    if before.parameters != project.parameters:
+        return
+    network = network or _with_key(before, project)
+    old = () if known is None else known.description.addresses
+    new = [one for one in wanted.bootstrap if not me or peer_text(me) not in one]
+    others = [one for one in network.bootstrap if one not in old]
+    network = replace(network, bootstrap=tuple(dict.fromkeys((*new, *others)))[:MAX_BOOTSTRAP])
+    if network != before:
+        save_network(folder / NETWORK_FILE, network)
+
+
+def _with_key(network: NetworkFile, project: Project) -> NetworkFile:
+    """Give ``network`` the project's key changes, unless an invitation brought later ones."""
+    from p2pfleet.core.rules.succession import supersedes
+    from p2pfleet.runtime.crypto.succession import opened_changes
+
+    wanted = project.network
+    if network.changes == wanted.changes or supersedes(opened_changes(network), project.changes):
+        return network
+    if network.owner != wanted.owner:
+        network = replace(network, requirement=None, pages=())
+    return replace(network, successor=wanted.successor, changes=wanted.changes)
 
 
 @contextmanager
@@ -210,16 +128,24 @@ def _locked(folder: Path) -> Iterator[None]:
         yield
 
 
-def check_owner(parameters: NetworkParameters, key: PeerId) -> None:
-    """Raise :class:`P2pfleetError` unless ``key`` may describe the network."""
-    if parameters.owner != key:
-        owner = parameters.owner
-        named = "has no owner" if owner is None else f"belongs to {peer_text(owner)}"
+def check_owner(parameters: NetworkParameters, known: Project | None, key: PeerId) -> None:
+    """Raise :class:`P2pfleetError` unless ``key`` may describe the network that is ``known`` so."""
+    owner = parameters.owner if known is None else known.description.owner
+    if owner == key:
+        return
+    if known is not None and key in known.retired:
         raise usage_error(
-            f"The network {parameters.name} {named}; this key is {peer_text(key)}.",
-            "Give the folder with the owner's key (--data-dir or --key-dir), or start a project of "
-            "your own with 'p2pfleet project new'.",
+            f"This key, {peer_text(key)}, no longer owns {known.description.name!r}: it was "
+            f"replaced by {peer_text(known.description.owner)}.",
+            "Use the folder with the new key. If you did not replace it, it was stolen: take the "
+            "project back with 'p2pfleet project recover'.",
         )
+    named = "has no owner" if owner is None else f"belongs to {peer_text(owner)}"
+    raise usage_error(
+        f"The network {parameters.name} {named}; this key is {peer_text(key)}.",
+        "Give the folder with the owner's key (--data-dir or --key-dir), or start a project of "
+        "your own with 'p2pfleet project new'.",
+    )
 
 
 def sign_project(
@@ -236,29 +162,38 @@ def sign_project(
             ``name`` and ``page``.
 
     Raises:
-        P2pfleetError: ``signer`` is not the owner, or a field is beyond its limits.
+        P2pfleetError: ``signer`` is not the owner, a field is beyond its limits, or the key's
+            sequence numbers are used up.
     """
-    check_owner(parameters, signer.peer)
     with _locked(folder):
         known = read_project(folder)
-        body = _next_description(known, parameters, now_ms, fields)
-        project = Project(parameters, VerifiedDescription(signer.seal(body), body))
+        check_owner(parameters, known, signer.peer)
+        values = {"sequence": -1} if known is None else asdict(known.description)
+        if values["sequence"] == SEQUENCE_MAX:
+            raise usage_error(
+                "The description in force has the largest sequence number, so this key can sign no "
+                "newer one. Somebody else probably has the key.",
+                "A new key starts again: run 'p2pfleet project recover' with your recovery key, or "
+                "without one 'p2pfleet project replace-key'.",
+            )
+        values |= fields | {"sequence": max(values["sequence"] + 1, now_ms)}
+        signed = sign_description(parameters, signer, now_ms, values)
+        if known is not None:
+            signed = replace(signed, changes=known.changes, parting=known.verified.parting)
+        project = Project(parameters, signed)
         _replace(folder, known, project, signer.peer)
     return project
 
 
-def _next_description(
-    known: Project | None, parameters: NetworkParameters, now_ms: int, fields: dict[str, Any]
-) -> Description:
-    values: dict[str, Any] = {"sequence": -1, "purpose": "", "contact": "", "addresses": ()}
-    values |= {"publishers": (parameters.owner,), "download_mb": 0, "memory_mb": 0}
-    if known is not None:
-        values |= msgspec.structs.asdict(known.description)
-    values |= fields
+def sign_description(
+    parameters: NetworkParameters, signer: Signer, now_ms: int, fields: dict[str, Any]
+) -> VerifiedDescription:
+    """Sign a description with these ``fields``. Raises :class:`P2pfleetError` if one is invalid."""
+    values: dict[str, Any] = {"sequence": now_ms, "purpose": "", "contact": "", "addresses": ()}
+    values |= {"publishers": (signer.peer,), "download_mb": 0, "memory_mb": 0} | fields
     values |= {
         "network": network_id(parameters),
-        "owner": parameters.owner,
-        "sequence": max(values["sequence"] + 1, now_ms),
+        "owner": signer.peer,
         "issued_ms": now_ms,
         "publishers": tuple(sorted(set(values["publishers"]))),
     }
@@ -268,4 +203,4 @@ def _next_description(
         raise usage_error(
             f"The description is not valid: {error}.", "See 'p2pfleet project new --help'."
         ) from error
-    return body
+    return VerifiedDescription(signer.seal(body), body)

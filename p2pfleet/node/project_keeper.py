@@ -18,10 +18,13 @@ from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.model.ids import peer_text
+from p2pfleet.core.model.network import network_id
 from p2pfleet.core.wire.messages import PROJECT_ADDRESSES_MAX, Description
 from p2pfleet.node.owner.entry_points import record_published
 from p2pfleet.node.owner.names import Names
+from p2pfleet.node.owner.recovery_file import left_behind
 from p2pfleet.node.project import PROJECT_FILE, Project, keep_project, read_project, sign_project
+from p2pfleet.node.project_document import key_change_text
 from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.network import Network
 from p2pfleet.ports.store import Store
@@ -84,6 +87,10 @@ class ProjectKeeper:
 
     async def run(self) -> None:
         """Run until cancelled."""
+        if file := left_behind(self._folder, self._parameters.name, network_id(self._parameters)):
+            log.warning(
+                "the recovery key protects nothing until you move %s off this machine", file
+            )
         names_at = trio.current_time() + NAMES_EVERY_S
         while True:
             self._wake = wake = trio.Event()
@@ -103,10 +110,12 @@ class ProjectKeeper:
                 await trio.to_thread.run_sync(
                     keep_project, self._folder, project, self._signer.peer
                 )
+                if self._saved and self._saved.description.owner != project.description.owner:
+                    log.warning("the project's key was %s", key_change_text(project.view()))
                 self._saved = project
             if names:
                 await self.names.save()
-            if follow and project is not None and self._parameters.owner == self._signer.peer:
+            if follow and project is not None and project.description.owner == self._signer.peer:
                 await self._follow(project.description)
         except P2pfleetError as error:
             if str(error) != self._trouble:

@@ -7,12 +7,20 @@ and an interrupted replacement is finished at the next start.
 from __future__ import annotations
 
 import time
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
+from msgspec.structs import replace
+
 from p2pfleet.adapters.store.identity import Moved, load_identity, peer_of
+from p2pfleet.adapters.store.sqlite_store import SqliteStore
+from p2pfleet.config.network_file import NETWORK_FILE, load_network, save_network
+from p2pfleet.config.node_file import NODE_FILE
+from p2pfleet.core.effects import SaveRecords
+from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import peer_text
-from p2pfleet.durable_file import os_errors_explained, sync_folder
+from p2pfleet.durable_file import os_errors_explained, replace_file, sync_folder
 
 IDENTITY_FILE: Final = "identity.key"
 NEXT_FILE: Final = "identity.next"
@@ -20,6 +28,12 @@ _RECORDS: Final = (
     "node.sqlite-wal", "node.sqlite-shm", "node.sqlite", "packs", "submitted", "invitations.json",
     "published.json",
 )  # fmt: skip
+_OFFLINE: Final = b"""roles = ["publisher"]
+slots = 0
+listen = ["/ip4/127.0.0.1/tcp/0"]
+mdns = false
+upnp = false
+"""
 
 
 def current_peer(folder: Path) -> str | None:
@@ -52,7 +66,30 @@ def archive_identity(folder: Path, *also: str) -> Path | None:
 def finish_renewal(folder: Path) -> None:
     """Adopt the key in ``identity.next``, if there is one. The caller holds the folder's lock."""
     if (folder / NEXT_FILE).exists():
-        archive_identity(folder)
+        aside = archive_identity(folder)
         with os_errors_explained(folder):
             (folder / NEXT_FILE).replace(folder / IDENTITY_FILE)
             sync_folder(folder)
+        if aside is not None and (folder / NETWORK_FILE).exists():
+            with os_errors_explained(folder), suppress(P2pfleetError):
+                _inherit(folder, aside)
+
+
+def _inherit(folder: Path, aside: Path) -> None:
+    """Give a project's new key the old one's address book and its volunteers' reputations.
+
+    The archive becomes a data folder for the old key's jobs, which listens only on loopback.
+    """
+    network = load_network(folder / NETWORK_FILE)
+    if network.successor is None or peer_text(network.successor) != current_peer(folder):
+        return
+    save_network(aside / NETWORK_FILE, replace(network, bootstrap=()))
+    replace_file(aside / NODE_FILE, _OFFLINE)
+    if (aside / "node.sqlite").exists():
+        with (
+            closing(SqliteStore.open(aside / "node.sqlite")) as old,
+            closing(SqliteStore.open(folder / "node.sqlite")) as new,
+        ):
+            new.apply([SaveRecords(tuple(old.records()))])
+            for peer, address in reversed(old.load_addresses()):
+                new.save_address(peer, address, time.time_ns() // 10**6)

@@ -230,7 +230,7 @@ class NodeService:
             return Member(peer_text(peer), roster.name(peer), roster.member(peer), how)
 
         return [
-            *([] if roster.terms.owner is None else [member(roster.terms.owner, "owner")]),
+            *([] if roster.terms.signer is None else [member(roster.terms.signer, "owner")]),
             *(member(peer, "listed") for peer in roster.entries),
             *(member(peer, "invited") for peer in roster.named if peer not in roster.entries),
         ]
@@ -244,12 +244,12 @@ class NodeService:
             raise usage_error(
                 f"{file} now describes a different network.", "Restore the original file."
             )
+        await self.keeper.reload()  # first, since a new key may have signed the rest
         if network.requirement is not None:
             requirement = await trio.to_thread.run_sync(opened_requirement, network)
             await self.driver.carry_out(ev.RequirementReceived(me, requirement))
         for page in await trio.to_thread.run_sync(opened_pages, network):
             await self.driver.carry_out(ev.MembersReceived(me, page))
-        await self.keeper.reload()
 
     @rpc
     async def names(self) -> dict[str, str]:

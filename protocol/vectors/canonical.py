@@ -55,7 +55,7 @@ from p2pfleet.core.wire.tensors import Tensor, digest_of, encode_bundle
 from p2pfleet.runtime.crypto.signing import Signer
 
 Case = dict[str, Any]
-_NAMED = ("member", "publisher", "author", "owner", "key", "peer")
+_NAMED = ("signer", "member", "publisher", "author", "owner", "key", "peer")
 ED25519_ORDER = 2**252 + 27742317777372353535851937790883648493
 POINT_OF_ORDER_8 = bytes.fromhex("26e8958fc2b227b045c3f489f2ef98f0d5dfac05d3c63339b13802886d53fc05")
 

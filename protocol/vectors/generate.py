@@ -25,6 +25,7 @@ import polls
 import refusals
 import sealing
 import speaking
+import succeeding
 import trust
 import verdicts
 import votes
@@ -47,6 +48,7 @@ def main(arguments: list[str]) -> None:
         ("requirements", "identity.md", verdicts.requirements()),
         ("visitors", "tabs.md", verdicts.visitors()),
         ("descriptions", "projects.md", verdicts.descriptions()),
+        ("succession", "succession.md", succeeding.succession()),
         ("versions", "volunteers.md", outcomes.versions()),
         ("jobs", "jobs.md", verdicts.jobs()),
         ("frames", "frames.md", framing.frames()),

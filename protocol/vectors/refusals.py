@@ -313,6 +313,10 @@ def _changed() -> Iterable[tuple[str, str, str, bytes]]:
             (2, [bytes(32)] * 2, "order"), (2, [b"\x01" * 32, bytes(32)], "order"),
             (2, [number.to_bytes(32, "big") for number in range(1025)], "bound"),
             (2, MISSING, "fields"), (0, "Excluded", "tag"))),
+        ("body", _named("a key change"), (
+            (3, "steal", "bound"), (3, "recover", "bound"), (6, 1, "bound"),
+            (7, [bytes(32)], "bound"))),
+        ("message", _named("a succession"), ((1, [], "bound"), (3, MISSING, "fields"))),
         ("message", _named("one peer banned"), (
             (1, bytes(31), "bound"), (2, [bytes(31)], "bound"), (2, [bytes(32)] * 2, "order"),
             (2, MISSING, "fields"))),

@@ -78,6 +78,7 @@ from p2pfleet.core.wire.messages import (
     JobsRecord,
     JobsSummary,
     Keep,
+    KeyChange,
     KeysWanted,
     Leaving,
     Manifest,
@@ -103,6 +104,7 @@ from p2pfleet.core.wire.messages import (
     ShardsSummary,
     Snapshot,
     Spent,
+    Succession,
     Sync,
     Synced,
     UnitKeys,
@@ -249,6 +251,7 @@ REQUIREMENT = Requirement(
     network=network_id(OWNED_NETWORK), owner=OWNER.peer, sequence=5, issued_ms=ISSUED_MS,
     onnxruntime="1.32.0",
 )  # fmt: skip
+KEY_CHANGE = KeyChange(network_id(OWNED_NETWORK), OWNER.peer, "appoint", ALICE.peer, ISSUED_MS)
 DESCRIPTION = Description(
     network=network_id(OWNED_NETWORK), owner=OWNER.peer, sequence=5, issued_ms=ISSUED_MS,
     name="Bird calls", purpose="Which birds sing where?\n\nWe sort recordings by species.",
@@ -312,6 +315,9 @@ VALID_BODIES: tuple[tuple[str, str, Any], ...] = (
         ID, OWNER.peer, 2**53 - 1, 2**53 - 1, "\u00fc" * 80, "a" * 4000, "c" * 200,
         tuple(PeerId(number.to_bytes(32, "big")) for number in range(64)), ("/" * 200,) * 16,
         "https://[::1]:8741/" + "p" * 181, 2**20, 2**20)),
+    ("body", "a key change", KEY_CHANGE),
+    ("body", "a key change, everything at its most", KeyChange(
+        ID, BOB.peer, "recover", ALICE.peer, 2**53 - 1, 2**53 - 1, (OWNER.peer,) * 32)),
     ("body", "a page of members", ALICES_PAGE),
     ("body", "a page of members, everything at its least", Members(ID, OWNER.peer, 0, 0, 0, ())),
     ("body", "a page of members, everything at its most", Members(
@@ -451,6 +457,8 @@ VALID_OTHERS: tuple[tuple[str, str, Any], ...] = (
     ("message", "deliver a jobs record", Deliver(PUBLISHER.seal(JOBS_RECORD))),
     ("message", "deliver a requirement", Deliver(OWNER.seal(REQUIREMENT))),
     ("message", "deliver a description", Deliver(OWNER.seal(DESCRIPTION))),
+    ("message", "a succession", Succession(
+        (OWNER.seal(KEY_CHANGE),), OWNER.seal(DESCRIPTION), None)),
     ("message", "deliver a page of members", Deliver(OWNER.seal(ALICES_PAGE))),
     ("message", "deliver an acceptance", Deliver(ALICE.seal(acceptance(ALICE, BOB)))),
     ("message", "a roster summary of nothing", RosterSummary((0,) * 16, (bytes(32),) * 16)),

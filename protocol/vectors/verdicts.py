@@ -38,6 +38,7 @@ from p2pfleet.core.model.job import Confidence, FixedQuorum, UnitTable
 from p2pfleet.core.model.network import NetworkParameters, network_id, network_terms
 from p2pfleet.core.rules import admission
 from p2pfleet.core.rules.consent import judge_requirement
+from p2pfleet.core.rules.succession import judge_description
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import (
     Claim,
@@ -45,6 +46,7 @@ from p2pfleet.core.wire.messages import (
     Visitor,
     job_id,
 )
+from p2pfleet.core.wire.verified import VerifiedDescription
 
 Case = dict[str, Any]
 
@@ -140,7 +142,14 @@ def descriptions() -> Iterable[Case]:
     ):
         body = msgspec.structs.replace(DESCRIPTION, owner=signer.peer)
         sealed = signer.seal(body)
-        verdict = judge_requirement(body, network_id(network), network.owner, known)
+        held = VerifiedDescription(sealed, msgspec.structs.replace(body, sequence=known or 0))
+        verdict, _ = judge_description(
+            VerifiedDescription(sealed, body),
+            None if known is None else held,
+            (),
+            network_id(network),
+            network.owner,
+        )
         yield {
             "about": about,
             "description": encode(sealed).hex(),

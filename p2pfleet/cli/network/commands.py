@@ -215,7 +215,7 @@ def _show(output: Output, file: Path, found: NetworkFile) -> None:
     from p2pfleet.runtime.crypto.requirements import opened_requirement
 
     asked = None if found.requirement is None else opened_requirement(found).requirement
-    owner, bits = found.parameters.owner, found.parameters.puzzle_bits
+    owner, bits = found.owner, found.parameters.puzzle_bits
     document = {
         "file": str(file.absolute()),
         "name": found.parameters.name,

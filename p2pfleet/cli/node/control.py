@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -33,6 +34,10 @@ def client_of(place: DataDir) -> ControlClient:
 @click.pass_obj
 def status(output: Output, place: DataDir) -> None:
     """Show what the running node is doing, or why it is idle."""
+    from p2pfleet.core.model.network import plain_name
+    from p2pfleet.node.owner.recovery_file import left_behind
+    from p2pfleet.node.project_document import key_change_text
+
     found: dict[str, Any] = client_of(place).call("status")
     energy = found["energy"]
     if found["paused"]:
@@ -47,7 +52,7 @@ def status(output: Output, place: DataDir) -> None:
     network = found["network"]
     rows = {
         "node": found["peer"],
-        "network": f"{network['name']} ({network['id'][:8]})",
+        "network": f"{plain_name(network['name'])} ({network['id'][:8]})",
         "state": state,
         "roles": ", ".join(found["roles"]),
         "slots": found["slots"],
@@ -95,6 +100,10 @@ def status(output: Output, place: DataDir) -> None:
         lines.insert(2, f"{'member':<10}no: {network['outside']}")
     if copied := found.get("identity", {}).get("warning"):  # an older node does not report it
         lines.insert(2, f"{'identity':<10}{copied}")
+    if changed := key_change_text(found.get("project") or {}):
+        lines.insert(2, f"{'key':<10}the project's key was {changed}")
+    if left := left_behind(Path(found["data_dir"]), network["name"], bytes.fromhex(network["id"])):
+        lines.insert(2, f"{'recovery':<10}the recovery key protects nothing here: move {left}")
     if found["clock"]["warning"]:
         lines.insert(2, f"{'clock':<10}{found['clock']['warning']}")
     lines += [f"{'address':<10}{address}" for address in found["addresses"]]

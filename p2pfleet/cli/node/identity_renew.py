@@ -55,7 +55,7 @@ def renew(output: Output, place: DataDir, invitations: tuple[str, ...], owner: b
         raise usage_error(f"{home} has no project.", "Give the copy's folder with --data-dir.")
     before = {folder: current_peer(folder) for folder in networks}
     for folder, network in networks.items():
-        key = network.parameters.owner
+        key = network.owner
         if not owner and key is not None and peer_text(key) == before[folder]:
             raise usage_error(
                 f"the identity in {folder} owns the network {network.parameters.name}, and a new "

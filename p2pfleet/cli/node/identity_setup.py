@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from p2pfleet.cli.output import Output, duration
-from p2pfleet.core.model.network import NetworkFile
+from p2pfleet.core.model.network import NetworkFile, plain_name
 
 _SAY_EVERY_S = 15.0
 
@@ -20,7 +20,7 @@ def make_identity(
     """
     from p2pfleet.adapters.store import load_or_create_identity
 
-    bits, said = network.parameters.puzzle_bits, 0.0
+    name, bits, said = plain_name(network.parameters.name), network.parameters.puzzle_bits, 0.0
 
     def progress(drawn: int, seconds: float) -> None:
         nonlocal said
@@ -28,7 +28,7 @@ def make_identity(
         expected = 2**bits * seconds / drawn
         if not said:
             output.note(
-                f"generating an identity for the network {network.parameters.name}: about "
+                f"generating an identity for the network {name}: about "
                 f"{duration(max(1.0, expected))} on average; this happens only once"
             )
         elif seconds - said >= _SAY_EVERY_S:

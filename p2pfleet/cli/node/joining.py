@@ -49,7 +49,8 @@ def with_known(network: NetworkFile, folder: Path) -> NetworkFile:
     if known is None or known.id != network.id:
         return network
     addresses = tuple(dict.fromkeys((*network.bootstrap, *known.bootstrap)))[:MAX_BOOTSTRAP]
-    return msgspec.structs.replace(network, requirement=known.requirement, bootstrap=addresses)
+    requirement = known.requirement if known.owner == network.owner else None
+    return msgspec.structs.replace(network, requirement=requirement, bootstrap=addresses)
 
 
 def store_admission(folder: Path, opened: OpenedInvitation, peer: PeerId) -> None:

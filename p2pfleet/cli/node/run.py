@@ -21,6 +21,7 @@ from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.config.node_file import NO_PROJECT, NodeConfig, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import peer_text
+from p2pfleet.core.model.network import plain_name
 from p2pfleet.node.data_dir import (
     DEFAULT_NETWORK,
     DataDir,
@@ -179,7 +180,7 @@ def run_node(
 def _announce(output: Output, config: NodeConfig, node: RunningNode, first: bool) -> None:
     peer = peer_text(node.peer)
     roles = ", ".join(config.roles) + (f", units at once: {config.slots}" if config.slots else "")
-    output.note(f"node {peer} of network {config.network.parameters.name}: {roles}")
+    output.note(f"node {peer} of network {plain_name(config.network.parameters.name)}: {roles}")
     for address in node.addresses:
         output.note(f"listening on {address}")
     for other in node.machine.projects()[1:]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ipaddress
 import os
 import re
 import secrets
@@ -10,7 +9,6 @@ import shlex
 import time
 import unicodedata
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote, urlsplit
@@ -21,18 +19,20 @@ from p2pfleet.cli.network.owner import FOLDER, folder_of, owners_folder, signer_
 from p2pfleet.cli.node.init import agree_option, finish_setup
 from p2pfleet.cli.options import common
 from p2pfleet.cli.output import Output, exit_codes
+from p2pfleet.cli.project import hosting
 from p2pfleet.cli.project.links import parse_link
-from p2pfleet.cli.project.texts import card, one_line, read_about
-from p2pfleet.config.addresses import check_announced, check_bootstrap
-from p2pfleet.config.node_file import NO_PROJECT, NODE_FILE, load_config
+from p2pfleet.cli.project.texts import card, one_line, read_about, recovery_advice
+from p2pfleet.config.addresses import check_bootstrap
+from p2pfleet.config.node_file import NO_PROJECT, NODE_FILE
 from p2pfleet.config.page import DEFAULT_PAGE_PORT
-from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, usage_error
+from p2pfleet.core.errors import ExitCode, Malformed, usage_error
 from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
 from p2pfleet.core.model.network import (
     DEFAULT_VOTES_A_SUBNET,
     NetworkFile,
     NetworkParameters,
     network_terms,
+    with_recovery,
 )
 from p2pfleet.core.model.puzzle import DEFAULT_BITS, fits
 from p2pfleet.core.model.swarm_key import SWARM_KEY_BYTES
@@ -46,22 +46,40 @@ from p2pfleet.core.wire.messages import (
 )
 from p2pfleet.node import projects
 from p2pfleet.node.data_dir import (
-    PROFILES,
     folder_option,
     remembered_network,
     set_up,
 )
-from p2pfleet.node.owner.entry_points import FIRST_PORT, free_port, own_addresses
+from p2pfleet.node.owner.entry_points import own_addresses
+from p2pfleet.node.owner.recovery_file import Recovery, check_place, left_behind, write_recovery
 from p2pfleet.node.project import Project, check_owner, read_project, sign_project
 
 DOWNLOAD_MB = 500
 MEMORY_MB = 1024
+_RECOVERY = {
+    "link": "yes; the link names it",
+    "added": "yes; added after the project's start",
+    None: "none; the owner adds one with 'p2pfleet project add-recovery'",
+}
 _MEBIBYTES = click.IntRange(1, 2**20)
-_PORT = click.IntRange(1, 65535)
+
+key_folder = click.option(
+    "--key-dir", type=FOLDER, metavar="DIR",
+    help="The folder with the owner's identity.key, if that is not the data folder.",
+)  # fmt: skip
+other_addresses = click.option(
+    "--address", "entries", multiple=True, metavar="ADDR",
+    help="Add another node's bootstrap address, for joining while this node is off.",
+)  # fmt: skip
+new_recovery_file = click.option(
+    "--recovery-file", type=click.Path(path_type=Path, dir_okay=False), metavar="FILE",
+    help="Write the recovery key to this new file, best on a USB stick (default: beside the data "
+    "folder, for you to move).",
+)  # fmt: skip
 
 
-def _described(first: bool) -> Callable[[Any], Any]:
-    """The options that ``new`` and ``update`` share."""
+def described(first: bool) -> Callable[[Any], Any]:
+    """The options for the fields of a description."""
     options = [
         click.option(
             "--about", type=click.Path(path_type=Path), metavar="FILE", required=first,
@@ -102,21 +120,10 @@ def _described(first: bool) -> Callable[[Any], Any]:
 
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
 @click.argument("name")
-@_described(first=True)
+@described(first=True)
 @click.option("--closed", is_flag=True, help="Admit only machines that you invite.")
-@click.option(
-    "--port", type=_PORT,
-    help=f"The TCP port that other nodes dial (default: the first free one from {FIRST_PORT}).",
-)  # fmt: skip
-@click.option(
-    "--page-port", type=_PORT,
-    help=f"The page's TCP port (default: the first free one from {DEFAULT_PAGE_PORT}).",
-)  # fmt: skip
-@click.option("--no-upnp", is_flag=True, help="Do not ask the router to forward the node's port.")
-@click.option(
-    "--profile", type=click.Choice(PROFILES), default="publisher", show_default=True,
-    help="The kind of node to set up; a volunteer also computes for other publishers.",
-)  # fmt: skip
+@hosting.node_options
+@new_recovery_file
 @agree_option
 @owners_folder
 @common
@@ -132,6 +139,7 @@ def new(
     page_port: int | None,
     no_upnp: bool,
     profile: str,
+    recovery_file: Path | None,
     agree: bool,
     data_dir: Path | None,
     **given: Any,
@@ -139,31 +147,30 @@ def new(
     """Start a project called NAME, with this machine as its owner, and print its link.
 
     Then start the node with 'p2pfleet run', which also serves the project's page. Volunteers give
-    the link to 'p2pfleet join'. Back up identity.key: the project cannot get another key.
+    the link to 'p2pfleet join'. The command also makes a recovery key, which takes the project back
+    if its key is stolen or lost. Move that file off this machine.
     """
     from p2pfleet.adapters.store.identity import put_identity
     from p2pfleet.config.editing import set_keys
+    from p2pfleet.runtime.crypto.signing import Signer
 
-    folder, fields = folder_of(data_dir), _fields(output, name=name, **given)
+    folder, fields = folder_of(data_dir), given_fields(output, name=name, **given)
     if added and not closed:
         raise usage_error(
             "A publisher of an open project must join first, to get a key that fits it.",
             "Omit --publisher. When it has joined, run: p2pfleet project update --publisher PEER",
         )
     others = [_peer(one) for one in added]
-    _check_unused(folder)
-    port = free_port(port)
-    settings: dict[str, Any] = {
-        "listen": [f"/ip4/0.0.0.0/tcp/{port}", f"/ip6/::/tcp/{port}"],
-        "upnp": not no_upnp,
-        "page_port": _page_port(page_port, fields.get("page"), port),
-    }
-    if host is not None:
-        settings["announce"] = [_announced(host, port)]
+    check_unused(folder)
+    check_place(recovery_file, folder)
+    settings = hosting.first_settings(port, page_port, no_upnp, host, fields.get("page"))
 
-    seed, parameters = _owner_key(output, _network_name(fields["name"]), closed)
+    secret = secrets.token_bytes(32)
+    name = with_recovery(_network_name(fields["name"]), Signer(secret).peer)
+    seed, parameters = _owner_key(output, name, closed)
     swarm_key = secrets.token_bytes(SWARM_KEY_BYTES) if closed else None
     network = NetworkFile(parameters, swarm_key=swarm_key)
+    recovery_file = write_recovery(Recovery(secret, network, (), fields), recovery_file, folder)
     projects.make_place(folder, network)
     put_identity(folder / "identity.key", seed)
     if not (folder / NODE_FILE).exists():
@@ -171,26 +178,28 @@ def new(
     set_keys(folder, settings)
     signer = signer_of(folder)
     found = own_addresses(folder, network, peer_text(signer.peer))
-    fields.setdefault("page", _own_page(folder))
-    fields |= {"addresses": _listed(found, closed), "publishers": _counted({signer.peer, *others})}
+    fields.setdefault("page", hosting.own_page(folder))
+    fields |= {
+        "addresses": hosting.listed(found, closed),
+        "publishers": _counted({signer.peer, *others}),
+    }
     project = sign_project(folder, parameters, signer, time.time_ns() // 10**6, **fields)
 
     finish_setup(output, folder, profile, agree)
-    if not no_upnp:
-        output.note(
-            f"While it runs, the node asks the router to forward port {port} (UPnP); set "
-            "'upnp = false' in node.toml to prevent that."
-        )
-    _note_reach(output, folder, project)
+    hosting.note_upnp(output, settings)
+    hosting.note_reach(output, folder, project)
+    output.note(recovery_advice(recovery_file))
     where = folder_option(folder)
     go_on = f"p2pfleet run{where}"
     share = f"p2pfleet network invite{where}" if closed else f"p2pfleet join {_quoted(project)}"
     output.result(
-        _document(folder, project) | {"peer": peer_text(signer.peer), "next": go_on},
+        document(folder, project)
+        | {"peer": peer_text(signer.peer), "recovery_file": str(recovery_file), "next": go_on},
         [
             f"project     {project.description.name}",
             f"link        {project.link}",
-            f"folder      {folder} (back up identity.key)",
+            f"folder      {folder}",
+            f"recovery    {recovery_file} (move it off this machine)",
             f"next        {go_on}",
             f"{'to invite' if closed else 'volunteers':<12}{share}",
         ],
@@ -199,22 +208,16 @@ def new(
 
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
 @click.option("--name", help="The project's name.")
-@_described(first=False)
+@described(first=False)
 @click.option(
     "--remove-publisher", "removed", multiple=True, metavar="PEER",
     help="Volunteers stop running this peer's jobs.",
 )  # fmt: skip
-@click.option(
-    "--address", "entries", multiple=True, metavar="ADDR",
-    help="Add another node's bootstrap address, for joining while this node is off.",
-)  # fmt: skip
+@other_addresses
 @click.option(
     "--remove-address", "dropped", multiple=True, metavar="ADDR", help="Remove such an address."
 )
-@click.option(
-    "--key-dir", type=FOLDER, metavar="DIR",
-    help="The folder with the owner's identity.key, if that is not the data folder.",
-)  # fmt: skip
+@key_folder
 @owners_folder
 @common
 @click.pass_obj
@@ -238,12 +241,12 @@ def update(
     from p2pfleet.adapters.control.client import ControlClient
     from p2pfleet.config.editing import set_keys
 
-    folder, fields = folder_of(data_dir), _fields(output, **given)
+    folder, fields = folder_of(data_dir), given_fields(output, **given)
     network = remembered_network(folder)
     if network is None:
         raise usage_error(f"{folder} has no project.", NO_PROJECT)
     signer, known = signer_of(key_dir or folder, existing=True), read_project(folder)
-    check_owner(network.parameters, signer.peer)
+    check_owner(network.parameters, known, signer.peer)
     me = signer_of(folder, existing=True).peer
     if known is None and not {"purpose", "contact"} <= fields.keys():
         raise usage_error(
@@ -251,9 +254,9 @@ def update(
             "Give --about FILE and --contact, and --name if you like.",
         )
     before = (me,) if known is None else known.description.publishers
-    fields["publishers"] = _publishers(network, before, added, removed)
-    listed = _entries(() if known is None else known.description.addresses, entries, dropped)
-    settings = _new_settings(folder, host, first=known is None and "page" not in fields)
+    fields["publishers"] = publishers_after(network, before, added, removed)
+    listed = addresses_after(() if known is None else known.description.addresses, entries, dropped)
+    settings = hosting.new_settings(folder, host, first=known is None and "page" not in fields)
     if settings and not (folder / NODE_FILE).exists():
         raise usage_error(f"{folder} has no {NODE_FILE}.", "Run 'p2pfleet init' there first.")
 
@@ -264,7 +267,7 @@ def update(
         found = [one + end for one in settings.get("announce", ())]
         found = found or list(own_addresses(folder, network, peer_text(me)))
         others = network.bootstrap if known is None else ()
-        listed = [*_listed(found, network.parameters.closed), *listed, *others]
+        listed = [*hosting.listed(found, network.parameters.closed), *listed, *others]
         if known is not None:
             listed = [one for one in listed if one in found or not one.endswith(end)]
     if known is None:
@@ -274,8 +277,8 @@ def update(
             "memory_mb": MEMORY_MB,
         }
         fields = first | fields
-    if "page" not in fields and (known is None or (host and _is_own_page(folder, known))):
-        fields["page"] = _own_page(folder)
+    if "page" not in fields and (known is None or (host and hosting.is_own_page(folder, known))):
+        fields["page"] = hosting.own_page(folder)
     fields["addresses"] = tuple(dict.fromkeys(listed))[:PROJECT_ADDRESSES_MAX]
     project = sign_project(folder, network.parameters, signer, time.time_ns() // 10**6, **fields)
 
@@ -287,15 +290,9 @@ def update(
     if known is None:
         output.note("Volunteers will run only the jobs of the publishers below; see --publisher.")
     if known is None or host or "page" in fields:
-        _note_reach(output, folder, project)
-    output.note(
-        "The running node passes it to the members."
-        if running
-        else f"Members get it once the node runs: p2pfleet run{folder_option(folder)}"
-    )
-    if not _is_own_page(folder, project):
-        output.note("If the page is a static copy, export it again.")
-    output.result(_document(folder, project), _lines(project))
+        hosting.note_reach(output, folder, project)
+    note_spread(output, folder, project, running)
+    output.result(document(folder, project), lines(project))
 
 
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
@@ -310,7 +307,9 @@ def show(output: Output, data_dir: Path | None) -> None:
     folder = folder_of(data_dir)
     project, network = read_project(folder), remembered_network(folder)
     if project is not None:
-        output.result(_document(folder, project), _lines(project))
+        if file := left_behind(folder, project.parameters.name, project.network.id):
+            output.note(recovery_advice(file))
+        output.result(document(folder, project), lines(project))
     elif network is None or network.parameters.owner is None:
         raise usage_error(f"{folder} has no project.", NO_PROJECT)
     else:
@@ -321,15 +320,29 @@ def show(output: Output, data_dir: Path | None) -> None:
         )
 
 
-def _document(folder: Path, project: Project) -> dict[str, Any]:
+def note_spread(output: Output, folder: Path, project: Project, running: bool) -> None:
+    """Say how a change reaches the members and the page."""
+    output.note(
+        "The running node passes it to the members."
+        if running
+        else f"Members get it once the node runs: p2pfleet run{folder_option(folder)}"
+    )
+    if not hosting.is_own_page(folder, project):
+        output.note("If the page is a static copy, export it again.")
+
+
+def document(folder: Path, project: Project) -> dict[str, Any]:
+    """Return the project for ``--json``."""
     network = {"name": project.parameters.name, "id": project.network.id.hex()}
     return project.view() | {"network": network, "data_dir": str(folder)}
 
 
-def _lines(project: Project) -> list[str]:
+def lines(project: Project) -> list[str]:
+    """Return the project for a terminal."""
     addresses = project.description.addresses or ("none",)
     return [
         *card(project),
+        f"{'Recovery key':<14}{_RECOVERY[project.recovery]}",
         *(f"{'' if row else 'Addresses':<14}{one}" for row, one in enumerate(addresses)),
         f"{'Link':<14}{project.link}",
     ]
@@ -339,7 +352,7 @@ def _quoted(project: Project) -> str:
     return shlex.quote(project.link) if "[" in project.link else project.link
 
 
-def _fields(output: Output, **given: Any) -> dict[str, Any]:
+def given_fields(output: Output, **given: Any) -> dict[str, Any]:
     """Check the options that were given, and return them as fields of a description."""
     fields = {key: value for key, value in given.items() if value is not None}
     if "name" in fields:
@@ -361,7 +374,7 @@ def _fields(output: Output, **given: Any) -> dict[str, Any]:
     return fields
 
 
-def _check_unused(folder: Path) -> None:
+def check_unused(folder: Path) -> None:
     """Raise :class:`P2pfleetError` unless a new project can be the first one of ``folder``."""
     known = remembered_network(folder)
     if known is None:
@@ -378,7 +391,7 @@ def _check_unused(folder: Path) -> None:
 
 def _network_name(name: str) -> str:
     plain = unicodedata.normalize("NFKD", name.casefold()).encode("ascii", "ignore").decode()
-    return re.sub(r"[^a-z0-9]+", "-", plain)[:40].strip("-") or "project"
+    return re.sub(r"[^a-z0-9]+", "-", plain).strip("-") or "project"
 
 
 def _owner_key(output: Output, name: str, closed: bool) -> tuple[bytes, NetworkParameters]:
@@ -405,9 +418,10 @@ def _peer(text: str) -> PeerId:
         ) from error
 
 
-def _publishers(
+def publishers_after(
     network: NetworkFile, before: Sequence[PeerId], added: Sequence[str], removed: Sequence[str]
 ) -> tuple[PeerId, ...]:
+    """Return the publishers after a change. Raises :class:`P2pfleetError`."""
     for text in added:
         if not fits(network.terms, _peer(text)):
             raise usage_error(
@@ -429,7 +443,10 @@ def _counted(publishers: set[PeerId]) -> tuple[PeerId, ...]:
     return tuple(sorted(publishers))
 
 
-def _entries(before: Sequence[str], added: Sequence[str], removed: Sequence[str]) -> list[str]:
+def addresses_after(
+    before: Sequence[str], added: Sequence[str], removed: Sequence[str]
+) -> list[str]:
+    """Return the addresses after a change. Raises :class:`P2pfleetError`."""
     for problem in filter(None, map(check_bootstrap, added)):
         raise usage_error(f"{problem}.", "Nothing was changed.")
     for address in sorted(set(removed).difference(before)):
@@ -441,93 +458,3 @@ def _entries(before: Sequence[str], added: Sequence[str], removed: Sequence[str]
             "Remove some with --remove-address.",
         )
     return found
-
-
-def _new_settings(folder: Path, host: str | None, first: bool) -> dict[str, Any]:
-    """Return the keys of ``node.toml`` that ``--host`` or a ``first`` page of this machine need."""
-    config, settings = load_config(None, data_dir=folder), dict[str, Any]()
-    port = int(config.listen[0].split("/")[4])
-    if not port and (host is not None or first):
-        port = free_port(None)
-        settings["listen"] = [re.sub(r"/tcp/0\Z", f"/tcp/{port}", one) for one in config.listen]
-    if host is not None:
-        settings["announce"] = [_announced(host, port)]
-    if first and config.page.port is None:
-        settings["page_port"] = _page_port(None, None, port)
-    return settings
-
-
-def _announced(host: str, port: int) -> str:
-    name = host.strip().strip("[]").rstrip(".").lower()
-    try:
-        address = f"/ip{ipaddress.ip_address(name).version}/{name}/tcp/{port}"
-    except ValueError:
-        with suppress(UnicodeError):
-            name = name.encode("idna").decode("ascii")
-        address = f"/dns/{name}/tcp/{port}"
-    if check_announced(address) is not None or name in ("0.0.0.0", "::"):  # noqa: S104
-        raise usage_error(
-            f"{host[:120]!r} is not a host name or IP address.",
-            "Give it without a scheme or port, as in: --host birds.example.org",
-        )
-    return address
-
-
-def _page_port(wanted: int | None, page: str | None, node_port: int) -> int:
-    """Return the port on which to serve the page: by default that of a plain-http ``page``."""
-    named = urlsplit(page).port if page and page.startswith("http://") else None
-    usual = range(DEFAULT_PAGE_PORT, DEFAULT_PAGE_PORT + 100)
-    for port in [wanted] if wanted else [*filter(None, [named]), *usual]:
-        with suppress(P2pfleetError):
-            if port != node_port:
-                return free_port(port)
-    raise usage_error(
-        f"Cannot serve the page on port {wanted or DEFAULT_PAGE_PORT}: it is taken or not allowed.",
-        "Choose another one with --page-port.",
-    )
-
-
-def _own_page(folder: Path) -> str:
-    """Return the address of the page that this machine serves. UPnP does not forward its port."""
-    from p2pfleet.adapters.network.addresses import at_home, expand, on_loopback, parse_listen
-
-    config = load_config(None, data_dir=folder)
-    own = config.announce or [str(one) for one in expand(map(parse_listen, config.listen))]
-    best = min(own, key=lambda one: (on_loopback(one), one.startswith("/ip6/"), at_home(one)))
-    host = best.split("/")[2]
-    scheme = "https" if config.page.certificate else "http"
-    return parse_link(f"{scheme}://{f'[{host}]' if ':' in host else host}:{config.page.port}").page
-
-
-def _is_own_page(folder: Path, project: Project) -> bool:
-    port = load_config(None, data_dir=folder).page.port
-    return port is not None and project.description.page.endswith(f":{port}")
-
-
-def _listed(found: Sequence[str], closed: bool) -> tuple[str, ...]:
-    """Leave out private addresses beside a public one, as the running node does."""
-    from p2pfleet.adapters.network.addresses import at_home
-
-    if not closed and any(not at_home(one) and not one.startswith("/ip6/") for one in found):
-        found = [one for one in found if not at_home(one)]
-    return tuple(found[: PROJECT_ADDRESSES_MAX // 2])
-
-
-def _note_reach(output: Output, folder: Path, project: Project) -> None:
-    """Say if machines outside this LAN cannot reach the node or the page."""
-    from p2pfleet.adapters.network.addresses import at_home
-
-    again = f"p2pfleet project update{folder_option(folder)}"
-    if all(at_home(one) or one.startswith("/ip6/") for one in project.network.bootstrap):
-        output.note(
-            "The node has no public IPv4 address. For volunteers outside this LAN, forward its "
-            f"port on the router and run: {again} --host NAME"
-        )
-    with suppress(ValueError):
-        host = ipaddress.ip_address(urlsplit(project.description.page).hostname or "")
-        if at_home(f"/ip{host.version}/{host}"):
-            output.note(
-                "The link works only on this LAN. For others, forward the page's port and give "
-                f"--host, or put 'p2pfleet project export DIR' on a web host and run: {again} "
-                "--page URL"
-            )

@@ -20,7 +20,7 @@ from p2pfleet.cli.node.init import finish_setup, next_command, profile_option
 from p2pfleet.cli.node.joining import open_invitation, start_by, store_admission, with_known
 from p2pfleet.cli.options import common
 from p2pfleet.cli.output import Output, exit_codes
-from p2pfleet.cli.project.links import Link, fetch_document, parse_fingerprint, parse_link
+from p2pfleet.cli.project.links import Link, fetch_project, parse_fingerprint, parse_link
 from p2pfleet.cli.project.texts import card, one_line
 from p2pfleet.config.addresses import on_loopback
 from p2pfleet.config.network_file import NETWORK_FILE, load_network, save_network
@@ -34,7 +34,7 @@ from p2pfleet.core.errors import (
 )
 from p2pfleet.core.model.choice import SHARE_MAX
 from p2pfleet.core.model.ids import peer_text
-from p2pfleet.core.model.network import NetworkFile
+from p2pfleet.core.model.network import NetworkFile, plain_name
 from p2pfleet.core.wire.messages import DISPLAY_NAME_MAX
 from p2pfleet.node import projects
 from p2pfleet.node.data_dir import folder_option, is_on, profile_file, remembered_network, set_up
@@ -43,11 +43,12 @@ from p2pfleet.node.project import (
     Project,
     keep_project,
     parse_project,
+    pins,
+    put_project,
     read_project,
 )
 
 if TYPE_CHECKING:
-    from p2pfleet.adapters.store import JsonFile
     from p2pfleet.runtime.crypto.membership import OpenedInvitation
 
 PUZZLE_BITS_MAX = 26
@@ -68,9 +69,9 @@ class _Offer:
 
     @property
     def name(self) -> str:
-        return (
-            self.network.parameters.name if self.project is None else self.project.description.name
-        )
+        if self.project is None:
+            return plain_name(self.network.parameters.name)
+        return self.project.description.name
 
 
 @click.command(epilog=exit_codes(ExitCode.UNTRUSTED, ExitCode.DAMAGED))
@@ -175,7 +176,7 @@ def join(
 def _open(text: str, home: Path) -> _Offer:
     """Read and verify what LINK names."""
     path, _, fingerprint = (text, "", "") if os.path.isfile(text) else text.partition("#")
-    link, protected, document = None, True, b""
+    link, document = None, b""
     if is_file := os.path.isfile(path):
         try:
             with open(path, "rb") as stream:
@@ -196,10 +197,11 @@ def _open(text: str, home: Path) -> _Offer:
         )  # fmt: skip
     if not is_file:
         link = parse_link(text)
-        document, protected = fetch_document(link)
         path, fingerprint = link.page, link.fingerprint
     try:
-        project = parse_project(document)
+        project, protected = (
+            (parse_project(document), True) if link is None else fetch_project(link)
+        )
     except BadSignature as error:
         raise P2pfleetError(
             f"The description at {path} was changed after its owner signed it.",
@@ -247,7 +249,7 @@ def _checked(output: Output, home: Path, offer: _Offer) -> _Offer:
         return offer
     place = (offer.link or Link(project.description.page, "")).place
     for folder in projects.project_folders(home):
-        if place in _pins(folder).load():
+        if place in pins(folder).load():
             pinned = load_network(folder / NETWORK_FILE)
             if pinned.id != network.id:
                 raise P2pfleetError(
@@ -261,7 +263,16 @@ def _checked(output: Output, home: Path, offer: _Offer) -> _Offer:
     folder = projects.place_for(home, network)
     if is_on(folder, network):
         known = read_project(folder)
-        if known is not None and known.replaces(project):
+        if known is not None and _conflict(known, project):
+            raise P2pfleetError(
+                f"That description of {offer.name!r} has other key changes than those that this "
+                "machine knows, so one of the two comes from a thief.",
+                f"{_UNCHANGED} If the owner confirms that page by another way, "
+                f"run 'p2pfleet leave {network.id.hex()[:8]}"
+                f"{folder_option(home)}' and join again.",
+                ExitCode.UNTRUSTED,
+            )
+        if known is not None and _outdated(project, known):
             raise P2pfleetError(
                 f"That description of {offer.name!r} is older than the one that this machine has.",
                 f"{_UNCHANGED} This machine stays in the project. If the page is a static copy, "
@@ -278,10 +289,20 @@ def _checked(output: Output, home: Path, offer: _Offer) -> _Offer:
     for kept in sorted((home / projects.LEFT).glob("*")):
         with suppress(P2pfleetError):
             known = read_project(kept)
-            if known is not None and known.replaces(project):
-                output.note("That description is outdated; this machine has kept a newer one.")
-                project = known
+            if known and known.parameters == project.parameters and not _conflict(known, project):
+                if _outdated(project, known):
+                    output.note("That description is outdated; this machine has kept a newer one.")
+                project = known.updated(project)
     return _Offer(project.network, project, offer.link, protected=protected)
+
+
+def _outdated(project: Project, known: Project) -> bool:
+    return project.updated(known).description != project.description
+
+
+def _conflict(one: Project, other: Project) -> bool:
+    """Whether two states of a project have key changes of which neither replaces the other."""
+    return one.updated(other).changes != other.updated(one).changes
 
 
 def _stays_here(offer: _Offer) -> bool:
@@ -338,7 +359,7 @@ def _consent(output: Output, offer: _Offer, config: NodeConfig, agree: bool) -> 
 
 def _introduction(offer: _Offer, config: NodeConfig) -> list[str]:
     if offer.project is None:
-        owner = offer.network.parameters.owner
+        owner = offer.network.owner
         assert owner is not None
         return [
             f"{'Invitation':<14}to the closed network {offer.name}",
@@ -360,11 +381,12 @@ def _set_up(
     from p2pfleet.adapters.store import peer_of
     from p2pfleet.config.editing import set_keys
 
+    member = is_on(projects.place_for(home, offer.network), offer.network)
     folder = projects.make_place(home, offer.network)
-    if offer.project is not None:
-        keep_project(folder, offer.project)
-    if offer.link is not None and offer.link.place not in (pins := _pins(folder).load()):
-        _pins(folder).save((*pins, offer.link.place))
+    if offer.project is not None:  # after ``leave``, it also replaces conflicting key changes
+        (keep_project if member else put_project)(folder, offer.project, None)
+    if offer.link is not None and offer.link.place not in (known := pins(folder).load()):
+        pins(folder).save((*known, offer.link.place))
     if share is not None:
         projects.set_share(folder, share)
     peer = peer_of(make_identity(output, folder, offer.network))
@@ -385,14 +407,6 @@ def _reload(folder: Path) -> bool:
     if running := client.alive():
         client.call("reload_network")
     return running
-
-
-def _pins(folder: Path) -> JsonFile[tuple[str, ...]]:
-    """Return the file of the links that are bound to the key of the project in ``folder``."""
-    from p2pfleet.adapters.store import JsonFile
-
-    advice = "Delete it, and join again with the project's whole link."
-    return JsonFile(folder / "pin.json", (), advice, tuple[str, ...])
 
 
 def _asks(output: Output) -> bool:

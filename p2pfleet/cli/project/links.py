@@ -2,28 +2,18 @@
 
 from __future__ import annotations
 
-import ipaddress
 import re
-import zlib
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
-from urllib.parse import SplitResult, urlsplit
+from urllib.parse import urlsplit
 
-from p2pfleet import __version__
 from p2pfleet.core.errors import Malformed, P2pfleetError, usage_error
-from p2pfleet.node.project import FINGERPRINT_DIGITS, MAX_DOCUMENT_BYTES, PROJECT_FILE
+from p2pfleet.node.project_document import FINGERPRINT_DIGITS, PROJECT_FILE, Project, parse_project
 
-if TYPE_CHECKING:
-    import httpx
-
-FETCH_S = 15.0
-REDIRECTS_MAX = 5
 LINK_MAX = 2000
 
 _INVISIBLE = re.compile("[\u00ad\u200b-\u200f\u202a-\u202e\u2060\u2066-\u2069\ufeff]")
 _WRAPPING = "<>()\"'`\u201c\u201d\u2018\u2019\u201e\u00ab\u00bb"
 _FILE_AT_END = re.compile(rf"/({re.escape(PROJECT_FILE)}|index\.html)\Z")
-_TOO_LARGE = f"it is larger than the limit of {MAX_DOCUMENT_BYTES // 1024} KiB"
 
 
 @dataclass(frozen=True)
@@ -41,7 +31,9 @@ class Link:
     @property
     def is_local(self) -> bool:
         """Whether the page is on this machine."""
-        return _is_local(urlsplit(self.page))
+        from p2pfleet.node.page_fetch import is_local
+
+        return is_local(urlsplit(self.page))
 
 
 def parse_link(text: str) -> Link:
@@ -89,22 +81,36 @@ def parse_fingerprint(text: str) -> str:
     return digits
 
 
-def fetch_document(link: Link) -> tuple[bytes, bool]:
-    """Download ``project.json``, within ``FETCH_S`` and ``MAX_DOCUMENT_BYTES``.
+def fetch_project(link: Link) -> tuple[Project, bool]:
+    """Download and verify ``project.json``, and apply ``keys.json`` if the page has one.
 
     Returns:
-        Its bytes, and whether every request went by https or stayed on this machine.
+        The project, and whether its network came by https or from this machine.
 
     Raises:
         P2pfleetError: The page cannot be reached, or does not answer with such a file.
+        Malformed: The file is no valid project.
     """
+    import trio
+
+    from p2pfleet.node.page_fetch import fetch_keys
+
+    document, protected = _fetch_document(link)
+    project = parse_project(document)
+    later = trio.run(fetch_keys, link.page)
+    return project if later is None else project.updated(later), protected
+
+
+def _fetch_document(link: Link) -> tuple[bytes, bool]:
     import httpx
     import trio
+
+    from p2pfleet.node.page_fetch import FETCH_S, fetch
 
     url = f"{link.page}/{PROJECT_FILE}"
     later = "Check the link, or try again later."
     try:
-        return trio.run(_fetch, url)
+        return trio.run(fetch, url)
     except Malformed as error:
         raise P2pfleetError(f"{url} is refused: {error}.", "Tell the project's owner.") from error
     except (trio.TooSlowError, httpx.TimeoutException) as error:
@@ -122,63 +128,3 @@ def fetch_document(link: Link) -> tuple[bytes, bool]:
         elif "[SSL" in why:
             later = "If the page has no https, start the link with http://"
         raise P2pfleetError(f"{url} cannot be fetched: {why}.", later) from error
-
-
-async def _fetch(url: str) -> tuple[bytes, bool]:
-    import ssl
-
-    import httpx
-    import trio
-
-    headers = {
-        "Accept-Encoding": "identity",
-        "Cache-Control": "no-cache",
-        "User-Agent": f"p2pfleet/{__version__}",
-    }
-    protected, trusted = True, ssl.create_default_context()
-    with trio.fail_after(FETCH_S):
-        for _ in range(REDIRECTS_MAX + 1):
-            parts = urlsplit(url)
-            protected &= parts.scheme == "https" or _is_local(parts)
-            # A proxy must not answer for this machine.
-            client = httpx.AsyncClient(verify=trusted, timeout=None, trust_env=not _is_local(parts))  # noqa: S113
-            async with client, client.stream("GET", url, headers=headers) as answer:
-                if answer.next_request is None:
-                    return await _body(answer), protected
-                url = str(answer.next_request.url)
-            if urlsplit(url).scheme not in ("https", parts.scheme):
-                raise Malformed(f"it redirects to {url[:120]}, which is not https")
-    raise Malformed(f"it redirects more than {REDIRECTS_MAX} times")
-
-
-async def _body(answer: httpx.Response) -> bytes:
-    if answer.status_code != 200:
-        absent = answer.status_code in (404, 410)
-        raise P2pfleetError(
-            f"{str(answer.url)[:200]} answers with status {answer.status_code}.",
-            "There is no p2pfleet project at this link; check it."
-            if absent
-            else "Try again later.",
-        )
-    if int(answer.headers.get("Content-Length", 0)) > MAX_DOCUMENT_BYTES:
-        raise Malformed(_TOO_LARGE)
-    data = b""
-    async for part in answer.aiter_raw():
-        data += part
-        if len(data) > MAX_DOCUMENT_BYTES:
-            raise Malformed(_TOO_LARGE)
-    if answer.headers.get("Content-Encoding", "").lower() in ("gzip", "deflate"):
-        try:  # some hosts compress whatever the client asks for
-            data = zlib.decompressobj(zlib.MAX_WBITS | 32).decompress(data, MAX_DOCUMENT_BYTES + 1)
-        except zlib.error as error:
-            raise Malformed("its compression is damaged") from error
-        if len(data) > MAX_DOCUMENT_BYTES:
-            raise Malformed(_TOO_LARGE)
-    return data
-
-
-def _is_local(url: SplitResult) -> bool:
-    try:
-        return url.hostname == "localhost" or ipaddress.ip_address(url.hostname or "").is_loopback
-    except ValueError:
-        return False

@@ -133,6 +133,6 @@ def export(output: Output, place: DataDir, target: Path, url: str | None) -> Non
         {"files": files, "url": done.url, "link": done.link, "figures": done.figures},
         [
             *(f"wrote {file}" for file in files),
-            f"Publish both at {done.url}/. The link for volunteers is {done.link}",
+            f"Publish these files at {done.url}/. The link for volunteers is {done.link}",
         ],
     )

@@ -71,7 +71,7 @@ def leave(output: Output, name: str | None, data_dir: Path | None) -> None:
     home = folder_of(data_dir)
     found = _find(home, name)
     folder = Path(found["folder"])
-    owner, key = load_network(folder / NETWORK_FILE).parameters.owner, folder / "identity.key"
+    owner, key = load_network(folder / NETWORK_FILE).owner, folder / "identity.key"
     if owner is not None and key.exists() and peer_of(load_or_create_identity(key)) == owner:
         raise usage_error(
             f"this machine owns {found['name']}, so it cannot leave it.",

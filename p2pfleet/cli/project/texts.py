@@ -14,7 +14,7 @@ from p2pfleet.core.errors import usage_error
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.labels import LINES
 from p2pfleet.core.wire.messages import ABOUT_MAX
-from p2pfleet.node.project import Project
+from p2pfleet.node.project_document import Project, key_change_text
 
 _FILE_BYTES_MAX = 16 * ABOUT_MAX
 _LINES_SHOWN = 60
@@ -79,6 +79,15 @@ def read_about(output: Output, file: Path) -> str:
     return text
 
 
+def recovery_advice(file: Path) -> str:
+    """Tell the owner what to do with the recovery key in ``file``."""
+    return (
+        f"Move the recovery key {file} to a USB stick or a password manager, and keep no copy on "
+        "this machine or in its backups. There it protects nothing: whoever steals it with the "
+        "project's key owns the project for good. It cannot be made again."
+    )
+
+
 def card(project: Project) -> list[str]:
     """Return the lines that tell who asks for what. The owner's own text is indented."""
     about = project.description
@@ -103,6 +112,7 @@ def card(project: Project) -> list[str]:
         ],
         "Page": [about.page],
         "Fingerprint": [project.fingerprint],
+        "Key": list(filter(None, [key_change_text(project.view())])),
     }
     return [
         f"{'' if row else label:<14}{line}".rstrip()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+import re
 from typing import Annotated
 
 import msgspec
@@ -17,6 +19,8 @@ DEFAULT_VOTES_A_SUBNET = 2
 CLOCK_SKEW_MS = 2 * 60 * 1000
 MEMBER_PAGES = 16
 MEMBERS_A_PAGE = 512
+_RECOVERY_PREFIX = b"p2pfleet-recovery-1:"
+_PROMISE = re.compile(r"\.r([a-z2-7]{26})\Z")
 
 
 class NetworkParameters(
@@ -47,13 +51,24 @@ class NetworkParameters(
 
 
 class NetworkTerms(msgspec.Struct, frozen=True):
-    """The network's id and the parameters that nodes enforce (:class:`NetworkParameters`)."""
+    """The network's id and the parameters that nodes enforce (:class:`NetworkParameters`).
+
+    ``recovery`` is the hash of the recovery key in the network's name, if it has one. ``successor``
+    is the key that a project's key changes end in, if there are any.
+    """
 
     id: NetworkId
     puzzle_bits: int = 0
     votes_a_subnet: int = 0
     closed: bool = False
     owner: PeerId | None = None
+    recovery: str = ""
+    successor: PeerId | None = None
+
+    @property
+    def signer(self) -> PeerId | None:
+        """The key that has the owner's powers now."""
+        return self.successor or self.owner
 
 
 class SignedRequirement(msgspec.Struct, frozen=True):
@@ -76,13 +91,24 @@ class SignedPage(msgspec.Struct, frozen=True):
 
 
 class NetworkFile(msgspec.Struct, frozen=True):
-    """A network file. Only ``parameters`` define the network's id; the rest may change."""
+    """A network file. Only ``parameters`` define the network's id; the rest may change.
+
+    If a project's key was replaced, ``successor`` has signed the requirement and the pages, and
+    ``changes`` are the encoded key changes that lead to it, not yet verified.
+    """
 
     parameters: NetworkParameters
     bootstrap: tuple[str, ...] = ()
     requirement: SignedRequirement | None = None
     pages: tuple[SignedPage, ...] = ()
     swarm_key: bytes | None = None
+    successor: PeerId | None = None
+    changes: tuple[bytes, ...] = ()
+
+    @property
+    def owner(self) -> PeerId | None:
+        """The key that has the owner's powers now."""
+        return self.successor or self.parameters.owner
 
     @property
     def id(self) -> NetworkId:
@@ -90,7 +116,7 @@ class NetworkFile(msgspec.Struct, frozen=True):
 
     @property
     def terms(self) -> NetworkTerms:
-        return network_terms(self.parameters)
+        return msgspec.structs.replace(network_terms(self.parameters), successor=self.successor)
 
 
 def network_id(parameters: NetworkParameters) -> NetworkId:
@@ -105,4 +131,20 @@ def network_terms(parameters: NetworkParameters) -> NetworkTerms:
         parameters.votes_a_subnet,
         parameters.closed,
         parameters.owner,
+        found[1] if (found := _PROMISE.search(parameters.name)) else "",
     )
+
+
+def recovery_hash(key: PeerId) -> str:
+    """Return the 130-bit hash by which a network's name commits to a recovery key."""
+    return base64.b32encode(sha256(_RECOVERY_PREFIX + key)).decode().lower()[:26]
+
+
+def with_recovery(name: str, key: PeerId) -> str:
+    """Return a network's name that commits to the recovery key, and so puts it into the id."""
+    return f"{name[:36].rstrip('-')}.r{recovery_hash(key)}"
+
+
+def plain_name(name: str) -> str:
+    """Return a network's name for people, without the hash of a recovery key."""
+    return _PROMISE.sub("", name)

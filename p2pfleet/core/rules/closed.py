@@ -30,8 +30,9 @@ def judge_members(members: Members, terms: NetworkTerms, known: int | None) -> V
     """Validate a membership page. ``known`` is the sequence of the version in force, if any."""
     if members.network != terms.id:
         return Reject("the list of members belongs to another network")
-    if not terms.closed or members.owner != terms.owner:
-        return Reject("the list of members is not by the owner of a closed network")
+    if not terms.closed or members.owner != terms.signer:
+        reason = "the list of members is not by the owner of a closed network"
+        return _blame(members.owner, terms, reason)
     if any(page_of(entry.peer) != members.page for entry in members.entries):
         return Reject("the list of members has a key on the wrong page")
     if known is not None and members.sequence <= known:
@@ -39,11 +40,17 @@ def judge_members(members: Members, terms: NetworkTerms, known: int | None) -> V
     return ACCEPT
 
 
+def _blame(signer: PeerId, terms: NetworkTerms, reason: str) -> Verdict:
+    """Reject, unless the sender may honestly hold another of the project's keys for the owner's."""
+    excused = terms.closed and terms.successor is not None and signer != terms.successor
+    return Ignore(reason) if excused else Reject(reason)
+
+
 def invitation_fault(invitation: Invitation, terms: NetworkTerms) -> str:
     """Return why an invitation is invalid; empty if it is valid."""
     if invitation.network != terms.id:
         return "the invitation is to another network"
-    if not terms.closed or invitation.owner != terms.owner:
+    if not terms.closed or invitation.owner != terms.signer:
         return "the invitation is not by the owner of a closed network"
     if invitation.expires_ms <= invitation.issued_ms:
         return "the invitation expires before it was issued"
@@ -56,7 +63,7 @@ def judge_admission(shown: VerifiedAdmission, terms: NetworkTerms, wall_ms: int)
     """Validate an admission by itself, without counting the invitation's uses."""
     fault = invitation_fault(shown.invitation, terms)
     if fault:
-        return Reject(fault)
+        return _blame(shown.invitation.owner, terms, fault)
     if not fits(terms, shown.admission.peer):
         return Reject("the invited peer's key does not fit the network")
     if wall_ms > shown.invitation.expires_ms:
@@ -70,7 +77,7 @@ def judge_acceptance(heard: VerifiedAcceptance, terms: NetworkTerms, wall_ms: in
     """Validate an acceptance by itself, without checking its signer or the invitation's uses."""
     fault = invitation_fault(heard.invitation, terms)
     if fault:
-        return Reject(fault)
+        return _blame(heard.invitation.owner, terms, fault)
     if not fits(terms, heard.peer):
         return Reject("the invited peer's key does not fit the network")
     at = heard.acceptance.accepted_ms

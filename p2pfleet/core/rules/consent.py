@@ -10,7 +10,7 @@ from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.choice import Choice
 from p2pfleet.core.model.ids import NetworkId, PeerId
 from p2pfleet.core.model.needs import ALL_CONTRIB_OPS, CLASS, CONTRIB_OPS
-from p2pfleet.core.wire.messages import Description, Requirement
+from p2pfleet.core.wire.messages import Requirement
 
 TRUSTED_GRADES = ("A", "B", "C")
 STRANGERS_GRADES = ("A", "B")
@@ -87,17 +87,13 @@ def unaccepted(needs: Collection[str], accepts: Collection[str]) -> str:
 
 
 def judge_requirement(
-    requirement: Requirement | Description,
-    network: NetworkId,
-    owner: PeerId | None,
-    known: int | None,
+    requirement: Requirement, network: NetworkId, owner: PeerId | None, known: int | None
 ) -> Verdict:
-    """Validate a requirement or a description. ``known`` is the sequence of the one in force."""
-    kind = "requirement" if isinstance(requirement, Requirement) else "description"
+    """Validate a requirement. ``known`` is the sequence of the one in force."""
     if requirement.network != network:
-        return Reject(f"the {kind} belongs to another network")
+        return Reject("the requirement belongs to another network")
     if owner is None or requirement.owner != owner:
         return Reject("somebody else than the network's owner asks for something")
     if known is not None and requirement.sequence <= known:
-        return Ignore(f"the {kind} is not newer than the one that applies")
+        return Ignore("the requirement is not newer than the one that applies")
     return ACCEPT

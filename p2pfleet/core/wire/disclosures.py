@@ -13,7 +13,7 @@ from typing import Literal
 import msgspec
 
 Audience = Literal[
-    "everybody", "connected", "job", "publisher", "project", "delegate", "lan", "own"
+    "everybody", "connected", "job", "publisher", "project", "page", "delegate", "lan", "own"
 ]
 
 AUDIENCES: Mapping[Audience, str] = {
@@ -22,6 +22,7 @@ AUDIENCES: Mapping[Audience, str] = {
     "job": "the volunteers of the same shard, the publisher, and any peer that asks them",
     "publisher": "the publisher of a job that your node worked on",
     "project": "the owner and the publishers of each project that you have joined",
+    "page": "the web server of the page of each project that you have joined",
     "delegate": "the volunteer that you name",
     "lan": "everybody on your LAN",
     "own": "your other machines that are listed on this one",
@@ -377,6 +378,26 @@ DISCLOSURES: tuple[Disclosure, ...] = (
                 " download_mb memory_mb"
             )
         },
+    ),
+    Disclosure(
+        key="key-changes",
+        what="as a project's owner: its earlier keys, its public recovery key, and their dates",
+        to="everybody",
+        why="Members follow the project to its new key.",
+        off="Nothing is sent until you replace the key, recover it, or add a recovery key.",
+        publishing=True,
+        fields={
+            "KeyChange": "network signer kind key issued_ms sequence revoked",
+            "Succession": "changes description parting",
+        },
+    ),
+    Disclosure(
+        key="page-visits",
+        what="your IP address and version, in a request for keys.json about once an hour",
+        to="page",
+        why="A node that was offline, or that only meets a thief, learns the project's new key.",
+        off="It ends when you leave the project.",
+        fields={},
     ),
     Disclosure(
         key="visitors",

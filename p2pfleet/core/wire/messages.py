@@ -68,6 +68,10 @@ CONTACT_MAX = 200
 PAGE_MAX = 200
 PUBLISHERS_MAX = 64
 PROJECT_ADDRESSES_MAX = 16
+REPLACEMENTS_MAX = 8
+KEY_CHANGES_MAX = 2 * REPLACEMENTS_MAX + 2  # around an appointment and a recovery
+REVOKED_MAX = 32
+SEQUENCE_MAX = 2**53 - 1
 # Without characters that a shell or a page would interpret, since links are pasted into both.
 PAGE = r"^https?://([A-Za-z0-9.-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]{1,5})?(/[A-Za-z0-9._~%+@=,:-]+)*\Z"
 
@@ -185,6 +189,28 @@ class Description(_Body, frozen=True, tag="p2pfleet/1/description"):
 
     def __post_init__(self) -> None:
         check_ascending(self.publishers, "publishers")
+
+
+class KeyChange(_Body, frozen=True, tag="p2pfleet/1/key-change"):
+    """A step from a project's first key to its current one. Since version 1.5.
+
+    With ``replace`` the owner hands the project to ``key``, and with ``appoint`` it makes ``key``
+    the recovery key. With ``recover`` the recovery key hands the project to ``key``. Only that kind
+    has a ``sequence``, of which the higher wins, and names the ``revoked`` keys of earlier chains.
+    """
+
+    network: NetworkIdField
+    signer: PeerIdField
+    kind: Literal["replace", "appoint", "recover"]
+    key: PeerIdField
+    issued_ms: Clock
+    sequence: Counter = 0
+    revoked: Annotated[tuple[PeerIdField, ...], Meta(max_length=REVOKED_MAX)] = ()
+
+    def __post_init__(self) -> None:
+        recovery = self.kind == "recover"
+        if recovery != bool(self.sequence) or (self.revoked and not recovery):
+            raise ValueError("a recovery needs a sequence; no other change has one or revokes keys")
 
 
 class Visitor(_Body, frozen=True, tag="p2pfleet/1/visitor"):
@@ -499,6 +525,7 @@ SignedBody = (
     | Acceptance
     | JobsRecord
     | Description
+    | KeyChange
     | Visitor
     | BlockVisitor
 )
@@ -513,6 +540,8 @@ def signer_of(body: SignedBody) -> PeerId:
             return body.peer
         case Requirement() | Description() | Members() | Invitation():
             return body.owner
+        case KeyChange():
+            return body.signer
         case Admission():
             return body.key
         case Acceptance():
@@ -765,6 +794,17 @@ class Named(_Message, frozen=True, tag="name"):
     name: DisplayName
 
 
+class Succession(_Message, frozen=True, tag="succession"):
+    """A project's key changes, and a description by the key that they end in. Since version 1.5.
+
+    ``parting`` is the first key's last description, for nodes that know no key changes.
+    """
+
+    changes: Annotated[tuple[Sealed, ...], Meta(min_length=1, max_length=KEY_CHANGES_MAX)]
+    description: Sealed
+    parting: Sealed | None
+
+
 class KeysWanted(_Message, frozen=True, tag="unlock"):
     """Ask for the keys of claimed private units, encrypted for the X25519 key ``recipient``."""
 
@@ -853,4 +893,5 @@ Message = (
     | UnitKeys
     | Entrust
     | Entrusted
+    | Succession
 )

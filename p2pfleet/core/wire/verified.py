@@ -6,7 +6,7 @@ verified before it wrote them. The core accepts signed bodies in no other form.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import msgspec
@@ -22,6 +22,7 @@ from p2pfleet.core.wire.messages import (
     Frame,
     Invitation,
     JobsRecord,
+    KeyChange,
     Manifest,
     Members,
     PeerRecord,
@@ -71,11 +72,26 @@ class VerifiedVisitor(msgspec.Struct, frozen=True, tag="visitor"):
     visitor: Visitor | BlockVisitor
 
 
+class VerifiedKeyChange(msgspec.Struct, frozen=True, tag="key-change"):
+    """A key change signed by the key it names, which need not have the right to make it."""
+
+    sealed: Sealed
+    change: KeyChange
+
+
+KeyChain = tuple[VerifiedKeyChange, ...]
+
+
 class VerifiedDescription(msgspec.Struct, frozen=True, tag="description"):
-    """A project description signed by the owner it names, who need not be the network's."""
+    """A project description signed by the owner it names, who need not be the network's.
+
+    ``changes`` and ``parting`` are the other parts of the Succession that it came in, if any.
+    """
 
     sealed: Sealed
     description: Description
+    changes: KeyChain = ()
+    parting: VerifiedDescription | None = None
 
 
 class VerifiedSnapshot(msgspec.Struct, frozen=True, tag="snapshot"):
@@ -162,8 +178,30 @@ Verified = (
     | VerifiedAcceptance
     | VerifiedJobsRecord
     | VerifiedDescription
+    | VerifiedKeyChange
     | VerifiedVisitor
 )
+
+
+def key_chain(changes: Iterable[Verified]) -> KeyChain:
+    """Return ``changes`` as a chain. Raises :class:`Malformed` if one is no key change."""
+    chain = []
+    for one in changes:
+        if not isinstance(one, VerifiedKeyChange):
+            raise Malformed("a chain of key changes holds another kind of body")
+        chain.append(one)
+    return tuple(chain)
+
+
+def with_changes(
+    description: Verified, changes: Iterable[Verified], parting: Verified | None
+) -> VerifiedDescription:
+    """Join the parts of a Succession. Raises :class:`Malformed` if one is of the wrong kind."""
+    if not isinstance(description, VerifiedDescription) or not (
+        parting is None or isinstance(parting, VerifiedDescription)
+    ):
+        raise Malformed("key changes come with another kind of body than a description")
+    return msgspec.structs.replace(description, changes=key_chain(changes), parting=parting)
 
 
 def as_verified(
@@ -190,6 +228,8 @@ def as_verified(
             return VerifiedVisitor(sealed, body)
         case Description():
             return VerifiedDescription(sealed, body)
+        case KeyChange():
+            return VerifiedKeyChange(sealed, body)
         case Snapshot():
             return VerifiedSnapshot(sealed, Digest(sealed.hash), body)
         case JobsRecord():

@@ -61,7 +61,7 @@ def known_members(network: NetworkFile, folder: Path) -> list[Row]:
     """Return the owner, the listed keys, and the invited peers that the folder's node knows."""
     from p2pfleet.runtime.crypto.membership import listed, member_rows
 
-    owner = network.parameters.owner
+    owner = network.owner
     rows = [] if owner is None else [_row(peer_text(owner), "", True, "owner")]
     rows += [{**row, "how": "listed"} for row in member_rows(listed(network).values())]
     if not is_on(folder, network):
@@ -92,9 +92,10 @@ def _stored_rows(network: NetworkFile, folder: Path) -> list[Row]:
     pages = [
         one.members for one in (*stored, *opened_pages(network)) if isinstance(one, VerifiedMembers)
     ]
-    newest = {page.page: page for page in sorted(pages, key=lambda page: page.sequence)}
+    owner = network.owner  # the store may still hold pages by an earlier key
+    pages = sorted((page for page in pages if page.owner == owner), key=lambda page: page.sequence)
+    newest = {page.page: page for page in pages}
     entries = {entry.peer: entry for page in newest.values() for entry in page.entries}
-    owner = network.parameters.owner
     named = invited([one for one in stored if isinstance(one, VerifiedAcceptance)], entries, owner)
     return [{**row, "how": "listed"} for row in member_rows(entries.values())] + [
         _row(peer_text(peer), by.invitation.name, belongs(peer, entries, named, owner), "invited")
@@ -174,10 +175,10 @@ def _change(
 
     signer = folder_key(folder, existing=True)
     found = load_network(file)
-    check_owner(found, signer)
     known = remembered_network(folder)
     if known is not None and known.id == found.id:  # the file may be an older copy
         found = merged_pages(known, found)
+    check_owner(found, signer)
     changes = change(found)
     after = with_entries(found, signer, changes, time.time_ns() // 10**6)
     save_network(file, after)

@@ -12,7 +12,7 @@ from msgspec import Meta
 from nacl.signing import SigningKey
 
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, usage_error
-from p2pfleet.core.model.ids import PeerId, peer_text
+from p2pfleet.core.model.ids import PeerId, PeerIdField, peer_text
 from p2pfleet.core.model.network import (
     MEMBER_PAGES,
     MEMBERS_A_PAGE,
@@ -22,9 +22,11 @@ from p2pfleet.core.model.network import (
 )
 from p2pfleet.core.model.swarm_key import SWARM_KEY_BYTES
 from p2pfleet.core.rules.closed import INVITATION_LIFE_MS, invitation_fault, page_of
+from p2pfleet.core.rules.succession import supersedes
 from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.messages import (
     INVITATION_USES_MAX,
+    KEY_CHANGES_MAX,
     Admission,
     Invitation,
     MemberEntry,
@@ -35,11 +37,12 @@ from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.core.wire.verified import VerifiedAdmission, VerifiedInvitation, VerifiedMembers
 from p2pfleet.runtime.crypto.requirements import opened_requirement
 from p2pfleet.runtime.crypto.signing import Signer, open_sealed
+from p2pfleet.runtime.crypto.succession import checked_changes, opened_changes
 
 MAX_MEMBERS = 4096
 ADMISSION_FILE = "admission"
 MAX_INVITATION_CHARACTERS = 2**20
-_PREFIX = "p2pfleet-invitation-1:"
+_PREFIX, _SUCCESSORS_PREFIX = "p2pfleet-invitation-1:", "p2pfleet-invitation-2:"
 
 
 # ---- the list of members ---------------------------------------------------------------------
@@ -51,7 +54,7 @@ def opened_pages(network: NetworkFile) -> list[VerifiedMembers]:
     Raises:
         P2pfleetError: The network's owner did not sign a page.
     """
-    owner = network.parameters.owner
+    owner = network.owner
     found = []
     for page in network.pages:
         assert owner is not None
@@ -74,6 +77,7 @@ def opened_pages(network: NetworkFile) -> list[VerifiedMembers]:
 
 def check_signatures(network: NetworkFile) -> None:
     """Raise :class:`P2pfleetError` unless the owner signed the file's requirement and members."""
+    opened_changes(network)
     if network.requirement is not None:
         opened_requirement(network)
     opened_pages(network)
@@ -85,9 +89,15 @@ def listed(network: NetworkFile) -> dict[PeerId, MemberEntry]:
 
 
 def with_entries(
-    network: NetworkFile, signer: Signer, changes: Sequence[MemberEntry], now_ms: int
+    network: NetworkFile,
+    signer: Signer,
+    changes: Sequence[MemberEntry],
+    now_ms: int,
+    every_page: bool = False,
 ) -> NetworkFile:
     """Return the network file with ``changes`` applied to its member list and signed.
+
+    A new key signs ``every_page``, even an empty one, to replace those of the earlier key.
 
     Raises:
         P2pfleetError: ``signer`` is not the owner, the network is open, the owner did not sign the
@@ -95,7 +105,9 @@ def with_entries(
     """
     check_owner(network, signer)
     pages = {page.members.page: page.members for page in opened_pages(network)}
-    for number in sorted({page_of(change.peer) for change in changes}):
+    for number in (
+        range(MEMBER_PAGES) if every_page else sorted({page_of(one.peer) for one in changes})
+    ):
         known = pages.get(number)
         entries = {entry.peer: entry for entry in (() if known is None else known.entries)}
         entries |= {one.peer: one for one in changes if page_of(one.peer) == number}
@@ -113,7 +125,16 @@ def with_entries(
 
 
 def merged_pages(known: NetworkFile, network: NetworkFile) -> NetworkFile:
-    """Return ``network`` with the newer of each member page in it and in ``known``."""
+    """Return ``network`` with the newer of each member page in it and in ``known``.
+
+    If the files differ in their key changes, all that is signed comes from the later one.
+    """
+    if network.changes != known.changes:
+        if supersedes(opened_changes(network), opened_changes(known)):
+            return network
+        if network.owner != known.owner:
+            network = msgspec.structs.replace(network, requirement=known.requirement, pages=())
+        network = msgspec.structs.replace(network, successor=known.successor, changes=known.changes)
     pages = {page.page: page for page in known.pages}
     for page in network.pages:
         older = pages.get(page.page)
@@ -149,10 +170,10 @@ def check_owner(network: NetworkFile, signer: Signer) -> None:
             f"The network {parameters.name} is open: anyone can join.",
             "Create a closed network with: p2pfleet network create --closed FILE",
         )
-    if parameters.owner != signer.peer:
-        assert parameters.owner is not None
+    if network.owner != signer.peer:
+        assert network.owner is not None
         raise usage_error(
-            f"The network {parameters.name} belongs to {peer_text(parameters.owner)}; this key is "
+            f"The network {parameters.name} belongs to {peer_text(network.owner)}; this key is "
             f"{peer_text(signer.peer)}.",
             "Run the command with the --data-dir of the network's owner.",
         )
@@ -170,6 +191,13 @@ class _InvitationText(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
     pages: Annotated[tuple[Sealed, ...], Meta(max_length=MEMBER_PAGES)]
     invitation: Sealed
     seed: Annotated[bytes, Meta(min_length=32, max_length=32)]
+
+
+class _SuccessorsText(_InvitationText, frozen=True):
+    """Format 2: an invitation by the key that replaced the first owner's."""
+
+    successor: PeerIdField
+    changes: Annotated[tuple[bytes, ...], Meta(min_length=1, max_length=KEY_CHANGES_MAX)]
 
 
 class OpenedInvitation(msgspec.Struct, frozen=True):
@@ -218,7 +246,11 @@ def write_invitation(
         signer.seal(body),
         seed,
     )
-    return body, _PREFIX + base64.urlsafe_b64encode(encode(text)).decode().rstrip("=")
+    prefix = _PREFIX
+    if network.successor is not None:
+        keys = {"successor": network.successor, "changes": network.changes}
+        prefix, text = _SUCCESSORS_PREFIX, _SuccessorsText(**msgspec.structs.asdict(text) | keys)
+    return body, prefix + base64.urlsafe_b64encode(encode(text)).decode().rstrip("=")
 
 
 def read_invitation(text: str) -> OpenedInvitation:
@@ -228,19 +260,24 @@ def read_invitation(text: str) -> OpenedInvitation:
     except (Malformed, ValueError, binascii.Error) as error:
         raise usage_error(
             f"This is not a valid invitation: {error}.",
-            "Copy all of it, starting with p2pfleet-invitation-1:, or ask for a new one.",
+            "Copy all of it, starting with p2pfleet-invitation-, or ask for a new one.",
         ) from error
 
 
 def _opened_invitation(text: str) -> OpenedInvitation:
-    if len(text) > MAX_INVITATION_CHARACTERS or not text.startswith(_PREFIX):
-        raise Malformed(f"it does not begin with {_PREFIX}")
-    body = text.removeprefix(_PREFIX)
-    data = base64.b64decode(body + "=" * (-len(body) % 4), altchars=b"-_", validate=True)
-    found: _InvitationText = decode(data, _InvitationText, MAX_INVITATION_CHARACTERS)
-    network = NetworkFile(
-        found.parameters, found.bootstrap, pages=_pages(found), swarm_key=found.swarm_key
+    if len(text) > MAX_INVITATION_CHARACTERS or not text.startswith((_PREFIX, _SUCCESSORS_PREFIX)):
+        raise Malformed(f"it does not begin with {_PREFIX} or {_SUCCESSORS_PREFIX}")
+    kind, body = (
+        _InvitationText if text.startswith(_PREFIX) else _SuccessorsText,
+        text[len(_PREFIX) :],
     )
+    data = base64.b64decode(body + "=" * (-len(body) % 4), altchars=b"-_", validate=True)
+    found: _InvitationText = decode(data, kind, MAX_INVITATION_CHARACTERS)
+    network = NetworkFile(found.parameters, found.bootstrap, swarm_key=found.swarm_key)
+    if isinstance(found, _SuccessorsText):
+        network = msgspec.structs.replace(network, successor=found.successor, changes=found.changes)
+        checked_changes(network)
+    network = msgspec.structs.replace(network, pages=_pages(found, network.owner))
     verified = open_sealed(found.invitation)
     if not isinstance(verified, VerifiedInvitation):
         raise Malformed("it holds another kind of message")
@@ -252,11 +289,11 @@ def _opened_invitation(text: str) -> OpenedInvitation:
     return OpenedInvitation(network, verified.invitation, found.invitation, found.seed)
 
 
-def _pages(found: _InvitationText) -> tuple[SignedPage, ...]:
+def _pages(found: _InvitationText, owner: PeerId | None) -> tuple[SignedPage, ...]:
     pages = []
     for sealed in found.pages:
         verified = open_sealed(sealed)
-        if not isinstance(verified, VerifiedMembers) or sealed.signer != found.parameters.owner:
+        if not isinstance(verified, VerifiedMembers) or sealed.signer != owner:
             raise Malformed("its member list is not signed by the network's owner")
         pages.append(_stored_page(verified.members, sealed))
     return tuple(sorted(pages, key=lambda page: page.page))

@@ -19,7 +19,7 @@ def opened_requirement(network: NetworkFile) -> VerifiedRequirement:
     Raises:
         P2pfleetError: The owner did not sign it.
     """
-    asked, owner = network.requirement, network.parameters.owner
+    asked, owner = network.requirement, network.owner
     assert asked is not None
     assert owner is not None
     body = Requirement(network.id, owner, asked.sequence, asked.issued_ms, asked.onnxruntime)
@@ -45,7 +45,7 @@ def with_requirement(
         P2pfleetError: ``signer`` is not the owner, the version is invalid, or the owner did not
             sign the existing requirement.
     """
-    owner = network.parameters.owner
+    owner = network.owner
     if owner != signer.peer:
         named = "has no owner" if owner is None else f"belongs to {peer_text(owner)}"
         raise usage_error(

@@ -16,7 +16,6 @@ from starlette.routing import Route, Router
 from starlette.types import Receive, Scope, Send
 
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.node.project import PROJECT_FILE
 from p2pfleet.ui.public.connection import FORWARD
 from p2pfleet.ui.public.content import Published, ask_node, read_published
 from p2pfleet.ui.public.limits import Rate, RateLimit, Visitors
@@ -44,7 +43,7 @@ _TOO_MANY: Final = PlainTextResponse(
 
 
 class Site:
-    """An ASGI application with the page and ``project.json`` of the project in ``folder``.
+    """An ASGI application with the page and the signed documents of the project in ``folder``.
 
     Raises:
         P2pfleetError: There is no project, or its file is damaged.
@@ -104,14 +103,17 @@ class Site:
         plain = Response(html, 200, _PAGE_HEADERS, "text/html")
         zipped = {**_PAGE_HEADERS, "Content-Encoding": "gzip"}
         packed = Response(gzip.compress(html, 6), 200, zipped, "text/html")
-        document = Response(published.document, 200, _HEADERS, "application/json")
+        documents = {
+            name: Response(content, 200, _HEADERS, "application/json")
+            for name, content in published.files.items()
+        }
         # A proxy may pass on the path of the page's address, or strip it.
         prefix = urlsplit(project.description.page).path
         slash = Response(None, 307, {"Location": f"./{prefix.rpartition('/')[2]}/"})
         responses: dict[str, tuple[Response, ...]] = {unquote(prefix): (slash, slash)}
         for base in ("/", f"{unquote(prefix)}/"):
             responses[base] = responses[f"{base}index.html"] = plain, packed
-            responses[base + PROJECT_FILE] = document, document
+            responses |= {base + name: (one, one) for name, one in documents.items()}
         return responses
 
 

@@ -12,7 +12,13 @@ import msgspec
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import peer_text
-from p2pfleet.node.project import MAX_DOCUMENT_BYTES, PROJECT_FILE, Project, parse_project
+from p2pfleet.node.project_document import (
+    KEYS_FILE,
+    MAX_DOCUMENT_BYTES,
+    PROJECT_FILE,
+    Project,
+    parse_project,
+)
 
 log = logging.getLogger(__name__)
 
@@ -26,6 +32,14 @@ class Published:
 
     project: Project
     document: bytes
+
+    @property
+    def files(self) -> dict[str, bytes]:
+        """The page's documents by name. Release 0.3.0 reads only ``project.json`` in format 1."""
+        if not self.project.changes:
+            return {PROJECT_FILE: self.document}
+        older = self.project.for_older_nodes or self.project
+        return {KEYS_FILE: self.document, PROJECT_FILE: older.document}
 
 
 class Progress(msgspec.Struct, frozen=True):

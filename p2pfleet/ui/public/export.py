@@ -10,7 +10,6 @@ from pathlib import Path
 
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.wire.messages import PAGE, PAGE_MAX
-from p2pfleet.node.project import PROJECT_FILE
 from p2pfleet.system.files import replace
 from p2pfleet.ui.public.content import ask_node, read_published
 from p2pfleet.ui.public.render import GENERATOR, render
@@ -45,7 +44,7 @@ def export_page(folder: Path, target: Path, url: str | None = None) -> Exported:
     link, figures = f"{url}#{project.fingerprint}", ask_node(folder, project)
     files = {
         target / "index.html": render(project, figures, time.time(), live=False, link=link),
-        target / PROJECT_FILE: published.document,
+        **{target / name: content for name, content in published.files.items()},
     }
     try:
         _check_target(target)
@@ -67,6 +66,10 @@ def _check_target(target: Path) -> None:
         raise usage_error(
             f"{target} is a node's data folder; a web host would publish its private key.",
             "Choose an empty folder.",
+        )
+    if key := next(target.glob("*.recovery-key"), None):
+        raise usage_error(
+            f"{key} is a recovery key, which a web host would publish.", "Choose an empty folder."
         )
     index = target / "index.html"
     if index.exists():

@@ -15,7 +15,7 @@ import jinja2
 import segno
 
 from p2pfleet.adapters.browser.site import download_notice
-from p2pfleet.node.project import Project
+from p2pfleet.node.project_document import KEYS_FILE, PROJECT_FILE, Project
 from p2pfleet.ui.public.content import Figures
 from p2pfleet.ui.public.markdown import LINK_REL, to_html
 
@@ -61,6 +61,7 @@ def render(
         project=description,
         closed=project.parameters.closed,
         fingerprint=project.fingerprint,
+        document=KEYS_FILE if project.changes else PROJECT_FILE,
         about=to_html(description.purpose, description.name),
         contact_link=target,
         command=f"p2pfleet join {shlex.quote(link)}",

@@ -9,6 +9,7 @@ import pytest
 
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.model.ids import parse_peer, peer_text
+from p2pfleet.core.model.network import plain_name
 from p2pfleet.core.model.puzzle import fits
 from p2pfleet.node.project import read_project
 from p2pfleet.runtime.crypto.signing import Signer
@@ -30,7 +31,8 @@ def test_new_sets_up_an_owner_that_can_run_in_its_own_network(invoke: Invoke, ho
     config, project = load_config(None, data_dir=home), read_project(home)
     assert project is not None
     assert fits(config.network.terms, parse_peer(made["peer"]))
-    assert (config.network.parameters.name, config.network.bootstrap) == ("bird-calls", ())
+    name = plain_name(config.network.parameters.name)
+    assert (name, config.network.bootstrap) == ("bird-calls", ())
     assert made["publishers"] == [made["owner"]] == [made["peer"]]
     port = config.listen[0].split("/")[4]
     assert made["addresses"] == [f"/dns/birds.example.org/tcp/{port}/p2p/{made['peer']}"]

@@ -27,6 +27,7 @@ from p2pfleet.config.node_file import load_config
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import NetworkParameters
+from p2pfleet.node import page_fetch
 from p2pfleet.node.project import MAX_DOCUMENT_BYTES, Project, read_project, sign_project
 from p2pfleet.node.projects import project_folders
 from p2pfleet.runtime.crypto.signing import Signer
@@ -102,7 +103,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
 @pytest.fixture
 def remote(monkeypatch: pytest.MonkeyPatch) -> None:
     """Loopback counts as somebody else's machine."""
-    monkeypatch.setattr(links, "_is_local", lambda _: False)
+    monkeypatch.setattr(page_fetch, "is_local", lambda _: False)
     monkeypatch.setenv("no_proxy", "*")
 
 
@@ -273,7 +274,7 @@ def test_a_slow_page_is_given_up(invoke: Invoke, site: Site, monkeypatch: Any) -
         while not threading.Event().wait(0.01):
             request.wfile.write(b" ")
 
-    monkeypatch.setattr(links, "FETCH_S", 0.3)
+    monkeypatch.setattr(page_fetch, "FETCH_S", 0.3)
     site.answer = drip
     assert "did not arrive" in invoke("join", site.url, "--agree").stderr
 

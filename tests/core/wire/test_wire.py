@@ -73,6 +73,7 @@ SAMPLES: tuple[Any, ...] = (
     REQUIREMENT,
     ms.Visitor(NETWORK, bytes(32), ALICE, BOB),
     ms.BlockVisitor(NETWORK, bytes(32), ALICE, BOB, bytes(8)),
+    ms.KeyChange(NETWORK, ALICE, "recover", BOB, 7, 5, (ALICE,)),
     ms.Description(NETWORK, ALICE, 5, 7, "a", "b", "c", (BOB,), ("/d",), "http://e", 1, 2),
     FRAME,
     MEMBER,
@@ -120,6 +121,7 @@ SAMPLES: tuple[Any, ...] = (
     ms.Banned(SAMPLE.job, (ALICE,)),
     ms.Leaving(SAMPLE.job),
     ms.Named("Ann"),
+    ms.Succession((seal(RECORD),), seal(RECORD), None),
     ms.Follow(SAMPLE.job, 7, (ms.AuthorPosition(ALICE, 7, 3),)),
     ms.Sync(SAMPLE.job, 7, 1),
     ms.Synced(SAMPLE.job, 1, ms.AuthorPosition(ALICE, 7, 3)),
@@ -255,7 +257,7 @@ def test_an_unknown_tag_is_refused() -> None:
 
 def test_a_body_of_one_type_is_not_taken_for_another() -> None:
     bodies = [value for value in SAMPLES if isinstance(value, ms._Body)]
-    assert len(bodies) == 15
+    assert len(bodies) == 16
     for body in bodies:
         for other in bodies:
             if other is not body:

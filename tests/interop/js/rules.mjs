@@ -287,6 +287,7 @@ const BODIES = {
   'p2pfleet/1/peer': record,
   'p2pfleet/1/requirement': other('requirement'),
   'p2pfleet/1/description': other('description'),
+  'p2pfleet/1/key-change': other('key-change'),
   'p2pfleet/1/visitor': other('visitor'),
   'p2pfleet/1/block-visitor': other('visitor'),
   'p2pfleet/1/frame': other('frame'),

@@ -13,8 +13,9 @@ from p2pfleet.core.model.job import Limits
 from p2pfleet.core.model.needs import DEFAULT_ACCEPTS
 from p2pfleet.core.rules.admission import beyond
 from p2pfleet.core.rules.consent import judge_requirement, refused, unwanted, version_at_least
+from p2pfleet.core.rules.succession import judge_description, not_the_owners, owner_after, retired
 from p2pfleet.core.wire.messages import Deliver, Manifest
-from p2pfleet.core.wire.verified import VerifiedDescription, VerifiedRequirement
+from p2pfleet.core.wire.verified import KeyChain, VerifiedDescription, VerifiedRequirement
 
 NO_LIMITS = Limits(memory_bytes=2**40, cpu_ms=24 * 3600 * 1000, output_bytes=2**32)
 
@@ -27,11 +28,12 @@ class Consent(msgspec.Struct):
             unit that failed at these limits would look like the job's fault.
         total_memory_mb: The owner's limit for all units together, which the runtime enforces.
         trusted: The publishers that the owner trusts.
-        owner: The network's owner, if it has one.
+        owner: The owner in the network's parameters, if it has one.
         choice: The owner's work filter.
         accepts: The job needs that this node meets.
         trusted_accepts: Those for ``trusted`` publishers, if their jobs run in another back end.
         description: The project, whose publishers alone are served unless the owner names others.
+        changes: The project's key changes. They may be known before its description.
     """
 
     capability: Capability
@@ -44,31 +46,55 @@ class Consent(msgspec.Struct):
     total_memory_mb: int = 0
     description: VerifiedDescription | None = None
     trusted_accepts: tuple[str, ...] | None = None
+    changes: KeyChain = ()
+
+    @property
+    def signer(self) -> PeerId | None:
+        """The key that has the powers of the network's owner now."""
+        return None if self.owner is None else owner_after(self.owner, self.changes)
+
+    @property
+    def retired(self) -> tuple[PeerId, ...]:
+        """The project's earlier keys. Somebody else may hold them."""
+        return retired(self.owner, self.changes) if self.owner and self.changes else ()
 
     def take(self, requirement: VerifiedRequirement, network: NetworkId) -> Verdict:
         """Judge a requirement of the network's owner, and adopt it if it is accepted."""
+        if self.changes and requirement.requirement.owner != self.signer:
+            return not_the_owners(self.changes, "requirement")
         known = self.requirement
         verdict = judge_requirement(
             requirement.requirement,
             network,
-            self.owner,
+            self.signer,
             None if known is None else known.requirement.sequence,
         )
         if isinstance(verdict, Accept):
             self.requirement = requirement
         return verdict
 
-    def describe(self, description: VerifiedDescription, network: NetworkId) -> Verdict:
-        """Judge a description of the project, and adopt it if it is accepted."""
-        known = None if self.description is None else self.description.description.sequence
-        verdict = judge_requirement(description.description, network, self.owner, known)
-        if isinstance(verdict, Accept):
-            self.description = description
+    def describe(
+        self, offered: VerifiedDescription, network: NetworkId, promised: str = ""
+    ) -> Verdict:
+        """Judge a description and its key changes, and adopt them if they are accepted.
+
+        ``promised`` is the hash of the recovery key in the network's name, or empty.
+        """
+        before = self.signer
+        verdict, self.description = judge_description(
+            offered, self.description, self.changes, network, self.owner, promised
+        )
+        if isinstance(verdict, Accept) and self.description is not None:
+            self.changes = self.description.changes
+        if self.signer != before:
+            self.requirement = None
         return verdict
 
     def lists(self, publisher: PeerId) -> bool:
         """Whether the project lists a publisher. A network without a description lists all."""
-        return self.description is None or publisher in self.description.description.publishers
+        if self.description is None:
+            return publisher not in self.retired
+        return publisher in self.description.description.publishers
 
     @property
     def name_readers(self) -> frozenset[PeerId]:
@@ -123,9 +149,12 @@ class Consent(msgspec.Struct):
         return f"the network requires onnxruntime {minimum} or newer, and tabs have {version}"
 
     def names(self, publisher: PeerId) -> bool:
-        """Whether the owner allowed a publisher by name, which gives it more than executions."""
+        """Whether the owner allowed a publisher by name, which gives it more than executions.
+
+        That ends for a key that the project has replaced.
+        """
         named = publisher in self.trusted or publisher in self.choice.allow
-        return named and publisher not in self.choice.deny
+        return named and publisher not in self.choice.deny and publisher not in self.retired
 
     def _unlisted(self, publisher: PeerId) -> str:
         if self.lists(publisher) or self.names(publisher):

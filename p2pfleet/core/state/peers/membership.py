@@ -29,6 +29,7 @@ class Membership(msgspec.Struct):
     - ``offers``: connected peers' last offers and arrival times. ``older`` peers make none.
     - ``described``: present peers of version 1.4 or later, and how often each was sent the
       project's description.
+    - ``empowered``: present peers of version 1.5 or later.
     - ``untimely``: connected peers' last Hellos that were ignored because of clock skew.
     - ``listed*``: caches of :meth:`present`, :meth:`present_after` and :meth:`volunteers`.
     """
@@ -42,6 +43,7 @@ class Membership(msgspec.Struct):
     offers: dict[PeerId, tuple[Millis, Offer]] = {}
     older: dict[PeerId, bool] = {}
     described: dict[PeerId, int] = {}
+    empowered: dict[PeerId, bool] = {}
     untimely: dict[PeerId, HelloReceived] = {}
     listed: tuple[PeerId, ...] | None = None
     listed_after: dict[PeerId, tuple[PeerId, ...]] = {}
@@ -57,6 +59,7 @@ class Membership(msgspec.Struct):
         """Register a connection with the remote ``address``, and greet the peer."""
         self.connected[peer] = False
         self.described.pop(peer, None)
+        self.empowered.pop(peer, None)
         if self.terms.votes_a_subnet:
             if len(self.subnets) >= RECORDS_MAX and peer not in self.subnets:
                 self.subnets.pop(self._oldest(self.subnets))
@@ -79,6 +82,7 @@ class Membership(msgspec.Struct):
         self.offers.pop(peer, None)
         self.untimely.pop(peer, None)
         self.described.pop(peer, None)
+        self.empowered.pop(peer, None)
         self.older.pop(peer, None)
         self._changed()
 

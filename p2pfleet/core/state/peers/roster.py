@@ -42,6 +42,8 @@ class Roster(msgspec.Struct):
     ``vouched`` peers are named in the node's configuration. It talks to them before it knows that
     they are members, so that a new node can fetch the list, but counts nothing that they sign.
     ``entries`` and ``named`` (the invited peers) are derived from ``pages`` and ``acceptances``.
+    After a change of the owner's key, the ``carried`` entries apply until the new key has signed
+    their page, and the ``retired`` keys are no members unless it lists them.
     """
 
     terms: NetworkTerms
@@ -51,6 +53,8 @@ class Roster(msgspec.Struct):
     entries: dict[PeerId, MemberEntry] = {}
     named: dict[PeerId, VerifiedAcceptance] = {}
     answered: dict[PeerId, Millis] = {}
+    carried: dict[PeerId, MemberEntry] = {}
+    retired: tuple[PeerId, ...] = ()
 
     @property
     def closed(self) -> bool:
@@ -59,7 +63,7 @@ class Roster(msgspec.Struct):
     def member(self, peer: PeerId) -> bool:
         if not self.closed:
             return True
-        return belongs(peer, self.entries, self.named, self.terms.owner)
+        return belongs(peer, self.entries, self.named, self.terms.signer)
 
     def outside(self, peer: PeerId) -> str:
         """Return why ``peer`` is no member, with advice for its owner; empty for a member."""
@@ -76,7 +80,7 @@ class Roster(msgspec.Struct):
         """Whether this node talks to ``peer``: a member, or vouched for and not removed."""
         if self.member(peer):
             return True
-        return peer in self.vouched and peer not in self.entries
+        return peer in self.vouched and peer not in self.entries and peer not in self.retired
 
     def name(self, peer: PeerId) -> str:
         """Return the name that the network's owner gave a peer or its invitation, if any."""
@@ -94,13 +98,27 @@ class Roster(msgspec.Struct):
         verdict = judge_members(page.members, self.terms, sequence)
         if isinstance(verdict, Accept):
             self.pages[page.members.page] = page
-            self.entries = {
-                entry.peer: entry
-                for _, one in sorted(self.pages.items())
-                for entry in one.members.entries
-            }
-            self._settle()
+            self._index()
         return verdict
+
+    def follow_key(self, successor: PeerId, retired: tuple[PeerId, ...]) -> None:
+        """Take ``successor`` as the owner. If it is new, drop what the earlier key signed."""
+        if successor != self.terms.signer:
+            invitees = {p: MemberEntry(p, self.name(p), self.member(p)) for p in self.named}
+            known = invitees | self.entries
+            self.carried = {peer: entry for peer, entry in known.items() if peer not in retired}
+            self.pages, self.acceptances = {}, {}
+        self.terms, self.retired = msgspec.structs.replace(self.terms, successor=successor), retired
+        self._index()
+
+    def _index(self) -> None:
+        self.carried = {p: e for p, e in self.carried.items() if page_of(p) not in self.pages}
+        self.entries = self.carried | {
+            entry.peer: entry
+            for _, one in sorted(self.pages.items())
+            for entry in one.members.entries
+        }
+        self._settle()
 
     def take_acceptance(self, heard: VerifiedAcceptance, wall_ms: int) -> Verdict:
         """Validate an acceptance and apply it, unless earlier ones used up its invitation."""
@@ -114,7 +132,7 @@ class Roster(msgspec.Struct):
         if known is None and len(self.acceptances) >= ACCEPTANCES_MAX:
             return Ignore("too many invited peers are known already")
         candidates = {**self.acceptances, key: heard}
-        if invited(candidates.values(), self.entries, self.terms.owner).get(heard.peer) != heard:
+        if invited(candidates.values(), self.entries, self.terms.signer).get(heard.peer) != heard:
             return Ignore("the invitation is used up, or no member is known to have accepted it")
         self.acceptances = candidates
         self._settle()
@@ -122,7 +140,7 @@ class Roster(msgspec.Struct):
 
     def _settle(self) -> None:
         """Recompute the invited peers, and drop the acceptances that no longer count."""
-        self.named = invited(self.acceptances.values(), self.entries, self.terms.owner)
+        self.named = invited(self.acceptances.values(), self.entries, self.terms.signer)
         self.acceptances = {
             key: one for key, one in self.acceptances.items() if self.named.get(key[1]) == one
         }

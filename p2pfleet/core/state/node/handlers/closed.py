@@ -16,7 +16,8 @@ from p2pfleet.core.effects import (
 from p2pfleet.core.errors import Accept
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.state.node.handlers.consent import look_again
-from p2pfleet.core.state.node.handlers.peers import gone
+from p2pfleet.core.state.node.handlers.departures import drop_strangers
+from p2pfleet.core.state.node.handlers.project import readers
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.wire.messages import Deliver, Sealed
 
@@ -64,7 +65,7 @@ def on_acceptance(node: NodeState, event: ev.AcceptanceReceived, now: Millis) ->
 def on_roster_summary(
     node: NodeState, event: ev.RosterSummaryReceived, now: Millis
 ) -> list[Effect]:
-    if not node.membership.here(event.peer):
+    if not (node.membership.here(event.peer) and readers(node, (event.peer,))):
         return []
     lacking = node.roster.missing(event.peer, event.summary, now)
     return [Send((event.peer,), Deliver(sealed)) for sealed in lacking]
@@ -75,8 +76,6 @@ def _roster_changed(node: NodeState, source: PeerId, sealed: Sealed, now: Millis
     effects: list[Effect] = []
     if source != node.me:
         effects.append(Report(source, Accept()))
-    effects += node.broadcast(Deliver(sealed), source)  # removed peers learn why they are dropped
-    effects.append(Reconsider())
-    for peer in [one for one in node.membership.connected if not node.roster.knows(one)]:
-        gone(node, peer, now)
-    return effects + look_again(node, now)
+    if peers := readers(node, (one for one in node.membership.present() if one != source)):
+        effects.append(Send(peers, Deliver(sealed)))  # removed peers learn why they are dropped
+    return effects + drop_strangers(node, now) + look_again(node, now)

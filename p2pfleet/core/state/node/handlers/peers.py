@@ -5,13 +5,13 @@ from __future__ import annotations
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, Leave, Report, Send
 from p2pfleet.core.errors import Accept, Ignore
-from p2pfleet.core.model.ids import Millis, PeerId
+from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.rules.admission import judge_record
 from p2pfleet.core.state.node.handlers import project
 from p2pfleet.core.state.node.handlers.advance import advance
+from p2pfleet.core.state.node.handlers.departures import gone
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.state.peers.clock_skew import FRESH_MS
-from p2pfleet.core.state.voting.leases import GRACE_MS
 from p2pfleet.core.wire.messages import Deliver
 from p2pfleet.core.wire.versions import goodbye
 
@@ -30,17 +30,6 @@ def on_connected(node: NodeState, event: ev.PeerConnected, now: Millis) -> list[
 def on_disconnected(node: NodeState, event: ev.PeerDisconnected, now: Millis) -> list[Effect]:
     gone(node, event.peer, now)
     return []
-
-
-def gone(node: NodeState, peer: PeerId, now: Millis) -> None:
-    """Forget a disconnected peer. Its leases last for a grace period."""
-    node.membership.disconnect(peer)
-    node.skew.left(peer)
-    node.repair.forget(peer)
-    node.roster.forget(peer)
-    for known in node.jobs.values():
-        known.left(peer)
-        known.settlement.leases.vanished(peer, Millis(now + GRACE_MS))
 
 
 def on_hello(node: NodeState, event: ev.HelloReceived, now: Millis) -> list[Effect]:
@@ -77,8 +66,10 @@ def _greet(node: NodeState, event: ev.HelloReceived, now: Millis) -> list[Effect
         known.settlement.leases.back(event.peer)
     if event.projects:
         node.membership.described[event.peer] = 0
-    effects: list[Effect] = [*node.consent.tell((event.peer,)), *project.tell(node, (event.peer,))]
-    if node.roster.closed:
+    if event.owner_powers:
+        node.membership.empowered[event.peer] = True
+    effects = project.tell_all(node, (event.peer,))
+    if node.roster.closed and project.readers(node, (event.peer,)):
         let_in = node.roster.named.get(event.peer)
         if let_in is not None:  # it shows this acceptance to other members
             effects.append(Send((event.peer,), Deliver(let_in.sealed)))

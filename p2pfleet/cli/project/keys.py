@@ -1,0 +1,360 @@
+"""The commands for a project's keys: ``replace-key``, ``add-recovery`` and ``recover``."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+from msgspec.structs import replace
+
+from p2pfleet import __version__
+from p2pfleet.cli.network.owner import folder_of, owners_folder, signer_of
+from p2pfleet.cli.node.identity_setup import make_identity
+from p2pfleet.cli.node.init import agree_option, finish_setup
+from p2pfleet.cli.node.joining import restart_node
+from p2pfleet.cli.options import common
+from p2pfleet.cli.output import Output, exit_codes
+from p2pfleet.cli.project import describe, hosting
+from p2pfleet.cli.project.links import Link, fetch_project, parse_link
+from p2pfleet.cli.project.texts import recovery_advice
+from p2pfleet.config.network_file import MAX_BOOTSTRAP, NETWORK_FILE, load_network, save_network
+from p2pfleet.config.node_file import NO_PROJECT, NODE_FILE
+from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, usage_error
+from p2pfleet.core.model.ids import peer_text
+from p2pfleet.core.model.network import NetworkFile
+from p2pfleet.core.rules.succession import appointed
+from p2pfleet.core.wire.messages import PROJECT_ADDRESSES_MAX, SEQUENCE_MAX
+from p2pfleet.node import projects
+from p2pfleet.node.data_dir import folder_option, is_on, remembered_network, set_up
+from p2pfleet.node.owner.entry_points import own_addresses
+from p2pfleet.node.owner.recovery_file import (
+    TEXTS,
+    Recovery,
+    check_place,
+    read_recovery,
+    write_recovery,
+)
+from p2pfleet.node.project import PROJECT_FILE, Project, check_owner, put_project, read_project
+
+if TYPE_CHECKING:
+    from p2pfleet.runtime.crypto.signing import Signer
+
+SPREAD_S = 2.0
+"""How long the node keeps its old identity, to tell the members that cannot be dialled."""
+_UNCHANGED = "Nothing was changed."
+
+
+@click.command("add-recovery", epilog=exit_codes(ExitCode.DAMAGED))
+@describe.new_recovery_file
+@describe.key_folder
+@owners_folder
+@common
+@click.pass_obj
+def add_recovery(
+    output: Output, recovery_file: Path | None, key_dir: Path | None, data_dir: Path | None
+) -> None:
+    """Give a project of release 0.3.0 a recovery key, which overrides a stolen key.
+
+    Keep the file away from this machine. A project has one recovery key for good. It protects the
+    members that learn of it before the project's key is stolen.
+    """
+    from p2pfleet.node.owner.key_changes import with_recovery_key
+    from p2pfleet.runtime.crypto.signing import Signer
+
+    folder = folder_of(data_dir)
+    network, known, owner = _owned(folder, key_dir)
+    if known.recovery:
+        raise usage_error(
+            f"{known.description.name!r} has a recovery key, which cannot be replaced: a thief "
+            "could do the same.",
+            "If it is lost, stolen or not yours, start a new project.",
+        )
+    check_place(recovery_file, folder)
+    running, seed = _running(folder), secrets.token_bytes(32)
+    project = with_recovery_key(known, owner, Signer(seed).peer, time.time_ns() // 10**6)
+    texts = {key: getattr(known.description, key) for key in TEXTS}
+    file = write_recovery(Recovery(seed, network, project.changes, texts), recovery_file, folder)
+    put_project(folder, project, signer_of(folder, existing=True).peer)
+    if running:
+        _reload(folder)
+    output.note(recovery_advice(file))
+    output.note("It protects each member from the moment that the member has heard of it.")
+    describe.note_spread(output, folder, project, running)
+    output.result(
+        describe.document(folder, project) | {"recovery_file": str(file)},
+        [f"recovery key  {file} (move it off this machine)"],
+    )
+
+
+@click.command("replace-key", epilog=exit_codes(ExitCode.DAMAGED))
+@click.option(
+    "--abandon-jobs", is_flag=True, help="Go on although jobs of the old key are unfinished."
+)
+@describe.key_folder
+@owners_folder
+@common
+@click.pass_obj
+def replace_key(
+    output: Output, abandon_jobs: bool, key_dir: Path | None, data_dir: Path | None
+) -> None:
+    """Hand the project to a new key. Its link and its members stay.
+
+    The new key takes the old one's place as owner, as publisher and as this node's identity. The
+    old key and its jobs go to a subfolder. A running node restarts. If the key may have been
+    stolen, use 'p2pfleet project recover' instead.
+    """
+    from p2pfleet.adapters.store.sqlite_store import active_own_jobs
+    from p2pfleet.node.owner import key_changes
+    from p2pfleet.node.owner.members import add_members
+
+    folder = folder_of(data_dir)
+    holder = folder_of(key_dir or folder)
+    network, known, old = _owned(folder, key_dir)
+    key_changes.check_replaceable(known)
+    if (jobs := active_own_jobs(holder / "node.sqlite")) and not abandon_jobs:
+        raise usage_error(
+            f"Only the present key can finish its jobs, and {len(jobs)} of them are unfinished: "
+            f"{', '.join(job.hex()[:12] for job in jobs[:5])}.",
+            f"{_UNCHANGED} Wait for them, cancel them, or give --abandon-jobs.",
+        )
+    running, closed = _running(folder), network.parameters.closed
+    members = key_changes.all_members(network, folder) if closed else []
+    with _next_key(output, holder, network, folder) as new:
+        now_ms = time.time_ns() // 10**6
+        project = key_changes.replaced(known, old, new, now_ms)
+        after = key_changes.signed_again(network, project, new, members, now_ms)
+        if closed and running and not known.retired:  # older nodes must know it as a member
+            add_members(folder / NETWORK_FILE, holder, [peer_text(new.peer)])
+        put_project(folder, project, new.peer if holder == folder else None, after)
+    if known.description.sequence == SEQUENCE_MAX:
+        output.note(
+            "The last description was probably a thief's, so its publishers and other nodes' "
+            "addresses were dropped. Check the rest below."
+        )
+    _finish(output, folder, holder, project, running, len(members))
+
+
+@click.command(epilog=exit_codes(ExitCode.UNTRUSTED, ExitCode.DAMAGED))
+@click.argument("link")
+@click.option(
+    "--recovery-file", type=click.Path(path_type=Path, dir_okay=False), metavar="FILE",
+    required=True, help="The project's recovery key.",
+)  # fmt: skip
+@click.option("--name", help="The project's name (default: as in the recovery file).")
+@describe.described(first=False)
+@describe.other_addresses
+@hosting.node_options
+@agree_option
+@owners_folder
+@common
+@click.pass_obj
+def recover(
+    output: Output,
+    /,
+    link: str,
+    recovery_file: Path,
+    host: str | None,
+    added: tuple[str, ...],
+    entries: tuple[str, ...],
+    port: int | None,
+    page_port: int | None,
+    no_upnp: bool,
+    profile: str,
+    agree: bool,
+    data_dir: Path | None,
+    **given: Any,
+) -> None:
+    """Take the project at LINK back with its recovery key, after its key was stolen or lost.
+
+    This works in the owner's data folder and on a new machine. The project gets a new key, which
+    becomes this node's identity and the only publisher. Since a thief may have changed the
+    description, it starts again from the texts in the recovery file.
+    """
+    from p2pfleet.config.editing import set_keys
+    from p2pfleet.node.owner import key_changes
+
+    folder, recovery, place = folder_of(data_dir), read_recovery(recovery_file), parse_link(link)
+    network = recovery.network
+    if not network.id.hex().startswith(place.fingerprint):
+        raise P2pfleetError(
+            f"{recovery_file} is the recovery key of {recovery.texts['name']!r:.90} "
+            f"(#{network.id.hex()[:32]}), and not of the project at that link.",
+            _UNCHANGED,
+            ExitCode.UNTRUSTED,
+        )
+    fields = recovery.texts | describe.given_fields(
+        output, **given | {"page": given["page"] or place.page}
+    )
+    publishers = describe.publishers_after(network, (), added, ()) if added else ()
+    others = describe.addresses_after((), entries, ())
+    if not is_on(folder, network):
+        describe.check_unused(folder)
+    running, fresh = _running(folder), not (folder / NODE_FILE).exists()
+    if fresh or port or page_port or no_upnp:
+        settings = hosting.first_settings(port, page_port, no_upnp, host, fields["page"])
+    else:
+        settings = hosting.new_settings(folder, host, first=True, page=fields["page"])
+    seen = _seen(output, folder, place, recovery)
+
+    if not is_on(folder, network):
+        projects.make_place(folder, network)
+    network, old = load_network(folder / NETWORK_FILE), _key_in(folder)
+    if fresh:
+        set_up(folder, profile, network)
+    set_keys(folder, settings)
+    owned = old is not None and old.peer == network.owner and network.parameters.closed
+    members = key_changes.own_members(network, folder) if owned else []
+    with _next_key(output, folder, network, folder) as new:
+        here = [f"{one}/p2p/" for one in settings.get("announce", ())]
+        here = here or list(own_addresses(folder, network, peer_text(new.peer)))
+        here = [key_changes.with_peer(one, new.peer) for one in here]
+        listed = (*hosting.listed(here, network.parameters.closed), *others)
+        fields |= {
+            "publishers": (new.peer, *publishers),
+            "addresses": listed[:PROJECT_ADDRESSES_MAX],
+        }
+        now_ms = time.time_ns() // 10**6
+        project = key_changes.recovered(recovery, seen, old, new, now_ms, fields)
+        after = key_changes.signed_again(network, project, new, members, now_ms)
+        put_project(folder, project, new.peer, after)
+    # The node also dials the addresses that it no longer lists, to tell whoever is there.
+    earlier = [one for project in seen for one in project.network.bootstrap]
+    earlier = [one for one in earlier if key_changes.with_peer(one, new.peer) not in here]
+    after = load_network(folder / NETWORK_FILE)
+    bootstrap = tuple(dict.fromkeys((*after.bootstrap, *earlier)))[:MAX_BOOTSTRAP]
+    save_network(folder / NETWORK_FILE, replace(after, bootstrap=bootstrap))
+
+    if fresh:
+        finish_setup(output, folder, profile, agree)
+    hosting.note_upnp(output, settings)
+    output.note(
+        f"Members learn of it from each other, and from the page: make sure that {place.page} "
+        "leads to this machine or to a new export. Add your colleagues again with "
+        "'p2pfleet project update --publisher', and take the recovery key off this machine."
+    )
+    _finish(output, folder, folder, project, running, len(members))
+
+
+def _owned(folder: Path, key_dir: Path | None) -> tuple[NetworkFile, Project, Signer]:
+    """Return the folder's network and project, and the owner's key."""
+    network, known = remembered_network(folder), read_project(folder)
+    if network is None or known is None:
+        raise usage_error(f"{folder} has no project.", NO_PROJECT)
+    _settle_identity(folder_of(key_dir or folder))
+    signer = signer_of(key_dir or folder, existing=True)
+    check_owner(network.parameters, known, signer.peer)
+    return network, known, signer
+
+
+def _key_in(folder: Path) -> Signer | None:
+    _settle_identity(folder)
+    with suppress(P2pfleetError):
+        return signer_of(folder, existing=True)
+    return None
+
+
+def _seen(output: Output, folder: Path, place: Link, recovery: Recovery) -> list[Project]:
+    """Return the project as the folder and the page have it. Recovery needs neither."""
+    found, file = list[Project](), folder / PROJECT_FILE
+    try:
+        found += filter(None, [read_project(folder)])
+    except P2pfleetError:
+        file.replace(file.with_suffix(".damaged"))
+    try:
+        found.append(fetch_project(place)[0])
+    except (P2pfleetError, Malformed):
+        output.note(f"{place.page} does not serve the project now; recovery does not need it.")
+    found = [one for one in found if one.parameters == recovery.network.parameters]
+    own = recovery.changes
+    if any(
+        appointed(one.changes) != appointed(own) and one.changes != own[: len(one.changes)]
+        for one in found
+    ):
+        output.note(
+            "Warning: the old key has also signed key changes that leave out this recovery key. "
+            "Members that heard of those first will not follow until they leave and join again."
+        )
+    return found
+
+
+def _running(folder: Path) -> bool:
+    """Whether the folder's node runs. Raises :class:`P2pfleetError` for one of another release."""
+    from p2pfleet.adapters.control.client import RESTART, ControlClient
+
+    client = ControlClient(folder)
+    if (alive := client.alive()) and client.call("status")["version"] != __version__:
+        raise usage_error(f"The node in {folder} runs another release. {_UNCHANGED}", RESTART)
+    return alive
+
+
+def _reload(folder: Path) -> None:
+    from p2pfleet.adapters.control.client import ControlClient
+
+    ControlClient(folder).call("reload_network")
+
+
+def _settle_identity(folder: Path) -> None:
+    """Adopt a key that waits in ``folder``. Raises :class:`P2pfleetError` if its node runs."""
+    from p2pfleet.adapters.store import lock_data_dir
+    from p2pfleet.node.renewal import NEXT_FILE, finish_renewal
+
+    if (folder / NEXT_FILE).exists():
+        with lock_data_dir(folder):
+            finish_renewal(folder)
+
+
+@contextmanager
+def _next_key(output: Output, holder: Path, network: NetworkFile, folder: Path) -> Iterator[Signer]:
+    """Put the next key into ``holder``. It stays only if the project in ``folder`` has got it."""
+    from p2pfleet.node.renewal import NEXT_FILE
+    from p2pfleet.runtime.crypto.signing import Signer
+
+    new = Signer(make_identity(output, holder, network, NEXT_FILE))
+    try:
+        yield new
+    except BaseException:
+        known = read_project(folder)
+        if known is None or known.description.owner != new.peer:
+            (holder / NEXT_FILE).unlink()
+        raise
+
+
+def _finish(
+    output: Output, folder: Path, holder: Path, project: Project, running: bool, members: int
+) -> None:
+    """Spread the change, make the new key the identity in ``holder``, and print the result."""
+    had_key, restarted = (holder / "identity.key").exists(), False
+    if running:
+        _reload(folder)
+    if running and holder == folder:
+        time.sleep(SPREAD_S)
+        restarted = restart_node(output, projects.home_of(folder))
+    else:
+        _settle_identity(holder)
+    if had_key:
+        output.note(
+            f"The old key and its jobs go to a subfolder {holder / 'identity-*'}. To fetch their "
+            "results, give it to 'p2pfleet job results' as --data-dir; then delete it."
+        )
+    if project.parameters.closed:
+        output.note(
+            f"The new key has listed {members} members. Unused invitations no longer work: invite "
+            "whoever is missing again, or run 'p2pfleet network members add'."
+        )
+    if project.verified.parting is None:
+        output.note(
+            "Nodes of release 0.3.0 and older cannot follow this change; they must upgrade."
+        )
+    elif project.parameters.closed and not running:
+        output.note("Members with release 0.3.0 or older must upgrade to reach the new key.")
+    describe.note_spread(output, folder, project, running)
+    go_on = f"p2pfleet {'status' if running else 'run'}{folder_option(folder)}"
+    output.result(
+        describe.document(folder, project) | {"restarted": restarted, "next": go_on},
+        [*describe.lines(project), f"{'Next':<14}{go_on}"],
+    )
