@@ -350,7 +350,9 @@ def _finish(
         output.note(
             "Nodes of release 0.3.0 and older cannot follow this change; they must upgrade."
         )
-    elif project.parameters.closed and not running:
+    elif project.parameters.closed and not (
+        running and project.changes[-1].change.kind == "replace"
+    ):
         output.note("Members with release 0.3.0 or older must upgrade to reach the new key.")
     describe.note_spread(output, folder, project, running)
     go_on = f"p2pfleet {'status' if running else 'run'}{folder_option(folder)}"

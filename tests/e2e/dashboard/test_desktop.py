@@ -61,7 +61,7 @@ def desk(tmp_path_factory):
     key = folder_key(home)
     lab = NetworkParameters("lab", owner=key.peer, puzzle_bits=0, votes_a_subnet=0, closed=True)
     join_network(home, NetworkFile(lab, swarm_key=secrets.token_bytes(32)))
-    about = {"purpose": PURPOSE, "contact": "birds@example.org", "page": "https://birds.test"}
+    about = {"purpose": PURPOSE, "contact": "birds@example.org", "page": "http://127.0.0.1:9"}
     sign_project(home, lab, key, 1, name=TITLE, **about)
     (home / "node.toml").write_text(DESKTOP)
     (home / "sensors.jsonl").write_text(json.dumps(SENSORS) + "\n")
