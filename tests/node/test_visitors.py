@@ -12,7 +12,7 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.model.lies import Lies
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.core.model.puzzle import fits
-from p2pfleet.core.state.node.blocks import ENTRIES_MAX
+from p2pfleet.core.state.node.blocks import ENTRIES_MAX, VisitorBlocks
 from p2pfleet.core.wire.messages import Visitor
 from p2pfleet.node.tabs import visitors
 from p2pfleet.node.tabs.block_file import BlockFile
@@ -20,6 +20,7 @@ from p2pfleet.ports.tabs import TabRefused
 from p2pfleet.runtime.crypto.signing import open_sealed
 from p2pfleet.runtime.crypto.visitor_keys import VisitorKey
 from tests.adapters.browser.scripted_tab import solve
+from tests.adapters.sandbox.guarded import until
 
 
 class FakeTab(SimpleNamespace):
@@ -147,3 +148,25 @@ def test_lies_and_the_secret_are_kept_and_a_damaged_file_is_replaced(tmp_path, c
         assert "blocks.json cannot be read" in caplog.text
 
     trio.run(main)
+
+
+def test_a_restarted_gateway_tells_the_core_what_it_knew(tmp_path):
+    async def life(lie):
+        gateway, blocks = Gateway(0), VisitorBlocks()
+
+        async def submit(event):
+            blocks.restore(event.secret, event.lies, 2**52)
+
+        gateway.submit, gateway.node.blocks = submit, blocks
+        gateway.node.consent = SimpleNamespace(description=None)
+        gateway.visitors._config.data_dir = tmp_path
+        async with trio.open_nursery() as nursery:
+            await nursery.start(gateway.visitors.run)
+            await until(gateway.visitors.view)
+            if lie:
+                blocks.note_lie(bytes(32), bytes(32), "11.0.0.0/24", 2**51)
+            nursery.cancel_scope.cancel()
+        return blocks.secret, blocks.lies
+
+    first = trio.run(life, True)
+    assert (trio.run(life, False), len(first[1])) == (first, 1)

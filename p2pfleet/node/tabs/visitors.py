@@ -99,7 +99,7 @@ class Visitors:
             log.warning("visitors cannot compute: %s", error)
         finally:
             self._serving = False
-            with trio.move_on_after(SAVE_S, shield=True):
+            with trio.CancelScope(shield=True):
                 await self._save(blocks)
 
     async def _save(self, file: BlockFile) -> None:

@@ -193,24 +193,24 @@ class HandOut:
         block, tried = self._block(peer), {} if worker is None else worker.tried
         if self._now < self._visitors.waiting.get(block, 0):
             return None
-        found, needless, only_block = None, [], True
+        found, needless, skipped, barred = None, [], [], False
         for number, checked in wanted.items():
-            if not (checked or self._needs_replica(number)):
+            if checked and number in tried:
+                skipped.append(number)
+            elif checked and self._is_for_others(block, number):
+                barred = True
+            elif not self._needs_replica(number):
                 needless.append(number)
-                continue
-            wanted[number] = True
-            if self._is_for_others(block, number):
-                continue
-            if checked and number not in tried and not self._needs_replica(number):
-                needless.append(number)
-            elif self._is_eligible(peer, number):
-                found = number
-                break
             else:
-                only_block = False
+                wanted[number] = True
+                if self._may_take(peer, number):
+                    found = number
+                    break
+                skipped.append(number)
         for number in needless:
             del wanted[number]
-        if found is None and only_block:  # a long search is not repeated for each of its tabs
+        if found is None and barred and all(self._is_for_others(block, n) for n in skipped):
+            # A long search is not repeated for each tab of the block.
             self._visitors.waiting[block] = Millis(self._now + len(wanted) // 2)
         return found
 

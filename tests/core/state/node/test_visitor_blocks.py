@@ -116,6 +116,35 @@ def test_a_block_waits_for_a_working_volunteer_and_briefly_for_an_idle_one():
     assert max(Counter(unit for _, unit in handed(bench) if unit < 20).values()) == 2
 
 
+def test_a_peer_that_only_claims_does_not_hold_up_a_block_for_ever():
+    bench = gateway(HOME, HOME)
+    job = opened(bench, units=1_000)
+    settlement, others = bench.settlement(), other_voters.OtherVoters()
+    for at in range(0, settlement.leases.hold_ms + 20_000, 10_000):
+        bench.hear(Poll(job)[peer(f"hoarder {at}")].says(ms.Claim((999 - at // 10_000,))))
+        others.look(settlement, lambda one: one not in TAB, bench.now)
+        assert others.may_vote(settlement, 0, (), bench.now) == (at < settlement.leases.hold_ms)
+        bench.wait(10_000)
+
+
+def test_a_block_that_voted_before_a_restart_gets_no_second_vote():
+    before = gateway(HOME)
+    job = opened(before, units=1)
+    answer(before, job, TAB[0], 0)
+    before.wait(30_000)
+    stored = tuple(unseal(one.statement) for one in only(ef.SaveVisitor, before.effects))
+    sealed = before.node.jobs[job].sealed
+    frames = [ev.FrameRestored(unseal(one.frame)) for one in only(ef.SaveFrame, before.effects)]
+    restored = ev.JobRestored(sealed, False, "active", None, (), (), visitors=stored)
+    bench = Bench(ALICE, slots=0, restore=[restored, *frames])
+    bench.tell(ev.BlocksRestored(bytes(32)))
+    meet(bench, PAULA)
+    arrive(bench, TAB[1], HOME)
+    arrive(bench, TAB[2], AWAY)
+    opened(bench, units=1)
+    assert holders(bench) == [2]
+
+
 def test_blocks_take_turns_when_units_are_scarce():
     bench = gateway(*[HOME] * 9, AWAY, THIRD)
     opened(bench, units=3, quorum=1)
@@ -171,6 +200,19 @@ def test_after_a_lapse_a_new_key_gets_a_claim_only_with_its_answer():
     assert len(handed(bench)) > 2
 
 
+def test_a_tab_that_has_answered_is_on_probation_after_it_reloads():
+    bench = gateway(HOME)
+    job = opened(bench, units=50)
+    answer(bench, job, *handed(bench)[0])
+    close(bench, job, TAB[0])
+    bench.wait(2_000)
+    bench.effects.clear()
+    arrive(bench, TAB[0], HOME)
+    bench.wait(2_000)
+    assert holders(bench) == [0]
+    assert not any(isinstance(one, ms.Claim) for one in entries(bench.effects))
+
+
 def test_after_a_lie_the_blocks_new_keys_wait_and_its_working_tabs_go_on():
     bench = gateway(HOME, HOME)
     job = opened(bench, units=100)
@@ -213,6 +255,12 @@ def test_blocks_that_have_lied_count_as_one_for_a_day(age_ms, together):
     bench = gateway(HOME, AWAY, THIRD, "14.0.0.1", lies=lies)
     opened(bench, units=1)
     assert holders(bench) == ([0, 1] if together else [0, 2])
+
+
+def test_blocks_that_have_lied_count_apart_if_they_are_most():
+    bench = gateway(HOME, AWAY, THIRD, lies=(lie(HOME, age_ms=60_000), lie(AWAY, age_ms=60_000)))
+    opened(bench, units=1)
+    assert holders(bench) == [0, 1]
 
 
 def test_lies_during_one_wait_count_once_and_a_day_ends_them():
