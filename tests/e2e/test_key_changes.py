@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -173,3 +174,27 @@ def test_a_closed_project_keeps_its_members_through_a_replacement(lab: Lab) -> N
     (archive,) = owner.data_dir.glob("identity-*")
     assert not load_config(None, data_dir=archive).mdns
     local.document("job", "results", done, "--output", lab.folder / "out", "--data-dir", archive)
+
+
+@pytest.mark.long
+def test_recovery_on_a_running_node_drops_whom_the_thief_invited(lab: Lab) -> None:
+    owner, thief = lab.start("--closed"), lab.prepare("thief")
+    for name in ("identity.key", "network.toml"):
+        shutil.copy(owner.data_dir / name, thief)
+    addresses = status(owner)["project"]["addresses"]
+    command("network", "add-bootstrap", thief / "network.toml", *addresses)
+    forged = command("network", "invite", "--data-dir", thief)["invitation"]
+    member, accomplice = lab.join("member", lab.invite(owner)), lab.join("accomplice", forged)
+    wait_until("all have met", lambda: status(member)["peers"] == 2)
+
+    where = ("--recovery-file", lab.recovery, "--data-dir", owner.data_dir)
+    key = command("project", "recover", lab.link, *where)["owner"]
+    follow(key, owner, member)
+    lab.computed(owner, member)
+
+    def known(node: NodeProcess) -> set[str]:
+        return {one["peer"] for one in node.client.call("members") if one["admitted"]}
+
+    wait_until("the new list", lambda: known(member) == known(owner))
+    assert known(owner) == {key, status(member)["peer"]}
+    assert status(accomplice)["executed"] == 0

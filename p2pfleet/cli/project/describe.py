@@ -92,8 +92,8 @@ def described(first: bool) -> Callable[[Any], Any]:
         ),
         click.option(
             "--page", metavar="URL",
-            help="The page's public address, behind a proxy or on another web host (default: this "
-            f"machine, port {DEFAULT_PAGE_PORT}).",
+            help="The page's public address, behind a proxy or on another web host (default: as "
+            f"before; for a new project this machine, port {DEFAULT_PAGE_PORT}).",
         ),
         click.option(
             "--download-mb", type=_MEBIBYTES, default=DOWNLOAD_MB if first else None,

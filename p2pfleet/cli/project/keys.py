@@ -173,7 +173,7 @@ def recover(
 
     This works in the owner's data folder and on a new machine. The project gets a new key, which
     becomes this node's identity and the only publisher. Since a thief may have changed the
-    description, it starts again from the texts in the recovery file.
+    description, it starts again from the texts in the recovery file, and from the page of LINK.
     """
     from p2pfleet.config.editing import set_keys
     from p2pfleet.node.owner import key_changes

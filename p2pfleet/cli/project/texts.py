@@ -83,8 +83,8 @@ def recovery_advice(file: Path) -> str:
     """Tell the owner what to do with the recovery key in ``file``."""
     return (
         f"Move the recovery key {file} to a USB stick or a password manager, and keep no copy on "
-        "this machine or in its backups. There it protects nothing: whoever steals it with the "
-        "project's key owns the project for good. It cannot be made again."
+        "this machine or in its backups. Such a copy protects nothing: whoever steals it with "
+        "the project's key owns the project for good. It cannot be made again."
     )
 
 
