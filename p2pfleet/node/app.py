@@ -48,6 +48,7 @@ from p2pfleet.node.ban_service import BanService
 from p2pfleet.node.disk_use import watch_records
 from p2pfleet.node.job_cleanup import FinishedJobs
 from p2pfleet.node.job_service import JobService
+from p2pfleet.node.key_watch import watch_keys
 from p2pfleet.node.machine import Machine, ProjectNode, open_machine
 from p2pfleet.node.notices import Notices
 from p2pfleet.node.own_machines import OwnMachines, Reporter
@@ -65,6 +66,7 @@ from p2pfleet.runtime.crypto.jobs_records import JobsRecords
 from p2pfleet.runtime.crypto.membership import ADMISSION_FILE, check_signatures, read_admission
 from p2pfleet.runtime.crypto.roster_gate import RosterGate, shown_by
 from p2pfleet.runtime.crypto.signing import Signer, stored_manifest
+from p2pfleet.runtime.crypto.succession import opened_changes
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.executor import Executor, checked_table
@@ -341,6 +343,7 @@ async def _running(
             total_memory_mb=config.units_memory_mb,
             accepts=accepts,
             trusted_accepts=machine.trusted_report.accepts(config.contrib_ops),
+            changes=opened_changes(config.network),
         )
 
         async def run_one(
@@ -456,6 +459,7 @@ async def _running(
             await bans.load()
             await _restore(driver, store, packs, clock, network.told, config, keeper)
             nursery.start_soon(keeper.run)
+            nursery.start_soon(watch_keys, config.data_dir, keeper, driver, machine.traffic)
             nursery.start_soon(notices.run)
             if config.visitors:
                 await nursery.start(visitors.run)

@@ -6,6 +6,7 @@ import click
 
 from p2pfleet.cli.project.bans import ban, bans, unban, volunteers
 from p2pfleet.cli.project.describe import new, show, update
+from p2pfleet.cli.project.keys import add_recovery, recover, replace_key
 from p2pfleet.cli.project.page import export, serve
 from p2pfleet.cli.project.several import list_projects, share
 
@@ -26,3 +27,6 @@ project.add_command(volunteers)
 project.add_command(ban)
 project.add_command(unban)
 project.add_command(bans)
+project.add_command(replace_key)
+project.add_command(add_recovery)
+project.add_command(recover)

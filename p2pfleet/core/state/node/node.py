@@ -234,8 +234,7 @@ class Node(NodeState):
             if here:
                 self.cursor += 1
                 picked = (here[self.cursor % len(here)],)
-                effects.extend(self.consent.tell(picked))  # the first one may have been lost
-                effects.extend(project.tell(self, picked))
+                effects.extend(project.tell_all(self, picked))  # the first may have been lost
                 if self.roster.closed:
                     effects.append(Send(picked, self.roster.summary()))
                 effects.append(Send(picked, self.repair.known_jobs(self.book)))
