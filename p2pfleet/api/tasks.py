@@ -27,6 +27,7 @@ from p2pfleet.api.job import Progress, TrioJob, UnitResult
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.results.error_bound import ErrorBound, JobPart, error_bound_of
 from p2pfleet.jobs.results.failures import failure_text
+from p2pfleet.jobs.results.row_text import ROW, RowCount, counted
 from p2pfleet.jobs.results.single_file import task_of
 from p2pfleet.jobs.results.token_rate import TokenRate
 from p2pfleet.jobs.tasks.chunking import DOCUMENT, END, START
@@ -83,12 +84,16 @@ class TaskSource:
 
 
 class Status:
-    """One line of progress on standard error. ``None`` shows it in terminals and notebooks."""
+    """One line of progress on standard error. ``None`` shows it in terminals and notebooks.
+
+    Attributes:
+        noun: What the line calls a row.
+    """
 
     def __init__(self, shown: bool | None) -> None:
         if shown is None:
             shown = "ipykernel" in sys.modules or bool(sys.stderr and sys.stderr.isatty())
-        self.shown = shown
+        self.shown, self.noun = shown, ROW
         self._width = 0
         self._next = 0.0
 
@@ -105,10 +110,10 @@ class Status:
             _write("\r" + " " * self._width + "\r")
             self._width = 0
 
-    def note(self, text: str) -> None:
-        """Log ``text``, and print it on a line of its own if progress is shown."""
+    def note(self, text: str, *, plain: bool = True) -> None:
+        """Log ``text``. If progress is shown, print a ``plain`` text on a line of its own."""
         log.info("%s", text)
-        if self.shown:
+        if self.shown and plain:
             self.clear()
             _write(f"note: {text}\n")
 
@@ -269,11 +274,16 @@ class TaskRows:
 
 
 async def _show_progress(job: TrioJob, status: Status, counts_tokens: bool) -> None:
-    tokens = TokenRate(job._link.call, job.id)
+    tokens, rows = TokenRate(job._link.call, job.id), RowCount(status.noun)
     while True:
         with suppress(P2pfleetError):  # whoever waits for the results reports it
-            progress = await job.progress()
+            view = await job._link.call("job", job=job.id)
+            progress = Progress.of(view)
+            count = str(progress)
+            if rows.update(view):
+                checks = ", checking the results" * (rows.done == rows.total and not progress.over)
+                count = f"{rows}, {counted(progress.volunteers, 'volunteer')}{checks}"
             rate = await tokens.text() if counts_tokens else ""
-            line = f"{progress}{rate and ', '}{rate}{progress.reason and ': '}{progress.reason}"
+            line = f"{count}{rate and ', '}{rate}{progress.reason and ': '}{progress.reason}"
             status.update(line, now=True)
         await trio.sleep(STATUS_EVERY_S)

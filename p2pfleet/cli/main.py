@@ -75,7 +75,7 @@ _COMMANDS = {
     "unit": ("jobs.unit:unit", "Debug single work units of a job."),
     "verify": (
         "jobs.verify:verify",
-        "Check every certificate and every output in RESULTS, offline.",
+        "Check RESULTS against the evidence that their publisher signed, offline.",
     ),
     "peers": ("node.control:peers", "List connected or banned peers."),
     "reputation": (

@@ -10,6 +10,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
 from p2pfleet.cli.output import Output, duration
+from p2pfleet.jobs.results.row_text import ROW, RowCount, counted
 from p2pfleet.jobs.results.throughput import Throughput
 from p2pfleet.jobs.submit.no_volunteer_timeout import done_units, is_over
 
@@ -22,11 +23,15 @@ LINE_EVERY_S = 5.0
 class JobProgress:
     """Shows one job on standard error; silent when nothing changes.
 
+    It counts the rows of a job that has rows, and calls each a ``noun``. Otherwise, or if ``noun``
+    is ``None``, it counts units.
+
     Attributes:
         rate: A rate to show, such as tokens a second.
     """
 
-    def __init__(self, output: Output) -> None:
+    def __init__(self, output: Output, noun: str | None = ROW) -> None:
+        self._rows = None if noun is None else RowCount(noun)
         self.rate = ""
         self._output = output
         self._pace = Throughput()
@@ -41,7 +46,7 @@ class JobProgress:
             from rich.table import Column
 
             self._bar = Progress(
-                TextColumn("{task.completed:.0f}/{task.total:.0f} units"),
+                TextColumn("{task.fields[count]}"),
                 BarColumn(20),
                 TextColumn("{task.description}", markup=False, table_column=Column()),
                 console=Console(stderr=True),
@@ -61,36 +66,72 @@ class JobProgress:
 
     def update(self, job: Mapping[str, Any]) -> None:
         """Show the state in the job dictionary ``job``."""
-        now = time.monotonic()
-        units, final = int(job["units"]), done_units(job)
-        done = min(units, final + int(job["certified"]))  # results are settled in a few large lots
+        now, units = time.monotonic(), int(job["units"])
+        if self._rows is not None and self._rows.update(job):
+            if is_over(job):  # the summary follows, with the same count
+                if self.rate:
+                    self._output.note(f"speed: {self.rate}")
+                return
+            done, total = self._rows.done, self._rows.total
+            count, text, last = str(self._rows), self._row_facts(job, done, total, now), False
+            line = f"{count}, {text}"
+        else:
+            # Results are settled in a few large lots.
+            done, total = min(units, done_units(job) + int(job["certified"])), units
+            count, text = f"{done}/{units} units", self._unit_facts(job, done, now)
+            line = f"{int(job['settled'])} of {units} units done, {text}"
+            text, last = f"{int(job['settled'])} done, {text}", done_units(job) == units
+        if self._bar is not None:
+            if not self._bar.task_ids:
+                self._bar.add_task("", total=total, count=count)
+            task = self._bar.task_ids[0]
+            self._bar.update(task, completed=done, total=total, count=count, description=text)
+        elif line != self._line and (now >= self._line_at or last):
+            self._output.note(line)
+            self._line = line
+            self._line_at = now + LINE_EVERY_S
+
+    def _row_facts(self, job: Mapping[str, Any], done: int, total: int, now: float) -> str:
+        # The time before the first result goes into loading the model, so it is left out.
+        left = self._pace.update(done, total, now) if done else None
+        volunteers = int(job["volunteers"])
+        present = counted(volunteers, "volunteer") if volunteers else "waiting for volunteers"
+        return _joined(
+            job,
+            _blocked(job) or present,
+            self.rate,
+            "some have failed" if job["failed"] else "",
+            f"about {duration(max(1, left))} left" if left is not None and done < total else "",
+            "checking the results" if done == total else "",
+        )
+
+    def _unit_facts(self, job: Mapping[str, Any], done: int, now: float) -> str:
+        units, blocked = int(job["units"]), _blocked(job)
         left = self._pace.update(done, units, now)
-        waiting = job.get("waiting")
-        # Volunteers that are about to join are not worth a mention.
-        blocked = waiting["summary"] if waiting and waiting["able"] < waiting["needed"] else ""
-        reason = job.get("reason", "") if not is_over(job) else ""
-        if waiting and reason == waiting["summary"]:
-            reason = ""
         audits = ", plus checks" if job["certified"] else ""
-        facts = [
+        return _joined(
+            job,
             f"{int(job['certified'])} awaiting checks" if job["certified"] else "",
             f"{int(job['contested'])} disputed" if job["contested"] else "",
             f"{int(job['failed'])} failed" if job["failed"] else "",
             f"{int(job['running'])} executions running" if job["running"] or not blocked else "",
-            f"waiting ({blocked})" if blocked else f"{int(job['volunteers'])} volunteers",
+            blocked or f"{int(job['volunteers'])} volunteers",
             self.rate,
             f"about {duration(left)} left{audits}" if left is not None and done < units else "",
             "checking" if done == units and job.get("auditing") else "",
-        ]
-        text = ", ".join(fact for fact in facts if fact) + (reason and f": {reason}")
-        if self._bar is not None:
-            if not self._bar.task_ids:
-                self._bar.add_task("", total=units)
-            text = f"{int(job['settled'])} done, {text}"
-            self._bar.update(self._bar.task_ids[0], completed=done, description=text)
-            return
-        line = f"{int(job['settled'])} of {units} units done, {text}"
-        if line != self._line and (now >= self._line_at or final == units):
-            self._output.note(line)
-            self._line = line
-            self._line_at = now + LINE_EVERY_S
+        )
+
+
+def _blocked(job: Mapping[str, Any]) -> str:
+    """Say why too few volunteers can take the job. Those that are about to join do not count."""
+    waiting = job.get("waiting")
+    blocked = waiting and waiting["able"] < waiting["needed"]
+    return f"waiting ({job['waiting']['summary']})" if blocked else ""
+
+
+def _joined(job: Mapping[str, Any], *facts: str) -> str:
+    """Join the facts that are not empty, and add why the job is stalled."""
+    reason = "" if is_over(job) else job.get("reason", "")
+    if reason == (job.get("waiting") or {}).get("summary"):
+        reason = ""
+    return ", ".join(filter(None, facts)) + (reason and f": {reason}")

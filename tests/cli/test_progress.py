@@ -86,6 +86,25 @@ def test_the_time_left_follows_certified_results_through_a_long_lot(monkeypatch,
     assert last.endswith("checking")
 
 
+def test_rows_are_counted_as_they_arrive_and_never_fall(monkeypatch, capsys):
+    counts = [(0, 0), (200, 0), (400, 0), (350, 0), (2_000, 600), (2_000, 2_000)]
+    states = [{"rows": {"total": 2_000, "computed": n, "settled": final}} for n, final in counts]
+    states[-1]["state"] = "completed"
+    lines = lines_of(monkeypatch, capsys, *states)
+    assert [line.split()[0] for line in lines] == ["0", "200", "400", "400", "2,000"]
+    assert lines[2] == "400 of 2,000 rows computed, 3 volunteers, about 1 min 20 s left"
+    assert lines[-1].endswith("checking the results")
+
+
+def test_a_terminal_shows_one_count_of_pictures():
+    rows = "rows=dict(total=90, computed=2 * settled, settled=0)"
+    source = SHOW.replace("certified=1", rows).replace("debug=False)", "debug=False), 'picture'")
+    code, seen = on_a_terminal(source)
+    assert code == 0, seen
+    assert re.search(r"72 of 90 pictures computed \S+ +3 volunteers", seen)
+    assert "unit" not in seen
+
+
 def test_the_reason_is_shown_while_the_job_waits(monkeypatch, capsys):
     (line,) = lines_of(monkeypatch, capsys, {"reason": "nobody delivers 3 units"})
     assert line.endswith(": nobody delivers 3 units")

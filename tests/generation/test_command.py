@@ -9,7 +9,9 @@ from pathlib import Path
 import pytest
 
 from p2pfleet import Client, JobWarning
+from tests.cli.test_hints import printed
 from tests.e2e.jobs.test_job_scripts import script
+from tests.e2e.jobs.test_tasks import JARGON
 from tests.e2e.local import p2pfleet, running_testnet
 from tests.generation.tiny_model import TEMPLATE, chat, expected, tokenizer, write_model
 
@@ -69,7 +71,10 @@ def test_a_retry_completes_the_answers_of_a_table(net, model):
     network = ("--network", net.network)
     first = p2pfleet("generate", "tiny", "in.csv", "--max-tokens", "8", "--budget", "2", *network)
     assert None in [row["answer"] for row in lines("in-answers.jsonl")], first.stderr
-    succeed("job", "retry", first.stdout.split()[0], "--output", "all.jsonl", *network)
+    succeed(
+        "job", "retry", printed(first.stderr, "job retry")[2], "--output", "all.jsonl", *network
+    )
+    succeed("verify", "all.jsonl")
     assert [(row["prompt"], row["answer"]) for row in lines("all.jsonl")] == [
         (text, tokenizer().decode(expected(model, text, 8))) for text in PROMPTS
     ]
@@ -80,6 +85,8 @@ def test_local_shows_tokens_a_second():
     options = ("--max-tokens", "4", "--n", "2", "--stop", "one", "--stop", "two", "--local")
     done = succeed("generate", "tiny", "in.txt", *options)
     assert "tokens/s" in done.stderr
+    assert "2 of 2 rows done" in done.stderr, "one prompt, with a row for each answer"
+    assert not JARGON.search(done.stdout + done.stderr)
     assert [row["completion_tokens"] for row in lines("in-answers.jsonl")] == [4, 4]
 
 
@@ -93,12 +100,15 @@ def test_the_example_outvotes_its_liar(model, tmp_path):
     ]
 
 
-def test_the_client_answers_in_order_and_samples_by_seed(net, model):
+def test_the_client_answers_in_order_and_samples_by_seed(net, model, capsys):
     ends = (expected(model, PROMPTS[0], 3)[-1],)
     write_model(model, ends=ends)
     with Client(net.network) as client:
         with pytest.warns(JobWarning, match="1 of 4 rows"):
             *answers, empty = client.generate(model, [*PROMPTS, ""], max_tokens=8, progress=True)
+        told = capsys.readouterr().err
+        assert " of 3 prompts computed" in told
+        assert not JARGON.search(told)
         sampled = [
             client.generate(model, ["a", "a"], max_tokens=8, temperature=2, top_p=0.95, seed=seed)
             for seed in (1, 1, 2)

@@ -88,6 +88,11 @@ def digest_file(
     return FileDigests(whole, digests, bytes(tags), failed, tuple(cells.names))
 
 
+def empty_tag(columns: int) -> bytes:
+    """Return the tag of a row whose ``columns`` result cells are all empty."""
+    return hashlib.sha256(_LENGTH.pack(0) * columns).digest()[:TAG_BYTES]
+
+
 def _encoder(kind: str, delimiter: str) -> Callable[[Any], bytes]:
     """Return the function that encodes the cells of a column."""
     encode: Callable[[Any], bytes]

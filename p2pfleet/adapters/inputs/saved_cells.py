@@ -91,14 +91,14 @@ class SavedCells:
 
         def matches(delimiter: str) -> int:
             with self._text() as text:
-                first = next(filter(None, csv.reader(text, delimiter=delimiter)), [])
+                first = next(filter(_not_blank, csv.reader(text, delimiter=delimiter)), [])
             return sum(name in self._wanted for name in header(first))
 
         self.delimiter = max(_DELIMITERS, key=matches)
         with self._text() as text:
             reader = csv.reader(text, delimiter=self.delimiter, strict=True)
             try:
-                rows = filter(None, reader)
+                rows = filter(_not_blank, reader)
                 names = header(next(rows, []))
                 self._found(names)
                 places = [names.index(one) if one in names else len(names) for one in self._wanted]
@@ -186,6 +186,10 @@ class _Object(dict[str, Any]):
 def has_repeated_keys(value: Mapping[str, Any]) -> bool:
     """Return whether an object in a JSONL cell had a key twice."""
     return isinstance(value, _Object) and bool(value.repeated)
+
+
+def _not_blank(cells: list[str]) -> bool:
+    return len(cells) > 1 or bool("".join(cells).strip(" "))
 
 
 def _rows_at_once(row_bytes: int) -> int:

@@ -15,7 +15,15 @@ from p2pfleet.cli.jobs.destination import FORMAT_NAMES, checked_destination
 from p2pfleet.cli.jobs.remove import remove
 from p2pfleet.cli.jobs.report import report
 from p2pfleet.cli.jobs.retry import retry
-from p2pfleet.cli.jobs.saving import Saved, file_fields, save_results, saved_lines, tell_missing
+from p2pfleet.cli.jobs.row_summary import counts_rows, row_summary
+from p2pfleet.cli.jobs.saving import (
+    Saved,
+    file_fields,
+    joint_basis_lines,
+    missing_lines,
+    save_results,
+    saved_lines,
+)
 from p2pfleet.cli.jobs.session import is_embedded, with_job_node
 from p2pfleet.cli.jobs.summary_text import account_lines
 from p2pfleet.cli.jobs.waiting import basis_lines, outcome, succeeded, wait_for_job
@@ -151,7 +159,7 @@ def watch(output: Output, place: DataDir, job_id: str, wait_for_peers: bool) -> 
         return await wait_for_job(link, found["id"], output, timeout_s, kept)
 
     found = with_job_node(output, place, body, kept)
-    output.result(found, outcome(found))
+    output.result(found, row_summary(found) if counts_rows(found) else outcome(found))
     return ExitCode.OK if succeeded(found) else ExitCode.FAILED
 
 
@@ -193,15 +201,21 @@ def results(
 
     advice = "The data folder keeps what was collected. Run the command again for the rest."
     saved = with_job_node(output, place, body, advice)
-    tell_missing(output, saved)
     # The last retry covers every unit that still had no result.
     last = saved.retries[-1] if saved.retries else saved.job
     complete = succeeded(last) and is_over(last)
     if not is_over(last):
-        output.note("The job is still active: ask again later for the remaining units.")
-    lines = outcome(saved.job)
-    for again in saved.retries:
-        lines += [f"retried as {again['id'][:12]}: {outcome(again)[0]}", *basis_lines(again)]
+        output.note("The job is still active: ask again later for the remaining results.")
+    by_row = counts_rows(saved.job, saved)
+    for line in missing_lines(saved) if output.as_json or not by_row else ():
+        output.note(line)
+    if by_row:
+        lines = row_summary(saved.job, saved)
+    else:
+        lines = outcome(saved.job)
+        for again in saved.retries:
+            lines += [f"retried as {again['id'][:12]}: {outcome(again)[0]}", *basis_lines(again)]
+        lines += joint_basis_lines(saved)
     document = {
         "output": str(saved.path), "complete": complete, "job": saved.job,
         "retries": saved.retries, **file_fields(saved),
@@ -242,7 +256,7 @@ def cancel(output: Output, place: DataDir, job_id: str) -> None:
         return dict(await link.call("job", job=before["id"]))
 
     found = with_job_node(output, place, body)
-    output.result(found, outcome(found))
+    output.result(found, row_summary(found) if counts_rows(found) else outcome(found))
 
 
 job.add_command(remove)

@@ -25,6 +25,7 @@ from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.config.toml_file import write_file
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import sha256
+from p2pfleet.jobs.results.row_text import counted
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.jobs.submit.request import VOLUNTEER_MEMORY_MB, SubmitRequest
 from p2pfleet.node.data_dir import DataDir, make_folder
@@ -44,7 +45,7 @@ CONFIDENCE_VOLUNTEERS = 6
 """With ``--confidence``, unknown volunteers need several votes for each unit."""
 DISK_MB = 2**20
 """No quota in effect: the nodes hold one job, and notice a full disk themselves."""
-_NOT_THE_JOB = ("to", "anew", "yes", "wait", "wait_for_peers")
+_NOT_THE_JOB = ("to", "anew", "yes", "verbose", "wait", "wait_for_peers")
 
 
 def network_size(request: SubmitRequest, cores: int, memory_mb: int) -> tuple[int, int]:
@@ -197,8 +198,9 @@ def rescue_results(
 
     with suppress(P2pfleetError):  # the error that brought us here is the one to report
         for saved in with_job_node(output, run.place, body):
-            output.note(
-                f"saved the {saved.job['settled']} of {saved.job['units']} units that were done"
-            )
+            done, total, noun = saved.job["settled"], saved.job["units"], "unit"
+            if submission.noun and (rows := saved.job.get("rows")):
+                done, total, noun = rows["settled"], rows["total"], submission.noun
+            output.note(f"saved the {done:,} of {counted(total, noun)} that were done")
             for line in saved_lines(saved, None):
                 output.note(line)

@@ -12,19 +12,22 @@ from p2pfleet.cli.hints import command
 from p2pfleet.cli.jobs.custody import CUSTODY_TIMEOUT_S, CustodyWait
 from p2pfleet.cli.jobs.destination import Destination
 from p2pfleet.cli.jobs.interrupt_prompt import InterruptPrompt
+from p2pfleet.cli.jobs.row_summary import counts_rows, row_summary
 from p2pfleet.cli.jobs.saving import (
     Saved,
     file_fields,
+    joint_basis_lines,
+    missing_lines,
     results_command,
     save_results,
     saved_lines,
-    tell_missing,
 )
 from p2pfleet.cli.jobs.session import Stopped, with_embedded_node, with_running_node
 from p2pfleet.cli.jobs.waiting import outcome, poll, succeeded, wait_for_job
 from p2pfleet.cli.output import CommandFailed, Output
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.results.folder import check_results_folder
+from p2pfleet.jobs.results.row_text import ROW, counted, is_plain
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.own_publishers import remember_publisher
@@ -46,6 +49,8 @@ class Submission:
         unfinished: The results folders whose writing has begun, but not ended.
         saved: The results, once they are written.
         counts_tokens: The job generates text, so progress shows tokens a second.
+        noun: What progress and summary call a row, if the job has rows; ``None`` counts units.
+        plain: Print no technical notes, and the job's id only if the command detaches.
     """
 
     job: str = ""
@@ -58,16 +63,20 @@ class Submission:
     output: Path | None = None
     saved: Saved | None = None
     counts_tokens: bool = False
+    noun: str | None = ROW
+    plain: bool = False
     unfinished: set[Path] = field(default_factory=set)
 
     def published(self, output: Output, answer: dict[str, Any]) -> None:
         """Record the node's reply, and print the job's id and the findings of the checks."""
         self.job, self.terms = answer["job"], answer.get("terms", {})
         self.resumed = answer.get("resumed", False)
-        output.early(self.job)
+        if self.detached or not self.plain:
+            output.early(self.job)
         if self.resumed:
             output.note("resuming the identical job that was started earlier (--anew: a new one)")
-        self.tell(output, answer.get("warnings", []), answer.get("notes", []))
+        notes = (note for note in answer.get("notes", []) if not self.plain or is_plain(note))
+        self.tell(output, answer.get("warnings", []), notes)
 
     def tell(self, output: Output, warnings: Iterable[str], notes: Iterable[str]) -> None:
         """Print findings, and keep the warnings for the JSON document."""
@@ -153,6 +162,7 @@ def publish(
             timeout_s,
             kept(),
             counts_tokens=submission.counts_tokens,
+            noun=submission.noun,
         )
         if submission.local:  # there is nobody to detach to
             found = await until_over()
@@ -225,19 +235,25 @@ def finish(output: Output, found: dict[str, Any], submission: Submission, place:
         "resumed": submission.resumed,
         **file_fields(saved),
     }
+    noun = submission.noun if counts_rows(found, saved) else None
     if not is_over(found):
         output.result(document, [])
+        size = counted(found["rows"]["total"], noun) if noun else f"{found['units']} units"
         watch = command(place, "job", "watch", found["id"][:12])
         output.note(
             f"This machine may go offline. Get the results: {submission.fetch_command(place)}"
             if submission.detached
-            else f"published {found['units']} units; see: {watch}"
+            else f"published {size}; see: {watch}"
         )
         return ExitCode.OK
-    for line in [] if output.as_json else outcome(found):
+    if noun is not None:
+        lines = row_summary(found, saved, noun)
+    else:
+        lines = [] if output.as_json else outcome(found)
+        lines += [] if saved is None else [*missing_lines(saved), *joint_basis_lines(saved)]
+    for line in lines:
         output.note(line)
     if saved is not None:
-        tell_missing(output, saved)
         for line in saved_lines(saved, None if submission.local else place):
             output.note(line)
     elif found["settled"] and not submission.local:
@@ -245,6 +261,6 @@ def finish(output: Output, found: dict[str, Any], submission: Submission, place:
     if found["failed"] and not submission.local:
         again = () if submission.output is None else ("--output", submission.output)
         retry = command(place, "job", "retry", found["id"][:12], *again)
-        output.note(f"to try the failed units again: {retry}")
+        output.note(f"to try the failed {noun or 'unit'}s again: {retry}")
     output.result(document, [])
     return ExitCode.OK if succeeded(found) else ExitCode.FAILED

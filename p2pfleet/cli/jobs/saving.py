@@ -83,25 +83,31 @@ def file_fields(saved: Saved | None) -> dict[str, Any]:
     return fields
 
 
-def tell_missing(output: Output, saved: Saved) -> None:
+def missing_lines(saved: Saved) -> list[str]:
     """Say how many rows or units of a results file have no result."""
     if saved.rows is not None:
         rows, failed = saved.rows
         if failed:
-            output.note(f"{failed:,} of {rows:,} rows have no result; the column 'error' says why.")
+            return [f"{failed:,} of {rows:,} rows have no result; the column 'error' says why."]
     elif saved.units is not None and saved.units < saved.job["units"]:
         missing = f"{saved.job['units'] - saved.units} of {saved.job['units']} units"
-        output.note(f"{missing} have no final result.")
+        return [f"{missing} have no final result."]
+    return []
+
+
+def joint_basis_lines(saved: Saved) -> list[str]:
+    """State the bound of a job and its retries together, if it has any."""
+    if not saved.retries:
+        return []
+    from p2pfleet.jobs.results.error_bound import JobPart, error_bound_of
+
+    together = error_bound_of([JobPart.of(job) for job in (saved.job, *saved.retries)])
+    return [f"basis of all results: {together}"]
 
 
 def saved_lines(saved: Saved, place: DataDir | None) -> list[str]:
     """Say where the results are and how to check them. ``place`` is ``None`` if it is deleted."""
     lines = [f"results: {saved.path}"]
-    if saved.retries:
-        from p2pfleet.jobs.results.error_bound import JobPart, error_bound_of
-
-        together = error_bound_of([JobPart.of(job) for job in (saved.job, *saved.retries)])
-        lines.insert(0, f"basis of all results: {together}")
     if saved.units is None:
         publisher = saved.job["publisher"] if place is None else None
         lines.append(f"check them: {verify_command(saved.path, place, publisher)}")

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from p2pfleet.core.model.ids import peer_text
+from p2pfleet.jobs.results.row_text import plain_bound
 
 if TYPE_CHECKING:
     from p2pfleet.jobs.results.verify_file import CheckedFile
@@ -51,7 +52,7 @@ def _coverage(file: CheckedFile) -> list[tuple[str, str]]:
     if file.identical and others:
         facts += [
             ("unchanged", "the whole file is byte for byte as the publisher saved it"),
-            ("not checked", f"that the input columns ({others}) are what the model was given"),
+            ("not checked", f"that the model was given the inputs in the other columns ({others})"),
         ]
     elif file.identical:
         facts.append(("not checked", "which inputs the model was given"))
@@ -87,5 +88,7 @@ def _grounds(file: CheckedFile) -> list[tuple[str, str]]:
     for number, job in enumerate(file.jobs):
         if job.basis is not None and job.settled:
             of = f"of retry {job.job[:12]}: " if number else ""
-            facts.append(("error bound", of + job.basis["sentence"]))
+            sentence = plain_bound(job.basis["sentence"])
+            sentence = sentence.replace("re-executed here", "re-executed by the publisher")
+            facts.append(("error bound", of + sentence))
     return facts

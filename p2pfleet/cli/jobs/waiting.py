@@ -11,6 +11,7 @@ from p2pfleet.cli.output import CommandFailed, Output
 from p2pfleet.cli.progress import JobProgress
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.results.failures import failure_text
+from p2pfleet.jobs.results.row_text import ROW
 from p2pfleet.jobs.submit.no_volunteer_timeout import NoVolunteerTimeout, is_over
 from p2pfleet.node.data_dir import DataDir
 
@@ -41,6 +42,7 @@ async def wait_for_job(
     advice: str = "",
     *,
     counts_tokens: bool = False,
+    noun: str | None = ROW,
 ) -> dict[str, Any]:
     """Show progress until ``job`` ends, and return its last state.
 
@@ -54,7 +56,7 @@ async def wait_for_job(
         from p2pfleet.jobs.results.token_rate import TokenRate
 
         tokens = TokenRate(link.call, job)
-    with JobProgress(output) as progress:
+    with JobProgress(output, noun) as progress:
         polls = 0
         while True:
             state: dict[str, Any] = await link.call("job", job=job)

@@ -60,6 +60,10 @@ def task_command(
         help=f"A {FORMAT_NAMES} file, or a results folder with certificates (default: "
         f"INPUT-{default}).",
     )  # fmt: skip
+    @click.option(
+        "--verbose", is_flag=True,
+        help="Also print the job's id and technical notes, and count work units instead of rows.",
+    )  # fmt: skip
     @yes_option
     @sheet_option
     @job_options(brief=True)
@@ -93,6 +97,7 @@ def _run(
 ) -> int:
     """Publish a task with its ``own`` options and the ``options`` of the job."""
     to, sheet, yes = options["to"], options.pop("sheet"), options.pop("yes")
+    verbose = options.pop("verbose")
     if to is not None and to.suffix.lower() in _OTHER_FORMATS and not to.is_dir():
         raise usage_error(
             f"results cannot be written as {to.suffix}.",
@@ -129,7 +134,9 @@ def _run(
             raise P2pfleetError(
                 " ".join(prepared.warnings), "Nothing was published, because of --strict."
             )
-        output.note(f"prepared {prepared.count:,} rows as {prepared.units:,} units")
+        if verbose:
+            output.note(f"prepared {prepared.count:,} rows as {prepared.units:,} units")
+        submission.noun, submission.plain = None if verbose else prepared.noun, not verbose
         submission.tell(output, prepared.assumptions + prepared.warnings, prepared.notes)
         submission.counts_tokens = prepared.decoding is not None
         fields = {"rows": str(prepared.rows.absolute()), "decoding": prepared.decoding}

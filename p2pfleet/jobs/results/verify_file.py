@@ -10,7 +10,14 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfleet.adapters.inputs.row_digests import JSON, TAG_BYTES, TEXT, FileDigests, digest_file
+from p2pfleet.adapters.inputs.row_digests import (
+    JSON,
+    TAG_BYTES,
+    TEXT,
+    FileDigests,
+    digest_file,
+    empty_tag,
+)
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.core.wire.tensors import ITEM_BYTES
@@ -151,13 +158,16 @@ def _problems(
     if missing := [name for name in changed if name not in found.names]:
         return [
             f"the file lacks the signed {_columns(missing)}, so its rows cannot be checked. Keep "
-            f"the columns' names, in a CSV file on the first line. {other}"
+            f"the names exactly as they were saved, in a CSV file on the first line. {other}"
         ]
     problems = []
     if len(here) != len(there):
         problems.append(f"the file has {len(here):,} rows, but {len(there):,} were signed")
     is_signed = np.isin(here[different], there)
-    foreign, moved = different[~is_signed], different[is_signed]
+    is_empty = here[different] == np.frombuffer(empty_tag(len(signed.columns)), "<u8")
+    foreign, moved = different[~is_signed & ~is_empty], different[is_signed & ~is_empty]
+    if is_empty.any():
+        problems.append(f"{_rows(different[is_empty])} neither a result nor an error")
     if len(foreign):
         where = f" (in the {_columns(changed)})" if len(here) == len(there) else ""
         problems.append(f"{_rows(foreign)} results that were not signed{where}")

@@ -50,6 +50,7 @@ class PreparedTask:
         decoding: How the job generates text, if it does.
         assumptions: Warnings about settings that the model does not state. Unlike ``warnings``,
             they do not make ``--strict`` refuse the job.
+        noun: What messages call a row: a picture, a prompt, or a row.
     """
 
     model: Path
@@ -63,6 +64,7 @@ class PreparedTask:
     units: int = 0
     decoding: Decoding | None = None
     assumptions: tuple[str, ...] = ()
+    noun: str = "row"
 
 
 class Encoder(Protocol):
@@ -131,7 +133,7 @@ class JobBuilder:
         self.warnings: list[str] = []
         self.assumptions: list[str] = []
         self.decoding: Decoding | None = None
-        self.count = self._failed = self._units = 0
+        self.count = self._read = self._failed = self._units = 0
         self._source, self._folder, self._progress = source, folder, progress
         self._onnx, self._sheet = model.onnx, sheet
         self._unfinished, self._as_0_2_0 = unfinished, False
@@ -153,6 +155,9 @@ class JobBuilder:
                 f"no row of the input can be used; {self._first_fault}.",
                 f"This model takes {self._takes}: check the input.",
             )
+        noun = "picture" if self._takes == "pictures" else "row"
+        if self.decoding is not None and self.count == self._read:  # one answer for each
+            noun = "prompt"
         if self._failed:
             self.warnings.append(
                 f"{self._failed:,} of {self.count:,} rows cannot be used and get no result; the "
@@ -160,7 +165,7 @@ class JobBuilder:
             )
         name = "".join(filter(str.isprintable, f"{kind} {self.model.name}"))[:MAX_NAME_CHARS]
         notes, warnings = tuple(self.notes), tuple(self.warnings)
-        rest = self._failed, self._units, self.decoding, tuple(self.assumptions)
+        rest = self._failed, self._units, self.decoding, tuple(self.assumptions), noun
         return PreparedTask(self._onnx, inputs, rows, name, self.count, notes, warnings, *rest)
 
     def graph(self) -> Graph:
@@ -179,14 +184,14 @@ class JobBuilder:
         choose: Callable[[Table], str | None] = lambda table: None,
     ) -> Iterator[Chunk]:
         """Yield the user's rows, reporting progress. The arguments are those of ``read_source``."""
-        self._takes, count = "pictures" if pictures else "texts", 0
+        self._takes = "pictures" if pictures else "texts"
         chunks = read_source(
             self._source, columns, self.notes, pictures=pictures, choose=choose, sheet=self._sheet
         )
         for chunk in self._open.enter_context(closing(chunks)):
-            count += len(chunk.items)
+            self._read += len(chunk.items)
             yield chunk
-            self._progress(count)
+            self._progress(self._read)
 
     def add_unit(self, bundle: bytes, name: str = "") -> int:
         """Append a unit and return its number, which is also its name by default."""

@@ -116,6 +116,35 @@ def test_a_task_is_an_ordinary_job_with_the_terms_given(
     assert list((home / "client").iterdir()) == []
 
 
+def test_a_task_speaks_of_rows_unless_it_is_asked_for_more(
+    invoke: Invoke, node: FakeNode, prepared: list[Any]
+) -> None:
+    notes = [
+        "the weights in 'weights.bin' (300 MiB) travel beside the model",
+        "batches have 8 units instead of 9",
+        "the model is quantised",
+    ]
+    failures = [{"unit": n, "name": f"call {n}", "reason": "out of memory"} for n in (3, 4)]
+    rows = {"total": 500, "computed": 400, "settled": 400}
+    over = job(state="completed", settled=8, failed=2, failures=failures, rows=rows)
+    node.answers["submit"] = lambda _: {"job": JOB, "notes": notes, "warnings": ["a unit fails"]}
+    node.answers["job"] = lambda _: over
+
+    plain = invoke("embed", "hf:a/b", "texts.csv", "--output", "out")
+    verbose = invoke("embed", "hf:a/b", "texts.csv", "--output", "more", "--verbose")
+
+    assert (plain.exit_code, plain.stdout, verbose.stdout) == (ExitCode.FAILED, "", f"{JOB}\n")
+    assert [note in plain.stderr for note in notes] == [False, False, True]
+    assert all(note in verbose.stderr for note in notes)
+    assert [line for line in plain.stderr.splitlines() if "unit" in line] == [
+        "warning: a unit fails"
+    ]
+    assert "400 of 500 rows done, 100 without a result" in plain.stderr
+    assert plain.stderr.count("out of memory") == 1
+    assert f"job retry {JOB[:12]} --output out" in plain.stderr
+    assert "8 of 10 units done" in verbose.stderr
+
+
 def test_the_help_repeats_the_choices_and_defaults_of_the_tasks(invoke: Invoke) -> None:
     assert f"--pooling [{'|'.join(POOLINGS)}]" in invoke("embed", "--help").stdout
     assert f"or {DEFAULT_ANSWER_TOKENS})" in " ".join(invoke("generate", "--help").stdout.split())

@@ -240,7 +240,7 @@ HARMLESS = {
     "CRLF": lambda text, _: text.replace("\r\n", "\n").replace("\n", "\r\n").encode(),
     "BOM": lambda text, _: text.encode("utf-8-sig"),
     "UTF-16": lambda text, _: text.encode("utf-16"),
-    "blank lines": lambda text, _: f"\n{text}\n\n".encode(),
+    "blank lines": lambda text, _: f"\n{text}  \n\n".encode(),
     "pandas with its index": by_pandas(),
     "semicolons and decimal commas": by_pandas(sep=";", decimal=",", quoting=csv.QUOTE_ALL),
 }
@@ -267,6 +267,7 @@ def test_pandas_can_save_the_other_formats_again_or_convert_them(verify):
     [
         ("rerank.csv", lambda rows: rows.pop(), "has 6 rows, but 7 were signed"),
         ("rerank.jsonl", lambda rows: rows.append(rows[0]), "has 8 rows, but 7 were signed"),
+        ("rerank.csv", lambda rows: rows.append({}), "row 8 has neither a result nor an error"),
         ("rerank.parquet", lambda rows: rows.reverse(), "Sorting"),
         ("rerank.csv", lambda rows: [one.update(score=one["score"][:5]) for one in rows], "rounds"),
         ("rerank.csv", lambda rows: [one.pop("score") for one in rows], "lacks the signed column"),

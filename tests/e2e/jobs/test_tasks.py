@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 import zipfile
@@ -27,6 +28,7 @@ WORDS = ("[PAD]", "[UNK]", "red", "green", "blue")
 VECTORS = np.arange(len(WORDS) * 4, dtype=np.float32).reshape(-1, 4) ** 2
 TABLE = "id,text\n007,red green\n008,\n009,blue blue red\n"
 EMBED = ("embed", "tiny model", "my texts.csv", "--column", "text", "--pooling", "mean")
+JARGON = re.compile(r"\b(?:units?|basis|logits|[0-9a-f]{64})\b")
 CTRL_C_WHILE_SAVING = """
 import os, signal, time
 from p2pfleet.adapters.inputs import joined
@@ -91,7 +93,8 @@ def test_embed_writes_a_table_and_prints_commands_that_prove_it(net: Testnet) ->
 
     check_table("my_texts-embeddings.parquet")
     assert json.loads(done.stdout)["rows"] == {"total": 3, "failed": 1}
-    assert "1 of 3 rows have no result" in done.stderr
+    assert "2 of 3 rows done, 1 without a result" in done.stderr
+    assert not JARGON.search(done.stderr)
     checked = json.loads(succeed(*printed(done.stderr, "verify"), "--json").stdout)
     assert (checked["file"]["rows"], checked["voters"] >= 2) == (3, True)
 
@@ -151,7 +154,7 @@ def test_local_needs_no_set_up_survives_ctrl_c_and_leaves_only_the_results(
     assert "p2pfleet job" not in done.stderr
     succeed("verify", "vectors.parquet")
     assert [path.name for path in (tmp_path / "my data").iterdir()] == ["own-publishers"]
-    assert done.stdout == first.stdout, "the same job"
+    assert "resuming the identical job" in done.stderr
     assert list(temporary.glob("p2pfleet/local/*")) == []
     for process in psutil.process_iter():
         with suppress(psutil.Error):

@@ -1,0 +1,51 @@
+"""Summarize a task, or a job on a table, in rows."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from p2pfleet.cli.jobs.saving import Saved
+from p2pfleet.jobs.results.row_text import ROW, counted, plain_bound
+
+REASONS_SHOWN = 3
+
+
+def row_summary(job: Mapping[str, Any], saved: Saved | None = None, noun: str = ROW) -> list[str]:
+    """Say how many rows have a result, how far they can be trusted, and why others have none.
+
+    Args:
+        job: The view of a job that counts rows.
+        saved: Its results. They may be those of an earlier job that ``job`` retries.
+        noun: What a row is.
+    """
+    from p2pfleet.jobs.results.error_bound import JobPart, error_bound_of
+
+    jobs = [job] if saved is None else [saved.job, *saved.retries]
+    last = jobs[-1]
+    state = "" if last["state"] == "completed" else f" (the job is {last['state']})"
+    if saved is not None and saved.rows is not None:  # these include the rows that were not sent
+        total, missing = saved.rows
+        why = "; the column 'error' says why" if missing else ""
+    else:
+        total, why = jobs[0]["rows"]["total"], ""
+        missing = total - sum(one["rows"]["settled"] for one in jobs)
+    lines = [f"{total - missing:,} of {counted(total, noun)} done{state}"]
+    if missing and last["state"] != "active":
+        lines[0] += f", {missing:,} without a result{why}"
+    if any(one["settled"] for one in jobs):
+        bound = error_bound_of([JobPart.of(one) for one in jobs])
+        lines.append(f"checks: {plain_bound(bound.sentence, noun)}")
+    reasons = [last.get("reason"), *(failure["reason"] for failure in last.get("failures", ()))]
+    lines += [
+        f"reason: {one}" for one in list(dict.fromkeys(filter(None, reasons)))[:REASONS_SHOWN]
+    ]
+    if advice := (last.get("waiting") or {}).get("advice"):
+        lines.append(f"to do: {advice}")
+    return lines
+
+
+def counts_rows(job: Mapping[str, Any], saved: Saved | None = None) -> bool:
+    """Return whether :func:`row_summary` applies. Jobs that an older release began have no rows."""
+    jobs = [job] if saved is None else [saved.job, *saved.retries]
+    return all(one.get("rows") for one in jobs)

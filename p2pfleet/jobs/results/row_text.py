@@ -1,0 +1,54 @@
+"""Describe a job in its user's terms: rows, prompts or pictures, and not units."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+ROW = "row"
+
+_TECHNICAL = re.compile(r"\b(?:units?|batches|logits|accuracy_level)\b|^the weights in ")
+_TOKEN_GAP = re.compile(r"an answer counts as right if each token is within [^;]*")
+
+
+class RowCount:
+    """Counts a job's computed rows for a progress display.
+
+    A row counts when its result arrives. Results become final only in a few large lots.
+
+    Attributes:
+        done: The highest count so far. It does not fall when a result is computed again.
+        total: The rows that volunteers were sent.
+    """
+
+    def __init__(self, noun: str = ROW) -> None:
+        self.done = self.total = 0
+        self._noun = noun
+
+    def update(self, job: Mapping[str, Any]) -> bool:
+        """Take in a job's view, and return whether it counts rows."""
+        if not (rows := job.get("rows")):
+            return False
+        self.total = rows["total"]
+        self.done = min(self.total, max(self.done, rows["computed"]))
+        return True
+
+    def __str__(self) -> str:
+        return f"{self.done:,} of {counted(self.total, self._noun)} computed"
+
+
+def counted(count: int, noun: str) -> str:
+    """Return a phrase such as ``1 row`` or ``2,000 rows``."""
+    return f"{count:,} {noun}{'s' * (count != 1)}"
+
+
+def plain_bound(sentence: str, noun: str = ROW) -> str:
+    """Reword the sentence of an error bound for ``noun``, and without the gap in logits."""
+    sentence = _TOKEN_GAP.sub("where two tokens are almost tied, either counts as right", sentence)
+    return re.sub(rf"\b{ROW}(?=s?\b)", noun, sentence)
+
+
+def is_plain(note: str) -> bool:
+    """Return whether a node's note says nothing of the units and files that a task made."""
+    return not _TECHNICAL.search(note)
