@@ -9,7 +9,7 @@ import pytest
 
 from tests.archives import extract
 
-RELEASES = {"0.1.0": "163c5ea", "0.2.0": "14400b0"}
+RELEASES = {"0.1.0": "163c5ea", "0.2.0": "14400b0", "0.3.0": "645a7a3"}
 
 
 @pytest.fixture(scope="session")

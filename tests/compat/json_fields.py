@@ -1,9 +1,10 @@
 """List the ``--json`` fields of the p2pfleet that is on the import path, by running its commands.
 
-    PYTHONPATH=RELEASE_CHECKOUT python -P tests/compat/json_fields.py fields.json quick slow
+    PYTHONPATH=RELEASE_CHECKOUT python -P tests/compat/json_fields.py fields.json quick slow project
 
-``quick`` uses two volunteers on loopback, and ``slow`` has the commands that start networks or
-simulations of their own. A command line that the release lacks is reported and left out.
+``quick`` uses two volunteers on loopback, ``project`` an owner and a member, and ``slow`` has the
+commands that start networks or simulations of their own. A command line that the release lacks is
+reported and left out. ``convert`` is not run, since it installs PyTorch.
 ``test_json_fields.py`` runs this program on today's code and looks for each field of the release.
 """
 
@@ -14,22 +15,34 @@ import json
 import os
 import re
 import shlex
+import socket
 import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
+from urllib.parse import urlsplit
 
 import numpy as np
+import trio
 from click.testing import CliRunner
 
+from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.main import cli
+from p2pfleet.node.tabs.pairing import CODE_LENGTH
+from tests.adapters.browser.real_tab import CACHE
+from tests.adapters.browser.scripted_tab import ScriptedTab, onnx_compute
 from tests.e2e.local import affine_model, wait_until
+from tests.generation.tiny_model import write_model
+from tests.jobs.tasks.tiny import pair_model, text_model
 
 PASSPHRASE = "a passphrase for tests"
 TEXTS = ("red cat", "blue dog", "", "green é dog", "cat", "dog red")
-LOOPBACK = 'listen = ["/ip4/127.0.0.1/tcp/0"]\nmdns = false\n'
+LOOPBACK = (
+    'listen = ["/ip4/127.0.0.1/tcp/{}"]\nmdns = false\nupnp = false\npage_listen = "127.0.0.1"\n'
+)
 _COUNTS = (".jobs", ".traffic.kinds")
 """Objects whose keys depend on what has happened: states of jobs, and kinds of messages."""
 _ID_OR_NUMBER = re.compile(r"12D3Koo\w+|[0-9a-f]{16,}|[\d.-]+")
@@ -59,23 +72,48 @@ def write_inputs() -> None:
     np.savez("rows.npz", x=np.linspace(-1, 1, 8, dtype=np.float32).reshape(4, 2))
     Path("passphrase").touch(0o600)
     Path("passphrase").write_text(PASSPHRASE)
-    if "embed" not in cli.list_commands(None):
-        return
-    from tests.generation.tiny_model import write_model
-    from tests.jobs.tasks.tiny import text_model
-
+    Path("about.md").write_text("# Vögel\n\nWhich birds sing at night?\n", "utf-8")
+    pair_model(Path("ranker"), ["score"])
     text_model(Path("embedder"))
     text_model(Path("classifier"), pooled="logits")
     write_model(Path("decoder"))
     texts = "".join(f"{number},{text}\n" for number, text in enumerate(TEXTS))
     Path("texts.csv").write_text(f"number,text\n{texts}")
+    pairs = "".join(f"red dog,{text}\n" for text in TEXTS if text)
+    Path("pairs.csv").write_text(f"query,text\n{pairs}")
 
 
-def stay_on_loopback(folder: str | Path) -> None:
+def stay_on_loopback(folder: str | Path, port: int = 0) -> None:
     """Make the node of ``folder`` listen on loopback only, and ignore the energy policy."""
     file = Path(folder) / "node.toml"
-    text = re.sub(r"(?m)^(listen|mdns|upnp) =.*$", "", file.read_text())
-    file.write_text(LOOPBACK + text.replace('based_on = "home"', 'based_on = "none"'))
+    text = re.sub(r"(?m)^(listen|mdns|upnp|page_listen) =.*$", "", file.read_text())
+    file.write_text(LOOPBACK.format(port) + text.replace('based_on = "home"', 'based_on = "none"'))
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return probe.getsockname()[1]
+
+
+def connect_device(folder: str | Path, secret: str) -> str:
+    """Connect a tab with a code or a secret until the node lists it, and return its secret."""
+    client = ControlClient(Path(folder))
+    port = urlsplit(wait_until("it listens", lambda: client.call("devices")["url"])).port
+    tab = ScriptedTab(("127.0.0.1", port), onnx_compute(), secret=secret)
+
+    def accepted() -> bool:
+        assert not tab.refused, tab.refused
+        listed = client.call("devices")["paired"]
+        return len(tab.secret) > CODE_LENGTH and any(one["state"] != "away" for one in listed)
+
+    async def visit() -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(tab.run)
+            await trio.to_thread.run_sync(wait_until, "it is accepted", accepted)
+            nursery.cancel_scope.cancel()
+
+    trio.run(visit)
+    return tab.secret
 
 
 class Session:
@@ -137,6 +175,7 @@ def session() -> Iterator[Session]:
     """Work in a temporary folder that has the inputs, with ``data`` as the default data folder."""
     with tempfile.TemporaryDirectory() as work, contextlib.chdir(work):
         os.environ["P2PFLEET_DATA_DIR"] = f"{work}/data"
+        os.environ["XDG_CACHE_HOME"] = str(CACHE)  # it has the engine for tabs
         write_inputs()
         yield Session()
 
@@ -179,6 +218,8 @@ def publishing(run: Session) -> None:
         "embed embedder texts.csv --column text --output vectors.jsonl",
         "classify classifier texts.csv --column text --output labels.jsonl",
         "generate decoder texts.csv --column text --max-tokens 3 --output answers.jsonl",
+        "rerank ranker pairs.csv --query query --passage text --output scores.jsonl",
+        "embed embedder texts.csv --column text --dry-run",
         "job list",
         "job show {job}",
         "job watch {job}",
@@ -245,6 +286,38 @@ def quick(run: Session) -> None:
             pass
 
 
+def new_project(run: Session, name: str = "Birds") -> str:
+    """Make the default data folder the owner of a project on loopback, and return its link."""
+    run.names |= {"name": name, "port": str(free_port()), "page": str(free_port())}
+    with patch("p2pfleet.cli.project.describe.DEFAULT_BITS", 8):  # a key would take a minute
+        made = run(
+            "project new {name} --about about.md --contact birds@example.org --host 127.0.0.1 "
+            "--port {port} --page-port {page} --no-upnp --agree"
+        )
+    stay_on_loopback(os.environ["P2PFLEET_DATA_DIR"], int(run.names["port"]))
+    run.names["address"] = f"/ip4/127.0.0.1/tcp/{run.names['port']}/p2p/{made['peer']}"
+    run("project update --memory-mb 2048 --address {address}")
+    return made["link"]
+
+
+def project(run: Session) -> None:
+    member = "--data-dir member"
+    run.names["link"] = new_project(run)
+    run("project show")
+    with run.running("project serve --listen 127.0.0.1"):
+        run(f"join {{link}} --agree --name Ann --no-start {member}")
+    stay_on_loopback("member")
+    with run.running("run"), run.running(f"run {member}"):
+        made = run(f"devices pair --name phone {member}")
+        connect_device("member", made["code"])
+        wait_until("they meet", lambda: run("status")["peers"])
+        run("project export site")
+        for line in ("status", "devices list", "devices remove phone", "project share Birds 2"):
+            run(f"{line} {member}")
+    for line in ("project list", "identity renew", "leave Birds"):
+        run(f"{line} {member}")
+
+
 def slow(run: Session) -> None:
     run("demo --nodes 3 --liars 0")
     run("sim honest")
@@ -257,6 +330,6 @@ if __name__ == "__main__":
     file, found = Path(sys.argv[1]).absolute(), {}
     for group in sys.argv[2:]:
         with session() as run:
-            {"quick": quick, "slow": slow}[group](run)
+            {"quick": quick, "slow": slow, "project": project}[group](run)
         found[group] = run.found
     file.write_text(json.dumps(found, indent=0) + "\n")

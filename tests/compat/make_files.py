@@ -1,10 +1,10 @@
 """Write the files of a release that every later version must open.
 
-    PYTHONPATH=RELEASE_CHECKOUT python tests/compat/make_files.py tests/compat/data/0.2.0
+    PYTHONPATH=RELEASE_CHECKOUT python tests/compat/make_files.py tests/compat/data/0.3.0
 
 It starts a few nodes on loopback. All keys are made for this purpose and protect nothing. The
-files of 0.1.0 were written by this script as commit 14400b0 has it. Never replace the files of an
-existing release: add a folder for each new one.
+files of 0.1.0 were written by this script as commit 14400b0 has it, and those of 0.2.0 as 645a7a3
+has it. Never replace the files of an existing release: add a folder for each new one.
 """
 
 from __future__ import annotations
@@ -13,15 +13,29 @@ import json
 import os
 import re
 import shutil
+import sqlite3
 import sys
 import tarfile
 import time
+from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
-from json_fields import PASSPHRASE, Session, session, stay_on_loopback
+from json_fields import (
+    PASSPHRASE,
+    Session,
+    connect_device,
+    new_project,
+    session,
+    stay_on_loopback,
+)
 
+from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.resources import resource_path
+from tests.adapters.browser.scripted_tab import onnx_compute
+from tests.e2e.local import wait_until
+from tests.e2e.tabs.gateway import scripted_tabs
 from tests.generation import tiny
 from tests.training.test_fit import learn
 
@@ -33,6 +47,7 @@ JOBS = {
     "embed": "embed embedder texts.csv --column text",
     "classify": "classify classifier texts.csv --column text --top 2",
     "generate": "generate decoder texts.csv --column text --max-tokens 4",
+    "rerank": "rerank ranker pairs.csv --query query --passage text",
 }
 """The jobs of the open network. The third text is empty, which `generate` reports as an error."""
 
@@ -44,8 +59,7 @@ def finished_job(run: Session, name: str, line: str) -> dict[str, Any]:
     job = run(f"{line} --output {folder}/results")["job"]["id"]
     for form in ("jsonl", "csv", "npz", "parquet"):
         run(f"job results {job} --output {folder}/rows.{form}")
-    if name != "closed":  # 0.2.0 rejects its own results from a closed network
-        run(f"job report {job} --html {folder}/report.html")
+    run(f"job report {job} --html {folder}/report.html")
     return {"id": job, "publisher": run("identity show")["peer"]}
 
 
@@ -76,6 +90,44 @@ def closed_network(run: Session, to: Path) -> dict[str, Any]:
     return {"member": joined["peer"], "network": joined["network"], "job": job}
 
 
+def project(run: Session, to: Path) -> dict[str, Any]:
+    """Write ``birds``, a project's owner, and ``ann``, a member with a device and two projects.
+
+    The owner has the job ``visited``, which its visitors' tabs computed.
+    """
+    os.environ["P2PFLEET_DATA_DIR"] = os.path.abspath("stars")
+    new_project(run, "Stars")
+    run("project update --remove-address {address}")
+    os.environ["P2PFLEET_DATA_DIR"] = os.path.abspath("birds")
+    link, config = new_project(run), Path("birds/node.toml")
+    if not re.search("(?m)^visitors = true", config.read_text()):
+        config.write_text(f"visitors = true\n{config.read_text()}")
+    owner = SimpleNamespace(data_dir=Path("birds").absolute(), client=ControlClient(Path("birds")))
+    with run.running("project serve --listen 127.0.0.1"):
+        run(f"join {link} --agree --name Ann --share 3 --no-start --data-dir ann")
+    run("join stars/project.json --agree --no-start --data-dir ann")
+    stay_on_loopback("ann")
+    with run.running("run"):
+        with scripted_tabs(SimpleNamespace(gateway=owner), [onnx_compute()] * 2):
+            job = finished_job(run, "visited", f"submit {ROWS} --batch 2")
+        with run.running("run --data-dir ann") as member:
+            run("submit affine.onnx rows.npz --split 0:1 --quorum 1 --wait")  # a name needs credit
+            made = run("devices pair --name phone --data-dir ann")
+            secret = connect_device("ann", made["code"])
+            wait_until("the name is saved", Path("birds/names.json").exists)
+    run("project update --remove-address {address}")  # tests must not dial it
+    run("join birds/project.json --agree --no-start --data-dir ann")
+    shutil.copyfile("birds/project.json", to / "project.json")
+    facts = {
+        "show": run("project show"),
+        "member": member["peer"],
+        "projects": run("project list --data-dir ann"),
+        "devices": run("devices list --data-dir ann")["paired"],
+        "device_secret": secret,
+    }
+    return {"project": facts, "visited": job}
+
+
 def archive(file: Path, *folders: str) -> None:
     def keep(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
         member.uid, member.gid, member.uname, member.gname = 0, 0, "", ""
@@ -90,17 +142,19 @@ def main(to: Path) -> None:
     to.mkdir(parents=True, exist_ok=True)
     tiny.POSITIONS = 64  # the decoder's tables of angles would be most of the data folder
     with session() as run:
-        facts = open_network(run) | closed_network(run, to)
-        facts["jobs"]["closed"] = facts.pop("job")
+        facts = open_network(run) | closed_network(run, to) | project(run, to)
+        facts["jobs"] |= {"closed": facts.pop("job"), "visited": facts.pop("visited")}
         for name, job in facts["jobs"].items():
-            folder = "closed" if name == "closed" else "data"
+            folder = {"closed": "closed", "visited": "birds"}.get(name, "data")
             job["show"] = run(f"job show {job['id']} --data-dir {folder}")
         # Tests must not dial the port of a node that is gone, or see paths of this machine.
-        for folder in map(Path, ("data", "closed")):
+        for folder in map(Path, ("data", "closed", "birds", "ann")):
+            with closing(sqlite3.connect(folder / "node.sqlite")) as store, store:
+                store.execute("DELETE FROM addresses")
             for file in (folder / "network.toml", *(folder / "submitted").glob("*.json")):
                 text = re.sub(r'"/ip4/127[^"]*",?', "", file.read_text())
                 file.write_text(text.replace(os.getcwd(), "/example"))
-        archive(to / "data-folder.tar.xz", "data", "closed")
+        archive(to / "data-folder.tar.xz", "data", "closed", "birds", "ann")
         archive(to / "results.tar.xz", "written")
         facts = json.loads(json.dumps(facts).replace(os.getcwd(), "/example"))
     for profile in ("bootstrap", "publisher", "vehicle", "volunteer"):

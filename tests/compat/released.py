@@ -15,6 +15,8 @@ from p2pfleet.cli.main import cli
 from tests.archives import extract
 
 DATA = Path(__file__).parent / "data"
+WORDING = {"sentence"}
+"""Fields of text for people, which may change."""
 
 
 class Release:
@@ -34,9 +36,24 @@ class Release:
             extract(file.read_bytes(), to)
         for config in to.glob("*/node.toml"):
             config.parent.chmod(0o700)
-            text = re.sub(r"(?m)^(listen|mdns) =.*$", "", config.read_text())
+            text = re.sub(r"(?m)^(listen|announce|mdns|visitors) =.*$", "", config.read_text())
             config.write_text(f'listen = ["/ip4/127.0.0.1/tcp/0"]\nmdns = false\n{text}')
             (config.parent / "network.toml").chmod(0o600)
+
+
+def folder_of(job: str) -> str:
+    """Return the name of the data folder that has a job of ``make_files.py``."""
+    return {"closed": "closed", "visited": "birds"}.get(job, "data")
+
+
+def restricted(new: Any, old: Any) -> Any:
+    """Return ``new`` without the fields that were added since ``old``, and in its wording."""
+    if isinstance(new, dict) and isinstance(old, dict):
+        kept = (key for key in old if key in new)
+        return {key: old[key] if key in WORDING else restricted(new[key], old[key]) for key in kept}
+    if isinstance(new, list) and isinstance(old, list) and len(new) == len(old):
+        return list(map(restricted, new, old))
+    return new
 
 
 def text_of(*words: object) -> str:

@@ -46,16 +46,18 @@ def test_a_renamed_or_retyped_field_is_missing_and_one_in_an_empty_list_is_unsee
 
 
 @pytest.mark.e2e
-@pytest.mark.parametrize("group", ["quick", pytest.param("slow", marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "group", ["quick", "project", pytest.param("slow", marks=pytest.mark.long)]
+)
 def test_no_released_field_is_missing(group: str, tmp_path: Path) -> None:
     path = os.pathsep.join([str(HERE.parents[1]), os.environ["PYTHONPATH"]])
     program = [sys.executable, "-P", HERE / "json_fields.py", tmp_path / "fields.json", group]
     subprocess.run(program, env=os.environ | {"PYTHONPATH": path}, check=True)
     today = json.loads((tmp_path / "fields.json").read_text())[group]
-    files = sorted(HERE.glob("data/*/fields.json"))
-    assert len(files) >= 2
-    for file in files:
-        released = json.loads(file.read_text())[group]
+    files = {file: json.loads(file.read_text()) for file in HERE.glob("data/*/fields.json")}
+    groups = {file: found[group] for file, found in files.items() if group in found}
+    assert len(groups) >= (1 if group == "project" else 3)
+    for file, released in sorted(groups.items()):
         found = {line: compare(fields, today[line]) for line, fields in released.items()}
         assert {line: missing for line, (missing, _) in found.items() if missing} == {}, file
         unseen = {line: unseen for line, (_, unseen) in found.items() if unseen}

@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from tests.compat.conftest import RELEASES
 from tests.e2e.local import COMMAND, affine_model, inputs
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
@@ -31,9 +32,12 @@ def run(code: Path, *arguments, codes=(0,)) -> str:
     return done.stdout
 
 
-@pytest.mark.parametrize(("old", "audits"), [("0.1.0", False), ("0.2.0", True)], indirect=["old"])
+@pytest.mark.parametrize(
+    ("old", "version"), [(one, one) for one in RELEASES], ids=list(RELEASES), indirect=["old"]
+)
 @pytest.mark.parametrize("released", ["publisher", "volunteers"])
-def test_a_job_with_a_liar_completes_across_versions(old, audits, released, tmp_path):
+def test_a_job_with_a_liar_completes_across_versions(old, version, released, tmp_path):
+    audits = version != "0.1.0"
     publisher, volunteers = (old, CHECKOUT) if released == "publisher" else (CHECKOUT, old)
     # A publisher of 0.1.0 does not audit, so it stands one liar only.
     liars = 1 if released == "publisher" and not audits else 2
@@ -49,8 +53,9 @@ def test_a_job_with_a_liar_completes_across_versions(old, audits, released, tmp_
         run(volunteers, "testnet", "down", "--dir", net)
     report = json.loads((results / "report.json").read_text())
     assert ("basis" in report) == (audits or released == "volunteers")
-    current = "skipped" in report.get("basis", ())
-    assert current == (released == "volunteers"), "the intended version published"
+    recent = "skipped" in report.get("basis", ())
+    assert recent == (released == "volunteers" or version == "0.3.0"), "who published"
+    assert run(old, "--version") != run(CHECKOUT, "--version"), "PYTHONPATH chooses the code"
     outputs = [np.load(path)["y"] for path in sorted((results / "outputs").iterdir())]
     assert len(outputs) == UNITS
     assert all(np.all(np.abs(each) <= 1) for each in outputs), "a liar's bytes are no tanh"

@@ -1,4 +1,4 @@
-"""Nodes of both releases on a network with browser tabs."""
+"""Nodes of each release on a network with browser tabs."""
 
 from __future__ import annotations
 
@@ -10,11 +10,16 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from p2pfleet import __version__
+from p2pfleet.adapters.control import client as control
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.config.network_file import load_network, save_network
+from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
+from p2pfleet.jobs.results.reader import read_manifest
 from tests.adapters.browser.real_tab import CACHE
-from tests.compat.test_old_nodes import run
+from tests.compat.conftest import RELEASES
+from tests.compat.test_old_nodes import CHECKOUT, run
 from tests.e2e import local
 from tests.e2e.local import COMMAND, wait_until
 from tests.e2e.tabs import gateway
@@ -23,7 +28,7 @@ from tests.e2e.tabs.test_visitors import HONEST, altered
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 
-@pytest.mark.parametrize("old", ["0.1.0", "0.2.0"], indirect=True)
+@pytest.mark.parametrize("old", RELEASES, indirect=True)
 def test_an_older_volunteer_forms_quorums_with_a_tab(old: Path, tmp_path: Path) -> None:
     with gateway.project(tmp_path) as project, ExitStack() as stack:
         node, home = project.gateway, tmp_path / "released"
@@ -49,10 +54,11 @@ def test_an_older_volunteer_forms_quorums_with_a_tab(old: Path, tmp_path: Path) 
         assert (view["settled"], view["basis"]["wrong"]) == (8, 0)
 
         status = ControlClient(home).call("status")
-        assert (status["executed"] >= 32, "project" in status, status["peers"]) == (True, False, 3)
+        assert (status["executed"] >= 32, status["peers"]) == (True, 3)
+        assert status.get("version") != __version__
 
 
-@pytest.mark.parametrize("old", ["0.1.0", "0.2.0"], indirect=True)
+@pytest.mark.parametrize("old", RELEASES, indirect=True)
 def test_an_older_publisher_uses_a_volunteer_that_computes_in_its_browser(
     old: Path, tmp_path: Path
 ) -> None:
@@ -76,3 +82,30 @@ def test_an_older_publisher_uses_a_volunteer_that_computes_in_its_browser(
         )  # fmt: skip
         assert len(list((tmp_path / "results" / "outputs").iterdir())) == 24
         assert client.call("status")["devices"]["browser"]["units"] > 0
+
+
+@pytest.mark.parametrize("old", ["0.3.0"], indirect=True)
+@pytest.mark.parametrize("released", ["gateway", "colleague"])
+def test_visitors_compute_for_a_publisher_of_another_release(
+    old: Path, released: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    start = local.NodeProcess.start
+
+    def start_in_its_release(node: local.NodeProcess) -> None:
+        if (node.data_dir.name == "colleague") == (released == "colleague"):
+            node._arguments = ["env", f"PYTHONPATH={old}", *node._arguments]
+        start(node)
+
+    monkeypatch.setattr(local.NodeProcess, "start", start_in_its_release)
+    monkeypatch.setattr(control, "STABLE_METHODS", (*control.STABLE_METHODS, "public"))
+    with gateway.project(tmp_path) as project, gateway.scripted_tabs(project, [HONEST] * 3) as tabs:
+        assert getattr(project, released).client.call("ping")["version"] == "0.3.0.dev0"
+        model, files = local.affine_model(tmp_path / "m.onnx"), local.inputs(tmp_path / "in", 24)
+        run(
+            old if released == "colleague" else CHECKOUT, "submit", model, *files,
+            "--data-dir", project.colleague.data_dir, "--output", tmp_path / "results",
+            "--network", project.network.network_file,
+        )  # fmt: skip
+    publisher = read_manifest(tmp_path / "results").manifest.publisher
+    verified = local.document("verify", tmp_path / "results", "--publisher", peer_text(publisher))
+    assert (verified["settled"], sum(tab.items for tab in tabs) >= 24) == (24, True)

@@ -2,7 +2,7 @@
 
 The results folder and reports of 0.1.0 are in ``tests/spec/format_1`` (opened by
 ``tests/cli/jobs/test_signed_results.py``), and its checkpoint is in ``tests/training/format_1``
-(opened by ``tests/training/test_fit.py``). ``test_released_results.py`` has the results of 0.2.0.
+(opened by ``tests/training/test_fit.py``). ``test_released_results.py`` has the later results.
 """
 
 from __future__ import annotations
@@ -15,15 +15,22 @@ import numpy as np
 import pytest
 
 from p2pfleet.config.node_file import load_config
-from tests.compat.released import Release, command
+from tests.compat.conftest import RELEASES
+from tests.compat.json_fields import connect_device, free_port
+from tests.compat.released import Release, command, folder_of, restricted
+from tests.e2e import local
 from tests.training.test_fit import learn
 
 
-def only(name: str) -> pytest.MarkDecorator:
-    return pytest.mark.parametrize("release", [name], indirect=True)
+def shown_project(release: Release) -> dict[str, object]:
+    return {key: x for key, x in release.facts["project"]["show"].items() if key != "data_dir"}
 
 
-@pytest.fixture(params=["0.1.0", "0.2.0"])
+def only(*names: str) -> pytest.MarkDecorator:
+    return pytest.mark.parametrize("release", names, indirect=True)
+
+
+@pytest.fixture(params=RELEASES)
 def release(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Release:
@@ -48,7 +55,7 @@ def test_the_data_folder_keeps_its_identity_and_both_jobs(release: Release, tmp_
     }
 
 
-@only("0.2.0")
+@only("0.2.0", "0.3.0")
 def test_the_data_folder_keeps_its_identity_and_all_jobs(release: Release, tmp_path: Path) -> None:
     release.unpack(tmp_path)
     assert command("identity", "show")["peer"] == release.facts["publisher"]
@@ -56,11 +63,13 @@ def test_the_data_folder_keeps_its_identity_and_all_jobs(release: Release, tmp_p
     waiting = jobs.pop(release.facts["unfinished"])
     assert (waiting["state"], waiting["units"], waiting["batch"]) == ("active", 10, 4)
     assert {job: each["state"] for job, each in jobs.items()} == {
-        job["id"]: "completed" for name, job in release.facts["jobs"].items() if name != "closed"
+        job["id"]: "completed"
+        for name, job in release.facts["jobs"].items()
+        if folder_of(name) == "data"
     }
 
 
-@only("0.2.0")
+@only("0.2.0", "0.3.0")
 def test_training_resumes_from_the_checkpoint(release: Release, tmp_path: Path) -> None:
     file = Path(shutil.copy(release.files / "checkpoint.safetensors", tmp_path))
     assert list(learn(1, file).losses) == release.facts["losses"][:2]
@@ -76,6 +85,55 @@ def test_the_finished_job_gives_signed_results(release: Release, tmp_path: Path)
     outputs = [dict(np.load(file)) for file in sorted((results / "outputs").iterdir())]
     assert [each["channel"].tolist() for each in outputs] == [[1160], [1161], [1162]]
     assert [each["snr"].tolist() for each in outputs] == [[16 * 9 - 16]] * 3
+
+
+@only("0.3.0")
+def test_a_projects_owner_keeps_its_link_and_names_and_can_update_it(
+    release: Release, tmp_path: Path
+) -> None:
+    release.unpack(tmp_path)
+    facts = release.facts["project"]
+    owner, ann = ("--data-dir", tmp_path / "birds"), ("--data-dir", tmp_path / "ann")
+    old = shown_project(release)
+    for folder in (owner, ann):
+        assert restricted(command("project", "show", *folder), old) == old
+    (named,) = command("project", "volunteers", *owner)["volunteers"]
+    assert (named["peer"], named["name"]) == (facts["member"], "Ann")
+
+    command("project", "update", "--name", "Songs", *owner)
+    command("join", tmp_path / "birds" / "project.json", "--agree", "--no-start", *ann)
+    shown = command("project", "show", *ann)
+    assert (shown["name"], shown["link"]) == ("Songs", old["link"])
+
+
+@only("0.3.0")
+def test_the_saved_project_json_joins_the_same_project(release: Release) -> None:
+    command("join", release.files / "project.json", "--agree", "--no-start")
+    old = shown_project(release)
+    assert restricted(command("project", "show"), old) == old
+
+
+@pytest.mark.e2e
+@only("0.3.0")
+def test_a_member_keeps_its_projects_its_credit_and_its_paired_device(
+    release: Release, tmp_path: Path
+) -> None:
+    release.unpack(tmp_path)
+    facts, home = release.facts["project"], tmp_path / "ann"
+    assert command("identity", "show", "--data-dir", home)["peer"] == facts["member"]
+    old = [{**row, "folder": str(tmp_path / row["folder"].removeprefix("/example/"))}
+           for row in facts["projects"]]  # fmt: skip
+    assert restricted(command("project", "list", "--data-dir", home), old) == old
+    devices = command("devices", "list", "--data-dir", home)["paired"]
+    assert restricted(devices, facts["devices"]) == facts["devices"]
+
+    config = home / "node.toml"
+    config.write_text(f"devices_port = {free_port()}\n{config.read_text()}")
+    with local.node(home, "run", "--data-dir", home) as node:
+        assert connect_device(home, facts["device_secret"]) == facts["device_secret"]
+        local.wait_until("both run", lambda: len(node.client.call("status")["projects"]) == 2)
+        (credit,) = node.client.call("credit")["publishers"]
+        assert credit["publisher"] == facts["show"]["owner"]
 
 
 def test_the_identity_export_imports_with_its_network(release: Release, tmp_path: Path) -> None:

@@ -1,14 +1,16 @@
-"""Verify the results that release 0.2.0 wrote, and write them again from its data folders.
+"""Verify the results that 0.2.0 and 0.3.0 wrote, and write them again from their data folders.
 
-``results.tar.xz`` has each job of ``make_files.py`` in every form. ``closed-network`` is from
+``results.tar.xz`` has each job of ``make_files.py`` in every form. ``closed-network`` of 0.2.0 is
+from
 ``submit`` on a closed network of two nodes. ``near`` and its page are from
 ``tests/spec/folders.py``, with a tally in which a result beyond the tolerance passed.
 """
 
 from __future__ import annotations
 
+import functools
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -20,12 +22,13 @@ import pytest
 from p2pfleet import Client
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.jobs.results.reader import read_manifest
-from tests.compat.released import Release, command, text_of
+from tests.compat.released import Release, command, folder_of, restricted, text_of
 
 RELEASE = Release("0.2.0")
-JOBS = RELEASE.facts["jobs"]
-WORDING = {"sentence"}
-"""Fields of text for people, which may change."""
+RELEASES = {"0.2.0": RELEASE, "0.3.0": Release("0.3.0")}
+EACH_JOB = pytest.mark.parametrize(
+    ("version", "name"), [(key, job) for key, one in RELEASES.items() for job in one.facts["jobs"]]
+)
 
 
 @pytest.fixture(autouse=True)
@@ -35,20 +38,27 @@ def no_identity(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(scope="module")
 def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder = tmp_path_factory.mktemp("release")
-    RELEASE.unpack(folder)
+    folder = tmp_path_factory.mktemp("releases")
+    for version, release in RELEASES.items():
+        (folder / version).mkdir()
+        release.unpack(folder / version)
     return folder
 
 
 @pytest.fixture(scope="module")
-def nodes(unpacked: Path) -> Iterator[None]:
-    """Keep a node running in each data folder, so that no command has to start one."""
-    with pytest.MonkeyPatch.context() as patch, ExitStack() as clients:
-        RELEASE.set_clock(patch)
-        for name in ("data", "closed"):
-            client = Client(data_dir=unpacked / name, volunteer_timeout_s=None)
-            clients.enter_context(client).status()
-        yield
+def node(unpacked: Path) -> Iterator[Callable[[str, str], Path]]:
+    """Keep a node running in the data folder in use, so that no command has to start one."""
+    with ExitStack() as stack:
+
+        @functools.lru_cache(maxsize=1)
+        def start(version: str, name: str) -> Path:
+            stack.close()
+            RELEASES[version].set_clock(stack.enter_context(pytest.MonkeyPatch.context()))
+            folder = unpacked / version / name
+            stack.enter_context(Client(data_dir=folder, volunteer_timeout_s=None)).status()
+            return folder
+
+        yield start
 
 
 def verify(path: Path, folder: Path) -> str:
@@ -66,32 +76,22 @@ def content(file: Path) -> Any:
     return file.read_text("utf-8")
 
 
-def restricted(new: Any, old: Any) -> Any:
-    """Return ``new`` without the fields that were added since ``old``, and in its wording."""
-    if isinstance(new, dict) and isinstance(old, dict):
-        kept = (key for key in old if key in new)
-        return {key: old[key] if key in WORDING else restricted(new[key], old[key]) for key in kept}
-    if isinstance(new, list) and isinstance(old, list) and len(new) == len(old):
-        return list(map(restricted, new, old))
-    return new
+@EACH_JOB
+def test_the_folder_and_the_report_verify(version: str, name: str, unpacked: Path) -> None:
+    job, old = RELEASES[version].facts["jobs"][name], unpacked / version / "written" / name
+    without_page = (version, name) == ("0.2.0", "closed")  # that release could not write it
+    for path in [old / "results"] if without_page else [old / "results", old / "report.html"]:
+        found = command("verify", path, "--publisher", job["publisher"])
+        assert (found["settled"], found["failed"]) == (job["show"]["units"], 0)
 
 
-@pytest.mark.parametrize("name", JOBS)
-def test_the_folder_and_the_report_verify(name: str, unpacked: Path) -> None:
-    folder = unpacked / "written" / name / "results"
-    paths = [folder] if name == "closed" else [folder, folder.with_name("report.html")]
-    for path in paths:
-        found = command("verify", path, "--publisher", JOBS[name]["publisher"])
-        assert (found["settled"], found["failed"]) == (JOBS[name]["show"]["units"], 0)
-
-
-@pytest.mark.usefixtures("nodes")
-@pytest.mark.parametrize("name", JOBS)
+@EACH_JOB
 def test_a_stored_job_gives_the_same_results(
-    name: str, unpacked: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    version: str, name: str, node: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("P2PFLEET_DATA_DIR", str(unpacked / (name if name == "closed" else "data")))
-    job, old = JOBS[name], unpacked / "written" / name
+    home = node(version, folder_of(name))
+    monkeypatch.setenv("P2PFLEET_DATA_DIR", str(home))
+    job, old = RELEASES[version].facts["jobs"][name], home.parent / "written" / name
     assert restricted(command("job", "show", job["id"]), job["show"]) == job["show"]
     for file in ("rows.jsonl", "rows.csv", "rows.npz", "rows.parquet"):
         command("job", "results", job["id"], "--output", tmp_path / file)
