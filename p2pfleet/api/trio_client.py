@@ -36,6 +36,7 @@ from p2pfleet.api.terms import Terms
 from p2pfleet.core.errors import P2pfleetError, for_caller, usage_error
 from p2pfleet.jobs.convert import Converter, find_model
 from p2pfleet.jobs.results.error_bound import ErrorBound
+from p2pfleet.jobs.results.row_text import is_plain, plain_bound
 from p2pfleet.jobs.submit.keywords import check_complete, merged, request_from, with_files
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from p2pfleet.jobs.submit.request import Series
@@ -389,7 +390,8 @@ class TrioClient:
                     prepare, task, found, items, folder, progress
                 )
                 rows = await trio.to_thread.run_sync(TaskRows, task_files.rows, self._files)
-                status.update(f"{task_files.count:,} rows read; testing the first unit", now=True)
+                status.noun = task_files.noun
+                status.update(f"{task_files.count:,} rows read; testing the model", now=True)
                 answer = await self._ask_files(
                     "submit", task_files.model, [task_files.inputs], {"resume": True, **terms},
                     task_files.name,
@@ -398,8 +400,10 @@ class TrioClient:
         finally:
             status.clear()
         job = self._job(answer)
-        for text in (*task_files.notes, *job.notes):
+        for text in task_files.notes:
             status.note(text)
+        for text in job.notes:
+            status.note(text, plain=is_plain(text))
         return job, rows, [*task_files.assumptions, *task_files.warnings, *job.warnings]
 
     async def _finish_task(
@@ -411,7 +415,7 @@ class TrioClient:
         finally:
             status.clear()
         bound = await rows.error_bound(job)
-        status.note(bound.sentence)
+        status.note(plain_bound(bound.sentence, status.noun))
         await self._link.call("fetched", job=job.id)
         return bound, concerns
 
