@@ -142,6 +142,7 @@ def visitors(case: dict[str, Any]) -> Iterator[Any]:
 
 
 def succession(case: dict[str, Any]) -> Iterator[Any]:
+    yield rules.network_id(**case["network"]), case["network_id"]
     state: succeeding.State = ([], None)
     for message in filter(None, (case["held"], case["offered"])):
         verdict, state = succeeding.receive(case["network"], state, message)

@@ -13,8 +13,8 @@ import trio
 
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.node.page_fetch import fetch_keys
 from p2pfleet.node.project import Project, pins
+from p2pfleet.node.project.page_fetch import fetch_keys
 from p2pfleet.node.project_keeper import ProjectKeeper
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.power.traffic_budget import TrafficBudget

@@ -24,7 +24,7 @@ from p2pfleet.node.owner.entry_points import record_published
 from p2pfleet.node.owner.names import Names
 from p2pfleet.node.owner.recovery_file import left_behind
 from p2pfleet.node.project import PROJECT_FILE, Project, keep_project, read_project, sign_project
-from p2pfleet.node.project_document import key_change_text
+from p2pfleet.node.project.document import key_change_text
 from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.network import Network
 from p2pfleet.ports.store import Store

@@ -13,7 +13,7 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.inbound import message_event
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.core.model.network import NetworkParameters, network_id, network_terms, with_recovery
-from p2pfleet.core.rules.succession import judge_description
+from p2pfleet.core.state.peers.succession import judge_description
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import SEQUENCE_MAX, Deliver, KeyChange, Succession
 from p2pfleet.runtime.crypto.signing import Signer, open_sealed
@@ -126,6 +126,7 @@ def succession() -> Iterable[dict[str, Any]]:
         yield {
             "about": about,
             "network": untagged(network),
+            "network_id": terms.id.hex(),
             "held": held and encode(held).hex(),
             "offered": encode(offered).hex(),
             "verdict": expected,

@@ -38,7 +38,7 @@ from p2pfleet.core.model.job import Confidence, FixedQuorum, UnitTable
 from p2pfleet.core.model.network import NetworkParameters, network_id, network_terms
 from p2pfleet.core.rules import admission
 from p2pfleet.core.rules.consent import judge_requirement
-from p2pfleet.core.rules.succession import judge_description
+from p2pfleet.core.state.peers.succession import judge_description
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import (
     Claim,

@@ -36,7 +36,7 @@ def status(output: Output, place: DataDir) -> None:
     """Show what the running node is doing, or why it is idle."""
     from p2pfleet.core.model.network import plain_name
     from p2pfleet.node.owner.recovery_file import left_behind
-    from p2pfleet.node.project_document import key_change_text
+    from p2pfleet.node.project.document import key_change_text
 
     found: dict[str, Any] = client_of(place).call("status")
     energy = found["energy"]

@@ -27,7 +27,7 @@ from p2pfleet.config.node_file import NO_PROJECT, NODE_FILE
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import NetworkFile
-from p2pfleet.core.rules.succession import appointed
+from p2pfleet.core.state.peers.succession import appointed
 from p2pfleet.core.wire.messages import PROJECT_ADDRESSES_MAX, SEQUENCE_MAX
 from p2pfleet.node import projects
 from p2pfleet.node.data_dir import folder_option, is_on, remembered_network, set_up

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from urllib.parse import urlsplit
 
 from p2pfleet.core.errors import Malformed, P2pfleetError, usage_error
-from p2pfleet.node.project_document import FINGERPRINT_DIGITS, PROJECT_FILE, Project, parse_project
+from p2pfleet.node.project.document import FINGERPRINT_DIGITS, PROJECT_FILE, Project, parse_project
 
 LINK_MAX = 2000
 
@@ -31,7 +31,7 @@ class Link:
     @property
     def is_local(self) -> bool:
         """Whether the page is on this machine."""
-        from p2pfleet.node.page_fetch import is_local
+        from p2pfleet.node.project.page_fetch import is_local
 
         return is_local(urlsplit(self.page))
 
@@ -93,7 +93,7 @@ def fetch_project(link: Link) -> tuple[Project, bool]:
     """
     import trio
 
-    from p2pfleet.node.page_fetch import fetch_keys
+    from p2pfleet.node.project.page_fetch import fetch_keys
 
     document, protected = _fetch_document(link)
     project = parse_project(document)
@@ -105,7 +105,7 @@ def _fetch_document(link: Link) -> tuple[bytes, bool]:
     import httpx
     import trio
 
-    from p2pfleet.node.page_fetch import FETCH_S, fetch
+    from p2pfleet.node.project.page_fetch import FETCH_S, fetch
 
     url = f"{link.page}/{PROJECT_FILE}"
     later = "Check the link, or try again later."

@@ -16,7 +16,7 @@ from p2pfleet.core.errors import usage_error
 from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters, network_id
 from p2pfleet.core.rules.closed import belongs, invited
-from p2pfleet.core.rules.succession import appointed, generation
+from p2pfleet.core.state.peers.succession import appointed, generation
 from p2pfleet.core.wire.messages import (
     REPLACEMENTS_MAX,
     REVOKED_MAX,

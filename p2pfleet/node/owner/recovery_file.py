@@ -12,10 +12,10 @@ import msgspec
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.model.network import NetworkFile, plain_name, recovery_hash
-from p2pfleet.core.rules.succession import appointed, chain_fault
+from p2pfleet.core.state.peers.succession import appointed, chain_fault
 from p2pfleet.core.wire.verified import KeyChain, key_chain
 from p2pfleet.durable_file import make_folder, sync_folder, write_new_file
-from p2pfleet.node.project_document import MAX_DOCUMENT_BYTES, ChangeText, NetworkText
+from p2pfleet.node.project.document import MAX_DOCUMENT_BYTES, ChangeText, NetworkText
 
 TEXTS: Final = ("name", "purpose", "contact", "download_mb", "memory_mb")
 """The description's fields that the file keeps, since a thief may change the published ones."""

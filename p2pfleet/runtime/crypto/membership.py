@@ -22,7 +22,7 @@ from p2pfleet.core.model.network import (
 )
 from p2pfleet.core.model.swarm_key import SWARM_KEY_BYTES
 from p2pfleet.core.rules.closed import INVITATION_LIFE_MS, invitation_fault, page_of
-from p2pfleet.core.rules.succession import supersedes
+from p2pfleet.core.state.peers.succession import supersedes
 from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.messages import (
     INVITATION_USES_MAX,

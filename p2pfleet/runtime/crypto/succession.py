@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
 from p2pfleet.core.model.network import NetworkFile
-from p2pfleet.core.rules.succession import chain_fault, owner_after
+from p2pfleet.core.state.peers.succession import chain_fault, owner_after
 from p2pfleet.core.wire.verified import KeyChain, key_chain
 from p2pfleet.runtime.crypto.signing import open_bytes
 

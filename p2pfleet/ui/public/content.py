@@ -12,7 +12,7 @@ import msgspec
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import peer_text
-from p2pfleet.node.project_document import (
+from p2pfleet.node.project.document import (
     KEYS_FILE,
     MAX_DOCUMENT_BYTES,
     PROJECT_FILE,

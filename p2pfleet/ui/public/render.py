@@ -15,7 +15,7 @@ import jinja2
 import segno
 
 from p2pfleet.adapters.browser.site import download_notice
-from p2pfleet.node.project_document import KEYS_FILE, PROJECT_FILE, Project
+from p2pfleet.node.project.document import KEYS_FILE, PROJECT_FILE, Project
 from p2pfleet.ui.public.content import Figures
 from p2pfleet.ui.public.markdown import LINK_REL, to_html
 

@@ -27,8 +27,13 @@ from p2pfleet.config.node_file import load_config
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import NetworkParameters
-from p2pfleet.node import page_fetch
-from p2pfleet.node.project import MAX_DOCUMENT_BYTES, Project, read_project, sign_project
+from p2pfleet.node.project import (
+    MAX_DOCUMENT_BYTES,
+    Project,
+    page_fetch,
+    read_project,
+    sign_project,
+)
 from p2pfleet.node.projects import project_folders
 from p2pfleet.runtime.crypto.signing import Signer
 from tests.cli.conftest import Invoke, document

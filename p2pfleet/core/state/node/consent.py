@@ -13,7 +13,12 @@ from p2pfleet.core.model.job import Limits
 from p2pfleet.core.model.needs import DEFAULT_ACCEPTS
 from p2pfleet.core.rules.admission import beyond
 from p2pfleet.core.rules.consent import judge_requirement, refused, unwanted, version_at_least
-from p2pfleet.core.rules.succession import judge_description, not_the_owners, owner_after, retired
+from p2pfleet.core.state.peers.succession import (
+    judge_description,
+    not_the_owners,
+    owner_after,
+    retired,
+)
 from p2pfleet.core.wire.messages import Deliver, Manifest
 from p2pfleet.core.wire.verified import KeyChain, VerifiedDescription, VerifiedRequirement
 

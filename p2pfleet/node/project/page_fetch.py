@@ -12,7 +12,7 @@ import trio
 
 from p2pfleet import __version__
 from p2pfleet.core.errors import Malformed, P2pfleetError
-from p2pfleet.node.project_document import KEYS_FILE, MAX_DOCUMENT_BYTES, Project, parse_project
+from p2pfleet.node.project.document import KEYS_FILE, MAX_DOCUMENT_BYTES, Project, parse_project
 
 if TYPE_CHECKING:
     import httpx

@@ -18,17 +18,12 @@ from p2pfleet.core.wire.messages import SEQUENCE_MAX, Description
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.core.wire.verified import VerifiedDescription
 from p2pfleet.durable_file import os_errors_explained, replace_file
-from p2pfleet.node.project_document import MAX_DOCUMENT_BYTES, PROJECT_FILE, Project, parse_project
+from p2pfleet.node.project.document import MAX_DOCUMENT_BYTES, PROJECT_FILE, Project, parse_project
 from p2pfleet.system.files import locked
 
 if TYPE_CHECKING:
     from p2pfleet.adapters.store import JsonFile
     from p2pfleet.runtime.crypto.signing import Signer
-
-__all__ = [
-    "MAX_DOCUMENT_BYTES", "PROJECT_FILE", "Project", "check_owner", "keep_project", "parse_project",
-    "pins", "put_project", "read_project", "sign_description", "sign_project",
-]  # fmt: skip
 
 
 def read_project(folder: Path) -> Project | None:
@@ -108,7 +103,7 @@ def _replace(
 
 def _with_key(network: NetworkFile, project: Project) -> NetworkFile:
     """Give ``network`` the project's key changes, unless an invitation brought later ones."""
-    from p2pfleet.core.rules.succession import supersedes
+    from p2pfleet.core.state.peers.succession import supersedes
     from p2pfleet.runtime.crypto.succession import opened_changes
 
     wanted = project.network

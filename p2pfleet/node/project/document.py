@@ -17,7 +17,7 @@ from p2pfleet.config.addresses import check_bootstrap
 from p2pfleet.core.errors import Accept, Malformed, Verdict
 from p2pfleet.core.model.ids import NetworkId, PeerId, parse_peer, peer_text
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters, network_id, network_terms
-from p2pfleet.core.rules.succession import appointed, judge_description, retired
+from p2pfleet.core.state.peers.succession import appointed, judge_description, retired
 from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.messages import KEY_CHANGES_MAX, Description, KeyChange, Sealed
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
