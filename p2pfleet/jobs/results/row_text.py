@@ -8,7 +8,8 @@ from typing import Any
 
 ROW = "row"
 
-_TECHNICAL = re.compile(r"\b(?:units?|batches|logits|accuracy_level)\b|^the weights in ")
+_TECHNICAL = re.compile(r"^the (?:4-bit )?weights |^batches have | can run batches")
+"""Notes on how a job is packed. Any other note may ask something of the user, so it is shown."""
 _TOKEN_GAP = re.compile(r"an answer counts as right if each token is within [^;]*")
 
 
@@ -50,5 +51,5 @@ def plain_bound(sentence: str, noun: str = ROW) -> str:
 
 
 def is_plain(note: str) -> bool:
-    """Return whether a node's note says nothing of the units and files that a task made."""
+    """Return whether a node's note is about more than the files and batches that a task made."""
     return not _TECHNICAL.search(note)
