@@ -748,6 +748,7 @@ class PublishedJob:
         A folder gets outputs and certificates, which ``p2pfleet verify`` checks on any machine. A
         table gets the rows in input order, with the input's columns or file name and an ``error``
         column. An array file gets one array per output ``y``, and ``y.unit`` with each row's unit.
+        A file gets signed evidence beside it, in ``FILE.evidence``, so ``verify`` checks it too.
 
         Args:
             to: A new or empty folder, or a ``.parquet``, ``.csv``, ``.tsv``, ``.jsonl``, ``.npz``

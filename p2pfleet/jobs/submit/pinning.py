@@ -40,7 +40,7 @@ def pin_class(
     if not audit_ppm(request):
         return (), (
             f"{why}. With {option('audit', 0)}, volunteers of every numeric class take part and no "
-            "error bound is printed; a unit needs volunteers that agree, or is executed here",
+            "error bound is printed; a result needs volunteers that agree, or is computed here",
         )
     if not own_class:
         return (), (

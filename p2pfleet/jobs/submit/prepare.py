@@ -101,7 +101,7 @@ RETRY_CPU_MS = 300_000
 RETRY_SAMPLES = 4
 """Units that a retry tries besides the most demanding: size may not be why they failed."""
 PRIVATE_NOTE = (
-    "the job is private: only this node issues unit keys, so units wait while it is offline"
+    "the job is private: only this node issues its keys, so the work waits while it is offline"
 )
 DELEGATE_NOTE = (
     "the job is private: while this node is offline, volunteers get keys from the key delegate, "

@@ -502,7 +502,7 @@ async def test_of_a_private_job_nothing_is_written_down_but_what_its_keys_open(
     assert table.chosen == (bytes([1]) * 32, bytes([2]) * 32)
     assert (draft.terms()["private"], draft.terms()["volunteers"]) == (True, [two, one])
     assert manifest.shards == 1, "everybody has to be connected with the publisher"
-    assert "only this node issues unit keys" in draft.notes[0]
+    assert "only this node issues its keys" in draft.notes[0]
 
     packs = FilePacks(tmp_path / "packs", 2**30, 0)
     lock = JobCipher(manifest.salt + manifest.salt, manifest.salt)
