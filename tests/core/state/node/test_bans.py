@@ -65,9 +65,12 @@ def test_each_connection_is_told_once_and_nobody_before_the_first_ban() -> None:
     assert sent_to(ALICE, bench.effects, Banned) == []
     told = ban(bench, MALLORY) + bench.wait(30_000)
     assert sent_to(ALICE, told, Banned) == [Banned(job, (MALLORY,))]
-    bench.tell(ev.PeerDisconnected(ALICE))
-    told = ban(bench) + bench.meet(ALICE) + bench.hear(poll[ALICE].says(Claim((1,))))
-    assert sent_to(ALICE, told, Banned) == [Banned(job, ())]
+    for unit, banned in ((1, (MALLORY,)), (2, ())):
+        bench.tell(ev.PeerDisconnected(ALICE))
+        told = (
+            ban(bench, *banned) + bench.meet(ALICE) + bench.hear(poll[ALICE].says(Claim((unit,))))
+        )
+        assert sent_to(ALICE, told, Banned) == [Banned(job, banned)]
 
 
 def test_lifting_a_ban_does_not_pardon_a_key_that_was_caught() -> None:
