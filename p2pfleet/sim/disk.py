@@ -27,6 +27,7 @@ from p2pfleet.core.wire.verified import (
     VerifiedFrame,
     VerifiedInvitation,
     VerifiedJobsRecord,
+    VerifiedKeyChange,
     VerifiedManifest,
     VerifiedMembers,
     VerifiedReceipt,
@@ -336,7 +337,7 @@ class Disk:
             case VerifiedVisitor(visitor=visitor):
                 stored = self.jobs[visitor.job]
                 return visitor.peer in stored.visitors or stored.state != "active"
-            case VerifiedDescription():
+            case VerifiedDescription() | VerifiedKeyChange():
                 return False
             case VerifiedRecord() | VerifiedInvitation() | VerifiedAdmission():
                 return True
