@@ -315,6 +315,12 @@ const ascending = (at, reader) => (value) => {
   need(value[at] <= value[at + 1], 'bound: the oldest version is above the newest')
   return found
 }
+const peersOfJob = (name, least) => (value) => {
+  const found = fields(tag(name), hash, listOf(hash, least, 1_024))(value)
+  const peers = value[2]
+  need(peers.every((peer, at) => at === 0 || Buffer.compare(peers[at - 1], peer) < 0), 'order')
+  return found
+}
 const MESSAGE = either({
   hello: ascending(2, fields(tag('hello'), hash, version, version, version, SEALED)),
   goodbye: ascending(1, fields(tag('goodbye'), version, version, version, text(0, 64))),
@@ -331,18 +337,15 @@ const MESSAGE = either({
     return found
   },
   wanted: fields(tag('wanted'), hash, listOf(integer(0, 999_999), 1, 1_024)),
-  excluded: (value) => {
-    const found = fields(tag('excluded'), hash, listOf(hash, 1, 1_024))(value)
-    const peers = value[2]
-    need(peers.every((peer, at) => at === 0 || Buffer.compare(peers[at - 1], peer) < 0), 'order')
-    return found
-  },
+  excluded: peersOfJob('excluded', 1),
+  banned: peersOfJob('banned', 0),
   follow: fields(tag('follow'), hash, SHARD, listOf(POSITION, 0, 64)),
   sync: fields(tag('sync'), hash, SHARD, counter),
   synced: fields(tag('synced'), hash, counter, orNil(POSITION)),
   leaving: fields(tag('leaving'), hash),
   ask: fields(tag('ask')),
   name: fields(tag('name'), text(0, 40)),
+  succession: fields(tag('succession'), listOf(SEALED, 1, 18), SEALED, orNil(SEALED)),
   offer: fields(
     tag('offer'), fields(integer(2 ** 20, 2 ** 40), integer(1, DAY_MS), integer(1, 2 ** 32)),
     listOf(text(1, 32), 0, 16), boolean
