@@ -300,6 +300,8 @@ class Cluster:
                     return False
             elif publisher.node is None or job not in publisher.node.ended:
                 return False
+            elif job in publisher.disk.jobs and publisher.disk.jobs[job].state == "active":
+                return False  # its last lot is not durable yet
         return all(
             machine.node is None or not any(job in machine.node.jobs for job in self.published)
             for machine in self.machines
