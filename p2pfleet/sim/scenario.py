@@ -116,9 +116,9 @@ class TabPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     One person opens further tabs, from ``hostile_blocks`` other blocks. The ``colluding`` ones take
     ``colluding_ms`` for a unit. After ``honest_first`` answers they lie on a share ``rate`` of the
-    units that two of them hold, and they return with a new key when they get no more work. The
-    ``reloading`` ones never answer, and return after ``reload_ms``, with a new key unless they
-    ``keep_keys``. The ``idle`` ones never answer, and stay.
+    units that two of them hold (with ``lie_alone``: that one holds), and they return with a new key
+    when they get no more work. The ``reloading`` ones never answer, and return after ``reload_ms``,
+    with a new key unless they ``keep_keys``. The ``idle`` ones never answer, and stay.
     """
 
     count: TabCount = 0
@@ -130,6 +130,7 @@ class TabPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     colluding: TabCount = 0
     colluding_ms: Range = (80, 120)
     honest_first: Annotated[int, Meta(ge=0, le=UNITS_MAX)] = 40
+    lie_alone: bool = False
     reloading: TabCount = 0
     reload_ms: Range = (12_000, 14_000)
     keep_keys: bool = False

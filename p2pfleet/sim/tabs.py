@@ -189,7 +189,7 @@ class Tabs:
         plan, lying = self.machine.kind.tabs, role == "lying"
         if role == "colluding":
             ready = sum(tab.answers > plan.honest_first for tab in self._colluders[job, unit])
-            lying = self._lies.setdefault((job, unit), ready > 1)
+            lying = self._lies.setdefault((job, unit), ready > (0 if plan.lie_alone else 1))
         right = self._right(job, unit)
         lie = hashlib.sha256(b"tabs lie" + right).digest()
         return (

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 
 from p2pfleet.core.state.job import visitors
@@ -44,8 +46,69 @@ def test_tabs_alone_complete_a_job_and_the_tally_names_the_one_gateway(simulate,
     outcome, stored, cluster = simulate({"count": 4}, at)
     assert (outcome.wrong, outcome.audits) == (0, stored.audits.executed)
     assert stored.audits.one_gateway == 100 - stored.audits.executed > 80
+    assert stored.audits.one_block == 0
     assert {peer for _, peer in stored.earnings} == set(cluster.world.visitors)
     assert len(stored.earnings) <= 205, "two executions of each unit"
+
+
+@GATEWAYS
+@pytest.mark.parametrize("lying", [0, 1])
+def test_a_classroom_completes_a_job_alone_and_the_tally_says_so(simulate, at, lying):
+    outcome, stored, _ = simulate({"count": 12, "blocks": 1, "lying": lying}, at)
+    assert (outcome.wrong, outcome.ended_ms < 25_000) == (0, True)
+    assert stored.audits.one_block == 100 - stored.audits.executed > 70
+
+
+@GATEWAYS
+@pytest.mark.parametrize(("tabs", "volunteers"), [({"count": 2}, 0), ({}, 1)])
+def test_a_classroom_casts_one_vote_on_each_unit_beside_others(simulate, at, tabs, volunteers):
+    classroom = {"colluding": 12, "honest_first": 1_000, **tabs}
+    _, stored, cluster = simulate(classroom, at, volunteers)
+    pupils = {peer for peer, tab in cluster.world.visitors.items() if not tab.honest}
+    votes = Counter(unit for unit, peer in stored.earnings if peer in pupils)
+    assert (max(votes.values()), stored.audits.one_block) == (1, 0)
+    assert len(votes) > 90
+
+
+def test_the_tally_of_a_classroom_outlasts_restarts_of_the_publisher(simulate):
+    restarts = {"kind": "restart", "machines": "paula", "from_ms": 4_000, "until_ms": 12_000}
+    outcome, stored, _ = simulate({"count": 8, "blocks": 1}, faults=[restarts])
+    assert outcome.crashes
+    assert stored.audits.one_block >= 100 - stored.audits.executed > 70
+
+
+@GATEWAYS
+@pytest.mark.parametrize(
+    ("units", "honest", "seeds"), [(300, 8, 1), pytest.param(2_000, 32, 5, marks=pytest.mark.long)]
+)
+def test_two_colluding_tabs_at_one_address_cost_the_publisher_little(
+    simulate, at, units, honest, seeds
+):
+    tabs = {"count": honest, "unit_ms": [900, 1_200]}
+    for seed in range(seeds):
+        (without,) = simulate(tabs, at, seed=seed, units=units)[0].bounds
+        hostile = {"colluding": 2, "lie_alone": seed % 2 == 1, "rate": 0.05 if seed == 3 else 1.0}
+        outcome, *_ = simulate({**tabs, **hostile}, at, seed=seed, units=units)
+        assert outcome.audits <= 0.15 * units
+        assert outcome.bounds[0].wrong_share_max <= 2 * without.wrong_share_max
+
+
+@GATEWAYS
+@pytest.mark.parametrize(
+    "hostile",
+    [
+        {"reloading": 8, "hostile_blocks": 1_000, "reload_ms": [1_000, 1_900]},
+        {"reloading": 8, "hostile_blocks": 8, "keep_keys": True, "reload_ms": [1_000, 1_900]},
+        {"idle": 8, "hostile_blocks": 8},
+    ],
+    ids=["new keys", "same keys", "idle"],
+)
+def test_tabs_that_never_answer_cost_little_time(simulate, at, hostile):
+    tabs = {"count": 24, "unit_ms": [900, 1_200]}
+    without, *_ = simulate(tabs, at)
+    outcome, stored, _ = simulate({**tabs, **hostile}, at)
+    assert outcome.ended_ms <= 1.3 * without.ended_ms
+    assert len(stored.visitors) == 32, "only those that came before the first lapse have claimed"
 
 
 @GATEWAYS

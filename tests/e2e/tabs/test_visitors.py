@@ -10,7 +10,8 @@ import pytest
 import trio
 
 from p2pfleet.core.wire.tensors import decode_bundle, encode_bundle
-from tests.adapters.browser.scripted_tab import onnx_compute
+from tests.adapters.browser.scripted_tab import ScriptedTab, onnx_compute
+from tests.adapters.sandbox.guarded import until
 from tests.e2e import local
 from tests.e2e.local import wait_until
 from tests.e2e.small_network import cpu_s
@@ -49,17 +50,64 @@ def test_tabs_alone_complete_a_job_and_the_results_name_the_gateway(project, pub
         wrong, basis = wrong_digits(node, submit_digits(node), tmp_path / "results")
     assert (wrong, basis["settled"]) == (0, 36)
     assert sum(tab.items for tab in tabs) >= 72
-    assert basis["one_gateway"] >= 30
+    assert (basis["one_gateway"] >= 30, basis["one_block"]) == (True, 0)
     assert f"for {basis['one_gateway']} units the whole quorum came through" in basis["sentence"]
+
+
+@pytest.mark.parametrize("publisher", ["gateway", "colleague"])
+def test_a_classroom_with_a_liar_completes_a_job_and_the_results_say_so(
+    project, publisher, tmp_path
+):
+    node, liar = getattr(project, publisher), altered(lambda labels: (labels + 1) % 10)
+    block = f"12.0.{len(publisher)}"
+    addresses = [f"{block}.1"] * 19 + [f"::ffff:{block}.2"]
+    with scripted_tabs(project, [liar, *[HONEST] * 19], addresses) as tabs:
+        wrong, basis = wrong_digits(node, submit_digits(node), tmp_path / "results")
+    assert (wrong, [tab.refused for tab in tabs]) == (0, [""] * 20)
+    assert basis["one_block"] == basis["one_gateway"] > 0
+    assert "several tabs from one address block" in basis["sentence"]
+    file = project.gateway.data_dir / "blocks.json"
+    wait_until("the lie is saved", lambda: f"{block}.0/24" in file.read_text())
+
+
+def test_one_home_connection_gets_only_its_share_of_places_and_keys(project):
+    place = project.gateway.data_dir / "visitors.sock"
+
+    async def main():
+        async with trio.open_nursery() as nursery:
+
+            async def visit(address):
+                tab = ScriptedTab(place, HONEST, address=address)
+                nursery.start_soon(tab.run)
+                await until(lambda: tab.secret or tab.refused)
+                return tab
+
+            idle = [await visit(f"2a00:1:2:{n:x}::1") for n in range(80)]
+            assert [tab.refused for tab in idle] == [""] * 64 + ["full"] * 16
+            assert not (await visit("2a00:1:3::1")).refused
+            for number, tab in enumerate(idle[:64]):
+                tab.close()
+                await until(lambda: gateway.online(project) == 64)
+                idle[number] = await visit("2a00:1:2::2")
+            assert not any(tab.refused for tab in idle[:64])
+            idle[0].close()
+            await until(lambda: gateway.online(project) == 64)
+            assert "ten minutes" in (await visit("2a00:1:2:ff::1")).refused
+            assert not (await visit("2a00:1:3::1")).refused
+            nursery.cancel_scope.cancel()
+
+    wait_until("the gateway", place.exists)
+    trio.run(main)
+    wait_until("they have gone", lambda: not gateway.online(project))
 
 
 def test_three_of_four_tabs_lie_and_the_gateways_record_stays_as_it_was(project, tmp_path):
     node, liar = project.colleague, altered(lambda labels: (labels + 1) % 10)
-    own = project.gateway.client.call("ping")["peer"]
+    own, before = project.gateway.client.call("ping")["peer"], set(records(node))
     with scripted_tabs(project, [liar, liar, liar, HONEST]):
         wrong, basis = wrong_digits(node, submit_digits(node, 8), tmp_path / "results")
     assert wrong <= basis["wrong_share_max"] * basis["settled"]
-    assert sum(row["contradicted"] > 0 for row in records(node).values()) == 3
+    assert sum(row["contradicted"] > 0 for p, row in records(node).items() if p not in before) == 3
     assert own not in records(node)
     assert not node.client.call("bans")
 
