@@ -21,11 +21,11 @@ class Terms(TypedDict, total=False):
             Floats then need volunteers of this machine's numeric class.
         tolerance: Tolerances by output, as in ``{"y": (absolute, relative)}``. ``True`` is the
             default; ``False`` means ``exact``.
-        audit: Fraction of units that the publisher re-executes to check the results (default: 10 %
-            up to 840 units, 84 units up to 4,200, 2 % up to 15,000, then 300 units or the square
-            root of the job if that is more). With 0, there is no error bound and volunteers of
-            every numeric class take part.
-        max_wrong: Instead of ``audit``: audit enough units for an error bound of at most this
+        audit: Fraction of the rows (of arrays: units) that the publisher re-executes to check the
+            results (default: 10 % up to 840, 84 up to 4,200, 2 % up to 15,000, then 300 or the
+            square root of the job if that is more). With 0, there is no error bound and volunteers
+            of every numeric class take part.
+        max_wrong: Instead of ``audit``: audit enough results for an error bound of at most this
             share, e.g. 0.1% or 0.001. That takes about 4.3 / share audits, whatever the job's size.
         ringers: Precompute this many hidden units here to test volunteers (default with
             ``confidence``: 2 % of the units, at most 30 s of work; otherwise none).

@@ -17,7 +17,7 @@ from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.state.job.job import REMOVED
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.jobs.results.items import failures_path
-from p2pfleet.jobs.submit.row_staging import discard_staged
+from p2pfleet.jobs.submit.rows.staging import discard_staged
 from p2pfleet.node.owner.public_figures import remember_public
 from p2pfleet.ports.store import Store, StoredJob
 from p2pfleet.runtime.crypto.signing import stored_manifest

@@ -74,7 +74,8 @@ ACCOUNT: dict[str, Any] = {
     },
 }  # fmt: skip
 ESTIMATE: dict[str, Any] = {
-    "units": 100, "unit_seconds": 1.5, "replicas": 2, "executions": 200, "cpu_hours": 0.08,
+    "units": 100, "rows": None, "unit_seconds": 1.5, "replicas": 2, "executions": 200,
+    "cpu_hours": 0.08,
     "transfer_bytes": 5_000_000, "energy_kwh": 0.0008, "seconds": 75.0, "volunteers": 4,
     "rests_on": {
         "unit_seconds": "the first unit", "replicas": "the quorum", "cpu_hours": "all alike",

@@ -69,7 +69,7 @@ from p2pfleet.jobs.submit.packing import parted
 from p2pfleet.jobs.submit.pinning import pin_class
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.submit.retry import StoredUnits
-from p2pfleet.jobs.submit.row_layout import indexed_rows, row_inputs
+from p2pfleet.jobs.submit.rows.layout import indexed_rows, row_inputs
 from p2pfleet.jobs.submit.sizing import measures, sized, small_units
 from p2pfleet.jobs.submit.submission import (
     LEAST_LIMITS,

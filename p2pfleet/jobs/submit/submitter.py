@@ -34,7 +34,7 @@ from p2pfleet.jobs.submit.input_files import input_files
 from p2pfleet.jobs.submit.prepare import PreparedJob
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.submit.retry import Retried, StoredUnits
-from p2pfleet.jobs.submit.row_staging import StagedRows
+from p2pfleet.jobs.submit.rows.staging import StagedRows
 from p2pfleet.jobs.submit.sizing import measures
 from p2pfleet.jobs.submit.submission import LEAST_LIMITS, comparable
 from p2pfleet.runtime.clock import SystemClock

@@ -21,7 +21,6 @@ from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.rules.comparison import FLOATS
 from p2pfleet.core.rules.consent import STRANGERS_GRADES
 from p2pfleet.core.wire.tables import options_of
-from p2pfleet.jobs.submit.batch_dependence import batch_dependence
 from p2pfleet.jobs.submit.conditioning import Conditioning, examine
 from p2pfleet.jobs.submit.fitting_bench import FittingBench
 from p2pfleet.jobs.submit.items import Sample, Samples
@@ -29,7 +28,8 @@ from p2pfleet.jobs.submit.limits import BY_FAULT, Usage, shortfall
 from p2pfleet.jobs.submit.pinning import EXACT, QUANTISED, SENSITIVE
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.submit.ringers import TIME_LIMIT_MS, Bench, Ringers, compute, how_many
-from p2pfleet.jobs.submit.row_layout import Ran, smallest_step, with_shapes
+from p2pfleet.jobs.submit.rows.dependence import batch_dependence
+from p2pfleet.jobs.submit.rows.layout import Ran, smallest_step, with_shapes
 from p2pfleet.jobs.submit.submission import comparison_of, limits_of
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.sandbox import (
