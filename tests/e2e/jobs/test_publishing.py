@@ -616,6 +616,8 @@ class FakeDriver:
         await trio.lowlevel.checkpoint()
         self.happened.append(("submit", self._noted(), event))
 
+    carry_out = submit
+
 
 @guarded
 async def test_ringers_are_noted_before_the_job_is_published_and_told_to_the_core_after(
@@ -647,10 +649,11 @@ async def test_ringers_are_noted_before_the_job_is_published_and_told_to_the_cor
     assert asked[0]["crowd"]() == 3
     assert asked[0]["snapshot"] == bytes(31) + b"s"
     assert [(what, noted) for what, noted, _ in driver.happened] == [
-        ("publish", True), ("submit", True), ("submit", True),
+        ("publish", True), ("submit", True), ("submit", True), ("submit", True),
     ]  # fmt: skip
     told = [event for _, _, event in driver.happened[1:]]
     assert ev.RingersKnown(job, draft.ringers_secret, draft.ringers) in told
+    assert ev.RowsKnown(job, draft.layout, 0) in told
     assert packs_known(job, draft.manifest, draft.table) in told
     assert job == sha256(encode(draft.manifest))
     note = json.loads((tmp_path / "submitted" / f"{job.hex()}.json").read_text())
