@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from p2pfleet.core.rules import error_bound
+from p2pfleet.sim.adversaries import forgers
 from p2pfleet.sim.checkers.bound import PrintedBound
 from p2pfleet.sim.rates import bound_rate
 from p2pfleet.sim.run import simulate
@@ -13,13 +14,13 @@ from tests.sim.fuzz import KINDS, RULES, run
 from tests.sim.worlds import table, world
 
 FIRST_SEEDS = {
-    "rows are drawn": 5,
+    "rows are drawn": 6,
     "shapes are screened": 5,
-    "withdrawn draws count": 0,
-    "near counts": 0,
-    "unchecked counts": 2,
-    "inputs come before the draw": 2,
-    "the class is enforced": 3,
+    "withdrawn draws count": 42,
+    "near counts": 35,
+    "unchecked counts": 16,
+    "inputs come before the draw": 16,
+    "the class is enforced": 80,
 }
 """Where each search begins. It goes on with the same kind of job, since any change moves traces."""
 
@@ -38,7 +39,9 @@ def test_every_kind_of_job_ends_with_a_true_bound_at_both_quorums():
 
 
 @pytest.mark.parametrize("rule", RULES)
-def test_the_search_fails_without_each_rule(rule):
+def test_the_search_fails_without_each_rule(rule, monkeypatch):
+    if rule == "shapes are screened":  # among other lies, the sample mostly finds these too
+        monkeypatch.setattr(forgers, "get_args", lambda _: ("misshapen", "misshapen"))
     seeds = range(FIRST_SEEDS[rule], FIRST_SEEDS[rule] + 40 * len(KINDS), len(KINDS))
     assert any(broken(run(seed, rule)) and not broken(run(seed)) for seed in seeds)
 
