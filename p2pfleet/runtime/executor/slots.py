@@ -139,10 +139,15 @@ class Slots:
             del self._waiting[publisher]
 
 
+IDLE_LOADS: Final = 2
+"""How much idle time a ramp remembers, in loads. It delays a further child by that at most."""
+
+
 class Ramp:
     """Limits one job's concurrent calls: to one at first, and to ``most`` in the end.
 
-    The limit doubles whenever calls have waited, in total, for as long as a load takes.
+    The limit doubles whenever calls have waited, in total, for as long as a load takes. Time in
+    which no call runs is subtracted, so short bursts of audits do not load the model again.
     """
 
     def __init__(self, most: int) -> None:
@@ -151,6 +156,7 @@ class Ramp:
         self._running = 0
         self._load_s = math.inf
         self._waited_s = 0.0
+        self._ended_at = 0.0
         self._queue = trio.StrictFIFOLock()
         self._changed = trio.Event()
 
@@ -165,11 +171,15 @@ class Ramp:
         async with self._queue:
             while self._running >= self._width:
                 await self._wait()
+            if self._load_s < math.inf and not self._running:
+                idle_s = trio.current_time() - self._ended_at
+                self._waited_s = max(-IDLE_LOADS * self._load_s, self._waited_s - idle_s)
             self._running += 1
         try:
             yield
         finally:
             self._running -= 1
+            self._ended_at = trio.current_time()
             self._changed.set()
 
     def ready(self, load_s: float, children: int) -> None:

@@ -6,6 +6,7 @@ import random
 
 import pytest
 import trio
+import trio.testing
 from trio.testing import MockClock
 
 from p2pfleet.core.effects import CheckItems, Execute, OpenJob
@@ -230,3 +231,23 @@ async def test_a_slow_item_refutes_no_result_and_hides_no_false_failure(packs, m
         await there.open(batched_job(packs))
         assert (await check(there, output(), (3, 4)))[0] == "unable"
         assert (await check(there, output(at4=FAILED, at6=FAILED)))[0] == "incomplete"
+
+
+@pytest.mark.parametrize(("pause_s", "single"), [(0, False), (2, True)])
+def test_bursts_with_pauses_between_them_get_no_further_child(pause_s, single):
+    ramp = Ramp(4)
+
+    async def call():
+        async with ramp.admit():
+            ramp.ready(0.5, 1)
+            await trio.sleep(0.2)
+
+    async def bursts():
+        for calls in (1, 5, 5, 5):  # each burst waits for longer than a load takes
+            async with trio.open_nursery() as nursery:
+                for _ in range(calls):
+                    nursery.start_soon(call)
+            await trio.sleep(pause_s)
+
+    trio.run(bursts, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert ramp.single == single
