@@ -35,6 +35,8 @@ class Outcome(msgspec.Struct, frozen=True):
     that were run, by anybody, for the ``units`` there are, ``audits`` those of them that publishers
     ran of their own jobs, and ``ringers`` those that they ran before. All of these count items.
     ``bounds`` are the error bounds that its jobs print.
+
+    In a job with ``rows``, executions and audits count rows.
     """
 
     scenario: str
