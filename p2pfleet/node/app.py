@@ -1,4 +1,4 @@
-"""Node assembly: connect one network's adapters to its driver, on a shared ``Machine``.
+"""Start and stop a node for each project of a data folder, on a shared ``Machine``.
 
 Example::
 
@@ -11,22 +11,15 @@ from __future__ import annotations
 import secrets
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing
-from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 import trio
 
 from p2pfleet import __version__
-from p2pfleet.adapters.browser.engine import VERSION as TAB_ENGINE
 from p2pfleet.adapters.control.server import serve_control
-from p2pfleet.adapters.network import NetworkConfig, open_network
-from p2pfleet.adapters.sandbox.declared_outputs import declared_outputs
-from p2pfleet.adapters.sandbox.quantisation import is_quantised
 from p2pfleet.adapters.store import (
-    BanFile,
     FilePacks,
-    MachineFile,
     SqliteStore,
     load_or_create_identity,
     lock_data_dir,
@@ -34,50 +27,33 @@ from p2pfleet.adapters.store import (
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, usage_error
-from p2pfleet.core.model.ids import Cid, JobId, PeerId, parse_peer
-from p2pfleet.core.state.node.consent import Consent
-from p2pfleet.core.state.node.node import Node
+from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.state.node.state import INCARNATION_STEP
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.tensors import decode_bundle, encode_bundle
 from p2pfleet.core.wire.verified import VerifiedAdmission
-from p2pfleet.jobs.submit.fitting_bench import SpareBench
-from p2pfleet.jobs.submit.prepare import SubmitRequest, prepare, read_signature
-from p2pfleet.jobs.submit.submitter import SUBMITTED, Submitter
+from p2pfleet.jobs.submit.prepare import SubmitRequest
+from p2pfleet.jobs.submit.submitter import SUBMITTED
+from p2pfleet.node.assembly.parts import Folder, Parts, open_parts
+from p2pfleet.node.assembly.services import Services, load_services
 from p2pfleet.node.ban_service import BanService
 from p2pfleet.node.disk_use import watch_records
-from p2pfleet.node.job_cleanup import FinishedJobs
-from p2pfleet.node.job_service import JobService
 from p2pfleet.node.key_watch import watch_keys
 from p2pfleet.node.machine import Machine, ProjectNode, open_machine
-from p2pfleet.node.notices import Notices
-from p2pfleet.node.own_machines import OwnMachines, Reporter
-from p2pfleet.node.owner.entry_points import published_endpoints
 from p2pfleet.node.project_keeper import ProjectKeeper
 from p2pfleet.node.projects import project_configs
 from p2pfleet.node.renewal import finish_renewal
 from p2pfleet.node.rpc import rpc_methods
 from p2pfleet.node.service import NodeService
-from p2pfleet.node.tabs.visitors import Visitors
-from p2pfleet.node.work_filter import WorkFilter
-from p2pfleet.ports.sandbox import Backend
 from p2pfleet.runtime.clock import SystemClock, watch_clock
-from p2pfleet.runtime.crypto.jobs_records import JobsRecords
 from p2pfleet.runtime.crypto.membership import ADMISSION_FILE, check_signatures, read_admission
 from p2pfleet.runtime.crypto.roster_gate import RosterGate, shown_by
-from p2pfleet.runtime.crypto.signing import Signer, stored_manifest
-from p2pfleet.runtime.crypto.succession import opened_changes
-from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.driver import Driver
-from p2pfleet.runtime.executor.executor import Executor, checked_table
+from p2pfleet.runtime.executor.executor import checked_table
 from p2pfleet.runtime.executor.inputs import packs_known
-from p2pfleet.runtime.executor.unit_run import run_unit
-from p2pfleet.runtime.inbound import announcement_validator, receive
+from p2pfleet.runtime.inbound import receive
 from p2pfleet.runtime.offers import watch_offers
-from p2pfleet.runtime.recording import Recorder
 from p2pfleet.runtime.restore import restore
-from p2pfleet.runtime.unlisted import forwards
-from p2pfleet.system import memory_for_own_jobs, usable_cores
 from p2pfleet.system.processes import lift_open_files_limit, use_few_arenas
 
 STOP_S = 1.5
@@ -147,20 +123,13 @@ async def open_node(
             open_machine(config, SystemClock(), folders[0].store, packs)
         )
         machine.restarts = projects
-        nodes = [await stack.enter_async_context(_running(machine, *one, liar)) for one in folders]
+        nodes = [await stack.enter_async_context(_running(machine, one, liar)) for one in folders]
         with machine.working:
             yield nodes[0]
 
 
-class _Folder(NamedTuple):
-    config: NodeConfig
-    seed: bytes
-    store: SqliteStore
-    packs: FilePacks
-
-
 @asynccontextmanager
-async def _open_folder(config: NodeConfig) -> AsyncIterator[_Folder]:
+async def _open_folder(config: NodeConfig) -> AsyncIterator[Folder]:
     check_signatures(config.network)
     with lock_data_dir(config.data_dir) as folder:
         finish_renewal(folder)
@@ -175,23 +144,7 @@ async def _open_folder(config: NodeConfig) -> AsyncIterator[_Folder]:
             closing(SqliteStore.open(folder / "node.sqlite")) as store,
             closing(FilePacks(folder / "packs", config.disk_mb * 2**20)) as packs,
         ):
-            yield _Folder(config, seed, store, packs)
-
-
-class _BlobGate:
-    """Denies all blob requests until the core is restored, then lets the core decide."""
-
-    def __init__(self) -> None:
-        self.node: Node | None = None
-        self.executor: Executor | None = None
-
-    def may_fetch(self, peer: PeerId, cid: Cid) -> bool:
-        """Whether ``peer`` may download the blob."""
-        if self.node is None or not self.node.restored:
-            return False
-        if self.executor is not None and self.executor.is_unregistered(cid):
-            return False
-        return self.node.may_fetch(peer, cid)
+            yield Folder(config, seed, store, packs)
 
 
 def check_network_signatures(config: NodeConfig) -> None:
@@ -214,12 +167,6 @@ def own_admission(config: NodeConfig) -> VerifiedAdmission | None:
         ) from error
 
 
-def _bootstrap_peers(config: NodeConfig) -> tuple[PeerId, ...]:
-    """Return the peers that the configured bootstrap addresses name."""
-    named = (address.partition("/p2p/")[2] for address in config.bootstrap)
-    return tuple(sorted({parse_peer(one) for one in named if one}))
-
-
 async def _forward_proofs(members: RosterGate, driver: Driver) -> None:
     """Pass the membership proofs from handshakes to the core."""
     async for event in members.shown:
@@ -227,272 +174,61 @@ async def _forward_proofs(members: RosterGate, driver: Driver) -> None:
         members.decided(shown_by(event))
 
 
-def _manifest_of(store: SqliteStore, job: JobId) -> Manifest | None:
-    """Read a stored job's manifest. Blocks."""
-    stored = store.job(job)
-    return None if stored is None else stored_manifest(stored.manifest)
-
-
 @asynccontextmanager
-async def _running(
-    machine: Machine,
-    config: NodeConfig,
-    seed: bytes,
-    store: SqliteStore,
-    packs: FilePacks,
-    liar: bool,
-) -> AsyncIterator[RunningNode]:
-    clock, executors, metering = machine.clock, machine.executors, machine.metering
-    signer, most = Signer(seed), config.unit_limits
-    network_config = NetworkConfig(
-        listen=config.listen,
-        announce=config.announce,
-        bootstrap=config.bootstrap,
-        bulk_port=config.bulk_port,
-        mdns=config.mdns,
-        upnp=config.upnp_mode,
-        relay=config.relay,
-        target_peers=config.peers,
-    ).patient(config.timeout_multiplier)
-    recorder = Recorder(config.data_dir / "recording") if config.recording else None
-    gate = _BlobGate()
+async def _running(machine: Machine, folder: Folder, liar: bool) -> AsyncIterator[RunningNode]:
+    config = folder.config
     admission = own_admission(config) if config.network.terms.closed else None
-    members = RosterGate(clock, admission) if config.network.terms.closed else None
-
-    def publishing() -> bool:
-        return gate.node is not None and any(job.own for job in list(gate.node.jobs.values()))
-
-    traffic = machine.traffic.for_node(publishing)
-
-    def belongs(peer: PeerId) -> bool:
-        return forwards(gate.node, peer)
-
     async with (
-        open_network(
-            network_config,
-            seed=seed,
-            network=config.network.id,
-            validator=announcement_validator(config.network.terms, clock, belongs),
-            addresses=store,
-            blobs=packs,
-            may_fetch=gate.may_fetch,
-            clock=clock,
-            gate=members,
-            swarm_key=config.network.swarm_key,
-            records=JobsRecords(config.network.terms, clock),
-            bans=BanFile(config.data_dir),
-            traffic=traffic,
-            published=partial(published_endpoints, config.data_dir),
-        ) as network,
+        open_parts(machine, folder, admission, flip if liar else None) as parts,
         trio.open_nursery() as nursery,
     ):
-
-        async def submit(event: ev.Event) -> None:
-            await driver.submit(event)
-
-        async def carry_out(event: ev.Event) -> None:
-            await driver.carry_out(event)
-
-        fair_share = machine.shares.publishers(config.network.id)
-        work_filter = WorkFilter(config.work, config.data_dir, fair_share)
-        choice = await work_filter.load()
-        disk = machine.disk if store is machine.store else DiskWatch(packs.check_room)
-        report = machine.report
-        accepts = report.accepts(config.contrib_ops)
-
-        def offer_to(publisher: PeerId) -> tuple[Backend, tuple[str, ...]]:
-            used = machine.trusted_report if machine.trusts(publisher) else report
-            return used.backend, driver.node.consent.accepts_from(publisher)
-
-        def outdated(publisher: PeerId | None) -> str:
-            trusted = publisher is not None and machine.trusts(publisher)
-            return "" if trusted else driver.node.consent.outdated(TAB_ENGINE)
-
-        executor = Executor(
-            me=signer.peer,
-            network=config.network.id,
-            packs=packs,
-            bulk=network.bulk,
-            sandbox=executors.strangers,
-            own=executors.own,
-            submit=submit,
-            carry_out=carry_out,
-            manifest_of=partial(_manifest_of, store),
-            secret_of=signer.job_secret,
-            declared_outputs=declared_outputs,
-            slots=config.slots,
-            workers=machine.workers,
-            traffic=traffic,
-            own_cores=usable_cores(),
-            own_memory_bytes=memory_for_own_jobs(),
-            falsify=flip if liar else None,
-            slow_s=config.slow_s,
-            disk=disk,
-            metering=metering,
-            is_quantised=is_quantised,
-            link_blob=partial(packs.link_from, config.beside / "packs") if config.beside else None,
-            offer_to=offer_to,
-            outdated=outdated,
-        )
-        consent = Consent(
-            report.capability,
-            most,
-            config.trusted_publishers,
-            config.network.parameters.owner,
-            choice=choice,
-            total_memory_mb=config.units_memory_mb,
-            accepts=accepts,
-            trusted_accepts=machine.trusted_report.accepts(config.contrib_ops),
-            changes=opened_changes(config.network),
-        )
-
-        async def run_one(
-            job: JobId, manifest: Manifest, *what: Any, own: bool, **how: Any
-        ) -> dict[str, Any]:
-            sandbox = executors.own if own else machine.sandbox_of(manifest.publisher)
-            secret_of = signer.job_secret if own else None
-            return await run_unit(
-                job,
-                manifest,
-                *what,
-                packs=packs,
-                sandbox=sandbox,
-                own=own,
-                secret_of=secret_of,
-                **how,
-            )
-
-        driver = Driver(
-            Node.create(
-                signer.peer,
-                config.network.id,
-                config.slots,
-                config.roles,
-                consent,
-                config.network.terms,
-                _bootstrap_peers(config),
-                config.custody_mb * 2**20,
-                config.disk_mb * 2**20 // 2,
-            ),
-            store=store,
-            network=network,
-            executor=executor,
-            signer=signer,
-            clock=clock,
-            recorder=recorder,
-            disk=disk,
-            spent=metering.spent if config.meter.tell_publishers else None,
-        )
-        gate.node, gate.executor = driver.node, executor
-        if members is not None:
-            members.node = driver.node
-        own_machines = OwnMachines(
-            signer.peer,
-            MachineFile(config.data_dir),
-            network,
-            Reporter(driver.node, machine.controller, disk, store, machine.store.energy),
-            clock,
-        )
-        await own_machines.load()
-        finished_jobs = FinishedJobs(store, packs, config.data_dir / SUBMITTED)
-        await trio.to_thread.run_sync(finished_jobs.tidy)
-        visitors = Visitors(config, driver, executor.visitors, executors.strangers)
-        spare = SpareBench(nursery)
-        prepare_job = partial(
-            prepare,
-            packs=packs,
-            sandbox=executors.own,
-            secret_of=signer.job_secret,
-            spare=spare,
-            adopt=executor.adopt,
-        )
-        jobs = JobService(
-            config=config,
-            driver=driver,
-            store=store,
-            packs=packs,
-            network=network,
-            executor=executor,
-            clock=clock,
-            signer=signer,
-            submitter=Submitter(config, driver, packs, clock, prepare_job, finished_jobs.unfetched),
-            finished=finished_jobs,
-            read_signature=partial(
-                read_signature, sandbox=executors.own, most=most, spare=spare, packs=packs
-            ),
-            run_unit=run_one,
-            visitors=visitors.view,
-        )
-        keeper = ProjectKeeper(config, driver, network, store, signer, clock)
-        await keeper.names.load()
-        invitation = None if admission is None else admission.invitation
-        notices = Notices(config.data_dir, driver.node, network, clock, invitation)
-        service = NodeService(
-            notices=notices,
-            config=config,
-            driver=driver,
-            store=store,
-            packs=packs,
-            network=network,
-            executor=executor,
-            clock=clock,
-            sandbox=report,
-            disk=disk,
-            machine=machine,
-            own_machines=own_machines,
-            work_filter=work_filter,
-            jobs=jobs,
-            keeper=keeper,
-        )
-        bans = BanService(config.data_dir, driver, keeper.names, visitors.gate, clock)
-        running = RunningNode(service, bans)
+        services = await load_services(parts, admission, nursery)
+        running = RunningNode(services.node, services.bans)
         try:
-            if config.slots:
-                await nursery.start(watch_records, config.data_dir, packs, config.disk_mb * 2**20)
-            await nursery.start(executor.run)
-            await nursery.start(driver.run)
-            await machine.attach(ProjectNode(config, driver, executor, network, work_filter))
-            await nursery.start(disk.run, driver.submit)
-            nursery.start_soon(work_filter.run)
-            nursery.start_soon(watch_offers, driver, clock)
-            nursery.start_soon(watch_clock, driver.node, clock, driver.submit)
-            await bans.load()
-            await _restore(driver, store, packs, clock, network.told, config, keeper)
-            nursery.start_soon(keeper.run)
-            nursery.start_soon(watch_keys, config.data_dir, keeper, driver, machine.traffic)
-            nursery.start_soon(notices.run)
-            if config.visitors:
-                await nursery.start(visitors.run)
-            if members is not None:
-                network.reconsider()
-                nursery.start_soon(_forward_proofs, members, driver)
-            nursery.start_soon(
-                receive, network, config.network.id, driver.submit, clock, driver.traffic
-            )
+            await _start(parts, services, nursery)
             async with serve_control(config.data_dir, running.methods):
                 yield running
             with trio.move_on_after(STOP_S):
-                await driver.carry_out(ev.StopRequested())
-                await keeper.save()
-                await driver.drained()
+                await parts.driver.carry_out(ev.StopRequested())
+                await services.node.keeper.save()
+                await parts.driver.drained()
         finally:
-            machine.nodes = [one for one in machine.nodes if one.driver is not driver]
-            if recorder is not None:
-                recorder.close()
+            machine.nodes = [one for one in machine.nodes if one.driver is not parts.driver]
         nursery.cancel_scope.cancel()
 
 
-async def _restore(
-    driver: Driver,
-    store: SqliteStore,
-    packs: FilePacks,
-    clock: SystemClock,
-    told: tuple[str, ...],
-    config: NodeConfig,
-    keeper: ProjectKeeper,
-) -> None:
+async def _start(parts: Parts, services: Services, nursery: trio.Nursery) -> None:
+    """Start the node's tasks. The core hears from peers only after it is restored."""
+    machine, driver, network = parts.machine, parts.driver, parts.network
+    config, clock, keeper = parts.folder.config, machine.clock, services.node.keeper
+    if config.slots:
+        quota_bytes = config.disk_mb * 2**20
+        await nursery.start(watch_records, config.data_dir, parts.folder.packs, quota_bytes)
+    await nursery.start(parts.executor.run)
+    await nursery.start(driver.run)
+    await machine.attach(ProjectNode(config, driver, parts.executor, network, parts.work_filter))
+    await nursery.start(parts.disk.run, driver.submit)
+    nursery.start_soon(parts.work_filter.run)
+    nursery.start_soon(watch_offers, driver, clock)
+    nursery.start_soon(watch_clock, driver.node, clock, driver.submit)
+    await services.bans.load()
+    await _restore(parts, keeper)
+    nursery.start_soon(keeper.run)
+    nursery.start_soon(watch_keys, config.data_dir, keeper, driver, machine.traffic)
+    nursery.start_soon(services.node.notices.run)
+    if config.visitors:
+        await nursery.start(services.visitors.run)
+    if parts.members is not None:
+        network.reconsider()
+        nursery.start_soon(_forward_proofs, parts.members, driver)
+    nursery.start_soon(receive, network, config.network.id, driver.submit, clock, driver.traffic)
+
+
+async def _restore(parts: Parts, keeper: ProjectKeeper) -> None:
     """Start the core, and load the stored state into it."""
-    wall_ms = clock.wall_ms()
+    config, _, store, packs = parts.folder
+    driver, told = parts.driver, parts.network.told
+    wall_ms = parts.machine.clock.wall_ms()
     # Whole seconds suffice to tell starts apart, and frames reveal no more than that.
     second_ms = wall_ms // 1000 * 1000
     incarnation = await trio.to_thread.run_sync(store.next_incarnation, second_ms)

@@ -1,0 +1,123 @@
+"""Build the services that answer a node's control methods."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, NamedTuple
+
+import trio
+
+from p2pfleet.adapters.store import (
+    MachineFile,
+)
+from p2pfleet.core.model.ids import JobId
+from p2pfleet.core.wire.messages import Manifest
+from p2pfleet.core.wire.verified import VerifiedAdmission
+from p2pfleet.jobs.submit.fitting_bench import SpareBench
+from p2pfleet.jobs.submit.prepare import prepare, read_signature
+from p2pfleet.jobs.submit.submitter import SUBMITTED, Submitter
+from p2pfleet.node.assembly.parts import Parts
+from p2pfleet.node.ban_service import BanService
+from p2pfleet.node.job_cleanup import FinishedJobs
+from p2pfleet.node.job_service import JobService
+from p2pfleet.node.notices import Notices
+from p2pfleet.node.own_machines import OwnMachines, Reporter
+from p2pfleet.node.project_keeper import ProjectKeeper
+from p2pfleet.node.service import NodeService
+from p2pfleet.node.tabs.visitors import Visitors
+from p2pfleet.runtime.executor.unit_run import run_unit
+
+
+class Services(NamedTuple):
+    """A node's services. None of their tasks runs yet."""
+
+    node: NodeService
+    bans: BanService
+    visitors: Visitors
+
+
+async def load_services(
+    parts: Parts, admission: VerifiedAdmission | None, nursery: trio.Nursery
+) -> Services:
+    """Build the services and read their files. ``nursery`` keeps a spare child for submissions."""
+    config, _, store, packs = parts.folder
+    machine, driver, network = parts.machine, parts.driver, parts.network
+    clock = machine.clock
+    reporter = Reporter(driver.node, machine.controller, parts.disk, store, machine.store.energy)
+    own_machines = OwnMachines(
+        parts.signer.peer, MachineFile(config.data_dir), network, reporter, clock
+    )
+    await own_machines.load()
+    visitors = Visitors(config, driver, parts.executor.visitors, machine.executors.strangers)
+    jobs = await _job_service(parts, visitors, SpareBench(nursery))
+    keeper = ProjectKeeper(config, driver, network, store, parts.signer, clock)
+    await keeper.names.load()
+    invitation = None if admission is None else admission.invitation
+    service = NodeService(
+        notices=Notices(config.data_dir, driver.node, network, clock, invitation),
+        config=config,
+        driver=driver,
+        store=store,
+        packs=packs,
+        network=network,
+        executor=parts.executor,
+        clock=clock,
+        sandbox=machine.report,
+        disk=parts.disk,
+        machine=machine,
+        own_machines=own_machines,
+        work_filter=parts.work_filter,
+        jobs=jobs,
+        keeper=keeper,
+    )
+    bans = BanService(config.data_dir, driver, keeper.names, visitors.gate, clock)
+    return Services(service, bans, visitors)
+
+
+async def _job_service(parts: Parts, visitors: Visitors, spare: SpareBench) -> JobService:
+    config, _, store, packs = parts.folder
+    clock, sandbox = parts.machine.clock, parts.machine.executors.own
+    finished = FinishedJobs(store, packs, config.data_dir / SUBMITTED)
+    await trio.to_thread.run_sync(finished.tidy)
+    prepare_job = partial(
+        prepare,
+        packs=packs,
+        sandbox=sandbox,
+        secret_of=parts.signer.job_secret,
+        spare=spare,
+        adopt=parts.executor.adopt,
+    )
+    return JobService(
+        config=config,
+        driver=parts.driver,
+        store=store,
+        packs=packs,
+        network=parts.network,
+        executor=parts.executor,
+        clock=clock,
+        signer=parts.signer,
+        submitter=Submitter(config, parts.driver, packs, clock, prepare_job, finished.unfetched),
+        finished=finished,
+        read_signature=partial(
+            read_signature, sandbox=sandbox, most=config.unit_limits, spare=spare, packs=packs
+        ),
+        run_unit=partial(_run_unit, parts),
+        visitors=visitors.view,
+    )
+
+
+async def _run_unit(
+    parts: Parts, job: JobId, manifest: Manifest, number: int, *, own: bool, **how: Any
+) -> dict[str, Any]:
+    """Call ``run_unit`` with the sandbox and the secret that suit the job's publisher."""
+    machine = parts.machine
+    return await run_unit(
+        job,
+        manifest,
+        number,
+        packs=parts.folder.packs,
+        sandbox=machine.executors.own if own else machine.sandbox_of(manifest.publisher),
+        own=own,
+        secret_of=parts.signer.job_secret if own else None,
+        **how,
+    )
