@@ -22,7 +22,7 @@ import independent_closed as closing
 import independent_credit as crediting
 import independent_custody as keeping
 import independent_generation as decoding
-import independent_private as sealing
+import independent_private as privacy
 import independent_shards as parting
 import independent_succession as succeeding
 import independent_trust as trust
@@ -510,28 +510,28 @@ def shards(case: dict[str, Any]) -> Iterator[Any]:
 def private(case: dict[str, Any]) -> Iterator[Any]:
     judged = case["judged"]
     if judged == "keys":
-        key = sealing.unit_key(case["secret"], case["unit"])
+        key = privacy.unit_key(case["secret"], case["unit"])
         yield key, case["key"]
-        yield [sealing.purpose_key(key, one) for one in ("input", "output")], case["purposes"]
+        yield [privacy.purpose_key(key, one) for one in ("input", "output")], case["purposes"]
     elif judged == "sealed":
         where = [case[name] for name in ("key", "purpose", "salt", "unit")]
-        yield sealing.seal(*where, case["data"]), case["sealed"]
-        yield sealing.opened(*where, case["sealed"]), case["data"]
+        yield privacy.encrypted(*where, case["data"]), case["sealed"]
+        yield privacy.decrypted(*where, case["sealed"]), case["data"]
     elif judged == "refused":
         where = [case[name] for name in ("key", "purpose", "salt", "unit")]
-        yield refusal(lambda: sealing.opened(*where, case["sealed"])), case["rule"]
+        yield refusal(lambda: privacy.decrypted(*where, case["sealed"])), case["rule"]
     elif judged == "length":
-        yield sealing.padded(case["length"]), case["padded"]
+        yield privacy.padded(case["length"]), case["padded"]
     elif judged == "box":
-        yield sealing.keys_in(case["box"], case["receiver"]), case["keys"]
+        yield privacy.keys_in(case["box"], case["receiver"]), case["keys"]
     elif judged == "entrusted":
-        yield sealing.entrusted(case["box"], case["seed"], case["job"]), case["secret"]
+        yield privacy.entrusted(case["box"], case["seed"], case["job"]), case["secret"]
     else:
         job, manifest = rules.verified(case["manifest"])
         yield job, case["job"]
         data = bytes.fromhex(case["table"])
         yield rules.sha(data), case["sha256"]
-        yield sealing.judge_table(data, manifest), case["verdict"]
+        yield privacy.judge_table(data, manifest), case["verdict"]
 
 
 FILES: dict[str, Callable[[dict[str, Any]], Iterator[Any]]] = {

@@ -45,18 +45,18 @@ def _nonce(key: str, place: bytes, plain: bytes) -> bytes:
     return bytes.fromhex(mac(key, place + plain))[:24]
 
 
-def seal(key: str, purpose: str, salt: str, unit: int, data: str) -> str:
+def encrypted(key: str, purpose: str, salt: str, unit: int, data: str) -> str:
     own, place = purpose_key(key, purpose), _place(salt, unit)
     plain = bytes.fromhex(data) + b"\x80"
     plain += bytes(padded(len(plain)) - len(plain))
     nonce = _nonce(own, place, plain)
     cipher = bytes.fromhex(mac(own, b"p2pfleet-private-cipher-1:"))
-    seal_with = bindings.crypto_aead_xchacha20poly1305_ietf_encrypt
-    return (nonce + seal_with(plain, place, nonce, cipher)).hex()
+    encrypt = bindings.crypto_aead_xchacha20poly1305_ietf_encrypt
+    return (nonce + encrypt(plain, place, nonce, cipher)).hex()
 
 
-def opened(key: str, purpose: str, salt: str, unit: int, sealed: str) -> str:
-    own, place, raw = purpose_key(key, purpose), _place(salt, unit), bytes.fromhex(sealed)
+def decrypted(key: str, purpose: str, salt: str, unit: int, ciphertext: str) -> str:
+    own, place, raw = purpose_key(key, purpose), _place(salt, unit), bytes.fromhex(ciphertext)
     need(len(raw) >= 41, "cipher")
     cipher = bytes.fromhex(mac(own, b"p2pfleet-private-cipher-1:"))
     try:

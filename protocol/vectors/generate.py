@@ -16,6 +16,7 @@ import canonical
 import closing
 import crediting
 import decoding
+import encrypting
 import framing
 import keeping
 import offering
@@ -23,7 +24,6 @@ import outcomes
 import parting
 import polls
 import refusals
-import sealing
 import speaking
 import succeeding
 import trust
@@ -72,7 +72,7 @@ def main(arguments: list[str]) -> None:
         ("batches", "batches.md", offering.batches()),
         ("generation", "generation.md", decoding.generation()),
         ("weights", "weights.md", weighting.weights()),
-        ("private", "private-jobs.md", sealing.private()),
+        ("private", "private-jobs.md", encrypting.private()),
     ):
         # A line a case: a change of the protocol shows as the lines that it changes.
         lines = ",\n".join(json.dumps(case) for case in cases)

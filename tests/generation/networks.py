@@ -52,6 +52,6 @@ def answers(net, job, count):
         data = (net.owner.data_dir / row["path"]).read_bytes()[row["offset"] :][: row["length"]]
         if row["key"]:
             key, salt = bytes.fromhex(row["key"]), bytes.fromhex(row["salt"])
-            data = UnitCipher(key, salt, row["unit"]).open("output", data)
+            data = UnitCipher(key, salt, row["unit"]).decrypt("output", data)
         found.append(tokens_of(data))
     return found

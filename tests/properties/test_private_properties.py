@@ -17,9 +17,9 @@ from p2pfleet.runtime.crypto.private_jobs import (
     KeyBox,
     Purpose,
     UnitCipher,
+    encrypted_length,
+    encrypted_output,
     padded_length,
-    sealed_length,
-    sealed_output,
 )
 from tests.core.bench import Bench, only
 from tests.core.samples import ALICE, BOB, CAROL, GOOD, MALLORY, PAULA, Poll
@@ -32,14 +32,17 @@ PURPOSES = st.sampled_from(("input", "output"))
 
 
 @given(SECRETS, UNITS, PURPOSES, DATA)
-def test_what_is_sealed_opens_to_the_same_and_is_the_same_every_time(
+def test_what_is_encrypted_decrypts_to_the_same_and_is_the_same_every_time(
     secret: bytes, unit: int, purpose: Purpose, data: bytes
 ) -> None:
     lock = JobCipher(secret, SALT).unit(unit)
-    sealed = lock.seal(purpose, data)
-    assert lock.open(purpose, sealed) == data
-    assert UnitCipher(lock.key, SALT, unit).seal(purpose, data) == sealed, "for who has the key"
-    assert len(sealed) == sealed_length(len(data))
+    ciphertext = lock.encrypt(purpose, data)
+    assert lock.decrypt(purpose, ciphertext) == data
+    assert UnitCipher(lock.key, SALT, unit).encrypt(purpose, data) == ciphertext, (
+        "for a key holder"
+    )
+    assert len(ciphertext) == encrypted_length(len(data))
+    assert lock.open(purpose, lock.seal(purpose, data)) == data, "the names in releases"
 
 
 @given(SECRETS, UNITS, UNITS, DATA)
@@ -47,9 +50,9 @@ def test_equal_data_of_different_units_have_nothing_in_common(
     secret: bytes, one: int, other: int, data: bytes
 ) -> None:
     job = JobCipher(secret, SALT)
-    pieces = [job.unit(one).seal("input", data), job.unit(one).seal("output", data)]
+    pieces = [job.unit(one).encrypt("input", data), job.unit(one).encrypt("output", data)]
     if one != other:
-        pieces.append(job.unit(other).seal("input", data))
+        pieces.append(job.unit(other).encrypt("input", data))
     seen = [piece[at : at + 8] for piece in pieces for at in range(len(piece) - 7)]
     assert len(seen) == len(set(seen))
 
@@ -60,22 +63,22 @@ def test_one_changed_bit_and_any_other_key_place_or_purpose_open_nothing(
 ) -> None:
     job = JobCipher(secret, SALT)
     lock = job.unit(unit)
-    sealed = lock.seal(purpose, data)
-    at, bit = draw.draw(st.integers(0, len(sealed) - 1)), draw.draw(st.integers(0, 7))
-    changed = bytearray(sealed)
+    ciphertext = lock.encrypt(purpose, data)
+    at, bit = draw.draw(st.integers(0, len(ciphertext) - 1)), draw.draw(st.integers(0, 7))
+    changed = bytearray(ciphertext)
     changed[at] ^= 1 << bit
     another: Purpose = "output" if purpose == "input" else "input"
     for key, what, given_for in (
         (lock, bytes(changed), purpose),
-        (lock, sealed[: draw.draw(st.integers(0, len(sealed) - 1))], purpose),
-        (lock, sealed, another),
-        (job.unit(unit ^ 1), sealed, purpose),
-        (UnitCipher(lock.key, SALT, unit ^ 1), sealed, purpose),
-        (UnitCipher(lock.key, SALT[::-1], unit), sealed, purpose),
-        (UnitCipher(lock.output_key, SALT, unit), sealed, purpose),
+        (lock, ciphertext[: draw.draw(st.integers(0, len(ciphertext) - 1))], purpose),
+        (lock, ciphertext, another),
+        (job.unit(unit ^ 1), ciphertext, purpose),
+        (UnitCipher(lock.key, SALT, unit ^ 1), ciphertext, purpose),
+        (UnitCipher(lock.key, SALT[::-1], unit), ciphertext, purpose),
+        (UnitCipher(lock.output_key, SALT, unit), ciphertext, purpose),
     ):
         with pytest.raises(Malformed):
-            key.open(given_for, what)
+            key.decrypt(given_for, what)
 
 
 @given(SECRETS, UNITS, DATA)
@@ -83,7 +86,7 @@ def test_the_key_of_an_output_makes_the_bytes_that_were_voted_for(
     secret: bytes, unit: int, data: bytes
 ) -> None:
     lock = JobCipher(secret, SALT).unit(unit)
-    assert sealed_output(lock.output_key, SALT, unit, data) == lock.seal("output", data)
+    assert encrypted_output(lock.output_key, SALT, unit, data) == lock.encrypt("output", data)
 
 
 @given(st.integers(1, 2**34))
@@ -91,7 +94,7 @@ def test_lengths_are_hidden_among_neighbours_at_the_price_of_an_eighth(length: i
     padded = padded_length(length)
     assert length <= padded <= length * 9 / 8
     assert padded_length(padded) == padded
-    assert sealed_length(length - 1) == padded + AROUND_BYTES
+    assert encrypted_length(length - 1) == padded + AROUND_BYTES
 
 
 @given(SECRETS, st.lists(UNITS, min_size=1, max_size=20))

@@ -16,9 +16,9 @@ from p2pfleet.runtime.crypto.private_jobs import (
     JobCipher,
     KeyBox,
     UnitCipher,
+    encrypted_output,
     entrusting,
     padded_length,
-    sealed_output,
 )
 from p2pfleet.runtime.crypto.signing import Signer, open_bytes
 from p2pfleet.runtime.executor.executor import checked_table
@@ -40,15 +40,15 @@ def test_private_jobs_are_as_the_chapter_says(case: Case) -> None:
             assert (lock.key.hex(), lock.output_key.hex()) == (case["key"], case["purposes"][1])
         case "sealed":
             lock, data = lock_of(case), bytes.fromhex(case["data"])
-            sealed = bytes.fromhex(case["sealed"])
-            assert lock.seal(case["purpose"], data) == sealed
-            assert lock.open(case["purpose"], sealed) == data
+            ciphertext = bytes.fromhex(case["sealed"])
+            assert lock.encrypt(case["purpose"], data) == ciphertext
+            assert lock.decrypt(case["purpose"], ciphertext) == data
             if case["purpose"] == "output":
                 salt = bytes.fromhex(case["salt"])
-                assert sealed_output(lock.output_key, salt, case["unit"], data) == sealed
+                assert encrypted_output(lock.output_key, salt, case["unit"], data) == ciphertext
         case "refused":
             with pytest.raises(Malformed, match=case["rule"][:3]):
-                lock_of(case).open(case["purpose"], bytes.fromhex(case["sealed"]))
+                lock_of(case).decrypt(case["purpose"], bytes.fromhex(case["sealed"]))
         case "length":
             assert padded_length(case["length"]) == case["padded"]
         case "box":

@@ -56,8 +56,8 @@ def write_export(path: Path, export: Export, passphrase: str) -> None:
             raise usage_error(f"{path} exists already.", "Choose another name.")
         salt = random(_SALT)
         box = SecretBox(_key(passphrase, salt))
-        sealed = salt + bytes(box.encrypt(msgspec.msgpack.encode(export)))
-        lines = textwrap.wrap(base64.b64encode(sealed).decode("ascii"), 76)
+        ciphertext = salt + bytes(box.encrypt(msgspec.msgpack.encode(export)))
+        lines = textwrap.wrap(base64.b64encode(ciphertext).decode("ascii"), 76)
         replace_file(path, "\n".join((_LABEL, *lines, "")).encode("ascii"))
 
 
@@ -80,13 +80,13 @@ def read_export(path: Path, passphrase: str) -> Export:
             ExitCode.DAMAGED,
         )
     try:
-        sealed = base64.b64decode(b"".join(body.split()), validate=True)
+        ciphertext = base64.b64decode(b"".join(body.split()), validate=True)
     except ValueError as error:
         raise _damaged(path) from error
-    if len(sealed) <= _LEAST:
+    if len(ciphertext) <= _LEAST:
         raise _damaged(path)
     try:
-        plain = SecretBox(_key(passphrase, sealed[:_SALT])).decrypt(sealed[_SALT:])
+        plain = SecretBox(_key(passphrase, ciphertext[:_SALT])).decrypt(ciphertext[_SALT:])
     except CryptoError as error:
         raise P2pfleetError(
             f"{path} does not open: the passphrase is wrong or the file is damaged.",

@@ -26,7 +26,7 @@ def opened_items(
 ) -> list[Item]:
     """Decrypt a unit's output, if the job is private, and split it into its items."""
     try:
-        data = output if cipher is None else cipher.open("output", output)
+        data = output if cipher is None else cipher.decrypt("output", output)
     except Malformed:
         reason = NOT_A_BATCH if batching.size else failure(MALFORMED, "it cannot be decrypted")
         return [reason] * len(batching.span(unit))

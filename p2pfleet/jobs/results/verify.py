@@ -49,7 +49,7 @@ from p2pfleet.jobs.results.writer import (
     UnitLine,
     malformed_path,
 )
-from p2pfleet.runtime.crypto.private_jobs import sealed_output
+from p2pfleet.runtime.crypto.private_jobs import encrypted_output
 
 _STATES = ("settled", "certified", "contested", "failed")
 
@@ -340,7 +340,7 @@ class _Examiner:
         if key is not None:
             try:
                 secret = msgspec.structs.replace(line, key=key).output_key()
-                output = sealed_output(secret, self.manifest.salt, line.unit, output)
+                output = encrypted_output(secret, self.manifest.salt, line.unit, output)
             except Malformed as error:
                 self.problems.add(f"{where}: its key is {error}")
                 return None

@@ -27,7 +27,7 @@ from p2pfleet.jobs.submit.packing import Keep, pack, read_input
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.sandbox import ModelSignature
-from p2pfleet.runtime.crypto.private_jobs import JobCipher, sealed_length
+from p2pfleet.runtime.crypto.private_jobs import JobCipher, encrypted_length
 
 AHEAD_BYTES: Final = 64 * 2**20
 AHEAD_ITEMS: Final = 2**17
@@ -184,7 +184,7 @@ class Items:
             if len(bundle) > self.largest_bytes:
                 self.largest_bytes = len(bundle)
                 _check_size(
-                    name, sealed_length(len(bundle)) if private else len(bundle), most_bytes
+                    name, encrypted_length(len(bundle)) if private else len(bundle), most_bytes
                 )
             self.total_bytes += len(bundle)
             self._samples.add(Sample(number, name, bundle))
@@ -204,7 +204,7 @@ def pack_items(items: Iterable[bytes], size: int, keep: Keep, lock: JobCipher | 
     """
     units = items if size == 1 else _batches(items, size)
     if lock is not None:
-        units = (lock.unit(number).seal("input", data) for number, data in enumerate(units))
+        units = (lock.unit(number).encrypt("input", data) for number, data in enumerate(units))
     return pack(units, keep)
 
 
@@ -214,7 +214,7 @@ def stored_items(
     """Read the inputs of one unit's items back from the packs, decrypted. Blocks."""
     data = read_input(packs, table, unit)
     if lock is not None:
-        data = lock.unit(unit).open("input", data)
+        data = lock.unit(unit).decrypt("input", data)
     return decode_inputs(data) if batched else [data]
 
 

@@ -56,17 +56,19 @@ class UnitCipher:
     def _key(self, purpose: Purpose) -> bytes:
         return hmac.digest(self.key, _PURPOSES[purpose], "sha256")
 
-    def seal(self, purpose: Purpose, data: bytes) -> bytes:
+    def encrypt(self, purpose: Purpose, data: bytes) -> bytes:
         """Encrypt ``data`` deterministically."""
-        return _seal(self._key(purpose), self._context, data)
+        return _encrypt(self._key(purpose), self._context, data)
 
-    def open(self, purpose: Purpose, sealed: bytes) -> bytes:
-        """Decrypt the result of :meth:`seal`.
+    def decrypt(self, purpose: Purpose, ciphertext: bytes) -> bytes:
+        """Decrypt the result of :meth:`encrypt`.
 
         Raises:
-            Malformed: ``sealed`` was not made with this key for this purpose.
+            Malformed: ``ciphertext`` was not made with this key for this purpose.
         """
-        return _open(self._key(purpose), self._context, sealed)
+        return _decrypt(self._key(purpose), self._context, ciphertext)
+
+    seal, open = encrypt, decrypt  # their names in releases (docs/compatibility.md)
 
 
 class JobCipher:
@@ -144,12 +146,12 @@ def entrusted(job: JobId, box: bytes, key: PrivateKey) -> bytes:
     return content[len(job) :]
 
 
-def sealed_output(output_key: bytes, salt: bytes, unit: int, output: bytes) -> bytes:
+def encrypted_output(output_key: bytes, salt: bytes, unit: int, output: bytes) -> bytes:
     """Encrypt an output with its output key, so that a verifier can check the voted digest."""
-    return _seal(output_key, _CONTEXT + salt + unit.to_bytes(8, "big"), output)
+    return _encrypt(output_key, _CONTEXT + salt + unit.to_bytes(8, "big"), output)
 
 
-def sealed_length(length: int) -> int:
+def encrypted_length(length: int) -> int:
     """Return the encrypted size of ``length`` bytes."""
     return padded_length(length + 1) + AROUND_BYTES
 
@@ -166,15 +168,15 @@ def padded_length(length: int) -> int:
     return -(-length >> cleared) << cleared
 
 
-def _seal(key: bytes, context: bytes, data: bytes) -> bytes:
+def _encrypt(key: bytes, context: bytes, data: bytes) -> bytes:
     padded = (data + b"\x80").ljust(padded_length(len(data) + 1), b"\0")
     nonce = _nonce(key, context, padded)
     cipher = hmac.digest(key, _CIPHER, "sha256")
     return nonce + crypto_aead_xchacha20poly1305_ietf_encrypt(padded, context, nonce, cipher)
 
 
-def _open(key: bytes, context: bytes, sealed: bytes) -> bytes:
-    nonce, rest = sealed[:NONCE_BYTES], sealed[NONCE_BYTES:]
+def _decrypt(key: bytes, context: bytes, ciphertext: bytes) -> bytes:
+    nonce, rest = ciphertext[:NONCE_BYTES], ciphertext[NONCE_BYTES:]
     cipher = hmac.digest(key, _CIPHER, "sha256")
     try:
         padded = crypto_aead_xchacha20poly1305_ietf_decrypt(rest, context, nonce, cipher)

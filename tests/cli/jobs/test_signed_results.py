@@ -149,7 +149,7 @@ def test_the_signature_is_as_specified_and_no_wire_message(made: Folder) -> None
 
 def test_a_private_page_is_signed_without_its_keys(invoke: Invoke, tmp_path: Path) -> None:
     lock = JobCipher(b"s" * 32, bytes(16))
-    private, ciphertext = Folder(lock=lock), lock.unit(0).seal("output", GOOD)
+    private, ciphertext = Folder(lock=lock), lock.unit(0).encrypt("output", GOOD)
     private.settle(0, bundle=ciphertext)
     folder = tmp_path / "results"
     private.write(folder)

@@ -508,9 +508,9 @@ async def test_of_a_private_job_nothing_is_written_down_but_what_its_keys_open(
     lock = JobCipher(manifest.salt + manifest.salt, manifest.salt)
     for number, ringer in enumerate(draft.ringers):
         unit = lock.unit(number)
-        given = decode_bundle(unit.open("input", read_input(packs, table, number)), 2**20)
+        given = decode_bundle(unit.decrypt("input", read_input(packs, table, number)), 2**20)
         assert given[0].data == ROWS[number].tobytes()
-        answer = unit.open("output", packs.read(cid_from_sha256(ringer.digest)))
+        answer = unit.decrypt("output", packs.read(cid_from_sha256(ringer.digest)))
         assert decode_bundle(answer, 2**20)[0].name == "y"
     secret = [row.tobytes()[:16] for row in ROWS[:8]]
     kept = [path.read_bytes() for path in (tmp_path / "packs").rglob("*") if path.is_file()]

@@ -195,8 +195,8 @@ def test_a_page_is_verified_by_itself_and_with_the_outputs(folder: Path, file: P
 def test_the_keys_of_a_private_job_stay_out_of_its_page(tmp_path: Path) -> None:
     lock = JobCipher(bytes(range(32)), bytes(16))
     made = Folder(lock=lock)
-    sealed = lock.unit(0).seal("output", GOOD)
-    made.settle(0, bundle=sealed)
+    ciphertext = lock.unit(0).encrypt("output", GOOD)
+    made.settle(0, bundle=ciphertext)
     made.write(tmp_path / "results")
     key = json.loads((tmp_path / "results" / CERTIFICATES).read_text())["key"]
     file = tmp_path / "page.html"

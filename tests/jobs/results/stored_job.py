@@ -43,7 +43,7 @@ def store_job(data, items, model=None, options=PLAIN, private=False):
     )
     for unit in range(UNITS):
         output = encode_batch(items[unit * size :][:size]) if options.batch else items[unit]
-        output = output if lock is None else lock.unit(unit).seal("output", output)
+        output = output if lock is None else lock.unit(unit).encrypt("output", output)
         made.settle(unit, bundle=output, audit=made.word(unit, output) if unit == 5 else None)
     join_network(data, NetworkFile(PARAMETERS))
     identity._create(data / "identity.key", sha256(b"publisher"))

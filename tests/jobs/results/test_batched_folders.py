@@ -38,7 +38,7 @@ def batched(lock=None):
     made = Folder(lock=lock, table=table())
     for batch in (0, 1, 2, 5):
         data = encode_batch(REASON if n == 4 else output(f"{n:02}") for n in BATCHING.span(batch))
-        data = data if lock is None else lock.unit(batch).seal("output", data)
+        data = data if lock is None else lock.unit(batch).encrypt("output", data)
         against = made.booth.vote((MALLORY,), batch, BAD) if batch == 5 else ()
         state = "certified" if batch == 2 else "settled"
         made.settle(batch, bundle=data, against=against, state=state)

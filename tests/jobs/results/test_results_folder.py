@@ -77,7 +77,7 @@ def test_outputs_of_a_private_job_are_readable_and_held_against_the_votes_by_the
     lock = JobCipher(b"s" * 32, bytes(16))
     job = Folder(lock=lock)
     for unit in (0, 1):
-        job.settle(unit, bundle=lock.unit(unit).seal("output", GOOD))
+        job.settle(unit, bundle=lock.unit(unit).encrypt("output", GOOD))
     report = job.write(tmp_path)
     assert report["keys_given"] == {peer_text(ALICE): [0, 1], peer_text(BOB): [0]}
     assert read_outputs_file(outputs_path(tmp_path, 0)) == GOOD

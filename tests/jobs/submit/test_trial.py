@@ -292,7 +292,7 @@ def test_a_retry_needs_none_of_the_original_files(publisher: Publisher, private:
     stored = read_input(publisher.packs, last.table, 0)
     if private:
         salt = last.manifest.salt
-        stored = JobCipher(sha256(salt), salt).unit(0).open("input", stored)
+        stored = JobCipher(sha256(salt), salt).unit(0).decrypt("input", stored)
     assert stored == models.bundle(x=ROWS[12:])
 
 

@@ -37,7 +37,7 @@ def output(**changes):
 
 
 def batched_job(packs, private=False):
-    data = LOCK.seal("input", output()) if private else output()
+    data = LOCK.encrypt("input", output()) if private else output()
     plain = job_of(packs, data, chosen=() if private else None, comparison=Tolerance())
     table = encode(with_options(decode_table(packs.read(plain.table)), RunOptions(8, 8)))
     packs.add(table)
@@ -117,9 +117,9 @@ async def test_a_result_is_invented_only_if_no_machine_can_run_its_item(packs, k
 async def test_the_items_of_a_private_batch_are_checked(packs):
     async with bench(packs) as there:
         await there.open(batched_job(packs, private=True))
-        sealed = LOCK.seal("output", output(at3=item(99)))
-        assert (await check(there, sealed, (2,)))[0] == "same"
-        assert (await check(there, sealed, (3,)))[0] == "different"
+        ciphertext = LOCK.encrypt("output", output(at3=item(99)))
+        assert (await check(there, ciphertext, (2,)))[0] == "same"
+        assert (await check(there, ciphertext, (3,)))[0] == "different"
         assert (await check(there, output()))[0] == "malformed", "it is not encrypted"
 
 

@@ -85,8 +85,8 @@ async def test_one_malformed_item_refutes_its_batch_without_an_execution(packs, 
     claimed = output(at1=FAILED, at3=bad)
     async with bench(packs) as there:
         await there.open(batched_job(packs, private))
-        sealed = CIPHER.unit(0).seal("output", claimed) if private else claimed
-        assert await check(there, sealed) == ("malformed", (1,), [])
+        ciphertext = CIPHER.unit(0).encrypt("output", claimed) if private else claimed
+        assert await check(there, ciphertext) == ("malformed", (1,), [])
 
 
 @pytest.mark.parametrize(
@@ -271,12 +271,12 @@ async def test_the_sample_of_a_screened_unit_asks_no_peer(packs, monkeypatch, pr
             raise ExecutionFault("input", "another prompt")
         return Execution(mine if inputs == prompt else theirs, 1, 1)
 
-    def seal(purpose, data):
-        return CIPHER.unit(0).seal(purpose, data) if private else data
+    def encrypt(purpose, data):
+        return CIPHER.unit(0).encrypt(purpose, data) if private else data
 
     monkeypatch.setattr(FakeChild, "execute", decode)
     prompt, mine, theirs = prompt_bundle([1]), answer([5]), answer([6])
-    pack, claimed = [seal("input", prompt), bytes(WHOLE_PACK_BYTES)], seal("output", theirs)
+    pack, claimed = [encrypt("input", prompt), bytes(WHOLE_PACK_BYTES)], encrypt("output", theirs)
     options, chosen = RunOptions(decoding=Decoding(3)), () if private else None
     job = own_job(packs, *pack, options=options, chosen=chosen, trust=AUDITED)
     packs.pin(b"old folder", [cid_of(b"".join(pack))])

@@ -35,7 +35,7 @@ def private() -> Iterable[Case]:
             "key": lock.key.hex(),
             "purposes": [_key(lock, purpose).hex() for purpose in ("input", "output")],
         }
-    yield from _sealed()
+    yield from _ciphertexts()
     for length in (1, 2, 7, 8, 9, 15, 16, 17, 100, 1_000, 1_025, 65_537, 2**20 + 1, 2**34):
         yield {
             "about": f"{length} bytes", "judged": "length", "length": length,
@@ -73,13 +73,13 @@ def _key(lock: UnitCipher, purpose: str) -> bytes:
 
 
 def _box(joined: bytes, receiver: PrivateKey) -> bytes:
-    """A sealed box of libsodium's whose throw-away key is always the same."""
+    """A ``crypto_box_seal`` box whose throw-away key is always the same."""
     own, key = PrivateKey(seed_of("thrown away")), receiver.public_key
     nonce = hashlib.blake2b(bytes(own.public_key) + bytes(key), digest_size=24).digest()
     return bytes(own.public_key) + Box(own, key).encrypt(joined, nonce).ciphertext
 
 
-def _sealed() -> Iterable[Case]:
+def _ciphertexts() -> Iterable[Case]:
     lock = JOB.unit(3)
     where = {"key": lock.key.hex(), "salt": SALT.hex(), "unit": 3}
     purposes: tuple[Purpose, ...] = ("input", "output")
@@ -92,7 +92,7 @@ def _sealed() -> Iterable[Case]:
         for purpose in purposes:
             yield {
                 "about": f"{about}, as an {purpose}", "judged": "sealed", **where,
-                "purpose": purpose, "data": data.hex(), "sealed": lock.seal(purpose, data).hex(),
+                "purpose": purpose, "data": data.hex(), "sealed": lock.encrypt(purpose, data).hex(),
             }  # fmt: skip
     good = b"seven b\x80"
     for about, rule, padded, of in (
