@@ -3,7 +3,7 @@
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help setup fetch install uninstall demo test test-rest test-all test-windows lint format long soak sim conformance fuzz bench bench-latency profile peers bench-sandbox bench-attack lock check-wheels release clean
+.PHONY: help setup fetch install uninstall demo test test-rest test-all test-windows durations lint format long soak sim conformance fuzz bench bench-latency profile peers bench-sandbox bench-attack lock check-wheels release clean
 
 VENV := .venv
 BIN := $(VENV)/bin
@@ -30,9 +30,10 @@ help:
 	@echo 'make test          lint, types and the quick tests'
 	@echo 'make test-all      everything that CI runs (make test, then make test-rest)'
 	@echo 'make test-windows  the tests of the Windows port, under Wine'
+	@echo 'make durations     keep the times of the last test-all; they order the test files'
 	@echo 'make lint          ruff, mypy, import-linter and TypeScript only'
 	@echo 'make format        apply the fixes and the format of ruff'
-	@echo 'make long          tests that take over a minute each'
+	@echo 'make long          the tests that are too slow for CI (ARGS=tests/sim: one folder)'
 	@echo 'make soak          8 nodes under load for half an hour'
 	@echo 'make sim           all simulator scenarios, twice (SEEDS=20)'
 	@echo 'make conformance   the ONNX operator tests, through the sandbox'
@@ -126,10 +127,9 @@ QUICK := $(addprefix tests/,e2e/test_main_job.py api cli config core docs jobs n
     spec system testnet training adapters/inputs adapters/meter adapters/store adapters/telemetry)
 SIMULATED := $(addprefix tests/,sim conformance properties core/test_chaos.py core/test_cluster.py)
 WAITING := $(addprefix tests/,e2e windows adapters/network interop adapters/store/test_store_crash.py \
-    cli/dev/test_testnet.py cli/jobs/test_interrupt_prompt.py jobs/convert/test_models.py \
-    node/test_in_browser.py)
+    cli/dev/test_testnet.py cli/jobs/test_interrupt_prompt.py node/test_in_browser.py)
 PYTEST = $(BIN)/python -m pytest -m 'not long and not soak'
-# File by file, so that a file's network starts once. tests/conftest.py puts the longest first.
+# File by file, so that a file's network starts once. tests/conftest.py puts the slowest first.
 BY_FILE := --dist loadfile --no-loadscope-reorder
 ignoring = $(addprefix --ignore=,$(1))
 # pytest exits with 5 when ARGS select none of a group's tests.
@@ -158,6 +158,9 @@ test-rest: $(VENV)/.stamp
 	$(call group,rest -n 3 $(BY_FILE) $(call ignoring,$(QUICK) $(SIMULATED) $(WAITING)))
 
 test-all: test test-rest
+
+durations: $(VENV)/.stamp
+	$(BIN)/python -m tests.durations
 
 # With the long tests; test-rest runs the others. The first line sets up Wine or says what is missing.
 test-windows: $(VENV)/.stamp

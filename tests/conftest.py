@@ -16,7 +16,7 @@ from hypothesis.internal.conjecture import providers
 # Sets the environment that onnxruntime reads when it is imported.
 import p2pfleet
 from tests import timeouts
-from tests.durations import Durations
+from tests.durations import Durations, slow_files
 from tests.foreground import sitecustomize  # noqa: F401 - for nodes in this process
 
 assert p2pfleet.__version__
@@ -51,25 +51,6 @@ os.environ["PYTHONPATH"] = os.pathsep.join(
 # What takes longest comes last; folders that neither line names run in between.
 QUICK = ("core", "properties", "spec", "adapters")
 SLOW = ("packaging", "e2e")
-# Parallel workers take the opposite order and begin with these files, so that they end together.
-# build/durations has the times of the last run.
-LONGEST = (
-    "e2e/test_main_job.py",
-    "api/test_client.py",
-    "windows/test_volunteer.py",
-    "windows/test_publishing.py",
-    "windows/test_suites.py",
-    "e2e/test_documented_commands.py",
-    "packaging/test_release.py",
-    "e2e/jobs/test_private_jobs.py",
-    "e2e/jobs/test_hostile_models.py",
-    "e2e/network/test_testnet_run.py",
-    "e2e/test_api.py",
-    "e2e/jobs/test_crashes.py",
-    "e2e/node/test_owner_limits.py",
-    "e2e/dashboard/test_testnet.py",
-    "e2e/node/test_replayed_day.py",
-)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -107,8 +88,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if config.getoption("--latency"):
         items[:] = [item for item in items if "latency" in getattr(item, "fixturenames", ())]
     if hasattr(config, "workerinput"):
-        first = {TESTS / name: place for place, name in enumerate(LONGEST)}
-        items.sort(key=lambda item: (first.get(item.path, len(first)), -_rank(item)))
+        # Parallel workers begin with the slowest files, so that they end together.
+        slow = slow_files()
+        items.sort(key=lambda item: (-slow.get(item.path, 0), -_rank(item)))
     else:
         items.sort(key=_rank)
 

@@ -14,6 +14,7 @@ import psutil
 import pytest
 
 CHECKOUT = Path(__file__).parents[2]
+KEPT = "tests/bench/results/durations.json"
 
 
 def _run(
@@ -42,6 +43,8 @@ def suite(tmp_path: Path) -> Path:
         (tmp_path / "tests" / folder).mkdir()
         source = f"def test_{folder}():\n    assert True\n"
         (tmp_path / "tests" / folder / f"test_in_{folder}.py").write_text(source)
+    (tmp_path / KEPT).parent.mkdir()
+    (tmp_path / KEPT).write_text("{}")
     source = 'import pytest\n\ndef test_wants():\n    pytest.skip("no mosquitto")\n'
     (tmp_path / "tests" / "core" / "test_skips.py").write_text(source)
     return tmp_path
@@ -56,12 +59,29 @@ def test_quick_folders_run_first_and_no_folder_is_left_out(suite: Path) -> None:
     assert order == ["core", "core", "adapters", "bench", "packaging", "e2e"]
 
 
-def test_workers_begin_with_the_slow_folders(suite: Path) -> None:
+def test_workers_begin_with_the_slowest_files_of_the_kept_run_then_the_slow_folders(
+    suite: Path,
+) -> None:
+    last_run = {
+        "quick": {"tests/core/test_in_core.py": 19.0, "tests/core/test_skips.py": 0.1},
+        "waiting": {"tests/bench/test_in_bench.py": 30.0},
+        "simulated": {"tests/removed/test_removed.py": 90.0},
+        "rest": {"tests/adapters/test_in_adapters.py": 60.0},
+    }
+    refused = _run(suite, sys.executable, "-m", "tests.durations")
+    assert (refused.returncode, (suite / KEPT).read_text()) == (1, "{}")
+    assert "make test-all" in refused.stderr
+    (suite / "build" / "durations").mkdir(parents=True)
+    for group, files in last_run.items():
+        record = json.dumps({"seconds": 100.0, "files": files})
+        (suite / "build" / "durations" / f"{group}.json").write_text(record)
+
+    assert _run(suite, sys.executable, "-m", "tests.durations").returncode == 0
     workers = ("-n", "1", "--dist", "loadfile", "--no-loadscope-reorder")
     done = _run(suite, sys.executable, "-m", "pytest", *workers, "-v", "-p", "no:cacheprovider")
 
     order = [line.split("/")[1] for line in done.stdout.splitlines() if line.startswith("[gw0]")]
-    assert order == ["e2e", "packaging", "bench", "adapters", "core", "core"]
+    assert order == ["adapters", "bench", "e2e", "packaging", "core", "core"]
 
 
 def test_a_skip_passes_at_a_desk_and_fails_in_ci(suite: Path) -> None:

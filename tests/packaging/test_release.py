@@ -111,6 +111,7 @@ def _copy_checkout(target: Path) -> Path:
     return target
 
 
+@pytest.mark.long
 def test_nothing_is_compiled(installed: Installed) -> None:
     built = set(
         re.findall(r"(?:Building wheel for|setup\.py install for) ([\w.-]+)", installed.said)
@@ -125,6 +126,7 @@ def test_nothing_is_compiled(installed: Installed) -> None:
         assert folder.strip() == "", f"{name} was compiled"
 
 
+@pytest.mark.long
 def test_only_the_known_conflict_is_left(installed: Installed) -> None:
     done = subprocess.run(
         [installed.folder / "bin" / "pip", "check"],
@@ -140,6 +142,7 @@ def test_only_the_known_conflict_is_left(installed: Installed) -> None:
     assert re.fullmatch(KNOWN_CONFLICT, line)
 
 
+@pytest.mark.long
 def test_libp2p_makes_a_host_with_the_other_fastecdsa(installed: Installed) -> None:
     printed = installed.python(
         "import p2pfleet, importlib.metadata as m\n"
@@ -154,6 +157,7 @@ def test_libp2p_makes_a_host_with_the_other_fastecdsa(installed: Installed) -> N
     assert peer.startswith("12D3KooW")
 
 
+@pytest.mark.long
 def test_the_data_is_found_inside_the_installed_package(installed: Installed) -> None:
     printed = installed.python(
         "import json, p2pfleet, onnxruntime\n"
@@ -172,6 +176,7 @@ def test_the_data_is_found_inside_the_installed_package(installed: Installed) ->
     assert inputs > 0
 
 
+@pytest.mark.long
 def test_the_command_answers(installed: Installed) -> None:
     assert p2pfleet.__version__ in installed.run("p2pfleet", "--version")
     assert "Usage: p2pfleet" in installed.run("p2pfleet", "--help")
@@ -246,7 +251,8 @@ def test_an_installation_by_an_earlier_release_is_upgraded_and_removed(
     assert (tmp_path / ".bashrc").read_text() == ""
 
 
-@pytest.mark.parametrize("source", ["environment", pytest.param("online", marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("source", ["environment", "online"])
 def test_uv_with_the_override_runs_the_scikit_learn_example(
     wheel: Path, source: str, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:

@@ -38,6 +38,7 @@ def test_every_kind_of_job_ends_with_a_true_bound_at_both_quorums():
     assert bound_rate(runs).missed <= 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rule", RULES)
 def test_the_search_fails_without_each_rule(rule, monkeypatch):
     if rule == "shapes are screened":  # among other lies, the sample mostly finds these too

@@ -84,6 +84,7 @@ def test_embed_of_a_csv_from_excel_verifies_on_linux(
     assert (moved / "linux.csv").read_bytes() == (moved / "windows.csv").read_bytes()
 
 
+@pytest.mark.long
 def test_results_from_linux_verify_on_windows(net: Testnet, home: Path) -> None:
     (home / "texts.csv").write_bytes(SAVED.encode("utf-8-sig"))
     results, data = home / "results", ("--data-dir", home / "data")
@@ -102,6 +103,7 @@ def test_results_from_linux_verify_on_windows(net: Testnet, home: Path) -> None:
     assert "Traceback" not in changed.stderr
 
 
+@pytest.mark.long
 def test_a_second_node_and_a_caller_without_the_secret_are_refused(
     net: Testnet, home: Path
 ) -> None:

@@ -8,14 +8,12 @@ import pytest
 
 from tests.windows import wine
 
-pytestmark = pytest.mark.usefixtures("windows")
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("windows")]
 
 CRASHES = "tests/adapters/store/test_store_crash.py"
-SHORT = {
+SUITES = {
     "system": "tests/system --ignore tests/system/test_resources.py",  # cgroups
     "kills": f"{CRASHES} -k acknowledged",
-}
-LONG = {
     "core": "tests/core --ignore tests/core/test_chaos.py",
     "spec": "tests/spec",
     # These two need a named pipe and a symbolic link.
@@ -29,12 +27,10 @@ LONG = {
 }
 
 
-@pytest.mark.parametrize(
-    "name", [*SHORT, *(pytest.param(name, marks=pytest.mark.long) for name in LONG)]
-)
+@pytest.mark.parametrize("name", SUITES)
 def test_they_pass_on_windows(name: str) -> None:
     options = ["-q", "--tb=short", "-p", "no:cacheprovider", "-m", "not long"]
-    chosen = shlex.split((SHORT | LONG)[name])
+    chosen = shlex.split(SUITES[name])
 
     done = wine.run("-m", "pytest", *options, *chosen, cwd=wine.CHECKOUT)
 

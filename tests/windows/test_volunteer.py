@@ -20,7 +20,7 @@ from tests.adapters.browser.real_tab import ENGINE, open_tab, start_tab, tab_bro
 from tests.e2e.local import NodeProcess, document, finished, publisher, runs, wait_until
 from tests.windows import wine
 
-pytestmark = [pytest.mark.e2e, pytest.mark.usefixtures("windows")]
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.usefixtures("windows")]
 
 DIGITS = wine.CHECKOUT / "testnet" / "jobs" / "digits"
 MAIN = ("-m", "p2pfleet.cli.main")

@@ -95,6 +95,12 @@ def progress(owner: NodeProcess, job: str, key: str, least: int) -> None:
     wait_until(f"{least} {key}", reached)
 
 
+def killed_at(settled: int) -> pytest.MarkDecorator:
+    """Kill at three stages of a job. CI runs the last; the scenario ``crash`` covers any moment."""
+    earlier = [pytest.param(*at, marks=pytest.mark.long) for at in (("running", 1), ("votes", 6))]
+    return pytest.mark.parametrize(("key", "least"), [*earlier, ("settled", settled)])
+
+
 def check_all_settled_once(owner: NodeProcess, job: str, folder: Path) -> None:
     view = finished(owner.client, job)
     assert (view["state"], view["settled"], view["failed"]) == ("completed", UNITS, 0)
@@ -121,7 +127,7 @@ def ledger(data_dir: Path, job: str) -> dict[int, tuple[str, bytes]]:
         store.close()
 
 
-@pytest.mark.parametrize(("key", "least"), [("running", 1), ("votes", 6), ("settled", 12)])
+@killed_at(settled=12)
 def test_a_killed_volunteer_costs_nothing_and_comes_back(
     net: Testnet, owner: NodeProcess, restarts: Restarts, tmp_path: Path, key: str, least: int
 ) -> None:
@@ -136,7 +142,7 @@ def test_a_killed_volunteer_costs_nothing_and_comes_back(
     wait_until("it has found the others", lambda: net.client(2).call("status")["peers"] >= 2)
 
 
-@pytest.mark.parametrize(("key", "least"), [("running", 1), ("votes", 6), ("settled", 8)])
+@killed_at(settled=8)
 def test_a_killed_publisher_finishes_its_job_after_its_restart(
     net: Testnet, owner: NodeProcess, tmp_path: Path, key: str, least: int
 ) -> None:

@@ -63,6 +63,7 @@ def _document(done: subprocess.CompletedProcess[str]) -> Any:
     return json.loads(done.stdout)
 
 
+@pytest.mark.long
 def test_a_third_that_lies_and_agrees_settles_nothing_wrong_and_ends_below_everybody(
     nothing_left: Path,
 ) -> None:

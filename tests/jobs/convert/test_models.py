@@ -26,7 +26,7 @@ from p2pfleet import Client, P2pfleetError
 from p2pfleet.jobs.convert import Converter
 from p2pfleet.jobs.convert.checkpoint import MODEL_TYPES
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 # From the Python language reference: sentences, and whole sections that exceed every limit.
 SECTIONS = [" ".join(topics[name].split()) for name in sorted(topics)]
@@ -129,13 +129,11 @@ def test_a_folder_is_converted_with_all_its_settings_and_missing_weights_are_ref
             client.embed("tiny", TEXTS)
 
 
-@pytest.mark.long
 def test_the_listed_model_types_are_those_of_the_pinned_transformers():
     listed = in_converter("-c", "import transformers; print(*transformers.CONFIG_MAPPING)")
     assert set(MODEL_TYPES.read_text().split()) == set(listed.decode().split())
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "model",
     [
@@ -153,7 +151,6 @@ def test_text_embeddings(model):
     assert_same_vectors([row["embedding"] for row in rows], library("sentences", model, TEXTS))
 
 
-@pytest.mark.long
 def test_reranking():
     model = "cross-encoder/ms-marco-MiniLM-L6-v2"
     pairs = [(query, text) for query in ("Who won the cup?", TEXTS[6]) for text in TEXTS[:20]]
@@ -166,7 +163,6 @@ def test_reranking():
     assert off.max() < 1e-3
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("model", "function", "options", "count"),
     [
@@ -180,7 +176,6 @@ def test_text_labels(model, function, options, count):
     assert_same_labels(rows, library(function, model, TEXTS[:count]), 1e-3)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("model", ["google/vit-base-patch16-224", "timm/resnet18.a1_in1k"])
 def test_picture_labels(photos, model):
     rows = p2pfleet(f"classify hf:{model} {photos} --output labels.csv")
@@ -188,7 +183,6 @@ def test_picture_labels(photos, model):
     assert_same_labels(rows, library("picture_labels", model, files), 0.02)
 
 
-@pytest.mark.long
 def test_picture_embeddings(photos):
     model = "facebook/dinov2-small"
     rows = p2pfleet(f"embed hf:{model} {photos} --output vectors.parquet")
@@ -196,7 +190,6 @@ def test_picture_embeddings(photos):
     assert_same_vectors([row["embedding"] for row in rows], expected)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("model", ["distilbert/distilgpt2", "HuggingFaceTB/SmolLM2-135M-Instruct"])
 def test_greedy_text(model):
     prompts = ["Write the words BEGIN, MIDDLE, END and AGAIN.", *(one[:2500] for one in TEXTS[:12])]
