@@ -99,6 +99,7 @@ class _Nodes(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     network: Network = "loopback"
     seed: Annotated[int, Meta(ge=0, le=2**53)] = 0
     model_mb: Annotated[int, Meta(ge=0, le=1_000)] = 0
+    slow_s: Annotated[float, Meta(ge=0, le=600)] = 0.0
 
 
 class NetworkScenario(msgspec.Struct, frozen=True):
@@ -125,6 +126,7 @@ class NetworkScenario(msgspec.Struct, frozen=True):
     network: Network = "loopback"
     seed: int = 0
     model_mb: int = 0
+    slow_s: float = 0.0
     groups: tuple[Group, ...] = ()
     publisher: Link = Link()
     events: tuple[Event, ...] = ()
@@ -219,6 +221,7 @@ def parse_network_scenario(
         network=nodes.network,
         seed=nodes.seed,
         model_mb=nodes.model_mb,
+        slow_s=nodes.slow_s,
         groups=groups or (Group(name="all", count=nodes.nodes or 1),),
         publisher=publisher,
         events=events,
