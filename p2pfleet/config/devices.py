@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ipaddress
-import os
 import re
 from collections.abc import Mapping
 from pathlib import Path
@@ -12,6 +11,8 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import Meta
 
+from p2pfleet.config.page import Address, FileName, Port, pem_files
+from p2pfleet.config.sections import keys_of
 from p2pfleet.config.toml_file import Mistakes
 
 DEFAULT_DEVICES_PORT: Final = 8743
@@ -22,18 +23,6 @@ TAB_MB: Final = 128
 _URL: Final = re.compile(
     r"https?://([\w.-]+|\[[0-9a-fA-F:.]+\])(:\d{1,5})?(/[\w./~%-]*)?", re.ASCII
 )
-_File = Annotated[str, Meta(min_length=1, max_length=4096)]
-
-DEVICES_KEYS: Final[dict[str, Any]] = {
-    "devices_port": Annotated[int, Meta(ge=1, le=65535)],
-    "devices_listen": Annotated[str, Meta(max_length=80)],
-    "devices_url": Annotated[str, Meta(max_length=300)],
-    "devices_certificate": _File,
-    "devices_key": _File,
-    "devices_only": bool,
-    "gpu": bool,
-    "browser": bool,
-}
 
 
 class DevicesConfig(msgspec.Struct, frozen=True):
@@ -52,14 +41,20 @@ class DevicesConfig(msgspec.Struct, frozen=True):
             the systems without the Linux sandbox.
     """
 
-    port: int | None = None
-    listen: str | None = None
-    url: str | None = None
-    certificate: str | None = None
-    key: str | None = None
+    port: Port | None = None
+    listen: Address | None = None
+    url: Annotated[str, Meta(max_length=300)] | None = None
+    certificate: FileName | None = None
+    key: FileName | None = None
     only: bool = False
     gpu: bool = False
     browser: bool | None = None
+
+
+DEVICES_KEYS: Final = {
+    name if name in ("gpu", "browser") else f"devices_{name}": kind
+    for name, kind in keys_of(DevicesConfig).items()
+}
 
 
 def browser_memory_mb(unit_mb: int, total_mb: int | None) -> int:
@@ -84,11 +79,4 @@ def checked_devices(values: Mapping[str, Any], origin: Path, mistakes: Mistakes)
         )
     elif "url" in found:
         found["url"] = found["url"].rstrip("/") + "/"
-    if "key" in found and "certificate" not in found:
-        mistakes.add(
-            "devices_key", "it needs devices_certificate; set both, or neither for plain HTTP"
-        )
-    for name in ("certificate", "key"):
-        if name in found:
-            found[name] = str(origin / os.path.expanduser(found[name]))
-    return DevicesConfig(**found)
+    return DevicesConfig(**found | pem_files(found, "devices_", origin, mistakes))

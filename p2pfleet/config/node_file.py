@@ -28,8 +28,8 @@ from p2pfleet.config.devices import (
 from p2pfleet.config.energy import checked_energy
 from p2pfleet.config.machine_share import MAX_SLOTS, UNIT_MB, Megabytes, default_settings
 from p2pfleet.config.network_file import MAX_BOOTSTRAP, NETWORK_FILE, load_network
-from p2pfleet.config.page import PAGE_KEYS, PageConfig, checked_page
-from p2pfleet.config.sections import read_section
+from p2pfleet.config.page import PAGE_KEYS, FileName, PageConfig, checked_page
+from p2pfleet.config.sections import keys_of, read_section
 from p2pfleet.config.toml_file import ConfigError, Mistakes, checked, checked_peers, read_toml
 from p2pfleet.config.work import checked_work
 from p2pfleet.core.errors import usage_error
@@ -56,8 +56,6 @@ MAX_SOURCES = 16
 DISK_MB = 10240
 
 Role = Literal["volunteer", "publisher", "bootstrap"]
-Relay = Literal["auto", "on", "off"]
-LogLevel = Literal["debug", "info", "warning", "error"]
 
 
 class Sections(msgspec.Struct, frozen=True):
@@ -71,7 +69,33 @@ SectionReader = Callable[[Sections, Path, Mistakes], tuple[Any, ...]]
 """Reads them; files in them are relative to the folder. What is wrong becomes a mistake."""
 
 
-class NodeConfig(msgspec.Struct, frozen=True):
+class _PlainKeys(msgspec.Struct, frozen=True, kw_only=True):
+    """The keys whose values ``NodeConfig`` takes as they are. A field here is all a key needs."""
+
+    announce: Annotated[tuple[str, ...], Meta(max_length=MAX_ANNOUNCED)] = ()
+    bulk_port: Annotated[int, Meta(ge=0, le=65535)] = 0
+    mdns: bool = True
+    upnp: bool | Literal["auto"] = "auto"
+    relay: Literal["auto", "on", "off"] = "auto"
+    peers: Annotated[int, Meta(ge=2, le=50)] = 24
+    timeout_multiplier: Annotated[int, Meta(ge=1, le=20)] = 1
+    memory_mb: Megabytes = UNIT_MB
+    total_memory_mb: Megabytes | None = None
+    disk_mb: Annotated[int, Meta(ge=64, le=2**30)] = DISK_MB
+    custody_mb: Annotated[int, Meta(ge=0, le=2**30)] = DISK_MB // 4
+    unit_cpu_s: Annotated[int, Meta(ge=1, le=24 * 3600)] = 3600
+    cpu_percent: Annotated[int, Meta(ge=1, le=100)] = 100
+    contrib_ops: bool | None = None
+    log_level: Literal["debug", "info", "warning", "error"] = "info"
+    recording: bool = False
+    agreed: bool = False
+    display_name: DisplayName = ""
+    heard_days: Annotated[int, Meta(ge=0, le=7)] = 7
+    visitors: bool = False
+    visitors_max: Annotated[int, Meta(ge=1, le=10_000)] = 500
+
+
+class NodeConfig(_PlainKeys, frozen=True):
     """The effective configuration of a node.
 
     Most fields are the ``node.toml`` keys of the same name, documented in ``nodes/*/node.toml``.
@@ -98,34 +122,13 @@ class NodeConfig(msgspec.Struct, frozen=True):
     bootstrap: tuple[str, ...]
     roles: tuple[str, ...]
     slots: int
-    memory_mb: int = UNIT_MB
-    total_memory_mb: int | None = None
-    disk_mb: int = DISK_MB
-    custody_mb: int = DISK_MB // 4
-    unit_cpu_s: int = 3600
-    cpu_percent: int = 100
-    contrib_ops: bool | None = None
     trusted_publishers: tuple[PeerId, ...] = ()
-    log_level: str = "info"
-    recording: bool = False
-    heard_days: int = 7
-    announce: tuple[str, ...] = ()
-    bulk_port: int = 0
-    mdns: bool = True
-    upnp: bool | Literal["auto"] = "auto"
     upnp_told: bool = False
-    relay: Relay = "auto"
-    peers: int = 24
-    timeout_multiplier: int = 1
     energy: Preferences = Preferences()
     departures: tuple[Departure, ...] = ()
     meter: MeterConfig = MeterConfig()
     work: Choice = Choice()
     page: PageConfig = PageConfig()
-    agreed: bool = False
-    display_name: str = ""
-    visitors: bool = False
-    visitors_max: int = 500
     sources: tuple[Any, ...] = ()
     slow_s: float = 0.0
     foreground: bool = False
@@ -178,37 +181,18 @@ class NodeConfig(msgspec.Struct, frozen=True):
         )
 
 
+_PLAIN_KEYS = keys_of(_PlainKeys)
 NODE_KEYS: dict[str, Any] = {
-    "network": Annotated[str, Meta(min_length=1, max_length=4096)],
+    "network": FileName,
     "listen": Annotated[tuple[str, ...], Meta(min_length=1, max_length=MAX_LISTEN)],
     "bootstrap": Annotated[tuple[str, ...], Meta(max_length=MAX_BOOTSTRAP)],
-    "announce": Annotated[tuple[str, ...], Meta(max_length=MAX_ANNOUNCED)],
-    "bulk_port": Annotated[int, Meta(ge=0, le=65535)],
-    "mdns": bool,
-    "upnp": bool | Literal["auto"],
-    "relay": Relay,
-    "peers": Annotated[int, Meta(ge=2, le=50)],
-    "timeout_multiplier": Annotated[int, Meta(ge=1, le=20)],
-    "patience": Annotated[int, Meta(ge=1, le=20)],  # alias of timeout_multiplier
+    **_PLAIN_KEYS,
+    "patience": _PLAIN_KEYS["timeout_multiplier"],  # an alias
     "roles": Annotated[tuple[Role, ...], Meta(min_length=1, max_length=3)],
     "slots": Annotated[int, Meta(ge=0, le=MAX_SLOTS)],
-    "memory_mb": Megabytes,
-    "total_memory_mb": Megabytes,
-    "disk_mb": Annotated[int, Meta(ge=64, le=2**30)],
-    "custody_mb": Annotated[int, Meta(ge=0, le=2**30)],
-    "unit_cpu_s": Annotated[int, Meta(ge=1, le=24 * 3600)],
-    "cpu_percent": Annotated[int, Meta(ge=1, le=100)],
-    "contrib_ops": bool,
     "trusted_publishers": Annotated[
         tuple[Annotated[str, Meta(max_length=80)], ...], Meta(max_length=256)
     ],
-    "log_level": LogLevel,
-    "recording": bool,
-    "agreed": bool,
-    "display_name": DisplayName,
-    "heard_days": Annotated[int, Meta(ge=0, le=7)],
-    "visitors": bool,
-    "visitors_max": Annotated[int, Meta(ge=1, le=10_000)],
     "energy": dict[str, Any],
     "meter": dict[str, Any],
     "work": dict[str, Any],
@@ -285,7 +269,7 @@ def load_config(
             "lower memory_mb",
         )
     disk_mb = values.get("disk_mb", DISK_MB)
-    custody_mb = values.get("custody_mb", disk_mb // 4)
+    custody_mb = values.setdefault("custody_mb", disk_mb // 4)
     if custody_mb > disk_mb:
         mistakes.add(
             "custody_mb",
@@ -325,7 +309,6 @@ def load_config(
         roles=chosen,
         slots=(asked or 1) if "volunteer" in chosen else 0,
         trusted_publishers=trusted,
-        custody_mb=custody_mb,
         energy=energy,
         work=work,
         page=page,
@@ -334,32 +317,7 @@ def load_config(
         sources=sources,
         meter=meter or MeterConfig(),
         file=None if file is None else file.absolute(),
-        **{
-            key: values[key]
-            for key in (
-                "memory_mb",
-                "total_memory_mb",
-                "disk_mb",
-                "unit_cpu_s",
-                "cpu_percent",
-                "contrib_ops",
-                "announce",
-                "bulk_port",
-                "mdns",
-                "upnp",
-                "relay",
-                "peers",
-                "timeout_multiplier",
-                "log_level",
-                "recording",
-                "agreed",
-                "display_name",
-                "heard_days",
-                "visitors",
-                "visitors_max",
-            )
-            if key in values
-        },
+        **{key: values[key] for key in _PLAIN_KEYS if key in values},
     )
 
 

@@ -11,19 +11,13 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import Meta
 
+from p2pfleet.config.sections import keys_of
 from p2pfleet.config.toml_file import Mistakes
 
 DEFAULT_PAGE_PORT: Final = 8742
-_File = Annotated[str, Meta(min_length=1, max_length=4096)]
-_Address = Annotated[str, Meta(max_length=80)]
-
-PAGE_KEYS: Final[dict[str, Any]] = {
-    "page_port": Annotated[int, Meta(ge=1, le=65535)],
-    "page_listen": _Address,
-    "page_certificate": _File,
-    "page_key": _File,
-    "page_proxies": Annotated[tuple[_Address, ...], Meta(max_length=64)],
-}
+FileName = Annotated[str, Meta(min_length=1, max_length=4096)]
+Address = Annotated[str, Meta(max_length=80)]
+Port = Annotated[int, Meta(ge=1, le=65535)]
 
 
 class PageConfig(msgspec.Struct, frozen=True):
@@ -37,11 +31,14 @@ class PageConfig(msgspec.Struct, frozen=True):
         proxies: The addresses and networks whose ``X-Forwarded-For`` header is believed.
     """
 
-    port: int | None = None
-    listen: str | None = None
-    certificate: str | None = None
-    key: str | None = None
-    proxies: tuple[str, ...] = ("127.0.0.1", "::1")
+    port: Port | None = None
+    listen: Address | None = None
+    certificate: FileName | None = None
+    key: FileName | None = None
+    proxies: Annotated[tuple[Address, ...], Meta(max_length=64)] = ("127.0.0.1", "::1")
+
+
+PAGE_KEYS: Final = keys_of(PageConfig, "page_")
 
 
 def checked_page(values: Mapping[str, Any], origin: Path, mistakes: Mistakes) -> PageConfig:
@@ -60,9 +57,16 @@ def checked_page(values: Mapping[str, Any], origin: Path, mistakes: Mistakes) ->
             mistakes.add(
                 "page_proxies", f'{proxy!r} is not an IP address or a network like "10.0.0.0/8"'
             )
-    if "key" in page and "certificate" not in page:
-        mistakes.add("page_key", "it needs page_certificate; set both, or neither for plain HTTP")
-    for name in ("certificate", "key"):
-        if name in page:
-            page[name] = str(origin / os.path.expanduser(page[name]))
-    return PageConfig(**page)
+    return PageConfig(**page | pem_files(page, "page_", origin, mistakes))
+
+
+def pem_files(
+    given: Mapping[str, Any], prefix: str, origin: Path, mistakes: Mistakes
+) -> dict[str, Any]:
+    """Return the paths of a server's ``certificate`` and ``key``, where they are given."""
+    if "key" in given and "certificate" not in given:
+        mistakes.add(
+            f"{prefix}key", f"it needs {prefix}certificate; set both, or neither for plain HTTP"
+        )
+    names = given.keys() & {"certificate", "key"}
+    return {name: str(origin / os.path.expanduser(given[name])) for name in names}

@@ -11,6 +11,15 @@ import msgspec
 from p2pfleet.config.toml_file import Mistakes, checked, plain
 
 
+def keys_of(struct: type[msgspec.Struct], prefix: str = "") -> dict[str, Any]:
+    """Return a key for each field, with its type. TOML has no null, so ``None`` is left out."""
+    keys = {}
+    for field in msgspec.structs.fields(struct):
+        options = typing.get_args(field.type)
+        keys[prefix + field.name] = options[0] if type(None) in options else field.type
+    return keys
+
+
 def read_section(table: Mapping[str, Any], kind: Any, key: str, mistakes: Mistakes) -> Any | None:
     """``table`` as the msgspec struct ``kind``; of a union, the one whose tag it names.
 
