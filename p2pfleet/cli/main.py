@@ -21,96 +21,114 @@ from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.system.console import arguments, escape_unprintable_output
 
-# Name -> (location, first sentence of its help), in the order of --help. The sentence is repeated
-# here so that --help imports no command; a test compares the two.
-_COMMANDS = {
-    "join": ("project.join:join", "Help the project at LINK with this machine."),
-    "init": ("node.init:init", "Set up a data folder: identity, network and configuration."),
-    "config": ("node.config_check:config", "Check a node's configuration."),
-    "network": ("network.commands:network", "Create, inspect, administer or join a network."),
-    "project": (
-        "project.commands:project",
-        "Create, describe or publish a project that volunteers join by a link.",
-    ),
-    "run": ("node.run:run", "Run a node until SIGINT or SIGTERM."),
-    "leave": (
-        "project.several:leave",
-        "Stop helping the project NAME, and delete its models and data from this machine.",
-    ),
-    "service": (
-        "node.service:service",
-        "Run the node in the background, from boot or login.",
-    ),
-    "doctor": (
-        "doctor.command:doctor",
-        "Check that this machine can volunteer, and suggest a fix for each problem.",
-    ),
-    "identity": (
-        "node.identity:identity",
-        "Show, export, import or renew the node's identity key.",
-    ),
-    "status": ("node.control:status", "Show what the running node is doing, or why it is idle."),
-    "ui": ("ui:ui", "Open a dashboard of this node in the browser."),
-    "pause": ("node.control:pause", "Stop computing immediately; the node stays on the network."),
-    "finish": ("node.control:finish", "Finish the running units, then stop computing."),
-    "resume": ("node.control:resume", "Resume computing, subject to the energy policy."),
-    "work": (
-        "node.work:work",
-        "Show or change which publishers and subjects the running node works for.",
-    ),
-    "agreement": (
-        "node.agreement:agreement",
-        "Show the volunteer agreement and whether it has been accepted.",
-    ),
-    "embed": ("tasks.embed:embed", "Compute a vector for each text or picture in INPUTS."),
-    "classify": ("tasks.classify:classify", "Label each picture or text in INPUTS."),
-    "rerank": ("tasks.rerank:rerank", "Score each pair of a query and a passage in INPUTS."),
-    "generate": ("tasks.generate:generate", "Answer each prompt in INPUTS with a language model."),
-    "submit": ("jobs.submit:submit", "Publish a job that runs MODEL on each of INPUTS."),
-    "convert": (
-        "jobs.convert:convert",
-        "Convert MODEL to ONNX, and check it against its own library.",
-    ),
-    "job": ("jobs.job:job", "Inspect and manage jobs."),
-    "unit": ("jobs.unit:unit", "Debug single work units of a job."),
-    "verify": (
-        "jobs.verify:verify",
-        "Check RESULTS against the evidence that their publisher signed, offline.",
-    ),
-    "peers": ("node.control:peers", "List connected or banned peers."),
-    "reputation": (
-        "node.control:reputation",
-        "Show each peer's reputation from this node's own jobs, or the history of PEER.",
-    ),
-    "credit": (
-        "jobs.credit:credit",
-        "Show the credit this node has earned and owes, by publisher and job.",
-    ),
-    "energy": ("node.energy:energy", "Show this node's energy use by day, job and unit."),
-    "policy": (
-        "node.policy:policy",
-        "Preview the energy policy, which decides when this machine computes.",
-    ),
-    "telemetry": (
-        "node.telemetry:telemetry",
-        "Watch what the car, the home and this machine report.",
-    ),
-    "privacy": (
-        "node.privacy:privacy",
-        "Show what leaves this machine, to whom, why, and how to turn it off.",
-    ),
-    "machines": ("node.machines:machines", "Show the status of all your machines in one table."),
-    "devices": (
-        "node.devices:devices",
-        "Let a phone or a car's screen compute for this node, in its browser.",
-    ),
-    "testnet": ("dev.testnet:testnet", "Run a test network of real nodes on this machine."),
-    "demo": (
-        "dev.demo:demo",
-        "Classify 1797 handwritten digits on a local network with one lying volunteer.",
-    ),
-    "sim": ("dev.sim:sim", "Run a scenario in the deterministic simulator."),
+# By who uses them, in the order of --help: name -> (location, first sentence of its help). The
+# sentence is repeated here so that --help imports no command; a test compares the two.
+_GROUPS = {
+    "Volunteer": {
+        "join": ("project.join:join", "Help the project at LINK with this machine."),
+        "leave": (
+            "project.several:leave",
+            "Stop helping the project NAME, and delete its models and data from this machine.",
+        ),
+        "run": ("node.run:run", "Run a node until SIGINT or SIGTERM."),
+        "service": ("node.service:service", "Run the node in the background, from boot or login."),
+        "status": (
+            "node.control:status",
+            "Show what the running node is doing, or why it is idle.",
+        ),
+        "ui": ("ui:ui", "Open a dashboard of this node in the browser."),
+        "pause": (
+            "node.control:pause",
+            "Stop computing immediately; the node stays on the network.",
+        ),
+        "finish": ("node.control:finish", "Finish the running units, then stop computing."),
+        "resume": ("node.control:resume", "Resume computing, subject to the energy policy."),
+        "work": (
+            "node.work:work",
+            "Show or change which publishers and subjects the running node works for.",
+        ),
+        "devices": (
+            "node.devices:devices",
+            "Let a phone or a car's screen compute for this node, in its browser.",
+        ),
+        "machines": (
+            "node.machines:machines",
+            "Show the status of all your machines in one table.",
+        ),
+        "credit": (
+            "jobs.credit:credit",
+            "Show the credit this node has earned and owes, by publisher and job.",
+        ),
+        "energy": ("node.energy:energy", "Show this node's energy use by day, job and unit."),
+        "policy": (
+            "node.policy:policy",
+            "Preview the energy policy, which decides when this machine computes.",
+        ),
+        "telemetry": (
+            "node.telemetry:telemetry",
+            "Watch what the car, the home and this machine report.",
+        ),
+        "privacy": (
+            "node.privacy:privacy",
+            "Show what leaves this machine, to whom, why, and how to turn it off.",
+        ),
+        "agreement": (
+            "node.agreement:agreement",
+            "Show the volunteer agreement and whether it has been accepted.",
+        ),
+        "doctor": (
+            "doctor.command:doctor",
+            "Check that this machine can volunteer, and suggest a fix for each problem.",
+        ),
+        "init": ("node.init:init", "Set up a data folder: identity, network and configuration."),
+        "config": ("node.config_check:config", "Check a node's configuration."),
+        "identity": (
+            "node.identity:identity",
+            "Show, export, import or renew the node's identity key.",
+        ),
+    },
+    "Publish": {
+        "demo": (
+            "dev.demo:demo",
+            "Classify 1797 handwritten digits on a local network with one lying volunteer.",
+        ),
+        "embed": ("tasks.embed:embed", "Compute a vector for each text or picture in INPUTS."),
+        "classify": ("tasks.classify:classify", "Label each picture or text in INPUTS."),
+        "rerank": ("tasks.rerank:rerank", "Score each pair of a query and a passage in INPUTS."),
+        "generate": (
+            "tasks.generate:generate",
+            "Answer each prompt in INPUTS with a language model.",
+        ),
+        "submit": ("jobs.submit:submit", "Publish a job that runs MODEL on each of INPUTS."),
+        "convert": (
+            "jobs.convert:convert",
+            "Convert MODEL to ONNX, and check it against its own library.",
+        ),
+        "job": ("jobs.job:job", "Inspect and manage jobs."),
+        "verify": (
+            "jobs.verify:verify",
+            "Check RESULTS against the evidence that their publisher signed, offline.",
+        ),
+        "reputation": (
+            "node.control:reputation",
+            "Show each peer's reputation from this node's own jobs, or the history of PEER.",
+        ),
+    },
+    "Run a project": {
+        "project": (
+            "project.commands:project",
+            "Create, describe or publish a project that volunteers join by a link.",
+        ),
+        "network": ("network.commands:network", "Create, inspect, administer or join a network."),
+        "peers": ("node.control:peers", "List connected or banned peers."),
+    },
+    "Develop": {
+        "unit": ("jobs.unit:unit", "Debug single work units of a job."),
+        "testnet": ("dev.testnet:testnet", "Run a test network of real nodes on this machine."),
+        "sim": ("dev.sim:sim", "Run a scenario in the deterministic simulator."),
+    },
 }
+_COMMANDS = {name: entry for group in _GROUPS.values() for name, entry in group.items()}
 
 
 class Commands(click.Group):
@@ -128,8 +146,10 @@ class Commands(click.Group):
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, says) for name, (_, says) in _COMMANDS.items()])
+        width = max(map(len, _COMMANDS))
+        for title, group in _GROUPS.items():
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(width), says) for name, (_, says) in group.items()])
 
     def main(
         self,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import resource
 import subprocess
 import sys
@@ -70,6 +71,21 @@ def test_the_overview_says_of_each_command_what_its_own_help_says(invoke: Invoke
         command = cli.get_command(context, name)
         assert command is not None
         assert f" {name} {command.get_short_help_str(500)} " in told
+
+
+def test_the_overview_lists_every_command_once_under_its_users(invoke: Invoke) -> None:
+    sections = re.findall(r"(?m)^(\w[\w ]*):\n((?: .*\n)+)", invoke("--help").stdout)
+    groups = {
+        title: re.findall(r"(?m)^  (\S+)", rows)
+        for title, rows in sections
+        if title not in ("Options", "Exit codes")
+    }
+    assert [(title, names[0]) for title, names in groups.items()] == [
+        ("Volunteer", "join"), ("Publish", "demo"), ("Run a project", "project"),
+        ("Develop", "unit"),
+    ]  # fmt: skip
+    listed = [name for names in groups.values() for name in names]
+    assert sorted(listed) == sorted({path[0] for path in COMMANDS} | set(cli.commands))
 
 
 @pytest.mark.parametrize("path", COMMANDS, ids=" ".join)

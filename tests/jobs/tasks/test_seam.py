@@ -143,8 +143,8 @@ def own_parts(tree: ast.AST, kind: str) -> Iterator[ast.AST]:
                 yield from ast.walk(one)
             case ast.Assign(targets=[ast.Name(id=name)]) if name == kind:
                 yield from ast.walk(one)
-            case ast.Assign(targets=[ast.Name(id="_COMMANDS")], value=ast.Dict(keys=keys)):
-                yield from filter(None, keys)
+            case ast.Assign(targets=[ast.Name(id="_GROUPS")], value=ast.Dict(values=groups)):
+                yield from (key for group in groups for key in group.keys)
             case ast.ImportFrom():
                 yield one
 
