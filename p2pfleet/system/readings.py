@@ -1,6 +1,6 @@
 """Battery, user activity and network connection on Windows and macOS.
 
-Linux reports these, the temperature and the energy counters in files, which the adapters read
+Linux reports these, the temperature and the energy counters in files, which are read
 where ``KERNEL_FILES`` is set. Nothing here needs an administrator or sends a packet.
 """
 
@@ -133,8 +133,6 @@ else:
 
         try:
             found = psutil.sensors_battery()
-        except FileNotFoundError:  # a Linux kernel that knows no batteries
-            return None
         except (OSError, RuntimeError):
             return Battery(None, None)
         if found is None:

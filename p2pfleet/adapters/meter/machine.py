@@ -9,12 +9,13 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
-from p2pfleet.adapters.meter.battery import POWER_SUPPLY, BatteryPower
+from p2pfleet.adapters.meter.battery import BatteryPower
 from p2pfleet.adapters.meter.cpu_time import CpuSeconds, cpu_seconds, threads
 from p2pfleet.adapters.meter.external import ExternalMeter, TotalKwh
 from p2pfleet.adapters.meter.rapl import POWERCAP, Rapl
 from p2pfleet.core.model.metering import Interval, Method
 from p2pfleet.ports.meter import MeterState
+from p2pfleet.system.batteries import POWER_SUPPLY
 from p2pfleet.system.clocks import awake_s, elapsed_ns
 
 HOLD_S = 600.0

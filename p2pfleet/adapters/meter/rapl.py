@@ -9,13 +9,12 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from p2pfleet.adapters.meter.readings import read_number, read_word
 from p2pfleet.core.rules.energy.metering import rise
 from p2pfleet.system import readings
+from p2pfleet.system.sysfs import inside, text, whole
 
 POWERCAP = Path("/sys/class/powercap")
 _DOMAIN = re.compile(r"intel-rapl:[0-9]{1,4}")
-_DOMAINS_MAX = 64
 
 
 class Rapl:
@@ -49,25 +48,17 @@ class Rapl:
             self.missing = "The CPU energy counter is read only on Linux."
             return found
         for domain in self._packages():
-            counter = read_number(domain / "energy_uj")
+            counter = whole(domain / "energy_uj")
             if counter is None or counter < 0:
                 self.missing = (
                     f"The CPU energy counter {domain / 'energy_uj'} cannot be read: most systems "
                     "restrict it to root. An administrator can grant a group access."
                 )
                 return {}
-            found[domain.name] = (counter, read_number(domain / "max_energy_range_uj"))
+            found[domain.name] = (counter, whole(domain / "max_energy_range_uj"))
         self.missing = "" if found else "This machine has no CPU energy counter."
         return found
 
     def _packages(self) -> list[Path]:
-        try:
-            domains = sorted(
-                each for each in self._folder.iterdir() if _DOMAIN.fullmatch(each.name)
-            )
-        except OSError:
-            return []
-        return [
-            each for each in domains[:_DOMAINS_MAX]
-            if (read_word(each / "name") or "").startswith("package")
-        ]  # fmt: skip
+        domains = [each for each in inside(self._folder) if _DOMAIN.fullmatch(each.name)]
+        return [each for each in domains if text(each / "name").startswith("package")]

@@ -17,13 +17,13 @@ from msgspec import Meta
 
 from p2pfleet.adapters.telemetry import power_supplies
 from p2pfleet.adapters.telemetry.broker import Short, SourceSection
-from p2pfleet.adapters.telemetry.power_supplies import PowerSupply
 from p2pfleet.adapters.telemetry.sensors import network
 from p2pfleet.adapters.telemetry.sensors.heat import cpu_heat
 from p2pfleet.adapters.telemetry.sensors.idle import IdleTime
 from p2pfleet.adapters.telemetry.sensors.load import OthersLoad
 from p2pfleet.ports.telemetry import Listener, SourceState
 from p2pfleet.system import readings
+from p2pfleet.system.batteries import POWER_SUPPLY
 from p2pfleet.system.clocks import elapsed_ns
 
 NETWORK_S = 30.0
@@ -116,7 +116,7 @@ class MachineTelemetry:
         return said
 
     def _battery(self) -> Said:
-        supply = _power_supply(self._places)
+        supply = power_supplies.read(self._places.sys / "class" / "power_supply")
         said: Said = {"is_on_battery": supply.is_on_battery}
         if self._source.charge and supply.has_battery:
             said |= {
@@ -162,20 +162,8 @@ class MachineTelemetry:
 def absent_sensors() -> frozenset[str]:
     """Return the sensors that this machine can never report: a battery's, and the CPU's heat."""
     absent = {"cpu_celsius"} if cpu_heat() is None else set()
-    if not _power_supply(SystemPaths()).has_battery:
+    if not power_supplies.read(POWER_SUPPLY).has_battery:
         absent |= {"state_of_charge_pct", "battery_energy_kwh"}
     elif not readings.KERNEL_FILES:
         absent.add("battery_energy_kwh")
     return frozenset(absent)
-
-
-def _power_supply(places: SystemPaths) -> PowerSupply:
-    folder = places.sys / "class" / "power_supply"
-    if readings.KERNEL_FILES and folder.is_dir():
-        return power_supplies.read(folder)
-    battery = readings.battery()
-    if battery is None:
-        return PowerSupply(has_battery=False, is_on_battery=False)
-    return PowerSupply(
-        has_battery=True, is_on_battery=battery.in_use, state_of_charge_pct=battery.charge_pct
-    )

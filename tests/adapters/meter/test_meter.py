@@ -17,6 +17,7 @@ from p2pfleet.adapters.meter.cpu_time import CpuSeconds, cpu_seconds
 from p2pfleet.adapters.meter.external import ExternalMeter
 from p2pfleet.adapters.meter.machine import HOLD_S
 from p2pfleet.adapters.meter.rapl import Rapl
+from p2pfleet.adapters.telemetry import power_supplies
 from p2pfleet.system import cpu_time
 
 
@@ -35,7 +36,7 @@ def package(folder: Path, number: int, energy_uj: object, wraps_at: object = 1_0
 
 
 def battery(folder: Path, number: int = 0, status: str = "Discharging", **files: object) -> Path:
-    return put(folder / f"BAT{number}", status=status, **files)
+    return put(folder / f"BAT{number}", type="Battery", status=status, **files)
 
 
 class World:
@@ -155,6 +156,7 @@ def test_a_battery_that_does_not_discharge_says_nothing_about_the_machine(
     tmp_path: Path, status: str
 ) -> None:
     battery(tmp_path, status=status, power_now=10_000_000)
+    put(tmp_path / "AC", type="Mains", online=1)
     found = BatteryPower(tmp_path)
     assert found.take_uj(4.0) is None
     assert (found.on_battery, "mains" in found.missing) == (False, True)
@@ -184,6 +186,36 @@ def test_a_battery_that_tells_what_cannot_be_tells_nothing(tmp_path: Path, power
     found = BatteryPower(tmp_path)
     assert found.take_uj(1.0) is None
     assert "does not report" in found.missing
+
+
+@pytest.mark.parametrize(
+    ("supplies", "on_battery", "used_uj"),
+    [
+        ({"BAT0": {}}, True, 9_000_000),
+        ({"CMB0": {}}, True, 9_000_000),
+        ({"macsmc-battery": {"power_now": -9_000_000}}, True, 9_000_000),
+        ({"BAT0": {}, "AC": {"type": "Mains", "online": 1}}, True, 9_000_000),
+        ({"BAT0": {}, "BAT1": {"present": 0}}, True, 9_000_000),
+        ({"BAT0": {"status": "Full"}, "BAT1": {"present": 0}}, False, None),
+        ({"BAT0": {"status": "Full"}, "hidpp_battery_0": {"scope": "Device"}}, False, None),
+        ({"BAT0": {"status": "Full"}, "BAT-ups": {"type": "UPS"}}, False, None),
+        ({"BAT0": {"status": "Full"}, "AC": {"type": "Mains", "online": 0}}, True, None),
+        ({"BAT0": {"status": "Unknown"}}, None, None),
+    ],
+)
+def test_the_meter_and_the_policy_agree_on_whether_the_battery_is_in_use(
+    tmp_path: Path,
+    supplies: dict[str, dict[str, object]],
+    on_battery: bool | None,
+    used_uj: int | None,
+) -> None:
+    usual = {"type": "Battery", "status": "Discharging", "power_now": 9_000_000}
+    for name, files in supplies.items():
+        put(tmp_path / name, **usual | files)
+    meter = BatteryPower(tmp_path)
+    assert meter.take_uj(1.0) == used_uj
+    assert meter.on_battery is power_supplies.read(tmp_path).is_on_battery is on_battery
+    assert ("mains" in meter.missing) is (on_battery is False)
 
 
 def test_a_machine_without_a_battery_knows_nothing_of_one(tmp_path: Path) -> None:

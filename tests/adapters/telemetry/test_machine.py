@@ -283,14 +283,7 @@ def test_this_machine_tells_what_it_can_and_says_what_it_cannot() -> None:
     main()
 
 
-def test_a_kernel_that_knows_no_batteries_silences_nothing_else(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def missing() -> None:
-        raise FileNotFoundError(2, "No such file or directory", "/sys/class/power_supply")
-
-    monkeypatch.setattr("psutil.sensors_battery", missing)
-
+def test_a_kernel_that_knows_no_batteries_silences_nothing_else(tmp_path: Path) -> None:
     @guarded()
     async def main() -> None:
         heard = Heard()

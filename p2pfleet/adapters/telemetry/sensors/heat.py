@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from p2pfleet.adapters.telemetry.sysfs import inside, text, whole
 from p2pfleet.system import readings
+from p2pfleet.system.sysfs import inside, text, whole
 
 _CPU: Final = re.compile(
     r"cpu|core|soc|pkg|package|k\d+temp|zenpower|cluster|tctl|tdie", re.IGNORECASE

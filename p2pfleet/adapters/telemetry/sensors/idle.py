@@ -12,7 +12,7 @@ import subprocess
 import time
 from pathlib import Path
 
-from p2pfleet.adapters.telemetry.sysfs import inside, text
+from p2pfleet.system.sysfs import inside, text
 
 _ASK = ("show-session", "--property=IdleHint", "--property=IdleSinceHint")
 ASK_S = 2.0

@@ -7,8 +7,8 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from p2pfleet.adapters.telemetry.sysfs import inside, text
 from p2pfleet.system.readings import Network
+from p2pfleet.system.sysfs import inside, text
 
 _MOBILE = re.compile(r"(ppp|wwan|wwp|rmnet|ccmni)")
 _PHONES = frozenset({"rndis_host", "ipheth", "cdc_mbim", "qmi_wwan"})
