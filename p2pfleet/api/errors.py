@@ -16,7 +16,7 @@ class UnitFailed(P2pfleetError):
 def fresh(error: P2pfleetError) -> P2pfleetError:
     """Return a copy of ``error``, so that its traceback begins where the program called us."""
     kind = UnitFailed if isinstance(error, UnitFailed) else P2pfleetError
-    return kind(error.message, error.advice, error.code)
+    return kind(error.message, error.suggestion, error.code)
 
 
 def checked_terms(terms: Mapping[str, Any]) -> dict[str, Any]:

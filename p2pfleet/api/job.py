@@ -17,7 +17,7 @@ from p2pfleet.adapters.inputs import Array
 from p2pfleet.api.errors import UnitFailed, fresh
 from p2pfleet.api.files import Files
 from p2pfleet.api.link import Link
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest
 from p2pfleet.extras import require
 from p2pfleet.jobs.results.answers import AnswerStream, JobNote, portions
 from p2pfleet.jobs.results.batches import Batching
@@ -203,7 +203,7 @@ class TrioJob:
                     count = sum(len(found.batching.span(unit)) for unit in stream.owed)
                     raise P2pfleetError(
                         f"the outputs of {count} units are missing on this node.",
-                        f"Fetch them later: p2pfleet job results {self.id[:12]} --output DIR",
+                        suggest("Fetch them later: {}", f"job results {self.id[:12]} --output DIR"),
                         ExitCode.DAMAGED,
                     )
                 await trio.sleep(SOON_S if owed else 0)

@@ -11,12 +11,14 @@ from typing import Any, TypeVar
 import click
 
 from p2pfleet.cli.output import Output
-from p2pfleet.core.errors import usage_error
+from p2pfleet.core.errors import suggest, usage_error
 from p2pfleet.jobs.submit.effort import span_ms
 from p2pfleet.node.data_dir import DataDir
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
+FOLDER = click.Path(path_type=Path, file_okay=False)
+BY_DEFAULT = "(default: P2PFLEET_DATA_DIR, or the platform's data folder)"
 _JOB_TEXT = re.compile(r"[0-9a-fA-F]{8,64}", re.ASCII)
 
 
@@ -46,18 +48,27 @@ def _not_a_link(_: click.Context, __: click.Parameter, file: Path | None) -> Pat
     if file is not None and re.match(r"(?i)https?:/|p2pfleet-invitation-", str(file)):
         raise usage_error(
             "--network takes a network file, not a link or an invitation.",
-            "Give that to: p2pfleet join LINK",
+            suggest("Give that to: {}", "join LINK"),
         )
     return file
+
+
+def data_dir_option(help: str) -> Callable[[Command], Command]:
+    """``--data-dir`` for a command without ``--network``. Suggested commands repeat it."""
+
+    def remember(context: click.Context, _: click.Parameter, folder: Path | None) -> Path | None:
+        context.ensure_object(Output).place = DataDir(folder, None)
+        return folder
+
+    return click.option(
+        "--data-dir", type=FOLDER, metavar="DIR", help=help, callback=remember, is_eager=True
+    )
 
 
 def located(command: Callable[..., Any]) -> Callable[..., Any]:
     """``--data-dir`` and ``--network``; the command gets a :class:`DataDir` as ``place``."""
 
-    @click.option(
-        "--data-dir", type=click.Path(path_type=Path, file_okay=False), metavar="DIR",
-        help="The node's data folder (default: P2PFLEET_DATA_DIR, or the platform's data folder).",
-    )  # fmt: skip
+    @data_dir_option(f"The node's data folder {BY_DEFAULT}.")
     @click.option(
         "--network", type=click.Path(path_type=Path, dir_okay=False), metavar="FILE",
         callback=_not_a_link,
@@ -86,8 +97,8 @@ def parse_duration(text: str) -> int:
 def parse_job_text(text: str) -> str:
     """A job's id, or its first digits, eight at least."""
     if not _JOB_TEXT.fullmatch(text):
-        raise click.BadParameter(
-            f"{text[:80]!r} is not a job id; give at least its first 8 hexadecimal digits (see "
-            "'p2pfleet job list')."
+        raise usage_error(
+            f"{text[:80]!r} is not a job id.",
+            suggest("Give at least its first 8 hexadecimal digits (see '{}').", "job list"),
         )
     return text.lower()

@@ -17,8 +17,8 @@ from typing import Any
 
 import click
 
-from p2pfleet.cli.hints import with_place
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.cli.hints import rendered
+from p2pfleet.core.errors import Advice, ExitCode, P2pfleetError
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.logs import clean
 
@@ -48,7 +48,7 @@ class CommandFailed(P2pfleetError):
     """An error that leaves something behind which the JSON document must tell, such as a job."""
 
     def __init__(
-        self, message: str, advice: str, code: ExitCode, document: Mapping[str, Any]
+        self, message: str, advice: str | Advice, code: ExitCode, document: Mapping[str, Any]
     ) -> None:
         super().__init__(message, advice, code)
         self.document = dict(document)
@@ -65,9 +65,9 @@ class Output:
         self.debug = debug
         self.place: DataDir | None = None
 
-    def note(self, text: str) -> None:
+    def note(self, text: str | Advice) -> None:
         """Print a line on standard error."""
-        click.echo(clean(with_place(text, self.place)), err=True)
+        click.echo(clean(rendered(text, self.place)), err=True)
 
     @contextmanager
     def while_busy(self, status: Callable[[], str]) -> Iterator[None]:
@@ -92,24 +92,24 @@ class Output:
         click.echo(clean(text), err=self.as_json)
         sys.stdout.flush()
 
-    def result(self, document: Any, lines: Iterable[str]) -> None:
+    def result(self, document: Any, lines: Iterable[str | Advice]) -> None:
         """The result: ``document`` with ``--json``, else ``lines``."""
         if self.as_json:
             click.echo(json.dumps(document, indent=2))
             return
         for line in lines:
-            click.echo(clean(with_place(line, self.place)))
+            click.echo(clean(rendered(line, self.place)))
 
     def error(self, error: P2pfleetError) -> None:
         """``error`` for a person, and as the document with ``--json``."""
         if self.debug:
             traceback.print_exception(error)
-        message, advice = (with_place(text, self.place) for text in (error.message, error.advice))
-        click.echo(clean(with_place(f"error: {error}", self.place), keep="\n"), err=True)
+        advice = rendered(error.suggestion, self.place)
+        click.echo(clean(f"error: {error.message} {advice}".strip(), keep="\n"), err=True)
         if not self.as_json:
             return
         problem: dict[str, Any] = {
-            "message": message,
+            "message": error.message,
             "advice": advice,
             "code": int(error.code),
         }

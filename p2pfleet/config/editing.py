@@ -18,7 +18,7 @@ from p2pfleet.config.machine_share import UNIT_MB
 from p2pfleet.config.node_file import NODE_FILE, NodeConfig, load_config
 from p2pfleet.config.toml_file import ConfigError, read_toml, write_file
 from p2pfleet.config.work import work_document
-from p2pfleet.core.errors import usage_error
+from p2pfleet.core.errors import suggest, usage_error
 from p2pfleet.core.model.choice import Choice
 
 SECTIONS: Final = {
@@ -86,7 +86,7 @@ def edited(text: str, changes: Mapping[str, Any], config: NodeConfig) -> str:
     except (TOMLKitError, TypeError, AttributeError) as error:
         raise usage_error(
             f"the change cannot be written to node.toml: {str(error)[:200]}.",
-            "Run 'p2pfleet config check', or edit the file by hand.",
+            suggest("Run '{}', or edit the file by hand.", "config check"),
         ) from error
 
 

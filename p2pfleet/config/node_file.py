@@ -32,7 +32,7 @@ from p2pfleet.config.page import PAGE_KEYS, FileName, PageConfig, checked_page
 from p2pfleet.config.sections import keys_of, read_section
 from p2pfleet.config.toml_file import ConfigError, Mistakes, checked, checked_peers, read_toml
 from p2pfleet.config.work import checked_work
-from p2pfleet.core.errors import usage_error
+from p2pfleet.core.errors import suggest, usage_error
 from p2pfleet.core.model.choice import Choice
 from p2pfleet.core.model.energy import DEFAULT_HEAT, Departure, Preferences
 from p2pfleet.core.model.ids import PeerId
@@ -46,9 +46,10 @@ from p2pfleet.system.files import data_folder
 
 NODE_FILE = "node.toml"
 DATA_DIR_VARIABLE = "P2PFLEET_DATA_DIR"
-NO_PROJECT = (
-    "Help a project with 'p2pfleet join LINK' (the link is on its page), or start your own with "
-    "'p2pfleet project new'."
+NO_PROJECT = suggest(
+    "Help a project with '{}' (the link is on its page), or start your own with '{}'.",
+    "join LINK",
+    "project new",
 )
 MAX_LISTEN = 16
 MAX_ANNOUNCED = 8
@@ -291,12 +292,12 @@ def load_config(
         raise ConfigError(
             str(file) if file else "the command line",
             mistakes.found,
-            "Fix the settings, then run 'p2pfleet config check'.",
+            suggest("Fix the settings, then run '{}'.", "config check"),
         )
     if found is None:
         raise usage_error(
             f"{folder} has not joined a network yet.",
-            f"{NO_PROJECT} With a network file, pass --network or run: "
+            NO_PROJECT + " With a network file, pass --network or run: "
             f"p2pfleet init --network FILE --data-dir {quote(folder)}",
         )
     return NodeConfig(

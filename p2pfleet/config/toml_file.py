@@ -17,7 +17,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, usage_error
+from p2pfleet.core.errors import Advice, ExitCode, Malformed, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import PeerId, parse_peer
 from p2pfleet.durable_file import replace_file
 from p2pfleet.system.files import open_to_read
@@ -28,7 +28,7 @@ MAX_FILE_BYTES = 2**20
 class ConfigError(P2pfleetError):
     """A file with mistakes in it, all of them."""
 
-    def __init__(self, what: str, mistakes: Sequence[str], advice: str) -> None:
+    def __init__(self, what: str, mistakes: Sequence[str], advice: str | Advice) -> None:
         lines = "".join(f"\n  - {mistake}" for mistake in mistakes)
         count = "a mistake" if len(mistakes) == 1 else f"{len(mistakes)} mistakes"
         super().__init__(f"{what} has {count}:{lines}\n", advice, ExitCode.USAGE)

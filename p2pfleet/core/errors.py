@@ -9,8 +9,9 @@
 from __future__ import annotations
 
 import enum
+import re
 import shlex
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
@@ -31,26 +32,75 @@ class ExitCode(enum.IntEnum):
     INTERRUPTED = 130
 
 
+class Advice(msgspec.Struct, frozen=True):
+    """What to do next: text alternating with commands for the caller's data folder.
+
+    Lower layers do not know how the user selected that folder. The commands stay separate from the
+    text so that the command line can add those options.
+    """
+
+    parts: tuple[str, ...] = ("",)
+
+    def render(self, options: Callable[[str], str] = lambda _: "") -> str:
+        """Return the text, with ``options(command)`` after each command."""
+        return "".join(
+            f"p2pfleet {part}{options(part)}" if at % 2 else part
+            for at, part in enumerate(self.parts)
+        )
+
+    def __add__(self, text: str) -> Advice:
+        return Advice((*self.parts[:-1], self.parts[-1] + text))
+
+    def __radd__(self, text: str) -> Advice:
+        return Advice((text + self.parts[0], *self.parts[1:]))
+
+
+def suggest(text: str, *commands: str) -> Advice:
+    """Return advice with a command for each ``{}``, as in ``suggest("See '{}'.", "job list")``."""
+    first, *rest = text.split("{}")
+    return Advice((first, *(part for pair in zip(commands, rest, strict=True) for part in pair)))
+
+
+def find_commands(text: str, *commands: str) -> Advice:
+    """Return a finished ``text``, such as a node's status, with its quoted commands as data.
+
+    Name the ``commands`` for this machine if the text may also quote some for another one.
+    """
+    wanted = "|".join(commands) or "[^']+"
+    return Advice(tuple(re.split(f"(?<=')p2pfleet ({wanted})(?=')", text)))
+
+
 class P2pfleetError(Exception):
     """An error that the user can act on.
 
     Args:
         message: What happened, in one sentence.
-        advice: What to do next; may be empty.
+        advice: What to do next; may be empty. ``suggestion`` holds it with its commands as data.
         code: The exit code that the command line uses for this error.
     """
 
-    def __init__(self, message: str, advice: str = "", code: ExitCode = ExitCode.FAILED) -> None:
+    def __init__(
+        self, message: str, advice: str | Advice = "", code: ExitCode = ExitCode.FAILED
+    ) -> None:
         super().__init__(message)
         self.message = message
-        self.advice = advice
+        self.suggestion = advice if isinstance(advice, Advice) else Advice((advice,))
         self.code = code
+
+    @property
+    def advice(self) -> str:
+        """What to do next, as text."""
+        return self.suggestion.render()
+
+    @advice.setter
+    def advice(self, text: str) -> None:
+        self.suggestion = Advice((text,))
 
     def __str__(self) -> str:
         return f"{self.message} {self.advice}".strip()
 
 
-def usage_error(message: str, advice: str = "") -> P2pfleetError:
+def usage_error(message: str, advice: str | Advice = "") -> P2pfleetError:
     """Return the error for a wrong argument, option or input file (exit code 2)."""
     return P2pfleetError(message, advice, ExitCode.USAGE)
 
@@ -62,7 +112,7 @@ class DiskTrouble(P2pfleetError):
     """
 
     def __init__(
-        self, message: str, advice: str, remedy: str, code: ExitCode = ExitCode.FAILED
+        self, message: str, advice: str | Advice, remedy: str, code: ExitCode = ExitCode.FAILED
     ) -> None:
         super().__init__(message, advice, code)
         self.reason = f"{message.rstrip('.')}; {remedy}, it resumes by itself"

@@ -12,7 +12,7 @@ from typing import Final
 
 from p2pfleet.adapters.inputs.row_index import row_index_path
 from p2pfleet.adapters.store import FilePacks
-from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.state.job.job import REMOVED
 from p2pfleet.durable_file import os_errors_explained
@@ -54,12 +54,12 @@ class FinishedJobs:
                 raise usage_error(
                     f"The job {job.hex()[:12]} was not published by this node; its data is "
                     "released automatically when it ends.",
-                    "'p2pfleet job list --own' lists the jobs that can be removed.",
+                    suggest("'{}' lists the jobs that can be removed.", "job list --own"),
                 )
             if not _is_over(stored):
                 raise P2pfleetError(
                     f"The job {job.hex()[:12]} is not over.",
-                    f"Cancel it first: p2pfleet job cancel {job.hex()[:12]}",
+                    suggest("Cancel it first: {}", f"job cancel {job.hex()[:12]}"),
                 )
             answered = any(
                 state in ("certified", "settled") for _, state, _ in self._store.units(job)

@@ -18,7 +18,7 @@ from p2pfleet.adapters.network import OpenNetwork
 from p2pfleet.adapters.store import FilePacks, SqliteStore
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
-from p2pfleet.core.errors import Malformed, P2pfleetError, option, usage_error
+from p2pfleet.core.errors import Malformed, P2pfleetError, option, suggest, usage_error
 from p2pfleet.core.model.ids import Digest, JobId, Millis, cid_sha256, peer_text
 from p2pfleet.core.model.job import BlobRef, Limits, PrivateTable
 from p2pfleet.core.rules.jobs_record import jobs_key
@@ -486,7 +486,7 @@ def _unknown_job(prefix: str, ambiguous: bool = False) -> P2pfleetError:
     problem = "is ambiguous" if ambiguous else "is not known to this node"
     return usage_error(
         f"The job {prefix[:80]!r} {problem}.",
-        "See 'p2pfleet job list'; give at least 8 digits of the id.",
+        suggest("See '{}'; give at least 8 digits of the id.", "job list"),
     )
 
 

@@ -25,7 +25,7 @@ from p2pfleet.config.machine_share import UNIT_MB
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import SetPaused
-from p2pfleet.core.errors import usage_error
+from p2pfleet.core.errors import suggest, usage_error
 from p2pfleet.core.model.ids import Cid, PeerId
 from p2pfleet.core.state.volunteer.fair_share import ProjectShares
 from p2pfleet.node.projects import name_and_link, set_share, share_of
@@ -225,7 +225,8 @@ class Machine:
         found = [one.config for one in self.nodes if one.config.network.id.hex() == network]
         if not found:
             raise usage_error(
-                f"this machine helps no project {network[:80]!r}.", "See 'p2pfleet project list'."
+                f"this machine helps no project {network[:80]!r}.",
+                suggest("See '{}'.", "project list"),
             )
         await trio.to_thread.run_sync(set_share, found[0].data_dir, share)
         self.shares.weights[PeerId(found[0].network.id)] = share

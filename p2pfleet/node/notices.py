@@ -97,6 +97,7 @@ class Notices:
         if self.node.consent.description is not None and self.node.consent.signer == self.node.me:
             warning += (
                 ". If you made no copy, the project's key was stolen: p2pfleet project recover"
+                + folder_option(self.folder)
             )
         return {"copied": copied, "warning": warning if copied else ""}
 

@@ -12,7 +12,7 @@ import trio
 from p2pfleet import __version__
 from p2pfleet.adapters.network import OpenNetwork
 from p2pfleet.adapters.store.machine_file import MAX_MACHINES
-from p2pfleet.core.errors import Malformed, usage_error
+from p2pfleet.core.errors import Malformed, suggest, usage_error
 from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
 from p2pfleet.core.rules.energy.metering import UJ_A_J
 from p2pfleet.core.state.node.node import Node
@@ -55,12 +55,12 @@ def with_machine(
     if same is not None:
         raise usage_error(
             f"{same.name} ({peer_text(same.peer)}) is already one of your machines.",
-            f"Remove it first: p2pfleet machines remove {quote(same.name)}",
+            suggest("Remove it first: {}", f"machines remove {quote(same.name)}"),
         )
     if len(known) >= MAX_MACHINES:
         raise usage_error(
             f"a node can list at most {MAX_MACHINES} other machines.",
-            "Remove one first: p2pfleet machines remove NAME",
+            suggest("Remove one first: {}", "machines remove NAME"),
         )
     return (*known, OwnMachine(name.strip(), found))
 

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from p2pfleet.config.network_file import NETWORK_FILE, load_network
 from p2pfleet.config.node_file import NodeConfig
-from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.choice import SHARE_MAX, Weight
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.durable_file import os_errors_explained, replace_file
@@ -110,7 +110,7 @@ def make_place(home: Path, network: NetworkFile) -> Path:
         if len(project_folders(home)) >= PROJECTS_MAX:
             raise usage_error(
                 f"a machine can help at most {PROJECTS_MAX} projects.",
-                "Leave one first: p2pfleet leave NAME",
+                suggest("Leave one first: {}", "leave NAME"),
             )
         if folder == home and (home / NETWORK_FILE).exists():
             leave(home, home)

@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from p2pfleet.core.errors import Malformed, P2pfleetError, usage_error
+from p2pfleet.core.errors import Malformed, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import JobId, NetworkId, PeerId, peer_text
 from p2pfleet.core.rules.credit import BONUS_MAX_MILLI, MILLI
 from p2pfleet.core.wire.codec import decode
@@ -125,8 +125,11 @@ def export_receipts(store: Store, file: Path, publishers: Collection[PeerId] = (
     if not lines:
         raise P2pfleetError(
             "There are no receipts to export.",
-            "A publisher signs the first receipt a minute after a result is final; 'p2pfleet "
-            "credit' lists those received.",
+            suggest(
+                "A publisher signs the first receipt a minute after a result is final; '{}' lists "
+                "those received.",
+                "credit",
+            ),
         )
     try:
         replace_file(file, b"".join(lines))

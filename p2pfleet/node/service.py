@@ -23,7 +23,7 @@ from p2pfleet.adapters.store import FilePacks, SqliteStore
 from p2pfleet.config.network_file import NETWORK_FILE, load_network
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
-from p2pfleet.core.errors import Malformed, P2pfleetError, usage_error
+from p2pfleet.core.errors import Malformed, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import JobId, PeerId, parse_peer, peer_text
 from p2pfleet.core.state.job.job import REMOVED
 from p2pfleet.energy.usage import DAYS_MAX, ledger_view
@@ -219,7 +219,9 @@ class NodeService:
     async def unban(self, who: str) -> None:
         """Lift the ban of a peer id or an address, and forget the offences behind it."""
         if not self.network.unban(who if "." in who or ":" in who else _peer(who)):
-            raise usage_error(f"{who[:80]!r} is not banned.", "See `p2pfleet peers --banned`.")
+            raise usage_error(
+                f"{who[:80]!r} is not banned.", suggest("See `{}`.", "peers --banned")
+            )
 
     @rpc
     async def members(self) -> list[Member]:
@@ -397,5 +399,5 @@ def _peer(text: str) -> PeerId:
         return parse_peer(text)
     except Malformed as error:
         raise usage_error(
-            f"{text[:80]!r} is not a peer id: {error}.", "See `p2pfleet peers`."
+            f"{text[:80]!r} is not a peer id: {error}.", suggest("See `{}`.", "peers")
         ) from error

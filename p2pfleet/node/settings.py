@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from p2pfleet.config.machine_share import default_settings
 from p2pfleet.config.node_file import NODE_FILE, NodeConfig, load_config
 from p2pfleet.config.toml_file import read_toml
-from p2pfleet.core.errors import usage_error
+from p2pfleet.core.errors import suggest, usage_error
 from p2pfleet.core.events import Event, NameChosen
 from p2pfleet.core.model.energy import DEFAULT_HEAT
 from p2pfleet.core.model.labels import SUBJECTS
@@ -103,7 +103,9 @@ class Settings:
         if self._file.resolve().is_relative_to(resource_path("nodes").resolve()):
             raise usage_error(
                 "this node runs from a built-in profile, which cannot be changed.",
-                "Create your own configuration with 'p2pfleet init', and run without --profile.",
+                suggest(
+                    "Create your own configuration with '{}', and run without --profile.", "init"
+                ),
             )
         if self._file.exists():
             text, _ = read_toml(self._file)
@@ -131,6 +133,9 @@ def _check_machine_has(changes: Mapping[str, Any]) -> None:
         if isinstance(value, int) and value > most:
             raise usage_error(
                 f"{key} cannot be {value:,}: this node has only {most:,} {unit} to use.",
-                "Choose less. For a service, change node.toml and run 'p2pfleet service install' "
-                "again, which sizes the service's limits.",
+                suggest(
+                    "Choose less. For a service, change node.toml and run '{}' again, which sizes "
+                    "the service's limits.",
+                    "service install",
+                ),
             )

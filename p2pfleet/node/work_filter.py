@@ -15,7 +15,7 @@ import msgspec
 import trio
 
 from p2pfleet.adapters.store import JsonFile
-from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, usage_error
+from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, suggest, usage_error
 from p2pfleet.core.events import ChoiceMade, Event
 from p2pfleet.core.model.choice import PUBLISHERS_MAX, Choice, Said, Weight
 from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
@@ -180,7 +180,7 @@ def _checked(change: FilterChange) -> FilterChange:
         try:
             parse_peer(change.peer)
         except Malformed as error:
-            raise usage_error(f"{error}.", "See p2pfleet work.") from error
+            raise usage_error(f"{error}.", suggest("See {}.", "work")) from error
     elif change.allowed is not None or change.share is not None:
         raise usage_error("The change does not say which publisher it applies to.", advice)
     unknown = {*(change.subjects or ()), *(change.not_subjects or ())} - {*SUBJECTS}
@@ -206,7 +206,7 @@ def _with(overrides: Said, change: FilterChange) -> Said:
         if max(len(allowed), len(shares)) > PUBLISHERS_MAX:
             raise usage_error(
                 f"At most {PUBLISHERS_MAX} publishers can have individual settings.",
-                "Reset one first: p2pfleet work reset PEER.",
+                suggest("Reset one first: {}.", "work reset PEER"),
             )
     fresh = {
         name: value

@@ -85,7 +85,7 @@ _WORDS: dict[Cause, tuple[str, str]] = {
     "unlisted": (
         "{is} not available to this node, which is not one of the project's publishers",
         "Ask the project's owner to run 'p2pfleet project update --publisher PEER' with this "
-        "node's peer id, which 'p2pfleet status' shows. The job then continues by itself.",
+        "node's peer id, which 'p2pfleet identity show' prints. The job then continues by itself.",
     ),
     "unavailable": (
         "{is} not available",

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 from xml.sax.saxutils import escape
 
-from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
 from p2pfleet.system.files import user_id
 from p2pfleet.system.processes import DETACHED
 
@@ -144,8 +144,11 @@ class ScheduledTask:
         if problem := _run(self._schtasks, verb, "/TN", self.name, *more, "/F"):
             raise P2pfleetError(
                 f"'schtasks {verb}' failed for the task '{self.name}': {problem}.",
-                "If an administrator's terminal made the task, run 'p2pfleet service uninstall' "
-                "in one. If your organisation forbids tasks, use 'p2pfleet run'.",
+                suggest(
+                    "If an administrator's terminal made the task, run 'p2pfleet service "
+                    "uninstall' in one. If your organisation forbids tasks, use '{}'.",
+                    "run",
+                ),
             )
 
 

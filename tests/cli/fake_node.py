@@ -15,7 +15,9 @@ from pathlib import Path
 from typing import Any
 
 from p2pfleet import __version__
+from p2pfleet.adapters.control import server
 from p2pfleet.adapters.control.socket_path import socket_path
+from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 
 NETWORK = NetworkFile(NetworkParameters("testnet-fake", testnet=True))
@@ -164,6 +166,8 @@ class FakeNode:
             answer = {"result": self.answers[request["method"]](request["params"])}
         except Refusal as refusal:
             answer = {"error": refusal.error}
+        except P2pfleetError as error:
+            return server._error(error) + b"\n"
         return json.dumps(answer).encode() + b"\n"
 
 

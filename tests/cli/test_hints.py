@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import ast
+import pickle
 import re
 import shlex
+from collections.abc import Iterator
 from pathlib import Path
 
+import click
 import pytest
 
-from p2pfleet.cli.hints import FOLDER_COMMANDS, command, with_place, without_folder_commands
+import p2pfleet
+from p2pfleet.cli.hints import WITHOUT_NETWORK, command, rendered, without_commands
+from p2pfleet.cli.main import cli
 from p2pfleet.config.network_file import save_network
-from p2pfleet.core.errors import ExitCode
+from p2pfleet.core.errors import P2pfleetError, suggest
 from p2pfleet.node.data_dir import DataDir
 from tests.cli.conftest import Invoke, document
-from tests.cli.fake_node import DONE, JOB, NETWORK, Refusal, job, serving
+from tests.cli.fake_node import DONE, JOB, NETWORK, job, serving
 
 FOLDER = DataDir(Path("/my data"), None)
 
@@ -25,35 +31,118 @@ def printed(text: str, start: str) -> list[str]:
     return shlex.split(found[1])
 
 
-@pytest.mark.parametrize(
-    ("text", "completed"),
-    [
-        ("See `p2pfleet job list`.", "See `p2pfleet job list --data-dir '/my data'`."),
-        ("First: p2pfleet job cancel ab", "First: p2pfleet job cancel --data-dir '/my data' ab"),
-        (
-            "a: p2pfleet run   b: p2pfleet status --data-dir x",
-            "a: p2pfleet run --data-dir '/my data'   b: p2pfleet status --data-dir x",
-        ),
-        ("See p2pfleet work --help.", None),
-        ("there: p2pfleet work allow PEER", None),
-        ("('p2pfleet peers' on one of them)", None),
-        ("a job named p2pfleet run", None),
-        ("Start one: p2pfleet testnet up", None),
-    ],
+SOURCE = {
+    path.relative_to(Path(p2pfleet.__file__).parent).as_posix(): path.read_text("utf-8")
+    for path in Path(p2pfleet.__file__).parent.rglob("*.py")
+}
+# Advice that names a command for another machine or folder, or one that has already run.
+NOT_FOR_THIS_FOLDER = (
+    "Ask the project's owner",
+    "The network's owner makes one",
+    "on that machine",
+    "Elsewhere, ",
+    "' wrote",
+    "` wrote",
+    "' printed",
+    "written by",
+    "page from",
+    "--data-dir",
+    "--help",
+    "Run a node with",
+    "Create a closed network",
+    "To help that project too",
+    "for an invitation",
+    "shows a node's id",
+    "once the owner has written",
+    "can still produce",
+    "For texts, use",
 )
-def test_only_commands_for_this_folder_are_completed(text: str, completed: str | None) -> None:
-    assert with_place(text, FOLDER) == (completed or text)
+
+
+def calls(*names: str) -> Iterator[tuple[str, ast.Call]]:
+    for file, text in SOURCE.items():
+        if any(f"{name}(" in text for name in names):
+            for node in ast.walk(ast.parse(text)):
+                if isinstance(node, ast.Call) and ast.unparse(node.func) in names:
+                    yield f"{file}:{node.lineno}", node
+
+
+def literal(node: ast.expr) -> str:
+    """Return a string literal's text, with ``<expression>`` for each interpolation."""
+    if isinstance(node, ast.JoinedStr):
+        return "".join(map(literal, node.values))
+    if isinstance(node, ast.FormattedValue):
+        return f"<{ast.unparse(node.value)}>"
+    return str(node.value) if isinstance(node, ast.Constant) else ""
+
+
+def options_of(line: str) -> set[str]:
+    """Return the options of the command that ``line`` starts with."""
+    found = cli
+    for word in line.split():
+        if isinstance(found, click.Group):
+            found = found.get_command(click.Context(found), word) or found
+    return {name for one in found.params for name in one.opts}
+
+
+def test_only_suggested_commands_get_the_options() -> None:
+    advice = suggest("Run '{}' here, and 'p2pfleet peers' there.", "job cancel ab")
+    assert rendered(advice, FOLDER) == (
+        "Run 'p2pfleet job cancel ab --data-dir '/my data'' here, and 'p2pfleet peers' there."
+    )
+    assert rendered("See 'p2pfleet job list' {}.", FOLDER) == "See 'p2pfleet job list' {}."
+    assert rendered(suggest("{}", "run --data-dir x"), FOLDER) == "p2pfleet run --data-dir x"
+
+
+def test_a_program_reads_and_replaces_advice_as_text() -> None:
+    error = P2pfleetError("No job.", "Look: " + suggest("{}", "job list") + ".")
+    assert str(error) == "No job. Look: p2pfleet job list."
+    assert pickle.loads(pickle.dumps(error)).suggestion == error.suggestion
+    error.advice += " Or not."
+    assert error.advice == "Look: p2pfleet job list. Or not."
+
+
+def test_every_suggestion_is_a_command_that_takes_the_options() -> None:
+    found = list(calls("suggest"))
+    assert len(found) > 50
+    for where, call in found:
+        text, *commands = map(literal, call.args)
+        assert text.count("{}") == len(commands), where
+        for line in commands:
+            if line != "project <listing>":
+                needed = {"--data-dir"} | (
+                    set() if line.split()[0] in WITHOUT_NETWORK else {"--network"}
+                )
+                assert needed <= options_of(re.sub("<.*?>", "", line)), where
+
+
+def test_no_error_suggests_a_command_for_this_folder_as_plain_text() -> None:
+    plain = [
+        f"{where}: {text}"
+        for where, call in calls("P2pfleetError", "usage_error", "ConfigError", "Finding")
+        for text in map(literal, call.args[1:])
+        if "<folder_option(" not in text and not any(one in text for one in NOT_FOR_THIS_FOLDER)
+        for line in re.findall(r"p2pfleet ([a-z][a-z -]*)", text)
+        if "--data-dir" in options_of(line)
+    ]
+    assert plain == []
+
+
+@pytest.mark.parametrize("words", ["project list", "leave birds", "project show"])
+def test_project_commands_suggest_joining_into_the_same_folder(
+    invoke: Invoke, tmp_path: Path, words: str
+) -> None:
+    done = invoke(*words.split(), "--data-dir", tmp_path / "other")
+    assert f"p2pfleet join LINK --data-dir {tmp_path / 'other'}" in done.stdout + done.stderr
+
+
+def test_privacy_names_commands_for_the_same_folder(invoke: Invoke, tmp_path: Path) -> None:
+    shown = " ".join(invoke("privacy", "--data-dir", "/x").stdout.split())
+    assert "'p2pfleet pause --data-dir /x' stops it" in shown
 
 
 def test_the_default_folder_needs_no_option(home: Path) -> None:
     assert command(DataDir(home, None), "verify", Path("-a b")) == "p2pfleet verify './-a b'"
-
-
-@pytest.mark.parametrize("name", FOLDER_COMMANDS)
-def test_every_completed_command_takes_both_options(invoke: Invoke, name: str) -> None:
-    shown = invoke(*name.split(), "--help").stdout
-    assert "--data-dir" in shown
-    assert "--network" in shown
 
 
 def test_a_folder_that_has_not_joined_its_network_needs_the_network_file(
@@ -62,13 +151,13 @@ def test_a_folder_that_has_not_joined_its_network_needs_the_network_file(
     save_network(tmp_path / "my net.toml", NETWORK)
     error = document(invoke("status", "--network", "my net.toml", "--data-dir", "a b", "--json"))
     assert printed(error["error"]["advice"], "run") == [
-        "run", "--network", str(tmp_path / "my net.toml"), "--data-dir", str(tmp_path / "a b"),
+        "run", "--data-dir", str(tmp_path / "a b"), "--network", str(tmp_path / "my net.toml"),
     ]  # fmt: skip
 
 
 def test_printed_commands_reach_the_same_node(invoke: Invoke, tmp_path: Path) -> None:
     def refuse(_: object) -> None:
-        raise Refusal("It is not over.", f"Cancel it: p2pfleet job cancel {JOB}", ExitCode.FAILED)
+        raise P2pfleetError("It is not over.", suggest("Cancel it: {}", f"job cancel {JOB}"))
 
     for name in ("model.onnx", "in.npz"):
         (tmp_path / name).write_bytes(b"x")
@@ -90,5 +179,5 @@ def test_printed_commands_reach_the_same_node(invoke: Invoke, tmp_path: Path) ->
 
 
 def test_advice_for_a_deleted_folder_is_dropped() -> None:
-    advice = "Use --split 0:10. See 'p2pfleet job list'. See p2pfleet submit --help."
-    assert without_folder_commands(advice) == "Use --split 0:10. See p2pfleet submit --help."
+    advice = suggest("Use --split 0:10. See '{}'. See p2pfleet submit --help.", "job list")
+    assert without_commands(advice) == "Use --split 0:10. See p2pfleet submit --help."

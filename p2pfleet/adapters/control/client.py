@@ -11,7 +11,14 @@ import msgspec
 
 from p2pfleet import __version__
 from p2pfleet.adapters.control.socket_path import MAX_LINE_BYTES, SOCKET_NAME
-from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error, uses_keywords
+from p2pfleet.core.errors import (
+    Advice,
+    ExitCode,
+    P2pfleetError,
+    suggest,
+    usage_error,
+    uses_keywords,
+)
 from p2pfleet.system import channel
 from p2pfleet.system.console import quote
 
@@ -90,7 +97,7 @@ class ControlClient:
         except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError) as error:
             raise P2pfleetError(
                 f"No node is running in {self._data_dir}.",
-                f"Start one with: p2pfleet run --data-dir {quote(self._data_dir)}",
+                suggest("Start one with: {}", f"run --data-dir {quote(self._data_dir)}"),
                 ExitCode.NO_NODE,
             ) from error
         except (TimeoutError, BlockingIOError) as error:  # the second: its backlog is full
@@ -133,9 +140,8 @@ class ControlClient:
             ) from error
         if "error" in answer:
             problem = answer["error"]
-            raise P2pfleetError(
-                problem["message"], problem.get("advice", ""), ExitCode(problem.get("code", 1))
-            )
+            advice = Advice(tuple(problem.get("advice_parts") or [problem.get("advice", "")]))
+            raise P2pfleetError(problem["message"], advice, ExitCode(problem.get("code", 1)))
         return answer["result"]
 
     def _suspended(self) -> NoAnswer | None:

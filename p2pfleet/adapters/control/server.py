@@ -92,6 +92,5 @@ async def _answer(line: bytes, methods: Mapping[str, Method]) -> bytes:
 
 
 def _error(error: P2pfleetError) -> bytes:
-    return msgspec.json.encode(
-        {"error": {"message": error.message, "advice": error.advice, "code": int(error.code)}}
-    )
+    problem = {"message": error.message, "advice": error.advice, "code": int(error.code)}
+    return msgspec.json.encode({"error": {**problem, "advice_parts": error.suggestion.parts}})

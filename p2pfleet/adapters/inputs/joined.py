@@ -20,7 +20,7 @@ from p2pfleet.adapters.inputs.reading import Refused
 from p2pfleet.adapters.inputs.result_rows import ERROR, UNIT, JobInputs, Join, Names
 from p2pfleet.adapters.inputs.row_digests import JSON, TEXT, Columns
 from p2pfleet.adapters.inputs.saved_cells import ARRAY_FORMATS
-from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
 from p2pfleet.extras import require
 from p2pfleet.system.files import replace, sync_file
 
@@ -73,7 +73,7 @@ def write_joined(
         if not join.outputs and not join.by_input_row and (form in ARRAY_FORMATS or not join.count):
             raise P2pfleetError(
                 "No unit has a final answer, so there is nothing to write.",
-                "Check the job's progress with: p2pfleet job list",
+                suggest("Check the job's progress with: {}", "job list"),
             )
         try:
             with io.BufferedWriter(_CheckedFile(part, check)) as stream:

@@ -19,7 +19,7 @@ from pathlib import Path
 from nacl.bindings import crypto_sign_seed_keypair
 from nacl.signing import SigningKey
 
-from p2pfleet.core.errors import ExitCode, P2pfleetError, option, usage_error
+from p2pfleet.core.errors import ExitCode, P2pfleetError, option, suggest, usage_error
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import NetworkTerms
 from p2pfleet.core.model.puzzle import fits
@@ -52,8 +52,11 @@ class Moved(P2pfleetError):
     def __init__(self, path: Path, peer: str) -> None:
         super().__init__(
             f"the identity of {path.parent} ({peer}) was moved to another machine.",
-            "Bring it back (there: p2pfleet identity export --move FILE; here: p2pfleet identity"
-            f" import FILE), or choose another {option('data_dir')}.",
+            suggest(
+                "Bring it back (there: p2pfleet identity export --move FILE; here: {}), or choose "
+                f"another {option('data_dir')}.",
+                "identity import FILE",
+            ),
             ExitCode.USAGE,  # a service is not to try again and again
         )
         self.peer = peer
@@ -97,8 +100,12 @@ def load_identity(path: Path) -> bytes:
         if not os.path.lexists(path):
             raise usage_error(
                 f"there is no identity in {path.parent}.",
-                "Create one (p2pfleet init), import one (p2pfleet identity import FILE), or "
-                f"choose another {option('data_dir')}.",
+                suggest(
+                    f"Create one ({{}}), import one ({{}}), "
+                    f"or choose another {option('data_dir')}.",
+                    "init",
+                    "identity import FILE",
+                ),
             )
         return _load(path)
 

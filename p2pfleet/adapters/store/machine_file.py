@@ -9,7 +9,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest
 from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
 from p2pfleet.core.wire.own_machines import MachineReport
 from p2pfleet.durable_file import os_errors_explained, replace_file
@@ -50,7 +50,7 @@ class MachineFile:
         except Exception as error:
             raise P2pfleetError(
                 f"{self._path} cannot be read: {str(error)[:200]}.",
-                "Remove it, and add your other machines again (p2pfleet machines add).",
+                suggest("Remove it, and add your other machines again ({}).", "machines add"),
                 ExitCode.DAMAGED,
             ) from error
 

@@ -22,7 +22,7 @@ from p2pfleet.adapters.store.blob_files import BlobFiles, named_cid
 from p2pfleet.adapters.store.pack_index import BlobLocation, Member, PackIndex
 from p2pfleet.adapters.store.partial import FilePartial
 from p2pfleet.adapters.store.piece_file import size_in_pieces
-from p2pfleet.core.errors import DiskTrouble, ExitCode, P2pfleetError, option
+from p2pfleet.core.errors import DiskTrouble, ExitCode, P2pfleetError, option, suggest
 from p2pfleet.core.model.ids import (
     Cid,
     cid_from_sha256,
@@ -467,9 +467,13 @@ class FilePacks:
         if quota:
             return P2pfleetError(
                 f"the disk quota of {self._quota_bytes // _MEGABYTE} MB is used up.",
-                "Remove finished jobs that you published (p2pfleet job remove ID), or fetch their "
-                "results (p2pfleet job results ID --output DIR) so that their data can be "
-                f"evicted. Or raise {QUOTA_SETTING} in the configuration.",
+                suggest(
+                    "Remove finished jobs that you published ({}), or fetch their results ({}) so "
+                    f"that their data can be evicted. Or raise {QUOTA_SETTING} in the "
+                    "configuration.",
+                    "job remove ID",
+                    "job results ID --output DIR",
+                ),
             )
         # A disk that is full for everything keeps the node from working; one that is too small for
         # this blob only keeps it from this job.

@@ -10,6 +10,7 @@ import click
 import msgspec
 
 from p2pfleet.cli.doctor.finding import CheckContext, Finding
+from p2pfleet.cli.hints import rendered
 from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.network_file import NETWORK_FILE
@@ -37,7 +38,9 @@ def doctor(output: Output, place: DataDir) -> None:
 
     context, found = _context(place)
     sandbox, more = trio.run(_examine, context, any(one.check == "node" for one in found))
-    found += more
+    found = [
+        msgspec.structs.replace(one, advice=rendered(one.advice, place)) for one in found + more
+    ]
     fit = all(one.level != "problem" for one in found)
     output.result(
         {
@@ -68,7 +71,7 @@ def _context(place: DataDir) -> tuple[CheckContext, list[Finding]]:
             )
             found = Finding(name, "ok", f"{folder / NODE_FILE}")
         except P2pfleetError as error:
-            found = Finding(name, "problem", error.message.strip(), error.advice)
+            found = Finding(name, "problem", error.message.strip(), error.suggestion)
     status, silent = _ask(folder)
     return CheckContext(folder, config, status), [found, *silent]
 
@@ -84,7 +87,7 @@ def _ask(folder: Path) -> tuple[dict[str, Any] | None, list[Finding]]:
             error.__cause__, FileNotFoundError | NotADirectoryError | ConnectionRefusedError
         ):
             return None, []
-        return None, [Finding("node", "problem", error.message, error.advice)]
+        return None, [Finding("node", "problem", error.message, error.suggestion)]
 
 
 async def _examine(context: CheckContext, frozen: bool) -> tuple[dict[str, Any], list[Finding]]:
@@ -152,7 +155,7 @@ async def _further_projects(home: CheckContext) -> list[Finding]:
     try:
         configs = [] if home.config is None else project_configs(home.config)[1:]
     except P2pfleetError as error:
-        return [Finding("projects", "problem", error.message.strip(), error.advice)]
+        return [Finding("projects", "problem", error.message.strip(), error.suggestion)]
     found: dict[Path, list[Finding]] = {one.data_dir: [] for one in configs}
 
     async def examine(config: NodeConfig) -> None:

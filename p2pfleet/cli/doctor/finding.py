@@ -8,6 +8,7 @@ from typing import Any, Literal
 import msgspec
 
 from p2pfleet.config.node_file import NodeConfig
+from p2pfleet.core.errors import Advice
 
 Level = Literal["ok", "warning", "problem", "unknown"]
 
@@ -22,7 +23,7 @@ class Finding(msgspec.Struct, frozen=True):
     check: str
     level: Level
     seen: str
-    advice: str = ""
+    advice: str | Advice = ""
     project: str = ""
 
 

@@ -11,9 +11,8 @@ from p2pfleet import __version__
 from p2pfleet.adapters.control.client import RESTART
 from p2pfleet.cli.doctor.finding import CheckContext, Finding
 from p2pfleet.cli.node.agreement import may_start
-from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, suggest
 from p2pfleet.core.rules.consent import version_at_least
-from p2pfleet.node.data_dir import folder_option
 from p2pfleet.system import files
 from p2pfleet.system.console import quote
 from p2pfleet.system.processes import is_root
@@ -56,7 +55,7 @@ def agreement(context: CheckContext) -> list[Finding]:
     if context.status is not None or context.config is None or may_start(context.config):
         return []
     seen = "the volunteer agreement has not been accepted"
-    advice = f"Run: p2pfleet agreement accept{folder_option(context.folder)}"
+    advice = suggest("Run: {}", "agreement accept")
     return [Finding("agreement", "problem", seen, advice)]
 
 
@@ -94,7 +93,7 @@ def folder(context: CheckContext) -> Finding:
         try:
             load_identity(key)
         except P2pfleetError as error:
-            return Finding(name, "problem", error.message, error.advice)
+            return Finding(name, "problem", error.message, error.suggestion)
         strange = _of_others(place, status.st_uid)
         if strange is not None:
             return Finding(

@@ -12,6 +12,7 @@ import trio
 from p2pfleet.cli.doctor.finding import CheckContext, Finding
 from p2pfleet.cli.doctor.proxy import check_proxy
 from p2pfleet.config.addresses import on_loopback
+from p2pfleet.core.errors import suggest
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.node.notices import join_remedy
@@ -129,7 +130,7 @@ async def _is_node(encrypted: bool, stream: trio.SocketStream) -> bool:
 def peers(context: CheckContext) -> Finding:
     """Who is connected."""
     if context.status is None:
-        begin = f"Start one: p2pfleet run{folder_option(home_of(context.folder))}"
+        begin = suggest("Start one: {}", f"run{folder_option(home_of(context.folder))}")
         return Finding("peers", "unknown", "no node is running", begin)
     if not context.status["peers"] and context.status.get("clock", {}).get("warning"):
         return Finding("peers", "warning", "none until the clocks agree", "See the 'clock' check.")
@@ -141,9 +142,13 @@ def peers(context: CheckContext) -> Finding:
     if count:
         return Finding("peers", "ok", f"{count} connected")
     return Finding(
-        "peers", "warning", f"none connected after {context.status['uptime_s']:.0f} s",
-        "Wait a minute. If none connects, see the 'bootstrap' check and 'p2pfleet peers --banned'.",
-    )  # fmt: skip
+        "peers",
+        "warning",
+        f"none connected after {context.status['uptime_s']:.0f} s",
+        suggest(
+            "Wait a minute. If none connects, see the 'bootstrap' check and '{}'.", "peers --banned"
+        ),
+    )
 
 
 def reachability(context: CheckContext) -> Finding:

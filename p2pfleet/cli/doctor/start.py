@@ -58,7 +58,7 @@ async def obstacles(context: CheckContext) -> list[Finding]:
         try:
             await attempt()
         except P2pfleetError as error:
-            found.append(Finding("start", "problem", error.message, error.advice))
+            found.append(Finding("start", "problem", error.message, error.suggestion))
     return found or [Finding("start", "ok", "the stored data is intact and the folder is writable")]
 
 

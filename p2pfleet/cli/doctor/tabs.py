@@ -7,7 +7,7 @@ from typing import Any
 from p2pfleet.cli.doctor.finding import CheckContext, Finding, Level
 from p2pfleet.cli.node.control import device_text
 from p2pfleet.config.node_file import NodeConfig
-from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, suggest
 from p2pfleet.core.rules.consent import version_at_least
 from p2pfleet.node.projects import home_of
 from p2pfleet.node.tabs.pairing import devices_file
@@ -47,7 +47,7 @@ def _browser(context: CheckContext, running: dict[str, Any], paired: bool) -> li
     if context.status or not (not HAS_NAMESPACES if config is None else config.in_browser):
         return []
     if obstacle := missing_browser() if config is None else browser_obstacle(config):
-        return [Finding("browser", level, obstacle.message, obstacle.advice)]
+        return [Finding("browser", level, obstacle.message, obstacle.suggestion)]
     return [Finding("browser", "unknown", f"{find_browser()} is installed; the node starts it")]
 
 
@@ -55,7 +55,7 @@ def _devices(context: CheckContext, running: dict[str, Any]) -> list[Finding]:
     try:
         count = len(devices_file(home_of(context.folder)).load().devices)
     except P2pfleetError as error:
-        return [Finding("devices", "problem", error.message, error.advice)]
+        return [Finding("devices", "problem", error.message, error.suggestion)]
     config = context.config
     if running.get("problem"):
         return [Finding("devices", "warning", running["problem"])]
@@ -70,7 +70,7 @@ def _devices(context: CheckContext, running: dict[str, Any]) -> list[Finding]:
         and not (config.devices.gpu or running.get("gpu"))
     ):
         seen = "devices_only is set and no device is paired, so nothing is computed"
-        return [Finding("devices", "warning", seen, "Pair one: p2pfleet devices pair")]
+        return [Finding("devices", "warning", seen, suggest("Pair one: {}", "devices pair"))]
     return []
 
 
@@ -88,7 +88,7 @@ def _gpu(context: CheckContext, running: dict[str, Any] | None) -> list[Finding]
         ]
     assert context.config is not None
     if obstacle := browser_obstacle(context.config):
-        return [Finding("GPU", "warning", obstacle.message, obstacle.advice)]
+        return [Finding("GPU", "warning", obstacle.message, obstacle.suggestion)]
     return [
         Finding("GPU", "unknown", "a browser is installed; a running node tries it on each job")
     ]

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import click
 from msgspec.structs import replace
 
-from p2pfleet.cli.hints import without_folder_commands
+from p2pfleet.cli.hints import without_commands
 from p2pfleet.cli.jobs.destination import Destination, unused_path
 from p2pfleet.cli.jobs.publication import Submission
 from p2pfleet.cli.jobs.saving import Saved, saved_lines
@@ -106,7 +106,7 @@ def local_run(interruptions: Interruptions, request: SubmitRequest) -> Iterator[
         except (P2pfleetError, KeyboardInterrupt) as caught:
             stop = P2pfleetError("interrupted.", code=ExitCode.INTERRUPTED)
             error = caught if isinstance(caught, P2pfleetError) else stop
-            error.advice = without_folder_commands(error.advice)
+            error.advice = without_commands(error.suggestion)
             if folder.is_kept:
                 cause = "" if error.code == ExitCode.INTERRUPTED else error.advice
                 error.advice = (

@@ -25,7 +25,7 @@ from p2pfleet.cli.jobs.saving import (
 from p2pfleet.cli.jobs.session import Stopped, with_embedded_node, with_running_node
 from p2pfleet.cli.jobs.waiting import outcome, poll, succeeded, wait_for_job
 from p2pfleet.cli.output import CommandFailed, Output
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import Advice, ExitCode, P2pfleetError
 from p2pfleet.jobs.results.folder import check_results_folder
 from p2pfleet.jobs.results.row_text import ROW, counted, is_plain
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
@@ -185,7 +185,7 @@ def publish(
             submission.saved = await submission.save(link, output, place, to)
         except P2pfleetError as error:
             if not submission.local:
-                error.advice += f"   The results are kept: {results_command(place, job)}"
+                error.suggestion += f"   The results are kept: {results_command(place, job)}"
             raise
 
     document: dict[str, Any] = {}
@@ -200,8 +200,8 @@ def publish(
                 ExitCode.INTERRUPTED,
             ) from None  # fmt: skip
         message, code = stop.message, stop.code
-        advice = f"{kept()} Then get its results: {submission.fetch_command(place)}"
-        advice = "" if submission.local else advice
+        fetch = f"{kept()} Then get its results: {submission.fetch_command(place)}"
+        advice: str | Advice = "" if submission.local else fetch
     except KeyboardInterrupt:
         if not submission.job:
             raise
@@ -213,7 +213,7 @@ def publish(
     except P2pfleetError as error:
         if not submission.job:
             raise
-        message, advice, code = error.message, error.advice, error.code
+        message, advice, code = error.message, error.suggestion, error.code
         document = getattr(error, "document", {})
     told = {"job": {"id": submission.job}, "warnings": submission.warnings}
     raise CommandFailed(message, advice, code, {**told, "terms": submission.terms, **document})

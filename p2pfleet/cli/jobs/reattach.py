@@ -15,7 +15,7 @@ from p2pfleet.cli.jobs.session import is_embedded
 from p2pfleet.cli.jobs.waiting import poll
 from p2pfleet.cli.output import Output
 from p2pfleet.cli.progress import JobProgress
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 
 if TYPE_CHECKING:
@@ -65,8 +65,11 @@ async def find_job(link: Link, output: Output, job_id: str) -> dict[str, Any]:
             if not await _recall(link, connect_s, FIND_S, known) and not known():
                 raise P2pfleetError(
                     f"The job {job_id[:12]} is not known here, and no other node answered.",
-                    "Check its id ('p2pfleet job list'), the network file and its bootstrap "
-                    "addresses, then try again.",
+                    suggest(
+                        "Check its id ('{}'), the network file and its bootstrap addresses, then "
+                        "try again.",
+                        "job list",
+                    ),
                     ExitCode.NO_PEERS,
                 )
     return dict(await link.call("job", job=job_id))

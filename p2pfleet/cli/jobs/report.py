@@ -13,7 +13,7 @@ from p2pfleet.cli.jobs.session import with_job_node
 from p2pfleet.cli.jobs.waiting import verify_command
 from p2pfleet.cli.options import common, located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes
-from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
+from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest, usage_error
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.scratch import scratch_folder
 
@@ -45,7 +45,9 @@ def report(
     if (job_id is None) == (results is None):
         raise usage_error(
             "A report covers exactly one job.",
-            "Give either its ID ('p2pfleet job list'), or a results folder with --results DIR.",
+            suggest(
+                "Give either its ID ('{}'), or a results folder with --results DIR.", "job list"
+            ),
         )
     _check_place(file)
     from p2pfleet.jobs.report.build import make_page

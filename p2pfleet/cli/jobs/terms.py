@@ -12,7 +12,7 @@ import click
 
 from p2pfleet.cli.options import Command
 from p2pfleet.cli.output import exit_codes
-from p2pfleet.core.errors import ExitCode, option, usage_error
+from p2pfleet.core.errors import ExitCode, option, suggest, usage_error
 from p2pfleet.jobs.submit.input_files import check_file
 from p2pfleet.jobs.submit.keywords import NUMBER
 from p2pfleet.jobs.submit.request import TERMS
@@ -67,7 +67,7 @@ def parse_volunteers(text: str) -> list[str]:
         if not _PEER_TEXT.fullmatch(part):
             raise usage_error(
                 f"--volunteers contains {part[:80]!r}, which is not a peer id.",
-                "Write them as `p2pfleet peers` shows them.",
+                suggest("Write them as `{}` shows them.", "peers"),
             )
     if not named:
         raise usage_error(

@@ -68,7 +68,9 @@ async def wait_for_job(
             try:
                 timeout.check(state, advice)
             except P2pfleetError as late:
-                raise CommandFailed(late.message, late.advice, late.code, {"job": state}) from late
+                raise CommandFailed(
+                    late.message, late.suggestion, late.code, {"job": state}
+                ) from late
             polls += 1
             await trio.sleep(POLL_S / 5 if polls < EARLY_POLLS else POLL_S)
 

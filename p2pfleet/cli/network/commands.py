@@ -11,12 +11,12 @@ import msgspec
 
 from p2pfleet.cli.network.invitations import invite, join, new
 from p2pfleet.cli.network.members import members
-from p2pfleet.cli.network.owner import FILE, FOLDER, network_file, owners_folder, signer_of
-from p2pfleet.cli.options import common
+from p2pfleet.cli.network.owner import FILE, network_file, owners_folder, signer_of
+from p2pfleet.cli.options import BY_DEFAULT, common, data_dir_option
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.addresses import check_bootstrap
 from p2pfleet.config.network_file import MAX_BOOTSTRAP, load_network, save_network
-from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, usage_error
+from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import (
     DEFAULT_VOTES_A_SUBNET,
@@ -123,7 +123,7 @@ def create(
 
 @network.command(epilog=exit_codes())
 @click.argument("file", type=FILE, required=False)
-@click.option("--data-dir", type=FOLDER, metavar="DIR", help="Without FILE: the data folder.")
+@data_dir_option("Without FILE: the data folder.")
 @common
 @click.pass_obj
 def show(output: Output, file: Path | None, data_dir: Path | None) -> None:
@@ -159,11 +159,7 @@ def require(output: Output, file: Path | None, onnxruntime: str, data_dir: Path 
 @network.command(name="add-bootstrap", epilog=exit_codes(ExitCode.DAMAGED))
 @click.argument("file", type=FILE)
 @click.argument("addresses", metavar="[ADDR]...", nargs=-1)
-@click.option(
-    "--data-dir", type=FOLDER, metavar="DIR",
-    help="The running node's data folder (default: P2PFLEET_DATA_DIR, or the platform's data "
-    "folder).",
-)  # fmt: skip
+@data_dir_option(f"The running node's data folder {BY_DEFAULT}.")
 @common
 @click.pass_obj
 def add_bootstrap(
@@ -180,7 +176,7 @@ def add_bootstrap(
         if not addresses:
             raise P2pfleetError(
                 "The node has no address that other machines can dial.",
-                "Give the address explicitly: p2pfleet network add-bootstrap FILE ADDR",
+                suggest("Give the address explicitly: {}", "network add-bootstrap FILE ADDR"),
             )
     wrong = [problem for one in addresses if (problem := check_bootstrap(one)) is not None]
     if wrong:

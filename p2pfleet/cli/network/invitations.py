@@ -13,7 +13,6 @@ import msgspec
 
 from p2pfleet.cli.network.owner import (
     FILE,
-    FOLDER,
     folder_of,
     network_file,
     owners_folder,
@@ -29,7 +28,7 @@ from p2pfleet.cli.node.joining import (
     with_known,
 )
 from p2pfleet.cli.node.unfinished import awaits_consent, is_unused, resume_setup
-from p2pfleet.cli.options import common
+from p2pfleet.cli.options import common, data_dir_option
 from p2pfleet.cli.output import Output, duration, exit_codes
 from p2pfleet.config.addresses import check_bootstrap
 from p2pfleet.config.network_file import (
@@ -222,7 +221,7 @@ def _invite(
 @click.argument("invitation")
 @profile_option
 @agree_option
-@click.option("--data-dir", type=FOLDER, metavar="DIR", help="The new node's data folder.")
+@data_dir_option("The new node's data folder.")
 @click.option(
     "--bootstrap", multiple=True, metavar="ADDR", help="A bootstrap address; may be repeated."
 )

@@ -12,12 +12,11 @@ import msgspec
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.network.owner import (
     FILE,
-    FOLDER,
     folder_of,
     network_file,
     owners_folder,
 )
-from p2pfleet.cli.options import common
+from p2pfleet.cli.options import BY_DEFAULT, common, data_dir_option
 from p2pfleet.cli.output import Output, duration, exit_codes
 from p2pfleet.config.network_file import load_network
 from p2pfleet.core.errors import ExitCode, usage_error
@@ -77,11 +76,9 @@ def remove(output: Output, file: str, who: tuple[str, ...], data_dir: Path | Non
 
 @members.command("list", epilog=exit_codes(ExitCode.DAMAGED))
 @click.argument("file", type=FILE, required=False)
-@click.option(
-    "--data-dir", type=FOLDER, metavar="DIR",
-    help="The data folder of a member, whose node knows who joined by invitation (default: "
-    "P2PFLEET_DATA_DIR, or the platform's data folder).",
-)  # fmt: skip
+@data_dir_option(
+    f"The data folder of a member, whose node knows who joined by invitation {BY_DEFAULT}."
+)
 @common
 @click.pass_obj
 def list_(output: Output, file: Path | None, data_dir: Path | None) -> None:

@@ -7,25 +7,19 @@ from typing import TYPE_CHECKING
 
 import click
 
+from p2pfleet.cli.options import BY_DEFAULT, data_dir_option
 from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.config.node_file import default_data_dir
-from p2pfleet.core.errors import usage_error
+from p2pfleet.core.errors import suggest, usage_error
 from p2pfleet.node.owner.records import folder_key
 
 if TYPE_CHECKING:
     from p2pfleet.runtime.crypto.signing import Signer
 
 FILE = click.Path(path_type=Path, dir_okay=False)
-FOLDER = click.Path(path_type=Path, file_okay=False)
 
-machines_folder = click.option(
-    "--data-dir", type=FOLDER, metavar="DIR",
-    help="The machine's data folder (default: P2PFLEET_DATA_DIR, or the platform's data folder).",
-)  # fmt: skip
-owners_folder = click.option(
-    "--data-dir", type=FOLDER, metavar="DIR",
-    help="The owner's data folder (default: P2PFLEET_DATA_DIR, or the platform's data folder).",
-)  # fmt: skip
+machines_folder = data_dir_option(f"The machine's data folder {BY_DEFAULT}.")
+owners_folder = data_dir_option(f"The owner's data folder {BY_DEFAULT}.")
 
 
 def signer_of(data_dir: Path | None, existing: bool = False) -> Signer:
@@ -46,6 +40,6 @@ def network_file(file: Path | None, data_dir: Path | None) -> Path:
     if not found.exists():
         raise usage_error(
             f"{found.parent} has not joined a network.",
-            "Give the network's FILE, or start a network with: p2pfleet network new NAME",
+            suggest("Give the network's FILE, or start a network with: {}", "network new NAME"),
         )
     return found

@@ -23,7 +23,7 @@ from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.machine_share import AGREEMENT_FILE, MachineShare
 from p2pfleet.config.node_file import NodeConfig, load_config
-from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
 from p2pfleet.core.rules.energy.limits import below_critical
 from p2pfleet.core.rules.energy.metering import cpu_w
 from p2pfleet.node.data_dir import DataDir, folder_option, make_folder
@@ -84,7 +84,7 @@ def agreement_text(config: NodeConfig) -> list[str]:
         "Network": _traffic_text(config),
         "Ports": UPNP_NOTE,
         "Privacy": "Other peers see this machine's IP address and that it takes part. "
-        "'p2pfleet privacy' lists everything that leaves this machine.",
+        f"'p2pfleet privacy{where}' lists everything that leaves this machine.",
         "To change": f"p2pfleet ui{where}   sets cores, memory, heat and traffic; node.toml has "
         "every limit. They apply to all projects on this machine together.",
         "To pause": f"p2pfleet pause{where}   stops computing; transfers go on",
@@ -206,22 +206,21 @@ def settle_agreement(output: Output, config: NodeConfig, agree: bool) -> None:
         _save(config.data_dir, _accepted(config, how))
         output.note(f"agreed by {how}")
         return
-    where = folder_option(config.data_dir)
     if known.version == VERSION:
         why = f"the agreement to volunteer was withdrawn on {_date(known.at_ms)}."
-        raise usage_error(why, f"To agree again: p2pfleet agreement accept{where}")
+        raise usage_error(why, suggest("To agree again: {}", "agreement accept"))
     if known.version:
         output.note("The agreement has changed since you accepted it. Please read it again.")
     if not _asks(output):
         raise usage_error(
             "the volunteer agreement has not been accepted on this machine.",
-            f"Read and accept it with: p2pfleet agreement accept{where}   Without a terminal, "
-            "pass --agree at the first start or set 'agreed = true' in node.toml.",
+            suggest("Read and accept it with: {}   Without a terminal, ", "agreement accept")
+            + "pass --agree at the first start or set 'agreed = true' in node.toml.",
         )
     if not ask(output, config):
         raise P2pfleetError(
             "you did not agree, so nothing was started.",
-            f"To only publish jobs: p2pfleet init --profile publisher{where}",
+            suggest("To only publish jobs: {}", "init --profile publisher"),
         )
 
 
@@ -301,7 +300,7 @@ def accept(output: Output, place: DataDir, yes: bool) -> None:
     elif not _asks(output):
         raise usage_error(
             "there is no terminal for the prompt.",
-            "Read it with 'p2pfleet agreement', then add --yes.",
+            suggest("Read it with '{}', then add --yes.", "agreement"),
         )
     elif not ask(output, config):
         raise P2pfleetError("you did not agree; nothing has changed.")

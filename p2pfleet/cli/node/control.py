@@ -11,7 +11,7 @@ import click
 from p2pfleet import __version__
 from p2pfleet.cli.options import common, located, parse_duration
 from p2pfleet.cli.output import Output, duration, exit_codes, table
-from p2pfleet.core.errors import ExitCode, Malformed, usage_error
+from p2pfleet.core.errors import ExitCode, Malformed, find_commands, suggest, usage_error
 from p2pfleet.core.model.ids import PeerId, parse_peer
 from p2pfleet.node.data_dir import DataDir
 
@@ -91,7 +91,7 @@ def status(output: Output, place: DataDir) -> None:
         for one in helped * (len(helped) > 1)
     ]
     if found["paused"] and energy["code"] in ("unheard", "stale"):
-        lines.insert(3, f"{'to do':<10}run 'p2pfleet doctor' to see which sensor data is missing")
+        lines.insert(3, "to do     run 'p2pfleet doctor' to see which sensor data is missing")
     if found["version"] != __version__:
         lines.insert(2, f"{'restart':<10}restart the node to use job commands of {__version__}")
     if found["upgrade"]:
@@ -107,7 +107,7 @@ def status(output: Output, place: DataDir) -> None:
     if found["clock"]["warning"]:
         lines.insert(2, f"{'clock':<10}{found['clock']['warning']}")
     lines += [f"{'address':<10}{address}" for address in found["addresses"]]
-    output.result(found, lines)
+    output.result(found, [find_commands(line, "resume", "doctor") for line in lines])
 
 
 def works_on_text(jobs: list[dict[str, Any]]) -> str:
@@ -163,8 +163,8 @@ def sandbox_text(sandbox: dict[str, Any]) -> str:
 def pause(output: Output, place: DataDir, for_ms: int | None) -> None:
     """Stop computing immediately; the node stays on the network. The pause survives a restart."""
     decided = client_of(place).call("pause", for_ms=for_ms)
-    until = f"for {duration(for_ms / 1000)}" if for_ms else "until 'p2pfleet resume'"
-    output.result({"paused": True, "for_ms": for_ms, "energy": decided}, [f"paused {until}"])
+    until = f"for {duration(for_ms / 1000)}" if for_ms else suggest("until '{}'", "resume")
+    output.result({"paused": True, "for_ms": for_ms, "energy": decided}, ["paused " + until])
 
 
 @click.command(epilog=NEEDS_NODE)
@@ -174,7 +174,7 @@ def pause(output: Output, place: DataDir, for_ms: int | None) -> None:
 def finish(output: Output, place: DataDir) -> None:
     """Finish the running units, then stop computing."""
     decided = client_of(place).call("finish")
-    lines = [decided["sentence"], "undo with 'p2pfleet resume'"]
+    lines = [decided["sentence"], suggest("undo with '{}'", "resume")]
     output.result({"finishing": True, "energy": decided}, lines)
 
 
@@ -188,7 +188,7 @@ def resume(output: Output, place: DataDir) -> None:
     going_on = decided["action"] != "pause"
     output.result(
         {"paused": not going_on, "energy": decided},
-        ["computing again"] if going_on else [decided["sentence"]],
+        ["computing again"] if going_on else [find_commands(decided["sentence"], "resume")],
     )
 
 
@@ -293,5 +293,5 @@ def check_peer(text: str) -> PeerId:
         return parse_peer(text)
     except Malformed as error:
         raise usage_error(
-            f"{error}.", "Peer ids start with 12D3KooW; see 'p2pfleet peers'."
+            f"{error}.", suggest("Peer ids start with 12D3KooW; see '{}'.", "peers")
         ) from error

@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from p2pfleet.adapters.control.client import ControlClient
+from p2pfleet.cli.hints import command
 from p2pfleet.cli.node.control import device_text
 from p2pfleet.cli.node.machines import Listing
 from p2pfleet.cli.options import common, located
@@ -46,7 +47,7 @@ def list_(output: Output, place: DataDir) -> None:
     rows = [(one["id"], one["name"], one["units"], device_text(one)) for one in found["paired"]]
     lines = table(("id", "device", "units", "state"), rows)
     if not rows:
-        lines = ["No device is paired. Pair one with: p2pfleet devices pair"]
+        lines = [f"No device is paired. Pair one with: {command(place, 'devices', 'pair')}"]
     elif found["problem"] or found["url"]:
         lines += ["", found["problem"] or f"Their page: {found['url']}"]
     output.result({"running": running, **found}, lines)

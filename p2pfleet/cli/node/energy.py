@@ -15,8 +15,8 @@ from p2pfleet.cli.node.control import client_of
 from p2pfleet.cli.options import common, located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.config.node_file import load_config
-from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
-from p2pfleet.node.data_dir import DataDir, folder_option
+from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest, usage_error
+from p2pfleet.node.data_dir import DataDir
 
 # Copied from p2pfleet.energy.usage, which need not be imported if a node is running.
 DAYS_MAX = 1000
@@ -63,7 +63,7 @@ def read_energy(place: DataDir, days: int, job: str | None) -> dict[str, Any]:
     if not (folder / "node.sqlite").is_file():
         raise P2pfleetError(
             f"No node is running in {folder}, and no energy was ever metered there.",
-            f"Start one with: p2pfleet run{folder_option(folder)}",
+            suggest("Start one with: {}", "run"),
             ExitCode.NO_NODE,
         )
     from p2pfleet.adapters.store import SqliteStore, lock_data_dir
@@ -71,7 +71,7 @@ def read_energy(place: DataDir, days: int, job: str | None) -> dict[str, Any]:
     from p2pfleet.runtime.power.metering import local_day
 
     meter = load_config(None, data_dir=folder, network=place.network).meter
-    advice = "Run 'p2pfleet energy' without --job to list the jobs that used energy."
+    advice = suggest("Run '{}' without --job to list the jobs that used energy.", "energy")
     with lock_data_dir(folder), closing(SqliteStore.open(folder / "node.sqlite")) as store:
         jobs = [] if job is None else store.find_jobs(job)
         if job is not None and len(jobs) != 1:

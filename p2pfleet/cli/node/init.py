@@ -14,7 +14,7 @@ from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.network_file import load_network
 from p2pfleet.config.node_file import NO_PROJECT, NODE_FILE, default_data_dir
-from p2pfleet.core.errors import ExitCode
+from p2pfleet.core.errors import ExitCode, suggest
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.node.data_dir import (
     DEFAULT_NETWORK,
@@ -81,7 +81,7 @@ def init(output: Output, place: DataDir, profile: str, agree: bool) -> None:
         f"service   p2pfleet service install{folder_option(folder)}",
     ]
     if network == DEFAULT_NETWORK:
-        output.note(f"This machine has no project yet. {NO_PROJECT}")
+        output.note("This machine has no project yet. " + NO_PROJECT)
     if not network.bootstrap and profile != "bootstrap":
         output.note(
             f"The network has no bootstrap address yet: add one to {folder / 'network.toml'}, or "
@@ -116,7 +116,7 @@ def finish_setup(output: Output, folder: Path, profile: str, agree: bool) -> Non
     if profile == "vehicle":
         output.note(
             f"First uncomment a [[telemetry]] section in {folder / NODE_FILE}: without data from "
-            "the car, the node stays paused. 'p2pfleet config check' lists what is missing."
+            + suggest("the car, the node stays paused. '{}' lists what is missing.", "config check")
         )
     offer_agreement(output, folder, agree)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from typing import Any
 
 import click
@@ -10,7 +11,7 @@ import click
 from p2pfleet.cli.node.control import client_of
 from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output, duration, exit_codes, flop, table
-from p2pfleet.core.errors import ExitCode
+from p2pfleet.core.errors import Advice, ExitCode, suggest
 from p2pfleet.node.data_dir import DataDir
 
 JOULES_A_KWH = 3_600_000
@@ -122,14 +123,14 @@ def _totals(found: list[dict[str, Any]]) -> dict[str, Any]:
     }
 
 
-def _lines(found: list[dict[str, Any]], totals: dict[str, Any]) -> list[str]:
+def _lines(found: list[dict[str, Any]], totals: dict[str, Any]) -> Sequence[str | Advice]:
     rows = [(one["name"], *_figures(one["report"]), _seen(one), _state(one)) for one in found]
     kwh = f"{totals['energy_j'] / JOULES_A_KWH:.2f}"
     rows.append(("all", totals["units"], flop(totals["credit"]), kwh, "", "", ""))
     headings = ("machine", "units", "credit", "kWh", "version", "seen", "state")
     lines = table(headings, rows)
     if len(found) == 1:
-        lines += ["", "Add your other machines: p2pfleet machines add NAME PEER"]
+        return [*lines, "", suggest("Add your other machines: {}", "machines add NAME PEER")]
     return lines
 
 

@@ -9,11 +9,12 @@ from typing import Any
 
 import click
 
+from p2pfleet.cli.hints import rendered
 from p2pfleet.cli.node.control import client_of
 from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.node_file import NODE_FILE, load_config
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import ExitCode, P2pfleetError, find_commands
 from p2pfleet.core.wire.disclosures import AUDIENCES, DISCLOSURES, NEVER, Disclosure
 from p2pfleet.node.data_dir import DataDir
 
@@ -58,7 +59,7 @@ def privacy(output: Output, place: DataDir, publisher: bool) -> None:
         "tabs": tabs,
         "never": list(NEVER),
     }
-    output.result(document, _lines(entries, values, services, tabs))
+    output.result(document, _lines(entries, values, services, tabs, place))
 
 
 def _values(place: DataDir) -> dict[str, Any]:
@@ -108,6 +109,7 @@ def _lines(
     values: Mapping[str, Any],
     services: list[dict[str, str]],
     tabs: list[str],
+    place: DataDir,
 ) -> list[str]:
     lines: list[str] = []
     told = list(entries)
@@ -121,7 +123,8 @@ def _lines(
             if value:
                 text = ", ".join(value) if isinstance(value, list) else str(value)
                 lines += _wrapped("    now:  ", text)
-            lines += [*_wrapped("    why:  ", one.why), *_wrapped("    off:  ", one.off), ""]
+            off = rendered(find_commands(one.off), place)
+            lines += [*_wrapped("    why:  ", one.why), *_wrapped("    off:  ", off), ""]
     if services:
         lines += ["To services that you configured (off: remove them from node.toml):", ""]
         for service in services:

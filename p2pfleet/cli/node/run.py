@@ -95,7 +95,7 @@ def run(
         if place.network is not None or not (home / NETWORK_FILE).exists():
             join_network(home, config.network)
         if config.network == DEFAULT_NETWORK and not config.bootstrap:
-            output.note(f"This machine has no project yet. {NO_PROJECT}")
+            output.note("This machine has no project yet. " + NO_PROJECT)
         settle_agreement(output, config, agree)
         config = with_upnp_consent(output, config)
         if not run_node(output, config, projects=True, first=not start):

@@ -22,7 +22,7 @@ from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.node_file import DATA_DIR_VARIABLE, load_config
 from p2pfleet.config.toml_file import write_file
-from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
+from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest, usage_error
 from p2pfleet.node.data_dir import DataDir, folder_option, make_folder
 from p2pfleet.system.files import user_id
 from p2pfleet.system.processes import is_root
@@ -238,8 +238,11 @@ def _systemctl(system: bool, *arguments: str) -> None:
     if problem := _run("systemctl", _flag(system), *arguments):
         raise P2pfleetError(
             f"'systemctl {_flag(system)} {' '.join(arguments)}' failed: {problem}.",
-            "A service needs a running systemd, and a user unit also a login session (not su or "
-            "sudo). Without them, use 'p2pfleet run'.",
+            suggest(
+                "A service needs a running systemd, and a user unit also a login session (not su "
+                "or sudo). Without them, use '{}'.",
+                "run",
+            ),
         )
 
 

@@ -13,7 +13,7 @@ from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.network.owner import folder_of, owners_folder
 from p2pfleet.cli.options import common
 from p2pfleet.cli.output import Output, exit_codes, table
-from p2pfleet.core.errors import ExitCode, usage_error
+from p2pfleet.core.errors import ExitCode, suggest, usage_error
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.node.data_dir import folder_option
 
@@ -121,7 +121,7 @@ def _publisher(data_dir: Path | None) -> tuple[Path, str]:
     if project is None:
         raise usage_error(
             f"There is no project in {folder}.",
-            "Create one with 'p2pfleet project new', or give its folder with --data-dir.",
+            suggest("Create one with '{}', or give its folder with --data-dir.", "project new"),
         )
     me, described = folder_key(folder, existing=True).peer, project.description
     if me not in (described.owner, *described.publishers):

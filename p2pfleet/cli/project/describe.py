@@ -15,9 +15,9 @@ from urllib.parse import quote, urlsplit
 
 import click
 
-from p2pfleet.cli.network.owner import FOLDER, folder_of, owners_folder, signer_of
+from p2pfleet.cli.network.owner import folder_of, owners_folder, signer_of
 from p2pfleet.cli.node.init import agree_option, finish_setup
-from p2pfleet.cli.options import common
+from p2pfleet.cli.options import BY_DEFAULT, FOLDER, common, data_dir_option
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.cli.project import hosting
 from p2pfleet.cli.project.links import parse_link
@@ -25,7 +25,7 @@ from p2pfleet.cli.project.texts import card, one_line, read_about, recovery_advi
 from p2pfleet.config.addresses import check_bootstrap
 from p2pfleet.config.node_file import NO_PROJECT, NODE_FILE
 from p2pfleet.config.page import DEFAULT_PAGE_PORT
-from p2pfleet.core.errors import ExitCode, Malformed, usage_error
+from p2pfleet.core.errors import ExitCode, Malformed, suggest, usage_error
 from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
 from p2pfleet.core.model.network import (
     DEFAULT_VOTES_A_SUBNET,
@@ -158,7 +158,9 @@ def new(
     if added and not closed:
         raise usage_error(
             "A publisher of an open project must join first, to get a key that fits it.",
-            "Omit --publisher. When it has joined, run: p2pfleet project update --publisher PEER",
+            suggest(
+                "Omit --publisher. When it has joined, run: {}", "project update --publisher PEER"
+            ),
         )
     others = [_peer(one) for one in added]
     check_unused(folder)
@@ -258,7 +260,7 @@ def update(
     listed = addresses_after(() if known is None else known.description.addresses, entries, dropped)
     settings = hosting.new_settings(folder, host, first=known is None and "page" not in fields)
     if settings and not (folder / NODE_FILE).exists():
-        raise usage_error(f"{folder} has no {NODE_FILE}.", "Run 'p2pfleet init' there first.")
+        raise usage_error(f"{folder} has no {NODE_FILE}.", suggest("Run '{}' there first.", "init"))
 
     if settings:
         set_keys(folder, settings)
@@ -296,10 +298,7 @@ def update(
 
 
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
-@click.option(
-    "--data-dir", type=FOLDER, metavar="DIR",
-    help="The project's folder (default: P2PFLEET_DATA_DIR, or the platform's data folder).",
-)  # fmt: skip
+@data_dir_option(f"The project's folder {BY_DEFAULT}.")
 @common
 @click.pass_obj
 def show(output: Output, data_dir: Path | None) -> None:
@@ -430,7 +429,7 @@ def publishers_after(
             )
     for text in removed:
         if _peer(text) not in before:
-            raise usage_error(f"{text} is not a publisher.", "See 'p2pfleet project show'.")
+            raise usage_error(f"{text} is not a publisher.", suggest("See '{}'.", "project show"))
     return _counted({*before, *map(_peer, added)} - set(map(_peer, removed)))
 
 
@@ -450,7 +449,7 @@ def addresses_after(
     for problem in filter(None, map(check_bootstrap, added)):
         raise usage_error(f"{problem}.", "Nothing was changed.")
     for address in sorted(set(removed).difference(before)):
-        raise usage_error(f"{address[:200]!r} is not listed.", "See 'p2pfleet project show'.")
+        raise usage_error(f"{address[:200]!r} is not listed.", suggest("See '{}'.", "project show"))
     found = [one for one in dict.fromkeys((*before, *added)) if one not in removed]
     if len(found) > PROJECT_ADDRESSES_MAX:
         raise usage_error(

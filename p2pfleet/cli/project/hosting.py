@@ -164,6 +164,6 @@ def note_reach(output: Output, folder: Path, project: Project) -> None:
         if at_home(f"/ip{host.version}/{host}"):
             output.note(
                 "The link works only on this LAN. For others, forward the page's port and give "
-                f"--host, or put 'p2pfleet project export DIR' on a web host and run: {again} "
-                "--page URL"
+                f"--host, or put 'p2pfleet project export DIR{folder_option(folder)}' on a web "
+                f"host and run: {again} --page URL"
             )

@@ -30,6 +30,7 @@ from p2pfleet.core.errors import (
     ExitCode,
     Malformed,
     P2pfleetError,
+    suggest,
     usage_error,
 )
 from p2pfleet.core.model.choice import SHARE_MAX
@@ -193,7 +194,7 @@ def _open(text: str, home: Path) -> _Offer:
         raise usage_error(
             f"{path[:120]} is no link, project.json or invitation." if is_file
             else f"there is no file {path[:120]}.",
-            "Give a project's link. For a network file, run: p2pfleet init --network FILE",
+            suggest("Give a project's link. For a network file, run: {}", "init --network FILE"),
         )  # fmt: skip
     if not is_file:
         link = parse_link(text)
@@ -237,13 +238,13 @@ def _checked(output: Output, home: Path, offer: _Offer) -> _Offer:
     ):
         raise usage_error(
             f"{offer.name!r} is a test network, on which the volunteer agreement does not apply.",
-            "To take part anyway, ask for its file and run: p2pfleet init --network FILE",
+            suggest("To take part anyway, ask for its file and run: {}", "init --network FILE"),
         )
     if network.parameters.puzzle_bits > PUZZLE_BITS_MAX:
         raise usage_error(
             f"{offer.name!r} asks for a key puzzle of {network.parameters.puzzle_bits} bits, which "
             f"takes an hour or more; the limit is {PUZZLE_BITS_MAX}.",
-            "To take part anyway, ask for its file and run: p2pfleet init --network FILE",
+            suggest("To take part anyway, ask for its file and run: {}", "init --network FILE"),
         )
     if project is None:
         return offer

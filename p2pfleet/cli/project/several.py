@@ -11,7 +11,7 @@ from p2pfleet.cli.network.owner import folder_of, machines_folder
 from p2pfleet.cli.options import common
 from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.config.network_file import NETWORK_FILE, load_network
-from p2pfleet.core.errors import ExitCode, usage_error
+from p2pfleet.core.errors import ExitCode, suggest, usage_error
 from p2pfleet.core.model.choice import SHARE_MAX
 from p2pfleet.node import projects
 from p2pfleet.node.data_dir import folder_option
@@ -97,7 +97,9 @@ def _show(output: Output, home: Path) -> None:
             for r in rows
         ],
     )
-    output.result(rows, lines if rows else ["no project yet; join one with: p2pfleet join LINK"])
+    output.result(
+        rows, lines if rows else [suggest("no project yet; join one with: {}", "join LINK")]
+    )
 
 
 def _row(folder: Path) -> dict[str, Any]:
@@ -116,7 +118,7 @@ def _find(home: Path, name: str | None) -> dict[str, Any]:
     """Return the one project that ``name`` selects. Raises :class:`P2pfleetError`."""
     rows = [_row(one) for one in projects.project_folders(home)]
     if not rows:
-        raise usage_error(f"{home} has no project.", "Join one with: p2pfleet join LINK")
+        raise usage_error(f"{home} has no project.", suggest("Join one with: {}", "join LINK"))
     found = [row for row in rows if name is None or _is_called(row, name.strip().casefold())]
     if len(found) == 1:
         return found[0]

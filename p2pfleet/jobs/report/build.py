@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 from p2pfleet import __version__
-from p2pfleet.core.errors import Malformed, P2pfleetError, usage_error
+from p2pfleet.core.errors import Malformed, P2pfleetError, suggest, usage_error
 from p2pfleet.core.wire.verified import VerifiedSnapshot
 from p2pfleet.jobs.report import evidence, format_1, format_2
 from p2pfleet.jobs.report.facts import facts_of
@@ -35,8 +35,10 @@ def make_page(folder: Path, outputs: bool) -> str:
     if problems:
         raise P2pfleetError(
             f"Cannot make a report, because the results fail verification: {problems[0]}.",
-            "Fetch them again with 'p2pfleet job results', or list all problems with 'p2pfleet "
-            "verify'.",
+            suggest(
+                "Fetch them again with '{}', or list all problems with 'p2pfleet verify'.",
+                "job results",
+            ),
         )
     with evidence.without_keys(folder) as bare:
         archive = evidence.packed(bare)
@@ -47,9 +49,11 @@ def make_page(folder: Path, outputs: bool) -> str:
     job = examined.verification.job[:12]
     raise P2pfleetError(
         "The evidence for this job is too large for a page.",
-        f"Write it to a folder ('p2pfleet job results {job} --output results-{job}'), then make a "
-        f"page that names that folder: p2pfleet job report --results results-{job} --html "
-        f"report-{job}.html",
+        suggest(
+            "Write it to a folder ('{}'), then make a page that names that folder: {}",
+            f"job results {job} --output results-{job}",
+            f"job report --results results-{job} --html report-{job}.html",
+        ),
     )
 
 

@@ -18,7 +18,7 @@ import trio
 from msgspec.structs import replace
 
 from p2pfleet.core.effects import SaveUnits
-from p2pfleet.core.errors import usage_error
+from p2pfleet.core.errors import suggest, usage_error
 from p2pfleet.core.model.ids import Digest, JobId, cid_from_sha256
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Certificate, Manifest
@@ -172,7 +172,7 @@ class Outcomes:
         if not view["own"] or view["state"] == "active":
             raise usage_error(
                 "Only a job that you published and that has ended can be retried.",
-                "See `p2pfleet job list --own`.",
+                suggest("See `{}`.", "job list --own"),
             )
         await self.scan(job)
         items = [item for item, letter in enumerate(await self.letters(job)) if letter not in "cs"]

@@ -122,7 +122,7 @@ def _examine(
             inner /= RETRY
     except P2pfleetError as error:  # the user does not know the temporary folder
         message = error.message.replace(str(folder), str(evidence))
-        raise P2pfleetError(message, error.advice, error.code) from error
+        raise P2pfleetError(message, error.suggestion, error.code) from error
     version = claimed.get("format") if isinstance(claimed, dict) else None
     if type(version) is int and version > FORMAT:
         raise newer_format(evidence, version, FORMAT)

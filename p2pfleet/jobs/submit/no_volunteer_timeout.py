@@ -6,7 +6,7 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import ExitCode, P2pfleetError, find_commands
 
 VOLUNTEER_TIMEOUT_S = 30.0
 
@@ -52,4 +52,5 @@ class NoVolunteerTimeout:
         reason = job.get("reason")
         if reason and not (waiting and reason == waiting["summary"]):
             problem += f" The job waits: {reason}."
-        raise P2pfleetError(problem, f"{remedy} {advice}", ExitCode.NO_PEERS)
+        suggestion = find_commands(remedy, "reputation", "identity show") + f" {advice}"
+        raise P2pfleetError(problem, suggestion, ExitCode.NO_PEERS)

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
-from p2pfleet.core.errors import Malformed, option, usage_error
+from p2pfleet.core.errors import Malformed, option, suggest, usage_error
 from p2pfleet.core.model.comparison import MAX_OUTPUTS, Tolerance
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
@@ -239,7 +239,7 @@ def _peer(term: str, text: str) -> PeerId:
     except Malformed as error:
         raise usage_error(
             f"{option(term)} names {text[:80]!r}, which is not a peer id: {error}.",
-            "`p2pfleet peers` lists peer ids.",
+            suggest("`{}` lists peer ids.", "peers"),
         ) from error
 
 

@@ -18,7 +18,7 @@ from p2pfleet.adapters.inputs.unit_names import UnitNames
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
-from p2pfleet.core.errors import P2pfleetError, option, usage_error
+from p2pfleet.core.errors import P2pfleetError, option, suggest, usage_error
 from p2pfleet.core.model.ids import JobId, PeerId, sha256
 from p2pfleet.core.model.job import StopRule
 from p2pfleet.core.model.needs import BATCHES, CLASS
@@ -172,7 +172,7 @@ class Submitter:
         if (draft.inputs, draft.manifest.model) != (retried.inputs, retried.manifest.model):
             raise usage_error(
                 "The model or the inputs have changed since the job was published.",
-                "Restore them, or publish a new job with 'p2pfleet submit'.",
+                suggest("Restore them, or publish a new job with '{}'.", "submit"),
             )
         return draft
 
@@ -289,13 +289,13 @@ class Submitter:
         except (KeyError, IndexError, TypeError, ValueError) as error:
             raise P2pfleetError(
                 "This node no longer has the job's original request.",
-                "Publish the failed units with 'p2pfleet submit'.",
+                suggest("Publish the failed units with '{}'.", "submit"),
             ) from error
         _, before = await trio.to_thread.run_sync(self.retries, job)
         if before is not None:
             raise usage_error(
                 f"That job was retried before, as job {before.hex()[:12]}.",
-                f"When that job has ended: p2pfleet job retry {before.hex()[:12]}",
+                suggest("When that job has ended: {}", f"job retry {before.hex()[:12]}"),
             )
         made = await self.submit(request_of(asked), drafted, retried)
         note["retry"] = made.hex()

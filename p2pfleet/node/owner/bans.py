@@ -15,7 +15,7 @@ from typing import Any, Final
 import msgspec
 
 from p2pfleet.adapters.store import JsonFile
-from p2pfleet.core.errors import Malformed, usage_error
+from p2pfleet.core.errors import Malformed, suggest, usage_error
 from p2pfleet.core.model.ids import parse_peer, peer_text
 from p2pfleet.core.rules.subnets import IPV4_BITS, IPV6_BITS, UNKNOWN, block_of
 
@@ -101,7 +101,7 @@ def with_ban(
         )
     target = _resolve(who, names, "volunteer", "volunteers")
     if target == me:
-        raise usage_error("this is your own node.", "See 'p2pfleet project volunteers'.")
+        raise usage_error("this is your own node.", suggest("See '{}'.", "project volunteers"))
     known = next((one for one in bans if one.who == target), None)
     if known is not None:
         ban = msgspec.structs.replace(known, reason=reason or known.reason)
@@ -109,7 +109,7 @@ def with_ban(
     if len(bans) >= BANS_MAX:
         raise usage_error(
             f"there are {BANS_MAX} bans, which is the limit.",
-            "Lift one with 'p2pfleet project unban'.",
+            suggest("Lift one with '{}'.", "project unban"),
         )
     peer, block = (target, None) if _peer(target) else (None, target)
     ban = Ban(peer=peer, block=block, name=names.get(target, ""), reason=reason, since_ms=now_ms)
@@ -121,7 +121,7 @@ def without_ban(bans: Bans, who: str) -> tuple[Bans, Ban]:
     target = _resolve(who, {one.who: one.name for one in bans}, "banned volunteer", "bans")
     ban = next((one for one in bans if one.who == target), None)
     if ban is None:
-        raise usage_error(f"{target} is not banned.", "See 'p2pfleet project bans'.")
+        raise usage_error(f"{target} is not banned.", suggest("See '{}'.", "project bans"))
     return tuple(one for one in bans if one is not ban), ban
 
 
@@ -150,7 +150,7 @@ def _resolve(who: str, names: Mapping[str, str], kind: str, listing: str) -> str
         )
     raise usage_error(
         f"{who[:80]!r} is not a peer id, an IP address or the name of a {kind}.",
-        f"See 'p2pfleet project {listing}'.",
+        suggest("See '{}'.", f"project {listing}"),
     )
 
 

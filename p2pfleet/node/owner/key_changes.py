@@ -12,7 +12,7 @@ from typing import Any
 from msgspec.structs import asdict, replace
 
 from p2pfleet.adapters.store.sqlite_store import stored_membership
-from p2pfleet.core.errors import usage_error
+from p2pfleet.core.errors import suggest, usage_error
 from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters, network_id
 from p2pfleet.core.rules.closed import belongs, invited
@@ -47,9 +47,9 @@ def check_replaceable(known: Project) -> None:
     if sum(one.change.kind == "replace" for one in last) == REPLACEMENTS_MAX:
         raise usage_error(
             f"The key was replaced {REPLACEMENTS_MAX} times in a row, which is the limit.",
-            "Use 'p2pfleet project recover', which starts the count again."
+            suggest("Use '{}', which starts the count again.", "project recover")
             if known.recovery
-            else "Run 'p2pfleet project add-recovery' first, which starts the count again.",
+            else suggest("Run '{}' first, which starts the count again.", "project add-recovery"),
         )
 
 

@@ -13,7 +13,7 @@ import msgspec
 
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.config.network_file import load_network, save_network
-from p2pfleet.core.errors import Malformed, usage_error
+from p2pfleet.core.errors import Malformed, suggest, usage_error
 from p2pfleet.core.model.ids import parse_peer, peer_text
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.node.data_dir import is_on, join_network, remembered_network
@@ -137,7 +137,7 @@ def _removal(text: str, rows: list[Row], invitations: list[Issued]) -> MemberEnt
     except Malformed as error:
         raise usage_error(
             f"No member or invitation is named {text!r:.60}, and it is not a peer id.",
-            "For the names, run: p2pfleet network members list",
+            suggest("For the names, run: {}", "network members list"),
         ) from error
     if any(one["peer"] == peer and one["how"] == "owner" for one in rows):
         raise usage_error(
@@ -159,7 +159,8 @@ def _entry(text: str, name: str) -> MemberEntry:
     except Malformed as error:
         raise usage_error(
             f"{text!r:.80} cannot be listed: {error}.",
-            "Give a peer id (p2pfleet status prints it), and a name of at most 40 characters.",
+            "Give a peer id ('p2pfleet status' on that machine prints it), "
+            "and a name of at most 40 characters.",
         ) from error
 
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import asdict, replace
 
 from p2pfleet.config.network_file import MAX_BOOTSTRAP, NETWORK_FILE, load_network, save_network
-from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, usage_error
+from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters, network_id
 from p2pfleet.core.wire.codec import decode, encode
@@ -41,8 +41,11 @@ def read_project(folder: Path) -> Project | None:
     except (OSError, Malformed) as error:
         raise P2pfleetError(
             f"{file} cannot be used: {getattr(error, 'strerror', None) or error}.",
-            "Delete it; the node then gets the description from the project's members. The "
-            "project's owner changes it with 'p2pfleet project update'.",
+            suggest(
+                "Delete it; the node then gets the description from the project's members. The "
+                "project's owner changes it with '{}'.",
+                "project update",
+            ),
             ExitCode.DAMAGED,
         ) from error
 
@@ -132,8 +135,11 @@ def check_owner(parameters: NetworkParameters, known: Project | None, key: PeerI
         raise usage_error(
             f"This key, {peer_text(key)}, no longer owns {known.description.name!r}: it was "
             f"replaced by {peer_text(known.description.owner)}.",
-            "Use the folder with the new key. If you did not replace it, it was stolen: take the "
-            "project back with 'p2pfleet project recover'.",
+            suggest(
+                "Use the folder with the new key. If you did not replace it, it was stolen: take "
+                "the project back with '{}'.",
+                "project recover",
+            ),
         )
     named = "has no owner" if owner is None else f"belongs to {peer_text(owner)}"
     raise usage_error(
@@ -168,8 +174,11 @@ def sign_project(
             raise usage_error(
                 "The description in force has the largest sequence number, so this key can sign no "
                 "newer one. Somebody else probably has the key.",
-                "A new key starts again: run 'p2pfleet project recover' with your recovery key, or "
-                "without one 'p2pfleet project replace-key'.",
+                suggest(
+                    "A new key starts again: run '{}' with your recovery key, or without one '{}'.",
+                    "project recover",
+                    "project replace-key",
+                ),
             )
         values |= fields | {"sequence": max(values["sequence"] + 1, now_ms)}
         signed = sign_description(parameters, signer, now_ms, values)

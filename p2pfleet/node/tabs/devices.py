@@ -17,7 +17,7 @@ from p2pfleet.adapters.browser import TabsConfig, serve_tabs
 from p2pfleet.config.addresses import on_loopback
 from p2pfleet.config.devices import DEFAULT_DEVICES_PORT
 from p2pfleet.config.node_file import NodeConfig
-from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
 from p2pfleet.core.state.volunteer.fair_share import FairShare
 from p2pfleet.node.tabs.own_tabs import OwnTabs
 from p2pfleet.node.tabs.pairing import DEVICES_MAX, Code, Device, Paired, devices_file
@@ -91,7 +91,7 @@ class Devices:
         if len(self._paired.devices) >= DEVICES_MAX:
             raise usage_error(
                 f"{DEVICES_MAX} devices are paired, which is the limit.",
-                "Remove one with 'p2pfleet devices remove'.",
+                suggest("Remove one with '{}'.", "devices remove"),
             )
         code = self._code = Code(self._clock.wall_ms(), name)
         self._problem = None

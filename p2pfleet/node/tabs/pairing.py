@@ -12,7 +12,7 @@ import msgspec
 from msgspec import Meta
 
 from p2pfleet.adapters.store import JsonFile
-from p2pfleet.core.errors import usage_error
+from p2pfleet.core.errors import suggest, usage_error
 
 DEVICES_FILE: Final = "devices.json"
 DEVICES_MAX: Final = 16
@@ -110,7 +110,8 @@ class Paired(msgspec.Struct):
         if len(found) != 1:
             how_many = "several paired devices are" if found else "no paired device is"
             raise usage_error(
-                f"{how_many} called {which[:80]!a}.", "Give an id that 'p2pfleet devices' lists."
+                f"{how_many} called {which[:80]!a}.",
+                suggest("Give an id that '{}' lists.", "devices list"),
             )
         return Paired(self.port, [one for one in self.devices if one is not found[0]]), found[0]
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import trio
 
-from p2pfleet.core.errors import Malformed, P2pfleetError, usage_error
+from p2pfleet.core.errors import Malformed, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import Digest, JobId, cid_from_sha256, cid_sha256, peer_text
 from p2pfleet.core.model.job import BlobRef, Limits, PrivateTable, RunOptions
 from p2pfleet.core.rules.admission import beyond
@@ -174,7 +174,7 @@ def _check_may_run(consent: Consent, manifest: Manifest, own: bool) -> None:
     )
     if why:
         raise P2pfleetError(
-            f"{why[:1].upper()}{why[1:]}.", "`p2pfleet status` says more about the sandbox."
+            f"{why[:1].upper()}{why[1:]}.", suggest("`{}` says more about the sandbox.", "status")
         )
 
 
@@ -222,7 +222,7 @@ async def _blobs(
         if not 0 <= number < count:
             raise usage_error(
                 f"The job has no unit {number}: they are numbered from 0 to {count - 1}.",
-                f"See `p2pfleet job show {job.hex()[:12]}`.",
+                suggest("See `{}`.", f"job show {job.hex()[:12]}"),
             )
         cipher = None
         if isinstance(units, PrivateTable):
@@ -249,8 +249,10 @@ async def _blobs(
     except BlobNotFound as error:
         raise P2pfleetError(
             f"The {what} is not stored here and cannot be fetched: {error}.",
-            "Try again when the publisher or a volunteer of the job is connected "
-            "(`p2pfleet peers`).",
+            suggest(
+                "Try again when the publisher or a volunteer of the job is connected (`{}`).",
+                "peers",
+            ),
         ) from error
     except KeyError as error:
         raise P2pfleetError(

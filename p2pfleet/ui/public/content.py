@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 from p2pfleet.adapters.control.client import ControlClient
-from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, usage_error
+from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.node.project.document import (
     KEYS_FILE,
@@ -103,7 +103,7 @@ def read_published(folder: Path, known: Published | None = None) -> Published:
     except (FileNotFoundError, NotADirectoryError) as error:
         raise usage_error(
             f"There is no project in {folder}, so there is no page.",
-            "Create one with 'p2pfleet project new', or give its folder with --data-dir.",
+            suggest("Create one with '{}', or give its folder with --data-dir.", "project new"),
         ) from error
     except (OSError, Malformed) as error:
         raise P2pfleetError(

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from p2pfleet.api.job import Progress
-from p2pfleet.cli.hints import with_place
+from p2pfleet.cli.hints import rendered
 from p2pfleet.cli.output import Output
 from p2pfleet.cli.progress import JobProgress
 from p2pfleet.core import events as ev
@@ -40,9 +40,9 @@ def test_the_firewall_is_suspected_only_if_no_volunteer_is_connected() -> None:
 def test_commands_for_a_volunteer_do_not_get_the_publishers_folder(
     made: Any, tmp_path: Path
 ) -> None:
-    error = error_of(view(*publisher({BOB: made})))
-    assert "'p2pfleet " in error
-    assert with_place(error, DataDir(tmp_path, None)) == error
+    with pytest.raises(P2pfleetError, match="'p2pfleet ") as raised:
+        NoVolunteerTimeout(0).check(view(*publisher({BOB: made})), "")
+    assert rendered(raised.value.suggestion, DataDir(tmp_path, None)) == raised.value.advice
 
 
 def test_a_job_without_volunteers_of_its_class_names_the_option(capsys) -> None:
