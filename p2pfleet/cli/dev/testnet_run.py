@@ -78,6 +78,7 @@ def run(output: Output, scenario: str, directory: Path | None, keep: bool) -> in
                 plan.liars,
                 interruptions,
                 slots=plan.slots,
+                slow_s=plan.slow_s,
                 while_we_live=True,
                 seats=hosts.seats if hosts is not None else (),
                 peers=hosts.peers if hosts is not None else PEERS_WANTED,
