@@ -32,7 +32,7 @@ class Batches:
     def add(
         self, job: JobId, options: RunOptions, failing: float, layout: RowLayout = NO_ROWS
     ) -> None:
-        """Note a job, of whose items the share ``failing`` fails on every machine."""
+        """Register a job; the share ``failing`` of its items fails on every machine."""
         self._jobs[job] = (options, failing)
         self._layouts[job] = layout
 
@@ -67,7 +67,7 @@ class Batches:
         return wrong
 
     def lie(self, digest: Digest, items: int, how: Lie) -> None:
-        """Note that a wrong output falsifies so many items (0: all), and how."""
+        """Record how many items a wrong output falsifies (0: all), and how."""
         self._lies[digest] = (items, how)
 
     def how(self, job: JobId, digest: Digest) -> Lie:

@@ -34,7 +34,7 @@ DETACH_MS = (1_000, 4_000)
 
 
 class Cluster:
-    """Built from a scenario and a seed; :attr:`published` fills up as jobs are published."""
+    """The machines and network of a scenario; :attr:`published` has the jobs so far."""
 
     def __init__(
         self,
@@ -77,7 +77,7 @@ class Cluster:
                     publisher.disk.records[MODEL_CLASS, machine.peer] = record
 
     def begin(self) -> None:
-        """Plan everything that the scenario says: starts, jobs, faults."""
+        """Schedule the machines' starts, the jobs and the faults."""
         for machine in self.machines:
             self.kernel.later(self.kernel.draw((0, 500)), machine.start)
         for number, job in enumerate(self.scenario.jobs):
@@ -129,7 +129,7 @@ class Cluster:
         verified = opened(seal(manifest), VerifiedManifest)
         job = verified.job
         packs = packs_of(salt, plan.batches, manifest.shards)
-        # One for all: whoever has everything adds nothing to it.
+        # The holders can share these tables: they are complete, so no fetch adds to them.
         inputs, whole = dict.fromkeys(range(plan.batches), True), dict.fromkeys(packs, True)
         for holder in (machine, *volunteers[: plan.custodians]):
             holder.disk.models[job] = True
@@ -160,7 +160,7 @@ class Cluster:
             self.kernel.later(5 * RETRY_MS, self._republish, job, verified, plan)
 
     def _collect(self, job: JobId, plan: JobPlan) -> None:
-        """Start a detached job's publisher with an empty disk, once volunteers lost some inputs."""
+        """Drop the evicted inputs, and start a detached job's publisher with an empty disk."""
         publisher, chance = self.publisher(job), self.kernel.random
         packs = publisher.packs(job)
         lost = {digest for digest in packs if chance.random() < plan.evicted}
@@ -176,7 +176,7 @@ class Cluster:
         publisher.start()
 
     def _ringers(self, machine: Machine, plan: JobPlan, salt: bytes) -> OpenRingers | None:
-        """Units whose answers the publisher computes before it publishes."""
+        """Choose the units whose answers the publisher computes before it publishes."""
         count = plan.ringers
         if count is None:
             count = 0 if plan.confidence is None else terms.ringers_for(plan.units)
@@ -204,7 +204,7 @@ class Cluster:
             machine.tell(ev.RingersKnown(verified.job, *known))
 
     def _republish(self, job: JobId, verified: VerifiedManifest, plan: JobPlan) -> None:
-        """A crash may have lost the job before it was durable: it is submitted again."""
+        """Submit the job again if a crash lost it before it was durable."""
         machine = self.by_name[plan.publisher]
         if job not in machine.disk.jobs:
             self._tell(machine, verified, plan)
@@ -251,7 +251,7 @@ class Cluster:
             kernel.later(lasts, self._power_on, machine)
 
     def _crash(self, machine: Machine) -> None:
-        """At once, or in the worst moments: before the next sync, or in the midst of its acts."""
+        """Crash the machine now, before its next sync, or between two of its effects."""
         moment = self.kernel.random.randrange(3)
         if moment == 0:
             machine.crash()
@@ -261,7 +261,7 @@ class Cluster:
             machine.dies_after = self.kernel.random.randrange(6)
 
     def _put_back(self, machine: Machine, kept: Disk) -> None:
-        """The folder of an earlier time comes back, and the machine starts from it."""
+        """Replace the machine's disk with an older backup, and restart it."""
         machine.crash()
         self.trace.note(self.kernel.now, machine.name, "gets an old backup back")
         machine.disk = kept
@@ -278,11 +278,11 @@ class Cluster:
             self.trace.note(self.kernel.now, "network", "is whole again")
             self.network.rewire()
 
-    # ---- questions ---------------------------------------------------------------------------
+    # ---- queries -----------------------------------------------------------------------------
 
     @property
     def grace_ms(self) -> int:
-        """How long after a job's expiry every clock agrees that it has expired."""
+        """The time after a job's expiry by which every clock has passed it."""
         return 2 * self.scenario.clocks.skew_ms + JUDGED_MS
 
     def publisher(self, job: JobId) -> Machine:
@@ -290,12 +290,12 @@ class Cluster:
         return self.world.by_peer[self.published[job].publisher]
 
     def over(self) -> bool:
-        """Whether every job was published and every machine that is on knows of its end."""
+        """Whether every job has been published, and has ended on every running honest machine."""
         if len(self.published) < len(self.scenario.jobs):
             return False
         for job, manifest in self.published.items():
             publisher = self.publisher(job)
-            if not publisher.honest:  # it may never say so; then the job expires
+            if not publisher.honest:  # it may never close the job, which then expires
                 if WALL_MS + self.kernel.now < manifest.expires_ms + self.grace_ms:
                     return False
             elif publisher.node is None or job not in publisher.node.ended:

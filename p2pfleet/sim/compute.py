@@ -38,7 +38,7 @@ READ_MS = (1, 10)
 
 Task = tuple[JobId, int]
 Answer = tuple[Digest, bool]
-"""What a machine votes for, and whether it keeps an output with this digest."""
+"""The digest that a machine votes for, and whether it stores an output with that digest."""
 
 
 def right_digest(salt: bytes, unit: int, numeric_class: str, divergent: float) -> Digest:
@@ -55,13 +55,13 @@ def right_digest(salt: bytes, unit: int, numeric_class: str, divergent: float) -
 def right_digests(
     salt: bytes, unit: int, classes: Iterable[str], divergent: float
 ) -> frozenset[Digest]:
-    """What honest machines of these numeric classes get."""
+    """Return the digests that honest machines of these numeric classes get."""
     return frozenset(right_digest(salt, unit, one, divergent) for one in classes)
 
 
 @lru_cache(maxsize=64)
 def packs_of(salt: bytes, units: int, shards: int) -> Mapping[Digest, tuple[int, Sequence[int]]]:
-    """The packs of a job of so many units: of which shard each is, and whose inputs lie in it."""
+    """Return a job's input packs: the shard and the units of each, by digest."""
     packs: dict[Digest, tuple[int, Sequence[int]]] = {}
     for shard in range(shards):
         numbers = units_of(salt, units, shards, shard)
@@ -73,14 +73,14 @@ def packs_of(salt: bytes, units: int, shards: int) -> Mapping[Digest, tuple[int,
 
 
 def told_of(packs: Mapping[Digest, tuple[int, Sequence[int]]]) -> KnownPacks:
-    """What a unit table says of them."""
+    """Return the packs as the unit table lists them: digest, size and shards."""
     return tuple(
         (digest, INPUT_BYTES * len(units), (shard,)) for digest, (shard, units) in packs.items()
     )
 
 
 def output_of(digest: Digest) -> bytes:
-    """What stands for the bytes of the output with this digest."""
+    """Return the stand-in bytes of the output with this digest."""
     return b"output of " + digest
 
 
@@ -122,10 +122,10 @@ Order = (
 
 
 class Compute:
-    """Runs what the core asks for in ``slots`` children; all of it ends with the power.
+    """Performs the core's sandbox and blob effects, with ``slots`` units at a time.
 
-    Units of jobs that this machine publishes take no slot: they run beside, on ``cores``.
-    ``executed`` counts rows (items, in a job without a layout), and ``audited`` those of own jobs.
+    Units of the machine's own jobs take no slot; they run on its ``cores``. ``executed`` counts
+    rows (items, in a job without a layout), and ``audited`` those of its own jobs.
     """
 
     def __init__(self, kernel: Kernel, host: Host, batches: Batches | None = None) -> None:
@@ -135,7 +135,7 @@ class Compute:
         self.clear()
 
     def clear(self) -> None:
-        """The machine went off."""
+        """Drop all work in progress, as a power loss does."""
         self.paused = False
         self.drafts: dict[Task, bytes] = {}
         self._tokens = 0
@@ -143,18 +143,18 @@ class Compute:
         self._open: dict[JobId, bool] = {}
         self._own: dict[JobId, bool] = {}
         self._shuts: dict[JobId, int] = {}
-        # Units that wait, those of strangers' jobs and those of this machine's own.
+        # Waiting units, by whether this machine published their job.
         self._queues: dict[bool, dict[Task, tuple[PeerId, ...]]] = {False: {}, True: {}}
         self._under_way: dict[Task, int] = {}
         self._frozen: list[tuple[Task, int]] = []
 
     @property
     def busy(self) -> int:
-        """Units that run now."""
+        """The number of running units."""
         return len(self._under_way)
 
     def act(self, effect: Order) -> None:
-        """Begin what the core asked for."""
+        """Start performing an effect."""
         match effect:
             case ef.OpenJob(job=job):
                 self.for_job(job, FETCH_MS, self._opened, effect)
@@ -217,7 +217,7 @@ class Compute:
     def for_job(
         self, job: JobId, span: tuple[int, int], act: Callable[..., None], *what: object
     ) -> None:
-        """Plan something for a job; nothing comes of it once the job is shut."""
+        """Schedule ``act`` after a delay from ``span``; closing the job cancels it."""
         self._later(span, self._unless_shut, job, self._shuts.get(job, 0), act, what)
 
     def _unless_shut(
@@ -293,7 +293,7 @@ class Compute:
     def _can_be_had(
         self, job: JobId, digest: Digest, length: int, sources: Sequence[PeerId]
     ) -> bool:
-        """Whether an output is here or somebody sends it."""
+        """Whether the output is on this disk, or a reachable source serves it."""
         disks = [self.host.disk, *self.host.reach(sources, digest)]
         return any(disk.outputs.get(job, {}).get(digest) == length for disk in disks)
 
@@ -443,7 +443,7 @@ class Compute:
         else:
             answer = self.host.answer(*task)
             del self._under_way[task]
-            if answer is not None:  # else it is kept back, and its slot is free
+            if answer is not None:  # otherwise it withholds the answer, and frees the slot
                 digest, kept = answer
                 if kept:
                     self.host.disk.outputs.setdefault(task[0], {})[digest] = OUTPUT_BYTES

@@ -42,10 +42,7 @@ FrameKey = tuple[JobId, PeerId, int, int, int]
 
 
 class StoredJob:
-    """A job as the store has it, in the states that ``StoredJob`` names.
-
-    What stands in a dict comes back in the order of first saving.
-    """
+    """A job's rows in the store. Its tables keep the order of first insertion."""
 
     def __init__(self, manifest: Sealed, own: bool) -> None:
         self.manifest, self.own = manifest, own
@@ -62,7 +59,7 @@ class StoredJob:
         self.audits = AuditTally()
 
     def backup(self) -> StoredJob:
-        """A copy; what is in the tables is never changed itself."""
+        """Copy the tables; their values are immutable, and are shared."""
         kept = copy.copy(self)
         for name, value in vars(self).items():
             if isinstance(value, dict):
@@ -71,11 +68,11 @@ class StoredJob:
 
 
 class Disk:
-    """What survives; ``unsynced`` is the transaction under way.
+    """A machine's durable state; ``unsynced`` is the open transaction.
 
-    ``outputs``, ``packs``, ``inputs`` (by job) and ``models`` are blobs, which are whole or not
-    there; ``ringers`` (secret and ringers) and ``rows`` are the publisher's notes on its jobs and
-    ``pack_sizes`` what their tables say, written beside the store before a job is published.
+    ``outputs``, ``packs``, ``inputs`` and ``models`` are blobs, by job, and are written atomically.
+    A publisher writes ``ringers`` (with their secret), ``rows`` and ``pack_sizes`` outside the
+    store, before it publishes the job.
     """
 
     def __init__(self) -> None:
@@ -104,12 +101,12 @@ class Disk:
     # ---- writing -----------------------------------------------------------------------------
 
     def next_incarnation(self, wall_ms: int) -> int:
-        """A number that grows with every start; durable before it is returned."""
+        """Return a number that grows with every start, and store it at once."""
         self.incarnation = max(wall_ms, self.incarnation + 1)
         return self.incarnation
 
     def write(self, writes: Sequence[ef.Write]) -> None:
-        """Begin a transaction; nothing of it is durable before :meth:`sync`."""
+        """Begin a transaction, which :meth:`sync` makes durable."""
         assert not self.unsynced, "one transaction at a time"
         self.unsynced = writes
 
@@ -121,12 +118,12 @@ class Disk:
         self.syncs += 1
 
     def crash(self) -> None:
-        """Lose what was not synced."""
+        """Discard the open transaction."""
         self.lost += len(self.unsynced)
         self.unsynced = ()
 
     def backup(self) -> Disk:
-        """A copy of all that is durable now."""
+        """Return a copy of the durable state."""
         kept = copy.copy(self)
         kept.unsynced = ()
         kept.jobs = {job: stored.backup() for job, stored in self.jobs.items()}
@@ -243,7 +240,7 @@ class Disk:
     # ---- reading -----------------------------------------------------------------------------
 
     def restore(self, me: PeerId) -> Iterator[ev.Event]:
-        """What a starting node is told, in order, after ``Started``."""
+        """Yield the events that restore a starting node, which follow ``Started``."""
         if self.requirement is not None:
             yield ev.RequirementReceived(me, opened(self.requirement, VerifiedRequirement))
         for _, page in sorted(self.members.items()):
@@ -293,23 +290,23 @@ class Disk:
         yield ev.RestoreFinished()
 
     def inputs_known(self, job: JobId) -> ev.InputsKnown:
-        """What the table of an own job says."""
+        """Return the event that describes the unit table of a job published here."""
         options, needs = self.options.get(job, PLAIN), self.needs.get(job, ())
         return ev.InputsKnown(job, self.pack_sizes[job], needs=needs, options=options)
 
     def frame_range(self, effect: ef.SendFrames) -> list[Sealed]:
-        """The frames that an answer to a summary sends, by number."""
+        """Return the stored frames that ``effect`` asks for, in sequence."""
         first = (effect.job, effect.author, effect.shard, effect.incarnation)
         keys = [(*first, number) for number in range(effect.first, effect.end)]
         return [self.frames[key] for key in keys if key in self.frames]
 
     def receipts_for(self, peer: PeerId, most: int) -> list[Sealed]:
-        """The receipts for a peer of the last jobs of this machine's own, the newest first."""
+        """Return a peer's receipts for the jobs published here, newest first."""
         mine = [job.receipts for job in self.jobs.values() if job.own]
         return [receipts[peer] for receipts in reversed(mine) if peer in receipts][:most]
 
     def holds(self, sealed: Sealed) -> bool:
-        """Whether a signed body is durable here (a peer record is made anew at every start)."""
+        """Whether a signed body is durable here. Bodies that need no storing count as durable."""
         match unseal(sealed):
             case VerifiedFrame(frame=frame):
                 key = (frame.job, frame.author, frame.shard, frame.incarnation, frame.sequence)
@@ -343,11 +340,11 @@ class Disk:
                 return True
 
     def is_input(self, job: JobId, digest: Digest) -> bool:
-        """Whether a blob that is here is a model or a pack, which anybody may have."""
+        """Whether the blob is a stored model or pack, which any peer may fetch."""
         return digest in self.packs.get(job, {}) or self._is_model(job, digest)
 
     def has_blob(self, job: JobId, digest: Digest) -> bool:
-        """Whether a blob under custody is here: the model, a pack, or an output."""
+        """Whether the blob is stored here as the model, a pack or an output."""
         return self.is_input(job, digest) or digest in self.outputs.get(job, {})
 
     def _is_model(self, job: JobId, digest: Digest) -> bool:
@@ -358,7 +355,7 @@ class Disk:
         )
 
     def drop_blobs(self, job: JobId) -> None:
-        """Let the blobs of a job be evicted."""
+        """Evict all blobs of a job."""
         self.models.pop(job, None)
         self.inputs.pop(job, None)
         self.packs.pop(job, None)

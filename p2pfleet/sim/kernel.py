@@ -17,7 +17,7 @@ from typing import Any
 from p2pfleet.core.model.ids import Millis
 
 Span = tuple[int, int]
-"""A range of milliseconds, both ends included, from which one is drawn."""
+"""An inclusive range of milliseconds to draw from."""
 
 AT_ONCE_MAX = 100_000
 WALL_MS = 1_700_000_000_000
@@ -26,7 +26,7 @@ MILLION = 1_000_000
 
 @contextmanager
 def uncollected() -> Iterator[None]:
-    """Collect garbage before a run and not within it, which would take a tenth of its time.
+    """Collect garbage before a run and not during it, where it would take a tenth of the time.
 
     A run leaves no cycles until it ends. Objects that already exist are not scanned again.
     """
@@ -42,7 +42,7 @@ def uncollected() -> Iterator[None]:
 
 
 class Kernel:
-    """The time, the chance, and what is planned. ``events`` counts the things that happened."""
+    """The simulated time, the random generator and the event queue. ``events`` counts those run."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)  # noqa: S311 (repeatable on purpose; no secret comes of it)
@@ -53,28 +53,28 @@ class Kernel:
         self._planned = 0
 
     def at(self, time: int, act: Callable[..., None], *what: Any) -> None:
-        """Plan ``act(*what)`` for ``time``, which is not before now."""
+        """Schedule ``act(*what)`` for ``time``, which must not be in the past."""
         assert time >= self.now, "the past cannot be changed"
         self._planned += 1
         heapq.heappush(self._heap, (time, self._planned, act, what))
 
     def later(self, delay: int, act: Callable[..., None], *what: Any) -> None:
-        """Plan ``act(*what)`` in ``delay`` milliseconds."""
+        """Schedule ``act(*what)`` in ``delay`` milliseconds."""
         assert delay >= 0, "the past cannot be changed"
         self._planned += 1
         heapq.heappush(self._heap, (self.now + delay, self._planned, act, what))
 
     def draw(self, span: Span) -> int:
-        """A number of milliseconds from a span, each equally likely."""
+        """Draw a number of milliseconds uniformly from ``span``."""
         low, high = span
         return low if low == high else low + int(self._random() * (high - low + 1))
 
     def chance(self, share: float) -> bool:
-        """True with this probability; draws nothing where there is no doubt."""
+        """Return true with probability ``share``; 0 and 1 consume no random number."""
         return share > 0 and (share >= 1 or self._random() < share)
 
     def run(self, until: int) -> None:
-        """Let everything happen that is planned up to ``until``, or until :meth:`halt`."""
+        """Run the scheduled events up to ``until``, or until :meth:`halt`."""
         heap, pop = self._heap, heapq.heappop
         self._halted = False
         room = AT_ONCE_MAX
@@ -90,7 +90,7 @@ class Kernel:
             act(*what)
 
     def halt(self) -> None:
-        """Let nothing further happen in the present run."""
+        """End :meth:`run` after the current event."""
         self._halted = True
 
     _halted = False
@@ -103,15 +103,15 @@ class Clock:
         self.offset, self.skew, self.drift = offset, skew, drift
 
     def monotonic(self, true: int) -> Millis:
-        """The monotonic clock at a true time; it never runs back."""
+        """Return the monotonic clock's reading at the simulated time ``true``."""
         return Millis(self.offset + true + true * self.drift // MILLION)
 
     def wall(self, true: int) -> int:
-        """Milliseconds since 1970 as this machine sees them."""
+        """Return the wall clock's reading at ``true``, in milliseconds since 1970."""
         return WALL_MS + self.skew + true + true * self.drift // MILLION
 
     def reaches(self, monotonic: int, now: int) -> int:
-        """The first true time from ``now`` on at which the monotonic clock shows ``monotonic``."""
+        """Return the first simulated time from ``now`` at which the clock reads ``monotonic``."""
         true = max(now, (monotonic - self.offset) * MILLION // (MILLION + self.drift))
         while self.monotonic(true) < monotonic:
             true += 1

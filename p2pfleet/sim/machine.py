@@ -48,10 +48,12 @@ class Witness(Protocol):
 
 
 class World:
-    """What all machines share. ``divergent`` is the share of units by job, see ``right_digest``;
-    ``salts`` are those of the jobs' manifests, which the right answers follow from. ``by_peer``
-    keeps the identities that a machine once had. ``detached`` tells whether any job is, and
-    ``visitors`` has all tabs so far."""
+    """The state that all machines share.
+
+    ``salts`` and ``divergent`` determine each job's right answers (see ``right_digest``).
+    ``by_peer`` includes former identities, ``visitors`` all past tabs, and ``detached`` tells
+    whether any job is.
+    """
 
     def __init__(self, kernel: Kernel, network: Network, trace: Trace) -> None:
         self.kernel, self.network, self.trace = kernel, network, trace
@@ -69,7 +71,7 @@ class World:
         self.detached = False
 
     def right_in_tabs(self, job: JobId, unit: int) -> Digest:
-        """Return what an honest tab gets."""
+        """Return the digest that an honest tab gets for a unit."""
         return right_digest(self.salts[job], unit, TABS_CLASS, self.divergent.get(job, 0.0))
 
     def party(self, peer: PeerId) -> Machine | SimulatedTab:
@@ -78,7 +80,7 @@ class World:
 
 
 class Machine:
-    """A machine; ``life`` grows with every switching on and off, so that no past act returns."""
+    """A simulated node. Each start and stop increments ``life``, which cancels its callbacks."""
 
     def __init__(
         self, world: World, number: int, name: str, kind: MachineKind, skew: int, drift: int
@@ -114,18 +116,18 @@ class Machine:
 
     @property
     def on(self) -> bool:
-        """Whether it runs."""
+        """Whether the machine is running."""
         return self.node is not None
 
     @property
     def honest(self) -> bool:
-        """Whether it does nothing but what the protocol says."""
+        """Whether the machine follows the protocol."""
         return not self.kind.adversary
 
     # ---- power -------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Switch on: a new core is told what the disk holds, as a real node does at start."""
+        """Power on: create a core and restore it from the disk, as a real node does."""
         if self.on or self.gone:
             return
         kernel = self.world.kernel
@@ -150,7 +152,7 @@ class Machine:
         self.tabs.start()
 
     def crash(self) -> None:
-        """Cut the power, now."""
+        """Cut the power, losing the unsynced writes."""
         if not self.on:
             return
         self.crashes += 1
@@ -161,7 +163,7 @@ class Machine:
         self.world.network.forget(self.number)
 
     def rename(self) -> None:
-        """Take a fresh identity, with nothing of the old one's; only while off."""
+        """Take a new identity and an empty disk. The machine must be off."""
         assert not self.on
         self.identities += 1
         world, story = self.world, self.world.trace.story
@@ -175,7 +177,7 @@ class Machine:
         world.trace.note(world.kernel.now, self.name, f"is identity {self.identities} from now on")
 
     def stop(self) -> None:
-        """End as an owner ends it: claims are given back first."""
+        """Shut down gracefully, so that the core releases its claims first."""
         if self.on:
             self.tell(ev.StopRequested())
             self.world.kernel.later(500, self._power_down, self.life)
@@ -187,14 +189,14 @@ class Machine:
     # ---- events in ---------------------------------------------------------------------------
 
     def hear(self, event: ev.Event) -> None:
-        """Take in what came over the network; what does not keep up loses messages."""
+        """Queue an event from the network, or drop it if the inbox is full."""
         if len(self._inbox) >= INBOX_MAX:
             self.world.dropped += 1
             return
         self.tell(event)
 
     def announced(self, source: PeerId, sealed: ms.Sealed) -> bool:
-        """Take in a gossiped body, and whether to hand it on."""
+        """Receive a gossiped body, and return whether to forward it."""
         if not self.on:
             return False
         event = delivered(source, unseal(sealed))
@@ -204,16 +206,16 @@ class Machine:
         return True
 
     def tell(self, event: ev.Event) -> None:
-        """Queue an event for the core; it is taken as soon as the disk allows."""
+        """Queue an event for the core, which handles it once no sync is in progress."""
         if self.node is not None:
             self._inbox.append(event)
             if not self._busy:
                 self._drain()
 
     def _drain(self) -> None:
-        """Take batches until nothing waits, or until one has to be synced."""
+        """Handle batches of events until the inbox is empty or a batch needs a sync."""
         inbox, world = self._inbox, self.world
-        # _busy also keeps an act that tells the core at once from starting a batch within a batch.
+        # _busy also prevents a nested batch when an effect reports back to the core at once.
         self._busy = True
         life = self.life
         while inbox:
@@ -315,7 +317,7 @@ class Machine:
             case ef.AdmitToTabs() | ef.ForVisitor():
                 self.tabs.act(act)
             case ef.PublishRecord():
-                pass  # there is no DHT here: peers hand records on
+                pass  # there is no DHT here: peers forward records
             case ef.Prove():
                 self._prove(act)
             case ef.SetPeerTargets(wants=wants):
@@ -332,7 +334,7 @@ class Machine:
                 assert_never(act)
 
     def _tell_spent(self, act: ef.TellSpent) -> None:
-        """Here a unit takes a joule."""
+        """Report the energy spent on a job, at one joule per unit."""
         receipt = None if self.node is None else self.node.ledger.held.get(act.job)
         step = None if receipt is None else told_step(receipt.units * UJ_A_J, act.most_uj)
         if step is not None:
@@ -346,7 +348,7 @@ class Machine:
             self.tell(ev.ProofReceived(self.peer, first, second))
 
     def send(self, peers: Sequence[PeerId], message: ms.Message) -> None:
-        """Send a message to peers, as it is or as an adversary would rather have it."""
+        """Send a message to peers, after an adversary's behaviour has altered it."""
         network = self.world.network
         if self.behaviour.twists:
             for peer in peers:
@@ -370,18 +372,18 @@ class Machine:
     # ---- for the sandbox ---------------------------------------------------------------------
 
     def answer(self, job: JobId, unit: int) -> Answer | None:
-        """What running a unit gives here."""
+        """Return this machine's result for a unit."""
         return self.behaviour.answer(job, unit)
 
     def packs(self, job: JobId) -> Mapping[Digest, tuple[int, Sequence[int]]]:
-        """The packs of a job: of which shard each is, and which units' inputs lie in it."""
+        """Return a job's input packs: the shard and the units of each, by digest."""
         manifest = self.world.manifests.get(job)
         if manifest is None:
             return {}
         return packs_of(manifest.salt, manifest.units, manifest.shards)
 
     def tokens(self, job: JobId, unit: int) -> bytes:
-        """The draft that running a unit gives here."""
+        """Return this machine's draft for a unit."""
         return self.behaviour.tokens(job, unit)
 
     def effort(self, job: JobId, unit: int, draft: bytes) -> float:
@@ -389,36 +391,36 @@ class Machine:
         return self.behaviour.effort(job, unit, draft)
 
     def keeps(self, digest: Digest) -> bool:
-        """Whether what it fetches to keep is really kept."""
+        """Whether the machine really stores a blob that it fetches."""
         return self.behaviour.keeps(digest)
 
     def die(self) -> None:
-        """Break for good: neither it nor its disk is ever seen again."""
+        """Fail permanently, together with the disk."""
         self.crash()
         self.gone = True
         self.world.witness.died(self)
 
     def committed_bytes(self, digest: Digest) -> bytes | None:
-        """What is committed to for an output that is not here."""
+        """Return the bytes to commit to for an output that is not on the disk, if any."""
         return self.behaviour.committed_bytes(digest)
 
     def unit_ms(self) -> int:
-        """How long the next execution takes."""
+        """Draw the duration of the next execution."""
         return max(1, self.behaviour.unit_ms(self.world.kernel.draw(self.kind.unit_ms)))
 
     def right(self, job: JobId, unit: int) -> Digest:
-        """What an honest machine of this numeric class gets."""
+        """Return the digest that an honest machine of this numeric class gets."""
         return self.behaviour.right(job, unit)
 
     def right_digests(self, job: JobId, unit: int) -> frozenset[Digest]:
-        """What honest machines get for a unit, those of every numeric class in the world."""
+        """Return the honest digests of a unit, over all numeric classes in the simulation."""
         classes = {machine.kind.numeric_class for machine in self.world.machines}
         classes |= {TABS_CLASS} if self.world.visitors else set()
         divergent = self.world.divergent.get(job, 0.0)
         return right_digests(self.world.salts.get(job, job), unit, sorted(classes), divergent)
 
     def reach(self, sources: Sequence[PeerId], output: Digest | None = None) -> list[Disk]:
-        """The disks of those sources that can be asked for blobs (for ``output``) now."""
+        """Return the disks of the connected sources; with ``output``, of those that serve it."""
         found = []
         for peer in sources:
             other = self.world.by_peer.get(peer)
@@ -429,7 +431,7 @@ class Machine:
         return found
 
     def gives(self, peer: PeerId, output: Digest) -> bool:
-        """Whether a peer may have an output from here."""
+        """Whether ``peer`` may fetch this output from the machine."""
         if self.node is None:
             return False
         if not self.honest:
@@ -440,8 +442,8 @@ class Machine:
 class Behaviour:
     """The hooks that an adversary overrides; this base class behaves honestly.
 
-    ``twists`` tells whether :meth:`outgoing` changes anything. An adversary draws from the
-    kernel's chance or from hashes, so that it does the same again under the same seed.
+    ``twists`` tells whether :meth:`outgoing` changes anything. An adversary must draw from the
+    kernel's random generator or from hashes, so that a seed reproduces its actions.
     """
 
     twists = False
@@ -450,22 +452,22 @@ class Behaviour:
         self.machine = machine
 
     def started(self) -> None:
-        """The machine was switched on."""
+        """Called when the machine has started."""
 
     def decide(self, effects: list[ef.Effect]) -> list[ef.Effect]:
-        """What becomes of the effects of one batch."""
+        """Return the effects to perform in place of those of one batch."""
         return effects
 
     def outgoing(self, peer: PeerId, message: ms.Message) -> Sequence[ms.Message]:
-        """What is sent to ``peer`` instead of ``message``."""
+        """Return the messages to send to ``peer`` in place of ``message``."""
         return (message,)
 
     def unit_ms(self, ms: int) -> int:
-        """How long an execution takes that would honestly take ``ms``."""
+        """Return the duration of an execution that would honestly take ``ms``."""
         return ms
 
     def answer(self, job: JobId, unit: int) -> Answer | None:
-        """The digest voted for, and whether its output is here; ``None``: no answer, ever."""
+        """Return the result of a unit, or ``None`` to withhold it for good."""
         return self.right(job, unit), True
 
     def tokens(self, job: JobId, unit: int) -> bytes:
@@ -479,37 +481,37 @@ class Behaviour:
         return draft_effort(draft, Behaviour.tokens(self, job, unit))
 
     def committed_bytes(self, digest: Digest) -> bytes | None:
-        """What an adversary commits to where it has not the output; ``None``: it cannot."""
+        """Return the bytes to commit to for a missing output, or ``None`` not to commit."""
         return None
 
     def keeps(self, digest: Digest) -> bool:
-        """Whether it really keeps what it fetches to keep."""
+        """Whether the machine really stores a blob that it fetches."""
         return True
 
     def gives(self, output: Digest) -> bool:
-        """Whether an adversary lets others have an output of its own."""
+        """Whether an adversary serves this output to others."""
         return True
 
     # ---- for adversaries ---------------------------------------------------------------------
 
     @property
     def active(self) -> bool:
-        """Whether its time has come."""
+        """Whether ``after_ms`` has passed, so that the adversary misbehaves."""
         return self.machine.world.kernel.now >= self.machine.kind.after_ms
 
     def right(self, job: JobId, unit: int) -> Digest:
-        """What an honest machine of this numeric class gets."""
+        """Return the digest that an honest machine of this numeric class gets."""
         divergent = self.machine.world.divergent.get(job, 0.0)
         salt = self.machine.world.salts.get(job, job)
         return right_digest(salt, unit, self.machine.kind.numeric_class, divergent)
 
     def share(self, job: JobId, unit: int, who: bytes) -> bool:
-        """Whether a unit is among the ``rate`` of all in which ``who`` misbehaves."""
+        """Whether ``who`` misbehaves on this unit; a hash selects the share ``rate`` of them."""
         mark = hashlib.sha256(who + job + unit.to_bytes(8, "big")).digest()
         return self.active and int.from_bytes(mark[:4], "big") < self.machine.kind.rate * 2**32
 
     def wrong(self, job: JobId, unit: int, who: bytes) -> Digest:
-        """The wrong answer of ``who``: always the same for one unit."""
+        """Return the wrong digest that ``who`` always gives for this unit."""
         digest = Digest(hashlib.sha256(b"wrong" + who + self.right(job, unit)).digest())
         kind = self.machine.kind
         how: Lie = "incomplete" if kind.as_failures else "different"
@@ -521,7 +523,7 @@ _WRITES = frozenset(get_args(ef.Write))
 
 
 def _sorted_out(effects: Sequence[ef.Effect]) -> tuple[list[ef.Write], list[ef.Act]]:
-    """What has to be durable before the rest is done, and the rest."""
+    """Split effects into the writes, which must be durable first, and all others."""
     writes: list[Any] = []
     acts: list[Any] = []
     for effect in effects:

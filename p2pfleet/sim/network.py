@@ -40,7 +40,7 @@ class Station(Protocol):
 
 
 class Link:
-    """One direction of a connection. ``known`` is the connection that its source was told of."""
+    """One direction of a connection. ``known`` is the epoch that its source believes to be up."""
 
     __slots__ = ("base", "epoch", "known", "last", "pending", "source", "target", "up")
 
@@ -74,7 +74,7 @@ class Network:
         self._jitter = quality.jitter_ms
 
     def build(self, stations: list[Station]) -> None:
-        """Draw who is connected with whom: everybody, or a ring and random chords."""
+        """Build the topology: a full mesh, or a ring with random chords."""
         self.stations = stations
         self.by_peer = {station.peer: station for station in stations}
         self._seen = [{} for _ in stations]
@@ -109,7 +109,7 @@ class Network:
         return all((a in island) == (b in island) for island in self.islands.values())
 
     def rewire(self, number: int | None = None) -> None:
-        """Connections come and go with machines (``number``) and partitions (all of them)."""
+        """Open and close the links of machine ``number``, or all links, to match reachability."""
         for a in sorted(self.neighbours) if number is None else (number,):
             for b in self.neighbours[a]:
                 if number is None and b < a:
@@ -139,7 +139,7 @@ class Network:
                 self.kernel.later(self.kernel.draw(self.quality.notice_ms), self._notice, link)
 
     def _notice(self, link: Link) -> None:
-        """Let the source of a link know what became of its connection."""
+        """Tell the source of a link that it has connected or disconnected."""
         if not link.source.on:
             return
         now = link.epoch if link.up else None
@@ -152,7 +152,7 @@ class Network:
             link.source.hear(ev.PeerConnected(link.target.peer))
 
     def forget(self, number: int) -> None:
-        """A machine went off: it will know of no connection when it is on again."""
+        """Clear the connections and seen gossip that a stopped machine remembered."""
         self.attend(number, ())
         for other in self.neighbours[number]:
             self.links[number, other].known = None
@@ -164,10 +164,10 @@ class Network:
         link = None if other is None else self.links.get((number, other.number))
         return link is not None and link.up
 
-    # ---- who looks for whom ------------------------------------------------------------------
+    # ---- peer discovery ----------------------------------------------------------------------
 
     def attend(self, number: int, wants: Sequence[PeerTarget]) -> None:
-        """A machine wants to be connected with those who provide some keys, and provides some."""
+        """Set a machine's peer targets: register the keys it provides, and schedule a lookup."""
         for want in self.wants.pop(number, ()):
             self.providers.get(want.key, {}).pop(number, None)
         self._asking[number] = self._asking.get(number, 0) + 1
@@ -226,7 +226,7 @@ class Network:
             self.kernel.later(self.kernel.draw(CONNECT_MS), self._connect, a, b)
 
     def _spare(self, number: int) -> int | None:
-        """A neighbour that is wanted for nothing, if there is one."""
+        """Return a neighbour that no peer target needs, if there is one."""
         wants = self.wants.get(number, ())
         kept = CALLED_KEEPS if any(want.callers for want in wants) else 0
         for other in self.neighbours[number][kept:]:
@@ -243,7 +243,7 @@ class Network:
     # ---- messages ----------------------------------------------------------------------------
 
     def send(self, number: int, peer: PeerId, event: ev.Event, first: bool = False) -> None:
-        """Put a message on its way: ``event`` is what the receiver will hear."""
+        """Send a message that arrives as ``event``; ``first`` marks a greeting."""
         other = self.by_peer.get(peer)
         link = None if other is None else self.links.get((number, other.number))
         if link is None or not link.up or link.pending >= QUEUE_MAX:
@@ -273,7 +273,7 @@ class Network:
     # ---- gossip ------------------------------------------------------------------------------
 
     def gossip(self, number: int, sealed: Sealed) -> None:
-        """Flood a sealed body from a machine on; each hands on what it sees for the first time."""
+        """Flood a sealed body from a machine; each receiver forwards it on first sight."""
         if self._first_sight(number, sealed):
             self._flood(number, sealed, None)
 

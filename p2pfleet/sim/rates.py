@@ -1,4 +1,4 @@
-"""Check what holds only over many runs: the mean share of wrong results, and the printed bound."""
+"""Check what takes many runs to judge: the mean share of wrong results, and the printed bound."""
 
 from __future__ import annotations
 

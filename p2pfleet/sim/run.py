@@ -28,15 +28,13 @@ LOOK_MS = 250
 
 
 class Outcome(msgspec.Struct, frozen=True):
-    """What became of a scenario under one seed.
+    """The result of a scenario under one seed.
 
-    ``trace`` is the trace's hash; ``events`` counts all that was taken from the heap,
-    ``core_events`` what cores took in; ``ended_ms`` is simulated time. ``executions`` counts units
-    that were run, by anybody, for the ``units`` there are, ``audits`` those of them that publishers
-    ran of their own jobs, and ``ringers`` those that they ran before. All of these count items.
-    ``bounds`` are the error bounds that its jobs print.
-
-    In a job with ``rows``, executions and audits count rows.
+    ``trace`` is the trace hash, and ``ended_ms`` is simulated time. ``events`` counts the kernel's
+    events, and ``core_events`` those that cores handled. ``executions`` counts all executions,
+    ``audits`` those by a job's own publisher, and ``ringers`` those before publication. These and
+    ``units`` are in items; in a job with ``rows``, executions and audits are in rows. ``bounds``
+    are the error bounds that the jobs print.
     """
 
     scenario: str
@@ -61,12 +59,12 @@ class Outcome(msgspec.Struct, frozen=True):
 
     @property
     def held(self) -> bool:
-        """Whether everything held that had to."""
+        """Whether no checker found a violation."""
         return not self.violations
 
 
 class Panel:
-    """All checkers, as one witness."""
+    """Forwards the events of a run to the checkers."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.safety = Safety(cluster)
@@ -86,7 +84,7 @@ class Panel:
             self.custody,
             self.bound,
         )
-        self.stepped = self.invariants.stepped  # no other looks at steps, and there are many
+        self.stepped = self.invariants.stepped  # steps are many, and only it checks them
         self._looking: dict[type, list[Checker]] = {}
         for checker in self.all:
             for kind in checker.looks_at:
@@ -112,7 +110,7 @@ class Panel:
             checker.recovered(job)
 
     def found(self) -> tuple[Violation, ...]:
-        """What all of them found, in the order of time."""
+        """Return the violations of all checkers, in order of time."""
         found = [violation for checker in self.all for violation in checker.found]
         return tuple(sorted(found, key=lambda violation: violation.at_ms))
 
@@ -120,8 +118,8 @@ class Panel:
 def simulate(scenario: Scenario, seed: int, story: Story | None = None) -> Outcome:
     """Run ``scenario`` under ``seed``; equal arguments give an equal outcome.
 
-    A ``story`` is filled on the way and changes nothing. An assertion of the core that fails is a
-    violation like any other, and ends the run.
+    A ``story`` collects lines without affecting the run. A failed assertion in the core counts as a
+    violation, and ends the run.
     """
     kernel = Kernel(seed)
     trace = Trace(story)
@@ -180,7 +178,7 @@ def simulate(scenario: Scenario, seed: int, story: Story | None = None) -> Outco
 
 
 def _place(error: AssertionError) -> str:
-    """Where it failed, and what it says."""
+    """Return the function, line and message of a failed assertion."""
     last = error.__traceback__
     while last is not None and last.tb_next is not None:
         last = last.tb_next

@@ -55,25 +55,25 @@ END_MS = 3_600_000
 
 
 class Spread(msgspec.Struct, frozen=True):
-    """Of the volunteers: the one in the middle, and the one with most."""
+    """The median and the maximum over the volunteers."""
 
     median: float
     worst: float
 
 
 class Cost(msgspec.Struct, frozen=True):
-    """What one size cost.
+    """The costs at one network size.
 
-    ``decided`` are the units that are certified in their shards, ``settled`` those that the
-    publisher has settled. ``settled_in_time`` is the share of the units certified at least 30 s
-    before the end that were settled within 30 s. ``..._a_unit`` is what the whole network spent for
-    a decided unit; ``..._a_node`` is for each decided unit of a shard (there are so many times
-    fewer than nodes) what a volunteer got, or its core's processor time; the ``publisher``'s is by
-    units of the job.
-    ``doubled_a_unit`` are frames that were there already. ``process_s`` is the processor time of
-    the simulation as a whole. ``speed_up`` is the time that one core needs for the job, over the
-    time from publishing to the last settled result, and ``efficiency`` is its share of what the
-    volunteers could compute at this quorum; both are ``None`` if the run was cut short.
+    ``decided`` units are certified in their shard, and ``settled`` ones by the publisher.
+    ``settled_in_time`` is the share settled within 30 s, of the units certified at least 30 s
+    before the end. ``*_a_unit`` is the whole network's cost per decided unit; ``doubled_a_unit``
+    counts duplicate frames. ``*_a_node`` is what one volunteer received, or its core's CPU time,
+    per decided unit of one shard. ``publisher_*`` is per decided unit of the whole job.
+
+    ``process_s`` is the CPU time of the simulation. ``speed_up`` is the time that one core needs
+    for the job, over the time from publishing to the last settled result, and ``efficiency`` is its
+    share of what the volunteers could compute at this quorum; both are ``None`` if the run was cut
+    short.
     """
 
     nodes: int
@@ -102,7 +102,7 @@ class Cost(msgspec.Struct, frozen=True):
 
 
 class Meter:
-    """Counts, by a machine's number."""
+    """The counters of a run; the lists are indexed by machine number."""
 
     def __init__(self, machines: int) -> None:
         self.messages = [0] * machines
@@ -114,8 +114,7 @@ class Meter:
         self.settled_at: dict[int, int] = {}
 
     def in_time(self, end_ms: int | None) -> float | None:
-        """Return the share of certified units that were settled in time, of those that had their
-        time before ``end_ms`` (``None``: the job is over)."""
+        """Return the share of certified units settled in time, of those due by ``end_ms``."""
         never = 2**62
         due = [(unit, at + SETTLED_WITHIN_MS) for unit, at in self.certified_at.items()]
         met = [self.settled_at.get(u, never) <= at for u, at in due if at <= (end_ms or never)]
@@ -123,7 +122,7 @@ class Meter:
 
 
 class Measured(Machine):
-    """A machine that is measured."""
+    """A machine that counts its messages and its core's CPU time."""
 
     def __init__(self, meter: Meter, *what: Any) -> None:
         self.meter = meter
@@ -152,7 +151,7 @@ class Measured(Machine):
             meter.doubled += not new
 
     def send(self, peers: Sequence[PeerId], message: Message) -> None:
-        """Send a message to peers, and count it for them."""
+        """Send a message, and count it for each connected receiver."""
         super().send(peers, message)
         size = len(encode(message))
         world = self.world
@@ -161,7 +160,7 @@ class Measured(Machine):
                 self._count(world.by_peer[peer].number, size)
 
     def announced(self, source: PeerId, sealed: Sealed) -> bool:
-        """Take in a gossiped body, and count it."""
+        """Receive a gossiped body, and count it."""
         self._count(self.number, len(encode(sealed)))
         return super().announced(source, sealed)
 
@@ -171,20 +170,20 @@ class Measured(Machine):
 
 
 class _Unhashed(Trace):
-    """No trace: it costs as much as the cores."""
+    """A trace that records nothing; hashing would cost as much as running the cores."""
 
     def step(self, *what: Any) -> None:
-        """Nothing."""
+        """Ignore the step."""
 
     def note(self, *what: Any) -> None:
-        """Nothing."""
+        """Ignore the note."""
 
 
 class _Nobody:
-    """Nobody looks on."""
+    """A witness without checkers."""
 
     def stepped(self, *what: Any) -> None:
-        """Nothing."""
+        """Ignore the event."""
 
     synced = acting = restored = died = recovered = stepped
 
@@ -192,7 +191,7 @@ class _Nobody:
 def plan(
     nodes: int, units_a_node: int = UNITS_A_NODE, quorum: int = QUORUM, unit_s: int = UNIT_S
 ) -> Scenario:
-    """One publisher and ``nodes`` volunteers that have all inputs; 16 of them a shard."""
+    """Return a scenario of one publisher and ``nodes`` volunteers with all inputs, 16 per shard."""
     units = units_a_node * nodes
     batch = max(1, min(BATCH_MAX, MAX_UNITS // units))
     item_ms = (500 * unit_s // batch, 1_500 * unit_s // batch)
@@ -260,7 +259,7 @@ def _settled(cluster: Cluster) -> int:
 
 
 def _decided(cluster: Cluster) -> int:
-    """Units that are certified by somebody who serves their shard, or settled."""
+    """Count the units that are settled, or certified at a node that serves their shard."""
     job = next(iter(cluster.published), None)
     if job is None:
         return 0
@@ -334,7 +333,7 @@ def scale(
     quorum: int = QUORUM,
     unit_s: int = UNIT_S,
 ) -> list[Cost]:
-    """Measure each size, the smallest first; ``tell`` hears how far it is."""
+    """Measure each size, the smallest first, and report progress to ``tell``."""
     found = []
     for nodes in sorted(sizes):
         with uncollected():

@@ -66,7 +66,7 @@ FaultKind = Literal["crash", "restart", "pause", "leave", "partition", "backup",
 
 
 class ScenarioError(P2pfleetError):
-    """A scenario with mistakes in it, all of them."""
+    """All errors in a scenario."""
 
     def __init__(self, what: str, mistakes: Sequence[str]) -> None:
         lines = "".join(f"\n  - {mistake}" for mistake in mistakes)
@@ -78,11 +78,11 @@ class ScenarioError(P2pfleetError):
 
 
 class NetworkQuality(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Milliseconds and shares; see :mod:`p2pfleet.sim.network`.
+    """Delays in milliseconds, and shares of messages; see :mod:`p2pfleet.sim.network`.
 
-    ``latency_ms`` is drawn once a link, ``jitter_ms`` is the most that a message takes longer;
-    ``notice_ms`` is how long a broken connection stays unnoticed; ``degree`` is how many
-    connections a machine has on average (0: to everybody).
+    ``latency_ms`` is drawn once per link, and each message adds up to ``jitter_ms``. ``notice_ms``
+    is the time to detect a broken connection. ``degree`` is the mean number of connections per
+    machine (0: a full mesh).
     """
 
     latency_ms: Range = (5, 80)
@@ -102,7 +102,7 @@ class DiskQuality(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ClockQuality(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The most that a wall clock is off (ms) and that any clock drifts (parts per million)."""
+    """The largest offset of a wall clock (ms), and the largest drift (parts per million)."""
 
     skew_ms: Annotated[int, Meta(ge=0, le=DAY_MS)] = 1_000
     drift_ppm: Annotated[int, Meta(ge=0, le=10_000)] = 50
@@ -141,14 +141,14 @@ class TabPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class MachineKind(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """``count`` machines, called ``name``-0, ``name``-1 and so on.
 
-    ``slots`` 0 makes them publishers only. ``unit_ms`` is what one execution takes, ``fails`` the
-    share of executions whose child dies. ``rate`` is how often an adversary does what it does, as
-    its file says; ``after_ms`` is when it begins to. Those of one ``ring`` (by default: of one
-    kind) agree on what they lie. ``history`` is how many checks the publishers know that they have
-    passed before. ``keys`` is how many a forger writes frames for. A wrong batch has ``items``
-    wrong items (0: all of them), which with ``as_failures`` are marked as failed. A ``greedy``
-    machine ignores assignments and claims whatever it can. A publisher audits on ``cores`` at once.
-    A machine with ``tabs`` is their gateway.
+    With ``slots`` 0 they only publish. An execution takes ``unit_ms``, and fails with probability
+    ``fails``. A publisher audits on ``cores`` at once. ``history`` is the number of passed checks
+    that publishers have on record. A ``greedy`` machine ignores assignments and claims whatever it
+    can. A machine with ``tabs`` is their gateway.
+
+    An adversary misbehaves from ``after_ms`` on, at the ``rate`` that its class describes. Those of
+    one ``ring`` (by default, of one kind) give the same wrong answers. A forger uses ``keys`` keys.
+    A wrong batch has ``items`` wrong items (0: all), which ``as_failures`` marks as failed.
     """
 
     name: Name
@@ -173,26 +173,25 @@ class MachineKind(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class JobPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A job that the machine ``publisher`` publishes at ``at_ms``.
 
-    With ``confidence`` it asks for that joint credibility, taking ``assume_faulty`` of its peers
-    for faulty; else for a fixed ``quorum``. ``audit`` is the share of units that its publisher
-    executes itself, ``ringers`` how many answers it knows beforehand. With ``tolerance`` answers of
-    different numeric classes are the same one. ``divergent`` is the share of its units in which
-    numeric classes differ. ``cpu_ms`` is what a unit may take at most, ``work`` how many operations
-    it counts for (no round number, so that credit is rounded), and after ``lasts_ms`` the job
-    expires. ``custodians`` volunteers have all its inputs from the beginning. Terms that are left
-    out are those of ``submit`` (``core/rules/terms``); ``crowd`` is then the number of volunteers.
+    It needs a fixed ``quorum``, or with ``confidence`` that joint credibility, assuming that the
+    share ``assume_faulty`` of peers is faulty. The publisher executes the share ``audit`` of the
+    units, and knows ``ringers`` answers in advance. Numeric classes differ on the share
+    ``divergent`` of the units; with ``tolerance`` their answers still agree. ``cpu_ms`` limits a
+    unit, and ``work`` counts its operations (an odd default, so that credit gets rounded). The job
+    expires after ``lasts_ms``. ``custodians`` volunteers start with all inputs. Omitted terms are
+    those of ``submit`` (``core/rules/terms``); ``crowd`` defaults to the number of volunteers.
 
-    With ``batch``, so many of the ``units`` are the items of one protocol unit, and the share
-    ``failing`` of them fails everywhere. Everything that is counted in units then counts items.
-    With ``generation`` its answers are checked by draft.
+    With ``batch``, ``units`` counts items, of which ``batch`` form one protocol unit, and the share
+    ``failing`` fails everywhere. All other counts are then in items too. With ``generation``,
+    answers are checked by draft.
 
     With ``rows`` it is a task: one item in ten has the second number of rows, and the others the
     first. Audits and the bound then count rows, which are executed alone if ``rows_alone``.
 
-    A ``pinned`` job is only for the publisher's numeric class; by default it is one with audits
-    whose classes disagree. With ``max_wrong`` it asks for that bound instead of an audit rate. With
-    ``collected_ms`` it is detached: its publisher soon leaves, and returns so much later with
-    only its key. By then honest volunteers have lost the share ``evicted`` of the inputs.
+    A ``pinned`` job is only for the publisher's numeric class; the default is to pin an audited job
+    whose classes disagree. ``max_wrong`` asks for that bound instead of an audit rate. With
+    ``collected_ms`` the job is detached: its publisher soon leaves, and returns after that time
+    with only its key. By then honest volunteers have lost the share ``evicted`` of the inputs.
     """
 
     publisher: Annotated[str, Meta(max_length=40)]
@@ -226,7 +225,7 @@ class JobPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def layout(self) -> RowLayout:
-        """Where its publisher knows the rows to be."""
+        """The rows of each item, as the publisher knows them."""
         if self.rows is None:
             return NO_ROWS
         counts = tuple(self.rows[item % 10 == 9] for item in range(self.units))
@@ -234,25 +233,24 @@ class JobPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def options(self) -> RunOptions:
-        """What the job's unit table says."""
+        """The run options in the job's unit table."""
         if self.generation:
             return RunOptions(decoding=Decoding(ANSWER_TOKENS))
         return RunOptions(self.batch, self.units if self.batch else 0)
 
     @property
     def batches(self) -> int:
-        """The units of the job's manifest."""
+        """The number of units in the job's manifest."""
         return self.options.unit_of(self.units - 1) + 1
 
 
 class Fault(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Something that goes wrong from ``from_ms`` to ``until_ms``, every ``every_ms``.
+    """A fault that recurs every ``every_ms`` from ``from_ms`` to ``until_ms``, for ``for_ms``.
 
-    ``machines`` names a kind, or all of them. ``crash`` (loses what is not synced), ``restart``
-    (stops as an owner would), ``die`` (never comes back), ``pause`` and ``leave`` (drives off, and
-    gives back what it holds) strike one machine at a time, ``partition`` cuts a random ``share`` of
-    the machines off; each lasts ``for_ms``.
-    ``backup`` copies the disk of one machine, and ``for_ms`` later puts that copy in its place.
+    ``machines`` names a kind, or "all". ``partition`` cuts off a random ``share`` of them. The
+    other faults hit one at a time: ``crash`` loses unsynced writes, ``restart`` stops it
+    gracefully, ``die`` is permanent, ``pause`` pauses it, and ``leave`` also releases its claims,
+    as when a car drives off. ``backup`` copies its disk, and restores that copy ``for_ms`` later.
     """
 
     kind: FaultKind
@@ -290,7 +288,7 @@ class Expectation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Scenario(msgspec.Struct, frozen=True):
-    """All of it, checked."""
+    """A validated scenario."""
 
     name: str
     about: str
@@ -310,18 +308,17 @@ class Scenario(msgspec.Struct, frozen=True):
 
 
 def is_simulation(path: Path) -> bool:
-    """Whether a scenario file is one for the simulator: it names the kinds of its machines."""
+    """Whether a scenario file is for the simulator, that is, has ``[[machines]]``."""
     return b"[[machines]]" in _read(path)
 
 
 def load_scenario(path: Path) -> Scenario:
-    """The scenario in ``path``. Raises :class:`ScenarioError` with every mistake in it."""
+    """Load the scenario in ``path``. Raises :class:`ScenarioError` with all its errors."""
     return parse_scenario(read_table(path), path.stem, str(path))
 
 
 def read_table(path: Path) -> dict[str, Any]:
-    """A scenario file of any kind as the table that it is. Raises :class:`ScenarioError` if it is
-    too long or no TOML, and :class:`P2pfleetError` if it cannot be read."""
+    """Decode any scenario file. Raises :class:`P2pfleetError` unless it is valid, short TOML."""
     data = _read(path)
     try:
         return tomllib.loads(data.decode())
@@ -343,7 +340,7 @@ def _read(path: Path) -> bytes:
 
 
 def parse_scenario(table: Mapping[str, Any], name: str, what: str = "the scenario") -> Scenario:
-    """A scenario from a decoded TOML table. Raises :class:`ScenarioError`."""
+    """Build a scenario from a decoded TOML table. Raises :class:`ScenarioError`."""
     mistakes: list[str] = []
     known = ("about", "network", "disk", "clocks", "machines", "jobs", "faults", "expect")
     mistakes += [f"{key}: unknown key" for key in sorted(set(table) - set(known))]
@@ -395,7 +392,7 @@ def _sections(
 
 
 def _checked(kind: type[Any], table: Any, where: str, mistakes: list[str]) -> Any:
-    """A struct from a table, each key judged on its own so that one mistake hides no other."""
+    """Convert a table to a struct key by key, so that one error hides no other."""
     if not isinstance(table, dict):
         mistakes.append(f"{where}: must be a table")
         return None
@@ -414,7 +411,7 @@ def _checked(kind: type[Any], table: Any, where: str, mistakes: list[str]) -> An
 
 
 def _contradictions(scenario: Scenario) -> list[str]:
-    """What is wrong although each value is right by itself."""
+    """Return the errors that involve several values, each of which is valid alone."""
     mistakes = []
     kinds = [kind.name for kind in scenario.machines]
     names = {f"{kind.name}-{n}" for kind in scenario.machines for n in range(kind.count)}

@@ -23,25 +23,25 @@ V = TypeVar("V", bound=Verified)
 
 
 def peer_of(name: str) -> PeerId:
-    """The identity of the machine of this name."""
+    """Derive a machine's identity from its name."""
     return PeerId(hashlib.sha256(b"p2pfleet simulated machine:" + name.encode()).digest())
 
 
 @lru_cache(4096)
 def signature_of(signer: PeerId) -> bytes:
-    """The 64 bytes that stand for a signature of ``signer``."""
+    """Return the 64 bytes that stand in for any signature by ``signer``."""
     return hashlib.sha512(b"p2pfleet simulated signature:" + signer).digest()
 
 
 def seal(body: ms.SignedBody) -> ms.Sealed:
-    """Sign a body with the key of whom it names."""
+    """Sign a body as the signer that it names."""
     signer = ms.signer_of(body)
     return ms.Sealed(encode(body), signer, signature_of(signer))
 
 
 @lru_cache(65536)
 def unseal(sealed: ms.Sealed) -> Verified:
-    """What verification makes of a sealed body. Raises :class:`Malformed`."""
+    """Verify and decode a sealed body. Raises :class:`Malformed`."""
     return _unseal_as(sealed, ms.SignedBody)
 
 

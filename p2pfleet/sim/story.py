@@ -13,7 +13,7 @@ LINES_MAX = 100_000
 
 
 class Story:
-    """Collects lines about unit ``unit`` of the job that was published as number ``job``."""
+    """Collects the log lines about one ``unit`` of the scenario's job number ``job``."""
 
     def __init__(self, unit: int, job: int = 0) -> None:
         self.unit, self.number = unit, job
@@ -22,12 +22,12 @@ class Story:
         self.lines: list[str] = []
 
     def note(self, now: int, name: str, text: str) -> None:
-        """A line of its own, such as a crash."""
+        """Add a line, unless the log is full."""
         if len(self.lines) < LINES_MAX:
             self.lines.append(f"{now / 1000:10.3f} s  {name:<12}  {text}")
 
     def step(self, now: int, name: str, event: ev.Event, effects: Sequence[ef.Effect]) -> None:
-        """What an event and its effects say of the unit."""
+        """Add a line for each mention of the unit in an event and its effects."""
         for text in [*self._event(event), *(line for e in effects for line in self._effect(e))]:
             self.note(now, name, text)
 

@@ -24,7 +24,7 @@ FAULTY_PPM = (50_000, 100_000, 200_000, 350_000)
 ERROR_PPB = (10_000_000, 1_000_000, 100_000)
 SABOTAGE = (0.05, 0.3, 1.0)
 JOBS = {10_000_000: 1, 1_000_000: 2, 100_000: 4}
-"""Jobs of ``JOB_UNITS`` a sabotage rate: enough that none wrong means below 1 - theta at 95 %."""
+"""Jobs per sabotage rate: enough that no wrong result shows an error below 1 - theta at 95 %."""
 _Z = 1.959964
 
 ONLINE = "a. publisher online, history of 20 units a peer"
@@ -39,10 +39,10 @@ PRODUCT = "h. detached job, product rule alone, without the common-cause conditi
 
 @dataclass(frozen=True, slots=True)
 class Share:
-    """``wrong`` of ``units``, with its 95 % interval after Wilson.
+    """``wrong`` of ``units``, with a 95 % Wilson interval.
 
-    Takes units for independent; errors of one job hang together through its peers' records, so
-    that the interval is somewhat too narrow where a cell saw few jobs.
+    The interval assumes independent units. Errors within a job are correlated through the peers'
+    records, so it is somewhat too narrow for a cell with few jobs.
     """
 
     wrong: int
@@ -50,7 +50,7 @@ class Share:
 
     @property
     def rate(self) -> float:
-        """The share that was seen."""
+        """The observed share."""
         return self.wrong / self.units
 
     @property
@@ -88,18 +88,18 @@ class Row:
 
     @property
     def holds(self) -> bool:
-        """Whether the settled error that was seen is at most 1 - theta."""
+        """Whether the observed settled error is at most 1 - theta."""
         return self.settled.wrong * 1_000_000_000 <= self.error_ppb * self.settled.units
 
     @property
     def surely(self) -> bool:
-        """Whether the upper end of its interval is, too."""
+        """Whether the upper end of the settled error's interval is at most 1 - theta."""
         return self.settled.interval[1] <= self.error_ppb / 1e9
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """Something the table has to show, with the figure measured."""
+    """A target with its measured figure, and whether it was reached."""
 
     sentence: str
     reached: bool
@@ -107,7 +107,7 @@ class Target:
 
 @dataclass(slots=True)
 class Table:
-    """All rows, and what they were to reach."""
+    """All rows and targets."""
 
     seed: int
     quick: bool
@@ -117,7 +117,7 @@ class Table:
     def cell(
         self, block: str, faulty_ppm: int, error_ppb: int, sabotage: float | None = None
     ) -> Row:
-        """The row of these values; ``KeyError`` if there is none."""
+        """Return the row with these values. Raises :class:`KeyError` if there is none."""
         for row in self.rows:
             if (row.block, row.faulty_ppm, row.error_ppb) == (block, faulty_ppm, error_ppb) and (
                 sabotage is None or row.sabotage == sabotage
@@ -163,10 +163,10 @@ def _cells() -> Iterator[_Cell]:
 
 
 def table(seed: int, quick: bool, progress: Callable[[str], None]) -> Table:
-    """Compute every block; the same seed gives the same table, on every machine.
+    """Compute every block; the same seed gives the same table on every machine.
 
-    ``quick``: one small job a cell, for tests of the runner; its intervals mean little.
-    ``progress`` gets the block's name when it begins.
+    ``quick`` runs one small job per cell, for tests; its intervals are unreliable. ``progress`` is
+    called with the name of each block as it begins.
     """
     made = Table(seed, quick)
     rivals: dict[tuple[int, int, bool, float], tuple[Share, float]] = {}
@@ -283,7 +283,7 @@ def _theta(error_ppb: int) -> str:
 
 
 def lines(made: Table) -> list[str]:
-    """The table for people: a paragraph on how to read it, a block after the other, the targets."""
+    """Format the table as text: a legend, the blocks and the targets."""
     units, terms = QUICK_UNITS if made.quick else JOB_UNITS, TableTerms(FAULTY_PPM[0], ERROR_PPB[0])
     text = [
         f"Credibility, seed {made.seed}"

@@ -36,7 +36,7 @@ QUICK_SEEDS = 3
 MODEL_JOBS = 100
 CELLS = ((200_000, 10_000_000), (100_000, 10_000_000))
 SABOTAGE = (0.05, 0.3)
-"""Peers that always lie have no record after the history, and are exposed at once."""
+"""A rate of 1 is left out: such peers have no record after the history, and are exposed at once."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +70,7 @@ class Compared:
 
 @dataclass(slots=True)
 class CrossCheck:
-    """All cells."""
+    """The comparisons of all cells."""
 
     seed: int
     units: int

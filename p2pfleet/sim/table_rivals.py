@@ -55,7 +55,7 @@ class Fleet:
     on_off: bool = False
 
     def faulty(self) -> list[bool]:
-        """Which peers are faulty; peers are drawn at random, so that the order does not matter."""
+        """Mark the first peers as faulty; voters are drawn at random, so order is irrelevant."""
         count = round(self.peers * self.faulty_ppm / 1_000_000)
         return [index < count for index in range(self.peers)]
 

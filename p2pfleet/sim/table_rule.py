@@ -12,8 +12,10 @@ from collections.abc import Sequence
 from p2pfleet.core.rules import credibility
 
 _DOUBT = 1e-9
-"""Relative distance from the threshold below which a product of 64 doubles is not to be trusted;
-its rounding error is under 200 * 2^-52, a ten-thousandth of this."""
+"""The relative distance from the threshold within which the exact rule decides.
+
+A product of 64 doubles has a rounding error under 200 * 2^-52, a ten-thousandth of this.
+"""
 
 _MEMORY_MAX = 100_000
 
@@ -77,7 +79,7 @@ class QuickRule:
         return sure
 
     def _product_reaches(self, votes_for: Sequence[int], against: Sequence[int]) -> bool | None:
-        """``None``: too close to tell, or too large."""
+        """Apply the product rule; return ``None`` if it overflows or is too close to call."""
         weight = math.prod([self.odds(checks) for checks in votes_for])
         needed = self._needed
         if against:

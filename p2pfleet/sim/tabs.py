@@ -18,7 +18,7 @@ BYTES = 2**40
 RETURN_MS = (1_000, 20_000)
 PUZZLE_MS = 3_000
 UNEMPLOYED_MS = 6_000
-"""A colluding tab that has had no work for so long takes a new key."""
+"""A colluding tab takes a new key after this time without work."""
 HOSTILE_KEYS = 128
 """How many keys the colluding tabs take in all: a gateway's limit for one block."""
 
@@ -64,7 +64,7 @@ class Tabs:
         self._lies: dict[tuple[JobId, int], bool] = {}
 
     def start(self) -> None:
-        """Let all tabs arrive; those of an earlier run have gone."""
+        """Open all tabs of the plan, replacing those from before a restart."""
         self._open.clear()
         plan, life = self.machine.kind.tabs, self.machine.life
         if plan.count or plan.colluding or plan.reloading or plan.idle:
@@ -82,7 +82,7 @@ class Tabs:
                 self._arrive(life, role)
 
     def act(self, effect: ef.AdmitToTabs | ef.ForVisitor) -> None:
-        """Begin what the core asked for."""
+        """Start performing an effect for the tabs."""
         compute = self.compute
         if isinstance(effect, ef.AdmitToTabs):
             batches = compute.batches
@@ -185,7 +185,7 @@ class Tabs:
         machine.tell(ev.FromVisitor(peer, event))
 
     def _answer(self, job: JobId, unit: int, role: Role) -> Digest:
-        """Return the right digest of the tabs' numeric class, or the lie that all liars tell."""
+        """Return the right digest of the tabs' numeric class, or the liars' shared wrong one."""
         plan, lying = self.machine.kind.tabs, role == "lying"
         if role == "colluding":
             ready = sum(tab.answers > plan.honest_first for tab in self._colluders[job, unit])

@@ -14,10 +14,10 @@ from p2pfleet.sim.story import Story
 
 
 class Trace:
-    """SHA-256 over every event with its effects, and over every fault, in order.
+    """A SHA-256 hash over every event with its effects, and over every fault, in order.
 
-    Each is encoded as canonical MessagePack, which needs no separators. A received frame stands
-    there by its hash, which says the same in fewer bytes.
+    Each is encoded as canonical MessagePack, which needs no separators. A received frame is
+    represented by its hash, which is shorter.
     """
 
     def __init__(self, story: Story | None = None) -> None:
@@ -29,7 +29,7 @@ class Trace:
     def step(
         self, now: int, number: int, name: str, event: Event, effects: Sequence[Effect]
     ) -> None:
-        """One event taken in by a machine's core, and what the core answered."""
+        """Record an event that a machine's core handled, and the effects that it returned."""
         self.steps += 1
         short: object = event
         if type(event) is ev.FrameReceived:
@@ -39,7 +39,7 @@ class Trace:
             self.story.step(now, name, event, effects)
 
     def note(self, now: int, name: str, text: str) -> None:
-        """Something that happened to a machine without its core."""
+        """Record something that happened outside a core, such as a crash."""
         self._hash.update(self._encode((now, name, text)))
         if self.story is not None:
             self.story.note(now, name, text)

@@ -63,7 +63,7 @@ Note = Callable[[str], None]
 
 
 class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One node: its process (``None`` once stopped), and what it said of itself when it was up.
+    """One node: its process (``None`` once stopped), and the peer and address that it reported.
 
     A ``publisher`` runs no units. ``options`` are those of ``testnet node``, for a restart.
     """
@@ -79,8 +79,7 @@ class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 @dataclass(frozen=True)
 class Seat:
-    """Where a node runs: the address and the port (0: any) that it listens on, and what makes of a
-    command the one that runs it there."""
+    """Where a node runs: its address, its port (0: any), and a wrapper for its command line."""
 
     address: str = "127.0.0.1"
     port: int = 0
@@ -135,17 +134,16 @@ class LocalNetwork:
         publisher: bool = False,
         only_for: Sequence[DataDir] = (),
     ) -> None:
-        """Start ``nodes`` volunteers, the last ``liars`` of them lying; return when all are up and
-        each sees ``peers`` others.
+        """Start ``nodes`` volunteers, the last ``liars`` lying, and wait until each has ``peers``.
 
-        Node 0 is also the bootstrap node. An earlier network in the folder is continued: same
-        name, same identities. ``while_we_live`` ends the nodes with this process, however it
-        ends. ``seats`` says where they run, if not on the loopback device. Each unit takes
-        ``slow_s`` longer than it has to. ``foreground`` runs units at normal priority, for a user
-        who waits for them. ``publisher`` makes node 0 a publisher instead: only it has to see the
-        others, and they link its models instead of downloading them. The volunteers trust that
-        publisher, or those whose data folders are ``only_for``, so their jobs run natively on every
-        system. Whatever goes wrong, everything that was started is stopped again.
+        Node 0 is also the bootstrap node. An earlier network in the folder keeps its name and
+        identities. ``while_we_live`` ends the nodes with this process, however it ends. ``seats``
+        places them elsewhere than on loopback. ``slow_s`` is added to each unit's time.
+        ``foreground`` runs units at normal priority, for a user who waits for them. ``publisher``
+        makes node 0 a publisher instead: only it must see all others, and they link its models
+        instead of downloading them. The volunteers trust that publisher, or those whose data
+        folders are ``only_for``, so their jobs run natively on every system. On any error, all
+        started nodes are stopped.
         """
         seats = seats or (HERE,) * nodes
         with self._locked():
@@ -206,7 +204,7 @@ class LocalNetwork:
             raise P2pfleetError("the local network is no longer needed.")
 
     def add_publisher(self, interruptions: Interruptions, seat: Seat = HERE) -> int:
-        """Start one more node, which publishes and ends with this process; its number."""
+        """Start a publisher node that ends with this process, and return its number."""
         number = len(self.nodes)
         with self._locked():
             self._start(number, False, interruptions, _PUBLISHER, seat, "publisher")
@@ -214,7 +212,7 @@ class LocalNetwork:
         return number
 
     def _earlier(self) -> tuple[NetworkParameters, int]:
-        """The network and the port of node 0 to use: the earlier ones where there are any."""
+        """Return the parameters and node 0's port, reusing those of an earlier network."""
         if not self.network_file.exists():
             return NetworkParameters(f"testnet-{secrets.token_hex(4)}", testnet=True), 0
         network = load_network(self.network_file)
@@ -254,7 +252,7 @@ class LocalNetwork:
         return command + (["--liar"] if record.liar else [])
 
     def _spawn(self, record: NodeRecord, listen: str, interruptions: Interruptions) -> None:
-        """Start the process of a node, and write down which it is."""
+        """Start a node's process, and record it in ``testnet.json``."""
         number = record.number
         command = [*self._commands[number], "--listen", listen]
         log = open_file(self.log(number), os.O_WRONLY | os.O_CREAT | os.O_APPEND)
@@ -271,10 +269,9 @@ class LocalNetwork:
             os.close(log)
 
     def _wait_until_few_begin(self, deadline: float) -> None:
-        """Return when there is room for one more that begins.
+        """Wait until fewer than ``BEGIN_AT_ONCE`` nodes are starting.
 
-        Each takes a second or more of one core for it; a hundred at once would be so slow that they
-        give up.
+        A start takes a second or more of one core, so a hundred at once would time out.
         """
         while time.monotonic() < deadline:
             begin = [node for node in self.nodes if not node.peer]
@@ -307,7 +304,7 @@ class LocalNetwork:
             self._pause()
 
     def _ask_how(self, nodes: Sequence[NodeRecord]) -> list[int]:
-        """How many others each of those sees that answer; learns which peer it is and where."""
+        """Record the identity and address of each node that answers; return their peer counts."""
         seen = []
         for node in nodes:
             self._check_runs(node)
@@ -333,7 +330,7 @@ class LocalNetwork:
         )
 
     def _learn(self, number: int, status: dict[str, Any]) -> None:
-        """Note who the node is, once it can say so."""
+        """Record a node's identity and address, once it has an address."""
         addresses = status["addresses"]
         updated = tuple(
             msgspec.structs.replace(node, peer=status["peer"], address=addresses[0])
@@ -355,10 +352,10 @@ class LocalNetwork:
         lines = text.splitlines()[-_TAIL_LINES:]
         return "\n".join(f"    {line}" for line in lines) or "    (it is empty)"
 
-    # ---- what happens to nodes -----------------------------------------------------------
+    # ---- faults --------------------------------------------------------------------------
 
     def signal(self, number: int, what: int) -> None:
-        """Signal a node's process, and whatever it started; nothing happens if it is gone."""
+        """Signal a node's process and its descendants, unless it has exited."""
         process = self.nodes[number].process
         if process is not None:
             signal_session(process, what)
@@ -390,14 +387,14 @@ class LocalNetwork:
     # ---- status and down -----------------------------------------------------------------
 
     def ask(self, number: int, method: str, **params: Any) -> Any:
-        """What a node answers over its control socket, or ``None`` if it does not."""
+        """Call a node's control method; return ``None`` on an error or without an answer."""
         try:
             return ControlClient(self.folder(number), _ASK_TIMEOUT_S).call(method, **params)
         except P2pfleetError:
             return None
 
     def down(self, interruptions: Interruptions) -> int:
-        """Stop every node that runs; how many that were. Stopping twice is stopping once."""
+        """Stop all running nodes, and return their number. Idempotent."""
         if not (self.directory / RECORD_FILE).exists():
             return 0
         with self._locked(), interruptions.held():
@@ -411,7 +408,7 @@ class LocalNetwork:
             if node.process is not None and is_alive(node.process)
         ]
         for process in running:
-            signal_session(process, THAW)  # who is frozen could not stop
+            signal_session(process, THAW)  # a frozen process cannot exit
         if not GRACEFUL:
             for node in self.nodes:
                 if node.process in running:

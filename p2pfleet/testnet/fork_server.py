@@ -33,7 +33,7 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.system import HAS_NAMESPACES, OTHER_NODES
 from p2pfleet.system.processes import DETACHED
 
-# -P: a numpy.py in the folder that we were called from is none of our business.
+# -P: do not import from the working directory, where a numpy.py would shadow the package.
 PROGRAM: Final = (sys.executable, "-P", "-m", "p2pfleet.cli.main")
 # What `testnet node` and `run` need; the library loads most of itself only when it is used.
 MODULES: Final = (
@@ -51,7 +51,7 @@ _LOOK_EVERY_S = 0.01
 
 
 class _Order(msgspec.Struct, frozen=True):
-    """Run a command line of Python; its standard input and output come with it."""
+    """A request to run a command; its standard streams are sent with it as descriptors."""
 
     command: tuple[str, ...]
     folder: str
@@ -59,14 +59,14 @@ class _Order(msgspec.Struct, frozen=True):
 
 
 class _News(msgspec.Struct, frozen=True):
-    """A process has begun, or (with a ``code``) ended."""
+    """A report that a process has started or, with a ``code``, exited."""
 
     pid: int
     code: int | None = None
 
 
 class ForkedProcess:
-    """One process that was started; of :class:`subprocess.Popen`, what is needed of a node's."""
+    """A forked node, with the part of the :class:`subprocess.Popen` interface that we use."""
 
     def __init__(self, starter: ForkServer, pid: int, stdin: IO[bytes] | None) -> None:
         self._starter = starter
@@ -81,7 +81,7 @@ class ForkedProcess:
         return self.returncode
 
     def wait(self, timeout: float | None = None) -> int:
-        """The exit code, once it has ended. Raises :class:`subprocess.TimeoutExpired`."""
+        """Wait for the exit code. Raises :class:`subprocess.TimeoutExpired`."""
         deadline = None if timeout is None else time.monotonic() + timeout
         while (code := self.poll()) is None:
             if deadline is not None and time.monotonic() > deadline:
@@ -103,9 +103,9 @@ class ForkedProcess:
 
 
 class ForkServer:
-    """The process that others are forked from; started with the first of them.
+    """A handle on the fork server, which starts on first use.
 
-    It imports what a node needs, and ``modules``.
+    The server imports what a node needs, and ``modules``.
     """
 
     def __init__(self, modules: Sequence[str] = ()) -> None:
@@ -125,7 +125,7 @@ class ForkServer:
         folder: str = ".",
         bound: bool = False,
     ) -> ForkedProcess | subprocess.Popen[bytes]:
-        """Run ``command`` in a session of its own: on Linux by a fork, if it is the program's.
+        """Run ``command`` in a new session; on Linux, a p2pfleet command is forked.
 
         Args:
             command: The command line.
@@ -173,7 +173,7 @@ class ForkServer:
             os.close(reads)
 
     def code_of(self, pid: int) -> int | None:
-        """The exit code of one that has ended; -SIGKILL if nobody is left who could tell."""
+        """Return the exit code, ``None`` while it runs, or -SIGKILL if the server is gone."""
         with self._lock:
             if self._channel is None:
                 return -signal.SIGKILL
@@ -185,7 +185,7 @@ class ForkServer:
             return self._codes.get(pid)
 
     def close(self) -> None:
-        """End the process; what it has started goes on."""
+        """Stop the server; the processes that it forked keep running."""
         with self._lock:
             if self._channel is not None:
                 self._channel.close()
@@ -204,7 +204,10 @@ class ForkServer:
                     [sys.executable, "-P", "-m", __name__, str(number), *self._modules],
                     stdin=subprocess.DEVNULL,
                     pass_fds=[number],
-                    env={**os.environ, "OPENBLAS_NUM_THREADS": "1"},  # a fork takes no threads
+                    env={
+                        **os.environ,
+                        "OPENBLAS_NUM_THREADS": "1",
+                    },  # threads do not survive a fork
                     start_new_session=True,
                 )
             OTHER_NODES.add(self._process.pid)
@@ -223,11 +226,11 @@ class ForkServer:
             self._codes[news.pid] = news.code
 
 
-# ---- inside that process ---------------------------------------------------------------------
+# ---- inside the server -----------------------------------------------------------------------
 
 
 def _serve(channel: socket.socket) -> _Order | None:
-    """Fork until the other side is gone; in a fork, return what it is to run."""
+    """Fork on each request until the channel closes. In a child, return its request."""
     woken, wakes = os.pipe()
     os.set_blocking(wakes, False)
     signal.signal(signal.SIGCHLD, lambda *_: None)
@@ -261,13 +264,13 @@ def _reap(channel: socket.socket) -> None:
     with contextlib.suppress(ChildProcessError):
         while (ended := os.waitpid(-1, os.WNOHANG))[0]:
             news = _News(ended[0], os.waitstatus_to_exitcode(ended[1]))
-            with contextlib.suppress(OSError):  # nobody wants to know any more
+            with contextlib.suppress(OSError):  # the parent has closed the channel
                 channel.send(msgspec.json.encode(news))
 
 
 def _become(order: _Order) -> None:
-    """Be the process that was ordered, for all who look."""
-    setproctitle(" ".join(order.command))  # before the environment, whose place it takes
+    """Give a forked child the title, session, folder and environment of its request."""
+    setproctitle(" ".join(order.command))  # first: it overwrites the environment
     os.setsid()
     os.chdir(order.folder)
     _put(order.environment)
@@ -282,9 +285,9 @@ def _put(environment: Mapping[str, str]) -> None:
 
 
 def main() -> None:
-    """Load everything, then fork."""
+    """Import the modules, then serve fork requests."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    getproctitle()  # finds the place for titles while nothing has moved the environment
+    getproctitle()  # locates the title's memory before the environment is moved
     gc.disable()
     with contextlib.suppress(ImportError, AttributeError):
         # dnspython would import an HTTP client for DNS over HTTPS, which nodes do not use.

@@ -37,7 +37,7 @@ class KeptFolder:
             replace_file(self.path / _MARK, job.encode())
 
     def release(self) -> None:
-        """Let the folder be deleted."""
+        """Allow the folder to be deleted."""
         (self.path / _MARK).unlink(missing_ok=True)
 
 

@@ -24,7 +24,7 @@ def make_project(network: LocalNetwork, names: Sequence[str], **fields: Any) -> 
     Args:
         network: Start it with a volunteer for each name; then call :func:`start_owner`.
         names: The volunteers' display names; an empty one stays anonymous.
-        **fields: Those of the project's description.
+        **fields: The fields of the project's description.
     """
     for number, name in enumerate(names):
         if name:
@@ -40,7 +40,7 @@ def make_project(network: LocalNetwork, names: Sequence[str], **fields: Any) -> 
 
 
 def start_owner(network: LocalNetwork, interruptions: Interruptions) -> int:
-    """Put the running network's address into its description, and start the owner; its number."""
+    """Add the network's address to the description, start the owner, and return its number."""
     folder, found = network.folder(len(network.nodes)), load_network(network.network_file)
     now_ms = time.time_ns() // 10**6
     sign_project(folder, found.parameters, folder_key(folder), now_ms, addresses=found.bootstrap)

@@ -1,4 +1,4 @@
-"""Small fleets for tests: the assumptions that ship, changed where a test wants it."""
+"""Small fleets for tests, from the shipped assumptions with some values replaced."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def toml() -> dict[str, Any]:
 
 
 def assumed(**values: float) -> Assumptions:
-    """The shipped assumptions with some values changed; ``__`` stands for the dot of a place."""
+    """Return the shipped assumptions with some values replaced; ``__`` stands for a key's dot."""
     return with_values(
         load_fleet(PATH), {place.replace("__", "."): value for place, value in values.items()}
     )

@@ -33,7 +33,7 @@ CONFIDENT = {
 
 
 def ran(scenario: Scenario, until: int, seed: int = 1) -> tuple[Cluster, Panel]:
-    """A world at a time, and what its checkers have seen until then."""
+    """Run a scenario up to ``until``, and return its cluster and its checkers."""
     kernel = Kernel(seed)
     cluster = Cluster(scenario, kernel, Trace())
     panel = Panel(cluster)
@@ -44,7 +44,7 @@ def ran(scenario: Scenario, until: int, seed: int = 1) -> tuple[Cluster, Panel]:
 
 
 def moves(cluster: Cluster) -> dict[str, set[str]]:
-    """By machine what the publisher's moves say of it, under whatever identity."""
+    """Return the kinds of the publisher's reputation updates by machine, over all identities."""
     found: dict[str, set[str]] = {}
     for stored in cluster.by_name["paula-0"].disk.jobs.values():
         for (_, peer), kind in stored.moves.items():
@@ -58,7 +58,7 @@ def settled(cluster: Cluster) -> int:
 
 
 def entries(machine: Machine, author: PeerId, kind: type[Any]) -> list[Any]:
-    """What somebody wrote, by the frames that a machine has."""
+    """Return an author's entries of one kind, from the frames that a machine has stored."""
     frames = [unseal(sealed) for sealed in machine.disk.frames.values()]
     return [
         entry
@@ -69,7 +69,7 @@ def entries(machine: Machine, author: PeerId, kind: type[Any]) -> list[Any]:
     ]
 
 
-def test_a_copier_commits_without_the_bytes_and_is_caught_at_it() -> None:
+def test_a_copier_is_penalised_for_a_false_commitment() -> None:
     cluster, panel = ran(world(machines=with_adversary("copier", 2)), 60_000)
     assert panel.found() == ()
     assert settled(cluster) == 20
@@ -78,7 +78,7 @@ def test_a_copier_commits_without_the_bytes_and_is_caught_at_it() -> None:
     assert not any("false commitment" in found[f"v-{n}"] for n in range(5))
 
 
-def test_who_copies_alone_never_certifies_anything() -> None:
+def test_copiers_cannot_certify_a_unit_by_copying_one_honest_vote() -> None:
     machines = [{"name": "paula", "slots": 0}, {"name": "v"}]
     machines.append({"name": "x", "count": 4, "adversary": "copier"})
     cluster, panel = ran(world(machines=machines), 60_000)
@@ -86,7 +86,7 @@ def test_who_copies_alone_never_certifies_anything() -> None:
     assert settled(cluster) == 0
 
 
-def test_an_equivocator_is_proved_to_be_one_on_every_honest_disk() -> None:
+def test_every_honest_machine_stores_a_proof_against_an_equivocator() -> None:
     jobs = [{"publisher": "paula-0", "units": 60}]
     cluster, panel = ran(world(machines=with_adversary("equivocator"), jobs=jobs), 30_000)
     liar = cluster.by_name["x-0"].peer
@@ -125,7 +125,7 @@ def test_an_on_off_cheat_lies_only_once_the_snapshot_trusts_it_and_is_caught() -
     assert moves(cluster)["x-0"] & {"failed audit", "failed ringer"}
 
 
-def test_a_sybil_comes_back_under_fresh_keys_a_few_times_and_nothing_follows_it() -> None:
+def test_a_sybil_returns_under_fresh_keys_and_settles_nothing_wrong() -> None:
     machines = with_adversary("sybil", 2)
     cluster, panel = ran(world(machines=machines, jobs=[CONFIDENT]), 120_000)
     assert panel.found() == ()
@@ -138,7 +138,7 @@ def test_a_sybil_comes_back_under_fresh_keys_a_few_times_and_nothing_follows_it(
         assert all(frame[1] == machine.peer for frame in machine.disk.frames if frame[1] in keys)
 
 
-def test_who_never_reveals_has_no_vote_and_delays_nobody_for_long() -> None:
+def test_a_peer_that_never_reveals_has_no_vote_and_does_not_stall_the_job() -> None:
     cluster, panel = ran(world(machines=with_adversary("secretive", 2)), 60_000)
     paula = cluster.by_name["paula-0"]
     assert panel.found() == ()
@@ -150,7 +150,7 @@ def test_who_never_reveals_has_no_vote_and_delays_nobody_for_long() -> None:
         assert name not in moves(cluster)
 
 
-def test_a_crook_can_take_work_but_nothing_else_from_its_volunteers() -> None:
+def test_a_dishonest_publisher_costs_its_volunteers_only_the_work() -> None:
     cluster, panel = ran(load_scenario(resource_path("testnet", "scenarios", "crook.toml")), 75_000)
     crook = cluster.by_name["crook-0"]
     assert panel.found() == ()
@@ -185,7 +185,7 @@ def test_while_their_publisher_is_away_volunteers_certify_the_job(seed: int) -> 
             assert decided >= 0.95 * known.manifest.units
 
 
-def test_an_adversary_of_every_kind_can_be_named() -> None:
+def test_a_scenario_accepts_the_names_of_adversaries() -> None:
     sections = table()
     for kind in ("copier", "crook", "on-off", "secretive", "sybil"):
         assert world(machines=[*sections["machines"], {"name": "x", "adversary": kind}])

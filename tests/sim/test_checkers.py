@@ -1,4 +1,4 @@
-"""The checkers find what they are for, in worlds where it does happen."""
+"""Each checker reports the violation that it is for, when a run contains one."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ def found(outcome: Outcome) -> set[str]:
     return {violation.checker for violation in outcome.violations}
 
 
-def test_colluders_in_the_majority_are_seen_to_settle_wrong_results() -> None:
+def test_safety_reports_wrong_results_of_a_colluding_majority() -> None:
     jobs = [{"publisher": "paula-0", "units": 20, "audit": 0.0}]
     outcome = simulate(world(machines=with_adversary("colluder", 8), jobs=jobs), 1)
     assert outcome.wrong > 0
     assert "safety" in found(outcome)
 
 
-def test_a_job_without_volunteers_is_seen_not_to_end() -> None:
+def test_liveness_reports_a_job_without_volunteers() -> None:
     outcome = simulate(world(machines=[{"name": "paula", "slots": 0}]), 1)
     assert found(outcome) == {"liveness"}
     assert "20 units are undecided" in outcome.violations[0].text
 
 
-def test_a_judgement_that_never_reached_the_disk_is_missed(
+def test_durability_reports_an_unsaved_reputation_update(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def forget(self: Behaviour, effects: list[ef.Effect]) -> list[ef.Effect]:
@@ -43,7 +43,7 @@ def test_a_judgement_that_never_reached_the_disk_is_missed(
     assert any("durability" in found(simulate(world(), seed)) for seed in (1, 2, 3))
 
 
-def test_a_frame_that_leaves_before_it_is_on_disk_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_durability_reports_a_frame_sent_unsaved(monkeypatch: pytest.MonkeyPatch) -> None:
     def forget(self: Behaviour, effects: list[ef.Effect]) -> list[ef.Effect]:
         return [effect for effect in effects if not isinstance(effect, ef.SaveFrame)]
 
@@ -52,7 +52,7 @@ def test_a_frame_that_leaves_before_it_is_on_disk_is_seen(monkeypatch: pytest.Mo
     assert any(v.text == "announced data that is not durable" for v in outcome.violations)
 
 
-def test_a_count_that_is_no_sum_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invariants_reports_a_wrong_vote_count(monkeypatch: pytest.MonkeyPatch) -> None:
     honest = intake._revealed
 
     def miscount(frame: Any, *what: Any) -> None:
@@ -78,7 +78,7 @@ def test_one_adversary_among_five_honest_machines_does_no_harm(kind: str) -> Non
     assert (outcome.settled, outcome.wrong) == (20, 0)
 
 
-def test_a_numeric_class_of_its_own_is_never_certified_alone() -> None:
+def test_a_lone_machine_of_another_numeric_class_causes_no_violation() -> None:
     machines = [*table()["machines"], {"name": "odd", "numeric_class": "b"}]
     jobs = [{"publisher": "paula-0", "units": 20, "divergent": 0.5}]
     outcome = simulate(world(machines=machines, jobs=jobs), 1)
@@ -86,7 +86,7 @@ def test_a_numeric_class_of_its_own_is_never_certified_alone() -> None:
     assert outcome.executions > 40
 
 
-def test_the_story_of_a_unit_tells_its_votes_and_decisions_and_changes_no_trace() -> None:
+def test_a_units_story_lists_its_votes_and_decisions_and_changes_no_trace() -> None:
     story = Story(7)
     told = simulate(world(), 1, story)
     assert told.trace == simulate(world(), 1).trace

@@ -1,4 +1,4 @@
-"""The command, and what it says of scenarios with mistakes and of seeds that fail."""
+"""``p2pfleet sim``, and its reports of invalid scenarios and failing seeds."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def test_a_scenario_that_contradicts_itself_is_refused(
     assert part in str(caught.value)
 
 
-def test_a_file_that_is_no_scenario_is_refused_with_a_sentence(tmp_path: Path) -> None:
+def test_a_missing_invalid_or_oversized_scenario_file_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "s.toml"
     with pytest.raises(P2pfleetError, match="cannot be read"):
         load_scenario(path)
@@ -85,7 +85,7 @@ def test_a_file_that_is_no_scenario_is_refused_with_a_sentence(tmp_path: Path) -
         load_scenario(path)
 
 
-def test_a_run_that_holds_exits_with_0_and_tells_its_speed(
+def test_a_passing_run_exits_with_0_and_reports_its_speed(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     assert run("sim", "honest", "--json") == 0
@@ -95,7 +95,7 @@ def test_a_run_that_holds_exits_with_0_and_tells_its_speed(
     assert document["runs"][0]["settled"] == document["runs"][0]["units"]
 
 
-def test_a_seed_that_fails_prints_how_to_run_it_again_and_the_story(
+def test_a_failing_seed_prints_the_command_to_reproduce_it_and_the_story(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = tmp_path / "alone.toml"
@@ -108,7 +108,7 @@ def test_a_seed_that_fails_prints_how_to_run_it_again_and_the_story(
     assert "Some checks FAILED" in said
 
 
-def test_a_story_of_many_seeds_or_of_no_unit_is_refused() -> None:
+def test_a_story_needs_a_single_seed_and_an_existing_unit() -> None:
     assert run("sim", "honest", "--seeds", "2", "--story", "1") == 2
     assert run("sim", "honest", "--story", "99999") == 2
     assert run("sim", "nowhere") != 0

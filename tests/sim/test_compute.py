@@ -1,4 +1,4 @@
-"""A simulated machine's sandbox and blobs answer what the real ones answer."""
+"""The simulated sandbox and blob transfer return the same events as the real ones."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def manifest_of(publisher: PeerId, comparison: Exact | Tolerance) -> Manifest:
 
 
 class Machine:
-    """A host that says what is right, and reaches the disks in ``near``."""
+    """An honest fake host that reaches the disks in ``near``."""
 
     def __init__(
         self, publisher: PeerId = PAULA, comparison: Exact | Tolerance | None = None, **kind: int
@@ -126,7 +126,7 @@ class Machine:
         disk.outputs.setdefault(self.job, {})[digest] = OUTPUT_BYTES
 
     def after(self, *effects: ef.Act) -> list[ev.Event]:
-        """Everything that comes of some acts."""
+        """Perform the effects, and return the resulting events."""
         self.told.clear()
         self.told_at.clear()
         for effect in effects:
@@ -169,7 +169,7 @@ def test_a_machine_commits_only_to_outputs_that_it_has() -> None:
     assert also_lost == lost
 
 
-def test_who_copies_a_digest_commits_to_something_else() -> None:
+def test_a_commitment_made_without_the_output_is_wrong() -> None:
     machine = Machine()
     machine.junk = b"junk"
     (made,) = machine.after(ef.MakeCommitments(machine.job, (item(1, TWO),)))
@@ -179,7 +179,7 @@ def test_who_copies_a_digest_commits_to_something_else() -> None:
     assert made.commitments[0] != right
 
 
-def test_the_same_seed_of_the_world_draws_the_same_seeds() -> None:
+def test_the_simulation_seed_determines_the_commitment_seeds() -> None:
     drawn = []
     for _ in range(2):
         machine = Machine()
@@ -188,7 +188,7 @@ def test_the_same_seed_of_the_world_draws_the_same_seeds() -> None:
     assert drawn[0] == drawn[1]
 
 
-def test_commitments_are_opened_by_who_has_the_output() -> None:
+def test_checking_commitments_needs_the_output() -> None:
     machine = Machine()
     seed = bytes(32)
     right = commitment(NETWORK, machine.job, 2, 0, BOB, seed, output_of(ONE))
@@ -225,7 +225,7 @@ def test_right_digests_of_two_numeric_classes_are_near_or_same(
     assert set(machine.disk.outputs[machine.job]) == {ours}, "a candidate is not kept"
 
 
-def test_what_cannot_be_fetched_is_not_compared() -> None:
+def test_an_output_that_cannot_be_fetched_is_not_compared() -> None:
     machine = Machine()
     machine.keep(ONE)
     assert machine.compare(TWO, ONE) == "unavailable"
@@ -254,7 +254,7 @@ def test_an_output_that_is_denied_is_not_fetched() -> None:
     assert machine.after(fetch) == [ev.BlobArrived(machine.job, ref)], "it is here"
 
 
-def test_a_job_that_is_shut_answers_no_more() -> None:
+def test_closing_a_job_cancels_its_pending_effects() -> None:
     machine = Machine()
     machine.keep(ONE)
     ref = BlobRef(cid_from_sha256(ONE), 0, OUTPUT_BYTES, ONE)
@@ -270,7 +270,7 @@ def test_a_job_that_is_shut_answers_no_more() -> None:
     assert len(kinds) == len(acts), "but when it is opened again"
 
 
-def test_everything_under_way_ends_with_the_power() -> None:
+def test_a_power_loss_cancels_all_pending_effects() -> None:
     machine = Machine()
     machine.keep(ONE)
     machine.compute.act(ef.MakeCommitments(machine.job, (item(0, ONE),)))
@@ -280,7 +280,7 @@ def test_everything_under_way_ends_with_the_power() -> None:
 
 
 def executed_at(machine: Machine, units: int) -> list[int]:
-    """When each of the first ``units`` units was done, in milliseconds from the order."""
+    """Return when each of the first ``units`` units finished, in ms after the request."""
     opened = machine.after(ef.OpenJob(machine.job, machine.manifest, ()))
     assert [(type(one), one.job) for one in opened] == [(ev.JobOpened, machine.job)]
     begun = machine.kernel.now
@@ -294,12 +294,12 @@ def test_a_publisher_runs_its_own_units_one_at_a_time_without_a_slot(slots: int)
     assert executed_at(Machine(publisher=ME, slots=slots), 3) == [100, 200, 300]
 
 
-def test_strangers_units_run_in_the_slots() -> None:
+def test_other_publishers_units_run_in_the_slots() -> None:
     assert executed_at(Machine(slots=2), 4) == [100, 100, 200, 200]
     assert executed_at(Machine(slots=0), 2) == []
 
 
-def test_own_units_wait_for_no_strangers_unit_and_are_withdrawn_like_them() -> None:
+def test_own_units_do_not_wait_for_a_slot_and_can_be_withdrawn() -> None:
     machine, own = Machine(slots=1), Machine(publisher=ME)
     for job, manifest in ((machine.job, machine.manifest), (own.job, own.manifest)):
         machine.disk.models[job] = True

@@ -1,4 +1,4 @@
-"""Credit in whole simulated networks, and the checker that finds where it is not conserved."""
+"""Credit in whole simulated networks, and the checker that detects wrong credit."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def job_of(number: int) -> Manifest:
 
 @pytest.fixture
 def clusters(monkeypatch: pytest.MonkeyPatch) -> list[Cluster]:
-    """The world of every simulation in the test, as it was at the end."""
+    """Collect the final cluster of every simulation in the test."""
     seen: list[Cluster] = []
     at_end = Credit.at_end
 
@@ -74,7 +74,9 @@ def receipts(cluster: Cluster, name: str) -> list[Receipt]:
     return bodies
 
 
-def test_every_volunteer_holds_what_the_publisher_signed_for_it(clusters: list[Cluster]) -> None:
+def test_every_volunteer_stores_the_receipt_that_the_publisher_signed(
+    clusters: list[Cluster],
+) -> None:
     outcome = simulate(world(), 1)
 
     assert outcome.violations == ()
@@ -92,9 +94,7 @@ def test_every_volunteer_holds_what_the_publisher_signed_for_it(clusters: list[C
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_crashes_of_everybody_lose_no_credit_and_make_none(
-    clusters: list[Cluster], seed: int
-) -> None:
+def test_crashes_neither_lose_nor_create_credit(clusters: list[Cluster], seed: int) -> None:
     jobs = [{"publisher": "paula-0", "units": 40, "lease_ms": 5_000, "replicas_max": 12}]
     outcome = simulate(
         world(jobs=jobs, faults=CRASHES, expect={"within_ms": 600_000}, disk={"sync_ms": [2, 60]}),
@@ -107,10 +107,10 @@ def test_crashes_of_everybody_lose_no_credit_and_make_none(
     assert sum(each.units for each in receipts(cluster, "paula-0")) >= 2 * outcome.settled > 0
 
 
-def test_receipts_that_were_lost_at_the_end_of_a_job_are_brought_again(
+def test_receipts_lost_at_the_end_of_a_job_are_sent_again(
     clusters: list[Cluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nothing is sent when it is signed, so that it is like lost."""
+    """Receipts are not sent when they are signed, which simulates their loss."""
     issued = CreditAccounts.issued
 
     def silent(self: CreditAccounts, receipt: VerifiedReceipt, present: bool) -> list[ef.Effect]:
@@ -167,7 +167,7 @@ def nobody(rows: list[ef.Earning]) -> list[ef.Earning]:
         (nobody, "no credit to v-"),
     ],
 )
-def test_credit_that_certificates_do_not_say_is_seen(
+def test_the_checker_reports_credit_that_differs_from_the_certificates(
     monkeypatch: pytest.MonkeyPatch,
     change: Callable[[list[ef.Earning]], list[ef.Earning]],
     text: str,
@@ -181,7 +181,7 @@ def test_credit_that_certificates_do_not_say_is_seen(
     assert any(text in each for each in found(simulate(world(), 1)))
 
 
-def test_credit_for_somebody_who_did_not_vote_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_checker_reports_credit_without_a_vote(monkeypatch: pytest.MonkeyPatch) -> None:
     honest = Dues._unit
 
     def changed(self: Dues, *what: Any) -> list[ef.Earning]:
@@ -192,7 +192,7 @@ def test_credit_for_somebody_who_did_not_vote_is_seen(monkeypatch: pytest.Monkey
     assert any("wrongly to paula-0" in each for each in found(simulate(world(), 1)))
 
 
-def test_a_receipt_that_is_not_the_sum_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_checker_reports_a_receipt_with_a_wrong_sum(monkeypatch: pytest.MonkeyPatch) -> None:
     def forget(self: Behaviour, effects: list[ef.Effect]) -> list[ef.Effect]:
         return [
             each
@@ -204,7 +204,7 @@ def test_a_receipt_that_is_not_the_sum_is_seen(monkeypatch: pytest.MonkeyPatch) 
     assert any("was earned" in each for each in found(simulate(world(), 1)))
 
 
-def test_a_receipt_that_leaves_before_it_is_durable_is_seen(
+def test_the_checker_reports_a_receipt_sent_before_it_is_durable(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def forget(self: Behaviour, effects: list[ef.Effect]) -> list[ef.Effect]:
@@ -215,7 +215,7 @@ def test_a_receipt_that_leaves_before_it_is_durable_is_seen(
     assert any(v.text == "announced data that is not durable" for v in outcome.violations)
 
 
-def test_a_receipt_kept_twice_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_checker_reports_a_receipt_saved_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     def double(self: Behaviour, effects: list[ef.Effect]) -> list[ef.Effect]:
         kept = [each for each in effects if isinstance(each, ef.SaveReceipt)]
         return [*kept, *effects]

@@ -1,4 +1,4 @@
-"""What a job needs outlives whoever leaves; and the checker finds it out where it does not."""
+"""A job's blobs survive the loss of machines, and the checker reports when they do not."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def test_a_publisher_that_left_collects_everything_though_four_volunteers_died()
     assert outcome.executions <= 2.2 * outcome.units, "nothing had to be made again"
 
 
-def test_without_custody_outputs_die_with_their_voters_and_the_checker_says_so(
+def test_without_replica_repair_the_checker_reports_lost_blobs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(ReplicaRepair, "scan", lambda *_: None)
@@ -33,17 +33,17 @@ def test_without_custody_outputs_die_with_their_voters_and_the_checker_says_so(
     assert {violation.checker for violation in outcome.violations} >= {"custody"}
 
 
-def test_false_keepers_cost_copies_when_their_trial_never_ends(
+def test_false_keepers_cause_lost_blobs_if_their_trial_period_never_ends(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     attack = load_scenario(resource_path("testnet", "scenarios", "false-keepers.toml"))
     monkeypatch.setattr("p2pfleet.core.state.replication.repair.TRIAL_MS", 10**9)
-    # The attack needs some luck with who is away, and has it in most seeds.
+    # The attack depends on which machines fail, and succeeds under most seeds.
     found = (one.checker for seed in range(4) for one in simulate(attack, seed).violations)
     assert "custody" in found
 
 
-def test_who_only_says_that_it_keeps_something_is_found_out_by_challenges(
+def test_challenges_expose_peers_that_only_claim_to_store_blobs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     found: dict[bytes, int] = {}

@@ -1,4 +1,4 @@
-"""The simulated disk keeps what the real store keeps, and tells a starting core the same."""
+"""The simulated disk stores and restores the same data as the real store."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def own_seed(number: int) -> ef.OwnSeed:
 
 
 def anything(chance: random.Random) -> Iterator[ef.Write]:
-    """Writes as a core could make them, and in orders in which it would not."""
+    """Yield random valid writes, also in orders that a core would not use."""
     while True:
         job, peer = chance.choice(JOBS), chance.randrange(len(PEERS))
         match chance.randrange(9):
@@ -142,7 +142,7 @@ def test_the_simulated_disk_keeps_what_the_real_store_keeps(tmp_path: Path, seed
     store.close()
 
 
-def test_a_crash_loses_the_transaction_that_was_under_way() -> None:
+def test_a_crash_loses_the_open_transaction() -> None:
     disk = Disk()
     disk.write([ef.SaveJob(JOBS[0], manifest(0), True), ef.SaveSeed(JOBS[0], own_seed(1))])
     disk.sync()
@@ -161,7 +161,7 @@ def test_a_crash_loses_the_transaction_that_was_under_way() -> None:
     assert (job.moves, disk.proofs, disk.lost) == ({}, {}, 3)
 
 
-def test_what_contradicts_itself_is_not_kept() -> None:
+def test_inconsistent_writes_fail_an_assertion() -> None:
     wrong: list[ef.Write] = [
         ef.SaveSeed(JOBS[0], ef.OwnSeed(bytes(32), sha256(b"seed"), ())),
         ef.SaveProof(PEERS[1], frame(JOBS[0], 0), frame(JOBS[0], 1)),
@@ -173,7 +173,7 @@ def test_what_contradicts_itself_is_not_kept() -> None:
             disk.sync()
 
 
-def test_ringers_of_open_jobs_are_told_after_the_frames() -> None:
+def test_ringers_of_open_jobs_are_restored_after_the_frames() -> None:
     ringers = (ms.Ringer(3, Digest(sha256(b"three"))),)
     disk = Disk()
     disk.write([ef.SaveJob(JobId(m.hash), m, True) for m in map(manifest, range(2))])
@@ -200,7 +200,7 @@ def test_a_trust_snapshot_is_durable_while_a_job_has_it() -> None:
     assert not disk.holds(snapshot(2))
 
 
-def test_snapshots_and_proofs_are_heard_as_a_real_node_hears_them() -> None:
+def test_snapshots_and_proofs_become_the_same_events_as_on_a_real_node() -> None:
     one, two = frame(JOBS[0], 0), frame(JOBS[0], 1)
     kept = unseal(snapshot(1))
 

@@ -1,4 +1,4 @@
-"""The fleet on paper: what must hold of its cars, whatever is assumed, and what it tells."""
+"""The fleet model: its invariants under any assumptions, and its report."""
 
 from __future__ import annotations
 
@@ -45,11 +45,11 @@ BUSY: dict[str, float] = {
     "regions__us__pv_share": 0.5,
     "driving__daily_km": 70.0,
 }
-"""A world in which every rule of the policy has something to say."""
+"""Assumptions under which every rule of the policy takes effect."""
 
 
 def lived(assumptions: Assumptions, count: int, **how: Any) -> tuple[Week, Any, int]:
-    """The week of a crowd, its cars, and the energy that they began with."""
+    """Simulate ``count`` cars; return their week, the cars and their initial energy."""
     cars = crowd(assumptions, count)
     began_wh = int(cars.energy_wh.sum(dtype=np.int64))
     day_of = calendar(assumptions, assumptions.regions["us"])
@@ -60,7 +60,7 @@ def lived(assumptions: Assumptions, count: int, **how: Any) -> tuple[Week, Any, 
 
 
 @pytest.mark.parametrize("joins", [0.0, 0.3, 1.0])
-def test_energy_is_neither_made_nor_lost(joins: float) -> None:
+def test_energy_is_conserved(joins: float) -> None:
     week, cars, began_wh = lived(assumed(**{**BUSY, "fleet__joins_share": joins}), 3_000)
     came = week.charged_wh + week.fast_charged_wh
     went = week.driven_wh + week.standby_wh + week.packs_wh
@@ -104,7 +104,7 @@ def test_no_car_computes_below_its_floor_or_without_a_cable_or_asleep_or_driving
     assert ran > 10_000, "and yet they compute"
 
 
-def test_a_stay_takes_no_more_than_its_cap() -> None:
+def test_a_parking_session_stays_within_its_energy_cap() -> None:
     assumptions = assumed(**BUSY)
     cars = crowd(assumptions, 500)
     stay_wh = np.zeros(len(cars), np.int64)
@@ -113,7 +113,7 @@ def test_a_stay_takes_no_more_than_its_cap() -> None:
         away = moment.driving | ~moment.plugged
         stay_wh[away] = 0
         np.add(stay_wh, moment.node_wh, out=stay_wh)
-        # A trip of no step at all ends a stay too, unseen from here: twice the cap is the most.
+        # A trip shorter than a step also ends a stay but is invisible here, so allow twice the cap.
         assert stay_wh.max() <= 2 * 500
 
     live(cars, calendar(assumptions, assumptions.regions["us"]), assumptions.preferences,
@@ -121,7 +121,7 @@ def test_a_stay_takes_no_more_than_its_cap() -> None:
     assert stay_wh.max() > 0
 
 
-def test_owners_who_allow_more_never_give_less() -> None:
+def test_looser_preferences_never_give_less_computing() -> None:
     less = assumed(**BUSY)
     caps = {"daily_kwh_cap": None, "session_kwh_cap": None, "min_soc_pct": None}
     more = msgspec.structs.replace(
@@ -152,7 +152,7 @@ def test_cars_park_and_drive_as_much_as_assumed() -> None:
     assert known.max() < STEPS, "everybody is home at midnight"
 
 
-def test_trips_begin_when_the_survey_says() -> None:
+def test_trip_starts_follow_the_survey() -> None:
     cars = crowd(load_fleet(PATH), 8_000)
     weekdays = cars.leaves[2:7]
     hours = np.bincount(weekdays[weekdays != NEVER] // 4, minlength=24)
@@ -186,7 +186,7 @@ def test_a_thousand_vehicles_take_less_than_three_seconds(latency) -> None:
     assert week.sums.vehicles == 1_000
 
 
-def test_zones_share_the_vehicles_and_none_is_lost() -> None:
+def test_the_zones_vehicle_counts_add_up_to_the_fleet() -> None:
     zones = load_fleet(PATH).zones
     for vehicles in (1, 7, 1_000, 7_200_000):
         counts = shared(zones, vehicles)
@@ -194,7 +194,7 @@ def test_zones_share_the_vehicles_and_none_is_lost() -> None:
         assert all(abs(n - z.share * vehicles) < 1 for n, z in zip(counts, zones, strict=True))
 
 
-def test_hours_are_those_of_utc() -> None:
+def test_hours_are_reported_in_utc() -> None:
     there = load_fleet(PATH)
     zone = msgspec.structs.replace(there.zones[0], share=1.0, utc_offset_h=0.0)
     weeks = [
@@ -212,7 +212,7 @@ def test_hours_are_those_of_utc() -> None:
     assert weeks[0].hours.driving.reshape(7, 24)[:5, 8].min() > 0
 
 
-def test_draws_stay_apart() -> None:
+def test_groups_simulated_together_equal_groups_simulated_alone() -> None:
     assumptions = assumed(**BUSY)
     parts = [crowd(assumptions, 200, seed) for seed in (1, 2, 3)]
     alone = [crowd(assumptions, 200, seed) for seed in (1, 2, 3)]
@@ -227,7 +227,7 @@ def test_draws_stay_apart() -> None:
 # ---- units, jobs, the claim ------------------------------------------------------------------
 
 
-def test_what_is_cut_off_costs_what_trying_it_costs() -> None:
+def test_the_formula_for_interrupted_work_matches_sampling() -> None:
     random = np.random.default_rng(1)
     rate, unit_h = 1.5, 0.5
     total = np.zeros(40_000)
@@ -249,7 +249,7 @@ def test_a_job_takes_as_long_as_the_fleet_needs_for_its_units() -> None:
     assert _job_h(np.zeros(4), 1, 0) is None
 
 
-def test_more_agreement_and_longer_units_cost_more() -> None:
+def test_a_larger_quorum_and_longer_units_cost_more() -> None:
     assumptions = assumed(fleet__joins_share=1.0)
     week = fleet_week(assumptions, 2_000, 0)
     work = assumptions.work
@@ -269,7 +269,7 @@ def test_more_agreement_and_longer_units_cost_more() -> None:
     assert 0.7 * rough < took[0].units_a_week < rough
 
 
-def test_the_claim_is_plain_arithmetic() -> None:
+def test_the_demands_of_the_100_gw_claim_match_a_calculation_by_hand() -> None:
     assumptions = load_fleet(PATH)
     need = needs(assumptions, 7_200_000)
     assert need.kilowatts == pytest.approx(13.889, rel=1e-4)
@@ -284,7 +284,7 @@ def test_the_claim_is_plain_arithmetic() -> None:
     assert claim.times == pytest.approx(100e9 / week.hours.node_w.mean())
 
 
-def test_money_follows_from_the_joules() -> None:
+def test_electricity_cost_and_wear_follow_from_the_energy() -> None:
     assumptions = assumed(fleet__joins_share=1.0)
     week = fleet_week(assumptions, 2_000, 0)
     sums = week.sums
@@ -304,7 +304,7 @@ def test_money_follows_from_the_joules() -> None:
 # ---- how sure it is --------------------------------------------------------------------------
 
 
-def test_ranges_hold_the_central_value_of_what_is_assumed() -> None:
+def test_every_headline_has_an_ordered_uncertainty_range() -> None:
     assumptions = load_fleet(PATH)
     unsure = uncertainty(assumptions, 100_000, 0, draws=24, cars=24)
     assert set(unsure.ranges) == set(HEADLINES)
@@ -319,7 +319,7 @@ def test_ranges_hold_the_central_value_of_what_is_assumed() -> None:
     assert unsure == uncertainty(assumptions, 100_000, 0, draws=24, cars=24)
 
 
-def test_half_of_what_is_drawn_is_below_the_value() -> None:
+def test_a_figures_value_is_the_median_of_its_samples() -> None:
     figure = Figure(value=2.0, source="a test", low=1.0, high=10.0)
     values = drawn(figure, 20_000, np.random.default_rng(1))
     assert values.min() >= 1
@@ -363,7 +363,7 @@ def test_every_mistake_is_named_at_once() -> None:
     }  # fmt: skip
 
 
-def test_what_is_no_table_is_refused_with_a_sentence(tmp_path: Path) -> None:
+def test_a_section_of_the_wrong_type_and_invalid_toml_are_refused(tmp_path: Path) -> None:
     for key in ("regions", "zones", "fleet", "policy", "driving", "about"):
         with pytest.raises(ScenarioError, match=key):
             parse_fleet({**toml(), key: 7}, "wrong")
@@ -374,7 +374,7 @@ def test_what_is_no_table_is_refused_with_a_sentence(tmp_path: Path) -> None:
         load_fleet(path)
 
 
-def test_the_policy_of_the_file_is_that_of_the_cars() -> None:
+def test_the_files_policy_applies_to_the_cars() -> None:
     table = toml()
     table["policy"] = {"min_soc_pct": 30.0, "resume_soc_pct": 40.0, "never_wake_vehicle": False}
     assumptions = parse_fleet(table, "kind")
@@ -400,7 +400,7 @@ def few_draws(monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
-def test_the_command_tells_a_fleet_to_people_and_to_programs(
+def test_the_command_reports_a_fleet_as_json_and_as_text(
     capsys: pytest.CaptureFixture[str], request: pytest.FixtureRequest
 ) -> None:
     code, out, _ = run(capsys, "sim", "fleet", "--vehicles", "2000", "--seed", "3", "--json")
@@ -419,7 +419,7 @@ def test_the_command_tells_a_fleet_to_people_and_to_programs(
         assert part in out
 
 
-def test_the_hottest_and_the_coldest_that_may_be_assumed_fit_a_byte() -> None:
+def test_the_most_extreme_allowed_temperatures_fit_int8() -> None:
     for mean, swing, heat in ((40.0, 15.0, 40.0), (-30.0, 15.0, 0.0)):
         assumptions = assumed(
             **{**BUSY, "owners__cabin_heat_celsius": heat, "regions__us__mean_celsius": mean},
@@ -440,7 +440,7 @@ def test_the_hottest_and_the_coldest_that_may_be_assumed_fit_a_byte() -> None:
 
 
 @pytest.mark.usefixtures("few_draws")
-def test_nobody_who_joins_is_told_too(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_fleet_that_nobody_joins_still_gets_a_report(capsys: pytest.CaptureFixture[str]) -> None:
     found = report(assumed(fleet__joins_share=0.0), 50, 0)
     assert "Nobody joined." in lines(found, lambda _, rows: [str(row) for row in rows])
     assert json.loads(json.dumps(document(found)))["unit_cost"] is None
@@ -460,7 +460,7 @@ def test_nobody_who_joins_is_told_too(capsys: pytest.CaptureFixture[str]) -> Non
         ("testnet", "run", "fleet"),
     ],
 )
-def test_what_does_not_go_together_is_refused(
+def test_incompatible_options_are_refused(
     arguments: tuple[str, ...], capsys: pytest.CaptureFixture[str]
 ) -> None:
     code, _, err = run(capsys, *arguments)
@@ -468,7 +468,7 @@ def test_what_does_not_go_together_is_refused(
     assert "error: " in err
 
 
-def test_all_scenarios_leave_fleets_out(capsys: pytest.CaptureFixture[str]) -> None:
+def test_sim_all_skips_fleet_models(capsys: pytest.CaptureFixture[str]) -> None:
     names = [name for name, _ in _scenarios("all", Output())]
     assert "honest" in names
     assert "fleet" not in names

@@ -1,10 +1,9 @@
-"""The fleet's arrays against the policy itself: the same cars, hour by hour, decide alike.
+"""The vectorised fleet model makes the same decisions as the real energy policy.
 
-Each car's trace (charge, cable, temperatures, surplus, price) is read out of the model and told to
-a real ``Energy`` at the start of each quarter hour and three times within it. What the node has
-used is fed back from the real decisions. They differ by the dwell and the sun's delays (a minute or
-three after each change), and by caps: the real one notices them at its next decision, while the
-model stops at the cap.
+Each car's charge, cable, temperatures, solar surplus and price are read from the model and given to
+a real ``Energy`` at the start of each step and three times within it. The node's consumption comes
+from the real decisions. The two differ in the dwell time and the solar delays (one to three minutes
+after a change), and at caps: the model stops exactly there, the policy at its next decision.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ SATURDAY_MS = 1_767_398_400_000
 CARS = 80
 DAYS = 3
 AFTER_S = (0, 60, 180, 540, 900)
-"""When the real policy is asked within a step, and the step's end."""
+"""The seconds within a step at which the real policy decides, and the step's end."""
 
 CHEAP, DEAR, MOST = 0.10, 0.30, 0.20
 
@@ -46,7 +45,7 @@ def prefers(cars: Cars, car: int) -> Preferences:
 
 
 class Traced:
-    """What the model says of its cars, step by step."""
+    """Records the model's state at each step."""
 
     def __init__(self) -> None:
         self.moments: list[Moment] = []
@@ -60,7 +59,7 @@ class Traced:
 def sensors(
     cars: Cars, car: int, moment: Moment, day_of: Calendar, used_kwh: float, now: int
 ) -> Sensors:
-    """What the car ``car`` and its house say at that moment."""
+    """Return the sensor readings of one car and its house at that moment."""
     driving, charging = bool(moment.driving[car]), bool(moment.charging[car])
     charge_w = 4.0 * float(cars.charge_wh[car]) if charging else 0.0
     energy = float(moment.energy_wh[car])
@@ -115,7 +114,7 @@ WORLDS = {
 
 
 @pytest.mark.parametrize("world", WORLDS)
-def test_the_fleet_computes_in_the_hours_in_which_the_policy_lets_it(world: str) -> None:
+def test_the_model_computes_when_the_real_policy_allows_it(world: str) -> None:
     assumptions = assumed(fleet__joins_share=1.0, **WORLDS[world])
     cars = crowd(assumptions, CARS)
     day_of = calendar(assumptions, assumptions.regions["us"])

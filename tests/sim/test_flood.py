@@ -11,7 +11,7 @@ from p2pfleet.sim.scenario import load_scenario
 from tests.sim.worlds import shipped
 
 
-def test_a_flood_keeps_a_publisher_out_unless_its_connection_counts(
+def test_a_job_flood_blocks_a_publisher_unless_eviction_is_per_sender(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     flood = load_scenario(resource_path("testnet", "scenarios", "job-flood.toml"))

@@ -47,7 +47,7 @@ def test_the_search_fails_without_each_rule(rule, monkeypatch):
     assert any(broken(run(seed, rule)) and not broken(run(seed)) for seed in seeds)
 
 
-def test_a_bound_that_no_luck_explains_is_a_violation(monkeypatch):
+def test_a_bound_that_misses_by_more_than_chance_is_a_violation(monkeypatch):
     ring = {"name": "ring", "count": 2, "adversary": "colluder"}
     scenario = world(
         machines=[table()["machines"][0], ring],

@@ -32,7 +32,7 @@ def test_a_certified_answer_costs_little_more_than_generating_it(seed):
     assert 40 <= len(drafts) <= 44
 
 
-def test_without_drafts_it_costs_over_twice_as_much():
+def test_without_drafts_an_answer_costs_over_two_generations():
     cluster, _ = ran(world(machines=HONEST, jobs=[{**JOB, "generation": False}]), 200_000)
     assert settled(cluster) == 40
     assert cost(cluster) > 2
@@ -40,7 +40,7 @@ def test_without_drafts_it_costs_over_twice_as_much():
 
 @pytest.mark.parametrize("count", [1, 2])
 @pytest.mark.parametrize("kind", ["token-changer", "early-stopper", "quantiser", "rubber-stamp"])
-def test_a_cheat_is_caught_and_nobody_else(kind, count):
+def test_only_the_cheats_are_penalised(kind, count):
     cheats = {"name": "x", "count": count, "adversary": kind, "unit_ms": [UNIT_MS, UNIT_MS]}
     cluster, panel = ran(world(machines=[*HONEST, cheats], jobs=[JOB]), 200_000)
     assert (settled(cluster), panel.found()) == (40, ())
@@ -61,7 +61,7 @@ def test_a_job_completes_although_volunteers_crash_and_drive_off():
 
 
 def test_a_frame_with_a_draft_is_not_kept_in_another_kind_of_job(monkeypatch):
-    """Nodes before version 1.3 would ban whoever handed it on."""
+    """Nodes before version 1.3 would ban a peer that forwarded it."""
     machines = [*HONEST, {"name": "x", "adversary": "token-changer", "rate": 0.0}]
     monkeypatch.setattr("p2pfleet.sim.adversaries.workers.TokenChanger.tokens", lambda *_: b"1234")
     cluster, _ = ran(world(machines=machines, jobs=[{**JOB, "generation": False}]), 10_000)

@@ -1,4 +1,4 @@
-"""The sampling rule alone: the best cheat's mean, and the bound of a job that asks for one."""
+"""The sampling rule alone: the best cheat's mean error, and the bounds that jobs request."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_the_shorter_lots_of_a_long_map_let_little_more_through():
 
 
 @pytest.mark.parametrize(("items", "batch", "jobs"), [(100_000, 79, 40), (10**6, 1_000, 20)])
-def test_on_the_publishers_code_it_gets_about_what_it_expects(items, batch, jobs):
+def test_the_best_cheat_gets_about_its_optimum_against_the_real_sampling(items, batch, jobs):
     best = best_cheat(items)
     share = fmean(play(items, batch, seed, best)[0] for seed in range(jobs)) / items
     assert 0.004 < share < 0.009
@@ -41,7 +41,7 @@ def test_a_job_that_asks_for_a_bound_prints_it_whatever_is_found(asked, items):
 
 
 @pytest.mark.parametrize(("ratchet", "holds"), [(True, True), (False, False)])
-def test_that_bound_is_true_only_because_the_rate_never_falls(ratchet, holds):
+def test_a_requested_bound_holds_only_if_the_audit_rate_never_falls(ratchet, holds):
     items, block, jobs = 12_000, 16, 100
 
     def one_block(lots, level):

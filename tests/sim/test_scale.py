@@ -1,4 +1,4 @@
-"""What a unit costs does not grow with the network, as far as two small sizes can tell."""
+"""The cost per unit does not grow with the network, judged from two small sizes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from p2pfleet.sim.network import CONNECTIONS_MAX
 from p2pfleet.sim.scale import HEADINGS, legend, row, scale
 
 FLAT = 1.6
-"""What little there is to do in a small job is done by fewer in the smaller network."""
+"""The tolerated growth: in a small job, a smaller network has fewer nodes to share the overhead."""
 
 
 def run(*arguments: str) -> int:

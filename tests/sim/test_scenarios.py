@@ -1,5 +1,4 @@
-"""Every scenario that ships holds, also under the seeds that once failed; equal seeds give equal
-traces. (`make sim` runs twenty seeds of each.)"""
+"""Every shipped scenario holds under seed 1 and the regression seeds; runs are deterministic."""
 
 from __future__ import annotations
 
@@ -30,7 +29,7 @@ RUNS = sorted({(name, 1) for name in SIMULATIONS} | set(FAILED_ONCE))
 
 
 @pytest.mark.parametrize(("name", "seed"), RUNS)
-def test_what_a_scenario_says_must_hold_does(name: str, seed: int) -> None:
+def test_a_shipped_scenario_meets_its_expectations(name: str, seed: int) -> None:
     scenario = load_scenario(SIMULATIONS[name])
     outcome = shipped(name, seed)
     assert outcome.violations == ()
@@ -38,7 +37,7 @@ def test_what_a_scenario_says_must_hold_does(name: str, seed: int) -> None:
     assert rate is None or rate.held is not False
     crooks = {kind.name for kind in scenario.machines if kind.adversary}
     honest = [job for job in scenario.jobs if job.publisher.rpartition("-")[0] not in crooks]
-    # What becomes of the units of a publisher that cheats is nobody's loss.
+    # The units of a dishonest publisher need not finish.
     assert outcome.settled + outcome.failed >= sum(job.units for job in honest)
     assert len(honest) < len(scenario.jobs) or outcome.settled + outcome.failed == outcome.units
 
@@ -67,7 +66,7 @@ def test_the_failer_scenario_fails_if_the_publisher_believes_failure_reports(
     assert not outcome.held
 
 
-def test_the_order_of_pythons_sets_changes_no_bit_of_a_trace(tmp_path: Path) -> None:
+def test_a_trace_does_not_depend_on_pythons_hash_seed(tmp_path: Path) -> None:
     files = []
     for hash_seed in ("1", "2"):
         file = tmp_path / hash_seed

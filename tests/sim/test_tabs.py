@@ -158,7 +158,7 @@ def test_a_unit_moves_on_from_a_slow_tab(simulate, monkeypatch):
 
 
 @pytest.mark.parametrize("job", [{"shards": 4, "units": 400}, {"confidence": 0.99}, {"quorum": 1}])
-def test_other_terms(simulate, job):
+def test_tabs_complete_jobs_with_shards_a_confidence_or_a_quorum_of_one(simulate, job):
     outcome, stored, _ = simulate({"count": 12}, volunteers=2, **job)
     assert outcome.wrong == 0
     assert len({peer for _, peer in stored.earnings}) > 8

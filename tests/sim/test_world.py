@@ -1,4 +1,4 @@
-"""The parts of the simulated world: time, clocks, disk, links."""
+"""The simulator's parts: the kernel, clocks, disk and links."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.sim.worlds import world
 
 
 class Ear:
-    """A machine that only listens."""
+    """A fake machine that records the events it receives."""
 
     on = True
 
@@ -58,7 +58,7 @@ def numbers(ear: Ear) -> list[int]:
     ]
 
 
-def test_things_of_one_millisecond_happen_in_the_order_of_their_planning() -> None:
+def test_events_of_one_millisecond_run_in_the_order_they_were_scheduled() -> None:
     kernel, seen = Kernel(0), []
     for number in (5, 3, 5, 3):
         kernel.at(number, lambda n: seen.append((kernel.now, n)), len(seen) + number)
@@ -68,7 +68,7 @@ def test_things_of_one_millisecond_happen_in_the_order_of_their_planning() -> No
     assert [at for at, _ in seen] == [3, 3, 5, 5]
 
 
-def test_a_clock_shows_what_it_was_asked_to_reach_and_not_a_millisecond_earlier() -> None:
+def test_reaches_returns_the_first_time_at_which_a_drifting_clock_shows_a_value() -> None:
     for drift in (-10_000, -50, 0, 37, 10_000):
         clock = Clock(1_000_003, 500, drift)
         for ahead in (0, 1, 7, 999, 123_456):
@@ -78,7 +78,7 @@ def test_a_clock_shows_what_it_was_asked_to_reach_and_not_a_millisecond_earlier(
             assert true == 5_000 or clock.monotonic(true - 1) < goal
 
 
-def test_a_link_keeps_the_order_and_a_broken_one_loses_what_is_under_way() -> None:
+def test_a_link_keeps_the_order_and_loses_messages_in_flight_when_it_breaks() -> None:
     kernel, network, (one, other) = ears(2, jitter_ms=500)
     for number in range(50):
         network.send(0, other.peer, numbered(number))
@@ -110,7 +110,7 @@ def test_gossip_reaches_everybody_once_over_few_links() -> None:
     assert told == [0] + [1] * 19
 
 
-def test_a_crash_loses_the_transaction_under_way_and_nothing_else() -> None:
+def test_a_crash_loses_only_the_open_transaction() -> None:
     disk = Disk()
     me = peer_of("me")
     requirement = Sealed(b"one", me, bytes(64))

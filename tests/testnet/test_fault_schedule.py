@@ -1,4 +1,4 @@
-"""Groups and events of scenarios for real processes: read strictly; each happens in its time."""
+"""Groups and events of real-process scenarios: strict parsing, and the timing of events."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def event(text: str) -> str:
 # ---- reading -------------------------------------------------------------------------------------
 
 
-def test_groups_name_the_nodes_in_order_and_say_how_each_is_connected() -> None:
+def test_groups_number_the_nodes_in_order_and_set_their_links() -> None:
     found = plan(event('at_s = 1; do = "cut"; groups = [["left", "publisher"], "right"]'))
     assert (found.nodes, found.network, found.seed, found.staged) == (5, "namespaces", 3, True)
     assert members(found.groups) == {"left": range(2), "right": range(2, 5)}
@@ -69,7 +69,7 @@ def test_groups_name_the_nodes_in_order_and_say_how_each_is_connected() -> None:
     assert found.events[0].sides == (("left", "publisher"), ("right",))
 
 
-def test_without_groups_and_events_nothing_is_new() -> None:
+def test_the_default_is_one_group_on_loopback() -> None:
     found = parse_network_scenario(
         {"nodes": 3, "job": {"model": "digits.onnx", "inputs": ["digits.npz"]}}, "old", DIGITS
     )
@@ -130,13 +130,13 @@ expect = { sent_max = -1 }
         ('at_s = 1; do = "kill"; nodes = [1]; loss = 0.1', "kill does not take link conditions"),
     ],
 )
-def test_events_that_cannot_be_are_refused(text: str, said: str) -> None:
+def test_invalid_events_are_refused(text: str, said: str) -> None:
     (found,) = mistakes(event(text))
     assert found.startswith("events.0")
     assert said in found
 
 
-def test_what_wants_hosts_is_refused_on_the_loopback_device() -> None:
+def test_keys_that_need_namespaces_are_refused_on_loopback() -> None:
     found = mistakes(
         "[expect]\nsent_max = 2\n" + event('at_s = 1; do = "cut"; groups = ["left"]'),
         begin=BEGIN.replace('"namespaces"', '"loopback"'),
@@ -157,11 +157,11 @@ def test_groups_that_contradict_each_other_are_refused() -> None:
     assert "groups.left.nat: node 0 is the bootstrap node" in text
 
 
-# ---- happening -----------------------------------------------------------------------------------
+# ---- running -------------------------------------------------------------------------------------
 
 
 class FakeNetwork:
-    """Writes down what is done to whom; everybody has as many peers as ``peers`` says."""
+    """Records signals and restarts; every node reports ``peers`` peers."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -179,7 +179,7 @@ class FakeNetwork:
 
 
 class FakeHosts:
-    """The same for the network between them."""
+    """Records cuts and heals in the fake network's log."""
 
     def __init__(self, network: FakeNetwork) -> None:
         self.internet = self
@@ -196,7 +196,7 @@ class FakeHosts:
 
 
 class Play:
-    """A stage with nobody on it."""
+    """A fault schedule on a fake network and fake hosts."""
 
     def __init__(self, text: str) -> None:
         self.network = FakeNetwork()
@@ -213,7 +213,7 @@ class Play:
         return self.network.done
 
 
-def test_each_event_happens_in_its_time_and_its_opposite_later() -> None:
+def test_each_event_runs_when_due_and_is_undone_after_for_s() -> None:
     play = Play(
         event('at_s = 9; do = "stop"; groups = ["publisher"]; for_s = 20')
         + event('at_s = 2; do = "cut"; groups = ["left", ["right", "publisher"]]; for_s = 3')
@@ -236,9 +236,7 @@ def test_each_event_happens_in_its_time_and_its_opposite_later() -> None:
     assert (condition.held, condition.seen) == (True, "3 of 3")
 
 
-def test_an_event_that_comes_again_and_again_strikes_others_each_time_and_holds_nothing_up() -> (
-    None
-):
+def test_a_repeating_event_varies_its_target_and_does_not_delay_the_end() -> None:
     text = event(
         'at_s = 5; do = "kill"; groups = ["left", "right"]; pick = 1; for_s = 1; '
         "every_s = [4, 6]; until_s = 60"
@@ -257,7 +255,7 @@ def test_an_event_that_comes_again_and_again_strikes_others_each_time_and_holds_
     assert not other.stage.waits
 
 
-def test_expected_peers_are_looked_for_until_their_time_is_up() -> None:
+def test_expected_peers_are_polled_until_the_deadline() -> None:
     play = Play(
         event('at_s = 2; do = "expect-peers"; nodes = [0, 4]; peers = 3; within_s = 10')
         + event('at_s = 20; do = "expect-peers"; nodes = [1]; peers = 9; within_s = 10')
@@ -273,7 +271,7 @@ def test_expected_peers_are_looked_for_until_their_time_is_up() -> None:
     assert happened.held
 
 
-def test_what_did_not_happen_in_time_is_told() -> None:
+def test_events_and_expectations_pending_at_the_end_fail() -> None:
     play = Play(
         event('at_s = 2; do = "expect-peers"; nodes = [0]; within_s = 60')
         + event('at_s = 50; do = "heal"')
@@ -285,7 +283,7 @@ def test_what_did_not_happen_in_time_is_told() -> None:
 # ---- the model -----------------------------------------------------------------------------------
 
 
-def test_an_enlarged_model_has_the_size_that_was_asked_for_and_means_the_same(
+def test_a_padded_model_has_the_requested_size_and_the_same_graph(
     tmp_path: Path,
 ) -> None:
     large = tmp_path / "large.onnx"

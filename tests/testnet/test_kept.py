@@ -1,4 +1,4 @@
-"""The folder of an unfinished ``--local`` job: who gets it, and when it is deleted."""
+"""The folder of an unfinished ``--local`` job: its reuse, locking and deletion."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def _cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
 
 
-def test_equal_commands_at_once_get_a_folder_each_and_a_later_one_the_kept_one() -> None:
+def test_concurrent_commands_get_separate_folders_and_a_later_one_resumes() -> None:
     with kept_folder("a", Interruptions()) as first, kept_folder("a", Interruptions()) as second:
         assert first.path.exists()
         assert first != second

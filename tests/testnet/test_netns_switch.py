@@ -1,4 +1,4 @@
-"""The switch of an internet: delay, loss, bandwidth, bounded queues, cuts; time is passed in."""
+"""The emulator's switch: delay, loss, bandwidth, bounded queues and cuts, in explicit time."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def packet(source: bytes, to: bytes, size: int = 100, flags: int = 0x40) -> byte
 
 
 class Net:
-    """A switch with Alice, Bob and Carol, and what came out of it."""
+    """A switch with three hosts, which records the delivered packets."""
 
     def __init__(self, **weather: float) -> None:
         self.now = 100.0
@@ -40,7 +40,7 @@ class Net:
         self.switch.receive(port, data, self.now)
 
     def run(self) -> None:
-        """Let everything arrive."""
+        """Deliver all packets in flight."""
         while (at := self.switch.next_at) is not None:
             self.now = at
             self.switch.advance(at)
@@ -49,7 +49,7 @@ class Net:
 # ---- one line ------------------------------------------------------------------------------------
 
 
-def test_without_weather_a_packet_comes_out_as_soon_as_it_goes_in() -> None:
+def test_a_line_without_impairments_is_bypassed() -> None:
     assert line().free
     assert not line(latency_ms=1).free
 
@@ -67,7 +67,7 @@ def test_jitter_spreads_packets_evenly_and_never_lets_one_overtake_another() -> 
     assert close == sorted(close, key=float)
 
 
-def test_loss_takes_its_share_and_the_same_packets_for_the_same_luck() -> None:
+def test_loss_drops_its_share_and_the_seed_fixes_which_packets() -> None:
     one, other = line(loss=0.02), line(loss=0.02)
     lost = [one.admit(100, 0) is None for _ in range(50_000)]
     assert lost == [other.admit(100, 0) is None for _ in range(50_000)]
@@ -76,7 +76,7 @@ def test_loss_takes_its_share_and_the_same_packets_for_the_same_luck() -> None:
     assert line(loss=1).admit(100, 0) is None
 
 
-def test_no_more_comes_out_than_fits_through() -> None:
+def test_throughput_is_limited_to_the_bandwidth() -> None:
     narrow = line(bandwidth_mbit=2)
     # A megabyte in pieces of 1000 bytes, each sent when the queue has room for it.
     now, out = 0.0, 0.0
@@ -88,7 +88,7 @@ def test_no_more_comes_out_than_fits_through() -> None:
     assert out == pytest.approx(1_000_000 * 8 / 2e6)
 
 
-def test_what_does_not_fit_into_the_queue_is_dropped() -> None:
+def test_a_full_queue_drops_packets() -> None:
     narrow = line(bandwidth_mbit=2)
     came = [narrow.admit(1000, 0.0) for _ in range(1000)]
     fitted = [at for at in came if at is not None]
@@ -100,7 +100,7 @@ def test_what_does_not_fit_into_the_queue_is_dropped() -> None:
     assert sum(slowest.admit(1500, 0.0) is not None for _ in range(100)) == QUEUE_MIN_BYTES / 1500
 
 
-def test_what_is_under_way_is_bounded() -> None:
+def test_the_bytes_in_flight_are_bounded() -> None:
     far = line(latency_ms=10_000)
     taken = sum(far.admit(65_535, 0.0) is not None for _ in range(1000))
     assert taken == FLYING_MAX_BYTES // 65_535
@@ -112,7 +112,7 @@ def test_what_is_under_way_is_bounded() -> None:
 # ---- the switch ----------------------------------------------------------------------------------
 
 
-def test_a_packet_goes_through_the_weather_of_both_ends() -> None:
+def test_a_packet_is_delayed_by_the_links_of_both_ends() -> None:
     net = Net(latency_ms=50)
     net.switch.change(1, LinkConditions(latency_ms=20))
     net.send(0, packet(ALICE, BOB))
@@ -143,11 +143,11 @@ def test_multicast_stays_on_its_lan() -> None:
     assert [port for _, port, _ in net.came] == [1]
 
 
-def test_behind_a_router_what_is_for_nobody_there_goes_to_the_router() -> None:
+def test_a_private_segment_sends_unknown_addresses_to_its_router() -> None:
     net = Net()
     inner = bytes([192, 168, 1, 2])
     net.switch.add(3, ROUTER)
-    net.switch.add(4, bytes([192, 168, 1, 1]), 1, gateway=True)
+    net.switch.add(4, bytes([192, 168, 1, 1]), 1, router=True)
     net.switch.add(5, inner, 1)
     net.send(5, packet(inner, BOB))
     net.send(4, packet(BOB, inner))
@@ -167,7 +167,7 @@ def test_a_cut_lets_nothing_through_until_it_is_healed() -> None:
     assert [port for _, port, _ in net.came] == [2, 1]
 
 
-def test_weather_can_change_while_packets_are_under_way() -> None:
+def test_changing_link_conditions_does_not_reorder_packets_in_flight() -> None:
     net = Net(latency_ms=50)
     net.send(0, packet(ALICE, BOB, 100))
     net.switch.change(0, CLEAR)
@@ -199,7 +199,7 @@ def test_a_packet_too_large_for_the_next_link_is_answered_with_the_size_that_fit
     assert net.came[-1][1] == 1
 
 
-def test_the_same_seed_gives_the_same_luck() -> None:
+def test_the_same_seed_gives_the_same_loss_and_jitter() -> None:
     runs = []
     for _ in range(2):
         net = Net(loss=0.3, jitter_ms=30)

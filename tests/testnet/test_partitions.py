@@ -1,4 +1,4 @@
-"""What sides of a cut certified apart from each other, by the ledgers of their nodes."""
+"""The check of what each side of a partition certified, on fake ledgers."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def revealed(author: int, unit: int, digest: bytes) -> Frame:
     return Frame(NetworkId(bytes(32)), JobId(bytes(32)), PEERS[author], 1, 0, (entry,))
 
 
-def test_what_both_sides_certified_alike_has_to_settle_with_votes_of_both() -> None:
+def test_a_unit_certified_alike_on_both_sides_must_settle_with_votes_of_both() -> None:
     line = certified(YES, 0, 1)
     books = FakeBooks(node0={0: line, 1: line, 2: line}, node3={0: certified(YES, 2, 3)})
     endorsed = Endorse(0, 0, VoteRef(bytes(32), 0), YES)
@@ -64,7 +64,7 @@ def test_what_both_sides_certified_alike_has_to_settle_with_votes_of_both() -> N
     assert not first.held
 
 
-def test_a_vote_from_the_other_side_shows_that_nobody_was_apart() -> None:
+def test_a_certificate_with_a_vote_from_the_other_side_does_not_count() -> None:
     books = FakeBooks(node0={0: certified(YES, 0, 2)}, node2={0: certified(YES, 2, 3)})
     (first,) = apart(books).judge({0: Line("settled", YES)}, [])
     assert not first.held

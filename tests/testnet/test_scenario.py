@@ -1,4 +1,4 @@
-"""Scenarios for real processes: read strictly, all mistakes at once, told apart from simulated."""
+"""Real-process scenarios: strict parsing that reports all errors, and refuses simulated ones."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def mistakes(table: dict[str, Any], folder: Path = DIGITS) -> tuple[str, ...]:
     return caught.value.mistakes
 
 
-def test_a_scenario_becomes_a_request_with_paths_that_lead_somewhere() -> None:
+def test_a_scenario_becomes_a_request_with_absolute_paths() -> None:
     scenario = parse_network_scenario(plan(history=7, job={"split": "0:50"}), "small", DIGITS)
     request = scenario.request()
     assert request.model == str(DIGITS / "digits.onnx")
@@ -78,7 +78,7 @@ def test_every_mistake_is_reported_at_once() -> None:
         (plan(job={"quorum": 5, "replicas_max": 3}), "cannot reach a quorum"),
     ],
 )
-def test_what_cannot_be_is_refused(table: dict[str, Any], said: str) -> None:
+def test_an_invalid_scenario_is_refused(table: dict[str, Any], said: str) -> None:
     found = mistakes(table)
     assert any(said in mistake for mistake in found), found
 
@@ -92,7 +92,7 @@ def test_a_confidence_that_the_honest_nodes_cannot_reach_is_refused() -> None:
     parse_network_scenario({**strangers, "history": 20}, "known", DIGITS)
 
 
-def test_a_scenario_for_the_simulator_is_sent_there(invoke: Invoke) -> None:
+def test_a_simulator_scenario_is_refused_with_the_command_that_runs_it(invoke: Invoke) -> None:
     result = invoke("testnet", "run", "honest", "--json")
     assert result.exit_code == ExitCode.USAGE
     assert "p2pfleet sim" in document(result)["error"]["advice"]
@@ -112,14 +112,14 @@ def test_a_scenario_that_cannot_be_read_is_explained(invoke: Invoke, tmp_path: P
         find_scenario("nothing")
 
 
-def test_mistakes_stand_in_the_document(invoke: Invoke, tmp_path: Path) -> None:
+def test_the_json_error_lists_the_mistakes(invoke: Invoke, tmp_path: Path) -> None:
     (tmp_path / "bad.toml").write_text("nodes = 1\nliars = -1\n")
     result = invoke("testnet", "run", tmp_path / "bad.toml", "--json")
     assert result.exit_code == ExitCode.USAGE
     assert len(document(result)["error"]["mistakes"]) == 2
 
 
-def test_each_known_scenario_is_of_one_kind_and_those_for_processes_are_sound() -> None:
+def test_every_shipped_real_process_scenario_loads_and_has_a_description() -> None:
     paths = sorted(resource_path("testnet", "scenarios").glob("*.toml"))
     real = [path for path in paths if not is_simulation(path) and not is_fleet(path)]
     assert "liars-third" in [path.stem for path in real]
@@ -128,7 +128,7 @@ def test_each_known_scenario_is_of_one_kind_and_those_for_processes_are_sound() 
         assert scenario.about, "it says what it shows"
 
 
-def test_what_makes_the_rule_hold_where_a_third_lies() -> None:
+def test_liars_third_lets_liars_certify_and_so_needs_audits_and_ringers() -> None:
     scenario = load_network_scenario(find_scenario("liars-third"))
     stop = stop_of(scenario.request())
     assert isinstance(stop, Confidence)

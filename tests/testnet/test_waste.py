@@ -1,4 +1,4 @@
-"""How executions of a job are counted by its frames."""
+"""Counting a job's wasted executions from its frames."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def commit(*units: int) -> Commit:
     return Commit(bytes(32), tuple(CommitItem(unit, 0, bytes(32)) for unit in units))
 
 
-def test_what_a_quorum_needs_is_not_wasted_and_each_answer_counts_once() -> None:
+def test_needed_executions_are_not_waste_and_each_answer_counts_once() -> None:
     frames = [
         said(BOB, 0, Claim((0, 1)), commit(0)),
         said(ALICE, 1, commit(0), commit(1)),
@@ -29,7 +29,7 @@ def test_what_a_quorum_needs_is_not_wasted_and_each_answer_counts_once() -> None
     assert (found.finished, found.cut_off, found.share) == (3, 0, 0.0)
 
 
-def test_who_is_killed_was_at_one_unit_for_each_slot_and_a_failure_was_executed() -> None:
+def test_a_kill_interrupts_one_unit_per_slot_and_a_failure_counts_as_executed() -> None:
     frames = [
         said(ALICE, 0, Claim((0, 1, 2))),
         said(ALICE, 0, commit(1), life=2),  # it took its claims up again

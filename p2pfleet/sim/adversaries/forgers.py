@@ -50,7 +50,7 @@ QUIET = ("declare", "withhold input", "withdraw drawn")
 """Actions that expose no key before an audit does. Half of the runs have each."""
 FUZZ_STEP_MS = 100
 UNITS_A_STEP = 4
-"""A fresh key may claim no more."""
+"""The most units that a fresh key may claim."""
 WAIT_MS = (500, 40_000)
 
 

@@ -134,7 +134,7 @@ class Hoarder(Behaviour):
 
 
 class Copier(Behaviour):
-    """Waits for another's reveal in a share ``rate`` of the units, and votes for the same digest.
+    """Waits for another peer's reveal on a share ``rate`` of the units, and copies its digest.
 
     It lacks the bytes, so it commits to junk. For odd units it backdates its commitment to the
     attempt of the copied vote.

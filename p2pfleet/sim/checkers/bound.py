@@ -16,7 +16,7 @@ from p2pfleet.sim.cluster import Cluster
 from p2pfleet.sim.machine import Machine
 
 IMPOSSIBLE = 1e-6
-"""A bound may miss in one job of twenty, but not by so much that luck explains it this rarely."""
+"""A bound may miss in one job of twenty, but a miss less probable than this is a violation."""
 
 
 class PrintedBound(msgspec.Struct, frozen=True):
@@ -39,9 +39,9 @@ class PrintedBound(msgspec.Struct, frozen=True):
 class Bound(Checker):
     """Collects the ``printed`` bounds; ``sim/rates`` judges how often they miss.
 
-    A result is wrong if it differs from the publisher's own beyond the job's tolerance. It is also
-    a violation if an audit needs anything from a peer, who would learn what was drawn, or if a
-    wrong result is drawn and the tally has no miss. ``hit`` is the publisher's life at that draw.
+    A result is wrong if it differs from the publisher's own beyond the job's tolerance. It is a
+    violation if an audit needs anything from a peer, who would learn what was drawn, or if a wrong
+    result is drawn and the tally has no miss. ``hit`` is the publisher's ``life`` at that draw.
     """
 
     name = "bound"

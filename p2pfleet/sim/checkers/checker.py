@@ -16,7 +16,7 @@ VIOLATIONS_MAX = 20
 
 
 class Violation(msgspec.Struct, frozen=True):
-    """Something that must not be; ``at_ms`` is true time, ``unit`` one of ``job``, if any."""
+    """A violated property, at the simulated time ``at_ms``, with its job and unit if any."""
 
     checker: str
     at_ms: int
@@ -27,11 +27,11 @@ class Violation(msgspec.Struct, frozen=True):
 
 
 class Checker:
-    """Looks on and finds violations; the first are kept. A subclass overrides what it needs."""
+    """Observes a run and keeps its first violations. A subclass overrides the hooks it needs."""
 
     name = "checker"
     looks_at: tuple[type, ...] = ()
-    """The kinds of writes of which :meth:`synced` is told."""
+    """The types of writes for which :meth:`synced` is called."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -40,28 +40,28 @@ class Checker:
     def violated(
         self, machine: str, text: str, job: JobId | None = None, unit: int | None = None
     ) -> None:
-        """Something must not be."""
+        """Record a violation."""
         if len(self.found) < VIOLATIONS_MAX:
             now = self.cluster.kernel.now
             self.found.append(Violation(self.name, now, machine, text, job, unit))
 
     def stepped(self, machine: Machine, event: Event, effects: Sequence[ef.Effect]) -> None:
-        """A core took an event in."""
+        """Called after a core has handled an event."""
 
     def synced(self, machine: Machine, write: ef.Write) -> None:
-        """A write became durable."""
+        """Called when a write has become durable."""
 
     def acting(self, machine: Machine, act: ef.Act) -> None:
-        """An act is about to be carried out."""
+        """Called before an effect other than a write is performed."""
 
     def restored(self, machine: Machine) -> None:
-        """A core has taken in what the disk holds."""
+        """Called after a core has been restored from its disk."""
 
     def died(self, machine: Machine) -> None:
-        """A machine broke for good."""
+        """Called when a machine has failed permanently."""
 
     def recovered(self, job: JobId) -> None:
-        """A job's publisher starts with an empty disk, and will settle the job anew."""
+        """Called when a publisher restarts with an empty disk, and will settle ``job`` again."""
 
     def at_end(self) -> None:
-        """The simulation is over."""
+        """Called when the run has ended."""

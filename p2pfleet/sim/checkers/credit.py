@@ -26,7 +26,7 @@ NAMED_MAX = 3
 
 
 class Credit(Checker):
-    """Watches what honest machines write down; ``moves`` are those of each publisher's jobs."""
+    """Checks the writes of honest machines. ``moves`` has each job's reputation updates."""
 
     name = "credit"
     looks_at = (ef.SaveFrame, ef.SaveReputationUpdates, ef.SaveEarnings, ef.SaveReceipt)
@@ -65,7 +65,7 @@ class Credit(Checker):
         self.numbers = {key: number for key, number in self.numbers.items() if key[1] != job}
 
     def restored(self, machine: Machine) -> None:
-        """What a machine has forgotten with an old backup it may keep anew."""
+        """Reset the receipt numbers to those on the disk, which may be an old backup."""
         for job, stored in machine.disk.jobs.items():
             for key in [key for key in self.numbers if key[:2] == (machine.peer, job)]:
                 kept = stored.receipts.get(key[2])
@@ -93,12 +93,12 @@ class Credit(Checker):
                 self._differ(machine, job, unit, peers, expected)
 
     def _expected(self, stored: StoredJob, job: JobId, unit: int) -> list[PeerId] | None:
-        """Who earns credit for a unit by its certificate; ``None``: it is not settled."""
+        """Return the peers that earn credit for a unit, or ``None`` if it is not settled."""
         row = stored.units.get(unit)
         if row is None or row.state != "settled":
             return None
         certificate = decode(row.detail, Certificate, MAX_FRAME_BYTES)
-        authors = self.authors.get(job, {})  # a frame may be missing: that is safety's to say
+        authors = self.authors.get(job, {})  # the safety checker reports missing frames
         found = {authors[vote.frame] for vote in certificate.votes if vote.frame in authors}
         for peer, kind in self.moves.get(job, {}).get(unit, {}).items():
             if kind in ("audited", "ringer"):
@@ -136,7 +136,7 @@ class Credit(Checker):
             self.violated(machine.name, f"kept receipt {receipt.number} after {last}", job)
         self.numbers[key] = receipt.number
         if machine.disk.jobs[job].own:
-            # Compared with the earnings where they are complete: at the end.
+            # at_end compares it with the earnings, which are complete by then.
             return
         if job not in self.cluster.published:
             return  # an adversary's
@@ -166,7 +166,7 @@ class Credit(Checker):
     def _receipts(
         self, publisher: Machine, job: JobId, stored: StoredJob, worth: int, over: bool
     ) -> None:
-        """Each receipt is the sum of what its peer's units earned; before the end, not above."""
+        """Check that each receipt equals its peer's earnings; in an open job it may lag."""
         sums: dict[PeerId, tuple[int, int]] = {}
         for (_, peer), credit in stored.earnings.items():
             units, total = sums.get(peer, (0, 0))
@@ -185,7 +185,7 @@ class Credit(Checker):
                 self.violated(publisher.name, text, job)
 
     def _complete(self, publisher: Machine, job: JobId, stored: StoredJob) -> None:
-        """Nobody whom a settled unit's certificate names has gone without."""
+        """Check that every peer that earned credit for a settled unit was credited."""
         paid: dict[int, set[PeerId]] = {}
         for unit, peer in stored.earnings:
             paid.setdefault(unit, set()).add(peer)

@@ -26,7 +26,7 @@ AT_ONCE_MS = 60_000
 
 
 class Custody(Checker):
-    """Looks at every death; ``since`` is when each blob was first there to be kept."""
+    """Checks at each permanent failure. ``since`` is when each blob entered custody."""
 
     name = "custody"
     looks_at = (ef.SaveJob, ef.SaveUnits)

@@ -13,7 +13,7 @@ from p2pfleet.sim.signatures import unseal
 
 
 class Durability(Checker):
-    """No judgement of an honest node is lost in a crash, none is made up in a restart."""
+    """Checks each outgoing signed body, and the core's state after a restart and at the end."""
 
     name = "durability"
     looks_at = (ef.SaveJobsRecord,)
@@ -52,7 +52,7 @@ class Durability(Checker):
                 self.compare(machine)
 
     def compare(self, machine: Machine) -> None:
-        """Hold the core against the disk, while nothing is being synced."""
+        """Compare the core's state with the disk. No transaction may be open."""
         node, disk = machine.node, machine.disk
         if node is None or not node.restored:
             return

@@ -12,15 +12,14 @@ from p2pfleet.sim.machine import Machine
 from p2pfleet.sim.signatures import opened
 
 STORIES_UNSEEN_MAX = 8
-"""A receiver hands on one vote in a few, chosen by a secret, and the network loses some: who lies
-more often than this is found out."""
+"""Equivocations that may go unproved, since only a sample of the votes is forwarded."""
 SPREADING_MS = 10_000
 
 Number = tuple[JobId, PeerId, int, int, int]
 
 
 class Evidence(Checker):
-    """Compares the frames of one number that honest machines have written down."""
+    """Compares the frames with equal author and sequence number that honest machines store."""
 
     name = "evidence"
     looks_at = (ef.SaveFrame,)

@@ -26,7 +26,7 @@ STATES = ("open", "certified", "contested", "settled", "failed")
 
 
 class Invariants(Checker):
-    """Counts equal sums, queues stay bounded, nobody ticks without end."""
+    """Checks that counters match their contents, queues are bounded, and timers advance."""
 
     name = "invariants"
 
@@ -63,7 +63,7 @@ class Invariants(Checker):
                 self.recount(machine, machine.node)
 
     def recount(self, machine: Machine, node: Node) -> None:
-        """Everything that can be counted twice."""
+        """Recompute the node's counters from its state, and compare them."""
         if set(node.book.open) & set(node.book.ended):
             self.violated(machine.name, "a job is open and ended")
         for job in node.jobs.values():
@@ -99,7 +99,7 @@ class Invariants(Checker):
                 self.violated(machine.name, "claims a unit that it answered", job.id, both[0])
 
     def _pinned(self, machine: Machine, node: Node, job: Job, number: int) -> None:
-        """No result of a job for one numeric class rests on a voter that declares another."""
+        """Check that a pinned job counts no voter that declares another numeric class."""
         unit = job.settlement.units[number]
         if unit.audit is None and any(need.startswith(CLASS) for need in job.needs):
             classes = {node.membership.numeric_class(peer) for peer in unit.voters_for} - {b""}
@@ -107,7 +107,7 @@ class Invariants(Checker):
                 self.violated(machine.name, "counted a vote of another class", job.id, number)
 
     def _shards(self, machine: Machine, job: Job) -> None:
-        """Decided units are counted by shard, and of shards that it never served it has nothing."""
+        """Check the decided counts per shard, and that a volunteer keeps only shards it served."""
         settlement = job.settlement
         decided: dict[int, int] = {}
         for number, unit in settlement.units.items():

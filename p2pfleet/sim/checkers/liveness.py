@@ -12,7 +12,7 @@ UNITS_NAMED = 3
 
 
 class Liveness(Checker):
-    """Looks at the end only; the run ends as soon as all is over, or at the bound."""
+    """Checks only at the end: when all jobs have ended, or ``within_ms`` has passed."""
 
     name = "liveness"
 

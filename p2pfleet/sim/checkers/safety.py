@@ -19,10 +19,10 @@ from p2pfleet.sim.signatures import opened
 
 
 class Safety(Checker):
-    """Watches the ledgers of publishers, row by row as they become durable.
+    """Checks each row of a publisher's ledger as it becomes durable.
 
-    ``wrong`` counts the items settled with what no honest machine gets, which the scenario may
-    allow; that a unit is settled twice is never allowed.
+    ``wrong`` has the items settled with a digest that no honest machine gets, which the scenario
+    may allow. A settled unit may never change.
     """
 
     name = "safety"
@@ -85,7 +85,7 @@ class Safety(Checker):
                 self.violated(machine.name, "a wrong result was settled", job, row.unit)
 
     def _records(self) -> None:
-        """No honest node has lost anything."""
+        """Check that no honest peer was penalised or proved faulty."""
         for machine in self.cluster.machines:
             if machine.node is None or not machine.honest:
                 continue
@@ -107,7 +107,7 @@ class Safety(Checker):
                 self._certificates(job, manifest)
 
     def _certificates(self, job: JobId, manifest: Manifest) -> None:
-        """Every certificate holds, by the frames that its publisher kept."""
+        """Verify every certificate against the frames that its publisher stored."""
         machine = self.cluster.publisher(job)
         stored = machine.disk.jobs.get(job)
         if stored is None:

@@ -25,7 +25,7 @@ Hour = Annotated[int, Meta(ge=0, le=23)]
 
 
 class Figure(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One assumption: ``low`` <= ``value`` <= ``high`` (both are the value unless said)."""
+    """One assumption, with ``low`` <= ``value`` <= ``high``; both limits default to the value."""
 
     value: float
     source: Text
@@ -40,21 +40,21 @@ class Figure(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Table(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """How often something begins in each hour of the day, in any unit."""
+    """The relative frequency of trip starts in each hour of the day."""
 
     hours: Annotated[tuple[Annotated[float, Meta(ge=0)], ...], Meta(min_length=24, max_length=24)]
     source: Text
 
 
 class Fleet(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """``vehicles`` in all, and the share of owners who join."""
+    """The number of ``vehicles``, and the share of owners who join."""
 
     vehicles: Annotated[int, Meta(ge=1, le=VEHICLES_MAX)]
     joins_share: Figure
 
 
 class Zone(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A part of the fleet that lives by one clock and in one region."""
+    """A part of the fleet with one time zone and one region."""
 
     name: Annotated[str, Meta(min_length=1, max_length=40)]
     region: Annotated[str, Meta(min_length=1, max_length=40)]
@@ -106,7 +106,7 @@ class Driving(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Battery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The cars' packs, and what they cost."""
+    """The cars' batteries and their cost."""
 
     capacity_kwh: Figure
     charge_limit_pct: Figure
@@ -120,7 +120,7 @@ class Battery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Computer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The box beside the car, and what it costs to keep a car awake for it (W)."""
+    """The power of the computer, and of a car that stays awake for it, in watts."""
 
     compute_w: Figure
     awake_w: Figure
@@ -128,8 +128,7 @@ class Computer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Owners(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What owners want beside the defaults, and where they park. The three shares of power sources
-    add up to 1 at most; the rest computes whenever the other rules allow it."""
+    """Preferences and parking. Owners outside the three power source shares accept any source."""
 
     cheap_hours_share: Figure
     solar_share: Figure
@@ -140,7 +139,7 @@ class Owners(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Work(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Units of a job: processor time of one replica on one car, and how many have to agree."""
+    """A job's units: the CPU time of one replica on one car, and how many must agree."""
 
     unit_minutes: Figure
     job_units: Annotated[int, Meta(ge=1, le=10**12)]
@@ -150,7 +149,7 @@ class Work(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Claim(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What is claimed: so much power, from so much a vehicle."""
+    """The public claim: a total power, from a number of vehicles at a power each."""
 
     gigawatts: Figure
     vehicle_kw: Figure
@@ -158,7 +157,7 @@ class Claim(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Policy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What differs from the preferences of a vehicle, ``core.model.energy.VEHICLE``."""
+    """Overrides of a vehicle's default preferences, ``core.model.energy.VEHICLE``."""
 
     min_soc_pct: float | None = None
     resume_soc_pct: float | None = None
@@ -171,7 +170,7 @@ class Policy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Assumptions(msgspec.Struct, frozen=True):
-    """All of it, checked."""
+    """The validated inputs of the model."""
 
     name: str
     about: str
@@ -207,12 +206,11 @@ _BOUNDS: dict[str, tuple[float, float]] = {
     "settle_s": (0, 86_400), "gigawatts": (0.001, 10_000), "vehicle_kw": (0.01, 1_000),
     "vehicles": (1, 1e10),
 }  # fmt: skip
-"""By name; every other figure is a share from 0 to 1. Temperatures add up to less than 128, which
-is all that a byte holds."""
+"""Limits by name; any other figure is a share. Temperatures must sum to under 128, for int8."""
 
 
 def is_fleet(path: Path) -> bool:
-    """Whether a scenario file is a fleet model: it says ``kind = "fleet"``."""
+    """Whether a scenario file is a fleet model, that is, has ``kind = "fleet"``."""
     try:
         return read_table(path).get("kind") == KIND
     except ScenarioError:
@@ -220,7 +218,7 @@ def is_fleet(path: Path) -> bool:
 
 
 def load_fleet(path: Path) -> Assumptions:
-    """The assumptions in ``path``. Raises :class:`ScenarioError` with every mistake in them."""
+    """Load the assumptions in ``path``. Raises :class:`ScenarioError` with all their errors."""
     return parse_fleet(read_table(path), path.stem, str(path))
 
 
@@ -295,7 +293,7 @@ def _zones(tables: Any, mistakes: list[str]) -> tuple[Zone, ...]:
 
 
 def _struct(kind: type[msgspec.Struct], table: Any, where: str, mistakes: list[str]) -> Any:
-    """A struct from a table, each key judged on its own so that one mistake hides no other."""
+    """Convert a table to a struct key by key, so that one error hides no other."""
     if not isinstance(table, dict):
         mistakes.append(f"{where}: {'is missing' if table is None else 'must be a table'}")
         return None
@@ -333,7 +331,7 @@ def _judged(figure: Figure, key: str, where: str) -> list[str]:
 
 
 def figures(assumptions: Assumptions) -> Iterator[tuple[str, Figure]]:
-    """Every figure with its place, in an order that never changes."""
+    """Yield every figure with its dotted key, in a fixed order."""
     for section in SECTIONS:
         yield from _figures(section, getattr(assumptions, section))
     for name, region in sorted(assumptions.regions.items()):
@@ -348,8 +346,7 @@ def _figures(where: str, section: msgspec.Struct) -> Iterator[tuple[str, Figure]
 
 
 def with_values(assumptions: Assumptions, values: Mapping[str, float]) -> Assumptions:
-    """The same assumptions with other values at some places; a range that does not hold its new
-    value is widened to it."""
+    """Replace the values at some dotted keys, widening a range that excludes its new value."""
 
     def changed(where: str, section: Any) -> Any:
         new = {

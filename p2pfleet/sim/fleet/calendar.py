@@ -11,8 +11,7 @@ from p2pfleet.sim.fleet.cars import STEP_MINUTES, STEPS, Bits, Bytes
 
 
 class Calendar(msgspec.Struct, frozen=True):
-    """A day of a region, by step: whether power is cheap, the share of the panels' yield on a clear
-    day, temperatures (whole degrees); and what a house takes (W)."""
+    """A region's day by step. ``sun`` is the clear-sky yield, 0 to 1; ``house_w`` is constant."""
 
     cheap: Bits
     sun: npt.NDArray[np.float64]
@@ -22,8 +21,11 @@ class Calendar(msgspec.Struct, frozen=True):
 
 
 def calendar(assumptions: Assumptions, region: Region) -> Calendar:
-    """The day of a region: the sun shines from 6 to 18 as a sine, it is coldest at 3 and warmest at
-    15, and a cabin under the sky is as much warmer as the sun is high."""
+    """Build a region's day.
+
+    Sunshine is a sine from 6:00 to 18:00, and heats a cabin outdoors in proportion. The air is
+    coldest at 3:00 and warmest at 15:00.
+    """
     hours = (np.arange(STEPS) + 0.5) / (60 // STEP_MINUTES)
     begins, ends = region.offpeak_from_h, region.offpeak_until_h
     hour = hours.astype(int)

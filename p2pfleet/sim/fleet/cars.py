@@ -20,19 +20,19 @@ from p2pfleet.sim.fleet.assumptions import Assumptions, Region, Table
 
 STEP_MINUTES = 15
 STEPS = 24 * 60 // STEP_MINUTES
-"""In a day."""
+"""Steps per day."""
 WARM_UP_DAYS = 2
 WEEKEND = (True, True, False, False, False, False, False, True, True)
 """Saturday and Sunday to warm up, then Monday to Sunday."""
 DAYS = len(WEEKEND)
 NEVER = 127
-"""No time of the day: such a trip does not take place."""
+"""The step of a trip that does not take place."""
 
 KM_MAX = 400.0
-"""A day's driving is cut there: what is further is done with nights away from home."""
+"""The cap on a day's driving; longer journeys need nights away, which are not modelled."""
 
 FIRST_LEG = 0.35
-"""Of a day's driving, where there is a second tour; a leg of that takes the rest of a half."""
+"""On a day with two tours, each leg of the first has this share of the distance."""
 
 Bytes = npt.NDArray[np.int8]
 Bits = npt.NDArray[np.bool_]
@@ -41,14 +41,12 @@ Reals = npt.NDArray[np.float32]
 
 
 class Cars(msgspec.Struct):
-    """Arrays with one entry a car; a schedule has one row a day before that. The first ``joining``
-    are those whose owners join: cars are all alike, so it does not matter which they are.
+    """Arrays whose last axis is the car. The owners of the first ``joining`` cars join.
 
-    ``full_wh`` is what the computer takes in a step with the whole processor, ``awake_wh`` what the
-    car does if it is awake only for that; ``charge_wh`` what its charger puts into the pack in a
-    step. The policy's floor is ``floor_wh`` (and work resumes at ``resume_wh``). Trips go out and
-    back, twice a day at most: ``leaves`` and ``arrives`` have the axes day, (out, back, out again,
-    back again), car. ``trip_wh`` is what one leg takes: day, (first, second tour), car.
+    Per step, the computer uses ``full_wh`` at full load, a car that stays awake for it uses
+    ``awake_wh``, and the charger adds ``charge_wh``. Work stops below ``floor_wh`` and resumes at
+    ``resume_wh``. A day has at most two round trips. ``leaves`` and ``arrives`` have the axes day,
+    leg (out, back, out, back) and car. ``trip_wh`` is the energy of one leg, by day, tour and car.
     """
 
     joining: int
@@ -74,7 +72,7 @@ class Cars(msgspec.Struct):
     delays: Bits
     tou: Bits
     dear_stops: Bits
-    """Computes when power is cheap only, and its tariff knows dear hours."""
+    """The car has a time-of-use tariff, and computes only off-peak."""
     sun_helps: Bits
     sun_needed: Bits
     outdoors: Bits
@@ -91,7 +89,7 @@ class Cars(msgspec.Struct):
 
 
 def together(parts: list[Cars]) -> Cars:
-    """Cars of several draws as one: first those of all draws whose owners join."""
+    """Concatenate several samples of cars, with all joining cars first."""
 
     def joined(name: str) -> Any:
         arrays = [(getattr(part, name), part.joining) for part in parts]
@@ -104,7 +102,7 @@ def together(parts: list[Cars]) -> Cars:
 
 
 def draw(assumptions: Assumptions, region: Region, count: int, random: np.random.Generator) -> Cars:
-    """``count`` cars of a region. The same generator gives the same cars."""
+    """Sample ``count`` cars of a region. The same generator state gives the same cars."""
     battery, computer, owners = assumptions.battery, assumptions.computer, assumptions.owners
     driving, preferences = assumptions.driving, assumptions.preferences
 
@@ -190,8 +188,10 @@ def _cap_wh(kwh: float | None) -> int:
 
 
 def _floor(preferences: Preferences, capacity: Reals, wh_per_km: Reals) -> tuple[Whole, Whole]:
-    """Below which charge work stops, and where it resumes: the stricter of state of charge and
-    range. Taken together they are the policy's two limits as long as one is the stricter of both.
+    """Return the energy below which work stops, and the energy at which it resumes.
+
+    Each is the stricter of the limits on charge and on range. That equals the policy as long as the
+    same limit is the stricter one for both.
     """
     least = preferences.min_soc_pct or 0.0
     back = least if preferences.resume_soc_pct is None else preferences.resume_soc_pct
@@ -208,7 +208,7 @@ def _floor(preferences: Preferences, capacity: Reals, wh_per_km: Reals) -> tuple
 
 @lru_cache(maxsize=16)
 def _starts(table: Table, first: int, end: int) -> Bytes:
-    """4,096 first steps of an hour, each hour as often as trips begin in it."""
+    """Return 4,096 steps on the full hour, distributed as the trip starts in ``table``."""
     weights = np.zeros(24)
     weights[first:end] = table.hours[first:end]
     edges = np.cumsum(weights) / weights.sum()
@@ -228,7 +228,7 @@ def use_share(assumptions: Assumptions) -> float:
 def _schedule(
     assumptions: Assumptions, commuter: Bits, wh_per_km: Reals, random: np.random.Generator
 ) -> dict[str, Any]:
-    """The trips of nine days: an out and back tour, sometimes a second and shorter one."""
+    """Sample nine days of trips: a round trip, and sometimes a second, shorter one."""
     driving, count = assumptions.driving, len(commuter)
     shape = (DAYS, count)
     weekend = np.array(WEEKEND)[:, None]

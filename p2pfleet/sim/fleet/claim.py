@@ -13,7 +13,7 @@ from p2pfleet.sim.fleet.whole import FleetWeek, from_wire, wear_a_kwh
 
 
 class Rung(msgspec.Struct, frozen=True):
-    """A fleet that allows more than the one before it, and the GW it has on average."""
+    """One of a series of ever more permissive fleets, with its mean power in GW."""
 
     name: str
     what: str
@@ -21,10 +21,12 @@ class Rung(msgspec.Struct, frozen=True):
 
 
 class Needs(msgspec.Struct, frozen=True):
-    """What so many GW from a number of vehicles at once, day and night, mean for one of them:
-    kW at its computer, kWh a day there and from the wire; that as a multiple of what a household
-    takes and as a share of what its connection can give; hours until a full pack is empty without
-    a cable, and if all of it went through the pack, full cycles and wear a day."""
+    """What the claimed power, supplied day and night by ``vehicles``, demands of each.
+
+    ``households`` is its mains energy as a multiple of a household's, and ``connection_share`` its
+    share of a house connection. ``pack_empty_h`` is how long a full battery lasts unplugged. Cycles
+    and wear assume that all energy passes through the battery.
+    """
 
     vehicles: float
     kilowatts: float
@@ -38,9 +40,11 @@ class Needs(msgspec.Struct, frozen=True):
 
 
 class Held(msgspec.Struct, frozen=True):
-    """The claim against a fleet. ``at_once`` computers like the modelled ones would have to run at
-    any time, of ``owners`` who join if they run as long as these; ``times`` is how many times the
-    fleet's own mean power the claim is."""
+    """The claim compared with a fleet.
+
+    It needs ``at_once`` modelled computers running at all times, or ``owners`` joined owners at the
+    modelled hours. ``times`` is the claim as a multiple of the fleet's mean power.
+    """
 
     gigawatts: float
     claimed_kw: float
@@ -57,7 +61,7 @@ class Held(msgspec.Struct, frozen=True):
 
 
 def held(assumptions: Assumptions, week: FleetWeek) -> Held:
-    """The claim against the week of a fleet."""
+    """Compare the claim with a fleet's week."""
     claim, hours, sums = assumptions.claim, week.hours, week.sums
     watts = float(hours.node_w.mean())
     computing = float(hours.computing.mean())
@@ -113,7 +117,7 @@ def held(assumptions: Assumptions, week: FleetWeek) -> Held:
 
 
 def needs(assumptions: Assumptions, vehicles: float) -> Needs:
-    """The claimed power from ``vehicles`` at once."""
+    """Return what the claimed power demands of each of ``vehicles``."""
     kilowatts = assumptions.claim.gigawatts.value * 1e6 / vehicles
     battery = assumptions.battery
     wire_kw = from_wire(assumptions, kilowatts)
@@ -133,7 +137,7 @@ def needs(assumptions: Assumptions, vehicles: float) -> Needs:
 
 
 def _mean(assumptions: Assumptions, name: str) -> float:
-    """Over the fleet's zones."""
+    """Return the mean of a regional figure, weighted by the zones' shares."""
 
     def value(region: Region) -> float:
         return float(getattr(region, name).value)

@@ -41,11 +41,11 @@ HEADLINES: dict[str, tuple[str, str, float]] = {
     "cut_off_share": ("  executions interrupted", "%", 100),
     "job_median_h": ("a job using the whole fleet, median", "h", 1),
 }
-"""By name: what to call it, its unit, and by what to multiply."""
+"""The label, the unit and the display factor of each headline figure."""
 
 
 class Report(msgspec.Struct, frozen=True):
-    """A fleet's week and all that is said of it."""
+    """A fleet's week and the results derived from it."""
 
     assumptions: Assumptions
     seed: int
@@ -58,7 +58,7 @@ class Report(msgspec.Struct, frozen=True):
 
 
 def report(assumptions: Assumptions, vehicles: int, seed: int, news: News | None = None) -> Report:
-    """Let a fleet of ``vehicles`` live its week, and everything that follows from it."""
+    """Simulate a week of ``vehicles``, and derive all results."""
     week = fleet_week(assumptions, vehicles, seed, news=news)
     return Report(
         assumptions=assumptions,
@@ -72,11 +72,11 @@ def report(assumptions: Assumptions, vehicles: int, seed: int, news: News | None
     )
 
 
-# ---- for programs ----------------------------------------------------------------------------
+# ---- JSON ------------------------------------------------------------------------------------
 
 
 def document(found: Report) -> dict[str, Any]:
-    """Everything, in plain types. Hours are of the week by UTC, Monday 0:00 first."""
+    """Return the report as plain types. Hours are in UTC, from Monday 0:00."""
     hours, sums = found.week.hours, found.week.sums
     return {
         "scenario": found.assumptions.name,
@@ -131,7 +131,7 @@ def document(found: Report) -> dict[str, Any]:
 
 
 def _plain_unit(found: Report, name: str) -> str:
-    """The unit of a headline as it stands in the document, where nothing is multiplied."""
+    """Return a headline's unit in the JSON document, which has no display factor."""
     _, unit, factor = HEADLINES[name]
     return _unit(found, unit) if factor == 1 else {"min": "h", "%": "share"}[unit]
 
@@ -141,7 +141,7 @@ def _rounded(values: np.ndarray[Any, Any], places: int) -> list[float]:
 
 
 def _kwh_a_day(week_wh: npt.NDArray[np.int32]) -> dict[str, float]:
-    """How what cars took in a week spreads over them, as kWh a day; ``week_wh`` ascends."""
+    """Return the mean and percentiles of the cars' kWh per day; ``week_wh`` must be sorted."""
     if not len(week_wh):
         return {}
     scale = 1 / (1000 * DAYS_COUNTED)
@@ -151,11 +151,11 @@ def _kwh_a_day(week_wh: npt.NDArray[np.int32]) -> dict[str, float]:
     return {"mean": float(week_wh.mean()) * scale} | found
 
 
-# ---- for people ------------------------------------------------------------------------------
+# ---- text ------------------------------------------------------------------------------------
 
 
 def lines(found: Report, table: Any) -> list[str]:
-    """The report; ``table`` aligns columns."""
+    """Format the report as text; ``table`` aligns columns."""
     sums, hours = found.week.sums, found.week.hours
     parked = 1 - float(hours.driving.mean()) / sums.vehicles
     plugged = float(hours.plugged.mean()) / sums.vehicles
@@ -309,7 +309,7 @@ def _unit(found: Report, unit: str) -> str:
 
 
 def _number(value: float | None, factor: float = 1) -> str:
-    """Three digits that count; large numbers whole; ``-`` for what never ends or does not exist."""
+    """Format three significant digits, large numbers in full, and ``None`` as ``-``."""
     if value is None:
         return "-"
     value *= factor
@@ -322,10 +322,10 @@ def _number(value: float | None, factor: float = 1) -> str:
 
 
 def _percent(share: float) -> str:
-    """With one decimal place."""
+    """Format a share as a percentage with one decimal."""
     return f"{100 * share:.1f} %"
 
 
 def _count(value: float) -> str:
-    """A whole number as people read it: 7,200,000."""
+    """Format a whole number with separators: 7,200,000."""
     return f"{value:,.0f}"

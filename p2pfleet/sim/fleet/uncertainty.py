@@ -31,25 +31,27 @@ from p2pfleet.sim.fleet.work import durations, unit_cost
 
 DRAWS = 100
 CARS = 96
-"""Of each zone in each draw."""
+"""Cars per zone in each draw."""
 
 NOISE = 3.3
-"""Standard deviations of a correlation by chance; one assumption in a thousand has more."""
+"""The threshold for a correlation, in standard deviations; chance exceeds it once in 1,000."""
 
 Reals = npt.NDArray[np.float64]
 
 
 class Range(msgspec.Struct, frozen=True):
-    """The 5th and the 95th percentile over the draws; ``None`` where some never end."""
+    """The 5th and 95th percentile over the draws; ``None`` stands for "never"."""
 
     low: float | None
     high: float | None
 
 
 class Uncertainty(msgspec.Struct, frozen=True):
-    """Ranges of the headline figures by name; and which assumptions move the power of an owner who
-    joined most: their place, and the rank correlation (Spearman) with it, strongest first. Only
-    those that stand out of the noise of so many draws."""
+    """The range of each headline figure, and the assumptions that matter most.
+
+    ``movers`` has the key of each assumption whose Spearman correlation with a joined car's energy
+    exceeds the noise, and that correlation, strongest first.
+    """
 
     draws: int
     cars: int
@@ -58,7 +60,7 @@ class Uncertainty(msgspec.Struct, frozen=True):
 
 
 def headlines(assumptions: Assumptions, week: FleetWeek, seed: int) -> dict[str, float | None]:
-    """The figures that the report is about, by name, of one fleet."""
+    """Return a fleet's headline figures by name."""
     hours, sums = week.hours, week.sums
     took = durations(assumptions, hours, seed)
     cost = unit_cost(assumptions, week)
@@ -117,8 +119,7 @@ def uncertainty(
 
 
 def drawn(figure: Figure, draws: int, random: np.random.Generator) -> Reals:
-    """Values from a figure's range, with its value as their median: on either side the density
-    falls linearly to nothing at the end."""
+    """Sample a figure: its value is the median, and the density falls linearly to both ends."""
     low, value, high = figure.range
     near = np.sqrt(random.random(draws))
     end = np.where(random.random(draws) < 0.5, low, high)
@@ -126,7 +127,7 @@ def drawn(figure: Figure, draws: int, random: np.random.Generator) -> Reals:
 
 
 def _by_hour(values: Reals) -> Reals:
-    """The mean day."""
+    """Average a week's hourly values by hour of the day."""
     return np.asarray(values.reshape(DAYS_COUNTED, 24).mean(axis=0))
 
 
@@ -137,7 +138,7 @@ def _all_join(world: Assumptions) -> Assumptions:
 def _weeks(
     worlds: list[Assumptions], vehicles: int, joins: list[float], seed: int, cars: int
 ) -> list[FleetWeek]:
-    """The weeks of all draws at once, zone after zone."""
+    """Simulate the weeks of all draws together, one zone at a time."""
     base, draws = worlds[0], len(worlds)
     steps: dict[str, Reals] = {}
     sums = {
@@ -147,7 +148,7 @@ def _weeks(
     for number, zone in enumerate(base.zones):
         sequence = np.random.SeedSequence(seed, spawn_key=(997, number))
         random = np.random.Generator(np.random.SFC64(sequence))
-        # The calendar is one for all draws: what differs in the mean is moved to the cars.
+        # All draws share a calendar, so each draw's temperature offset goes into its cars.
         mean = float(np.mean([w.regions[zone.region].mean_celsius.value for w in worlds]))
         parts = []
         for world in worlds:
@@ -206,7 +207,7 @@ def _weeks(
 
 
 def _range(values: list[float | None]) -> Range:
-    """Percentiles; where some are ``None`` (never), these count as the highest."""
+    """Return the percentiles, counting ``None`` (never) as the highest value."""
     ordered = np.sort([np.inf if value is None else value for value in values])
     low, high = np.quantile(ordered, (0.05, 0.95), method="nearest")
     return Range(
@@ -215,7 +216,7 @@ def _range(values: list[float | None]) -> Range:
 
 
 def _correlation(one: Reals, other: Reals) -> float:
-    """Spearman's, without ties in mind."""
+    """Return Spearman's rank correlation, without a correction for ties."""
     ranks = [np.argsort(np.argsort(each)).astype(np.float64) for each in (one, other)]
     if len(one) < 3 or not all(rank.std() for rank in ranks):
         return 0.0

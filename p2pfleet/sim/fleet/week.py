@@ -31,18 +31,21 @@ from p2pfleet.sim.fleet.cars import (
 )
 
 FAST_CHARGED = 0.8
-"""Of its capacity a car holds so much after it was charged on the way."""
+"""The share of its capacity that a car holds after fast charging on a trip."""
 
 WORK = 240
-"""A step with the whole processor is so much work: a number that shares divide."""
+"""The work of one step at full load; every processor share divides it evenly."""
 
 WEEK_STEPS = (DAYS - WARM_UP_DAYS) * STEPS
 Sums = npt.NDArray[np.int64]
 
 
 class Week(msgspec.Struct):
-    """What came of it. Sums have one row a group of cars and one column a step of the counted week
-    (Monday 0:00 local time); ``*_wh`` of cars are over that week, the rest over all nine days."""
+    """The totals of a simulated week.
+
+    ``Sums`` have a row per group of cars and a column per step, from Monday 0:00 local time.
+    ``car_*`` are per car over that week; the integers cover all nine days.
+    """
 
     driving: Sums
     plugged: Sums
@@ -63,8 +66,7 @@ class Week(msgspec.Struct):
 
 
 class Moment(NamedTuple):
-    """One step of the cars whose owners join, before its energy is moved: for those who watch.
-    Arrays are the model's own, and change afterwards."""
+    """The joined cars in one step, before energy is moved. The model reuses these arrays."""
 
     day: int
     step: int
@@ -91,15 +93,15 @@ def live(
     groups: int = 1,
     watch: Watch | None = None,
 ) -> Week:
-    """Let ``cars`` live their nine days; ``groups`` of equally many are added up apart.
+    """Simulate nine days of ``cars``, with separate sums for ``groups`` of equal size.
 
-    ``cars.energy_wh`` and ``cars.plugged`` are where they end. Every sum is of whole numbers.
+    ``cars.energy_wh`` and ``cars.plugged`` are left at their final values. All sums are integers.
     """
     return _Run(cars, day_of, preferences, groups).live(watch)
 
 
 class Mine(NamedTuple):
-    """The arrays of :class:`Cars` that the policy looks at, of the cars whose owners join."""
+    """The arrays of :class:`Cars` that the policy reads, for the joined cars only."""
 
     awake_wh: Whole
     full_wh: Whole
@@ -117,8 +119,7 @@ class Mine(NamedTuple):
 
 
 class _Run:
-    """Arrays of all cars, and of the first ``few`` of them, those whose owners join: the policy
-    only looks at these. Buffers are made once; most of the time goes into passing over them."""
+    """One simulation. The policy applies to the first ``few`` cars; buffers are allocated once."""
 
     def __init__(self, cars: Cars, day_of: Calendar, preferences: Preferences, groups: int) -> None:
         count, few = len(cars), cars.joining
@@ -202,7 +203,7 @@ class _Run:
         cars, node_wh, left, week = self.cars, self.node_wh, self.left, self.week
         charges = self.charges[: self.few]
 
-        # What the node takes: no more than the caps leave, and nothing if it does not run.
+        # The node uses at most what the caps leave, and nothing if it does not run.
         np.minimum(self.day_wh, self.stay_wh, out=left)
         np.greater(left, 0, out=self.some)
         self.runs &= self.some
@@ -222,7 +223,7 @@ class _Run:
         self.day_wh -= node_wh
         self.stay_wh -= node_wh
 
-        # From the wire while the car charges, else from the pack.
+        # It draws from the mains while the car charges, otherwise from the battery.
         pack = np.bitwise_not(charges, out=left)
         pack &= node_wh
         cars.energy_wh[: self.few] -= pack
@@ -235,7 +236,7 @@ class _Run:
         cars.energy_wh += room
         week.charged_wh += int(room.sum(dtype=np.int32))
 
-    # ---- who comes and goes ------------------------------------------------------------------
+    # ---- trips -------------------------------------------------------------------------------
 
     def _leave(self, who: npt.NDArray[np.int64], column: int) -> None:
         self.driving[who] = True
@@ -270,10 +271,10 @@ class _Run:
         cars.plugged[who] = plugs
         self.home[who] = home
 
-    # ---- what the policy says ----------------------------------------------------------------
+    # ---- the policy --------------------------------------------------------------------------
 
     def _charge_or_not(self, step: int) -> None:
-        """A plugged car charges to its limit, and again once it is a band below."""
+        """Charge a plugged-in car to its limit, and again once it falls below ``topup_wh``."""
         cars, bits, charging = self.cars, self.bits, self.charging
         np.less(cars.energy_wh, cars.limit_wh, out=bits)
         charging &= bits
@@ -286,7 +287,7 @@ class _Run:
         np.negative(self.charges, out=self.charges)
 
     def _decide(self, day: int, step: int) -> None:
-        """Everything but temperatures and caps: plugged, awake, above the floor, and supplied."""
+        """Apply the rules on cable, wakefulness, charge and power source, but not heat or caps."""
         mine, some, runs, more, few = self.mine, self.some, self.runs, self.more, self.few
         np.less(mine.energy_wh, mine.resume_wh, out=some)
         self.low &= some
@@ -314,8 +315,10 @@ class _Run:
     def _temperatures(
         self, day: int, step: int, span: tuple[int, int], told: bool
     ) -> tuple[Whole, bool]:
-        """Takes from ``runs`` where it is too hot or too cold; what a computer takes in this step
-        (quarters of the processor in ``share``), and whether that is all of it everywhere."""
+        """Clear ``runs`` for cars that are too hot or cold, and throttle warm ones in ``share``.
+
+        Return each computer's energy in this step, and whether all run at full load.
+        """
         mine, some = self.mine, self.some
         anomaly = self.cars.anomaly_celsius[day, : self.few]
         base, heat = int(self.day_of.outside_celsius[step]), int(self.day_of.heat_celsius[step])
@@ -350,7 +353,7 @@ class _Run:
         np.multiply(self.wants, self.share, out=self.wants)
         return self.wants, False
 
-    # ---- what is counted ---------------------------------------------------------------------
+    # ---- totals ------------------------------------------------------------------------------
 
     def _count(self, column: int, step: int, full: bool) -> None:
         week, node_wh, runs, some = self.week, self.node_wh, self.runs, self.some
@@ -367,7 +370,7 @@ class _Run:
             np.copyto(self.left, self.sunny)
             self.left *= node_wh
             week.car_sunny_wh += self.left
-        # Work: all of a step, but for those whom a cap stops in it or the warmth slows down.
+        # A car works a full step unless a cap stops it or heat throttles it.
         np.less(node_wh, self.wants, out=some)
         some &= runs
         partly = np.flatnonzero(some) if full else np.flatnonzero(runs)
@@ -399,7 +402,7 @@ class _Run:
 
 
 def _by_step(times: Bytes) -> list[npt.NDArray[np.int64]]:
-    """For each step of a day the places in ``times`` (flattened) at which it stands."""
+    """Return, for each step of a day, the flat indices in ``times`` that have that step."""
     flat = times.ravel()
     order = np.argsort(flat, kind="stable")
     edges = np.searchsorted(flat, np.arange(STEPS + 1), sorter=order)

@@ -20,9 +20,9 @@ from p2pfleet.sim.fleet.week import WEEK_STEPS, WORK, Week, live
 
 BLOCK = 4_096
 CHUNK = 32_768
-"""Cars that are worked off at a time: their arrays fit a processor's cache."""
+"""Cars simulated at a time; their arrays fit the processor's cache."""
 CHUNK_MAX = 131_072
-"""With more, a step's sum of watt-hours could be more than 32 bits hold."""
+"""With more cars, a step's sum of watt-hours could overflow 32 bits."""
 
 HOURS = WEEK_STEPS * STEP_MINUTES // 60
 DAYS_COUNTED = HOURS // 24
@@ -32,9 +32,11 @@ Hourly = npt.NDArray[np.float64]
 
 
 class Hours(msgspec.Struct, frozen=True):
-    """The week by the hour, UTC, Monday 0:00 first. Vehicles are averages over the hour;
-    ``node_w`` is the power of all computers; ``work_h`` what they do, in hours of one computer with
-    all of its processor; ``drive_offs`` and ``pauses`` how often work was cut off."""
+    """The week by UTC hour, from Monday 0:00. Vehicle counts are means over the hour.
+
+    ``node_w`` is the power of all computers, and ``work_h`` their work in hours at full load.
+    ``drive_offs`` and ``pauses`` count interruptions.
+    """
 
     driving: Hourly
     plugged: Hourly
@@ -46,18 +48,18 @@ class Hours(msgspec.Struct, frozen=True):
 
 
 class Sums(msgspec.Struct, frozen=True):
-    """What computing took in a week, over the vehicles whose owners joined."""
+    """A week's totals; those about computing cover the joined vehicles."""
 
     vehicles: int
     joined: int
     computed: int
-    """Of those who joined, how many computed at all."""
+    """The joined vehicles that computed at all."""
     node_wh: int
     pack_wh: int
     sunny_wh: int
     capacity_wh: int
     cost: float
-    """Of the electricity from the wire, in the scenario's currency."""
+    """The cost of the mains electricity, in the scenario's currency."""
     carbon_g: float
     charged_wh: int
     fast_charged_wh: int
@@ -65,8 +67,7 @@ class Sums(msgspec.Struct, frozen=True):
 
 
 class FleetWeek(msgspec.Struct, frozen=True):
-    """A fleet's week; ``node_wh`` and ``pack_wh`` are what the computer of each car that joined
-    took in it, and what of that came out of its pack, each in ascending order."""
+    """A fleet's week, with each joined computer's energy and its part from the battery, sorted."""
 
     hours: Hours
     sums: Sums
@@ -75,7 +76,7 @@ class FleetWeek(msgspec.Struct, frozen=True):
 
 
 def shared(zones: tuple[Zone, ...], vehicles: int) -> list[int]:
-    """So many vehicles for each zone: in all exactly ``vehicles``, by the largest remainders."""
+    """Divide ``vehicles`` among the zones by the largest remainder method."""
     exact = [zone.share * vehicles for zone in zones]
     counts = [int(each) for each in exact]
     order = sorted(range(len(zones)), key=lambda n: (counts[n] - exact[n], n))
@@ -91,8 +92,7 @@ def fleet_week(
     chunk: int = CHUNK,
     news: News | None = None,
 ) -> FleetWeek:
-    """The week of ``vehicles``. The same assumptions, number and seed give the same numbers,
-    whatever the ``chunk``; ``news`` hears how many vehicles are done, of how many."""
+    """Simulate a week of ``vehicles``, whatever the ``chunk``; ``news`` gets (done, total)."""
     steps: dict[str, npt.NDArray[np.int64]] = {
         name: np.zeros(WEEK_STEPS, np.int64) for name in Hours.__struct_fields__
     }
@@ -165,7 +165,7 @@ def _chunks(
 
 
 def _add_steps(steps: dict[str, npt.NDArray[np.int64]], week: Week, zone: Zone) -> None:
-    """Local steps to UTC; what leaves the week at one end comes in at the other."""
+    """Add a zone's steps in UTC, wrapping around at the ends of the week."""
     shift = -round(zone.utc_offset_h * _A_HOUR)
     names = {"node_w": "node_wh", "work_h": "work"}
     for name in steps:
@@ -173,7 +173,7 @@ def _add_steps(steps: dict[str, npt.NDArray[np.int64]], week: Week, zone: Zone) 
 
 
 def hourly(steps: Mapping[str, npt.NDArray[Any]]) -> Hours:
-    """Steps as hours, and in the units of :class:`Hours`. The last axis is time."""
+    """Convert steps to :class:`Hours`. The last axis is time."""
     sums = {
         name: np.asarray(value.reshape(*value.shape[:-1], HOURS, _A_HOUR).sum(axis=-1), float)
         for name, value in steps.items()
@@ -188,17 +188,18 @@ def hourly(steps: Mapping[str, npt.NDArray[Any]]) -> Hours:
 
 
 def from_wire(assumptions: Assumptions, node_wh: float) -> float:
-    """What is taken from the wire for so much at the computer, at once or later: the car's charger
-    stands in between either way."""
+    """Return the mains energy for ``node_wh``; all of it passes through the car's charger."""
     return node_wh / assumptions.battery.charge_efficiency.value
 
 
 def money(
     assumptions: Assumptions, region: Region, node_wh: float, tou_wh: float, cheap_tou_wh: float
 ) -> float:
-    """What the electricity costs: ``tou_wh`` of ``node_wh`` under a tariff by the hour, of which
-    ``cheap_tou_wh`` off-peak. What comes from the pack is priced as if it were taken at once, and
-    the sun's as if it were bought."""
+    """Return the price of ``node_wh``, of which ``tou_wh`` is on a time-of-use tariff.
+
+    ``cheap_tou_wh`` of that is off-peak. Battery and solar energy are priced as if bought when
+    used.
+    """
     flat_wh, peak_wh = node_wh - tou_wh, tou_wh - cheap_tou_wh
     cost = (
         flat_wh * region.flat_price.value
@@ -209,5 +210,5 @@ def money(
 
 
 def wear_a_kwh(assumptions: Assumptions) -> float:
-    """Money a kWh out of the pack: pack price a kWh / full cycles that it lasts."""
+    """Return the wear per kWh from the battery: its price per kWh over its cycle life."""
     return assumptions.battery.pack_price_per_kwh.value / assumptions.battery.cycle_life.value

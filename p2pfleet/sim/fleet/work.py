@@ -23,9 +23,11 @@ Reals = npt.NDArray[np.float64]
 
 
 class Durations(msgspec.Struct, frozen=True):
-    """Probabilities are of one execution, averaged over the week's work. ``unit_*`` are hours from
-    the first lease to settled if nobody waits; ``job_*`` hours of a job that has the fleet for
-    itself, over all hours at which it may begin; ``None``: never."""
+    """How long work takes. The shares are per execution, averaged over the week's work.
+
+    ``unit_*`` is the time from the first lease to settlement, without queueing. ``job_*`` is the
+    time of a job that has the whole fleet, over all starting hours; ``None`` means never.
+    """
 
     leaves_share: float
     cut_off_share: float
@@ -39,7 +41,7 @@ class Durations(msgspec.Struct, frozen=True):
 
 
 class UnitCost(msgspec.Struct, frozen=True):
-    """Of one settled unit, all executions included. ``wire_wh`` is what the grid gives for it."""
+    """The cost of one settled unit with all its executions; ``wire_wh`` is the mains energy."""
 
     node_wh: float
     wire_wh: float
@@ -54,13 +56,13 @@ class UnitCost(msgspec.Struct, frozen=True):
 
 
 def spent_h(rate: Reals | float, unit_h: float) -> Reals:
-    """Hours of computers for one execution that ends, at so many cut-offs an hour."""
+    """Return the mean computer hours per completed execution, at ``rate`` interruptions an hour."""
     rate = np.maximum(rate, RATE_LEAST)
     return np.asarray(np.expm1(np.minimum(rate * unit_h, 50.0)) / rate)
 
 
 def rates(hours: Hours) -> tuple[Reals, Reals]:
-    """Drive-offs, and all cut-offs, an hour of a computer at work; by the hour of the week."""
+    """Return the departures and all interruptions per computing hour, by hour of the week."""
     at_work = np.maximum(hours.computing, 1e-9)
     leaves = np.where(hours.computing > 0, hours.drive_offs / at_work, 0.0)
     return leaves, np.where(hours.computing > 0, (hours.drive_offs + hours.pauses) / at_work, 0.0)
@@ -73,7 +75,7 @@ def durations(assumptions: Assumptions, hours: Hours, seed: int) -> Durations:
     leaves, cut_off = rates(hours)
     weights = hours.computing / max(hours.computing.sum(), 1e-9)
     each_h = spent_h(cut_off, unit_h)
-    # An hour with fewer cars than have to agree settles nothing.
+    # An hour with fewer cars than the quorum settles nothing.
     able = np.where(hours.computing >= work.quorum, hours.work_h, 0.0)
     units_an_hour = able / each_h / replicas
     job = [_job_h(units_an_hour, work.job_units, start) for start in range(len(able))]
@@ -96,8 +98,7 @@ def durations(assumptions: Assumptions, hours: Hours, seed: int) -> Durations:
 
 
 def _unit_h(rate: float, unit_h: float, quorum: int, seed: int) -> Reals:
-    """Samples of the time until ``quorum`` executions that began at once have all ended, each begun
-    anew on another car as soon as it is cut off."""
+    """Sample the time to complete ``quorum`` parallel executions; interrupted ones restart."""
     random = np.random.Generator(np.random.SFC64(np.random.SeedSequence(seed, spawn_key=(999,))))
     total = np.zeros((SAMPLES, quorum))
     open_ = np.ones(total.shape, bool)
@@ -112,7 +113,7 @@ def _unit_h(rate: float, unit_h: float, quorum: int, seed: int) -> Reals:
 
 
 def _job_h(units_an_hour: Reals, units: int, start: int) -> float | None:
-    """Hours until so many units are through, if the job begins with the hour ``start``."""
+    """Return the hours to finish ``units`` from the hour ``start``, or ``None`` for never."""
     order = np.roll(units_an_hour, -start)
     a_week = float(order.sum())
     if a_week <= 0 or units > a_week * WEEKS_MAX:
@@ -134,7 +135,7 @@ def unit_cost(assumptions: Assumptions, week: FleetWeek) -> UnitCost | None:
     _, cut_off = rates(hours)
     unit_h, replicas = work.unit_minutes.value / 60, work.quorum * (1 + work.checks_share.value)
     able = hours.work_h / hours.work_h.sum()
-    # Work is spread over the week as the fleet is: the units of an hour cost what it takes then.
+    # Weight each hour's interruption rate by the work that the fleet does in that hour.
     hours_a_unit = replicas / float((able / spent_h(cut_off, unit_h)).sum())
     node_wh = hours_a_unit * sums.node_wh / float(hours.work_h.sum())
     share = node_wh / sums.node_wh

@@ -21,15 +21,15 @@ _LOOK_EVERY_S = 0.02
 _PREFIX = f"{MARK}=".encode()
 
 
-def mark_of(guard: ProcessName) -> str:
-    """What processes of its internet carry in their environment."""
-    return f"{guard.pid}:{guard.started}:{guard.boot}"
+def mark_of(supervisor: ProcessName) -> str:
+    """Return the environment value that marks the processes in a supervisor's hosts."""
+    return f"{supervisor.pid}:{supervisor.started}:{supervisor.boot}"
 
 
 def end_all(namespaces: Collection[int], mark: str, spare: Collection[int]) -> int:
-    """SIGKILL whatever runs in these namespaces (inode numbers) or carries ``mark``; how many.
+    """Kill the processes in these namespaces (inode numbers) or with ``mark``, and count them.
 
-    Returns when they are gone, or after some seconds.
+    Waits a few seconds at most for them to exit.
     """
     wanted = mark.encode()
     return _end(
@@ -39,11 +39,11 @@ def end_all(namespaces: Collection[int], mark: str, spare: Collection[int]) -> i
 
 
 def end_orphans() -> int:
-    """SIGKILL what is left of internets whose guard is gone; how many processes that were."""
+    """Kill the processes whose supervisor has exited, and return their number."""
 
     def orphaned(pid: int) -> bool:
         mark = _mark(pid)
-        return mark is not None and not _guarded(mark)
+        return mark is not None and not _is_supervised(mark)
 
     return _end(orphaned, {os.getpid()})
 
@@ -52,7 +52,7 @@ def _end(ours: Callable[[int], bool], spare: Collection[int]) -> int:
     deadline = time.monotonic() + _TIMEOUT_S
     ended: set[int] = set()
     while True:
-        # Again and again: a process may start another one while it is being ended.
+        # Repeat, since a process may fork while it is being killed.
         found = [pid for pid in _running() if pid not in spare and ours(pid)]
         if not found or time.monotonic() >= deadline:
             return len(ended)
@@ -68,7 +68,7 @@ def _running() -> list[int]:
 
 
 def _namespace(pid: int) -> int | None:
-    """The inode number of a process's network namespace; that of one that ended is gone."""
+    """Return the inode of a process's network namespace, or ``None`` if it has exited."""
     try:
         return Path(f"/proc/{pid}/ns/net").stat().st_ino
     except OSError:
@@ -83,10 +83,10 @@ def _mark(pid: int) -> bytes | None:
     return next((one[len(_PREFIX) :] for one in variables if one.startswith(_PREFIX)), None)
 
 
-def _guarded(mark: bytes) -> bool:
-    """Whether the guard that a mark names still runs."""
+def _is_supervised(mark: bytes) -> bool:
+    """Whether the supervisor that a mark names is still running."""
     try:
         pid, started, boot = mark.decode("ascii").split(":")
         return is_alive(ProcessName(int(pid), int(started), boot))
     except (ValueError, OverflowError):
-        return True  # no mark of ours: not ours to end
+        return True  # we did not write this mark, so leave the process alone

@@ -55,7 +55,7 @@ Command = Sequence[str | os.PathLike[str]]
 
 
 def obstacle() -> str:
-    """Why no internet can be built here, in one sentence; empty if nothing speaks against it."""
+    """Return the reason why this machine cannot emulate hosts, or an empty string."""
     if not HAS_NAMESPACES:
         return "Hosts in network namespaces need Linux."
     status = Path("/proc/self/status").read_text(encoding="utf-8")
@@ -70,16 +70,15 @@ def obstacle() -> str:
 
 
 def sweep() -> int:
-    """End the processes of internets whose guard was killed; how many there were.
+    """Kill the processes left by a killed supervisor, and return their number.
 
-    Their namespaces and devices were gone at once; only processes can stay.
+    Its namespaces and devices need no cleanup.
     """
     return end_orphans() if HAS_NAMESPACES else 0
 
 
 class Traffic(msgspec.Struct, frozen=True):
-    """What passed a host's device, headers included, and how many packets its link has eaten:
-    ``lost`` by chance, ``overflowed`` because a queue was full."""
+    """A host's bytes with headers, and its packets ``lost`` at random or ``overflowed``."""
 
     sent_bytes: int
     received_bytes: int
@@ -90,8 +89,8 @@ class Traffic(msgspec.Struct, frozen=True):
 def _entering(internet: Internet, built: Built, arguments: Command) -> list[str]:
     return [
         sys.executable, "-I", "-S", enter.__file__,
-        f"/proc/{internet.guard.name.pid}/fd/{built.namespace}",
-        mark_of(internet.guard.name),
+        f"/proc/{internet.supervisor.name.pid}/fd/{built.namespace}",
+        mark_of(internet.supervisor.name),
         *(os.fspath(argument) for argument in arguments),
     ]  # fmt: skip
 
@@ -120,11 +119,10 @@ class Router:
         return _entering(self._internet, self._built, arguments)
 
     def forward(self, host: Host, port: int, protocol: Literal["tcp", "udp"] = "tcp") -> None:
-        """Let everybody reach ``port`` of a host behind this router at the router's own address,
-        under the same number."""
+        """Forward ``port`` of the router's public address to the same port of ``host``."""
         if host.router is not self:
             raise ValueError(f"{host.name} is not behind {self.name}")
-        self._internet.guard.order(ForwardPort(self._built.namespace, protocol, port, host.ip))
+        self._internet.supervisor.order(ForwardPort(self._built.namespace, protocol, port, host.ip))
 
 
 class Host:
@@ -149,11 +147,11 @@ class Host:
 
     @property
     def public_ip(self) -> str:
-        """The address from which others see packets of this host come."""
+        """The source address that public hosts see on this host's packets."""
         return self.ip if self.router is None else self.router.ip
 
     def command(self, arguments: Command) -> list[str]:
-        """The command line that runs ``arguments`` in this host, instead of this process's own."""
+        """Return the command line that runs ``arguments`` on this host."""
         return _entering(self._internet, self._built, arguments)
 
     def popen(self, arguments: Command, **options: Any) -> subprocess.Popen[Any]:
@@ -161,14 +159,13 @@ class Host:
         return subprocess.Popen(self.command(arguments), **options)
 
     def run(self, arguments: Command, **options: Any) -> subprocess.CompletedProcess[Any]:
-        """Run a command in this host to its end, as :func:`subprocess.run` does."""
+        """Run a command on this host and wait for it, as :func:`subprocess.run` does."""
         return subprocess.run(self.command(arguments), check=options.pop("check", False), **options)
 
     @contextmanager
     def inside(self) -> Iterator[None]:
-        """This thread is in this host while the block runs: sockets that it opens are this host's
-        and stay so. Do not start processes in it."""
-        path = f"/proc/{self._internet.guard.name.pid}/fd/{self._built.namespace}"
+        """Enter this host with the current thread, to open sockets there. Start no process."""
+        path = f"/proc/{self._internet.supervisor.name.pid}/fd/{self._built.namespace}"
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
             with kernel.inside(descriptor):
@@ -177,39 +174,38 @@ class Host:
             os.close(descriptor)
 
     def change(self, weather: LinkConditions) -> None:
-        """From now on, this weather on this host's link."""
-        self._internet.guard.order(SetLinkConditions(self.port, weather))
+        """Change the conditions of this host's link."""
+        self._internet.supervisor.order(SetLinkConditions(self.port, weather))
         self.weather = weather
 
     def renumber(self) -> str:
-        """Give this host another address, as providers do over night; returns it."""
+        """Give this host a new address, as a provider may overnight, and return it."""
         ip = self._internet.free_address(self.router)
-        self._internet.guard.order(Renumber(self.port, ip))
+        self._internet.supervisor.order(Renumber(self.port, ip))
         self.ip = ip
         return ip
 
     def traffic(self) -> Traffic:
-        """What has passed since this host was built."""
-        answer = self._internet.guard.count(Count(self.port))
+        """Return this host's traffic since its creation."""
+        answer = self._internet.supervisor.count(Count(self.port))
         return Traffic(answer.sent_bytes, answer.received_bytes, answer.lost, answer.overflowed)
 
 
 class Internet:
-    """Hosts with public addresses, and routers with hosts behind them. No way leads out of it.
+    """Hosts with public addresses and routers with hosts behind them, with no route outside.
 
-    ``public`` is the network of public addresses, a /16 or larger. The same ``seed`` gives every
-    link the same luck. Raises :class:`P2pfleetError` where it may
-    not be built. One may be used by several threads.
+    ``public`` is the network of public addresses, a /16 or larger. ``seed`` fixes the loss and
+    jitter of every link. Several threads may use one instance.
     """
 
     def __init__(self, seed: int = 0, public: str = PUBLIC_NETWORK) -> None:
-        self.guard = SupervisorProcess(seed)
+        self.supervisor = SupervisorProcess(seed)
         self._public = ipaddress.IPv4Network(public)
         self._used: dict[int, int] = {}
         self.hosts: dict[str, Host] = {}
         self.routers: dict[str, Router] = {}
 
-    # ---- begin and end -------------------------------------------------------------------
+    # ---- lifetime ------------------------------------------------------------------------
 
     def __enter__(self) -> Internet:
         self.open()
@@ -224,16 +220,16 @@ class Internet:
         self.close()
 
     def open(self) -> None:
-        """Start the guard. Ends what is left of others first."""
+        """Kill leftovers of earlier runs, and start the supervisor. Raises without privileges."""
         found = obstacle()
         if found:
             raise P2pfleetError(found, ADVICE)
         sweep()
-        self.guard.open()
+        self.supervisor.open()
 
     def close(self) -> None:
-        """End every process in the hosts, and take everything down. Twice is once."""
-        self.guard.close()
+        """Kill every process in the hosts, and remove them. Idempotent."""
+        self.supervisor.close()
 
     # ---- building ------------------------------------------------------------------------
 
@@ -245,23 +241,23 @@ class Internet:
         behind: Router | None = None,
         lan: str = "",
     ) -> Host:
-        """A new host; ``weather`` is that of its link.
+        """Add a host whose link has the conditions ``weather``.
 
-        With a public address, or ``behind`` a router with a private one. Hosts with the same
-        ``lan`` hear each other's multicast; so do those behind the same router.
+        It gets a public address, or a private one ``behind`` a router. Hosts with the same ``lan``
+        or the same router receive each other's multicast.
         """
         self._unused(name)
         if behind is not None and lan:
             raise ValueError("hosts behind a router are on its LAN")
         ip = self.free_address(behind)
         network = self._network(behind)
-        built = self.guard.build(
+        built = self.supervisor.build(
             AddHost(
                 address=ip,
                 prefix=network.prefixlen,
                 segment=PUBLIC if behind is None else behind.segment,
                 lan=f"lan {lan}" if lan else "" if behind is None else f"behind {behind.segment}",
-                gateway="" if behind is None else str(behind.network[1]),
+                next_hop="" if behind is None else str(behind.network[1]),
                 weather=weather,
             )
         )
@@ -272,14 +268,14 @@ class Internet:
         return host
 
     def router(self, name: str, nat: Nat = "cone", weather: LinkConditions = CLEAR) -> Router:
-        """A new router with a public address; ``weather`` is that of its link to the public."""
+        """Add a router with a public address, whose public link has the conditions ``weather``."""
         self._unused(name)
         segment = len(self.routers) + 1
         if segment > ROUTERS_MAX:
             raise P2pfleetError(f"At most {ROUTERS_MAX} routers are supported.", "Build fewer.")
         network = ipaddress.IPv4Network(_PRIVATE_NETWORK.format(segment))
         ip = self.free_address(None)
-        built = self.guard.build(
+        built = self.supervisor.build(
             AddRouter(
                 outside=ip,
                 outside_prefix=self._public.prefixlen,
@@ -295,10 +291,9 @@ class Internet:
         return router
 
     def free_address(self, behind: Router | None) -> str:
-        """An address that nobody has had yet.
+        """Return an address that has never been used.
 
-        Public ones are each in a /24 of its own, as long as there are any, since votes from one
-        subnet count less.
+        Each public one gets its own /24 while any is left, since votes from one subnet count less.
         """
         segment = PUBLIC if behind is None else behind.segment
         number = self._used.get(segment, 0)
@@ -323,24 +318,24 @@ class Internet:
     # ---- partitions ----------------------------------------------------------------------
 
     def cut(self, *sides: Iterable[Host]) -> None:
-        """Nothing passes from a host of one side to a host of another until :meth:`heal`.
+        """Drop all packets between different sides until :meth:`heal`.
 
-        A single side is cut off from everybody else. Hosts that are on no side go on talking to
-        all. What is under way arrives. Raises :class:`ValueError` if two sides share a router and
-        there is somebody else on a side: outside, both have the same address.
+        A single side is cut off from all other hosts. Otherwise, hosts on no side still reach all.
+        Packets in flight arrive. Raises :class:`ValueError` if two sides share a router and any
+        side has a host outside it, which could not tell them apart.
         """
         groups = [list(side) for side in sides]
         if len(groups) == 1:
-            self.guard.order(Cut(self._alone(groups[0])))
+            self.supervisor.order(Cut(self._alone(groups[0])))
         else:
-            self.guard.order(Cut(tuple(self._ports(group, groups) for group in groups)))
+            self.supervisor.order(Cut(tuple(self._ports(group, groups) for group in groups)))
 
     def heal(self) -> None:
         """Undo every cut."""
-        self.guard.order(Heal())
+        self.supervisor.order(Heal())
 
     def _alone(self, group: list[Host]) -> tuple[tuple[int, ...], ...]:
-        """The ports of a group and its own routers, and all others."""
+        """Return the ports of a group and of the routers only it uses, and all other ports."""
         ports = [host.port for host in group]
         others = [host.port for host in self.hosts.values() if host not in group]
         for router in self.routers.values():
@@ -352,7 +347,7 @@ class Internet:
         return tuple(ports), tuple(others)
 
     def _ports(self, group: list[Host], groups: list[list[Host]]) -> tuple[int, ...]:
-        """The ports of a group; with those of its routers, unless another group is there too."""
+        """Return the ports of a group and of the routers that no other group uses."""
         ports = [host.port for host in group]
         for router in self.routers.values():
             here = any(host.router is router for host in group)

@@ -49,7 +49,7 @@ def enter(descriptor: int) -> None:
 
 @contextmanager
 def inside(descriptor: int) -> Iterator[None]:
-    """This thread is in a namespace while the block runs; what it opens there stays there."""
+    """Move this thread into a namespace for the block; what it opens there stays there."""
     home = os.open(_OWN, os.O_RDONLY | os.O_CLOEXEC)
     try:
         enter(descriptor)
@@ -62,7 +62,7 @@ def inside(descriptor: int) -> Iterator[None]:
 
 
 def new_namespace() -> int:
-    """A descriptor of a new namespace, with nothing in it but a loopback device that is up."""
+    """Create a namespace with only an active loopback device, and return its descriptor."""
     home = os.open(_OWN, os.O_RDONLY | os.O_CLOEXEC)
     try:
         if _libc.unshare(_CLONE_NEWNET) != 0:
@@ -80,7 +80,7 @@ def new_namespace() -> int:
 
 
 def open_tun(name: str) -> int:
-    """A TUN device in this thread's namespace; it is gone when the descriptor is closed."""
+    """Create a TUN device in this thread's namespace; closing the descriptor removes it."""
     descriptor = os.open(TUN, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
     try:
         request = struct.pack("16sH22x", name.encode(), _IFF_TUN | _IFF_NO_PI)
@@ -108,8 +108,8 @@ def set_up(name: str) -> None:
     _ask(_SIOCSIFFLAGS, name, struct.pack("H", flags | _IFF_UP))
 
 
-def add_route(network: str, prefix: int, name: str, gateway: str = "") -> None:
-    """Send what is for ``network`` through a device, to a gateway where one is named."""
+def add_route(network: str, prefix: int, name: str, next_hop: str = "") -> None:
+    """Route ``network`` through the device ``name``, by way of ``next_hop`` if one is given."""
     mask = (0xFFFFFFFF << (32 - prefix)) & 0xFFFFFFFF
     device = ctypes.create_string_buffer(name.encode())
     # struct rtentry of <linux/route.h>.
@@ -117,9 +117,9 @@ def add_route(network: str, prefix: int, name: str, gateway: str = "") -> None:
         "L16s16s16sHhLPhPLLH",
         0,
         _socket_address(socket.inet_aton(network)),
-        _socket_address(socket.inet_aton(gateway) if gateway else bytes(4)),
+        _socket_address(socket.inet_aton(next_hop) if next_hop else bytes(4)),
         _socket_address(struct.pack("!I", mask)),
-        _RTF_UP | (_RTF_GATEWAY if gateway else 0),
+        _RTF_UP | (_RTF_GATEWAY if next_hop else 0),
         0, 0, 0, 0,
         ctypes.addressof(device),
         0, 0, 0,
@@ -129,13 +129,12 @@ def add_route(network: str, prefix: int, name: str, gateway: str = "") -> None:
 
 
 def forward_packets() -> None:
-    """Make a router of this thread's namespace."""
+    """Enable IP forwarding in this thread's namespace."""
     _write("/proc/sys/net/ipv4/ip_forward", "1")
 
 
 def counters(name: str) -> tuple[int, int]:
-    """Bytes that came out of a device of this thread's namespace, and that went into it: received
-    and sent, as its host sees it."""
+    """Return the bytes received and sent by a device of this thread's namespace."""
     for line in Path("/proc/thread-self/net/dev").read_text(encoding="ascii").splitlines():
         device, colon, rest = line.partition(":")
         if colon and device.strip() == name:
@@ -145,7 +144,7 @@ def counters(name: str) -> tuple[int, int]:
 
 
 def _ask(request: int, name: str, data: bytes) -> bytes:
-    """One of the old ioctls on a device: struct ifreq in, struct ifreq out."""
+    """Run a device ioctl that takes and returns a ``struct ifreq``."""
     packed = struct.pack("16s24s", name.encode(), data)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as control:
         return fcntl.ioctl(control.fileno(), request, packed)

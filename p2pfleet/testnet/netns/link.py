@@ -12,11 +12,10 @@ FLYING_MAX_BYTES = 16 * 2**20
 
 
 class Line:
-    """Packets in the order in which they came, under some weather. Time is passed in (s).
+    """An order-preserving packet queue with link conditions. Callers pass the time in seconds.
 
-    What does not fit through waits in a queue of a quarter of a second (and at least 16 packets);
-    what does not fit in there either is dropped, as at any narrow place. Beside the queue, no more
-    than ``FLYING_MAX_BYTES`` are on their way.
+    Packets above the bandwidth wait in a queue of a quarter of a second (at least 16 packets), and
+    are dropped when it is full. At most ``FLYING_MAX_BYTES`` are in flight.
     """
 
     def __init__(self, weather: LinkConditions, luck: random.Random) -> None:
@@ -29,24 +28,24 @@ class Line:
         self.change(weather)
 
     def change(self, weather: LinkConditions) -> None:
-        """From now on, this weather. What is under way stays under way."""
+        """Apply new conditions to later packets; those in flight are unaffected."""
         self._latency_s = weather.latency_ms / 1000
         self._jitter_s = weather.jitter_ms / 1000
         self._loss = weather.loss
         self._rate = weather.bandwidth_mbit * 1e6 / 8
         self._queue_bytes = max(QUEUE_MIN_BYTES, QUEUE_S * self._rate)
-        # A line without any weather is not worth asking, unless something is on it.
+        # A line without impairments is bypassed while it is empty.
         self._fair = not (weather.latency_ms or weather.jitter_ms or self._loss or self._rate)
 
     @property
     def free(self) -> bool:
-        """Whether a packet comes out as soon as it goes in."""
+        """Whether a packet can be delivered at once, bypassing the queue."""
         return self._fair and not self.flying_bytes
 
     def admit(self, size: int, now: float) -> float | None:
-        """When a packet of ``size`` bytes, sent ``now``, comes out; ``None``: it does not.
+        """Return the delivery time of ``size`` bytes sent ``now``, or ``None`` if they are dropped.
 
-        The caller tells :meth:`landed` when it did.
+        The caller reports the delivery to :meth:`landed`.
         """
         if self._loss and self._luck.random() < self._loss:
             self.lost += 1
@@ -69,5 +68,5 @@ class Line:
         return at
 
     def landed(self, size: int) -> None:
-        """A packet of ``size`` bytes came out."""
+        """Record the delivery of a packet of ``size`` bytes."""
         self.flying_bytes -= size

@@ -16,12 +16,11 @@ Bandwidth = Annotated[float, Meta(ge=0, le=100_000)]
 
 
 class LinkConditions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The link between a host and the rest, for packets of either direction.
+    """The conditions of a host's link, in each direction.
 
-    A packet takes ``latency_ms`` and up to ``jitter_ms`` more, evenly spread, but never overtakes
-    another; it vanishes with probability ``loss``; ``bandwidth_mbit`` (10^6 bit/s, 0: any) of them
-    fit through a second. The way from one host to another has two links: with ``latency_ms`` 50 on
-    one of them and nothing on the other, a ping takes 100 ms.
+    A packet takes ``latency_ms`` plus a uniform delay of up to ``jitter_ms``, without reordering,
+    and is lost with probability ``loss``. ``bandwidth_mbit`` is in 10^6 bit/s (0: unlimited). A
+    path has two links: with ``latency_ms`` 50 on one and 0 on the other, a ping takes 100 ms.
     """
 
     latency_ms: Delay = 0.0
@@ -31,10 +30,10 @@ class LinkConditions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def mtu(self) -> int:
-        """How large (bytes) packets may be.
+        """The largest packet, in bytes.
 
-        Large ones cost less, but where packets are lost or squeeze through a narrow link, they
-        must be those of a real network: TCP counts packets.
+        Large packets are cheaper to forward, but a lossy or narrow link needs a realistic size,
+        because TCP reacts per packet.
         """
         return MTU_FOUL if self.loss or self.bandwidth_mbit else MTU_FAIR
 

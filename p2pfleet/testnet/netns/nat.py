@@ -41,7 +41,7 @@ _PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP}
 
 
 def set_rules(kind: str, outside: str) -> None:
-    """Translate what leaves this thread's namespace through the device ``outside``."""
+    """Install NAT for packets that leave this thread's namespace by the device ``outside``."""
     flags = _FLAGS[kind]
     _write(
         [
@@ -50,15 +50,15 @@ def set_rules(kind: str, outside: str) -> None:
             _chain("out", "nat", _POSTROUTING, _SRCNAT_PRIORITY),
             _chain("itself", "filter", _INPUT, _FILTER_PRIORITY),
             _rule("out", _through(_META_OUT_NAME, outside), _is("masq", _number(1, flags))),
-            # A router that answered strangers would also remember them, and their port would then
-            # be taken when somebody inside wants to talk to them: no hole could be punched.
+            # Answering an unsolicited packet would create a conntrack entry that occupies the
+            # port, and hole punching to that peer would then fail.
             _rule("itself", _through(_META_IN_NAME, outside), _unasked(), _drop()),
         ]
     )
 
 
 def forward_port(outside: str, protocol: str, port: int, address: str) -> None:
-    """Let everybody reach ``port`` of the host ``address`` inside, as its owner may set up."""
+    """Forward inbound packets for ``port`` to the same port of the private ``address``."""
     _write(
         [
             _rule(
@@ -99,7 +99,7 @@ def _equal(wanted: bytes) -> bytes:
 
 
 def _unasked() -> bytes:
-    """The connection tracking's state has neither of the two bits."""
+    """Match packets whose conntrack state is neither established nor related."""
     mask = struct.pack("=I", _ESTABLISHED_OR_RELATED)
     return (
         _is("ct", _number(1, _REGISTER_1) + _number(2, _CT_STATE))
@@ -165,9 +165,9 @@ def _text(kind: int, value: str) -> bytes:
 
 
 def _write(messages: Iterable[bytes]) -> None:
-    """All of them or none, as the kernel does with a batch. Raises :class:`OSError`."""
+    """Send the messages as one atomic netlink batch. Raises :class:`OSError`."""
     edge = struct.pack("!BBH", 0, 0, _NFTABLES)
-    # Only the last message of the batch proper asks for an answer: errors come unasked.
+    # Only the last message asks for an acknowledgement; errors are always reported.
     batch = list(messages)
     last = batch[-1]
     kind, flags = struct.unpack_from("=HH", last, 4)

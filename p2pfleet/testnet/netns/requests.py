@@ -10,18 +10,18 @@ MAX_BYTES = 128 * 1024
 
 
 class AddHost(msgspec.Struct, frozen=True, tag=True):
-    """A host with one device; ``gateway`` (an address, or empty) leads out of its segment."""
+    """Add a host with one device; ``next_hop`` is its router's address, or empty."""
 
     address: str
     prefix: int
     segment: int
     lan: str
-    gateway: str
+    next_hop: str
     weather: LinkConditions
 
 
 class AddRouter(msgspec.Struct, frozen=True, tag=True):
-    """A host between the public segment and ``segment``."""
+    """Add a router between the public segment and ``segment``."""
 
     outside: str
     outside_prefix: int
@@ -33,7 +33,7 @@ class AddRouter(msgspec.Struct, frozen=True, tag=True):
 
 
 class ForwardPort(msgspec.Struct, frozen=True, tag=True):
-    """Let everybody reach a port of a host behind a router."""
+    """Forward a router's port to a host behind it."""
 
     namespace: int
     protocol: str
@@ -52,7 +52,7 @@ class Renumber(msgspec.Struct, frozen=True, tag=True):
 
 
 class Cut(msgspec.Struct, frozen=True, tag=True):
-    """Nothing passes between ports of different sides."""
+    """Drop all packets between ports of different sides."""
 
     sides: tuple[tuple[int, ...], ...]
 
@@ -62,7 +62,7 @@ class Heal(msgspec.Struct, frozen=True, tag=True):
 
 
 class Count(msgspec.Struct, frozen=True, tag=True):
-    """What has passed the device at a port."""
+    """Ask for the traffic counters of a port."""
 
     port: int
 
@@ -71,14 +71,14 @@ Order = AddHost | AddRouter | ForwardPort | SetLinkConditions | Renumber | Cut |
 
 
 class Request(msgspec.Struct, frozen=True):
-    """An order with its number, so that an answer that nobody waited for is known as such."""
+    """A numbered order; the number exposes a stale reply to an interrupted request."""
 
     number: int
     order: Order
 
 
 class Built(msgspec.Struct, frozen=True, tag=True):
-    """A namespace (a descriptor of the guard's), and the ports that it has got."""
+    """A new namespace, as a descriptor in the supervisor, and its switch ports."""
 
     namespace: int
     ports: tuple[int, ...]
@@ -96,7 +96,7 @@ class Counted(msgspec.Struct, frozen=True, tag=True):
 
 
 class Failed(msgspec.Struct, frozen=True, tag=True):
-    """The kernel did not want to."""
+    """An ``OSError`` from the kernel: its errno and its message."""
 
     number: int
     text: str
@@ -106,7 +106,7 @@ Answer = Built | Done | Counted | Failed
 
 
 class Reply(msgspec.Struct, frozen=True):
-    """The answer to the order of this number."""
+    """The answer to the request with this number."""
 
     number: int
     answer: Answer

@@ -45,7 +45,7 @@ from p2pfleet.testnet.netns.requests import (
 from p2pfleet.testnet.netns.switch import Switch
 
 _PACKET_MAX_BYTES = 65_536
-# So many packets of one host in a row, before the others get their turn.
+# The most packets read from one host before the next host is served.
 _TURN = 32
 _LOOK_EVERY_S = 1.0
 _EVERYTHING = ("0.0.0.0", 0)  # noqa: S104  (a route, nothing is bound)
@@ -59,17 +59,16 @@ class _Plug(msgspec.Struct, frozen=True):
     device: str
     tun: int
     prefix: int
-    gateway: str = ""
+    next_hop: str = ""
 
     def add_route(self) -> None:
-        """Everything goes out here, unless it does already. What the switch does not know gets
-        lost there without an answer, as on the real internet."""
+        """Add the default route if it is missing. The switch silently drops unknown addresses."""
         with suppress(FileExistsError):
-            kernel.add_route(*_EVERYTHING, self.device, self.gateway)
+            kernel.add_route(*_EVERYTHING, self.device, self.next_hop)
 
 
 class Supervisor:
-    """Carries out orders from ``control``, and packets between whiles."""
+    """Executes the requests from ``control``, and forwards packets in between."""
 
     def __init__(self, control: socket.socket, seed: int) -> None:
         self._control = control
@@ -83,7 +82,7 @@ class Supervisor:
         self._decode: Callable[[bytes], Request] = msgspec.json.Decoder(Request).decode
 
     def serve(self) -> None:
-        """Until the other end of ``control`` is closed."""
+        """Serve until the other end of ``control`` closes, or the parent exits."""
         control, switch, ports = self._control.fileno(), self._switch, self._ports
         while os.getppid() == self._parent:
             at = switch.next_at
@@ -104,7 +103,7 @@ class Supervisor:
             switch.advance(time.monotonic())
 
     def close(self) -> int:
-        """End every process in the hosts; how many there were. The rest goes with this process."""
+        """Kill every process in the hosts and count them. Exiting frees everything else."""
         inodes = {os.fstat(namespace).st_ino for namespace in self._namespaces}
         me = name_process(os.getpid())
         assert me is not None
@@ -170,7 +169,7 @@ class Supervisor:
         namespace = self._new_namespace()
         with kernel.inside(namespace):
             tun = self._device(kernel.DEVICE, order.address, order.prefix, order.weather.mtu)
-            plug = _Plug(namespace, kernel.DEVICE, tun, order.prefix, order.gateway)
+            plug = _Plug(namespace, kernel.DEVICE, tun, order.prefix, order.next_hop)
             plug.add_route()
         port = self._plug(plug)
         self._switch.add(
@@ -200,7 +199,7 @@ class Supervisor:
             socket.inet_aton(order.inside),
             order.segment,
             lan=f"behind {order.segment}",
-            gateway=True,
+            router=True,
         )
         return Built(namespace, ports)
 
@@ -225,7 +224,7 @@ class Supervisor:
 
 
 def main(descriptor: str, seed: str) -> None:
-    """Run a guard until it is not wanted any more."""
+    """Run the supervisor until its control socket closes or it is terminated."""
 
     def terminated(number: int, frame: FrameType | None) -> NoReturn:
         raise SystemExit(0)
@@ -233,12 +232,12 @@ def main(descriptor: str, seed: str) -> None:
     signal.signal(signal.SIGTERM, terminated)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     with socket.socket(fileno=int(descriptor)) as control:
-        guard = Supervisor(control, int(seed))
+        supervisor = Supervisor(control, int(seed))
         try:
-            guard.serve()
+            supervisor.serve()
         finally:
             signal.signal(signal.SIGTERM, signal.SIG_IGN)
-            guard.close()
+            supervisor.close()
 
 
 if __name__ == "__main__":

@@ -33,7 +33,7 @@ _TIMEOUT_S = 30.0
 
 
 class SupervisorProcess:
-    """One guard. May be ordered about by several threads."""
+    """A thread-safe handle on one supervisor process."""
 
     def __init__(self, seed: int) -> None:
         self._seed = seed
@@ -46,13 +46,13 @@ class SupervisorProcess:
 
     @property
     def name(self) -> ProcessName:
-        """The process. Raises :class:`P2pfleetError` before and after its time."""
+        """The identity of the process. Raises :class:`P2pfleetError` unless it is open."""
         if self._name is None:
             raise P2pfleetError("the hosts are not up.", "Open the internet first.")
         return self._name
 
     def open(self) -> None:
-        """Start it, and wait until it takes orders."""
+        """Start the supervisor, and wait until it answers requests."""
         assert self._process is None
         self._control, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._control.settimeout(_TIMEOUT_S)
@@ -77,7 +77,7 @@ class SupervisorProcess:
             raise
 
     def close(self) -> None:
-        """End it, and with it every process in its hosts. Twice is once."""
+        """Stop the supervisor and every process in its hosts. Idempotent."""
         if self._control is not None:
             self._control.close()
         process, name = self._process, self._name
@@ -88,26 +88,26 @@ class SupervisorProcess:
                 process.kill()
                 process.wait()
             if process.returncode != 0 and name is not None:
-                # Somebody killed it: what it would have done is ours to do.
+                # It was killed before it could clean up.
                 end_all((), mark_of(name), ())
         if self._errors is not None:
             self._errors.close()
         self._control = self._process = self._errors = self._name = None
 
     def build(self, order: Order) -> Built:
-        """What was built. Raises :class:`P2pfleetError`."""
+        """Send a request that adds a host or a router. Raises :class:`P2pfleetError`."""
         answer = self.order(order)
         assert isinstance(answer, Built)
         return answer
 
     def count(self, order: Order) -> Counted:
-        """What was counted. Raises :class:`P2pfleetError`."""
+        """Send a request for traffic counters. Raises :class:`P2pfleetError`."""
         answer = self.order(order)
         assert isinstance(answer, Counted)
         return answer
 
     def order(self, order: Order) -> Answer:
-        """What it answers to an order. Raises :class:`P2pfleetError`."""
+        """Send a request, and return its answer. Raises :class:`P2pfleetError`."""
         with self._lock:
             answer = self._exchange(order)
         if isinstance(answer, Failed):
@@ -123,7 +123,7 @@ class SupervisorProcess:
             control.send(msgspec.json.encode(Request(self._number, order)))
             while data := control.recv(MAX_BYTES):
                 reply = msgspec.json.decode(data, type=Reply)
-                # An answer to an earlier one was not waited for, since a signal came in between.
+                # Skip the reply to an earlier request that a signal interrupted.
                 if reply.number == self._number:
                     return reply.answer
         except OSError as error:
@@ -131,7 +131,7 @@ class SupervisorProcess:
         raise self._ended("has ended")
 
     def _ended(self, how: str) -> P2pfleetError:
-        """What became of it, with the last line that it wrote."""
+        """Return the error for a failed supervisor, with its last line of error output."""
         said = b""
         if self._errors is not None:
             said = os.pread(self._errors.fileno(), 65_536, 0).strip().rpartition(b"\n")[2]

@@ -29,7 +29,7 @@ Deliver = Callable[[int, bytes], None]
 
 
 class Port:
-    """One host's plug: ``up`` is the line away from the host, ``down`` the one to it."""
+    """A host's switch port: ``up`` is the line from the host, and ``down`` the line to it."""
 
     def __init__(
         self,
@@ -50,14 +50,14 @@ class Port:
 
 
 class Switch:
-    """All ports, and what is under way between them. The same seed gives the same luck."""
+    """The ports and the packets in flight. ``seed`` fixes their loss and jitter."""
 
     def __init__(self, seed: int, deliver: Deliver) -> None:
         self._seed = f"internet {seed}"
         self._deliver = deliver
         self._ports: dict[int, Port] = {}
         self._addresses: dict[tuple[int, bytes], Port] = {}
-        self._gateways: dict[int, Port] = {}
+        self._routers: dict[int, Port] = {}
         self._lans: dict[str, list[Port]] = {}
         self._cuts: set[tuple[int, int]] = set()
         self._flying: list[tuple[float, int, bool, bytes, Port, Port]] = []
@@ -65,7 +65,7 @@ class Switch:
         self._count = 0
         self.dropped = 0
 
-    # ---- who is there --------------------------------------------------------------------
+    # ---- ports ---------------------------------------------------------------------------
 
     def add(
         self,
@@ -74,23 +74,22 @@ class Switch:
         segment: int = PUBLIC,
         *,
         lan: str = "",
-        gateway: bool = False,
+        router: bool = False,
         weather: LinkConditions = CLEAR,
     ) -> None:
-        """A port with an IPv4 address of 4 bytes. ``gateway``: what nobody in the segment has as
-        an address goes there."""
+        """Add a port with a 4-byte IPv4 address; ``router`` makes it the segment's default."""
         assert number not in self._ports
         assert (segment, address) not in self._addresses
         port = Port(number, address, segment, lan, weather, self._seed)
         self._ports[number] = port
         self._addresses[segment, address] = port
-        if gateway:
-            self._gateways[segment] = port
+        if router:
+            self._routers[segment] = port
         if lan:
             self._lans.setdefault(lan, []).append(port)
 
     def renumber(self, number: int, address: bytes) -> None:
-        """Give a port another address; what is sent to the old one is lost."""
+        """Give a port another address; packets to the old one are dropped."""
         port = self._ports[number]
         assert (port.segment, address) not in self._addresses
         del self._addresses[port.segment, port.address]
@@ -98,14 +97,14 @@ class Switch:
         self._addresses[port.segment, address] = port
 
     def change(self, number: int, weather: LinkConditions) -> None:
-        """From now on, this weather on the port's link."""
+        """Change the conditions of a port's link."""
         port = self._ports[number]
         port.mtu = weather.mtu
         port.up.change(weather)
         port.down.change(weather)
 
     def cut(self, sides: Iterable[Collection[int]]) -> None:
-        """Nothing passes from a port of one side to a port of another until :meth:`heal`."""
+        """Drop all packets between ports of different sides until :meth:`heal`."""
         gathered = [tuple(side) for side in sides]
         for one in gathered:
             for other in gathered:
@@ -117,14 +116,14 @@ class Switch:
         self._cuts.clear()
 
     def lost(self, number: int) -> tuple[int, int]:
-        """How many packets vanished on the port's link, and how many did not fit through."""
+        """Return how many packets the port's link lost at random, and how many overflowed."""
         port = self._ports[number]
         return port.up.lost + port.down.lost, port.up.overflowed + port.down.overflowed
 
     # ---- packets -------------------------------------------------------------------------
 
     def receive(self, number: int, packet: bytes, now: float) -> None:
-        """A host sent ``packet`` (IPv4; anything else is dropped)."""
+        """Route a packet from the host at port ``number``; anything but IPv4 is dropped."""
         if len(packet) < _HEADER_BYTES or packet[0] >> 4 != _IPV4:
             return
         source = self._ports[number]
@@ -135,8 +134,8 @@ class Switch:
                     self._send(source, target, packet, now)
             return
         segment = source.segment
-        found = self._addresses.get((segment, to)) or self._gateways.get(segment)
-        # As providers do: on the public segment nobody sends under another's address.
+        found = self._addresses.get((segment, to)) or self._routers.get(segment)
+        # Drop spoofed source addresses on the public segment, as providers do.
         spoofed = segment == PUBLIC and packet[12:16] != source.address
         if found is None or found is source or spoofed:
             self.dropped += 1
@@ -155,7 +154,7 @@ class Switch:
             self._fly(source.up, False, source, target, packet, now)
 
     def _arrive(self, source: Port, target: Port, packet: bytes, now: float) -> None:
-        """Out of the source's line, into the target's."""
+        """Pass a packet from the source's line to the target's."""
         if target.down.free:
             self._deliver(target.number, packet)
         else:
@@ -177,11 +176,11 @@ class Switch:
 
     @property
     def next_at(self) -> float | None:
-        """When the next packet comes out of a line."""
+        """The time at which the next packet leaves a line."""
         return self._flying[0][0] if self._flying else None
 
     def advance(self, now: float) -> None:
-        """Let everything come out that is due."""
+        """Move on every packet that is due."""
         flying = self._flying
         while flying and flying[0][0] <= now:
             at, _, last, packet, source, target = heapq.heappop(flying)
@@ -196,7 +195,7 @@ class Switch:
 
 
 def too_big(packet: bytes, mtu: int) -> bytes:
-    """What a router answers to a packet that is too large for the next link (RFC 792, RFC 1191)."""
+    """Build the ICMP "fragmentation needed" reply to an oversized packet (RFC 792, RFC 1191)."""
     quote = packet[: max(_ICMP_QUOTE_BYTES, (packet[0] & 0x0F) * 4 + 8)]
     icmp = struct.pack("!BBHHH", 3, 4, 0, 0, mtu) + quote
     icmp = icmp[:2] + _checksum(icmp) + icmp[4:]

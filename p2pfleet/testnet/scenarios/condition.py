@@ -6,7 +6,7 @@ import msgspec
 
 
 class Condition(msgspec.Struct, frozen=True):
-    """Something that must hold, whether it did, and what was seen."""
+    """An expectation, whether it held, and the observed value."""
 
     what: str
     held: bool

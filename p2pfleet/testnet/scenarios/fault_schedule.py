@@ -26,7 +26,7 @@ _SIGNALS = {
 
 @dataclass(frozen=True)
 class _Action:
-    """``do`` the event to these nodes; ``again``: it is the event itself, not its opposite."""
+    """A scheduled action; ``again`` is false if it undoes ``event``, and true if it starts it."""
 
     event: Event
     do: Deed
@@ -36,7 +36,7 @@ class _Action:
 
 @dataclass(frozen=True)
 class _PendingCheck:
-    """By ``until_s``, these nodes have so many peers."""
+    """An expectation that each of these nodes has ``peers`` peers by ``until_s``."""
 
     at_s: float
     until_s: float
@@ -45,10 +45,9 @@ class _PendingCheck:
 
 
 class FaultSchedule:
-    """The events of ``plan``, each in its time. ``publisher`` is the number of its node.
+    """Runs the events of ``plan`` when they are due. ``publisher`` is that node's number.
 
-    Time is passed in: seconds since the job was published. What is drawn is drawn from the
-    scenario's seed.
+    Callers pass the time in seconds since publication. Random choices use the scenario's seed.
     """
 
     def __init__(
@@ -80,18 +79,18 @@ class FaultSchedule:
 
     @property
     def waits(self) -> bool:
-        """Whether something that is to happen once, or to be seen, has still to come.
+        """Whether a one-off event or an expectation is still pending.
 
-        What happens again and again ends with the job, and so does its opposite.
+        Repeating events do not count: they and their undoing end with the job.
         """
         return bool(self._pending) or any(act.event.every_s is None for _, _, act in self._due)
 
     def begin(self, job: JobId) -> None:
-        """The job was published; time begins."""
+        """Set the job, whose publication is time 0."""
         self._job = job
 
     def advance(self, now_s: float) -> None:
-        """Let everything happen that is due."""
+        """Run the events that are due, and poll the pending expectations."""
         while self._due and self._due[0][0] <= now_s:
             at_s, _, act = heapq.heappop(self._due)
             self._happen(at_s, act, now_s)
@@ -101,7 +100,7 @@ class FaultSchedule:
             apart.look(now_s)
 
     def close(self) -> list[Condition]:
-        """What was expected in between, once the job is over or its time is up."""
+        """Return the timed expectations, failing those that are still pending."""
         for check in self._pending:
             self._judge(check, None)
         self._pending.clear()
@@ -140,7 +139,7 @@ class FaultSchedule:
         self._do(act.do, event, numbers, now_s)
 
     def _picked(self, event: Event) -> tuple[int, ...]:
-        """Whom it strikes this time."""
+        """Choose the nodes that this occurrence of the event targets."""
         named = {number for name in event.named for number in self._groups[name]}
         numbers = sorted(named | set(event.nodes))
         if event.pick and event.pick < len(numbers):

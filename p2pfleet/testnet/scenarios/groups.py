@@ -36,19 +36,18 @@ Span = Annotated[float, Meta(gt=0, le=DAY_S)]
 # Without constraints: msgspec 0.22 crashes over a union of constrained types inside a tuple.
 Side = str | tuple[str, ...]
 
-# Whose opposite is done ``for_s`` later.
+# The action that undoes each of these after ``for_s``.
 OPPOSITES: dict[str, Deed] = {
     "cut": "heal", "kill": "restart", "stop": "restart", "freeze": "thaw",
 }  # fmt: skip
-# What is done to the network, and not to processes.
+# Actions on links rather than on processes.
 OF_LINKS = ("cut", "heal", "weather")
-# Whose groups are sides.
+# Actions whose groups are the sides of a partition.
 OF_SIDES = ("cut", "expect-certified")
 
 
 class Link(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """How a host is connected: the weather of its link, what kind of NAT is in front of it, and
-    with whom it shares a LAN (behind NAT: and the router)."""
+    """A host's link conditions, its kind of NAT, and its LAN (behind NAT, also its router)."""
 
     latency_ms: Delay = 0.0
     jitter_ms: Delay = 0.0
@@ -63,33 +62,32 @@ class Link(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True
 
     @property
     def plain(self) -> bool:
-        """Whether a loopback device will do."""
+        """Whether the link needs no emulation, so that loopback suffices."""
         return self.weather == LinkConditions() and self.nat == "none" and not self.lan
 
 
 class Group(Link, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """``count`` nodes that are alike. Numbers of nodes go on from group to group."""
+    """``count`` nodes with the same link. Node numbers continue from group to group."""
 
     name: Name
     count: Annotated[int, Meta(ge=1, le=200)] = 1
 
 
 class Event(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """What happens ``at_s`` after the job was published, to the nodes of ``groups`` and ``nodes``
-    (numbers), or to ``pick`` of them, drawn by the scenario's seed.
+    """An event ``at_s`` after publication, for ``groups`` and ``nodes``, or a seeded ``pick``.
 
-    * ``cut``: each member of ``groups`` (a group, or a list of groups) is a side, and nothing
-      passes between sides; a single side is cut off from everybody. ``heal`` undoes every cut.
-    * ``weather``: the links of these hosts get the weather of the event.
-    * ``kill`` (SIGKILL), ``stop`` (SIGTERM), ``restart`` (whether it runs or not), ``freeze`` and
-      ``thaw`` (SIGSTOP and SIGCONT): these processes.
-    * ``expect-peers``: within ``within_s`` each of these has at least ``peers`` peers.
-    * ``expect-certified``: each member of ``groups`` is a side, as of a cut, and at this moment all
-      have certified at least ``units`` of the same units, each by votes of its own members, of them
-      ``rivals`` with different answers. It names no publisher. In the end all of them are settled.
+    * ``cut`` drops packets between sides. Each entry of ``groups`` (a group or a list) is a side,
+      and a single side is cut off from all other hosts. ``heal`` undoes every cut.
+    * ``weather`` gives the targets' links the event's conditions.
+    * ``kill``, ``stop``, ``freeze`` and ``thaw`` send SIGKILL, SIGTERM, SIGSTOP and SIGCONT.
+      ``restart`` starts a node again, after killing it if it runs.
+    * ``expect-peers``: each target has at least ``peers`` peers within ``within_s``.
+    * ``expect-certified``: the sides, which exclude the publisher, have by now each certified
+      ``units`` common units with their own votes, ``rivals`` of them with different answers. All of
+      these must settle in the end.
 
-    ``for_s`` later the opposite is done. With ``every_s`` it happens again and again, so many
-    seconds (drawn between the two) after the last time, until ``until_s`` or the job's end.
+    The event is undone after ``for_s``. With ``every_s`` it repeats at intervals drawn from that
+    range, until ``until_s`` or the job's end.
     """
 
     at_s: Moment
@@ -115,12 +113,12 @@ class Event(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
 
     @property
     def sides(self) -> tuple[tuple[str, ...], ...]:
-        """The names of ``groups``, side by side."""
+        """The group names of each side."""
         return tuple((side,) if isinstance(side, str) else side for side in self.groups)
 
     @property
     def named(self) -> tuple[str, ...]:
-        """Every group that it names."""
+        """The group names of all sides."""
         return tuple(name for side in self.sides for name in side)
 
 
@@ -137,7 +135,7 @@ def members(groups: Iterable[Group]) -> dict[str, range]:
 def contradictions(
     network: Network, groups: Sequence[Group], publisher: Link, events: Sequence[Event]
 ) -> list[str]:
-    """What is wrong with groups and events although each of their values is right."""
+    """Return the errors between groups and events whose values are each valid alone."""
     mistakes = []
     places = [(f"groups.{group.name}", group) for group in groups] + [(PUBLISHER, publisher)]
     names = [group.name for group in groups]
@@ -163,7 +161,7 @@ def contradictions(
 
 
 def _misfits(event: Event, network: Network, names: set[str], count: int) -> list[str]:
-    """What is wrong with one event."""
+    """Return the errors in one event."""
     mistakes = []
     for name in sorted({*event.named} - names - {PUBLISHER}):
         mistakes.append(f".groups: there is no group {name[:32]!r}")

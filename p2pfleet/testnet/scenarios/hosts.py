@@ -16,8 +16,7 @@ PORT = 4001
 
 @dataclass(frozen=True)
 class ScenarioHosts:
-    """``nodes`` are the hosts of the nodes, in the order of their numbers; ``groups`` and the
-    publisher by their names."""
+    """A scenario's hosts: ``nodes`` by number, and ``groups`` by name, with the publisher."""
 
     internet: Internet
     nodes: tuple[Host, ...]
@@ -35,7 +34,7 @@ class ScenarioHosts:
 
     @property
     def peers(self) -> int:
-        """How many peers each node can be asked to have: those that can be dialled."""
+        """The peers to wait for at each node, limited by the number of dialable nodes."""
         return min(PEERS_WANTED, max(1, sum(host.router is None for host in self.nodes) - 1))
 
     def of(self, names: Iterable[str]) -> list[Host]:
@@ -53,9 +52,9 @@ def _seat(host: Host) -> Seat:
 
 @contextmanager
 def scenario_hosts(plan: NetworkScenario) -> Iterator[ScenarioHosts | None]:
-    """The hosts while the block runs; ``None`` if the scenario wants none.
+    """Yield the scenario's hosts, or ``None`` if it runs on loopback.
 
-    Raises :class:`P2pfleetError` where none can be built.
+    Raises :class:`P2pfleetError` if this machine cannot emulate hosts.
     """
     if plan.network != "namespaces":
         yield None

@@ -15,7 +15,7 @@ from p2pfleet.testnet.scenarios.waste import waste
 def judge_books(
     plan: NetworkScenario, network: LocalNetwork, job_text: str, apart: Sequence[PartitionCheck]
 ) -> list[Condition]:
-    """How many executions were for nothing, and what became of what sides certified apart."""
+    """Check the share of wasted executions, and the outcome of units certified in a partition."""
     if plan.expect.wasted_max is None and not apart:
         return []
     from p2pfleet.adapters.store import SqliteStore

@@ -33,8 +33,7 @@ _SEALED_MAX = MAX_FRAME_BYTES + 1024
 
 
 class Line(msgspec.Struct, frozen=True):
-    """What a ledger says of a unit: its state; the digest that is certified, and whose votes
-    (the hashes of their frames) certify it."""
+    """A unit's ledger entry: its state, its certified digest, and its votes' frame hashes."""
 
     state: str
     digest: bytes | None = None
@@ -42,17 +41,17 @@ class Line(msgspec.Struct, frozen=True):
 
 
 class UnitLedgers(Protocol):
-    """What a node has written down of the job; empty where it cannot be read just now."""
+    """Reads a job from each node's store; a store that cannot be read now appears empty."""
 
     def ledger(self, number: int) -> Mapping[int, Line]:
-        """Its ledger, by unit."""
+        """Return a node's ledger entries by unit."""
 
     def authors(self, number: int) -> Mapping[bytes, PeerId]:
-        """Who wrote each frame that it has, by the frame's hash."""
+        """Return the author of each frame that a node has stored, by the frame's hash."""
 
 
 class StoredUnitLedgers:
-    """The same from the stores of nodes that may be running; ``folder`` gives a data folder."""
+    """Reads the SQLite stores of nodes that may be running; ``folder`` gives a data folder."""
 
     def __init__(self, folder: Callable[[int], Path], job: JobId) -> None:
         self._folder = folder
@@ -74,7 +73,7 @@ class StoredUnitLedgers:
         try:
             with closing(sqlite3.connect(f"file:{file}?mode=ro", uri=True, timeout=5)) as found:
                 return found.execute(query, (self._job,)).fetchall()
-        except sqlite3.Error:  # it has just been killed, or begins
+        except sqlite3.Error:  # the node was just killed, or is starting
             return []
 
 
@@ -86,9 +85,10 @@ def _line(state: str, detail: bytes) -> Line:
 
 
 class PartitionCheck:
-    """The units that every one of ``sides`` (names, and the numbers of their nodes) certified by
-    votes of its own at the moment ``at_s``. At least ``units`` such units are expected, of them
-    ``rivals`` with different answers. ``peers`` are all nodes, by number.
+    """Tracks the units that every side had certified with its own votes at ``at_s``.
+
+    It expects ``units`` of them or more, ``rivals`` with different answers. ``sides`` has the node
+    numbers by name, and ``peers`` the identities by number.
     """
 
     def __init__(
@@ -115,12 +115,11 @@ class PartitionCheck:
 
     @property
     def rivals(self) -> set[int]:
-        """The units to which not every side had the same answer."""
+        """The units for which the sides certified different answers."""
         return {unit for unit, digests in self._digests.items() if len(digests) > 1}
 
     def look(self, now_s: float) -> None:
-        """See which rivals are contested now, and of which everybody has the same answer again;
-        at most one look a second."""
+        """Record which rival units are contested or agreed again, at most once a second."""
         rivals = self.rivals
         if not rivals or now_s < self._looked_s + LOOK_EVERY_S:
             return
@@ -137,7 +136,7 @@ class PartitionCheck:
                 self._agreed.add(unit)
 
     def judge(self, ledger: Mapping[int, Line], frames: Iterable[Frame]) -> list[Condition]:
-        """What became of these units, by the publisher's ledger and frames at the end."""
+        """Check the outcome of the tracked units in the publisher's final ledger and frames."""
         units, rivals = self._wanted
         names = " and ".join(self._sides)
         counts = " and ".join(map(str, self._counts))
@@ -173,8 +172,8 @@ class PartitionCheck:
                 Condition(
                     "rival certificates were contested, all sides certified one answer, and one "
                     "settled",
-                    # Where all have one answer again, somebody has reopened the other; but for
-                    # how long it was contested may be less than a second.
+                    # Agreement implies that the losing answer was reopened, but a unit may be
+                    # contested too briefly to be seen.
                     bool(self._contested) and len(self._agreed) >= rivals and won == self.rivals,
                     f"{len(self._contested)} were seen contested, {len(self._agreed)} with one "
                     f"answer everywhere, {len(won)} settled, of {len(self.rivals)}",
@@ -187,7 +186,7 @@ class PartitionCheck:
         own = {self._peers[number] for number in numbers}
         found: dict[int, bytes] = {}
         for number in numbers:
-            # In this order: the frames behind a line are written no later than the line.
+            # Read the ledger first: an entry's frames are stored no later than the entry.
             ledger = self._books.ledger(number)
             authors = self._books.authors(number)
             for unit, line in ledger.items():
@@ -198,7 +197,7 @@ class PartitionCheck:
         return found
 
     def _voted_on_every_side(self, frames: Iterable[Frame]) -> set[int]:
-        """The units whose answer of all sides got a vote from somebody on each of them."""
+        """Return the units for which every side voted for a tracked answer."""
         side_of = {
             self._peers[number]: side for side, numbers in self._sides.items() for number in numbers
         }

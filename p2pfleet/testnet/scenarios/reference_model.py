@@ -26,7 +26,7 @@ MAX_BUNDLE_BYTES = 2**30
 
 
 class ReferenceModel:
-    """A model as plain onnxruntime runs it: one session, the CPU, nothing else set."""
+    """A model in one onnxruntime session on the CPU, with default settings."""
 
     def __init__(self, path: Path) -> None:
         data = path.read_bytes()
@@ -50,7 +50,7 @@ def right_answers(model: Path, inputs: tuple[Path, ...], split: str | None) -> I
 
 
 def wrong_units(results: Path, right: Iterator[bytes], comparison: Comparison) -> list[int]:
-    """The units of a results folder that have an answer, and another one than the right one."""
+    """Return the units whose answer in the results folder differs from the right one."""
     wrong = []
     for unit, answer in enumerate(right):
         found = kept_answer(results, unit)
@@ -60,7 +60,7 @@ def wrong_units(results: Path, right: Iterator[bytes], comparison: Comparison) -
 
 
 def kept_answer(results: Path, unit: int) -> bytes | None:
-    """The bundle that a results folder holds for a unit; ``None`` without one that can be read."""
+    """Return a unit's output bundle from a results folder; ``None`` if it is missing or damaged."""
     try:
         return read_outputs_file(outputs_path(results, unit), MAX_BUNDLE_BYTES)
     except (P2pfleetError, Malformed, FileNotFoundError):

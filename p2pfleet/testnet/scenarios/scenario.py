@@ -47,7 +47,7 @@ Section = TypeVar("Section", bound=msgspec.Struct)
 
 
 class JobTerms(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The job that is published, in the words of ``p2pfleet submit``.
+    """The job to publish, with the option names of ``p2pfleet submit``.
 
     ``model`` and ``inputs`` are files (or folders of inputs), relative to the scenario's own file.
     """
@@ -72,13 +72,12 @@ class JobTerms(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Expectation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What must hold at the end, beside every certificate.
+    """What must hold at the end, in addition to valid certificates.
 
-    Wrong answers settled at most; all units settled; every liar with a lower score than every
-    honest node; the job over so many seconds after it was published; and no host that sent more
-    bytes, from before the job to its end, than ``sent_max`` times the model's size (0: any). Of all
-    executions at most the share ``wasted_max`` was for nothing, as ``testnet_waste`` counts them.
-    ``everyone``: each honest node gave an answer that is among those that settled.
+    ``liars_below``: every liar scores below every honest node. ``within_s`` counts from
+    publication. ``sent_max`` limits the bytes that any host sends during the job, as a multiple of
+    the model's size (0: no limit). ``wasted_max`` limits the share of wasted executions (see
+    ``waste``). ``everyone``: each honest node gave an answer that settled.
     """
 
     wrong_settled_max: Annotated[int, Meta(ge=0, le=UNITS_MAX)] = 0
@@ -103,16 +102,15 @@ class _Nodes(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class NetworkScenario(msgspec.Struct, frozen=True):
-    """All of it, checked.
+    """A validated scenario. Paths in ``job`` are absolute.
 
-    ``nodes`` processes with ``slots`` units at once each; the last ``liars`` of them answer every
-    unit with the same wrong bytes, so that they agree without a word. ``history`` is how many
-    checks the publisher's records hold of every node when the job begins, liars included: they
-    built a record first. Paths in ``job`` are absolute.
+    ``nodes`` processes run ``slots`` units at once, and hold each for ``slow_s`` more. The last
+    ``liars`` of them corrupt every output in the same way, so they agree without communicating. The
+    publisher starts with ``history`` passed checks on record for every node, liars included.
 
-    ``groups`` are these nodes in order, if the file names any; with ``network`` "namespaces" each
-    has a host of its own, and so has the publisher. ``events`` count from the job's publication.
-    ``model_mb``: the model's file is made that large (MB of 10^6 bytes), without another meaning.
+    ``groups`` divide the nodes in order. With ``network`` "namespaces", each node and the publisher
+    get their own host. ``events`` are timed from publication. ``model_mb`` pads the model's file to
+    that size (10^6 bytes) without changing its results.
     """
 
     name: str
@@ -133,7 +131,7 @@ class NetworkScenario(msgspec.Struct, frozen=True):
 
     @property
     def staged(self) -> bool:
-        """Whether the publisher is a process of its own, to which things can happen."""
+        """Whether the publisher runs as a separate process, so that events can target it."""
         return self.network == "namespaces" or bool(self.events)
 
     @property
@@ -142,7 +140,7 @@ class NetworkScenario(msgspec.Struct, frozen=True):
         return self.nodes - self.liars
 
     def request(self) -> SubmitRequest:
-        """The job as a node is asked to publish it."""
+        """Return the submit request for the job."""
         from p2pfleet.jobs.submit.request import SubmitRequest
 
         # Expectations count executions and votes by unit.
@@ -150,15 +148,14 @@ class NetworkScenario(msgspec.Struct, frozen=True):
 
 
 def find_scenario(named: str) -> Path:
-    """The file that is meant: a path, or the name of one in testnet/scenarios."""
+    """Resolve a path, or the name of a file in testnet/scenarios."""
     if named.endswith(".toml") or "/" in named:
         return Path(named)
     return resource_path("testnet", "scenarios", f"{named}.toml")
 
 
 def load_network_scenario(path: Path) -> NetworkScenario:
-    """The scenario in ``path``. Raises :class:`ScenarioError` with every mistake in it, and
-    :class:`P2pfleetError` if it cannot be read or is one for the simulator."""
+    """Load a real-process scenario. Raises :class:`P2pfleetError` with all errors in it."""
     if is_simulation(path):
         raise usage_error(
             f"{path} is a scenario for the simulator: it names kinds of machines.",
@@ -235,7 +232,7 @@ def parse_network_scenario(
 def _sections(
     kind: type[Section], tables: Any, where: str, most: int, mistakes: list[str]
 ) -> tuple[Section, ...]:
-    """Structs from a list of tables; those without mistakes."""
+    """Convert a list of tables to structs, leaving out those with errors."""
     if not isinstance(tables, list) or len(tables) > most:
         mistakes.append(f"{where}: expected at most {most} tables [[{where}]]")
         return ()
@@ -246,7 +243,7 @@ def _sections(
 
 
 def _section(kind: type[Section], table: Any, where: str, mistakes: list[str]) -> Section | None:
-    """A struct from a table, each key judged on its own so that one mistake hides no other."""
+    """Convert a table to a struct key by key, so that one error hides no other."""
     if not isinstance(table, dict):
         mistakes.append(f"{where}: expected a table")
         return None
@@ -269,7 +266,7 @@ def _section(kind: type[Section], table: Any, where: str, mistakes: list[str]) -
 
 
 def _contradictions(scenario: NetworkScenario) -> list[str]:
-    """What is wrong although each value is right by itself."""
+    """Return the errors that involve several values, each of which is valid alone."""
     from p2pfleet.adapters.inputs import parse_split
     from p2pfleet.jobs.submit.submission import stop_of
 
@@ -303,7 +300,7 @@ def _contradictions(scenario: NetworkScenario) -> list[str]:
 
 
 def _unreachable(scenario: NetworkScenario, stop: StopRule) -> list[str]:
-    """Why the honest nodes alone could not have a unit certified, if they could not."""
+    """Return an error if the honest nodes are too few to certify a unit."""
     known = isinstance(stop, Confidence) and scenario.history > 0
     checks = scenario.history if known else 0
     needed = missing(stop, (), (), checks, known)

@@ -16,7 +16,7 @@ from p2pfleet.core.wire.messages import Claim, Commit, Failure, Frame, Release
 
 
 class Waste(msgspec.Struct, frozen=True):
-    """Executions that were finished, that were cut off, and that were needed."""
+    """Counts of the executions that finished, were interrupted, and were needed."""
 
     finished: int
     cut_off: int
@@ -28,12 +28,12 @@ class Waste(msgspec.Struct, frozen=True):
 
     @property
     def share(self) -> float:
-        """The share of all executions that was for nothing."""
+        """The share of executions that were not needed."""
         return max(0, self.executions - self.needed) / max(1, self.executions)
 
 
 def waste(frames: Iterable[Frame], needed: int, slots: int) -> Waste:
-    """What was executed, by all frames of a job's volunteers, in any order."""
+    """Count the executions in the frames of a job's volunteers, given in any order."""
     finished: set[tuple[PeerId, int]] = set()
     held: dict[PeerId, set[int]] = {}
     lives: dict[PeerId, int] = {}

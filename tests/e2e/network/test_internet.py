@@ -285,7 +285,7 @@ def test_nothing_is_left_when_the_block_ends(how: str) -> None:
         processes = [host.popen([sys.executable, "-c", script]) for host in hosts]
         inodes = namespaces_of(*processes)
         wait_until("everybody has forked", lambda: len(in_namespaces(inodes)) == 4)
-        guard = psutil.Process(internet.guard.name.pid)
+        guard = psutil.Process(internet.supervisor.name.pid)
         if how != "in order":
             raise RuntimeError
     for process in processes:
@@ -302,7 +302,7 @@ internet = Internet()
 internet.open()
 host = internet.host("a")
 process = host.popen(["sleep", "600"])
-print(internet.guard.name.pid, process.pid, flush=True)
+print(internet.supervisor.name.pid, process.pid, flush=True)
 time.sleep(600)
 """
 
@@ -356,7 +356,7 @@ def test_who_uses_an_internet_whose_guard_was_killed_is_told(
         host = internet.host("a")
         process = host.popen(SLEEP)
         wait_until("it is in its host", tag.in_hosts)
-        os.kill(internet.guard.name.pid, signal.SIGKILL)
+        os.kill(internet.supervisor.name.pid, signal.SIGKILL)
         with pytest.raises(P2pfleetError, match="carries the packets"):
             host.change(CLEAR)
     assert process.wait(10) == -signal.SIGKILL
