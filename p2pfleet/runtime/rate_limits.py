@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Hashable
 
 from p2pfleet.core.model.ids import PeerId
-from p2pfleet.core.rules.token_bucket import TokenBucket
+from p2pfleet.core.rules.token_bucket import LruTable, buckets
 from p2pfleet.ports.clock import Clock
 
 ANNOUNCED_AN_HOUR = 1_024
@@ -38,15 +38,12 @@ class PublishBudget:
         self._clock = clock
         self._most = most
         self._a_minute = a_minute
-        self._made: OrderedDict[PeerId, deque[tuple[int, Hashable]]] = OrderedDict()
+        self._made = LruTable(deque[tuple[int, Hashable]], PUBLISHERS_MAX)
 
     def allows(self, publisher: PeerId, announcement: Hashable) -> bool:
         """Whether this announcement is within the budget; counts it if so."""
         now = self._clock.monotonic_ms()
-        made = self._made.setdefault(publisher, deque())
-        self._made.move_to_end(publisher)
-        if len(self._made) > PUBLISHERS_MAX:
-            self._made.popitem(last=False)
+        made = self._made[publisher]
         while made and made[0][0] <= now - HOUR_MS:
             made.popleft()
         if any(one == announcement for _, one in made):
@@ -65,18 +62,9 @@ class MessageBudget:
     def __init__(
         self, clock: Clock, a_second: int = TALK_A_SECOND, at_once: int = TALK_AT_ONCE
     ) -> None:
-        self._clock = clock
-        self._a_second = a_second
-        self._at_once = at_once
-        self._buckets: OrderedDict[PeerId, TokenBucket] = OrderedDict()
+        # A token is a thousandth of a message, so each millisecond adds a whole number of them.
+        self._buckets = buckets(a_second, 1000 * at_once, clock.monotonic_ms, TALKERS_MAX)
 
     def allows(self, peer: PeerId) -> bool:
         """Whether one more message is within the budget; counts it if so."""
-        # A token is a thousandth of a message, so each millisecond adds a whole number of them.
-        bucket = self._buckets.pop(peer, None)
-        if bucket is None:
-            bucket = TokenBucket(self._a_second, 1000 * self._at_once, self._clock.monotonic_ms)
-        self._buckets[peer] = bucket
-        if len(self._buckets) > TALKERS_MAX:
-            self._buckets.popitem(last=False)
-        return bucket.take(1000)
+        return self._buckets[peer].take(1000)

@@ -53,7 +53,7 @@ def test_the_budgets_of_publishers_are_bounded_in_number() -> None:
     budget = PublishBudget(SetClock(), most=1)
     for number in range(PUBLISHERS_MAX + 10):
         assert budget.allows(peer(number), b"first")
-    assert len(budget._made) == PUBLISHERS_MAX
+    assert [budget.allows(peer(number), b"second") for number in (10, 9)] == [False, True]
 
 
 def test_a_peer_talks_at_a_rate_and_each_on_its_own() -> None:

@@ -21,7 +21,7 @@ from p2pfleet.runtime.crypto.signing import Signer
 from p2pfleet.ui.public import app, limits, server
 from p2pfleet.ui.public.content import Figures, Progress
 from p2pfleet.ui.public.export import export_page
-from p2pfleet.ui.public.limits import Rate, RateLimit, Visitors
+from p2pfleet.ui.public.limits import Clients, Rate, RateLimit
 from p2pfleet.ui.public.markdown import to_html
 from p2pfleet.ui.public.render import POLICY, amount, render
 from tests.adapters.telemetry import certificates
@@ -191,39 +191,40 @@ def test_visits_do_not_reach_the_node(tmp_path, monkeypatch):
 # ---- limits ----
 
 
-def test_a_refused_visitor_does_not_use_up_the_total():
-    limit = RateLimit(total=Rate(1, 5), each=Rate(0.5, 3))
-    assert sum(limit.allows(b"a", 100) for _ in range(50)) == 3
-    assert [limit.allows(one, 100) for one in (b"b", None, b"c")] == [True, True, False]
-    assert [limit.allows(b"a", now_s) for now_s in (101, 102, 102)] == [False, True, False]
+def test_a_refused_client_does_not_use_up_the_total():
+    now_s = [100]
+    limit = RateLimit(Rate(1, 5), Rate(0.5, 3), lambda: now_s[0])
+    assert sum(limit.allows("a") for _ in range(50)) == 3
+    assert [limit.allows(one) for one in ("b", "", "c")] == [True, True, False]
+    assert [limit.allows("a") for now_s[0] in (101, 102, 102)] == [False, True, False]
 
 
 def test_the_memory_of_addresses_is_bounded(monkeypatch):
     monkeypatch.setattr(limits, "ADDRESSES_MAX", 10)
-    limit = RateLimit(Rate(1, 1000), Rate(1, 1))
-    assert all(limit.allows(bytes([number]), 0) for number in range(100))
-    assert len(limit._full_at_s) == 10
+    limit = RateLimit(Rate(1, 1000), Rate(1, 1), lambda: 0)
+    assert all(limit.allows(str(number)) for number in range(100))
+    # A refusal keeps an address in the table.
+    assert [limit.allows(one) for one in ("90", "89", "90", "91")] == [False, True, False, True]
 
 
 @pytest.mark.parametrize(
-    ("peer", "forwarded", "same_as"),
+    ("peer", "forwarded", "client"),
     [
-        ("192.0.2.1", [b"192.0.2.9"], "192.0.2.1"),
-        ("::ffff:10.0.0.1", [b"192.0.2.9, 192.0.2.1", b"10.0.0.2"], "192.0.2.1"),
-        ("10.0.0.1", [b"192.0.2.1:4711"], "::ffff:192.0.2.1"),
-        ("10.0.0.1", [b"[2001:db8::1]:443"], "2001:db8::2"),
-        ("10.0.0.1", [b"192.0.2.9, \xff"], "unknown"),
-        ("10.0.0.1", [], "10.0.0.1"),
+        ("192.0.2.1", "192.0.2.9", "192.0.2.1"),
+        ("::ffff:10.0.0.1", "192.0.2.9, 192.0.2.1,10.0.0.2", "192.0.2.1"),
+        ("10.0.0.1", "192.0.2.1:4711", "192.0.2.1"),
+        ("10.0.0.1", "[2001:db8::1]:443", "2001:db8::/64"),
+        ("10.0.0.1", "192.0.2.9, \xff", limits.UNREADABLE),
+        ("10.0.0.1", "", ""),
     ],
 )
-def test_only_a_trusted_proxy_names_the_visitor(peer, forwarded, same_as):
-    visitors = Visitors(["10.0.0.0/8"])
-    assert visitors.of_request(peer, forwarded) == visitors.of_peer(same_as)
+def test_only_a_trusted_proxy_names_the_client(peer, forwarded, client):
+    assert Clients(["10.0.0.0/8"]).of_request(peer, forwarded) == client
 
 
 @pytest.mark.parametrize(("proxies", "last"), [(("127.0.0.1",), 200), ((), 429)])
 def test_requests_are_limited_for_each_address(tmp_path, monkeypatch, proxies, last):
-    monkeypatch.setattr(app, "OWN_REQUESTS", Rate(NEVER, 2))
+    monkeypatch.setattr(server, "OWN_REQUESTS", Rate(NEVER, 2))
     with served(tmp_path, proxies=proxies) as client:
         sent = [client.get("/", headers={"X-Forwarded-For": f"192.0.2.{n}"}) for n in (1, 1, 1, 2)]
     assert [one.status_code for one in sent] == [200, 200, 429, last]

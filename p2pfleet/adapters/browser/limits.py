@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import ipaddress
-from collections import Counter, OrderedDict
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
@@ -12,8 +11,8 @@ import trio
 
 from p2pfleet.adapters.browser.config import TabsConfig
 from p2pfleet.adapters.browser.places import Places
-from p2pfleet.core.rules.subnets import UNKNOWN, block_of
-from p2pfleet.core.rules.token_bucket import TokenBucket
+from p2pfleet.core.rules.subnets import UNKNOWN, address_group, block_of
+from p2pfleet.core.rules.token_bucket import TokenBucket, buckets
 
 REQUESTS_MAX, OWN_REQUESTS_MAX = 1024, 128
 BURST_S: Final = 120
@@ -25,10 +24,10 @@ class Quota:
 
     def __init__(self, total: int, own: int) -> None:
         self._left, self._own = total, own
-        self._held: Counter[bytes] = Counter()
+        self._held: Counter[str] = Counter()
 
     @contextmanager
-    def hold(self, party: bytes, amount: int = 1) -> Iterator[bool]:
+    def hold(self, party: str, amount: int = 1) -> Iterator[bool]:
         """Hold ``amount`` during the block; yield whether it was available."""
         if amount > self._left or (party and self._held[party] + amount > self._own):
             yield False
@@ -53,36 +52,25 @@ class Limits:
         self.buffers = Quota(config.buffer_bytes, config.own_buffer_bytes)
         self.message_bytes = config.message_bytes
         self._config = config
-        self._traffic = _bucket(config.bytes_per_s)
-        self._own_traffic: OrderedDict[bytes, TokenBucket] = OrderedDict()
+        total, own = config.bytes_per_s, config.own_bytes_per_s
+        self._traffic = TokenBucket(total, total * BURST_S, trio.current_time)
+        self._own_traffic = buckets(own, own * BURST_S, trio.current_time, ADDRESSES_MAX)
 
-    def party_of(self, address: str) -> bytes:
+    def party_of(self, address: str) -> str:
         """Return what an address is counted as; nothing if it is unknown.
 
         A visitor counts with its block. An owner's device counts by itself, or with its /64.
         """
         block = block_of(address)
         if block == UNKNOWN:
-            return b""
-        if self._config.visitors:
-            return block.encode()
-        parsed = ipaddress.ip_address(address)
-        return (getattr(parsed, "ipv4_mapped", None) or parsed).packed[:8]
+            return ""
+        return block if self._config.visitors else address_group(address)
 
-    async def pace(self, party: bytes, size: int) -> None:
+    async def pace(self, party: str, size: int) -> None:
         """Wait until ``size`` more bytes are within the limits. Reconnecting resets nothing."""
         if not self._config.visitors:
             return
-        if party:
-            own = self._own_traffic.pop(party, None) or _bucket(self._config.own_bytes_per_s)
-            self._own_traffic[party] = own
-            if len(self._own_traffic) > ADDRESSES_MAX:
-                self._own_traffic.popitem(last=False)
-            if delay_s := own.owe(size):
-                await trio.sleep(delay_s)
+        if party and (delay_s := self._own_traffic[party].owe(size)):
+            await trio.sleep(delay_s)
         if delay_s := self._traffic.owe(size):
             await trio.sleep(delay_s)
-
-
-def _bucket(per_s: int) -> TokenBucket:
-    return TokenBucket(per_s, per_s * BURST_S, trio.current_time)

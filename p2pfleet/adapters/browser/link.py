@@ -34,7 +34,7 @@ _CLOSE_FRAME: Final = 0x88
 class Link:
     """The node's end of an open WebSocket. One task receives, and one runs :meth:`write`."""
 
-    def __init__(self, stream: trio.abc.Stream, early: bytes, limits: Limits, party: bytes) -> None:
+    def __init__(self, stream: trio.abc.Stream, early: bytes, limits: Limits, party: str) -> None:
         self._heard, self._pacing = True, False
         self._stream, self._limits, self._party = stream, limits, party
         self._socket = Connection(ConnectionType.SERVER, trailing_data=early)

@@ -32,7 +32,7 @@ class Occupant(Protocol):
 
 @dataclass(eq=False)
 class _Place:
-    party: bytes
+    party: str
     tab: Occupant
     since: float
     scope: trio.CancelScope
@@ -51,10 +51,10 @@ class Places:
     def __init__(self, total: int, own: int, shared: bool) -> None:
         self._total, self._own, self._shared = total, own, shared
         self._places: dict[_Place, bool] = {}
-        self._held: Counter[bytes] = Counter()
+        self._held: Counter[str] = Counter()
 
     @contextmanager
-    def hold(self, party: bytes, tab: Occupant) -> Iterator[trio.CancelScope | None]:
+    def hold(self, party: str, tab: Occupant) -> Iterator[trio.CancelScope | None]:
         """Yield a scope that is cancelled when the tab is displaced; ``None`` without a place."""
         capped = bool(party) and self._held[party] >= self._own
         if capped or len(self._places) >= self._total:
@@ -78,7 +78,7 @@ class Places:
             if not self._held[place.party]:
                 del self._held[place.party]
 
-    def _displaced(self, party: bytes, capped: bool) -> _Place | None:
+    def _displaced(self, party: str, capped: bool) -> _Place | None:
         """Choose an idle tab, or else one of a party that has two places more."""
         held, long_ago = self._held, trio.current_time() - IDLE_S
         working = {place.party for place in self._places if place.tab.answered_at > long_ago}

@@ -7,8 +7,7 @@ import socket
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
-from http import HTTPStatus
-from typing import Final
+from functools import partial
 
 import h11
 import trio
@@ -16,16 +15,16 @@ from wsproto import ConnectionType, events
 from wsproto.handshake import H11Handshake
 from wsproto.utilities import ProtocolError
 
+from p2pfleet.adapters.browser import http
 from p2pfleet.adapters.browser.config import ADDRESS_HEADER, ORIGIN_HEADER, TabsConfig
+from p2pfleet.adapters.browser.http import Request, plain
 from p2pfleet.adapters.browser.limits import REQUESTS_MAX, Limits
 from p2pfleet.adapters.browser.link import CHUNK_BYTES, Link
 from p2pfleet.adapters.browser.messages import VERSION, Hello, Violation
 from p2pfleet.adapters.browser.models import Models
 from p2pfleet.adapters.browser.nurseries import background
-from p2pfleet.adapters.browser.request import Request, read_request
-from p2pfleet.adapters.browser.site import Response, Site, plain
+from p2pfleet.adapters.browser.site import Site
 from p2pfleet.adapters.browser.tab import BrowserTab
-from p2pfleet.core.errors import usage_error
 from p2pfleet.ports.tabs import TabGone, TabHandler, TabRefused
 from p2pfleet.system import allow_open_files
 from p2pfleet.system.channel import Listener
@@ -33,7 +32,6 @@ from p2pfleet.system.channel import Listener
 log = logging.getLogger(__name__)
 
 HEAD_S, CHUNK_S, CLOSE_S = 10.0, 30.0, 2.0
-_BROKEN: Final = (trio.BrokenResourceError, trio.ClosedResourceError, OSError)
 
 
 @asynccontextmanager
@@ -50,35 +48,21 @@ async def serve_tabs(
     Raises:
         P2pfleetError: The certificate cannot be used.
     """
-    tls, channel = _tls(config), None
+    tls, channel = None, None
+    if config.certificate is not None:
+        tls = http.tls_context(config.certificate, config.key, "for tabs")
     if isinstance(listener, Listener):
         channel, listener = listener, listener.socket
     allow_open_files(config.tabs_max + 2 * REQUESTS_MAX)
-    with trio.socket.fromfd(listener.fileno(), listener.family, socket.SOCK_STREAM) as own:
+    with socket.fromfd(listener.fileno(), listener.family, socket.SOCK_STREAM) as own:
         own.listen(1024)
         async with background() as nursery:
             server = _Server(handler, config, tls, Site(config, nursery), channel)
-            nursery.start_soon(server.accept, trio.SocketListener(own), nursery)
+            nursery.start_soon(http.accept, own, server.admit, logging.ERROR)
             yield
 
 
-def _tls(config: TabsConfig) -> ssl.SSLContext | None:
-    if config.certificate is None:
-        return None
-    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-    try:
-        context.load_cert_chain(config.certificate, config.key, password="")
-    except (OSError, ValueError) as error:
-        raise usage_error(
-            f"The certificate {config.certificate} for tabs cannot be used: {error}.",
-            "Give readable PEM files, and a key without a password.",
-        ) from error
-    return context
-
-
 class _Server:
-    """Each connection carries one request."""
-
     def __init__(
         self,
         handler: TabHandler,
@@ -91,39 +75,25 @@ class _Server:
         self._handler, self._config, self._tls, self._site = handler, config, tls, site
         self._limits, self._models = Limits(config), Models()
 
-    async def accept(self, listener: trio.SocketListener, nursery: trio.Nursery) -> None:
-        while True:
-            try:
-                nursery.start_soon(self._serve, await listener.accept())
-            except OSError:  # no descriptor is left
-                await trio.sleep(0.1)
+    def admit(self, address: str) -> http.Answer:
+        return partial(self._answer, address.removeprefix("::ffff:"))
 
-    async def _serve(self, raw: trio.SocketStream) -> None:
-        try:
-            with raw.socket, suppress(*_BROKEN):
-                await self._answer(raw)
-        except Exception:  # one tab must not end the node
-            log.exception("a tab's connection failed")
-
-    async def _answer(self, raw: trio.SocketStream) -> None:
+    async def _answer(self, peer: str, raw: trio.SocketStream) -> None:
         local = self._channel is not None
         if self._channel is not None and not await self._channel.admits(raw):
             return
-        address = "" if local else raw.socket.getpeername()[0].removeprefix("::ffff:")
-        stream: trio.abc.Stream = raw
-        if self._tls is not None:
-            stream = trio.SSLStream(raw, self._tls, server_side=True, https_compatible=True)
+        address, stream = "" if local else peer, http.secured(raw, self._tls)
         request, party = None, self._limits.party_of(address)
         with self._limits.requests.hold(party) as allowed, trio.move_on_after(HEAD_S):
-            request = await read_request(stream) if allowed else None
+            request = await http.read_request(stream) if allowed else None
         if request is None:
             return
         origin = ""
         if local and self._config.visitors:
             address, origin = request.header(ADDRESS_HEADER), request.header(ORIGIN_HEADER)
         party = self._limits.party_of(address)
-        if request.method not in (b"GET", b"HEAD"):
-            response = plain(405, "Only GET and HEAD are allowed.")
+        if request.method not in http.METHODS:
+            response = http.WRONG_METHOD
         elif request.path != "socket":
             response = await self._site.get(request.path)
         elif not request.same_origin(self._tls is not None, origin):
@@ -136,19 +106,9 @@ class _Server:
             response = plain(400, "This is a WebSocket. A proxy must pass on the Upgrade header.")
         with self._limits.requests.hold(party) as allowed, suppress(trio.TooSlowError):
             if allowed:
-                await self._respond(stream, response, party, request.method == b"HEAD")
+                await self._send(stream, party, *response.encoded(request.method))
 
-    async def _respond(
-        self, stream: trio.abc.Stream, response: Response, party: bytes, head_only: bool
-    ) -> None:
-        length = {"Content-Length": str(len(response.body)), "Connection": "close"}
-        head = h11.Response(
-            status_code=response.status,
-            reason=HTTPStatus(response.status).phrase,
-            headers=list((response.headers | length).items()),
-        )
-        data = h11.Connection(h11.SERVER).send(head)
-        body = b"" if head_only else response.body
+    async def _send(self, stream: trio.abc.Stream, party: str, data: bytes, body: bytes) -> None:
         for start in range(0, max(1, len(body)), CHUNK_BYTES):
             data += body[start : start + CHUNK_BYTES]
             await self._limits.pace(party, len(data))
@@ -160,7 +120,7 @@ class _Server:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_until_gone, link.write, nursery.cancel_scope)
             try:
-                await self._admit(link, request, address)
+                await self._greet(link, request, address)
             except* TabRefused as refusals:
                 link.send("refused", text=_first(refusals))
             except* Violation as violations:
@@ -172,7 +132,7 @@ class _Server:
             nursery.cancel_scope.deadline = trio.current_time() + CLOSE_S
             await link.linger()
 
-    async def _admit(self, link: Link, request: Request, address: str) -> None:
+    async def _greet(self, link: Link, request: Request, address: str) -> None:
         """Read a tab's greeting, and use the tab while it has a place."""
         party = self._limits.party_of(address)
         with self._limits.requests.hold(party) as allowed, trio.fail_after(HEAD_S):

@@ -9,7 +9,6 @@ import html
 import logging
 import math
 import re
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -17,6 +16,7 @@ import trio
 
 from p2pfleet.adapters.browser import engine
 from p2pfleet.adapters.browser.config import TabsConfig
+from p2pfleet.adapters.browser.http import ALWAYS, NOT_FOUND, Response, plain
 from p2pfleet.core.errors import P2pfleetError
 
 log = logging.getLogger(__name__)
@@ -24,7 +24,6 @@ log = logging.getLogger(__name__)
 SCRIPT: Final = Path(__file__).with_name("script")
 ENGINE_PATH: Final = f"engine-{engine.VERSION}/"
 ENGINE_WAIT_S, ENGINE_RETRY_S = 5.0, 60.0
-_ALWAYS: Final = {"X-Content-Type-Options": "nosniff", "Referrer-Policy": "same-origin"}
 _SCRIPTS: Final = "default-src 'none'; script-src 'self' 'wasm-unsafe-eval'"
 _FOR_VISITORS: Final = (
     "This tab computes parts of the project's jobs, under a key of its own. It reads none of your "
@@ -34,21 +33,6 @@ _FOR_OWNERS: Final = (
     "This tab computes for your node, and pauses when the node does. Keep the page open. Stop or "
     "close it at any time; no work is lost."
 )
-
-
-@dataclass(frozen=True)
-class Response:
-    """An HTTP response."""
-
-    status: int
-    headers: dict[str, str]
-    body: bytes
-
-
-def plain(status: int, text: str) -> Response:
-    """Return a response of one sentence."""
-    headers = {"Content-Type": "text/plain; charset=utf-8", "Cache-Control": "no-store"}
-    return Response(status, _ALWAYS | headers, f"{text}\n".encode())
 
 
 def download_notice(model_bytes: int) -> str:
@@ -87,7 +71,7 @@ class Site:
             return self._page()
         if path.startswith(ENGINE_PATH) and path.removeprefix(ENGINE_PATH) in engine.FILES:
             return self._files.get(path) or await self._engine(path)
-        return self._files.get(path) or plain(404, "There is no such page.")
+        return self._files.get(path) or NOT_FOUND
 
     def _page(self) -> Response:
         config, largest = self._config, self._config.largest_model()
@@ -112,7 +96,7 @@ class Site:
             "Cache-Control": "no-cache",
             "Content-Security-Policy": policy,
         }
-        return Response(200, _ALWAYS | headers, page.encode(errors="replace"))
+        return Response(200, ALWAYS | headers, page.encode(errors="replace"))
 
     async def _engine(self, path: str) -> Response:
         if self._fetched is None or trio.current_time() >= self._retry_s:
@@ -143,7 +127,7 @@ def _constant(name: str, gzipped: bytes) -> Response:
         "Cache-Control": "public, max-age=31536000, immutable",
         "Content-Security-Policy": _SCRIPTS,  # a Worker, and so a model, can connect to nothing
     }
-    return Response(200, _ALWAYS | headers, gzipped)
+    return Response(200, ALWAYS | headers, gzipped)
 
 
 def _hashed(source: str) -> str:

@@ -1,5 +1,6 @@
-"""Address blocks, and a cap on the claims per unit from one (``protocol/claims.md``).
+"""Group IP addresses for limits, and cap the claims per unit from one block.
 
+Rate limits count by address **group**, and votes by the wider **block** (``protocol/claims.md``).
 Keys are cheaper than networks, so a cap per /24 (IPv4) or /48 (IPv6) raises the cost of a Sybil
 attack, without preventing it. It is not part of certificates, because only directly connected peers
 can see an address.
@@ -14,6 +15,17 @@ IPV4_BITS = 24
 IPV6_BITS = 48
 UNKNOWN = "unknown"
 """The block of all visitors whose address no trusted proxy has told."""
+
+
+def address_group(address: str) -> str:
+    """Return an IPv4 address itself, or the /64 of an IPv6 one, since a household has a whole /64.
+
+    Any other text is a group of its own.
+    """
+    host = parse_host(address)
+    if host is None:
+        return address
+    return str(host if host.version == 4 else ipaddress.ip_network((host, 64), strict=False))
 
 
 def block_of(address: str) -> str:
@@ -45,13 +57,17 @@ def _host(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
         if len(parts) < 3 or parts[1] not in ("ip4", "ip6") or "p2p-circuit" in parts:
             return None
         address = parts[2]
+    host = parse_host(address)
+    return getattr(host, "sixtofour", None) or host
+
+
+def parse_host(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    """Parse an IP address without its zone. An IPv4-mapped one is returned as IPv4."""
     try:
         host = ipaddress.ip_address(address.partition("%")[0])
     except ValueError:
         return None
-    if isinstance(host, ipaddress.IPv6Address):
-        return host.ipv4_mapped or host.sixtofour or host
-    return host
+    return getattr(host, "ipv4_mapped", None) or host
 
 
 def crowded(mine: str, others: Iterable[str], most: int) -> bool:

@@ -1,6 +1,10 @@
-"""A token bucket rate limiter. The caller supplies the clock."""
+"""Token bucket rate limiters, alone and by key. The caller supplies the clock."""
 
-from collections.abc import Callable
+from collections import OrderedDict
+from collections.abc import Callable, Hashable
+from typing import Generic, TypeVar
+
+V = TypeVar("V")
 
 
 class TokenBucket:
@@ -20,8 +24,7 @@ class TokenBucket:
 
     def take(self, amount: float = 1.0) -> bool:
         """Take ``amount`` tokens if they are available."""
-        self._refill()
-        if self._tokens < amount:
+        if not self.has(amount):
             return False
         self._tokens -= amount
         return True
@@ -40,5 +43,45 @@ class TokenBucket:
     @property
     def full(self) -> bool:
         """Whether the bucket is full, and so equivalent to a new one."""
-        self._refill()
-        return self._tokens >= self._burst
+        return self.has(self._burst)
+
+
+class JointLimit:
+    """Several buckets that all have to pay, such as a peer's own and that of its address."""
+
+    def __init__(self, *parts: TokenBucket) -> None:
+        self._buckets = parts
+
+    def owe(self, amount: float) -> float:
+        """Take ``amount`` tokens unconditionally; return the time until all debts are repaid."""
+        return max(bucket.owe(amount) for bucket in self._buckets)
+
+    def take(self, amount: float = 1.0) -> bool:
+        """Take ``amount`` tokens from each bucket, or from none if one of them lacks them."""
+        allowed = all(bucket.has(amount) for bucket in self._buckets)
+        if allowed:
+            self.owe(amount)
+        return allowed
+
+
+class LruTable(Generic[V]):
+    """A value for each of the ``most`` keys that were used last. ``make`` returns a new key's."""
+
+    def __init__(self, make: Callable[[], V], most: int) -> None:
+        self._make, self._most = make, most
+        self._values: OrderedDict[Hashable, V] = OrderedDict()
+
+    def __getitem__(self, key: Hashable) -> V:
+        if key not in self._values:
+            self._values[key] = self._make()
+            if len(self._values) > self._most:
+                self._values.popitem(last=False)
+        self._values.move_to_end(key)
+        return self._values[key]
+
+
+def buckets(
+    rate: float, burst: float, now: Callable[[], float], most: int
+) -> LruTable[TokenBucket]:
+    """Return a table with one bucket for each key."""
+    return LruTable(lambda: TokenBucket(rate, burst, now), most)

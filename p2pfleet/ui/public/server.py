@@ -2,27 +2,31 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
+import math
 import os
 import socket
 import ssl
 import threading
-import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
+from urllib.parse import unquote
 
-from starlette.types import Message
+import h11
+import trio
 
+from p2pfleet.adapters.browser import http
+from p2pfleet.adapters.browser.limits import Quota
+from p2pfleet.adapters.browser.nurseries import background
 from p2pfleet.config.page import PageConfig
-from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.system import allow_open_files, listen
-from p2pfleet.ui.public.app import PublicApp, Site
-from p2pfleet.ui.public.connection import Connection
-from p2pfleet.ui.public.limits import Rate, RateLimit, Visitors
+from p2pfleet.ui.public.app import Site
+from p2pfleet.ui.public.limits import Clients, Rate, RateLimit
 from p2pfleet.ui.public.tabs import tunnel
 
 log = logging.getLogger(__name__)
@@ -30,13 +34,22 @@ log = logging.getLogger(__name__)
 CONNECTIONS_MAX, OWN_CONNECTIONS_MAX = 512, 64
 TUNNELS_MAX, OWN_TUNNELS_MAX = 4096, 256
 """Connections that are forwarded to the node. They last, and count apart from the others."""
-CONNECTION_S: Final = 15.0
-# Twice the limits on requests, so that a visitor who exceeds those is told so.
+CONNECTION_S, CLOSE_S = 15.0, 2.0
+ALL_REQUESTS: Final = Rate(per_s=500, burst=1000)
+OWN_REQUESTS: Final = Rate(per_s=10, burst=700)  # a class shares one address; a tab needs 20
+# Twice the limits on requests, so that a client that exceeds those is told so.
 ALL_CONNECTIONS: Final = Rate(per_s=1000, burst=2000)
 OWN_CONNECTIONS: Final = Rate(per_s=20, burst=1400)
-BATCH_S, BATCH_MAX = 0.05, 64
+BATCH_S: Final = 0.05
 """Connections are accepted this often. A batch halves the processor time of each."""
 STOP_S: Final = 3.0
+_BAD_REQUEST: Final = http.plain(400, "That is no HTTP request.")
+_TOO_MANY: Final = http.plain(
+    429, "Too many requests. Try again in a few seconds.", {"Retry-After": "5"}
+)
+_NO_NODE: Final = http.plain(
+    503, "This project takes no more tabs at the moment.", {"Retry-After": "30"}
+)
 
 
 def listener_for(page: PageConfig) -> socket.socket:
@@ -64,23 +77,19 @@ def serving(folder: Path, listener: socket.socket, page: PageConfig) -> Iterator
     Raises:
         P2pfleetError: There is no project, or the certificate cannot be used.
     """
-    visitors = Visitors(page.proxies)
     certificate = Certificate(page.certificate, page.key) if page.certificate else None
-    server = _Server(folder, visitors, certificate)
+    server = _Server(folder, Clients(page.proxies), certificate)
     allow_open_files(2 * (CONNECTIONS_MAX + TUNNELS_MAX))
     stopped = threading.Event()
     thread = threading.Thread(
-        target=lambda: asyncio.run(server.run(listener, stopped)), name="page", daemon=True
+        target=trio.run, args=(server.run, listener, stopped), name="page", daemon=True
     )
     listener.listen(CONNECTIONS_MAX)
-    listener.setblocking(False)
     thread.start()
     try:
         yield
     finally:
         stopped.set()
-        with suppress(OSError):
-            listener.shutdown(socket.SHUT_RDWR)  # wakes the loop
         thread.join(STOP_S)
 
 
@@ -109,109 +118,81 @@ class Certificate:
             return []
 
     def _load(self) -> ssl.SSLContext:
-        context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-        try:
-            context.load_cert_chain(self._chain, self._key, password="")
-        except (OSError, ValueError) as error:
-            reason = getattr(error, "strerror", None) or error
-            if isinstance(error, ssl.SSLError):
-                reason = "they are not a certificate and its key"
-            raise usage_error(
-                f"The certificate {self._chain} with the key {self._key} cannot be used: {reason}.",
-                "Give readable PEM files, and a key without a password.",
-            ) from error
-        return context
+        return http.tls_context(self._chain, self._key, f"with the key {self._key}")
 
 
 class _Server:
-    """Each connection carries one request, which is a whole page view."""
+    """A connection's one request is a whole page view, or is forwarded to the node."""
 
-    def __init__(self, folder: Path, visitors: Visitors, certificate: Certificate | None) -> None:
-        self._folder = folder
-        self._app = PublicApp(Site(folder), visitors)
-        self._tunnels: Counter[bytes | None] = Counter()
-        self._visitors = visitors
-        self._certificate = certificate
-        self._limit = RateLimit(ALL_CONNECTIONS, OWN_CONNECTIONS)
-        self._open: dict[socket.socket, bytes | None] = {}  # oldest first
-        self._counts: Counter[bytes | None] = Counter()
-        self._tasks: set[asyncio.Task[None]] = set()
+    def __init__(self, folder: Path, clients: Clients, certificate: Certificate | None) -> None:
+        self._folder, self._clients, self._certificate = folder, clients, certificate
+        self._site = Site(folder)
+        self._connections = RateLimit(ALL_CONNECTIONS, OWN_CONNECTIONS)
+        self._requests = RateLimit(ALL_REQUESTS, OWN_REQUESTS)
+        self._tunnels = Quota(TUNNELS_MAX, OWN_TUNNELS_MAX)
+        self._open: dict[trio.CancelScope, str] = {}  # oldest first
+        self._counts: Counter[str] = Counter()
 
     async def run(self, listener: socket.socket, stopped: threading.Event) -> None:
-        loop = asyncio.get_running_loop()
-        while not stopped.is_set():
-            with suppress(OSError):  # none is left, or the process has no descriptor for it
-                self._admit(*await loop.sock_accept(listener))
-                for _ in range(BATCH_MAX):
-                    self._admit(*listener.accept())
-                await asyncio.sleep(0)
-                continue
-            await asyncio.sleep(BATCH_S)
-        for connection in self._open:
-            _cut(connection)
+        async with background() as nursery:
+            # What a client sends must not fill the log.
+            nursery.start_soon(http.accept, listener, self._admit, logging.DEBUG, BATCH_S)
+            await trio.to_thread.run_sync(stopped.wait, abandon_on_cancel=True)
 
-    def _admit(self, connection: socket.socket, address: tuple[str, int]) -> None:
-        visitor = self._visitors.of_peer(address[0])
-        crowded = visitor is not None and self._counts[visitor] >= OWN_CONNECTIONS_MAX
-        if crowded or not self._limit.allows(visitor, time.monotonic()):
-            connection.close()
-            return
-        if len(self._open) >= CONNECTIONS_MAX:  # idle connections must not lock visitors out
-            self._end(next(iter(self._open)))
-        self._open[connection] = visitor
-        self._counts[visitor] += 1
-        task = asyncio.create_task(self._serve(connection, address))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+    def _admit(self, peer: str) -> http.Answer | None:
+        client = self._clients.of_peer(peer)
+        crowded = client and self._counts[client] >= OWN_CONNECTIONS_MAX
+        if crowded or not self._connections.allows(client):
+            return None
+        if len(self._open) >= CONNECTIONS_MAX:  # idle connections must not lock others out
+            oldest = next(iter(self._open))
+            oldest.cancel()
+            self._forget(oldest)
+        scope = trio.move_on_after(CONNECTION_S)
+        self._open[scope] = client
+        self._counts[client] += 1
+        return partial(self._serve, peer, scope)
 
-    async def _serve(self, connection: socket.socket, address: tuple[str, int]) -> None:
-        loop = asyncio.get_running_loop()
-        deadline = loop.call_later(CONNECTION_S, self._end, connection)
-
-        async def forward(order: Message, transport: asyncio.Transport) -> None:
-            visitor = order["visitor"]
-            crowded = visitor is not None and self._tunnels[visitor] >= OWN_TUNNELS_MAX
-            if crowded or self._tunnels.total() >= TUNNELS_MAX:
-                raise ConnectionRefusedError
-            self._forget(connection)
-            self._tunnels[visitor] += 1
-            try:
-                await tunnel(self._folder, order["head"], transport)
-            finally:
-                self._tunnels[visitor] -= 1
-                if not self._tunnels[visitor]:
-                    del self._tunnels[visitor]
-
+    async def _serve(self, peer: str, scope: trio.CancelScope, raw: trio.SocketStream) -> None:
         try:
-            transport, protocol = await loop.connect_accepted_socket(
-                Connection,
-                connection,
-                ssl=None if self._certificate is None else self._certificate.context(),
-            )
-            try:
-                await protocol.serve(self._app, address, forward)
-            finally:
-                transport.abort()
-        except Exception as error:  # what a visitor sends must not fill the log
-            log.debug("a connection failed: %r", error)
+            with scope:
+                tls = self._certificate.context() if self._certificate else None
+                stream = http.secured(raw, tls)
+                try:
+                    request = await http.read_request(stream)
+                except h11.RemoteProtocolError:
+                    await stream.send_all(b"".join(_BAD_REQUEST.encoded(b"GET")))
+                    return
+                if request and (response := await self._answer(request, peer, scope, stream)):
+                    await stream.send_all(b"".join(response.encoded(request.method)))
         finally:
-            deadline.cancel()
-            self._end(connection)
+            self._forget(scope)
 
-    def _end(self, connection: socket.socket) -> None:
-        if connection in self._open:
-            self._forget(connection)
-            _cut(connection)
+    async def _answer(
+        self, request: http.Request, peer: str, scope: trio.CancelScope, stream: trio.abc.Stream
+    ) -> http.Response | None:
+        """Return the response; ``None`` after the node has had the connection."""
+        client = self._clients.of_request(peer, request.header(b"x-forwarded-for"))
+        path = unquote(request.target.partition(b"?")[0])
+        if not self._requests.allows(client):
+            return _TOO_MANY
+        if not path.startswith("/"):
+            return http.NOT_FOUND
+        if request.method not in http.METHODS:
+            return http.WRONG_METHOD
+        if (head := self._site.forwarded(request, path, client)) is None:
+            return await self._site.get(request, path)
+        with self._tunnels.hold(client) as allowed, suppress(OSError):
+            if allowed:
+                self._forget(scope)
+                scope.deadline = math.inf
+                await tunnel(self._folder, head, stream)
+                return None
+        scope.deadline = trio.current_time() + CLOSE_S
+        return _NO_NODE
 
-    def _forget(self, connection: socket.socket) -> None:
-        if connection in self._open:
-            visitor = self._open.pop(connection)
-            self._counts[visitor] -= 1
-            if not self._counts[visitor]:
-                del self._counts[visitor]
-
-
-def _cut(connection: socket.socket) -> None:
-    """Make every read and write of a connection end, so that its transport closes it."""
-    with suppress(OSError):
-        connection.shutdown(socket.SHUT_RDWR)
+    def _forget(self, scope: trio.CancelScope) -> None:
+        if (client := self._open.pop(scope, None)) is not None:
+            self._counts[client] -= 1
+            if not self._counts[client]:
+                del self._counts[client]

@@ -5,85 +5,61 @@ The node limits the time and the bytes of each connection, and checks a WebSocke
 
 from __future__ import annotations
 
-import asyncio
-import ipaddress
-from collections.abc import Iterable
+import math
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 from urllib.parse import quote, urlsplit
 
+import trio
+
 from p2pfleet.adapters.browser.config import ADDRESS_HEADER, ORIGIN_HEADER, VISITORS_SOCKET
+from p2pfleet.adapters.browser.http import BROKEN, Request
 from p2pfleet.system import channel
 
-DRAIN_S: Final = 15.0
+READ_BYTES: Final = 256 * 1024
+CONNECT_S: Final = 15.0
+STALL_S: Final = 60.0
+"""A tab that reads nothing for this long is cut off, since the node's closing would go unseen."""
 _PASSED: Final = frozenset({
     b"host", b"origin", b"user-agent", b"connection", b"upgrade", b"sec-websocket-key",
     b"sec-websocket-version",
 })  # fmt: skip
 
 
-def forwarded_head(
-    method: str, path: str, headers: Iterable[tuple[bytes, bytes]], visitor: bytes | None, page: str
-) -> bytes:
+def forwarded_head(request: Request, path: str, client: str, page: str) -> bytes:
     """Return the request for the node. Only this process states the address and the origin."""
     url = urlsplit(page)
     default_port = ":443" if url.scheme == "https" else ":80"
-    address = ""
-    if visitor is not None:  # an IPv4 address, a /64, or nothing for all unreadable ones
-        address = str(ipaddress.ip_address(visitor.ljust(16 if len(visitor) == 8 else 4, b"\0")))
     lines = [
-        *((name, value) for name, value in headers if name in _PASSED),
-        (ADDRESS_HEADER, address.encode()),
+        *((name, value) for name, value in request.headers if name in _PASSED),
+        (ADDRESS_HEADER, client.partition("/")[0].encode()),
         (ORIGIN_HEADER, f"{url.scheme}://{url.netloc.removesuffix(default_port)}".encode()),
     ]
     if b"host" not in dict(lines):  # as HTTP/1.0 allows
         lines.append((b"host", url.netloc.encode()))
-    start = f"{method} /{quote(path)} HTTP/1.1\r\n".encode()
+    start = f"{request.method.decode()} /{quote(path)} HTTP/1.1\r\n".encode()
     return start + b"".join(b"%s: %s\r\n" % line for line in lines) + b"\r\n"
 
 
-async def tunnel(folder: Path, head: bytes, visitor: asyncio.Transport) -> None:
+async def tunnel(folder: Path, head: bytes, tab: trio.abc.Stream) -> None:
     """Send ``head`` to the node, and copy bytes both ways until one side closes.
 
     Raises:
         OSError: The node takes no visitors. Nothing was written.
     """
-    to_node, to_visitor = _Pipe(), _Pipe()
-    visitor.pause_reading()
-    to_visitor.other = visitor
-    link = await asyncio.to_thread(channel.connect, folder / VISITORS_SOCKET, DRAIN_S)
-    node, _ = await asyncio.get_running_loop().create_connection(lambda: to_visitor, sock=link)
-    try:
-        if visitor.is_closing():
-            return
-        to_node.other = node
-        visitor.set_protocol(to_node)
-        to_node.other.write(head)
-        visitor.resume_reading()
-        await asyncio.wait([to_node.lost, to_visitor.lost], return_when=asyncio.FIRST_COMPLETED)
-        visitor.close()
-        await asyncio.wait([to_node.lost], timeout=DRAIN_S)
-    finally:
-        node.abort()
 
+    async def copy(source: trio.abc.Stream, target: trio.abc.Stream, stall_s: float) -> None:
+        with suppress(*BROKEN, trio.TooSlowError):
+            while data := await source.receive_some(READ_BYTES):
+                with trio.fail_after(stall_s):
+                    await target.send_all(data)
+        nursery.cancel_scope.cancel()
 
-class _Pipe(asyncio.Protocol):
-    """Writes what it reads to ``other``, and stops ``other`` while its own buffer is full."""
-
-    other: asyncio.Transport
-
-    def __init__(self) -> None:
-        self.lost: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-
-    def data_received(self, data: bytes) -> None:
-        if not self.other.is_closing():
-            self.other.write(data)
-
-    def pause_writing(self) -> None:
-        self.other.pause_reading()
-
-    def resume_writing(self) -> None:
-        self.other.resume_reading()
-
-    def connection_lost(self, error: Exception | None) -> None:
-        self.lost.set_result(None)
+    link = await trio.to_thread.run_sync(channel.connect, folder / VISITORS_SOCKET, CONNECT_S)
+    with trio.socket.from_stdlib_socket(link) as connected:
+        node = trio.SocketStream(connected)
+        await node.send_all(head)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(copy, tab, node, math.inf)
+            nursery.start_soon(copy, node, tab, STALL_S)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import re
 import socket
+import ssl
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import httpx
@@ -14,14 +15,16 @@ import pytest
 
 from p2pfleet.adapters.browser import VISITORS_SOCKET
 from p2pfleet.config.page import PageConfig
+from p2pfleet.system import channel
 from p2pfleet.ui.public import server
+from p2pfleet.ui.public import tabs as forwarding
 from p2pfleet.ui.public.content import Figures, Tabs
 from p2pfleet.ui.public.render import render
 from tests.adapters.sandbox import models
 from tests.adapters.sandbox.guarded import guarded, until
 from tests.cli import fake_node
 from tests.ui.proxy import nginx_from
-from tests.ui.test_public import describe
+from tests.ui.test_public import describe, self_signed
 
 from .gateway import gateway, loaded, work_of
 from .real_tab import ENGINE, threaded_browser
@@ -95,6 +98,36 @@ async def test_forwarded_connections_are_limited_for_each_address(tmp_path, monk
                 for address in ("1.1.1.1", "1.1.1.1", "2.2.2.2", "3.3.3.3")
             ]
             assert [one.status for one in opened] == [101, 503, 101, 503]
+
+
+@pytest.mark.parametrize("tls", [False, True])
+def test_a_forwarded_connection_lasts_until_its_tab_stops_reading(tmp_path, monkeypatch, tls):
+    def flood() -> None:
+        while True:
+            node.sendall(bytes(2**16))
+
+    monkeypatch.setattr(forwarding, "STALL_S", 0.1)
+    describe(tmp_path)
+    files = zip(("certificate", "key"), map(str, self_signed(tmp_path)), strict=True)
+    with (
+        channel.listen(tmp_path / VISITORS_SOCKET) as listener,
+        page_of(tmp_path, **dict(files if tls else ())) as place,
+        ExitStack() as stack,
+    ):
+        tab = stack.enter_context(socket.create_connection(place, 60))
+        if tls:
+            context = ssl.create_default_context()
+            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+            tab = stack.enter_context(context.wrap_socket(tab))
+        tab.sendall(b"GET /tab/socket HTTP/1.0\r\n\r\n")
+        node = stack.enter_context(listener.socket.accept()[0])
+        node.settimeout(60)
+        assert node.recv(2**16).startswith(b"GET /socket ")
+        tab.sendall(b"up")
+        node.sendall(b"down")
+        assert (node.recv(9), tab.recv(9)) == (b"up", b"down")
+        with pytest.raises(ConnectionError):
+            flood()
 
 
 @pytest.mark.long
