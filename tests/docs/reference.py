@@ -20,7 +20,7 @@ from typing import Any
 import click
 
 from p2pfleet import api, export, resources, training
-from p2pfleet.cli.main import cli
+from p2pfleet.cli.main import _GROUPS, cli
 from p2pfleet.jobs.submit.request import TERMS
 
 DOCS = Path(__file__).parents[2] / "docs"
@@ -311,13 +311,17 @@ def _common(commands: list[click.Context]) -> dict[Entry, str]:
 def cli_page() -> str:
     root, *commands = contexts(click.Context(cli, info_name="p2pfleet"))
     common = _common(commands)
-    index = ", ".join(
-        f"[{context.info_name}](#{_anchor(context.command_path)})"
-        for context in commands
-        if context.parent is root
+    index = "\n".join(
+        f"- **{group}:** " + ", ".join(f"[{name}](#p2pfleet-{name})" for name in names)
+        for group, names in _GROUPS.items()
     )
-    parts = ["# Command line", NOTICE, markdown(cli.help or ""), f"Commands: {index}."]
-    parts += [_bullets(_options(root)), markdown(cli.epilog or ""), "## Common options"]
+    parts = ["# Command line", NOTICE, markdown(cli.help or ""), index]
+    parts += [
+        "Without a command:",
+        _bullets(_options(root)),
+        markdown(cli.epilog or ""),
+        "## Common options",
+    ]
     parts += ["Every command takes these, unless it is named here."]
     parts += [_bullets((flag, text + others) for (flag, text), others in common.items())]
     parts += [

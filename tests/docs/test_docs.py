@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import functools
+import inspect
 import re
 from pathlib import Path
 
+import click
 import pytest
 
+from p2pfleet import api
+from p2pfleet.cli.main import cli
 from p2pfleet.core.wire.names import PROTOCOL_MINOR, PROTOCOL_VERSION
-from tests.docs.reference import DOCS, PAGES, markdown
+from tests.docs.reference import DOCS, PAGES, Explained, contexts, markdown
 
 ROOT = DOCS.parent
 PROTOCOL = ROOT / "protocol"
@@ -90,8 +94,43 @@ def test_docstring_sections_become_lists() -> None:
     )
 
 
-def test_the_readme_has_at_most_1200_words() -> None:
-    assert len((ROOT / "README.md").read_text("utf-8").split()) <= 1200
+def test_a_repeated_entry_links_to_its_text_and_a_different_one_does_not() -> None:
+    explained = Explained()
+    explained.bullets("p2pfleet job show", [("--a N", ": One."), ("--b", ": Two.")])
+    assert explained.bullets("p2pfleet run", [("--a N", ": One."), ("--b", ": Other.")]) == (
+        "- `--b`: Other.\n- `--a`: see [job show](#p2pfleet-job-show)."
+    )
+
+
+def sections(page: str) -> dict[str, str]:
+    _, *parts = re.split(r"(?m)^#+ (.+)$", page)
+    return dict(zip(parts[::2], parts[1::2], strict=True))
+
+
+def test_the_reference_gives_each_command_exactly_its_options() -> None:
+    found = sections(PAGES["cli.md"]())
+    common = dict(re.findall(r"(?m)^- `(--[\w-]+)(.*)", found["Common options"]))
+    _, *commands = contexts(click.Context(cli, info_name="p2pfleet"))
+    for context in commands:
+        options = (one for one in context.command.params if isinstance(one, click.Option))
+        if flags := {one.opts[0] for one in options if not one.hidden}:
+            name = context.command_path.removeprefix("p2pfleet ")
+            bullets = re.findall(r"(?m)^- (.+?`):", found[context.command_path])
+            listed = set(re.findall(r"`(--[\w-]+)", " ".join(bullets)))
+            assert listed | {x for x, text in common.items() if f"`{name}`" not in text} == flags
+
+
+def test_the_reference_explains_every_term_and_every_argument_of_the_client() -> None:
+    found = sections(PAGES["api.md"]())
+    assert [word for word in api.Terms.__annotations__ if f"`{word}` (" not in found["Terms"]] == []
+    for name, method in inspect.getmembers(api.Client, inspect.isroutine):
+        if not name.startswith("_"):
+            listed = re.findall(r"(?:^- |, )`\**(\w+)`", found[f"Client.{name}"], re.MULTILINE)
+            assert set(inspect.signature(method).parameters) - {"self"} <= set(listed), name
+
+
+def test_the_readme_has_at_most_900_words() -> None:
+    assert len((ROOT / "README.md").read_text("utf-8").split()) <= 900
 
 
 def test_the_index_links_every_page() -> None:

@@ -38,6 +38,7 @@ README, NETWORKS = ROOT / "README.md", ROOT / "docs" / "networks.md"
 DIGITS = ROOT / "testnet" / "jobs" / "digits"
 INVITATION = "p2pfleet-invitation-1:..."
 LINK = "https://birds.example.org"
+VARIES = r"[\d.]+(?= s\b| voters)"
 ASKS_CONSENT = (["network", "new"], ["network", "join"], ["join"], ["init"], ["service", "install"])
 
 
@@ -125,14 +126,18 @@ def test_the_demos_of_the_readme(machine):
     assert install == ["python3", "install.py"], "tests/packaging/test_release.py runs it"
     laptop = machine("laptop")
     told, address = type_in(laptop, demos)
-    assert "36 of 36 units done" in told
+    (excerpt,) = re.findall(r"(?s)```text\n(.*?)```", README.read_text("utf-8"))
+    shown, printed = (re.sub(VARIES, "N", text).splitlines() for text in (excerpt, told))
+    if "liars         no wrong vote was recorded" in printed:  # the liar happened to get no unit
+        shown = [line for line in shown if not line.startswith("liars")]
+    assert [line for line in printed if line in shown] == shown
     assert shows_dashboard(laptop, address)
 
 
 def test_the_tasks_of_the_readme(machine):
     tasks, (install,) = blocks(README)["Publish a job"]
-    assert install[:3] == ["uv", "pip", "install"], "it downloads, so only its file is checked"
-    assert (ROOT / install[install.index("--overrides") + 1]).is_file()
+    # Not run, since it downloads. In a clone, uv reads the override from pyproject.toml.
+    assert install[:3] == ["uv", "pip", "install"]
     Path("papers.csv").write_text("title,abstract\nOne,red cat\nTwo,blue dog\n")
     Path("prompts.jsonl").write_text('{"prompt": "Hello"}\n')
     Path("photos").mkdir()
