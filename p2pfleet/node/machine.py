@@ -18,7 +18,8 @@ from p2pfleet.adapters.browser import admission
 from p2pfleet.adapters.meter import open_meter
 from p2pfleet.adapters.network import OpenNetwork
 from p2pfleet.adapters.sandbox import SandboxConfig, open_executors
-from p2pfleet.adapters.sandbox.selector import SandboxSelector
+from p2pfleet.adapters.sandbox.faulty import FaultySandbox, flip
+from p2pfleet.adapters.sandbox.selector import SandboxSelector, native_backend
 from p2pfleet.adapters.store import FilePacks, JsonFile, PolicyStateFile, SqliteStore
 from p2pfleet.adapters.telemetry.recording import FOLDER, Recording, forget_days
 from p2pfleet.config.machine_share import UNIT_MB
@@ -30,7 +31,7 @@ from p2pfleet.core.model.ids import Cid, PeerId
 from p2pfleet.core.state.volunteer.fair_share import ProjectShares
 from p2pfleet.node.projects import name_and_link, set_share, share_of
 from p2pfleet.node.settings import Settings
-from p2pfleet.node.tabs.backend import BROWSER, stated, without_class
+from p2pfleet.node.tabs.backend import BROWSER, OWN_BROWSER, stated, without_class
 from p2pfleet.node.tabs.devices import Devices
 from p2pfleet.node.tabs.own_browser import OwnBrowser, jobs_bytes
 from p2pfleet.node.tabs.own_tabs import OwnTabs
@@ -38,7 +39,7 @@ from p2pfleet.node.telemetry_setup import OpenSources, run_home_assistant
 from p2pfleet.node.timeline import Timeline
 from p2pfleet.node.work_filter import WorkFilter
 from p2pfleet.ports.meter import EnergyMeter
-from p2pfleet.ports.sandbox import Sandbox
+from p2pfleet.ports.sandbox import Backend, Sandbox, SandboxReport
 from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.driver import Driver
@@ -49,6 +50,19 @@ from p2pfleet.runtime.executor.worker_pool import WorkerPool
 from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.power.metering import Metering
 from p2pfleet.runtime.power.traffic_budget import TRAFFIC_FILE, DayCount, TrafficBudget
+from p2pfleet.system import HAS_NAMESPACES
+
+
+def backend_for(config: NodeConfig | None) -> Backend:
+    """Decide where strangers' units run. Without a configuration, the defaults apply."""
+    if not HAS_NAMESPACES if config is None else config.in_browser:
+        return OWN_BROWSER
+    return BROWSER if config and config.devices.only and config.slots else native_backend()
+
+
+def report_for(config: NodeConfig | None, strangers: Sandbox) -> SandboxReport:
+    """Return what a node with this executor for strangers states of its back end."""
+    return stated(backend_for(config), strangers, bool(config and config.trusted_publishers))
 
 
 @dataclass(frozen=True)
@@ -83,18 +97,19 @@ class Machine:
         executors: SandboxSelector,
         meter: EnergyMeter,
         nursery: trio.Nursery,
+        liar: bool,
     ) -> None:
         self.config, self.clock, self.store, self.packs = config, clock, store, packs
         self.executors = executors
         self.nodes: list[ProjectNode] = []
         self.working = trio.CancelScope()
         self.restarts = self.restarting = False
-        self._nursery = nursery
+        self._nursery, self._liar = nursery, liar
         self.shares = ProjectShares()
         admit = admission(executors.strangers)
         tabs = TabSlots(admit, config.devices.only)
-        self.report = self.trusted_report = stated(config, executors.strangers)
-        if config.in_browser:
+        self.report = self.trusted_report = report_for(config, executors.strangers)
+        if in_browser := self.report.backend.in_browser:
             tabs = TabSlots(admit, True, self.trusts, lambda: jobs_bytes(self.config))
             self.trusted_report = without_class(executors.trusted.report)
         self.workers = WorkerPool(
@@ -103,7 +118,7 @@ class Machine:
             Governor(config.cpu_percent),
             self.shares,
             tabs=tabs,
-            sandbox_of=self.sandbox_of,
+            sandbox_of=self._faulty if liar or config.slow_s else self.sandbox_of,
         )
         self._size_workers()
         self.disk = DiskWatch(packs[0].check_room)
@@ -144,7 +159,7 @@ class Machine:
         counted = traffic.for_node(lambda: False)
         self.devices = Devices(config, self.tabs, self.shares, counted, clock)
         self.browser: OwnBrowser | None = None
-        if config.in_browser or (config.devices.gpu and config.slots):
+        if in_browser or (config.devices.gpu and config.slots):
             self.browser = OwnBrowser(lambda: self.config, self.tabs, self.shares)
 
     def trusts(self, publisher: PeerId) -> bool:
@@ -154,6 +169,10 @@ class Machine:
     def sandbox_of(self, publisher: PeerId) -> Sandbox:
         """Return the executor for another publisher's models."""
         return self.executors.trusted if self.trusts(publisher) else self.executors.strangers
+
+    def _faulty(self, publisher: PeerId) -> Sandbox:
+        falsify = flip if self._liar else None
+        return FaultySandbox(self.sandbox_of(publisher), falsify, self.config.slow_s)
 
     @property
     def slots(self) -> int:
@@ -254,7 +273,7 @@ class Machine:
         """Describe the paired devices, this machine's browser and their back end for JSON."""
         found = {**self.devices.view(), "gpu": None, "browser": None, "backend": BROWSER.describe()}
         if self.browser is not None:
-            found["browser" if self.config.in_browser else "gpu"] = self.browser.view()
+            found["browser" if self.report.backend.in_browser else "gpu"] = self.browser.view()
         return found
 
     def _size_workers(self) -> None:
@@ -265,9 +284,11 @@ class Machine:
 
 @asynccontextmanager
 async def open_machine(
-    config: NodeConfig, clock: SystemClock, store: SqliteStore, packs: list[FilePacks]
+    config: NodeConfig, clock: SystemClock, store: SqliteStore, packs: list[FilePacks], liar: bool
 ) -> AsyncIterator[Machine]:
     """Run the shared parts during the block. ``packs`` has the blobs of each project.
+
+    A testnet's ``liar`` falsifies the outputs that it computes for others.
 
     Raises:
         P2pfleetError: The sandbox cannot be started, or the stored state is damaged.
@@ -295,7 +316,7 @@ async def open_machine(
         meter = await trio.to_thread.run_sync(open_meter)
         if not config.heard_days:
             await trio.to_thread.run_sync(forget_days, config.data_dir / FOLDER)
-        machine = Machine(config, clock, store, packs, executors, meter, nursery)
+        machine = Machine(config, clock, store, packs, executors, meter, nursery, liar)
         await machine.controller.load()
         await machine.devices.load()
         await nursery.start(machine.traffic.run)

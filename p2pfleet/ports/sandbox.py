@@ -63,7 +63,8 @@ class ExecutionFault(Exception):
 
     ``kind``: ``model`` (the model was refused or failed: the publisher's fault), ``input`` (the
     bundle does not fit the model), ``memory``, ``cpu``, ``output`` (a limit of the manifest),
-    ``wall`` (the wall limit: this machine was too slow), ``killed`` (on our own order), ``crash``.
+    ``wall`` (the wall limit: this machine was too slow), ``killed`` (on our own order), ``crash``,
+    ``unsuited`` (a tab's, in place of every kind that would blame the job).
     """
 
     def __init__(self, kind: str, reason: str) -> None:
@@ -91,6 +92,7 @@ class Backend(msgspec.Struct, frozen=True, kw_only=True):
         since: For some of those, the oldest onnxruntime that meets the need.
         exact: Whether it takes jobs whose outputs are compared byte for byte.
         available: Whether it can be opened on this system.
+        in_browser: Whether its slots are the tabs of a browser that the node starts.
         open: Opens it, given a ``SandboxConfig`` and a function that reads blobs of weights.
             ``None`` if its slots connect by themselves, as browser tabs do.
     """
@@ -103,6 +105,7 @@ class Backend(msgspec.Struct, frozen=True, kw_only=True):
     since: Mapping[str, str] = {}
     exact: bool = True
     available: bool = True
+    in_browser: bool = False
     open: Callable[..., AbstractAsyncContextManager[Sandbox]] | None = None
 
     def describe(self) -> dict[str, Any]:

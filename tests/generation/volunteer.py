@@ -7,7 +7,9 @@ sandbox compute the right sketch for the changed text.
 from __future__ import annotations
 
 import sys
+from contextlib import asynccontextmanager
 from functools import partial
+from types import SimpleNamespace
 
 import numpy as np
 from msgspec.structs import replace
@@ -18,18 +20,22 @@ from p2pfleet.core.wire.generation import draft_of, with_draft
 from p2pfleet.core.wire.tensors import Tensor, decode_bundle, encode_bundle
 from p2pfleet.node import machine
 from p2pfleet.ports.sandbox import Execution, ExecutionFault
-from p2pfleet.runtime.executor.pipeline import JobPipeline
+from p2pfleet.runtime.executor.pipeline.calls import NativeCalls
 from tests.generation.tiny import decoder
 
-honest_child = JobPipeline.child
+honest_child = NativeCalls.child
 
 
-def child(pipeline, new=False):
-    if pipeline.manifest.name != "quantised-copy":
-        return honest_child(pipeline, new)
-    return pipeline._context.children.child(
-        pipeline._job, lambda: decoder(bits=8), pipeline.manifest.limits, options=pipeline.options
-    )
+@asynccontextmanager
+async def child(calls, new=False):
+    job, lent = calls._job, honest_child(calls, new)
+    if job.manifest.name == "quantised-copy":
+        lent = job.context.children.child(
+            job.id, lambda: decoder(bits=8), job.manifest.limits, options=job.options
+        )
+    async with lent as sandboxed:
+        advance = partial(advanced, job.manifest.name, sandboxed)
+        yield SimpleNamespace(advance=advance, execute_some=sandboxed.execute_some)
 
 
 def answer(tokens, sketch):
@@ -39,9 +45,9 @@ def answer(tokens, sketch):
     ))  # fmt: skip
 
 
-async def advanced(pipeline, sandboxed, bundles):
+async def advanced(kind, sandboxed, bundles):
     unit = next(iter(bundles))
-    return {unit: await run(pipeline.manifest.name, sandboxed, bundles[unit])}
+    return {unit: await run(kind, sandboxed, bundles[unit])}
 
 
 async def run(kind, sandboxed, inputs):
@@ -66,5 +72,5 @@ async def run(kind, sandboxed, inputs):
 if __name__ == "__main__":
     machine.SandboxConfig = partial(machine.SandboxConfig, nice=0, idle=False)
     if sys.argv.pop(1) == "cheat":
-        JobPipeline.child, JobPipeline._advanced = child, advanced
+        NativeCalls.child = child
     main()

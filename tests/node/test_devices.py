@@ -15,6 +15,7 @@ import pytest
 import trio
 from click.testing import CliRunner
 
+from p2pfleet.adapters.sandbox.faulty import flip
 from p2pfleet.cli.main import cli
 from p2pfleet.config.devices import DevicesConfig
 from p2pfleet.config.node_file import NodeConfig, load_config
@@ -260,8 +261,6 @@ def test_only_an_address_of_this_machine_is_its_own() -> None:
 @pytest.mark.e2e
 @guarded()
 async def test_a_wrong_tab_beside_a_native_slot_costs_nothing(tmp_path: Path) -> None:
-    from p2pfleet.node.app import flip
-
     honest = onnx_compute()
     async with two_nodes(tmp_path, slow_s=0.1) as (publisher, volunteer, nursery):
         wrong = await paired(volunteer, nursery, lambda *unit: flip(honest(*unit)))

@@ -28,8 +28,9 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.choice import Choice
 from p2pfleet.core.model.job import Limits
 from p2pfleet.core.model.needs import CLASS, GENERATION
+from p2pfleet.node import machine
 from p2pfleet.node.app import open_node
-from p2pfleet.node.tabs import backend, devices, own_browser
+from p2pfleet.node.tabs import devices, own_browser
 from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.runtime.views import idle_reason
 from tests.adapters.browser.real_tab import CACHE, ENGINE
@@ -58,7 +59,7 @@ def leave_linux(monkeypatch: pytest.MonkeyPatch) -> Callable[[], list[bytes]]:
         monkeypatch.setattr(selector, "LINUX", replace(selector.LINUX, available=False))
         monkeypatch.setattr(selector, "BACKENDS", [selector.LINUX, UNCONFINED])
         monkeypatch.setattr(UnconfinedSandbox, "start", noting)
-        for module in (system, node_file, backend, agreement):
+        for module in (system, node_file, machine, agreement):
             monkeypatch.setattr(module, "HAS_NAMESPACES", False)
         return unconfined
 
@@ -130,11 +131,11 @@ async def test_a_strangers_model_runs_only_in_a_tab(tmp_path: Path, leave_linux)
         await until(lambda: "compared exactly" in idle_reason(node))
         assert "compared exactly" in (await volunteer.call("work"))["skipped"][0]["reason"]
 
-        assert not volunteer.job_service.executor._context.outdated(publisher.peer)
+        assert not volunteer.job_service.executor._outdated(publisher.peer)
         asked = SimpleNamespace(onnxruntime=f"{engine.VERSION}.1")
         node.consent.requirement = SimpleNamespace(requirement=asked)
         assert engine.VERSION in node.consent.strangers()
-        assert engine.VERSION in volunteer.job_service.executor._context.outdated(None)
+        assert engine.VERSION in volunteer.job_service.executor._outdated(None)
         node.consent.requirement = None
     assert not unconfined
 

@@ -9,16 +9,20 @@ from typing import Any, TypeVar
 import msgspec
 import trio
 
+from p2pfleet.adapters.sandbox.faulty import FaultySandbox
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.effects import OpenJob
 from p2pfleet.core.events import Event, InputsKnown, JobOpened
 from p2pfleet.core.model.ids import Digest, JobId, NetworkId, PeerId, cid_of, sha256
 from p2pfleet.core.model.job import BlobRef, Exact, FixedQuorum, PrivateTable, UnitInput, UnitTable
+from p2pfleet.core.model.needs import DEFAULT_ACCEPTS
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.ports.bulk import BlobNotFound, PartialBlob
 from p2pfleet.ports.sandbox import DeclaredOutput
 from p2pfleet.runtime.executor.executor import Executor
+from p2pfleet.runtime.executor.governor import Governor
+from p2pfleet.runtime.executor.worker_pool import WorkerPool
 from tests.runtime.fake_sandbox import LIMITS, FakeSandbox
 
 JOB = JobId(b"\7" * 32)
@@ -67,28 +71,57 @@ class Peers:
         return [self.shelf.get(ref.sha256) for ref in refs]
 
 
+class Meter:
+    """Counts the metered runs."""
+
+    def __init__(self) -> None:
+        self.runs = 0
+
+    def began(self, job: JobId, unit: int) -> int:
+        self.runs += 1
+        return 0
+
+    def ended(self, run: int, cpu_us: int | None) -> None:
+        pass
+
+
 class Bench:
     """The executor and what it said so far."""
 
-    def __init__(self, packs: FilePacks, *, peers: Peers | None = None, **options: Any) -> None:
+    def __init__(
+        self,
+        packs: FilePacks,
+        *,
+        peers: Peers | None = None,
+        workers: WorkerPool | None = None,
+        slots: int = 1,
+        cpu_percent: int = 100,
+        accepts: tuple[str, ...] = DEFAULT_ACCEPTS,
+        falsify: Callable[[bytes], bytes] | None = None,
+        **options: Any,
+    ) -> None:
         self.packs = packs
         self.peers = peers or Peers()
         self.sandbox, self.own = FakeSandbox(), FakeSandbox()
         self.known: dict[JobId, Manifest] = {}
         self.carry_out: Callable[[Event], Awaitable[None]] = self._take
         self._send, self.answers = trio.open_memory_channel[Event](1000)
+        sandbox = self.sandbox if falsify is None else FaultySandbox(self.sandbox, falsify)
+        self.workers = workers or WorkerPool(sandbox, slots, Governor(cpu_percent))
+        defaults = {"metering": Meter(), "declared_outputs": lambda model: DECLARED}
         self.executor = Executor(
+            workers=self.workers,
             me=ME,
             network=NETWORK,
             packs=packs,
             bulk=self.peers,
-            sandbox=self.sandbox,
             own=self.own,
             submit=self._take,
             carry_out=self._told,
             manifest_of=self.known.get,
             secret_of=lambda salt: salt + salt,
-            **{"slots": 1, "declared_outputs": lambda model: DECLARED, **options},
+            offer_to=lambda publisher: (self.sandbox.report.backend, accepts),
+            **{**defaults, **options},
         )
         self.act = self.executor.act
 
@@ -120,6 +153,7 @@ async def bench(packs: FilePacks, **options: Any) -> AsyncIterator[Bench]:
     """A executor that runs for as long as the context lasts."""
     found = Bench(packs, **options)
     async with trio.open_nursery() as nursery:
+        await nursery.start(found.workers.governor.run)
         await nursery.start(found.executor.run)
         yield found
         nursery.cancel_scope.cancel()

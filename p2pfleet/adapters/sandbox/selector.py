@@ -12,10 +12,15 @@ from p2pfleet.adapters.sandbox.pool import LINUX, SandboxPool, open_sandbox
 from p2pfleet.adapters.sandbox.reader import ModelReader
 from p2pfleet.adapters.sandbox.unconfined import UNCONFINED, UnconfinedSandbox, open_unconfined
 from p2pfleet.adapters.sandbox.weights import ReadBlob
-from p2pfleet.ports.sandbox import Sandbox
+from p2pfleet.ports.sandbox import Backend, Sandbox
 
 BACKENDS = [LINUX, UNCONFINED]
-"""Every back end. The first that is available runs strangers' models."""
+"""The back ends that a node opens itself, in order of preference."""
+
+
+def native_backend() -> Backend:
+    """Return the back end for other publishers' models, where they do not run in a browser."""
+    return next(backend for backend in BACKENDS if backend.available)
 
 
 class SandboxSelector(msgspec.Struct, frozen=True):
@@ -61,7 +66,7 @@ async def open_executors(
     config = config or SandboxConfig()
     normal = msgspec.structs.replace(config, nice=0, idle=False, weights_on_top=True)
     config = msgspec.structs.replace(config, memory_bytes=max(config.memory_bytes, ceiling_bytes))
-    chosen = next(backend for backend in BACKENDS if backend.available)
+    chosen = native_backend()
     native = chosen is (LINUX if LINUX.available else UNCONFINED)
     polite = volunteer and native
     async with AsyncExitStack() as stack:

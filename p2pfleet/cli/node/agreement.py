@@ -35,6 +35,7 @@ from p2pfleet.system.files import give_to_owner_of
 
 if TYPE_CHECKING:
     from p2pfleet.adapters.store import JsonFile
+    from p2pfleet.ports.sandbox import Backend
 
 VERSION: Final = 1
 """Increase when the terms change in substance: every volunteer is then asked again."""
@@ -68,11 +69,14 @@ class Agreement(msgspec.Struct, frozen=True):
 
 def agreement_text(config: NodeConfig) -> list[str]:
     """Return the agreement's lines, with this machine's figures."""
+    from p2pfleet.node.machine import backend_for
+
+    backend = backend_for(config)
     folder, where = quote(config.data_dir), folder_option(config.data_dir)
     memory_mb = config.units_memory_mb + config.browser_mb
     rows = {
-        "What runs": _confinement_text(config),
-        "Browsers": _browser_text(config),
+        "What runs": _confinement_text(config, backend),
+        "Browsers": _browser_text(config, backend),
         "Cores": f"Up to {config.slots} of the {usable_cores()} available run models, at the "
         "lowest priority. The node transfers and checks data at normal priority.",
         "Memory": f"Up to {memory_mb:,} of {usable_memory().total // 2**20:,} MiB for "
@@ -101,16 +105,16 @@ def agreement_text(config: NodeConfig) -> list[str]:
     return lines
 
 
-def _confinement_text(config: NodeConfig) -> str:
+def _confinement_text(config: NodeConfig, backend: Backend) -> str:
     text = "ONNX models and data from people you do not know. They run "
     if HAS_NAMESPACES:
-        kind = "a browser's" if config.in_browser else "a kernel"
+        kind = "a browser's" if backend.in_browser else "a kernel"
         return (
             f"{text}in {kind} sandbox with no access to files, the network or other programs. No "
             "sandbox is perfect."
         )
     text += "only in a browser's sandbox, like a web page. No sandbox is perfect."
-    if config.slots and not (config.in_browser or config.devices.only):
+    if config.slots and backend.open is not None:
         text = "Only ONNX models and data of the publishers that you trust."
     return (
         f"{text} Models of trusted_publishers in node.toml run with no sandbox, so trust only "
@@ -118,8 +122,8 @@ def _confinement_text(config: NodeConfig) -> str:
     )
 
 
-def _browser_text(config: NodeConfig) -> str:
-    if config.in_browser:
+def _browser_text(config: NodeConfig, backend: Backend) -> str:
+    if backend.in_browser:
         text = (
             f"The node starts {BROWSERS} without a window, in a profile of its own, and downloads "
             "its engine (35 MB) from the npm registry once. Devices that you pair compute too."

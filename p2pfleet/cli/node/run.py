@@ -185,7 +185,7 @@ def _announce(output: Output, config: NodeConfig, node: RunningNode, first: bool
         output.note(f"listening on {address}")
     for other in node.machine.projects()[1:]:
         output.note(f"also helping {other['name']}, with a share of {other['share']}")
-    if config.in_browser:
+    if node.machine.report.backend.in_browser:
         output.note("strangers' jobs run only in a browser's sandbox")
     output.note(f"status: p2pfleet status{folder_option(config.data_dir)}")
     if output.as_json and first:

@@ -138,7 +138,7 @@ async def compute(
             break
         inputs = await trio.to_thread.run_sync(read_input, packs, table, number)
         if lock is not None:
-            inputs = lock.unit(number).open("input", inputs)
+            inputs = lock.unit(number).decrypt("input", inputs)
         items = options.items_of(number)
         try:
             if options.batch:
@@ -159,7 +159,7 @@ async def compute(
                 faults.append((failed[0][0], failed[0][1].partition(": ")[2]))
                 continue
         if lock is not None:
-            output = lock.unit(number).seal("output", output)
+            output = lock.unit(number).encrypt("output", output)
         await trio.to_thread.run_sync(keep, output)
         found.append(Ringer(number, digest_of(output)))
     ringers = tuple(sorted(found, key=lambda ringer: ringer.unit))

@@ -9,12 +9,10 @@ from msgspec.structs import replace
 
 from p2pfleet.adapters.browser.admission import ACCEPTS
 from p2pfleet.adapters.browser.engine import VERSION
-from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.needs import CLASS
 from p2pfleet.core.rules.consent import version_at_least
 from p2pfleet.ports.sandbox import Backend, Sandbox, SandboxProperty, SandboxReport
-from p2pfleet.system import HAS_NAMESPACES
 
 BROWSER: Final = Backend(
     name="browser",
@@ -27,27 +25,27 @@ BROWSER: Final = Backend(
     ),
     accepts=ACCEPTS,
 )
+OWN_BROWSER: Final = replace(BROWSER, in_browser=True)
 
 
-def stated(config: NodeConfig | None, strangers: Sandbox) -> SandboxReport:
-    """Return what a node with this executor for strangers states (``protocol/volunteers.md``).
+def stated(backend: Backend, strangers: Sandbox, trusts_some: bool) -> SandboxReport:
+    """Return what a node with this back end and executor states (``protocol/volunteers.md``).
 
     A node that computes only in tabs declares a numeric class that is nobody else's, so that no
     publisher expects its own processor's results from it.
     """
     native = strangers.report
-    in_browser = not HAS_NAMESPACES if config is None else config.in_browser
-    if not (in_browser or (config and config.devices.only and config.slots)):
+    if backend.open is not None:
         return native
     own_class, found = secrets.token_bytes(32), native.capability
     if strangers.executes:
         # The sandbox still loads strangers' models, so its grade and its version count too.
         older = VERSION if version_at_least(found.onnxruntime, VERSION) else found.onnxruntime
         return replace(
-            native, capability=Capability(found.grade, own_class, older), backend=BROWSER
+            native, capability=Capability(found.grade, own_class, older), backend=backend
         )
     reason = "Strangers' models run only in a browser's sandbox, which p2pfleet does not test."
-    if config and config.trusted_publishers and in_browser:
+    if trusts_some and backend.in_browser:
         reason += " Those of trusted publishers run in ordinary processes, with no sandbox."
     admitted = "by Python code in a process of its own, without onnxruntime"
     return SandboxReport(
@@ -55,7 +53,7 @@ def stated(config: NodeConfig | None, strangers: Sandbox) -> SandboxReport:
         (SandboxProperty("admission", True, admitted), *BROWSER.limits),
         reason,
         "Keep the browser up to date.",
-        BROWSER,
+        backend,
     )
 
 

@@ -1,17 +1,17 @@
-"""Run the items of a batch in sandbox children, each with its own result or failure."""
+"""Run units on any back end. Each item of a batch has its own result or failure."""
 
 from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Final
 
 import trio
 
 from p2pfleet.core.errors import Malformed
-from p2pfleet.core.model.job import Limits
+from p2pfleet.core.model.job import Limits, RunOptions
 from p2pfleet.core.wire.batches import (
     HEAD_BYTES,
     MAX_RECORD_BYTES,
@@ -53,8 +53,40 @@ def fault_reason(fault: ExecutionFault, limits: Limits, confidential: bool = Fal
     return f"the unit exceeds the job's limit of {limit}; retry with a higher {option}"
 
 
+def duration_ms(done: Sequence[Execution]) -> float:
+    """Return the time of one call. The wall time of each of several results is rounded up."""
+    return done[0].wall_ms if len(done) == 1 else sum(one.cpu_us for one in done) / 1000
+
+
+async def run_units(
+    inputs: Mapping[int, bytes],
+    lend: Lend,
+    options: RunOptions,
+    limits: Limits,
+    own_slots: int = 0,
+    strict: bool = False,
+) -> dict[int, Execution]:
+    """Run the first unit, and as many after it as fit into one short call. A batch runs alone.
+
+    Args:
+        inputs: The decrypted inputs, by unit. ``lend`` may still change those of plain units.
+        own_slots: See :func:`run_items`.
+        strict: The child is not trusted to fail an item, so that raises ``unsuited``.
+
+    Raises:
+        ExecutionFault: As :meth:`SandboxJob.execute_some`, or as :func:`run_batch`.
+    """
+    if options.batch:
+        unit, batch = next(iter(inputs.items()))
+        count = len(options.items_of(unit))
+        return {unit: await run_batch(batch, count, lend, limits, own_slots, strict)}
+    async with lend(False) as child:
+        done = await child.execute_some(list(inputs.values())) if inputs else []
+    return dict(zip(inputs, done, strict=False))
+
+
 async def run_batch(
-    batch: bytes, count: int, lend: Lend, limits: Limits, own_slots: int = 0
+    batch: bytes, count: int, lend: Lend, limits: Limits, own_slots: int = 0, strict: bool = False
 ) -> Execution:
     """Run an input batch of ``count`` items, and return its output batch and what it cost.
 
@@ -66,6 +98,8 @@ async def run_batch(
     except Malformed as error:
         raise ExecutionFault("input", str(error)) from None
     run = await _spread(bundles, lend, limits, limits.output_bytes, own_slots)
+    if strict and any(isinstance(item, str) for item in run.items):
+        raise ExecutionFault("unsuited", "the outputs exceed the job's limit")
     output = encode_batch(run.items)
     if len(output) > limits.output_bytes:
         raise ExecutionFault("output", "not even the failures of its items fit")
@@ -82,8 +116,8 @@ async def run_items(
             A publisher cannot leave a slow item to others, so there it fails alone.
 
     Raises:
-        ExecutionFault: The model does not load, this machine stopped the child, or a volunteer's
-            machine was too slow.
+        ExecutionFault: The model does not load, this machine stopped the child, a volunteer's
+            machine was too slow, or the back end is unsuited.
     """
     run = await _spread(bundles, lend, limits, None, own_slots)
     return run.items, run.cpu_us
@@ -131,7 +165,7 @@ class _Run:
         self._bundles = bundles
         self._limits = limits
         self._room = room
-        self._fatal = ("killed",) if own else ("killed", "wall")
+        self._fatal = ("killed", "unsuited") if own else ("killed", "unsuited", "wall")
         self._timeouts: Counter[int] = Counter()
         self._alone_until = 0
         self._asked = 0  # the items of the call in progress
@@ -167,10 +201,8 @@ class _Run:
             asked = self._bundles[start : start + (1 if start < self._alone_until else CALL_ITEMS)]
             self._asked = len(asked)
             done = await child.execute_some(asked)
-            cpu_us = sum(execution.cpu_us for execution in done)
-            self.cpu_us += cpu_us
-            # The wall time of each of several items is rounded up to a millisecond.
-            self.wall_ms += done[0].wall_ms if len(done) == 1 else -(-cpu_us // 1000)
+            self.cpu_us += sum(execution.cpu_us for execution in done)
+            self.wall_ms += math.ceil(duration_ms(done))
             self._add([execution.outputs for execution in done])
         self._asked = 0
 

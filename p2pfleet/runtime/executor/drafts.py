@@ -38,7 +38,7 @@ class Drafts:
         draft = self._given.get(unit, b"")
         if draft and cipher is not None:
             try:
-                draft = cipher.open("draft", draft)
+                draft = cipher.decrypt("draft", draft)
             except Malformed:
                 return inputs
         return with_draft(inputs, draft, self.gap_ppm)
@@ -50,7 +50,7 @@ class Drafts:
             self._executed[digest_of(stored)] = tokens
             return b""
         tokens = tokens[: DRAFT_TOKENS_MAX * TOKEN_BYTES]
-        return tokens if cipher is None else cipher.seal("draft", tokens)
+        return tokens if cipher is None else cipher.encrypt("draft", tokens)
 
     def executed(self, digest: Digest) -> bytes | None:
         """Return the tokens of an output that the publisher computed itself."""

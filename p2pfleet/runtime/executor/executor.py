@@ -41,11 +41,9 @@ from p2pfleet.core.model.ids import (
     sha256,
 )
 from p2pfleet.core.model.job import BlobRef, Exact, PrivateTable, UnitTable
-from p2pfleet.core.model.needs import DEFAULT_ACCEPTS
 from p2pfleet.core.rules.admission import table_fault
 from p2pfleet.core.rules.commitment import SEED_BYTES
 from p2pfleet.core.rules.consent import unaccepted
-from p2pfleet.core.state.volunteer.fair_share import FairShare
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.names import SMALL_RANGE_BYTES
@@ -57,14 +55,16 @@ from p2pfleet.runtime.crypto.private_jobs import KeyBox
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.executor.batcher import IN_MEMORY_BYTES, Batcher, fetch_together
 from p2pfleet.runtime.executor.batches import WITHHELD
-from p2pfleet.runtime.executor.context import Falsify, Outdated, PipelineContext
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.inputs import Inputs, packs_known
 from p2pfleet.runtime.executor.item_checks import ItemChecker, check_items, judge_tie, unable
 from p2pfleet.runtime.executor.output_writer import OutputWriter, Submit, keep_together
 from p2pfleet.runtime.executor.outputs import UNAVAILABLE, Outputs, ReadOutputs, unchecked
-from p2pfleet.runtime.executor.pipeline import GONE, JobPipeline
+from p2pfleet.runtime.executor.pipeline import JobPipeline
+from p2pfleet.runtime.executor.pipeline.job import OpenedJob, PipelineContext
+from p2pfleet.runtime.executor.pipeline.queue import GONE
 from p2pfleet.runtime.executor.storage_challenges import UNASKED, StorageChallenges
+from p2pfleet.runtime.executor.tab_runner import Outdated, TabRunner
 from p2pfleet.runtime.executor.unit_keys import SecretOf, UnitCiphers, may_read, own_lock
 from p2pfleet.runtime.executor.visitors import VisitorRuns
 from p2pfleet.runtime.executor.worker_pool import KEEP_WARM_S, Loaded, WarmChild, WorkerPool
@@ -96,23 +96,18 @@ ManifestOf = Callable[[JobId], Manifest | None]
 
 
 class Executor:
-    """Runs other publishers' units in at most ``slots`` children, and own units in further ones.
+    """Runs other publishers' units in the children of ``workers``, and own units in further ones.
 
     Args:
-        sandbox: Runs other publishers' models.
-        workers: The machine's pool of such children, which its other projects use too. Without it,
-            the executor makes one from ``slots``, ``cpu_percent`` and ``fair_share``.
+        workers: The machine's pool, which its other projects use too.
         own: Runs the models of jobs that ``me`` published, in up to ``own_cores`` children that
             share ``own_memory_bytes``.
         carry_out: Like ``submit``, but waits until the core has handled the event.
         manifest_of: Looks up a job that need not be open here. It may block, and runs in a thread.
         secret_of: Derives the secret of a private own job from its manifest's salt.
         declared_outputs: Parses a model. Like ``is_quantised``, it sees own models only.
-        fair_share: Orders the units of different publishers.
         link_blob: Stores a model or its weights without a download, if it can. It may block.
-        accepts: Another publisher's job is refused unless this has every need in its table.
-        offer_to: Gives the back end and ``accepts`` for a publisher, if they depend on it.
-        outdated: See ``PipelineContext``.
+        offer_to: Gives the back end for a publisher, and the needs that its jobs may have.
     """
 
     def __init__(
@@ -122,32 +117,26 @@ class Executor:
         network: NetworkId,
         packs: Packs,
         bulk: Bulk,
-        sandbox: Sandbox,
         own: Sandbox,
         submit: Submit,
         carry_out: Submit,
         manifest_of: ManifestOf,
         secret_of: SecretOf,
         declared_outputs: ReadOutputs,
-        slots: int,
-        workers: WorkerPool | None = None,
+        workers: WorkerPool,
+        offer_to: Callable[[PeerId], tuple[Backend, tuple[str, ...]]],
+        metering: Metering,
         own_cores: int = 1,
         own_memory_bytes: int = 0,
-        cpu_percent: int = 100,
-        falsify: Falsify | None = None,
-        slow_s: float = 0.0,
         disk: DiskWatch | None = None,
         traffic: TrafficLimit = UNLIMITED,
-        metering: Metering | None = None,
-        fair_share: FairShare | None = None,
         is_quantised: Callable[[bytes], bool] | None = None,
         link_blob: Callable[[BlobRef], None] | None = None,
-        accepts: tuple[str, ...] = DEFAULT_ACCEPTS,
-        offer_to: Callable[[PeerId], tuple[Backend, tuple[str, ...]]] | None = None,
         outdated: Outdated = lambda publisher: "",
     ) -> None:
         self._me = me
-        self._offer_to = offer_to or (lambda publisher: (sandbox.report.backend, accepts))
+        self._offer_to = offer_to
+        self._outdated = outdated
         self._link_blob = link_blob
         self._packs = packs
         self._bulk = bulk
@@ -155,13 +144,11 @@ class Executor:
         self._manifest_of = manifest_of
         self._secret_of = secret_of
         self.key_box = KeyBox()
-        self._project = b"" if workers is None else bytes(network)
-        self._children = workers or WorkerPool(sandbox, slots, Governor(cpu_percent), fair_share)
-        self._governor = self._children.governor
+        self._project = bytes(network)
+        self._children = workers
         # The owner's limits apply only to work for others: an own job must settle during a pause
         # too.
-        unlimited = Governor()
-        self._own_children = WorkerPool(own, own_cores, unlimited, None, own_memory_bytes)
+        self._own_children = WorkerPool(own, own_cores, Governor(), None, own_memory_bytes)
         self._outputs = Outputs(packs, bulk, me, network, declared_outputs, is_quantised)
         self._challenges = StorageChallenges(packs, bulk)
         self._fetches = trio.CapacityLimiter(FETCHES_AT_ONCE)
@@ -193,23 +180,10 @@ class Executor:
             self._set_aside,
         )
         self._context = PipelineContext(
-            start=self._start,
-            submit=submit,
-            packs=packs,
-            children=self._children,
-            governor=self._governor,
-            writer=self._writer,
-            set_aside=self._set_aside,
-            metering=metering,
-            falsify=falsify,
-            slow_s=slow_s,
-            project=self._project,
-            outdated=outdated,
+            self._start, submit, packs, workers, self._writer, metering, self._project
         )
-        self._own_context = replace(
-            self._context, children=self._own_children, governor=unlimited, falsify=None, own=True
-        )
-        self.visitors = VisitorRuns(self._context, self._pipelines)
+        self._own_context = replace(self._context, children=self._own_children, own=True)
+        self.visitors = VisitorRuns(self._context, self._pipelines, outdated)
 
     async def run(self, *, task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
         """Run until cancelled, then kill all children."""
@@ -217,8 +191,6 @@ class Executor:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
                 nursery.start_soon(self._writer.run)
-                if not self._project:
-                    nursery.start_soon(self._governor.run)
                 task_status.started()
                 await trio.sleep_forever()
         finally:
@@ -228,16 +200,12 @@ class Executor:
     @property
     def cpu_percent(self) -> int:
         """The share of time in which children may compute."""
-        return self._governor.percent
+        return self._children.governor.percent
 
     @property
     def unwritten(self) -> int:
         """The number of outputs that wait to be stored together with later ones."""
-        return sum(pipeline.unwritten for pipeline in self._pipelines.values())
-
-    def set_share(self, percent: int) -> None:
-        """Let children compute ``percent`` (1 to 100) of the time from now on."""
-        self._governor.set_share(percent)
+        return sum(len(pipeline.queue.outputs) for pipeline in self._pipelines.values())
 
     def is_unregistered(self, cid: Cid) -> bool:
         """Whether ``cid`` is a stored output that the core has not registered yet.
@@ -274,7 +242,7 @@ class Executor:
         match effect:
             case ef.Execute():
                 if effect.job in self._pipelines:
-                    self._pipelines[effect.job].add(effect.unit, effect.sources, effect.draft)
+                    self._pipelines[effect.job].queue.add(effect.unit, effect.sources, effect.draft)
             case ef.CheckCommitments():
                 self._checks.add(effect.job, effect)
             case ef.Fetch():
@@ -287,7 +255,7 @@ class Executor:
                 )
             case ef.Withdraw(job=job):
                 if job in self._pipelines:
-                    self._pipelines[job].withdraw(effect.units, effect.kill)
+                    self._pipelines[job].queue.withdraw(effect.units, effect.kill)
             case ef.ShutJob(job=job, keep=keep):
                 self._shut(job, keep)
                 if keep and effect.unpin:
@@ -351,7 +319,7 @@ class Executor:
         scope = trio.CancelScope()
         scopes = self._scopes.setdefault(job, [])
         scopes.append(scope)
-        confidential = job in self._pipelines and self._pipelines[job].confidential
+        confidential = job in self._pipelines and self._pipelines[job].job.confidential
 
         async def run() -> None:
             try:
@@ -423,14 +391,17 @@ class Executor:
             ciphers = (
                 await self._ciphers(effect.job, manifest) if own else UnitCiphers(manifest, None)
             )
-        pipeline = JobPipeline(effect.job, manifest, inputs, ciphers, context)
+        tabs = context.children.tabs
+        native = tabs is None or tabs.native(manifest.publisher)
+        pipeline = JobPipeline(OpenedJob(effect.job, manifest, inputs, ciphers, context), native)
         self._pipelines[effect.job] = pipeline
         if own:
             self._checkers[effect.job] = ItemChecker(pipeline, self._packs, self._outputs)
         packs = await trio.to_thread.run_sync(packs_known, effect.job, manifest, units)
         await self._submit(packs)
-        await self._submit(JobOpened(effect.job, pipeline.slots))
-        pipeline.use_tabs()
+        await self._submit(JobOpened(effect.job, pipeline.calls.slots))
+        if tabs is not None:
+            TabRunner(pipeline, tabs, self._outdated).start()
 
     async def _check_room(self, job: JobId, refs: Sequence[BlobRef], input_bytes: int) -> None:
         """Raise :class:`P2pfleetError` unless the blobs and one unit fit the disk and the day."""
@@ -526,7 +497,7 @@ class Executor:
     async def _compare(self, effect: ef.Compare) -> Compared:
         verdict = UNAVAILABLE
         if effect.job in self._pipelines:
-            manifest: Manifest | None = self._pipelines[effect.job].manifest
+            manifest: Manifest | None = self._pipelines[effect.job].job.manifest
         else:
             manifest = await trio.to_thread.run_sync(self._manifest_of, effect.job)
         if manifest is not None and effect.candidate.length <= manifest.limits.output_bytes:
@@ -536,7 +507,9 @@ class Executor:
                 # A stranger's model is never parsed outside the sandbox.
                 model = manifest.model if manifest.publisher == self._me else None
                 pipeline = self._pipelines.get(effect.job)
-                batched = effect.batched or bool(pipeline is not None and pipeline.options.batch)
+                batched = effect.batched or bool(
+                    pipeline is not None and pipeline.job.options.batch
+                )
                 rule = manifest.comparison
                 verdict = await self._outputs.compare(effect, rule, cipher, model, batched)
                 if verdict == "different" and pipeline is not None:
@@ -547,7 +520,7 @@ class Executor:
         """Return the ciphers of a job, or ``None`` if it is not private."""
         pipeline = self._pipelines.get(job)
         if pipeline is not None:
-            return pipeline.ciphers
+            return pipeline.job.ciphers
         if manifest.publisher != self._me:
             return None
         own = await trio.to_thread.run_sync(own_lock, self._packs, manifest, self._secret_of)
@@ -558,17 +531,17 @@ class Executor:
     async def _unlock(self, effect: ef.Unlock) -> None:
         """Pass the keys that have arrived to the units waiting for them."""
         pipeline = self._pipelines.get(effect.job)
-        if pipeline is None or pipeline.ciphers is None:
+        if pipeline is None or pipeline.job.ciphers is None:
             return
         try:
             keys = self.key_box.keys(effect.box, len(effect.units))
         except Malformed as error:
-            pipeline.withdraw(effect.units, kill=True)
+            pipeline.queue.withdraw(effect.units, kill=True)
             for unit in effect.units:
                 await self._submit(UnitUnavailable(effect.job, unit, f"no key: {error}"))
             return
         for unit, key in zip(effect.units, keys, strict=True):
-            pipeline.unlock(unit, key)
+            pipeline.queue.unlock(unit, key)
 
     def _shut(self, job: JobId, keep: bool) -> None:
         scopes = self._scopes.pop(job, [])
@@ -577,7 +550,7 @@ class Executor:
         for batcher in (self._fetches_small, self._fetches_medium, self._checks):
             batcher.forget(job)
         if job in self._pipelines:
-            self._pipelines.pop(job).shut()
+            self._pipelines.pop(job).queue.shut()
         self._checkers.pop(job, None)
         self.visitors.shut(job)
         self.refused.pop(job, None)

@@ -50,10 +50,10 @@ class ItemChecker:
     """The state shared by all checks of one own job."""
 
     def __init__(self, pipeline: JobPipeline, packs: Packs, outputs: Outputs) -> None:
-        self.pipeline = pipeline
+        self.job, self.calls = pipeline.job, pipeline.calls
         self.packs = packs
         self.outputs = outputs
-        self.executing = trio.CapacityLimiter(pipeline.slots + 1)
+        self.executing = trio.CapacityLimiter(self.calls.slots + 1)
         """Only these checks hold an output and its input in memory while they wait for a child."""
         self._signature: Signature | None = None
 
@@ -61,11 +61,11 @@ class ItemChecker:
         """Return the positions of the suspect items; see :meth:`Signature.suspects`. Blocks."""
         places = [n for n, item in claimed.items() if isinstance(item, bytes)]
         bundles = [item for item in claimed.values() if isinstance(item, bytes)]
-        decoding = self.pipeline.options.decoding
+        decoding = self.job.options.decoding
         if decoding is not None:  # a model can have more tokens than its tokenizer
             return places if check_answer(bundles[0], decoding) >= layout.vocabulary > 0 else []
         if self._signature is None:
-            declared = self.outputs.declared(self.pipeline.manifest.model)
+            declared = self.outputs.declared(self.job.manifest.model)
             self._signature = self._signature or Signature(declared, layout)
         lengths = [layout.lengths[n] for n in places] if layout.lengths else ()
         return [places[n] for n in self._signature.suspects(bundles, lengths)]
@@ -99,7 +99,7 @@ class ItemChecker:
 
     def verdict(self, pairs: Sequence[tuple[Item, Item]]) -> str:
         """Return the worst verdict on pairs of a claimed and an own item. Blocks."""
-        manifest = self.pipeline.manifest
+        manifest = self.job.manifest
         theirs, mine = (encode_batch(side) for side in zip(*pairs, strict=True))
         return self.outputs.verdict(theirs, mine, manifest.comparison, manifest.model, True)
 
@@ -116,9 +116,9 @@ class _Check:
         self.failed: tuple[int, ...] | None = None
         self._effect = effect
         self._checker = checker
-        self._pipeline = pipeline = checker.pipeline
-        self._count = len(pipeline.options.items_of(effect.unit))
-        self._cipher = None if pipeline.ciphers is None else pipeline.ciphers.here(effect.unit)
+        self._job = checker.job
+        self._count = len(self._job.options.items_of(effect.unit))
+        self._cipher = self._job.cipher(effect.unit)
         self._found = "same"
         self._misshapen = False
 
@@ -131,7 +131,7 @@ class _Check:
         effect, checker = self._effect, self._checker
         try:
             doubted = await trio.to_thread.run_sync(self._parse, limiter=checker.outputs.readers)
-            if effect.failures and self._pipeline.manifest.trust.audit_ppm:
+            if effect.failures and self._job.manifest.trust.audit_ppm:
                 await self._keep_input()
             if doubted or effect.items:
                 async with checker.executing:
@@ -153,8 +153,8 @@ class _Check:
         except (KeyError, P2pfleetError):
             raise _Concluded("lost") from None
         if self._cipher is not None:
-            output = self._cipher.open("output", output)
-        return decode_batch(output, self._count) if self._pipeline.options.batch else [output]
+            output = self._cipher.decrypt("output", output)
+        return decode_batch(output, self._count) if self._job.options.batch else [output]
 
     def _parse(self) -> list[int]:
         """Return the items that a screening executes: the failed and the suspect ones."""
@@ -172,20 +172,20 @@ class _Check:
     async def _keep_input(self) -> None:
         """Fetch the input before any draw, so that no request reveals which unit is audited."""
         try:
-            await self._pipeline.inputs.keep(self._effect.unit, self._effect.sources)
+            await self._job.inputs.keep(self._effect.unit, self._effect.sources)
         except (BlobNotFound, P2pfleetError) as error:
             self._note(error)
             raise _Concluded(UNAVAILABLE) from None
 
     async def _inputs(self, claimed: Sequence[Item]) -> list[bytes]:
         try:
-            data = await self._pipeline.input_of(self._effect.unit, self._effect.sources)
+            data = await self._job.input_of(self._effect.unit, self._effect.sources)
         except (BlobNotFound, P2pfleetError, KeyError) as error:
             self._note(error)
             raise _Concluded(UNAVAILABLE) from None
-        if self._pipeline.options.batch:
+        if self._job.options.batch:
             return decode_inputs(data, self._count)
-        drafts = self._pipeline.drafts
+        drafts = self._job.drafts
         if drafts is not None and isinstance(claimed[0], bytes):  # a tie may go either way
             return [with_draft(data, draft_of(claimed[0]), drafts.gap_ppm)]
         return [data]
@@ -196,7 +196,9 @@ class _Check:
         bundles = await self._inputs(claimed)
 
         async def compare(group: Sequence[int]) -> None:
-            own = await self._pipeline.run_items(self._effect.unit, [bundles[n] for n in group])
+            own = await self._checker.calls.run_items(
+                self._effect.unit, [bundles[n] for n in group]
+            )
             theirs = {n: claimed[n] for n in group}
             found = await trio.to_thread.run_sync(checker.compare, theirs, own, layout)
             if found == "unable":  # it must not hide a later item that differs
@@ -231,7 +233,7 @@ class _Check:
         parts, whole = await trio.to_thread.run_sync(self._cut, claimed, bundles)
         if parts:
             inputs = [part for part, _ in parts.values()]
-            own = await self._pipeline.run_items(self._effect.unit, inputs)
+            own = await self._checker.calls.run_items(self._effect.unit, inputs)
             for (n, (_, theirs)), mine in zip(parts.items(), own, strict=True):
                 if await trio.to_thread.run_sync(self._checker.verdict, [(theirs, mine)]) != "same":
                     whole.append(n)
@@ -260,11 +262,11 @@ async def judge_tie(effect: Compare, pipeline: JobPipeline, packs: Packs, bulk: 
     publisher's own answer, the model checks the candidate's tokens as a draft, and the candidate is
     compared with that result. In any other case it stays different.
     """
-    drafts, ref = pipeline.drafts, effect.candidate
+    job, drafts, ref = pipeline.job, pipeline.job.drafts, effect.candidate
     own = None if drafts is None else drafts.executed(effect.own)
     if drafts is None or own is None:
         return "different"
-    cipher = None if pipeline.ciphers is None else pipeline.ciphers.here(effect.unit)
+    cipher = job.cipher(effect.unit)
     try:
         with trio.fail_after(TIMEOUT_S):
             if await trio.to_thread.run_sync(packs.has, ref.cid):
@@ -274,14 +276,14 @@ async def judge_tie(effect: Compare, pipeline: JobPipeline, packs: Packs, bulk: 
     except (BlobNotFound, P2pfleetError, KeyError, trio.TooSlowError):
         return UNAVAILABLE
     try:
-        candidate = candidate if cipher is None else cipher.open("output", candidate)
+        candidate = candidate if cipher is None else cipher.decrypt("output", candidate)
         tokens = draft_of(candidate)
         if tokens in (b"", own):
             return "different"
-        inputs = await pipeline.input_of(effect.unit, effect.sources)
-        async with pipeline.child() as child:
+        inputs = await job.input_of(effect.unit, effect.sources)
+        async with pipeline.calls.child() as child:
             checked = await child.execute(with_draft(inputs, tokens, drafts.gap_ppm))
     except (ExecutionFault, Malformed, BlobNotFound, P2pfleetError, KeyError) as error:
         log.info("output %s got no pass of its own: %s", ref.sha256.hex()[:16], error)
         return "different"
-    return verdict(candidate, checked.outputs, pipeline.manifest.comparison)
+    return verdict(candidate, checked.outputs, job.manifest.comparison)

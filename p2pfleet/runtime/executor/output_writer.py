@@ -81,7 +81,7 @@ class OutputWriter:
         set_aside: SetAside,
     ) -> None:
         self._traffic = traffic
-        self._set_aside = set_aside
+        self.set_aside = set_aside
         self._disk = disk
         self._packs = packs
         self._jobs = jobs
@@ -125,7 +125,7 @@ class OutputWriter:
             digests = await self._store_with_retry(job, ready)
         except OverBudget as error:
             released = [item.report(UnitUnavailable(job, item.unit, str(error))) for item in ready]
-            return [*released, self._set_aside(job, error)]
+            return [*released, self.set_aside(job, error)]
         except P2pfleetError as error:
             log.warning("outputs cannot be stored: %s", error)
             why = str(error)

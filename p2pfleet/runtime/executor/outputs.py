@@ -174,9 +174,9 @@ class Outputs:
             theirs = self._packs.read(cid_from_sha256(candidate.ref.sha256))
         trio.from_thread.check_cancelled()
         if cipher is not None:
-            mine = cipher.open("output", mine)
+            mine = cipher.decrypt("output", mine)
             try:
-                theirs = cipher.open("output", theirs)
+                theirs = cipher.decrypt("output", theirs)
             except Malformed:
                 return "different"  # an honest holder of the key writes what decrypts
         return judge(theirs, mine)

@@ -76,12 +76,12 @@ def delegate_of(packs: Packs, manifest: Manifest) -> PeerId | None:
     return table.delegate if isinstance(table, PrivateTable) else None
 
 
-def sealed_within(cipher: UnitCipher, output: bytes, manifest: Manifest) -> bytes:
+def encrypted_within(cipher: UnitCipher, output: bytes, manifest: Manifest) -> bytes:
     """Encrypt an output. Raises :class:`ExecutionFault` if that exceeds the job's limit."""
-    sealed = cipher.seal("output", output)
+    encrypted = cipher.encrypt("output", output)
     most = manifest.limits.output_bytes
-    if len(sealed) > most:
+    if len(encrypted) > most:
         raise ExecutionFault(
-            "output", f"the encrypted output has {len(sealed)} bytes where {most} are allowed"
+            "output", f"the encrypted output has {len(encrypted)} bytes where {most} are allowed"
         )
-    return sealed
+    return encrypted

@@ -129,7 +129,7 @@ async def run_unit(
         report["fault"] = {"kind": fault.kind, "reason": fault.reason}
         report["volunteer"] = "releases" if fault.kind in RELEASED_FAULTS else "fails"
         return report
-    voted = execution.outputs if cipher is None else cipher.seal("output", execution.outputs)
+    voted = execution.outputs if cipher is None else cipher.encrypt("output", execution.outputs)
     digest = digest_of(voted)
     report["outputs"] = await trio.to_thread.run_sync(_tensors, execution.outputs)
     report["output_bytes"] = len(voted)
@@ -153,7 +153,7 @@ def _certified_item(
     span = options.items_of(options.unit_of(item))
     try:
         data = packs.read(cid_from_sha256(batch))
-        items = decode_batch(data if cipher is None else cipher.open("output", data), len(span))
+        items = decode_batch(data if cipher is None else cipher.decrypt("output", data), len(span))
     except (KeyError, Malformed):
         return state, None
     found = items[item - span.start]
@@ -241,7 +241,7 @@ async def _blobs(
         inputs = Inputs(job, units, packs, lambda _, ref, __: fetch(ref))
         found = await inputs.fetch(unit, ())
         if cipher is not None:
-            found = cipher.open("input", found)
+            found = cipher.decrypt("input", found)
         if options.batch:
             span = options.items_of(unit)
             found = decode_inputs(found, len(span))[number - span.start]

@@ -3,24 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from typing import Final, NamedTuple
 
 import trio
+from msgspec.structs import replace
 
 from p2pfleet.core.effects import Execute
 from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.events import FromVisitor, TabsAdmitted, UnitFaulted, UnitUnavailable
 from p2pfleet.core.model.ids import JobId, PeerId
-from p2pfleet.core.wire.batches import decode_inputs, encode_batch
 from p2pfleet.ports.bulk import BlobNotFound
 from p2pfleet.ports.sandbox import ExecutionFault, SandboxJob
 from p2pfleet.ports.tabs import Admit, Tab, TabWork, Unsuited
-from p2pfleet.runtime.executor.batches import CALL_ITEMS
-from p2pfleet.runtime.executor.context import PipelineContext
+from p2pfleet.runtime.executor.batches import run_units
 from p2pfleet.runtime.executor.output_writer import Finished
 from p2pfleet.runtime.executor.pipeline import JobPipeline
+from p2pfleet.runtime.executor.pipeline.job import PipelineContext
+from p2pfleet.runtime.executor.tab_runner import Outdated
 
 INPUT_BYTES_MAX: Final = 16 * 2**20
 INPUTS_BYTES: Final = 128 * 2**20
@@ -71,10 +72,11 @@ class VisitorRuns:
         admission: Decides whether a job suits tabs. It is set when the node serves visitors.
     """
 
-    def __init__(self, context: PipelineContext, pipelines: Mapping[JobId, JobPipeline]) -> None:
+    def __init__(
+        self, context: PipelineContext, pipelines: Mapping[JobId, JobPipeline], outdated: Outdated
+    ) -> None:
         self.admission: Admit | None = None
-        self._context = context
-        self._pipelines = pipelines
+        self._context, self._pipelines, self._outdated = context, pipelines, outdated
         self._jobs: dict[JobId, _Job] = {}
         self._visitors: dict[PeerId, _Visitor] = {}
 
@@ -107,17 +109,17 @@ class VisitorRuns:
         self._context.start(job, work, lambda why: [TabsAdmitted(job, why)])
 
     async def _admit(self, job: JobId) -> None:
-        pipeline = self._pipelines[job]
-        manifest, largest = pipeline.manifest, pipeline.inputs.largest
-        if pipeline.ciphers is not None:
+        opened = self._pipelines[job].job
+        manifest, largest = opened.manifest, opened.inputs.largest
+        if opened.ciphers is not None:
             raise Unsuited("it is private")
         if largest > INPUT_BYTES_MAX:
             raise Unsuited(f"a unit's input is over {INPUT_BYTES_MAX // 2**20} MiB")
-        if why := self._context.outdated(None):
+        if why := self._outdated(None):
             raise Unsuited(why)
         assert self.admission is not None
         read = partial(self._context.packs.read, manifest.model)
-        work = await self.admission(manifest, pipeline.options, pipeline.inputs.needs, read)
+        work = await self.admission(manifest, opened.options, opened.inputs.needs, read)
         inputs = trio.Semaphore(INPUTS_BYTES // max(1, largest))
         self._jobs[job] = _Job(work, inputs, [], trio.Lock())
 
@@ -131,6 +133,8 @@ class VisitorRuns:
             try:
                 await self._store(act.job, await self._run(peer, act))
             except ExecutionFault as fault:
+                if fault.kind == "input":  # a malformed batch is not the visitor's fault
+                    return await self._context.submit(*unavailable(fault.reason))
                 event = UnitFaulted(act.job, act.unit, fault.kind, fault.reason[:300])
                 await self._context.submit(FromVisitor(peer, event))
             except (BlobNotFound, P2pfleetError, Malformed, KeyError) as error:
@@ -139,27 +143,19 @@ class VisitorRuns:
         self._context.start(act.job, work, unavailable)
 
     async def _run(self, peer: PeerId, act: Execute) -> Finished:
-        job, pipeline, visitor = self._jobs[act.job], self._pipelines[act.job], self._visitors[peer]
-        if why := self._context.outdated(None):
+        job, visitor = self._jobs[act.job], self._visitors[peer]
+        opened = self._pipelines[act.job].job
+        if why := self._outdated(None):
             raise ExecutionFault("unsuited", why)
-        batched, count = pipeline.options.batch, len(pipeline.options.items_of(act.unit))
-        room = min(OUTPUT_BYTES_MAX, pipeline.manifest.limits.output_bytes)
-        outputs: list[bytes] = []
+        limits = opened.manifest.limits
+        limits = replace(limits, output_bytes=min(OUTPUT_BYTES_MAX, limits.output_bytes))
         async with job.inputs:
-            data = await pipeline.input_of(act.unit, act.sources)
-            bundles = decode_inputs(data, count) if batched else [data]
+            inputs = {act.unit: await opened.input_of(act.unit, act.sources)}
             async with visitor.child(act.job, job.work) as child:
-                began = trio.current_time()
-                while len(outputs) < len(bundles):
-                    done = await child.execute_some(bundles[len(outputs) :][:CALL_ITEMS])
-                    outputs += [one.outputs for one in done]
-                    if sum(map(len, outputs)) > room:
-                        break
+                began, lent = trio.current_time(), nullcontext(child)
+                done = await run_units(inputs, lambda _: lent, opened.options, limits, strict=True)
                 wall_ms = round(1000 * (trio.current_time() - began))
-        output = encode_batch(outputs) if batched else outputs[0]
-        if len(output) > room:
-            raise ExecutionFault("unsuited", "its output is too large")
-        return Finished(act.unit, output, wall_ms, visitor=peer)
+        return Finished(act.unit, done[act.unit].outputs, wall_ms, visitor=peer)
 
     async def _store(self, job_id: JobId, finished: Finished) -> None:
         """Store an output together with those that arrive during the previous write."""

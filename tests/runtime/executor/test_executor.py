@@ -62,7 +62,7 @@ async def test_the_time_in_which_the_share_stood_still_counts_for_how_long_units
         there.act(Execute(JOB, 0, ()))
         executed = await there.next(UnitExecuted)
         assert there.executor.cpu_percent == 20
-        there.executor.set_share(60)
+        there.workers.governor.set_share(60)
         assert there.executor.cpu_percent == 60
     assert executed.wall_ms == 5, "one millisecond at a fifth of the time"
 

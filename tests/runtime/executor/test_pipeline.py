@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import re
+from pathlib import Path
+
 import pytest
 import trio.testing
 
@@ -11,6 +14,7 @@ from p2pfleet.core.events import InputsKnown, JobOpened, UnitExecuted, UnitFault
 from p2pfleet.core.model.ids import cid_of, sha256
 from p2pfleet.runtime.executor import inputs, pipeline
 from p2pfleet.runtime.executor.governor import Governor
+from p2pfleet.runtime.executor.pipeline import buffer, calls, queue
 from p2pfleet.runtime.executor.worker_pool import WorkerPool
 from tests.adapters.sandbox.guarded import guarded, until
 from tests.runtime.fake_sandbox import FOREVER, LIMITS, FakeSandbox
@@ -45,6 +49,16 @@ async def open_elsewhere(there: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inputs, "WHOLE_PACK_BYTES", 0)
     await there.open(job_of(there.packs, *LARGE))
     there.packs.locate(cid_of(b"".join(LARGE)))[0].unlink()
+
+
+def test_the_pipeline_names_no_tab() -> None:
+    """Tabs are a consumer of its queue like any other."""
+    modules = sorted(Path(pipeline.__file__).parent.glob("*.py"))
+    assert Path(queue.__file__) in modules
+    for module in modules:
+        words = re.findall(r"[A-Z]?[a-z]+|[A-Z]+", module.read_text(encoding="utf-8"))
+        named = {word.lower().removesuffix("s") for word in words} & {"tab", "browser", "visitor"}
+        assert not named, module.name
 
 
 @pytest.mark.parametrize("units_a_call", [7, 1_000])
@@ -114,7 +128,7 @@ async def test_a_unit_that_is_not_wanted_and_that_its_call_did_not_reach_is_not_
 async def test_inputs_come_ahead_within_a_bound_and_a_shut_job_leaves_no_task(
     packs: FilePacks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pipeline, "AHEAD_BYTES", 500_000)
+    monkeypatch.setattr(queue, "AHEAD_BYTES", 500_000)
     async with bench(packs, peers=Peers(LARGE)) as there:
         there.sandbox.unit_s = FOREVER
         await open_elsewhere(there, monkeypatch)
@@ -130,7 +144,7 @@ async def test_inputs_come_ahead_within_a_bound_and_a_shut_job_leaves_no_task(
 async def test_inputs_that_do_not_come_hold_up_no_other_unit(
     packs: FilePacks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pipeline, "LINGER_MS", 50)
+    monkeypatch.setattr(buffer, "LINGER_MS", 50)
     async with bench(packs, peers=Peers(LARGE[:4])) as there:
         there.peers.silent = {sha256(each) for each in LARGE[:3]}
         await open_elsewhere(there, monkeypatch)
@@ -147,7 +161,7 @@ async def test_inputs_that_do_not_come_hold_up_no_other_unit(
 async def test_large_inputs_count_against_the_memory_of_all_units(
     packs: FilePacks, monkeypatch: pytest.MonkeyPatch, size: int, slots: int
 ) -> None:
-    monkeypatch.setattr(pipeline, "AHEAD_BYTES", 1000)
+    monkeypatch.setattr(calls, "AHEAD_BYTES", 1000)
     workers = WorkerPool(FakeSandbox(), 4, Governor(), memory_bytes=4 * LIMITS.memory_bytes)
     async with bench(packs, workers=workers) as there:
         there.act(OpenJob(JOB, job_of(packs, bytes(size)), ()))

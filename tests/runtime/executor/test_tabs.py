@@ -22,13 +22,14 @@ from p2pfleet.core.wire.tensors import Tensor, encode_bundle
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature
 from p2pfleet.ports.tabs import TabWork, Unsuited
 from p2pfleet.ports.traffic import OverBudget, TrafficLimit
-from p2pfleet.runtime.executor import inputs, pipeline, tab_runner
+from p2pfleet.runtime.executor import inputs, tab_runner
 from p2pfleet.runtime.executor.governor import Governor
+from p2pfleet.runtime.executor.pipeline import buffer, calls
 from p2pfleet.runtime.executor.tab_slots import TabSlot, TabSlots
 from p2pfleet.runtime.executor.worker_pool import WorkerPool
 from tests.adapters.sandbox.guarded import guarded, until
 from tests.runtime.fake_sandbox import FOREVER, FakeChild, FakeSandbox
-from tests.runtime.workbench import JOB, Bench, bench, job_of
+from tests.runtime.workbench import JOB, Bench, Meter, bench, job_of
 
 INPUTS = tuple(encode_bundle((Tensor("x", "uint8", (1,), bytes([n])),)) for n in range(24))
 RIGHT = {unit: sha256(data) for unit, data in enumerate(INPUTS)}
@@ -102,7 +103,6 @@ async def rig(
                 found.events.append(event)
 
         nursery.start_soon(listen)
-        nursery.start_soon(pool.governor.run)
         yield found
         nursery.cancel_scope.cancel()
 
@@ -111,8 +111,8 @@ async def rig(
 def _short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("LOOK_S", "IDLE_S", "TURN_S", "TRIAL_S", "TRIAL_GAP_S"):
         monkeypatch.setattr(tab_runner, name, 0.01)
-    monkeypatch.setattr(pipeline, "LINGER_MS", 10)
-    monkeypatch.setattr(pipeline, "CALL_MS", 1)  # a native call takes one unit
+    monkeypatch.setattr(buffer, "LINGER_MS", 10)
+    monkeypatch.setattr(calls, "CALL_MS", 1)  # a native call takes one unit
 
 
 async def run_with(there: Rig, tab: FakeTab, **how: Any) -> TabSlot:
@@ -303,18 +303,6 @@ async def test_two_jobs_take_turns_in_one_tab(packs) -> None:
         await there.order(job=OTHER)
         await until(lambda: there.digests() == there.digests(OTHER) == RIGHT)
         assert sum(not child.dead for child in tab.started) == 1
-
-
-class Meter:
-    def __init__(self) -> None:
-        self.runs = 0
-
-    def began(self, job: JobId, unit: int) -> int:
-        self.runs += 1
-        return 0
-
-    def ended(self, run: int, cpu_us: int | None) -> None:
-        pass
 
 
 @pytest.mark.parametrize("local", [False, True])

@@ -1,0 +1,24 @@
+"""Move one job's units through the executor's fetch, run and store stages.
+
+    wanted -> fetched -> (locked: no key yet) -> ready -> in a call of a child -> done -> kept
+
+A stage costs about the same for one unit as for a hundred, so units are batched: inputs are
+prefetched (``queue``), short units share a call (``calls``), and outputs briefly wait for later
+ones (``buffer``). The core commits to each reported batch in one frame.
+"""
+
+from __future__ import annotations
+
+from p2pfleet.runtime.executor.pipeline.calls import NativeCalls
+from p2pfleet.runtime.executor.pipeline.job import OpenedJob
+from p2pfleet.runtime.executor.pipeline.queue import UnitQueue
+
+
+class JobPipeline:
+    """A job's queue and its first consumer, which has no slots unless ``native``."""
+
+    def __init__(self, job: OpenedJob, native: bool) -> None:
+        self.job = job
+        self.queue = UnitQueue(job)
+        self.calls = NativeCalls(job, self.queue, native)
+        self.queue.consumers.append(self.calls)

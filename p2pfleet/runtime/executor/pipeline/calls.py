@@ -1,0 +1,162 @@
+"""Run a job's ready units in the children of a worker pool."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial
+from typing import Final
+
+import trio
+from msgspec.structs import replace
+
+from p2pfleet.core.model.ids import PeerId
+from p2pfleet.core.wire.batches import Item
+from p2pfleet.ports.sandbox import Execution, ExecutionFault, SandboxJob
+from p2pfleet.runtime.executor.batches import duration_ms, run_items, run_units
+from p2pfleet.runtime.executor.pipeline.groups import run_group
+from p2pfleet.runtime.executor.pipeline.job import OpenedJob
+from p2pfleet.runtime.executor.pipeline.queue import AHEAD_BYTES, Step, UnitQueue
+from p2pfleet.runtime.executor.slots import Ramp
+from p2pfleet.runtime.executor.worker_pool import WarmChildFault
+
+USUAL_OUTPUT_BYTES: Final = 64 * 2**20
+"""The output limit of most jobs, far above their outputs."""
+CALL_MS: Final = 20
+CALL_UNITS: Final = 64
+
+
+def _buffer_bytes(input_bytes: int, output_bytes: int) -> int:
+    """Return the memory that a call with large data takes outside its child's limit.
+
+    The node and the shared arena each hold the input and the output, and the next input is
+    prefetched.
+    """
+    return 3 * max(0, input_bytes - AHEAD_BYTES) + 2 * max(0, output_bytes - USUAL_OUTPUT_BYTES)
+
+
+class NativeCalls:
+    """The queue's first consumer. Only its faults fail a unit.
+
+    Attributes:
+        slots: How many calls run at once.
+        unit_ms: The time of a unit in the last call.
+    """
+
+    def __init__(self, job: OpenedJob, queue: UnitQueue, native: bool) -> None:
+        self._job, self._queue, self._pool = job, queue, job.context.children
+        own, limits = job.context.own, job.manifest.limits
+        self._groups = job.drafts is not None and not own
+        self._limits = self._pool.with_spare_memory(limits) if self._groups else limits
+        buffers = 0 if own else _buffer_bytes(job.inputs.largest, limits.output_bytes)
+        self._charged = replace(self._limits, memory_bytes=self._limits.memory_bytes + buffers)
+        self.slots = self._pool.slots_for(self._charged) if native else 0
+        # One call more than slots, because a publisher with no waiting call loses the next slot.
+        self.width = self.slots + 1
+        self.unit_ms: float | None = None
+        self._ramp = Ramp(self.slots) if own else None
+        self._calls = 0
+
+    @property
+    def idle(self) -> bool:
+        """Whether a slot has nothing to do."""
+        return self._calls < self.slots and not self._pool.contended
+
+    def advance(self) -> None:
+        """Start calls for the ready units."""
+        job, queue = self._job, self._queue
+        # A group that waited for a slot would hold its first unit until another group ends.
+        calls = self.slots if self._groups or not self.slots else self.width
+        while self._calls < calls and queue.offers():
+            most = 1
+            alone = queue.suspects or job.ciphers is not None or job.options.batch or self._groups
+            if self.unit_ms is not None and not alone:
+                most = max(1, min(CALL_UNITS, int(CALL_MS / self.unit_ms)))
+            step = Step(group=self._groups and not queue.suspects)
+            queue.take(step, most)
+            self._calls += 1
+            queue.run(step, self._call)
+
+    def child(self, new: bool = False) -> AbstractAsyncContextManager[SandboxJob]:
+        """Lend a child with the job's model; see :meth:`WorkerPool.child`."""
+        job, manifest = self._job, self._job.manifest
+        return self._pool.child(
+            job.id,
+            partial(job.context.packs.read, manifest.model),
+            self._limits,
+            manifest.publisher,
+            new=new,
+            options=job.options,
+            # A private job's inputs must not stay in memory after it has ended.
+            shared=manifest.model if job.ciphers is None else None,
+            ramp=self._ramp,
+            charged=self._charged,
+            project=job.context.project,
+        )
+
+    def room(self) -> AbstractAsyncContextManager[object]:
+        """Occupy a slot and its memory without a child."""
+        publisher = PeerId(self._job.context.project + self._job.manifest.publisher)
+        return self._pool.room(publisher, self._job.id, self._charged)
+
+    async def run_items(self, unit: int, bundles: Sequence[bytes]) -> list[Item]:
+        """Run some items of a batch outside the queue, and meter them. Raises ExecutionFault."""
+        job, metering, cpu_us = self._job, self._job.context.metering, None
+        run = metering.began(job.id, job.options.items_of(unit).start)
+        try:
+            items, cpu_us = await run_items(bundles, self.child, job.manifest.limits, self.slots)
+            return items
+        finally:
+            metering.ended(run, cpu_us)
+
+    async def _call(self, step: Step) -> None:
+        try:
+            await trio.lowlevel.checkpoint_if_cancelled()
+            if step.group:
+                async with self.child() as child:
+                    await run_group(self._job, self._queue, step, child, self.slots)
+            else:
+                await self._execute(step)
+        except ExecutionFault as fault:
+            alone = len(step.units) == 1 and not (step.group and step.executing)
+            if alone and not step.scope.cancel_called:
+                if not isinstance(fault, WarmChildFault):
+                    raise
+                self._queue.need_new_child.update(step.units)
+            self._queue.suspects.update(step.units)
+        finally:
+            self._calls -= 1
+
+    async def _execute(self, step: Step) -> None:
+        job, queue, metering = self._job, self._queue, self._job.context.metering
+        inputs = {unit: queue.ahead[unit] for unit in step.units}
+        first = next(iter(inputs))
+        inputs[first] = await job.decrypted(first, inputs[first])  # a private unit is alone
+        run, done = None, dict[int, Execution]()
+
+        @asynccontextmanager
+        async def lend(new: bool) -> AsyncIterator[SandboxJob]:
+            nonlocal run
+            async with self.child(new or first in queue.need_new_child) as child:
+                step.executing = True
+                for unit in inputs.keys() - step.units.keys():  # withdrawn during the wait
+                    del inputs[unit]
+                if job.drafts is not None:
+                    inputs.update({unit: job.with_draft(unit, inputs[unit]) for unit in inputs})
+                if run is None and inputs:
+                    run = metering.began(job.id, job.options.items_of(next(iter(inputs))).start)
+                yield child
+
+        try:
+            own_slots = self.slots if job.context.own else 0
+            done = await run_units(inputs, lend, job.options, job.manifest.limits, own_slots)
+        finally:
+            # The call's time is metered for its first unit.
+            if run is not None:
+                metering.ended(run, next(iter(done.values())).cpu_us if done else None)
+        for unit, execution in list(done.items())[1:]:
+            metering.ended(metering.began(job.id, unit), execution.cpu_us)
+        if done:
+            self.unit_ms = max(duration_ms(list(done.values())) / len(done), CALL_MS / CALL_UNITS)
+        for unit, execution in done.items():
+            await queue.finish(step, unit, execution)

@@ -1,0 +1,82 @@
+"""What the parts of a pipeline share: the job, and the executor's services."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+
+import trio
+
+from p2pfleet.core.events import Event
+from p2pfleet.core.model.ids import JobId, PeerId
+from p2pfleet.core.wire.messages import Manifest
+from p2pfleet.ports.bulk import Packs
+from p2pfleet.runtime.crypto.private_jobs import UnitCipher
+from p2pfleet.runtime.executor.batcher import Start
+from p2pfleet.runtime.executor.drafts import Drafts
+from p2pfleet.runtime.executor.inputs import Inputs
+from p2pfleet.runtime.executor.output_writer import OutputWriter, Submit
+from p2pfleet.runtime.executor.unit_keys import UnitCiphers
+from p2pfleet.runtime.executor.worker_pool import WorkerPool
+from p2pfleet.runtime.power.metering import Metering
+
+
+@dataclass(frozen=True)
+class PipelineContext:
+    """The executor's services for other publishers' jobs, or for ``own`` ones."""
+
+    start: Start
+    submit: Submit
+    packs: Packs
+    children: WorkerPool
+    writer: OutputWriter
+    metering: Metering
+    project: bytes
+    own: bool = False
+
+
+class OpenedJob:
+    """A job whose model and unit table are here, with its units' inputs, keys and drafts."""
+
+    def __init__(
+        self,
+        job: JobId,
+        manifest: Manifest,
+        inputs: Inputs,
+        ciphers: UnitCiphers | None,
+        context: PipelineContext,
+    ) -> None:
+        self.id, self.manifest, self.context = job, manifest, context
+        self.inputs, self.options, self.ciphers = inputs, inputs.options, ciphers
+        self.confidential = ciphers is not None and not context.own
+        """Whether error texts, which may quote an input, must stay out of events and logs."""
+        gap_ppm = 0 if self.options.decoding is None else self.options.decoding.gap_ppm
+        self.drafts = Drafts(gap_ppm, context.own) if gap_ppm else None
+
+    def start(
+        self,
+        work: Callable[[], Awaitable[None]],
+        failed: Callable[[str], Sequence[Event]] = lambda why: (),
+    ) -> None:
+        """Run ``work`` in a task that ends with the job; see ``Start``."""
+        self.context.start(self.id, work, failed)
+
+    def cipher(self, unit: int) -> UnitCipher | None:
+        """Return a unit's cipher, if the job is private and the key is here."""
+        return None if self.ciphers is None else self.ciphers.here(unit)
+
+    async def decrypted(self, unit: int, data: bytes) -> bytes:
+        """Return a unit's input, decrypted if its key is here. Raises :class:`Malformed`."""
+        if (cipher := self.cipher(unit)) is None:
+            return data
+        return await trio.to_thread.run_sync(cipher.decrypt, "input", data)
+
+    def with_draft(self, unit: int, bundle: bytes) -> bytes:
+        """Return a unit's input with its draft, in a job that has drafts."""
+        assert self.drafts is not None
+        return self.drafts.attach(unit, bundle, self.cipher(unit))
+
+    async def input_of(self, unit: int, sources: Sequence[PeerId]) -> bytes:
+        """Fetch and decrypt an input outside the queue. Raises as :meth:`Inputs.fetch`."""
+        found = await self.inputs.fetch_cheap([unit], sources)
+        return await self.decrypted(unit, found.get(unit) or await self.inputs.fetch(unit, sources))
