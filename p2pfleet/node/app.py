@@ -13,7 +13,6 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from typing import Any
 
-import msgspec
 import trio
 
 from p2pfleet import __version__
@@ -30,7 +29,6 @@ from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.state.node.state import INCARNATION_STEP
 from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.core.wire.tensors import decode_bundle, encode_bundle
 from p2pfleet.core.wire.verified import VerifiedAdmission
 from p2pfleet.jobs.submit.prepare import SubmitRequest
 from p2pfleet.jobs.submit.submitter import SUBMITTED
@@ -75,22 +73,6 @@ class RunningNode:
         return await self.methods[method](params)
 
 
-def flip(bundle: bytes) -> bytes:
-    """Falsify a bundle for a testnet's liar: keep names and shapes, and invert the data."""
-    tensors = decode_bundle(bundle, len(bundle))
-    return encode_bundle(
-        tuple(
-            msgspec.structs.replace(
-                tensor,
-                data=bytes(
-                    value ^ (1 if tensor.dtype == "bool" else 0xFF) for value in tensor.data
-                ),
-            )
-            for tensor in tensors
-        )
-    )
-
-
 @asynccontextmanager
 async def open_node(
     config: NodeConfig, *, liar: bool = False, projects: bool = False
@@ -120,10 +102,10 @@ async def open_node(
         folders = [await stack.enter_async_context(_open_folder(one)) for one in configs]
         packs = [one.packs for one in folders]
         machine = await stack.enter_async_context(
-            open_machine(config, SystemClock(), folders[0].store, packs)
+            open_machine(config, SystemClock(), folders[0].store, packs, liar)
         )
         machine.restarts = projects
-        nodes = [await stack.enter_async_context(_running(machine, one, liar)) for one in folders]
+        nodes = [await stack.enter_async_context(_running(machine, one)) for one in folders]
         with machine.working:
             yield nodes[0]
 
@@ -175,11 +157,11 @@ async def _forward_proofs(members: RosterGate, driver: Driver) -> None:
 
 
 @asynccontextmanager
-async def _running(machine: Machine, folder: Folder, liar: bool) -> AsyncIterator[RunningNode]:
+async def _running(machine: Machine, folder: Folder) -> AsyncIterator[RunningNode]:
     config = folder.config
     admission = own_admission(config) if config.network.terms.closed else None
     async with (
-        open_parts(machine, folder, admission, flip if liar else None) as parts,
+        open_parts(machine, folder, admission) as parts,
         trio.open_nursery() as nursery,
     ):
         services = await load_services(parts, admission, nursery)
@@ -262,4 +244,4 @@ def _inputs(jobs: Sequence[tuple[JobId, Manifest]], packs: FilePacks) -> list[ev
     return known
 
 
-__all__ = ["RunningNode", "SubmitRequest", "flip", "open_node"]
+__all__ = ["RunningNode", "SubmitRequest", "open_node"]

@@ -180,7 +180,7 @@ class NodeService:
         if not node.slots or node.still or node.under_way or not self.machine.tabs.lacking:
             return idle_reason(node)
         browser = self.machine.browser
-        if browser is not None and self.config.in_browser:
+        if browser is not None and self.machine.report.backend.in_browser:
             return browser.problem or "strangers' jobs wait for the browser, which is not ready yet"
         return "this node computes only in tabs, and none is ready"
 

@@ -198,11 +198,11 @@ async def _further_project(config: NodeConfig, home_runs: bool) -> list[Finding]
 
 async def _look(context: CheckContext) -> dict[str, Any]:
     from p2pfleet.adapters.sandbox import open_executors
-    from p2pfleet.node.tabs.backend import stated
+    from p2pfleet.node.machine import report_for
     from p2pfleet.runtime.views import sandbox_view
 
     async with open_executors() as executors:
-        return sandbox_view(stated(context.config, executors.strangers))
+        return sandbox_view(report_for(context.config, executors.strangers))
 
 
 def _sandbox(sandbox: dict[str, Any], context: CheckContext) -> Finding:

@@ -22,6 +22,12 @@ def tabs(context: CheckContext) -> list[Finding]:
     return found and [*found, *_engine(context.config)]
 
 
+def _in_browser(config: NodeConfig | None) -> bool:
+    from p2pfleet.node.machine import backend_for
+
+    return backend_for(config).in_browser
+
+
 def _engine(config: NodeConfig | None) -> list[Finding]:
     from p2pfleet.adapters.browser.engine import VERSION
 
@@ -29,14 +35,13 @@ def _engine(config: NodeConfig | None) -> list[Finding]:
     if config is None or asked is None or version_at_least(VERSION, asked.onnxruntime):
         return []
     seen = f"the network requires onnxruntime {asked.onnxruntime}, but tabs have {VERSION}"
-    only = config.in_browser or config.devices.only
+    only = _in_browser(config) or config.devices.only
     return [Finding("tabs", "problem" if only else "warning", seen, "Upgrade p2pfleet.")]
 
 
 def _browser(context: CheckContext, running: dict[str, Any], paired: bool) -> list[Finding]:
     """Check the browser for strangers' jobs. A paired tab can stand in for it."""
     from p2pfleet.node.tabs.own_browser import browser_obstacle, missing_browser
-    from p2pfleet.system import HAS_NAMESPACES
     from p2pfleet.system.browsers import find_browser
 
     config = context.config
@@ -44,7 +49,7 @@ def _browser(context: CheckContext, running: dict[str, Any], paired: bool) -> li
     if view := running.get("browser"):
         seen = view["problem"] or f"{device_text(view)}; tabs: {view['tabs']}"
         return [Finding("browser", level if view["problem"] else "ok", seen)]
-    if context.status or not (not HAS_NAMESPACES if config is None else config.in_browser):
+    if context.status or not _in_browser(config):
         return []
     if obstacle := missing_browser() if config is None else browser_obstacle(config):
         return [Finding("browser", level, obstacle.message, obstacle.suggestion)]
@@ -76,7 +81,7 @@ def _devices(context: CheckContext, running: dict[str, Any]) -> list[Finding]:
 
 def _gpu(context: CheckContext, running: dict[str, Any] | None) -> list[Finding]:
     config = context.config
-    if running is None and not (config and config.devices.gpu and not config.in_browser):
+    if running is None and not (config and config.devices.gpu and not _in_browser(config)):
         return []
     from p2pfleet.node.tabs.backend import BROWSER
     from p2pfleet.node.tabs.own_browser import browser_obstacle

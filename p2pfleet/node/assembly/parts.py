@@ -37,7 +37,6 @@ from p2pfleet.runtime.crypto.signing import Signer, stored_manifest
 from p2pfleet.runtime.crypto.succession import opened_changes
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.driver import Driver
-from p2pfleet.runtime.executor.context import Falsify
 from p2pfleet.runtime.executor.executor import Executor
 from p2pfleet.runtime.inbound import announcement_validator
 from p2pfleet.runtime.recording import Recorder
@@ -101,7 +100,7 @@ class _CoreLink:
 
 @asynccontextmanager
 async def open_parts(
-    machine: Machine, folder: Folder, admission: VerifiedAdmission | None, falsify: Falsify | None
+    machine: Machine, folder: Folder, admission: VerifiedAdmission | None
 ) -> AsyncIterator[Parts]:
     """Join the network for the duration of the block.
 
@@ -109,7 +108,6 @@ async def open_parts(
         machine: The parts that all projects share.
         folder: This project's data folder.
         admission: The node's own, if it joined a closed network with an invitation.
-        falsify: Changes the outputs of a testnet's liar.
     """
     config, clock, signer = folder.config, machine.clock, Signer(folder.seed)
     fair_share = machine.shares.publishers(config.network.id)
@@ -121,7 +119,7 @@ async def open_parts(
     disk = machine.disk if folder.store is machine.store else DiskWatch(folder.packs.check_room)
     recorder = Recorder(config.data_dir / "recording") if config.recording else None
     async with _open_network(folder, clock, link, members, traffic) as network:
-        link.executor = _executor(machine, folder, signer, link, network, traffic, disk, falsify)
+        link.executor = _executor(machine, folder, signer, link, network, traffic, disk)
         link.driver = Driver(
             node,
             store=folder.store,
@@ -227,7 +225,6 @@ def _executor(
     network: OpenNetwork,
     traffic: TrafficLimit,
     disk: DiskWatch,
-    falsify: Falsify | None,
 ) -> Executor:
     config, packs, node = folder.config, folder.packs, link.node
 
@@ -244,20 +241,16 @@ def _executor(
         network=config.network.id,
         packs=packs,
         bulk=network.bulk,
-        sandbox=machine.executors.strangers,
         own=machine.executors.own,
         submit=link.submit,
         carry_out=link.carry_out,
         manifest_of=partial(_manifest_of, folder.store),
         secret_of=signer.job_secret,
         declared_outputs=declared_outputs,
-        slots=config.slots,
         workers=machine.workers,
         traffic=traffic,
         own_cores=usable_cores(),
         own_memory_bytes=memory_for_own_jobs(),
-        falsify=falsify,
-        slow_s=config.slow_s,
         disk=disk,
         metering=machine.metering,
         is_quantised=is_quantised,
