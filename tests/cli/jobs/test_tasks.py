@@ -12,7 +12,7 @@ import trio
 
 from p2pfleet.cli.jobs import publication
 from p2pfleet.cli.jobs.local_network import network_size
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest
 from p2pfleet.jobs.results.single_file import JobResults
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.tasks import PreparedTask
@@ -213,7 +213,7 @@ def test_local_results_survive_a_file_that_cannot_be_written(
     invoke: Invoke, local: FakeApp, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: object, **__: object) -> int:
-        raise P2pfleetError("the outputs do not fit.", "See 'p2pfleet job list'.")
+        raise P2pfleetError("the outputs do not fit.", suggest("See '{}'.", "job list"))
 
     monkeypatch.setattr(JobResults, "write", refuse)
     result = invoke("submit", "model.onnx", "in.npz", "--local", "--output", "y.npz")
