@@ -15,6 +15,7 @@ from p2pfleet.core.model.energy import (
     HOME,
     KINDS,
     VEHICLE,
+    Action,
     Clock,
     Code,
     Decision,
@@ -26,6 +27,7 @@ from p2pfleet.core.model.energy import (
     Reason,
     Sensors,
     Stretch,
+    Sure,
     Tariff,
     Used,
     Way,
@@ -58,10 +60,29 @@ def code(decision: Decision) -> str:
     return "run" if decision.action == "run" else decision.reason.code
 
 
+def pause(decision: Decision) -> tuple[str, tuple[str, int, int] | None]:
+    """The code of a pause, and its end: how sure, and the hours and minutes since Monday 00:00."""
+    assert decision.action == "pause"
+    if decision.resume_ms is None:
+        return code(decision), None
+    return code(decision), (decision.sure, *divmod((decision.resume_ms - MONDAY_MS) // 60_000, 60))
+
+
+def values(decision: Decision) -> tuple[float | None, ...]:
+    """The reading, its limit, and the threshold for resuming."""
+    return decision.reason.value, decision.reason.limit, decision.reason.back
+
+
+def lacks_parking(decision: Decision) -> tuple[str, str]:
+    """The code and the preference of a pause that several sensors, such as the gear, could end."""
+    assert {"is_in_park"} < set(decision.reason.sensors)
+    return pause(decision)[0], decision.reason.preference
+
+
 def test_a_parked_car_with_which_all_is_well_computes() -> None:
     decision = car().decide()
     assert (decision.action, decision.share_pct, decision.takes_units) == ("run", 100, True)
-    assert decision.sentence == "running: no limit applies"
+    assert decision.reason == Reason("free")
     assert decision.way is None
 
 
@@ -226,15 +247,12 @@ def test_a_sensor_that_a_preference_needs_pauses_when_it_falls_silent(
     assert (stale.reason.preference, stale.reason.sensors) == (preference, (name,))
     assert stale.reason.value == 120
     assert stale.way == Way("heard", (name,))
-    assert stale.sentence.startswith("paused: no data on ")
-    assert " for 2 min" in stale.sentence
 
     never = Machine(preferences, said, **prefer)
     never.silence(name)
     unheard = never.decide()
     assert (unheard.reason.code, unheard.reason.preference) == ("unheard", preference)
-    assert unheard.sentence.startswith("paused: no data on ")
-    assert unheard.sentence.endswith(f"; {preference} needs it")
+    assert unheard.reason.sensors == (name,)
 
     unknown = Machine(preferences, {**said, name: None}, **prefer)
     assert unknown.decide().reason.code == "unheard"
@@ -246,12 +264,11 @@ def test_a_sensor_that_a_preference_needs_pauses_when_it_falls_silent(
 @pytest.mark.parametrize("preference", ["only_parked", "pause_on_drive"])
 def test_a_car_of_which_nothing_is_heard_is_not_taken_for_a_parked_one(preference: str) -> None:
     machine = bare(**{preference: True})
-    assert machine.decide().sentence == (
-        f"paused: no data on whether the car is parked; {preference} needs it"
-    )
+    assert lacks_parking(machine.decide()) == ("unheard", preference)
     assert machine.settle(is_in_park=True).action == "run"
     machine.silence("is_in_park")
-    assert machine.settle(120).sentence == "paused: no data on the car for 2 min"
+    stale = machine.settle(120)
+    assert (lacks_parking(stale), stale.reason.value) == (("stale", preference), 120)
 
 
 @pytest.mark.parametrize(
@@ -279,9 +296,7 @@ def test_whether_a_car_is_parked_is_told_by_what_it_says_of_it(
 @pytest.mark.parametrize("said", [{"is_cable_connected": False}, {"is_ignition_on": True}])
 def test_what_does_not_tell_that_a_car_stands_lets_nothing_run(said: dict[str, Any]) -> None:
     decision = bare(said=said, pause_on_drive=True).decide()
-    assert decision.sentence == (
-        "paused: no data on whether the car is parked; pause_on_drive needs it"
-    )
+    assert lacks_parking(decision) == ("unheard", "pause_on_drive")
 
 
 @pytest.mark.parametrize("name", sorted(KINDS))
@@ -387,7 +402,7 @@ def test_a_car_that_sleeps_is_told_before_what_it_does_not_say_asleep() -> None:
     machine = car()
     machine.silence(*PARKED)
     machine.said |= {"is_awake": False}
-    assert machine.decide().sentence == "paused: the car is asleep and will not be woken"
+    assert pause(machine.decide()) == ("asleep", None)
 
 
 # ---- the strongest reason --------------------------------------------------------------------
@@ -443,8 +458,8 @@ def test_a_battery_that_charges_tells_when_it_will_be_full_enough() -> None:
     machine = car(hour=1, battery_kwh=60.0)
     decision = machine.decide(state_of_charge_pct=58.0, is_charging=True, charging_power_w=2_570.0)
     # 7 % of 60 kWh are 4.2 kWh: 98 minutes at 2.57 kW, and a minute to be sure.
-    assert decision.sentence == "paused: battery 58 %, resumes at 65 %, about 02:39"
-    assert decision.sure == "about"
+    assert pause(decision) == ("battery", ("about", 2, 39))
+    assert (decision.reason.value, decision.reason.back) == (58, 65)
     told = machine.decide(battery_energy_kwh=29.0)  # of 50 kWh: sooner
     assert told.resume_ms is not None
     assert decision.resume_ms is not None
@@ -465,7 +480,7 @@ def test_a_battery_of_which_nobody_knows_how_fast_it_charges_tells_no_time(
     said: dict[str, Any],
 ) -> None:
     decision = car(battery_kwh=60.0).decide(state_of_charge_pct=58.0, **said)
-    assert decision.sentence == "paused: battery 58 %, resumes at 65 %"
+    assert (code(decision), decision.reason.value, decision.reason.back) == ("battery", 58, 65)
     assert (decision.resume_ms, decision.sure) == (None, "")
 
 
@@ -494,7 +509,7 @@ def test_the_next_trip_and_the_reserve_stay_in_the_battery() -> None:
     machine = car()
     machine.plan = Plan(machine.utc_ms + 8 * HOUR_MS, trip_km=150)
     decision = machine.decide(range_km=220.0)
-    assert decision.sentence == ("paused: range 220 km, 230 km are reserved, resumes at 240 km")
+    assert (pause(decision), values(decision)) == (("range", None), (220, 230, 240))
     assert machine.settle(range_km=240.0).action == "run"
     assert machine.decide(10, range_km=231.0).action == "run"
     assert code(machine.decide(10, range_km=229.0)) == "range"
@@ -520,9 +535,9 @@ def test_a_range_that_is_charged_tells_when_it_will_be_enough() -> None:
     machine = car(hour=2)
     decision = machine.decide(range_km=60.0, is_charging=True, charging_power_w=3_000.0)
     # 30 km at 15 kWh for 100 are 4.5 kWh: an hour and a half.
-    assert decision.sentence.endswith("resumes at 90 km, about 03:31")
+    assert (pause(decision), decision.reason.back) == (("range", ("about", 3, 31)), 90)
     exact = machine.decide(battery_energy_kwh=12.0)  # this car needs 20 kWh for 100 km: 6 kWh
-    assert exact.sentence.endswith("about 04:01")
+    assert pause(exact) == ("range", ("about", 4, 1))
 
 
 def test_a_plan_that_has_passed_counts_for_two_more_hours() -> None:
@@ -540,7 +555,7 @@ def test_a_plan_of_which_nobody_knows_how_far_it_goes_pauses(trip_km: float) -> 
     decision = machine.decide()
     assert decision.reason == Reason("unheard", "reserve_range_km")
     assert decision.way == Way("plan")
-    assert decision.sentence.startswith("paused: no data on the length of the next trip")
+    assert decision.action == "pause"
 
 
 # ---- temperatures ----------------------------------------------------------------------------
@@ -556,7 +571,7 @@ def test_heat_takes_shares_of_the_processor_before_it_pauses_and_gives_them_back
     assert machine.decide(10, cabin_celsius=32.0).reason.code == "settling"
     warm = machine.settle()
     assert (warm.action, warm.share_pct, warm.reason.code) == ("throttle", 50, "cabin_warm")
-    assert warm.sentence == "running with 50 % of the CPU: cabin temperature 32 °C"
+    assert (warm.reason.value, warm.resume_ms) == (32, None)
     assert warm.way == Way("reading", ("cabin_celsius",), "at most", 29.0)
     held = machine.decide(10, cabin_celsius=20.0)
     assert (held.share_pct, held.reason.code) == (50, "settling")
@@ -588,7 +603,7 @@ def test_a_price_has_to_stay_up_for_a_dwell_before_work_is_paused() -> None:
     assert machine.decide(59).action == "run"
     paused = machine.decide(1)
     assert (paused.action, paused.reason.code) == ("pause", "price")
-    assert paused.sentence == "paused: price 0.3 per kWh, resumes at 0.2"
+    assert (values(paused), paused.resume_ms) == ((0.3, 0.2, 0.2), None)
 
 
 def test_after_a_pause_it_has_to_be_quiet_for_a_dwell() -> None:
@@ -598,9 +613,7 @@ def test_after_a_pause_it_has_to_be_quiet_for_a_dwell() -> None:
     assert machine.decide(1, is_moving=False).reason.code == "settling"
     assert machine.decide(40, is_moving=True).reason.code == "driving"
     settling = machine.decide(1, is_moving=False)
-    assert settling.sentence == (
-        "paused: all limits have cleared, waiting 1 min in case one returns, resumes at 01:01"
-    )
+    assert (pause(settling), settling.reason.limit) == (("settling", ("at", 1, 1)), 60)
     assert settling.resume_ms == machine.utc_ms + 60_000
     assert machine.energy.deadline() == machine.now + 60_000
     assert machine.decide(59.9).action == "pause"
@@ -662,7 +675,7 @@ def test_where_windows_overlap_the_larger_share_holds() -> None:
 def test_outside_its_hours_a_machine_waits_for_them_to_the_minute() -> None:
     machine = bare(hour=12, windows=(NIGHT,))
     decision = machine.decide()
-    assert decision.sentence == "paused: outside the allowed hours, resumes at 22:00"
+    assert pause(decision) == ("window", ("at", 22, 0))
     assert machine.energy.deadline() == machine.now + 10 * HOUR_MS
     assert machine.decide(10 * HOUR_S - 1).action == "pause"
     assert machine.decide(1).action == "run"
@@ -674,14 +687,12 @@ def test_hours_may_leave_a_share_of_the_processor() -> None:
     windows = (NIGHT, Window((0,), 12 * 60, 13 * 60, share_pct=40))
     decision = bare(hour=12, windows=windows).decide()
     assert (decision.action, decision.share_pct) == ("throttle", 40)
-    assert decision.sentence == (
-        "running with 40 % of the CPU: your CPU limit for this hour, until 22:00"
-    )
+    assert (code(decision), decision.resume_ms) == ("window_share", MONDAY_MS + 22 * HOUR_MS)
 
 
 def test_hours_of_another_day_are_told_with_the_day() -> None:
     machine = bare(hour=12, windows=(Window((5,), 6 * 60, 8 * 60),))
-    assert machine.decide().sentence.endswith("resumes at Saturday 06:00")
+    assert pause(machine.decide()) == ("window", ("at", 5 * 24 + 6, 0))
 
 
 SUMMER = MONDAY_MS + 10 * HOUR_MS
@@ -726,7 +737,7 @@ def test_a_pause_over_a_change_of_the_clocks_ends_when_the_clock_on_the_wall_say
     machine.change = (SUMMER, -7 * 3600)
     decision = machine.decide()  # 01:00, in spring: 06:00 is four hours away
     assert decision.resume_ms == SUMMER + 3 * HOUR_MS
-    assert decision.sentence.endswith("resumes at 06:00")
+    assert "06:00" in decision.sentence
     assert machine.decide(4 * HOUR_S).action == "run"
     machine.offset_s, machine.change = -7 * 3600, None  # the caller has learnt of the change
     assert machine.decide(60).action == "run"
@@ -746,7 +757,7 @@ def test_a_day_has_its_kilowatt_hours_and_the_next_day_new_ones() -> None:
     machine.decide(own_energy_kwh=700.0)  # what the meter had counted before is not ours
     assert machine.decide(60, own_energy_kwh=700.9).action == "run"
     paused = machine.decide(60, own_energy_kwh=701.0)
-    assert paused.sentence == "paused: daily limit of 1 kWh reached, resumes at 00:00"
+    assert (pause(paused), paused.reason.limit) == (("daily_kwh", ("at", 24, 0)), 1)
     assert machine.energy.deadline() == machine.now + 120_000  # the readings grow stale before
     assert machine.decide(4 * HOUR_S - 121).action == "pause"
     assert machine.decide(1).action == "run"
@@ -767,10 +778,8 @@ def test_a_stay_has_its_kilowatt_hours_until_the_car_is_driven_or_plugged_in_ane
     machine = car()
     machine.decide()
     paused = machine.decide(60, own_energy_kwh=0.5)
-    assert paused.sentence == (
-        "paused: limit of 0.5 kWh per parking session reached, "
-        "resumes when the car has been driven or plugged in again"
-    )
+    assert (pause(paused), paused.reason.limit) == (("session_kwh", None), 0.5)
+    assert paused.way == Way("session")
     assert paused.way == Way("session")
     assert code(machine.settle(25 * HOUR_S, 60)) == "session_kwh"
     machine.decide(60, is_cable_connected=False)
@@ -784,9 +793,8 @@ def test_a_stay_has_its_kilowatt_hours_until_the_car_is_driven_or_plugged_in_ane
 def test_a_machine_without_a_car_begins_a_session_every_day() -> None:
     machine = desktop(hour=23, session_kwh_cap=0.5)
     machine.decide()
-    assert machine.decide(60, own_energy_kwh=0.6).sentence == (
-        "paused: limit of 0.5 kWh per parking session reached, resumes at 00:01"
-    )
+    paused = machine.decide(60, own_energy_kwh=0.6)
+    assert (pause(paused), paused.reason.limit) == (("session_kwh", ("at", 24, 1)), 0.5)
     assert machine.settle(2 * HOUR_S, 60).action == "run"
 
 
@@ -796,11 +804,10 @@ def test_traffic_has_a_cap_a_day_and_metered_traffic_another() -> None:
     assert machine.decide(60, own_traffic_mb=50.0).action == "run"
     assert machine.decide(60, is_metered=True).action == "run"
     paused = machine.decide(60, own_traffic_mb=60.0)
-    assert paused.sentence.startswith("paused: daily limit of 10 MB on metered networks reached")
+    assert (pause(paused)[0], paused.reason.limit) == ("metered_mb", 10)
     assert machine.settle(is_metered=False).action == "run"
-    assert machine.decide(60, own_traffic_mb=100.0).sentence == (
-        "paused: daily limit of 100 MB reached, resumes at 00:00"
-    )
+    paused = machine.decide(60, own_traffic_mb=100.0)
+    assert (pause(paused), paused.reason.limit) == (("daily_mb", ("at", 24, 0)), 100)
     assert machine.settle(2 * HOUR_S, 60).action == "run"
 
 
@@ -821,7 +828,7 @@ def test_a_clock_that_is_set_back_over_midnight_gives_no_second_day() -> None:
 def test_power_is_kept_by_a_share_of_the_processor() -> None:
     decision = bare(max_power_w=25.0, full_power_w=60.0).decide()
     assert (decision.share_pct, decision.reason.code) == (41, "max_power")
-    assert decision.sentence == "running with 41 % of the CPU: your power limit of 25 W"
+    assert (decision.action, decision.reason.limit) == ("throttle", 25)
     assert bare(max_power_w=90.0, full_power_w=60.0).decide().action == "run"
 
 
@@ -832,7 +839,7 @@ def test_of_several_shares_the_least_holds() -> None:
     assert machine.decide().reason.code == "max_power"
     machine.preferences = msgspec.structs.replace(machine.preferences, cpu_share_pct=20)
     decision = machine.decide()
-    assert decision.sentence == ("running with 20 % of the CPU: your CPU limit")
+    assert (decision.action, decision.share_pct, code(decision)) == ("throttle", 20, "cpu_share")
 
 
 # ---- sun and prices --------------------------------------------------------------------------
@@ -840,9 +847,11 @@ def test_of_several_shares_the_least_holds() -> None:
 
 def test_the_sun_has_to_shine_for_a_while_and_may_hide_for_a_while() -> None:
     machine = bare(hour=10, power_source="solar", dwell_s=0, said={"grid_power_w": -50.0})
-    assert machine.decide().sentence == "paused: solar surplus 50 W, resumes at 100 W"
+    dull = machine.decide()
+    assert (pause(dull), dull.reason.value, dull.reason.back) == (("solar", None), 50, 100)
     shining = machine.decide(10, grid_power_w=-150.0)
-    assert shining.sentence == "paused: solar surplus 150 W, resumes at 100 W, about 10:01"
+    assert pause(shining) == ("solar", ("about", 10, 1))
+    assert (shining.reason.value, shining.reason.back) == (150, 100)
     assert machine.energy.deadline() == machine.now + 60_000
     assert machine.decide(59).action == "pause"
     assert machine.decide(1).action == "run"
@@ -891,7 +900,7 @@ def test_a_tariff_tells_when_power_will_be_cheap() -> None:
     machine = bare(hour=1, power_source="cheap", max_price_per_kwh=0.25)
     machine.tariff = PRICES
     paused = machine.decide()
-    assert paused.sentence == "paused: price 0.4 per kWh, resumes at 0.25, at 02:01"
+    assert (pause(paused), values(paused)) == (("price", ("at", 2, 1)), (0.4, 0.25, 0.25))
     assert machine.energy.deadline() == machine.now + HOUR_MS
     machine.decide(HOUR_S)
     assert machine.decide(60).action == "run"
@@ -905,9 +914,7 @@ def test_where_a_tariff_has_a_gap_nobody_knows_the_price() -> None:
     assert (gap.action, gap.reason.code, gap.reason.preference) == (
         "pause", "unheard", "max_price_per_kwh",
     )  # fmt: skip
-    assert gap.sentence == (
-        "paused: no data on the electricity price, resumes at 06:01; max_price_per_kwh needs it"
-    )
+    assert (pause(gap), gap.reason.sensors) == (("unheard", ("at", 6, 1)), ("price_per_kwh",))
     assert machine.decide(4 * HOUR_S).resume_ms is None  # nor what comes after
 
 
@@ -916,18 +923,16 @@ def test_price_and_carbon_have_to_be_right_at_the_same_time() -> None:
     machine.tariff = PRICES
     assert machine.decide().resume_ms == MONDAY_MS + 3 * HOUR_MS + 60_000
     second = machine.decide(1.5 * HOUR_S)
-    assert second.sentence == "paused: carbon intensity 500 g CO2/kWh, resumes at 200 g, at 03:01"
+    assert (pause(second), values(second)) == (("carbon", ("at", 3, 1)), (500, 200, 200))
 
 
 def test_what_the_house_says_now_counts_more_than_the_tariff() -> None:
     machine = bare(hour=3, power_source="cheap", max_price_per_kwh=0.25)
     machine.tariff = PRICES
     told = machine.decide(price_per_kwh=0.3)
-    assert (
-        told.sentence == "paused: price 0.3 per kWh, resumes at 0.25"
-    )  # by the tariff it does now
+    assert (pause(told), told.reason.value) == (("price", None), 0.3)  # the tariff allows it now
     both = machine.decide(HOUR_S)
-    assert both.sentence == "paused: price 0.3 per kWh, resumes at 0.25, about 06:01"
+    assert (pause(both), values(both)) == (("price", ("about", 6, 1)), (0.3, 0.25, 0.25))
     assert machine.settle(price_per_kwh=-0.05).action == "run"
 
 
@@ -961,9 +966,7 @@ def test_a_tariff_in_disorder_is_refused() -> None:
 def test_a_machine_waits_until_its_user_has_left() -> None:
     machine = desktop(hour=12, run_if_user_active=False)
     paused = machine.decide(idle_s=30.0)
-    assert paused.sentence == (
-        "paused: the machine is in use, resumes after 3 min of inactivity, about 12:03"
-    )
+    assert (pause(paused), paused.reason.back) == (("user_active", ("about", 12, 3)), 180)
     assert machine.settle(idle_s=200.0).action == "run"
     assert machine.decide(1, idle_s=0.0).action == "pause"
 
@@ -974,9 +977,8 @@ def test_other_programs_have_to_take_the_processor_for_a_while() -> None:
     assert machine.decide(10, others_cpu_pct=90.0).action == "run"
     assert machine.decide(50, others_cpu_pct=5.0).action == "run"
     machine.decide(10, others_cpu_pct=90.0)
-    assert machine.decide(60).sentence == (
-        "paused: other programs use 90 % of the CPU, resumes at 25 %"
-    )
+    paused = machine.decide(60)
+    assert (pause(paused), values(paused)) == (("others_cpu", None), (90, 25, 25))
 
 
 # ---- a person's word -------------------------------------------------------------------------
@@ -987,7 +989,7 @@ def test_a_person_pauses_and_lets_go_on_at_once() -> None:
     machine.decide()
     machine.order = Order("pause")
     paused = machine.decide(1)
-    assert paused.sentence == "paused: you asked for it, resumes when you run 'p2pfleet resume'"
+    assert pause(paused) == ("asked", None)
     assert paused.way == Way("person")
     machine.order = Order()
     assert machine.decide(1).action == "run"
@@ -996,7 +998,7 @@ def test_a_person_pauses_and_lets_go_on_at_once() -> None:
 def test_a_pause_for_eight_hours_ends_by_itself() -> None:
     machine = car(hour=1)
     machine.order = Order("pause", machine.utc_ms + 8 * HOUR_MS)
-    assert machine.decide().sentence == "paused: you asked for it, resumes at 09:00"
+    assert pause(machine.decide()) == ("asked", ("at", 9, 0))
     assert machine.decide(8 * HOUR_S - 1).action == "pause"
     assert machine.decide(1).action == "run"
 
@@ -1013,10 +1015,7 @@ def test_finish_lets_end_what_runs_begins_nothing_and_then_stops() -> None:
     machine.units = 0
     stopped = machine.decide(1)
     assert (stopped.action, stopped.reason.code) == ("pause", "finished")
-    assert stopped.sentence == (
-        "paused: the current units are finished, as you asked, "
-        "resumes when you run 'p2pfleet resume'"
-    )
+    assert (stopped.resume_ms, stopped.way) == (None, Way("person"))
 
 
 def test_finish_is_no_leave_to_empty_the_battery_or_to_drive_on() -> None:
@@ -1038,12 +1037,13 @@ def test_work_resumes_when_the_last_of_several_reasons_has_ended() -> None:
     machine = car(hour=12, battery_kwh=60.0, windows=(NIGHT,))
     charging = {"state_of_charge_pct": 50.0, "is_charging": True, "charging_power_w": 9_000.0}
     paused = machine.decide(**charging)
-    assert paused.sentence == "paused: battery 50 %, resumes at 65 %, about 22:00"
+    assert pause(paused) == ("battery", ("about", 22, 0))
+    assert (paused.reason.value, paused.reason.back) == (50, 65)
     machine.said["is_climate_on"] = True
     paused = machine.decide(1)
-    assert paused.sentence == "paused: battery 50 %, resumes at 65 %, not before 22:00"
+    assert pause(paused) == ("battery", ("not before", 22, 0))
     machine.said["is_user_present"] = True
-    assert machine.decide(1).sentence == "paused: someone is in the car"
+    assert pause(machine.decide(1)) == ("user_present", None)
 
 
 # ---- leases ----------------------------------------------------------------------------------
@@ -1081,6 +1081,40 @@ def test_a_decision_allows_the_node_to_run_to_wait_or_to_go() -> None:
 
 
 # ---- sentences -------------------------------------------------------------------------------
+
+
+PARKING = ("is_in_park", "is_moving")
+BATTERY = Reason("battery", "min_soc_pct", 58.0, 60.0, 65.0)
+
+
+@pytest.mark.parametrize(
+    ("action", "reason", "end", "phrases"),
+    [
+        ("pause", BATTERY, "about", ("58 %", "resumes at 65 %, about 22:00")),
+        ("pause", BATTERY, "not before", ("65 %, not before 22:00",)),
+        ("pause", Reason("window"), "at", ("resumes at 22:00",)),
+        ("throttle", Reason("window_share"), "at", ("with 40 %", "until 22:00")),
+        ("pause", Reason("range", "", 220, 230, 240), "", ("range 220", "230 km", "at 240")),
+        ("pause", Reason("user_active", back=180), "", ("after 3 min",)),
+        ("pause", Reason("settling", limit=60), "", ("waiting 1 min",)),
+        ("pause", Reason("asked"), Way("person"), ("p2pfleet resume",)),
+        ("pause", Reason("session_kwh", limit=0.5), Way("session"), ("0.5 kWh", "plugged in")),
+        ("pause", Reason("stale", value=120, sensors=PARKING), "", ("the car for 2 min",)),
+        ("pause", Reason("unheard", "only_parked", sensors=PARKING), "", ("is parked", "only_p")),
+        ("pause", Reason("unheard", sensors=("price_per_kwh",)), "", ("electricity price",)),
+        ("pause", Reason("unheard", "reserve_range_km"), "", ("next trip", "reserve_range_km")),
+    ],
+)
+def test_a_sentence_gives_the_values_and_the_end_of_its_decision(
+    action: Action, reason: Reason, end: Way | Sure, phrases: tuple[str, ...]
+) -> None:
+    decision = Decision(action, 40, reason, False)
+    if isinstance(end, Way):
+        decision = msgspec.structs.replace(decision, way=end)
+    elif end:
+        decision = msgspec.structs.replace(decision, resume_ms=MONDAY_MS + 22 * HOUR_MS, sure=end)
+    told = sentence(decision, bare().clock)
+    assert [phrase for phrase in phrases if phrase not in told] == []
 
 
 @pytest.mark.parametrize("name", sorted(get_args(Code)))
@@ -1236,4 +1270,5 @@ def test_an_order_for_more_than_a_week_is_told_in_days() -> None:
         Clock(Millis(0), now_ms),
         order=Order("pause", now_ms + 9 * DAY_MS),
     )
-    assert decision.sentence == "paused: you asked for it, resumes in 9 days at 00:00"
+    assert (code(decision), decision.resume_ms) == ("asked", now_ms + 9 * DAY_MS)
+    assert "resumes in 9 days" in decision.sentence
