@@ -15,7 +15,7 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import trio
@@ -27,6 +27,7 @@ from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.core.model.ids import Cid, Digest, JobId, NetworkId, PeerId, cid_of
 from p2pfleet.core.model.job import (
     PLAIN,
+    Effort,
     Limits,
     PrivateTable,
     RunOptions,
@@ -65,7 +66,7 @@ from p2pfleet.jobs.submit.items import (
 )
 from p2pfleet.jobs.submit.keywords import check_complete
 from p2pfleet.jobs.submit.limits import MEMORY, OUTPUT, fitted
-from p2pfleet.jobs.submit.packing import parted
+from p2pfleet.jobs.submit.packing import Keep, parted
 from p2pfleet.jobs.submit.pinning import pin_class
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.submit.retry import StoredUnits
@@ -207,261 +208,318 @@ async def prepare(
             f"{option('key_delegate')} names this node itself.",
             "Name another machine that stays online while this one is offline.",
         )
-    job = _Preparation(request, packs, pin, secret_of, wall_ms)
-    if snapshot is None:
-        job.warn(shortage(job.stop))
+    keep = partial(_keep, packs, pin=pin)
+    job = _Job.of(request, wall_ms, packs, keep, secret_of)
+    warnings = _warning(request, shortage(job.stop)) if snapshot is None else ()
     with ExitStack() as cleanup:
-        await job.read_model(stored, WEIGHTS in sandbox.report.accepts(None))
+        model = await _read_model(job, request, stored, WEIGHTS in sandbox.report.accepts(None))
         audience = Audience() if survey is None else await survey(job.stop, job.chosen)
-        storing = cleanup.enter_context(ThreadPoolExecutor(1)).submit(job.keep, job.model)
+        storing = cleanup.enter_context(ThreadPoolExecutor(1)).submit(keep, model.data)
         try:
-            await job.load(sandbox, audience, most, stored, spare, cleanup)
+            options = _trial_options(request, job.stop, model, audience)
+            bench = FittingBench(model.data, request, sandbox, most, options)
+            if stored is not None:
+                bench.allow_time(max(RETRY_CPU_MS, stored.retried.manifest.limits.cpu_ms))
+            loaded = await _load(bench, request, model, sandbox, spare, cleanup)
+            request, size_notes = await _sized(request, bench)
         finally:
             with trio.CancelScope(shield=True):  # the caller releases the pins afterwards
                 await trio.to_thread.run_sync(storing.exception)
-        job.cid = storing.result()
-        reading = partial(InputFiles, job.request, job.bench.child.signature, rows)
+        cid = storing.result()
+        reading = partial(InputFiles, request, bench.child.signature, rows)
         if unfinished:
-            await trio.to_thread.run_sync(_find_same, reading(), job.request, job.cid, unfinished)
+            await trio.to_thread.run_sync(_find_same, reading(), request, cid, unfinished)
         files = reading()
         source = files.read() if stored is None else stored.read(packs, secret_of)
-        await job.try_and_pack(source, audience, 1 if stored is None else RETRY_SAMPLES, cleanup)
-        await job.finish_table(audience, min(max(1, crowd()), 1_000_000))
-        fingerprint = files.marks.of(job.request, job.cid)
-        await job.find_rows(rows, known_rows)
-        await job.fit_limits(files)
-        ringers = await job.trial.ringers(
-            job.request, packs, job.table, job.names, job.keep, job.lock
+        leading = 1 if stored is None else RETRY_SAMPLES
+        packed = await _try_and_pack(job, request, loaded, source, audience, leading, cleanup)
+        trial, size, names = packed.trial, packed.size, packed.names
+
+        volunteers = min(max(1, crowd()), 1_000_000)
+        unit_ms = size * trial.first_us // 1000
+        shards = shards_of(request, len(packed.table.units), volunteers, unit_ms)
+        warnings += _warning(request, too_little(job.effort, job.stop, len(names)))
+        table, needs, table_notes = await _finish_table(
+            job, request, loaded, packed, shards, audience
         )
-        manifest = await job.manifest(network, publisher, snapshot, ringers.hash)
-        if adopt is not None and (warm := job.bench.release()) is not None:
-            adopt(manifest, job.table, job.model, warm)
-    weights = (blob.cid for blob in job.weights)
-    return PreparedJob(
-        manifest,
-        (job.cid, manifest.table, *weights, *job.table.packs, *ringers.blobs),
-        job.names,
-        (*unconfined(sandbox.report), *job.warnings, *job.trial.warnings),
-        (*job.notes, *audit_notes(request, job.layout, len(job.names)), *job.trial.notes),
-        ringers.ringers,
-        ringers.secret if ringers.ringers else b"",
-        job.table,
-        fingerprint,
-        files.marks.inputs if stored is None else stored.retried.inputs,
-        job.request.split,
-        job.first,
-        job.needs,
-        request.max_wrong,
-        job.layout,
-    )
-
-
-class _Preparation:
-    """The steps of :func:`prepare`, in their order. Each sets attributes that later ones read."""
-
-    cid: Cid
-
-    def __init__(
-        self, request: SubmitRequest, packs: Packs, pin: Pin, secret_of: SecretOf, wall_ms: int
-    ) -> None:
-        self.request, self.packs, self.keep = request, packs, partial(_keep, packs, pin=pin)
-        self.wall_ms, self.expires_ms = wall_ms, wall_ms + round(request.expires_h * 3600 * 1000)
-        self.effort = effort_of(request, wall_ms, self.expires_ms)
-        self.stop, self.chosen = stop_of(request), chosen_of(request)
-        self.salt = secrets.token_bytes(16)
-        self.lock = JobCipher(secret_of(self.salt), self.salt) if request.private else None
-        self.warnings: list[str] = []
-        self.notes: list[str] = []
-
-    def warn(self, problem: str) -> None:
-        if problem and self.request.strict:
-            raise usage_error(
-                f"The job was not published: {problem}.",
-                f"Omit {option('strict')} to publish it anyway.",
-            )
-        if problem:
-            self.warnings.append(f"{problem}.")
-
-    async def read_model(self, stored: StoredUnits | None, separate: bool) -> None:
-        if stored is None:
-            drafts = generation.drafts(self.request)
-            store = partial(store_decoder, separate=separate) if drafts else store_model
-            self.model, self.weights, notes = await trio.to_thread.run_sync(
-                store, Path(self.request.model), self.keep
-            )
-            self.notes += notes
-        else:
-            self.weights = options_of(stored.table).weights
-            cid = stored.retried.manifest.model
-            self.model = await trio.to_thread.run_sync(self.packs.read, cid)
-        _check_model_size(self.model, self.weights, self.request)
-
-    async def load(
-        self,
-        sandbox: Sandbox,
-        audience: Audience,
-        most: Limits,
-        stored: StoredUnits | None,
-        spare: SpareBench | None,
-        cleanup: ExitStack,
-    ) -> None:
-        """Load the model as volunteers will, and find the unit size if asked to."""
-        request = self.request
-        allowed = request.full_optimization and not request.exact
-        full = allowed and audience.gains(FULL_OPTIMIZATION_GAIN, self.stop)
-        options = generation.trial_options(request) or RunOptions(full_optimization=full)
-        options = replace(options, weights=self.weights)
-        bench = self.bench = FittingBench(self.model, request, sandbox, most, options)
-        self.own_class = sandbox.report.capability.numeric_class
-        if stored is not None:
-            bench.allow_time(max(RETRY_CPU_MS, stored.retried.manifest.limits.cpu_ms))
-        try:
-            await bench.start(spare)
-            cleanup.callback(bench.kill)
-            # Only an admitted model can be examined.
-            self.quantised = await trio.to_thread.run_sync(is_quantised, self.model)
-            floats = any(spec.dtype in FLOATS for spec in bench.child.signature.outputs)
-            # Full optimisation changes the last digits by processor: it needs a tolerance.
-            if bench.options.full_optimization and (self.quantised or not floats):
-                bench.options = replace(bench.options, full_optimization=False)
-                await bench.renew()
-        except ExecutionFault as fault:
-            raise cannot_load(request.model, fault, bench) from fault
-        self.needs = bench.child.signature.needs
-        if measures(request):
-            found = await sized(request, bench, bench.child.signature)
-            self.request = replace(request, split=found.split)
-            self.notes.append(found.note)
-
-    async def try_and_pack(
-        self,
-        source: Generator[tuple[str, bytes], None, None],
-        audience: Audience,
-        leading: int,
-        cleanup: ExitStack,
-    ) -> None:
-        """Run some items, choose the batch size, and pack all items."""
-        request, bench = self.request, self.bench
-        # No axes at all is also how onnxruntime shows an undeclared shape.
-        fixed = all(one.shape and None not in one.shape for one in bench.child.signature.outputs)
-        axis = split_axis(request)
-        lead = next(iter(row_inputs(bench.child.signature, axis)), "")
-        samples, trial = Samples(leading, lead, axis), Trial(bench, request)
-        if request.decoding is not None:
-            trial = generation.GenerationTrial(bench, request, self.quantised, self.own_class)
-            samples = trial.prompts
-        items = Items(source, samples, bench.most_memory, request.private)
-        cleanup.callback(items.close)
-        await trio.to_thread.run_sync(items.read_ahead)
-        await trial.begin(samples)
-
-        def choose() -> tuple[int, str]:
-            sizes = items.total_bytes, items.largest_bytes, bench.usage.output_bytes
-            load = Load(len(items.names), *sizes, trial.slowest_us, fixed)
-            return batch_size(request, load, audience)
-
-        size, note = choose()
-        table = await trio.to_thread.run_sync(pack_items, items, size, self.keep, self.lock)
-        await trial.measure(samples)
-        if isinstance(samples, generation.Prompts):
-            self.needs += samples.needs
-        better, remark = choose()
-        if _recut(request, size, better):
-            again = all_stored_items(self.packs, table, size > 1, self.lock)
-            table = await trio.to_thread.run_sync(pack_items, again, better, self.keep, self.lock)
-            size, note = better, remark
-        self.trial, self.table, self.size, self.names = trial, table, size, items.names
-        self.samples = samples
-        self.notes += filter(None, [note])
-
-    async def finish_table(self, audience: Audience, crowd: int) -> None:
-        """Divide the unit table into shards, and add the job's needs and run options to it."""
-        request, trial, size, count = self.request, self.trial, self.size, len(self.names)
-        self.crowd = crowd
-        shards = shards_of(request, len(self.table.units), crowd, size * trial.first_us // 1000)
-        self.warn(too_little(self.effort, self.stop, count))
-        table = await trio.to_thread.run_sync(
-            parted, self.table, self.salt, shards, self.packs, self.keep
-        )
-        if request.private:
-            table = PrivateTable(table.packs, table.units, self.chosen, delegate_of(request))
-            self.notes.append(PRIVATE_NOTE if request.key_delegate is None else DELEGATE_NOTE)
-        options, self.first = replace(trial.options, weights=self.weights), trial.first
-        if size > 1:
-            options = replace(options, batch=size, items=count)
-            self.first = replace(trial.first, cpu_us=trial.first_us + ITEM_OVERHEAD_US)
-        needs = (*self.needs, *options.needs)
-        cause = await trial.class_dependence(self.quantised)
-        pinned, notes = pin_class(request, cause, self.own_class, audience, bool(needs))
-        self.notes += notes
-        self.needs, self.shards = (*needs, *pinned), shards
-        self.table = with_options(with_needs(table, self.needs), options)
-        self.raw_table = encode(self.table)
-        if len(self.raw_table) > MAX_TABLE_BYTES:
-            raise P2pfleetError(
-                f"The job has {len(table.units)} units, too many for one unit table.",
-                f"Make larger units with {option('split', 'AXIS:SIZE')}, or publish several jobs.",
-            )
-
-    async def find_rows(self, index: Path | None, known: RowLayout | None) -> None:
-        """Find the rows of a task or a table, and the outputs that follow the inputs' length."""
-        if known is None:
-            known = await trio.to_thread.run_sync(indexed_rows, index, len(self.names))
-
-        def read_item(item: int) -> bytes:
-            unit, place = divmod(item, self.size)
-            return stored_items(self.packs, self.table, unit, self.size > 1, self.lock)[place]
-
-        self.layout = await self.trial.row_layout(known, self.samples, read_item)
-
-    async def fit_limits(self, files: InputFiles) -> None:
-        """Test that rows are independent where inputs were cut, then fit the open limits."""
-        if self.request.split or self.request.rows or files.were_cut:
-            await self.trial.check_rows(self.quantised)
-        self.request = fitted(self.request, self.bench.usage)
-        self.notes += files.notes
-        if self.size == 1 and self.request.decoding is None:
-            self.notes += small_units(self.request, len(self.names), self.first.cpu_ms)
-
-    async def manifest(
-        self, network: NetworkId, publisher: PeerId, snapshot: bytes | None, ringers: Digest | None
-    ) -> Manifest:
-        request, effort = self.request, self.effort
-        if effort.budget is not None:
-            effort = replace(effort, budget=max(1, effort.budget // self.size))
+        raw_table = _encoded(table)
+        fingerprint = files.marks.of(request, cid)
+        layout = await _find_rows(job, packed, table, rows, known_rows)
+        if request.split or request.rows or files.were_cut:
+            await trial.check_rows(loaded.quantised)
+        request = fitted(request, bench.usage)
+        notes = [*model.notes, *size_notes, *packed.notes, *table_notes, *files.notes]
+        if size == 1 and request.decoding is None:
+            notes += small_units(request, len(names), packed.first.cpu_ms)
+        ringers = await trial.ringers(request, packs, table, names, keep, job.lock)
         manifest = Manifest(
             network=network,
             publisher=publisher,
             name=request.name,
-            model=self.cid,
-            model_bytes=len(self.model),
-            table=await trio.to_thread.run_sync(self.keep, self.raw_table),
-            table_bytes=len(self.raw_table),
-            units=len(self.table.units),
-            total_bytes=sum(unit.length for unit in self.table.units),
+            model=cid,
+            model_bytes=len(model.data),
+            table=await trio.to_thread.run_sync(keep, raw_table),
+            table_bytes=len(raw_table),
+            units=len(table.units),
+            total_bytes=sum(unit.length for unit in table.units),
             limits=limits_of(request),
-            comparison=self.trial.comparison,
-            stop=self.stop,
-            shards=self.shards,
+            comparison=trial.comparison,
+            stop=job.stop,
+            shards=shards,
             lease_ms=lease_ms(request),
-            issued_ms=self.wall_ms,
-            expires_ms=self.expires_ms,
-            salt=self.salt,
+            issued_ms=wall_ms,
+            expires_ms=job.expires_ms,
+            salt=job.salt,
             trust=Trust(
                 model_class=request.model_class,
                 # Under a fixed quorum all votes count alike, so no snapshot is handed out.
                 snapshot=Digest(snapshot) if snapshot and request.confidence else None,
-                ringers=ringers,
-                audit_ppm=audit_ppm(request, sum(self.layout.counts) or len(self.names)),
-                crowd=self.crowd,
+                ringers=ringers.hash,
+                audit_ppm=audit_ppm(request, sum(layout.counts) or len(names)),
+                crowd=volunteers,
                 window_ms=window_ms(request),
             ),
-            work=min(self.trial.work * self.size, MAX_WORK),
+            work=min(trial.work * size, MAX_WORK),
             labels=Labels(request.purpose, request.subject, request.licence),
-            effort=effort,
+            effort=_per_batch(job.effort, size),
         )
         check_bounds(manifest)
-        return manifest
+        if adopt is not None and (warm := bench.release()) is not None:
+            adopt(manifest, table, model.data, warm)
+    weights = (blob.cid for blob in model.weights)
+    return PreparedJob(
+        manifest,
+        (cid, manifest.table, *weights, *table.packs, *ringers.blobs),
+        names,
+        (*unconfined(sandbox.report), *warnings, *trial.warnings),
+        (*notes, *audit_notes(request, layout, len(names)), *trial.notes),
+        ringers.ringers,
+        ringers.secret if ringers.ringers else b"",
+        table,
+        fingerprint,
+        files.marks.inputs if stored is None else stored.retried.inputs,
+        request.split,
+        packed.first,
+        needs,
+        request.max_wrong,
+        layout,
+    )
+
+
+class _Job(NamedTuple):
+    """What the request alone decides, and where the job's blobs go."""
+
+    expires_ms: int
+    effort: Effort
+    stop: StopRule
+    chosen: tuple[PeerId, ...]
+    salt: bytes
+    lock: JobCipher | None
+    packs: Packs
+    keep: Keep
+
+    @classmethod
+    def of(
+        cls, request: SubmitRequest, wall_ms: int, packs: Packs, keep: Keep, secret_of: SecretOf
+    ) -> _Job:
+        expires_ms = wall_ms + round(request.expires_h * 3600 * 1000)
+        effort, salt = effort_of(request, wall_ms, expires_ms), secrets.token_bytes(16)
+        lock = JobCipher(secret_of(salt), salt) if request.private else None
+        stop, chosen = stop_of(request), chosen_of(request)
+        return cls(expires_ms, effort, stop, chosen, salt, lock, packs, keep)
+
+
+class _Model(NamedTuple):
+    data: bytes
+    weights: tuple[WeightBlob, ...]
+    notes: tuple[str, ...] = ()
+
+
+class _Loaded(NamedTuple):
+    bench: FittingBench
+    weights: tuple[WeightBlob, ...]
+    needs: tuple[str, ...]
+    quantised: bool
+    own_class: bytes
+
+
+class _Packed(NamedTuple):
+    """The items in batches of ``size``, and the trial that chose it."""
+
+    trial: Trial
+    samples: Samples
+    table: UnitTable
+    size: int
+    names: Sequence[str]
+    notes: tuple[str, ...]
+
+    @property
+    def first(self) -> Execution:
+        """The first item's execution, with the CPU time that it takes inside a batch."""
+        first = self.trial.first
+        batched = replace(first, cpu_us=self.trial.first_us + ITEM_OVERHEAD_US)
+        return batched if self.size > 1 else first
+
+
+def _warning(request: SubmitRequest, problem: str) -> tuple[str, ...]:
+    if problem and request.strict:
+        raise usage_error(
+            f"The job was not published: {problem}.",
+            f"Omit {option('strict')} to publish it anyway.",
+        )
+    return (f"{problem}.",) if problem else ()
+
+
+async def _read_model(
+    job: _Job, request: SubmitRequest, stored: StoredUnits | None, separate: bool
+) -> _Model:
+    if stored is None:
+        drafts = generation.drafts(request)
+        store = partial(store_decoder, separate=separate) if drafts else store_model
+        model = _Model(*await trio.to_thread.run_sync(store, Path(request.model), job.keep))
+    else:
+        data = await trio.to_thread.run_sync(job.packs.read, stored.retried.manifest.model)
+        model = _Model(data, options_of(stored.table).weights)
+    _check_model_size(model.data, model.weights, request)
+    return model
+
+
+def _trial_options(
+    request: SubmitRequest, stop: StopRule, model: _Model, audience: Audience
+) -> RunOptions:
+    allowed = request.full_optimization and not request.exact
+    full = allowed and audience.gains(FULL_OPTIMIZATION_GAIN, stop)
+    options = generation.trial_options(request) or RunOptions(full_optimization=full)
+    return replace(options, weights=model.weights)
+
+
+async def _load(
+    bench: FittingBench,
+    request: SubmitRequest,
+    model: _Model,
+    sandbox: Sandbox,
+    spare: SpareBench | None,
+    cleanup: ExitStack,
+) -> _Loaded:
+    """Load the model as volunteers will."""
+    try:
+        await bench.start(spare)
+        cleanup.callback(bench.kill)
+        # Only an admitted model can be examined.
+        quantised = await trio.to_thread.run_sync(is_quantised, model.data)
+        floats = any(spec.dtype in FLOATS for spec in bench.child.signature.outputs)
+        # Full optimisation changes the last digits by processor: it needs a tolerance.
+        if bench.options.full_optimization and (quantised or not floats):
+            bench.options = replace(bench.options, full_optimization=False)
+            await bench.renew()
+    except ExecutionFault as fault:
+        raise cannot_load(request.model, fault, bench) from fault
+    own_class = sandbox.report.capability.numeric_class
+    return _Loaded(bench, model.weights, bench.child.signature.needs, quantised, own_class)
+
+
+async def _sized(request: SubmitRequest, bench: FittingBench) -> tuple[SubmitRequest, list[str]]:
+    """Find the unit size if asked to. Returns the request with it, and a note."""
+    if not measures(request):
+        return request, []
+    found = await sized(request, bench, bench.child.signature)
+    return replace(request, split=found.split), [found.note]
+
+
+async def _try_and_pack(
+    job: _Job,
+    request: SubmitRequest,
+    loaded: _Loaded,
+    source: Generator[tuple[str, bytes], None, None],
+    audience: Audience,
+    leading: int,
+    cleanup: ExitStack,
+) -> _Packed:
+    """Run some items, choose the batch size, and pack all items."""
+    bench = loaded.bench
+    # No axes at all is also how onnxruntime shows an undeclared shape.
+    fixed = all(one.shape and None not in one.shape for one in bench.child.signature.outputs)
+    axis = split_axis(request)
+    lead = next(iter(row_inputs(bench.child.signature, axis)), "")
+    samples, trial = Samples(leading, lead, axis), Trial(bench, request)
+    if request.decoding is not None:
+        trial = generation.GenerationTrial(bench, request, loaded.quantised, loaded.own_class)
+        samples = trial.prompts
+    items = Items(source, samples, bench.most_memory, request.private)
+    cleanup.callback(items.close)
+    await trio.to_thread.run_sync(items.read_ahead)
+    await trial.begin(samples)
+
+    def choose() -> tuple[int, str]:
+        sizes = items.total_bytes, items.largest_bytes, bench.usage.output_bytes
+        load = Load(len(items.names), *sizes, trial.slowest_us, fixed)
+        return batch_size(request, load, audience)
+
+    size, note = choose()
+    table = await trio.to_thread.run_sync(pack_items, items, size, job.keep, job.lock)
+    await trial.measure(samples)
+    better, remark = choose()
+    if _recut(request, size, better):
+        again = all_stored_items(job.packs, table, size > 1, job.lock)
+        table = await trio.to_thread.run_sync(pack_items, again, better, job.keep, job.lock)
+        size, note = better, remark
+    return _Packed(trial, samples, table, size, items.names, (note,) if note else ())
+
+
+async def _finish_table(
+    job: _Job,
+    request: SubmitRequest,
+    loaded: _Loaded,
+    packed: _Packed,
+    shards: int,
+    audience: Audience,
+) -> tuple[UnitTable, tuple[str, ...], tuple[str, ...]]:
+    """Return the table in shards and with needs and run options, then those needs, and notes."""
+    table = await trio.to_thread.run_sync(
+        parted, packed.table, job.salt, shards, job.packs, job.keep
+    )
+    options = replace(packed.trial.options, weights=loaded.weights)
+    if packed.size > 1:
+        options = replace(options, batch=packed.size, items=len(packed.names))
+    prompts = packed.samples.needs if isinstance(packed.samples, generation.Prompts) else ()
+    needs = (*loaded.needs, *prompts, *options.needs)
+    cause = await packed.trial.class_dependence(loaded.quantised)
+    pinned, notes = pin_class(request, cause, loaded.own_class, audience, bool(needs))
+    if request.private:
+        table = PrivateTable(table.packs, table.units, job.chosen, delegate_of(request))
+        notes = (PRIVATE_NOTE if request.key_delegate is None else DELEGATE_NOTE, *notes)
+    return with_options(with_needs(table, needs + pinned), options), needs + pinned, notes
+
+
+def _encoded(table: UnitTable) -> bytes:
+    encoded = encode(table)
+    if len(encoded) > MAX_TABLE_BYTES:
+        raise P2pfleetError(
+            f"The job has {len(table.units)} units, too many for one unit table.",
+            f"Make larger units with {option('split', 'AXIS:SIZE')}, or publish several jobs.",
+        )
+    return encoded
+
+
+async def _find_rows(
+    job: _Job, packed: _Packed, table: UnitTable, index: Path | None, known: RowLayout | None
+) -> RowLayout:
+    """Find the rows of a task or a table, and the outputs that follow the inputs' length."""
+    if known is None:
+        known = await trio.to_thread.run_sync(indexed_rows, index, len(packed.names))
+
+    def read_item(item: int) -> bytes:
+        unit, place = divmod(item, packed.size)
+        return stored_items(job.packs, table, unit, packed.size > 1, job.lock)[place]
+
+    return await packed.trial.row_layout(known, packed.samples, read_item)
+
+
+def _per_batch(effort: Effort, size: int) -> Effort:
+    """Convert a budget in items to one in batches of ``size``."""
+    if effort.budget is None:
+        return effort
+    return replace(effort, budget=max(1, effort.budget // size))
 
 
 def _find_same(
