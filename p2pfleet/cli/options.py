@@ -22,6 +22,17 @@ BY_DEFAULT = "(default: P2PFLEET_DATA_DIR, or the platform's data folder)"
 _JOB_TEXT = re.compile(r"[0-9a-fA-F]{8,64}", re.ASCII)
 
 
+def stacked(*options: Callable[[Any], Any]) -> Callable[[Command], Command]:
+    """Combine options into one decorator; ``--help`` lists them in this order."""
+
+    def decorate(command: Command) -> Command:
+        for option in reversed(options):
+            command = option(command)
+        return command
+
+    return decorate
+
+
 def _set_json(context: click.Context, _: click.Parameter, value: bool) -> None:
     if value:
         context.ensure_object(Output).as_json = True

@@ -17,12 +17,7 @@ import trio
 
 from p2pfleet import __version__
 from p2pfleet.adapters.control.server import serve_control
-from p2pfleet.adapters.store import (
-    FilePacks,
-    SqliteStore,
-    load_or_create_identity,
-    lock_data_dir,
-)
+from p2pfleet.adapters.store import FilePacks, SqliteStore, load_or_create_identity, lock_data_dir
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, usage_error

@@ -289,7 +289,7 @@ def quick(run: Session) -> None:
 def new_project(run: Session, name: str = "Birds") -> str:
     """Make the default data folder the owner of a project on loopback, and return its link."""
     run.names |= {"name": name, "port": str(free_port()), "page": str(free_port())}
-    with patch("p2pfleet.cli.project.describe.DEFAULT_BITS", 8):  # a key would take a minute
+    with patch("p2pfleet.node.owner.description.DEFAULT_BITS", 8):  # a key would take a minute
         made = run(
             "project new {name} --about about.md --contact birds@example.org --host 127.0.0.1 "
             "--port {port} --page-port {page} --no-upnp --agree"

@@ -108,7 +108,7 @@ def follow(key: str, owner: NodeProcess, *members: Any) -> None:
 
 
 def open_lab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Lab]:
-    monkeypatch.setattr("p2pfleet.cli.project.describe.DEFAULT_BITS", 4)
+    monkeypatch.setattr("p2pfleet.node.owner.description.DEFAULT_BITS", 4)
     with ExitStack() as stack:
         yield Lab(tmp_path, stack)
 

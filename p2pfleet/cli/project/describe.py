@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
+import ipaddress
 import re
 import secrets
 import shlex
 import time
-import unicodedata
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote, urlsplit
@@ -17,24 +17,14 @@ import click
 
 from p2pfleet.cli.network.owner import folder_of, owners_folder, signer_of
 from p2pfleet.cli.node.init import agree_option, finish_setup
-from p2pfleet.cli.options import BY_DEFAULT, FOLDER, common, data_dir_option
+from p2pfleet.cli.options import BY_DEFAULT, FOLDER, common, data_dir_option, stacked
 from p2pfleet.cli.output import Output, exit_codes
-from p2pfleet.cli.project import hosting
-from p2pfleet.cli.project.links import parse_link
 from p2pfleet.cli.project.texts import card, one_line, read_about, recovery_advice
-from p2pfleet.config.addresses import check_bootstrap
 from p2pfleet.config.node_file import NO_PROJECT, NODE_FILE
 from p2pfleet.config.page import DEFAULT_PAGE_PORT
-from p2pfleet.core.errors import ExitCode, Malformed, suggest, usage_error
-from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
-from p2pfleet.core.model.network import (
-    DEFAULT_VOTES_A_SUBNET,
-    NetworkFile,
-    NetworkParameters,
-    network_terms,
-    with_recovery,
-)
-from p2pfleet.core.model.puzzle import DEFAULT_BITS, fits
+from p2pfleet.core.errors import ExitCode, suggest, usage_error
+from p2pfleet.core.model.ids import peer_text
+from p2pfleet.core.model.network import NetworkFile, with_recovery
 from p2pfleet.core.model.swarm_key import SWARM_KEY_BYTES
 from p2pfleet.core.wire.messages import (
     CONTACT_MAX,
@@ -42,17 +32,14 @@ from p2pfleet.core.wire.messages import (
     PAGE_MAX,
     PROJECT_ADDRESSES_MAX,
     PROJECT_NAME_MAX,
-    PUBLISHERS_MAX,
 )
 from p2pfleet.node import projects
-from p2pfleet.node.data_dir import (
-    folder_option,
-    remembered_network,
-    set_up,
-)
-from p2pfleet.node.owner.entry_points import own_addresses
+from p2pfleet.node.data_dir import PROFILES, folder_option, remembered_network, set_up
+from p2pfleet.node.owner import description, hosting
+from p2pfleet.node.owner.entry_points import FIRST_PORT, own_addresses
 from p2pfleet.node.owner.recovery_file import Recovery, check_place, left_behind, write_recovery
 from p2pfleet.node.project import Project, check_owner, read_project, sign_project
+from p2pfleet.node.project.links import parse_link
 
 DOWNLOAD_MB = 500
 MEMORY_MB = 1024
@@ -62,6 +49,7 @@ _RECOVERY = {
     None: "none; the owner adds one with 'p2pfleet project add-recovery'",
 }
 _MEBIBYTES = click.IntRange(1, 2**20)
+_PORT = click.IntRange(1, 65535)
 
 key_folder = click.option(
     "--key-dir", type=FOLDER, metavar="DIR",
@@ -76,11 +64,30 @@ new_recovery_file = click.option(
     help="Write the recovery key to this new file, best on a USB stick (default: beside the data "
     "folder, for you to move).",
 )  # fmt: skip
+node_options = stacked(
+    click.option(
+        "--port", type=_PORT,
+        help="The TCP port that other nodes dial (default: the first free one from "
+        f"{FIRST_PORT}).",
+    ),
+    click.option(
+        "--page-port", type=_PORT,
+        help=f"The page's TCP port (default: the first free one from {DEFAULT_PAGE_PORT}).",
+    ),
+    click.option(
+        "--no-upnp", is_flag=True, help="Do not ask the router to forward the node's port."
+    ),
+    click.option(
+        "--profile", type=click.Choice(PROFILES), default="publisher", show_default=True,
+        help="The kind of node to set up; a volunteer also computes for other publishers.",
+    ),
+)  # fmt: skip
+"""The options of a command that sets up the owner's node."""
 
 
 def described(first: bool) -> Callable[[Any], Any]:
     """The options for the fields of a description."""
-    options = [
+    return stacked(
         click.option(
             "--about", type=click.Path(path_type=Path), metavar="FILE", required=first,
             help="A text file that says what the project is for (4,000 characters at most).",
@@ -108,21 +115,14 @@ def described(first: bool) -> Callable[[Any], Any]:
             help="Let this peer publish jobs too; may be repeated. It needs the id that 'p2pfleet "
             "join LINK --profile publisher' prints.",
         ),
-    ]  # fmt: skip
-
-    def decorate(command: Any) -> Any:
-        for option in reversed(options):
-            command = option(command)
-        return command
-
-    return decorate
+    )  # fmt: skip
 
 
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
 @click.argument("name")
 @described(first=True)
 @click.option("--closed", is_flag=True, help="Admit only machines that you invite.")
-@hosting.node_options
+@node_options
 @new_recovery_file
 @agree_option
 @owners_folder
@@ -162,14 +162,16 @@ def new(
                 "Omit --publisher. When it has joined, run: {}", "project update --publisher PEER"
             ),
         )
-    others = [_peer(one) for one in added]
-    check_unused(folder)
+    others = [description.peer_of(one) for one in added]
+    description.check_unused(folder)
     check_place(recovery_file, folder)
     settings = hosting.first_settings(port, page_port, no_upnp, host, fields.get("page"))
 
     secret = secrets.token_bytes(32)
-    name = with_recovery(_network_name(fields["name"]), Signer(secret).peer)
-    seed, parameters = _owner_key(output, name, closed)
+    name = with_recovery(description.network_name(fields["name"]), Signer(secret).peer)
+    if not closed:
+        output.note("generating the project's key; this takes a few seconds, at times a minute")
+    seed, parameters = description.owner_key(name, closed)
     swarm_key = secrets.token_bytes(SWARM_KEY_BYTES) if closed else None
     network = NetworkFile(parameters, swarm_key=swarm_key)
     recovery_file = write_recovery(Recovery(secret, network, (), fields), recovery_file, folder)
@@ -183,13 +185,13 @@ def new(
     fields.setdefault("page", hosting.own_page(folder))
     fields |= {
         "addresses": hosting.listed(found, closed),
-        "publishers": _counted({signer.peer, *others}),
+        "publishers": description.counted({signer.peer, *others}),
     }
     project = sign_project(folder, parameters, signer, time.time_ns() // 10**6, **fields)
 
     finish_setup(output, folder, profile, agree)
-    hosting.note_upnp(output, settings)
-    hosting.note_reach(output, folder, project)
+    note_upnp(output, settings)
+    note_reach(output, folder, project)
     output.note(recovery_advice(recovery_file))
     where = folder_option(folder)
     go_on = f"p2pfleet run{where}"
@@ -256,8 +258,10 @@ def update(
             "Give --about FILE and --contact, and --name if you like.",
         )
     before = (me,) if known is None else known.description.publishers
-    fields["publishers"] = publishers_after(network, before, added, removed)
-    listed = addresses_after(() if known is None else known.description.addresses, entries, dropped)
+    fields["publishers"] = description.publishers_after(network, before, added, removed)
+    listed = description.addresses_after(
+        () if known is None else known.description.addresses, entries, dropped
+    )
     settings = hosting.new_settings(folder, host, first=known is None and "page" not in fields)
     if settings and not (folder / NODE_FILE).exists():
         raise usage_error(f"{folder} has no {NODE_FILE}.", suggest("Run '{}' there first.", "init"))
@@ -292,7 +296,7 @@ def update(
     if known is None:
         output.note("Volunteers will run only the jobs of the publishers below; see --publisher.")
     if known is None or host or "page" in fields:
-        hosting.note_reach(output, folder, project)
+        note_reach(output, folder, project)
     note_spread(output, folder, project, running)
     output.result(document(folder, project), lines(project))
 
@@ -317,6 +321,36 @@ def show(output: Output, data_dir: Path | None) -> None:
             "It gets one from the members while it runs, once the owner has written one with "
             "'p2pfleet project update'.",
         )
+
+
+def note_upnp(output: Output, settings: dict[str, Any]) -> None:
+    """Say if the new ``settings`` make the node open a port on the router."""
+    if settings.get("upnp"):
+        output.note(
+            "While it runs, the node asks the router to forward port "
+            f"{settings['listen'][0].rpartition('/')[2]} (UPnP); set 'upnp = false' in node.toml "
+            "to prevent that."
+        )
+
+
+def note_reach(output: Output, folder: Path, project: Project) -> None:
+    """Say if machines outside this LAN cannot reach the node or the page."""
+    from p2pfleet.adapters.network.addresses import at_home
+
+    again = f"p2pfleet project update{folder_option(folder)}"
+    if all(at_home(one) or one.startswith("/ip6/") for one in project.network.bootstrap):
+        output.note(
+            "The node has no public IPv4 address. For volunteers outside this LAN, forward its "
+            f"port on the router and run: {again} --host NAME"
+        )
+    with suppress(ValueError):
+        host = ipaddress.ip_address(urlsplit(project.description.page).hostname or "")
+        if at_home(f"/ip{host.version}/{host}"):
+            output.note(
+                "The link works only on this LAN. For others, forward the page's port and give "
+                f"--host, or put 'p2pfleet project export DIR{folder_option(folder)}' on a web "
+                f"host and run: {again} --page URL"
+            )
 
 
 def note_spread(output: Output, folder: Path, project: Project, running: bool) -> None:
@@ -371,89 +405,3 @@ def given_fields(output: Output, **given: Any) -> dict[str, Any]:
             )
         fields["page"] = page
     return fields
-
-
-def check_unused(folder: Path) -> None:
-    """Raise :class:`P2pfleetError` unless a new project can be the first one of ``folder``."""
-    known = remembered_network(folder)
-    if known is None:
-        if not os.path.lexists(folder / "identity.key") and not projects.project_folders(folder):
-            return
-        raise usage_error(f"{folder} holds another identity.", "Choose another --data-dir.")
-    if projects.place_for(folder, NetworkFile(NetworkParameters("new"))) != folder:
-        raise usage_error(
-            f"{folder} is already set up for {projects.name_and_link(folder, known)[0]!r}.",
-            "For a new project, choose another --data-dir. To describe a network that you own, "
-            f"run: p2pfleet project update{folder_option(folder)}",
-        )
-
-
-def _network_name(name: str) -> str:
-    plain = unicodedata.normalize("NFKD", name.casefold()).encode("ascii", "ignore").decode()
-    return re.sub(r"[^a-z0-9]+", "-", plain).strip("-") or "project"
-
-
-def _owner_key(output: Output, name: str, closed: bool) -> tuple[bytes, NetworkParameters]:
-    """Draw keys until one fits the puzzle of the network that it would own."""
-    from nacl.bindings import crypto_sign_seed_keypair
-
-    bits, votes = (0, 0) if closed else (DEFAULT_BITS, DEFAULT_VOTES_A_SUBNET)
-    if bits:
-        output.note("generating the project's key; this takes a few seconds, at times a minute")
-    while True:
-        seed = secrets.token_bytes(32)
-        owner = PeerId(crypto_sign_seed_keypair(seed)[0])
-        parameters = NetworkParameters(name, False, owner, bits, votes, closed)
-        if fits(network_terms(parameters), owner):
-            return seed, parameters
-
-
-def _peer(text: str) -> PeerId:
-    try:
-        return parse_peer(text.strip())
-    except Malformed as error:
-        raise usage_error(
-            f"{text[:80]!r} is not a peer id: {error}.", "'p2pfleet identity' shows a node's id."
-        ) from error
-
-
-def publishers_after(
-    network: NetworkFile, before: Sequence[PeerId], added: Sequence[str], removed: Sequence[str]
-) -> tuple[PeerId, ...]:
-    """Return the publishers after a change. Raises :class:`P2pfleetError`."""
-    for text in added:
-        if not fits(network.terms, _peer(text)):
-            raise usage_error(
-                f"The key {text} was not made for this project, so it cannot publish in it.",
-                "Use the id that 'p2pfleet join LINK --profile publisher' prints on that machine.",
-            )
-    for text in removed:
-        if _peer(text) not in before:
-            raise usage_error(f"{text} is not a publisher.", suggest("See '{}'.", "project show"))
-    return _counted({*before, *map(_peer, added)} - set(map(_peer, removed)))
-
-
-def _counted(publishers: set[PeerId]) -> tuple[PeerId, ...]:
-    if not 1 <= len(publishers) <= PUBLISHERS_MAX:
-        raise usage_error(
-            f"The project would have {len(publishers)} publishers; it needs 1 to {PUBLISHERS_MAX}.",
-            "Nothing was changed.",
-        )
-    return tuple(sorted(publishers))
-
-
-def addresses_after(
-    before: Sequence[str], added: Sequence[str], removed: Sequence[str]
-) -> list[str]:
-    """Return the addresses after a change. Raises :class:`P2pfleetError`."""
-    for problem in filter(None, map(check_bootstrap, added)):
-        raise usage_error(f"{problem}.", "Nothing was changed.")
-    for address in sorted(set(removed).difference(before)):
-        raise usage_error(f"{address[:200]!r} is not listed.", suggest("See '{}'.", "project show"))
-    found = [one for one in dict.fromkeys((*before, *added)) if one not in removed]
-    if len(found) > PROJECT_ADDRESSES_MAX:
-        raise usage_error(
-            f"The project would have {len(found)} addresses; the limit is {PROJECT_ADDRESSES_MAX}.",
-            "Remove some with --remove-address.",
-        )
-    return found

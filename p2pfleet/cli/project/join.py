@@ -20,7 +20,6 @@ from p2pfleet.cli.node.init import finish_setup, next_command, profile_option
 from p2pfleet.cli.node.joining import open_invitation, start_by, store_admission, with_known
 from p2pfleet.cli.options import common
 from p2pfleet.cli.output import Output, exit_codes
-from p2pfleet.cli.project.links import Link, fetch_project, parse_fingerprint, parse_link
 from p2pfleet.cli.project.texts import card, one_line
 from p2pfleet.config.addresses import on_loopback
 from p2pfleet.config.network_file import NETWORK_FILE, load_network, save_network
@@ -48,6 +47,7 @@ from p2pfleet.node.project import (
     put_project,
     read_project,
 )
+from p2pfleet.node.project.links import Link, fetch_project, parse_fingerprint, parse_link
 
 if TYPE_CHECKING:
     from p2pfleet.runtime.crypto.membership import OpenedInvitation

@@ -19,8 +19,7 @@ from p2pfleet.cli.node.init import agree_option, finish_setup
 from p2pfleet.cli.node.joining import restart_node
 from p2pfleet.cli.options import common
 from p2pfleet.cli.output import Output, exit_codes
-from p2pfleet.cli.project import describe, hosting
-from p2pfleet.cli.project.links import Link, fetch_project, parse_link
+from p2pfleet.cli.project import describe
 from p2pfleet.cli.project.texts import recovery_advice
 from p2pfleet.config.network_file import MAX_BOOTSTRAP, NETWORK_FILE, load_network, save_network
 from p2pfleet.config.node_file import NO_PROJECT, NODE_FILE
@@ -31,6 +30,7 @@ from p2pfleet.core.state.peers.succession import appointed
 from p2pfleet.core.wire.messages import PROJECT_ADDRESSES_MAX, SEQUENCE_MAX
 from p2pfleet.node import projects
 from p2pfleet.node.data_dir import folder_option, is_on, remembered_network, set_up
+from p2pfleet.node.owner import description, hosting
 from p2pfleet.node.owner.entry_points import own_addresses
 from p2pfleet.node.owner.recovery_file import (
     TEXTS,
@@ -40,6 +40,7 @@ from p2pfleet.node.owner.recovery_file import (
     write_recovery,
 )
 from p2pfleet.node.project import PROJECT_FILE, Project, check_owner, put_project, read_project
+from p2pfleet.node.project.links import Link, fetch_project, parse_link
 
 if TYPE_CHECKING:
     from p2pfleet.runtime.crypto.signing import Signer
@@ -148,7 +149,7 @@ def replace_key(
 @click.option("--name", help="The project's name (default: as in the recovery file).")
 @describe.described(first=False)
 @describe.other_addresses
-@hosting.node_options
+@describe.node_options
 @agree_option
 @owners_folder
 @common
@@ -190,10 +191,10 @@ def recover(
     fields = recovery.texts | describe.given_fields(
         output, **given | {"page": given["page"] or place.page}
     )
-    publishers = describe.publishers_after(network, (), added, ()) if added else ()
-    others = describe.addresses_after((), entries, ())
+    publishers = description.publishers_after(network, (), added, ()) if added else ()
+    others = description.addresses_after((), entries, ())
     if not is_on(folder, network):
-        describe.check_unused(folder)
+        description.check_unused(folder)
     running, fresh = _running(folder), not (folder / NODE_FILE).exists()
     if fresh or port or page_port or no_upnp:
         settings = hosting.first_settings(port, page_port, no_upnp, host, fields["page"])
@@ -231,7 +232,7 @@ def recover(
 
     if fresh:
         finish_setup(output, folder, profile, agree)
-    hosting.note_upnp(output, settings)
+    describe.note_upnp(output, settings)
     output.note(
         f"Members learn of it from each other, and from the page: make sure that {place.page} "
         "leads to this machine or to a new export. Add your colleagues again with "

@@ -12,11 +12,7 @@ from p2pfleet.adapters.browser.engine import VERSION as TAB_ENGINE
 from p2pfleet.adapters.network import NetworkConfig, OpenNetwork, open_network
 from p2pfleet.adapters.sandbox.declared_outputs import declared_outputs
 from p2pfleet.adapters.sandbox.quantisation import is_quantised
-from p2pfleet.adapters.store import (
-    BanFile,
-    FilePacks,
-    SqliteStore,
-)
+from p2pfleet.adapters.store import BanFile, FilePacks, SqliteStore
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.choice import Choice

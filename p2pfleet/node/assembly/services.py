@@ -7,9 +7,7 @@ from typing import Any, NamedTuple
 
 import trio
 
-from p2pfleet.adapters.store import (
-    MachineFile,
-)
+from p2pfleet.adapters.store import MachineFile
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.verified import VerifiedAdmission

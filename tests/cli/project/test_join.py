@@ -22,7 +22,6 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from p2pfleet.cli.main import cli
 from p2pfleet.cli.node.agreement import may_start
-from p2pfleet.cli.project import links
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import peer_text
@@ -30,6 +29,7 @@ from p2pfleet.core.model.network import NetworkParameters
 from p2pfleet.node.project import (
     MAX_DOCUMENT_BYTES,
     Project,
+    links,
     page_fetch,
     read_project,
     sign_project,

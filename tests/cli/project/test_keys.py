@@ -33,7 +33,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
 
 @pytest.fixture
 def run(invoke: Invoke, monkeypatch: pytest.MonkeyPatch) -> Run:
-    monkeypatch.setattr("p2pfleet.cli.project.describe.DEFAULT_BITS", 0)
+    monkeypatch.setattr("p2pfleet.node.owner.description.DEFAULT_BITS", 0)
     Path("about.md").write_text("Which birds sing?")
 
     def call(*words: object) -> Any:

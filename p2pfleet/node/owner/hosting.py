@@ -10,45 +10,14 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-import click
-
-from p2pfleet.cli.output import Output
-from p2pfleet.cli.project.links import parse_link
 from p2pfleet.config.addresses import check_announced
 from p2pfleet.config.node_file import load_config
 from p2pfleet.config.page import DEFAULT_PAGE_PORT
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.wire.messages import PROJECT_ADDRESSES_MAX
-from p2pfleet.node.data_dir import PROFILES, folder_option
-from p2pfleet.node.owner.entry_points import FIRST_PORT, free_port
+from p2pfleet.node.owner.entry_points import free_port
 from p2pfleet.node.project import Project
-
-_PORT = click.IntRange(1, 65535)
-
-
-def node_options(command: Any) -> Any:
-    """Add the options of a command that sets up the owner's node."""
-    options = [
-        click.option(
-            "--port", type=_PORT,
-            help="The TCP port that other nodes dial (default: the first free one from "
-            f"{FIRST_PORT}).",
-        ),
-        click.option(
-            "--page-port", type=_PORT,
-            help=f"The page's TCP port (default: the first free one from {DEFAULT_PAGE_PORT}).",
-        ),
-        click.option(
-            "--no-upnp", is_flag=True, help="Do not ask the router to forward the node's port."
-        ),
-        click.option(
-            "--profile", type=click.Choice(PROFILES), default="publisher", show_default=True,
-            help="The kind of node to set up; a volunteer also computes for other publishers.",
-        ),
-    ]  # fmt: skip
-    for option in reversed(options):
-        command = option(command)
-    return command
+from p2pfleet.node.project.links import parse_link
 
 
 def first_settings(
@@ -64,16 +33,6 @@ def first_settings(
     if host is not None:
         settings["announce"] = [_announced(host, port)]
     return settings
-
-
-def note_upnp(output: Output, settings: dict[str, Any]) -> None:
-    """Say if the new ``settings`` make the node open a port on the router."""
-    if settings.get("upnp"):
-        output.note(
-            "While it runs, the node asks the router to forward port "
-            f"{settings['listen'][0].rpartition('/')[2]} (UPnP); set 'upnp = false' in node.toml "
-            "to prevent that."
-        )
 
 
 def new_settings(
@@ -147,23 +106,3 @@ def listed(found: Sequence[str], closed: bool) -> tuple[str, ...]:
     if not closed and any(not at_home(one) and not one.startswith("/ip6/") for one in found):
         found = [one for one in found if not at_home(one)]
     return tuple(found[: PROJECT_ADDRESSES_MAX // 2])
-
-
-def note_reach(output: Output, folder: Path, project: Project) -> None:
-    """Say if machines outside this LAN cannot reach the node or the page."""
-    from p2pfleet.adapters.network.addresses import at_home
-
-    again = f"p2pfleet project update{folder_option(folder)}"
-    if all(at_home(one) or one.startswith("/ip6/") for one in project.network.bootstrap):
-        output.note(
-            "The node has no public IPv4 address. For volunteers outside this LAN, forward its "
-            f"port on the router and run: {again} --host NAME"
-        )
-    with suppress(ValueError):
-        host = ipaddress.ip_address(urlsplit(project.description.page).hostname or "")
-        if at_home(f"/ip{host.version}/{host}"):
-            output.note(
-                "The link works only on this LAN. For others, forward the page's port and give "
-                f"--host, or put 'p2pfleet project export DIR{folder_option(folder)}' on a web "
-                f"host and run: {again} --page URL"
-            )
