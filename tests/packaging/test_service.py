@@ -78,7 +78,7 @@ def boot(folder: Path, profile: str, more: str = "") -> dict[str, Any]:
     (units / "look.service").write_text(LOOK)
     (units / "look.sh").write_text(SCRIPT.format(command=command))
     save_network(folder / "n.toml", NetworkFile(NetworkParameters("served", testnet=True)))
-    # As the README says, by root and before the service exists.
+    # Set up by root and before the service exists, as in docs/service.md.
     subprocess.run(
         [*command.split(), "init", "--profile", profile, "--network", folder / "n.toml",
          "--data-dir", folder / "state" / "p2pfleet"],
