@@ -35,6 +35,7 @@ pytestmark = [pytest.mark.e2e, wants_hosts]
 
 ROOT = Path(__file__).parents[2]
 README, NETWORKS = ROOT / "README.md", ROOT / "docs" / "networks.md"
+SERVICE = ROOT / "docs" / "service.md"
 DIGITS = ROOT / "testnet" / "jobs" / "digits"
 INVITATION = "p2pfleet-invitation-1:..."
 LINK = "https://birds.example.org"
@@ -116,7 +117,7 @@ def machine(tmp_path, monkeypatch):
 def test_every_block_of_both_pages_has_a_test_here():
     assert {title: len(some) for title, some in (blocks(README) | blocks(NETWORKS)).items()} == {
         "Install and try it": 1, "Publish a job": 2, "Start a project": 1,
-        "Volunteer a machine": 1, "A first network": 2, "A first job": 1, "As a service": 1,
+        "Volunteer a machine": 1, "A first network": 2, "A first job": 1,
         "Closed networks": 1, "Open networks": 1, "A network on one machine": 1,
     }  # fmt: skip
 
@@ -221,7 +222,7 @@ def test_a_closed_network_from_nothing_to_verified_results_and_its_members(machi
 
     # Installing would change this machine's services; tests/cli/node/test_service.py has stand-ins.
     printing = {"install": ["install", "--user", "--print"]}
-    (unit,) = type_in(first, *page["As a service"], printing)
+    (unit,) = type_in(first, *blocks(SERVICE)["Running as a service"], printing)
     assert str(first.folder) in unit
 
     network = first.folder / "network.toml"

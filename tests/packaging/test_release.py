@@ -275,3 +275,22 @@ def test_uv_with_the_override_runs_the_scikit_learn_example(
 
     assert done.stdout == "1000 of 1000 certified answers are the estimator's\n"
     assert done.stderr == ""
+
+
+@pytest.mark.long
+def test_uv_installs_the_command_as_the_manual_says(
+    environment: dict[str, str], tmp_path: Path
+) -> None:
+    manual = (CHECKOUT / "docs" / "install.md").read_text("utf-8")
+    (arguments,) = re.findall(r"(?m)^    uv (tool install .+)$", manual)
+    clone = _copy_checkout(tmp_path / "clone")
+    places = {"UV_TOOL_DIR": str(tmp_path / "tools"), "UV_TOOL_BIN_DIR": str(tmp_path / "bin")}
+    settings = environment | places | {"UV_PYTHON": sys.executable}
+    _run([Path(sys.executable).with_name("uv"), *arguments.split()], settings, clone, 400)
+    shutil.rmtree(clone)
+
+    done = _run([tmp_path / "bin" / "p2pfleet", "--version"], environment, tmp_path, 60)
+
+    assert p2pfleet.__version__ in done.stdout
+    (fastecdsa,) = tmp_path.glob("tools/p2pfleet/lib/*/site-packages/fastecdsa-*.dist-info")
+    assert fastecdsa.name.startswith("fastecdsa-4.")

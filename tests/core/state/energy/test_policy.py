@@ -1209,7 +1209,7 @@ def test_owners_are_told_of_every_preference_its_defaults_and_of_every_reason() 
     for line in table.splitlines():
         if not line.startswith("| `"):
             continue
-        names, _, vehicle, home = [cell.strip() for cell in line.split("|")[1:5]]
+        names, vehicle, home = [cell.strip() for cell in line.split("|")[1:4]]
         every = [name.strip("` ") for name in names.split(",")]
         cars = vehicle.split(", ") if vehicle != "-" else ["-"] * len(every)
         homes = cars if home == "same" else home.split(", ")
