@@ -13,7 +13,7 @@ from functools import lru_cache, partial
 from itertools import groupby
 
 from p2pfleet.core.model.decoding import GROUP_UNITS
-from p2pfleet.core.model.ids import PeerId
+from p2pfleet.core.model.ids import Millis, PeerId
 
 LEASE_TARGET_MS = 4_000
 LEASE_UNITS_MAX = 1_024
@@ -61,6 +61,11 @@ def ahead_of(salt: bytes, run: int, peer: PeerId, others: Iterable[PeerId]) -> t
 def gives_way(salt: bytes, run: int, peer: PeerId, others: Iterable[PeerId], wanted: int) -> bool:
     """Whether ``peer`` must release its claim because ``wanted`` others rank before it."""
     return len(ahead_of(salt, run, peer, others)) >= wanted
+
+
+def renewal_at(now: Millis, lasts_ms: int, visitor: bool = False) -> Millis:
+    """Return when to renew a claim: with a third of its time left, or half for a visitor."""
+    return Millis(now + (lasts_ms // 2 if visitor else lasts_ms - lasts_ms // 3))
 
 
 def lease_units(mean_ms: float | None, slots: int, remaining: int, volunteers: int) -> int:

@@ -12,6 +12,7 @@ from functools import cached_property
 
 from p2pfleet.core.effects import Effect, Execute, ForVisitor, Sign
 from p2pfleet.core.model.ids import Millis, PeerId
+from p2pfleet.core.rules.claims import renewal_at
 from p2pfleet.core.rules.subnets import crowded
 from p2pfleet.core.state.job.outbox import FLUSH_MAX_MS
 from p2pfleet.core.state.job.visitors import (
@@ -59,7 +60,7 @@ class HandOut:
             worker = self._workers[peer]
             del worker.tried[number]
             wanted = self._context.counts(peer) and self._needs_replica(number)
-            if wanted and self._may_claim(peer, worker.block) and self._may_take(peer, number):
+            if wanted and self._may_claim(peer) and self._may_take(peer, number):
                 worker.tried[number] = True
                 self._claim(peer, number)
                 worker.answers.add(number, digest, length)
@@ -120,10 +121,9 @@ class HandOut:
         free = AUTHORS_MAX * shards - visitors.introduced
         return visitors.authors.get(block, 0) < AUTHORS_A_FREE_PLACE * free
 
-    def _may_claim(self, peer: PeerId, block: str) -> bool:
-        settlement, worker, now = self._settlement, self._workers[peer], self._now
-        allowed = settlement.leases.room(peer, now, settlement.in_debt(peer, now))
-        return allowed > worker.unsigned and self._has_place(peer, block)
+    def _may_claim(self, peer: PeerId) -> bool:
+        worker, room = self._workers[peer], self._settlement.room(peer, self._now)
+        return room > worker.unsigned and self._has_place(peer, worker.block)
 
     def _has_room(self, peer: PeerId) -> bool:
         worker = self._workers.get(peer)
@@ -135,7 +135,7 @@ class HandOut:
         if worker.held and self._visitors.on_probation(peer):
             return False
         claimed = all(hold.claimed for hold in worker.held.values())
-        return claimed and self._suits(peer) and self._may_claim(peer, worker.block)
+        return claimed and self._suits(peer) and self._may_claim(peer)
 
     # ---- parties -----------------------------------------------------------------------------
 
@@ -246,23 +246,21 @@ class HandOut:
         return settlement.missing(number, sorted(flying), self._now) > 0
 
     def _may_take(self, peer: PeerId, number: int) -> bool:
-        return self._is_eligible(peer, number) and not self._is_for_others(
-            self._block(peer), number
+        worker = self._workers.get(peer)
+        if (worker is not None and number in worker.tried) or not self._has_shard(peer, number):
+            return False
+        origin = worker or self._context.visits[peer]
+        others = (self._workers[one].subnet for one in self._visitors.units.get(number, ()))
+        return (
+            not crowded(origin.subnet, others, self._context.cap)
+            and self._settlement.eligible(number, peer, self._now)
+            and not self._is_for_others(origin.block, number)
         )
 
     def _has_shard(self, peer: PeerId, number: int) -> bool:
         if peer in self._workers and self._workers[peer].introduced:
             return True
         return self._context.authors(self._settlement.shard(number)) < AUTHORS_MAX
-
-    def _is_eligible(self, peer: PeerId, number: int) -> bool:
-        settlement, worker, now = self._settlement, self._workers.get(peer), self._now
-        if (worker is not None and number in worker.tried) or not self._has_shard(peer, number):
-            return False
-        others = (self._workers[one].subnet for one in self._visitors.units.get(number, ()))
-        if crowded((worker or self._context.visits[peer]).subnet, others, self._context.cap):
-            return False
-        return now >= settlement.everybody_at or settlement.eligible_at(number, peer, now) <= now
 
     def _execute(self, peer: PeerId, number: int, claimed: bool) -> None:
         visitors, settlement, now = self._visitors, self._settlement, self._now
@@ -275,7 +273,7 @@ class HandOut:
         longest = settlement.leases.hold_ms - FLUSH_MAX_MS  # it must not lapse
         worker.held[number] = Hold(
             since=now,
-            renew_at=Millis(now + settlement.manifest.lease_ms // 2),
+            renew_at=renewal_at(now, settlement.manifest.lease_ms, visitor=True),
             overdue_at=Millis(now + min(longest, max(patience, usual))) if claimed else None,
             claimed=claimed,
         )

@@ -205,13 +205,12 @@ def _full(settlement: Settlement, number: int, author: PeerId, now: Millis, corn
 def _claimed(intake: _Intake, units: tuple[int, ...]) -> None:
     settlement, author, now = intake.settlement, intake.author, intake.now
     corner = intake.corner
-    early = now < settlement.everybody_at
     allowed = []
     for number in units:
         unit = settlement.units.get(number)
         if unit is not None and (author in unit.commits or author in unit.failures or unit.final):
             continue
-        if early and settlement.eligible_at(number, author, now) > now:
+        if not settlement.eligible(number, author, now):
             continue
         if corner is None or not _full(settlement, number, author, now, corner):
             allowed.append(number)
@@ -229,7 +228,7 @@ def _committed(intake: _Intake, known: Known, frame: FrameHash, index: int, own:
     grants.committed += len(numbers)
     budget.executed(settlement, author, *numbers)
     settlement.leases.committed(author, numbers, now)
-    early, debt_at = now < settlement.everybody_at, Millis(now + settlement.debt_ms)
+    early, debt_at = settlement.in_lottery(now), Millis(now + settlement.debt_ms)
     owed = settlement.owed.setdefault(author, {})
     whole = True
     for position, item in enumerate(known.entry.items):

@@ -78,8 +78,13 @@ def flush_ms(terms: Manifest, volunteer: Volunteer | None) -> int:
         return FLUSH_MS
     if terms.shards == 1 and not volunteer.held:
         return FLUSH_IDLE_MS  # nothing more will come, and the job's end waits for this frame
+    return bounded_flush_ms(terms, int(volunteer.mean_ms) // FLUSHES_A_UNIT)
+
+
+def bounded_flush_ms(terms: Manifest, wanted_ms: int) -> int:
+    """Return the nearest delay that leaves time for the window and for a lease's renewal."""
     longest = min(FLUSH_MAX_MS, terms.trust.window_ms // 5, terms.lease_ms // FLUSHES_A_UNIT)
-    return max(FLUSH_MS, min(longest, int(volunteer.mean_ms) // FLUSHES_A_UNIT))
+    return max(FLUSH_MS, min(longest, wanted_ms))
 
 
 def _by_shard(settlement: Settlement, entry: Entry, home: int) -> list[tuple[int, Entry]]:

@@ -23,7 +23,7 @@ from p2pfleet.core.effects import (
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.rules.sortition import allowance
 from p2pfleet.core.state.job.delegation import Delegation
-from p2pfleet.core.state.voting.settlement import DECIDED, Settlement
+from p2pfleet.core.state.voting.settlement import DECIDED, Counts, Settlement
 from p2pfleet.core.wire.messages import KEYS_MAX, Claim, Entry, Reader
 
 ASK_AGAIN_MS = 1_000
@@ -31,7 +31,6 @@ PATIENCE_MS = 10_000
 READERS_A_REPLICA = 2
 UNANSWERED_SPARE = 12
 
-Counts = Callable[[PeerId], bool]
 
 NO_READERS = "as many peers as may read it have its key, and too few of them gave an answer"
 

@@ -14,8 +14,9 @@ import msgspec
 
 from p2pfleet.core.effects import Compare, Effect, ForVisitor, MakeCommitments
 from p2pfleet.core.model.ids import Digest, FrameHash, JobId, Millis, PeerId
+from p2pfleet.core.rules.claims import renewal_at
 from p2pfleet.core.state.job.other_voters import OtherVoters
-from p2pfleet.core.state.job.outbox import FLUSH_MAX_MS, FLUSH_MS, Outbox
+from p2pfleet.core.state.job.outbox import Outbox, bounded_flush_ms
 from p2pfleet.core.state.volunteer.answers import Answers
 from p2pfleet.core.state.voting.settlement import Counts, Settlement
 from p2pfleet.core.wire.messages import Claim, Entry, Release, Reveal, Sealed
@@ -294,9 +295,8 @@ class JobVisitors(msgspec.Struct):
         if sweeps:
             self.sweep_at = Millis(now + SWEEP_MS) if self.active or context.visits else None
         if self.unflushed and self.flush_at is None:
-            terms = settlement.manifest
-            longest = min(FLUSH_MAX_MS, terms.trust.window_ms // 5, terms.lease_ms // 20)
-            self.flush_at = Millis(now + max(FLUSH_MS, min(longest, FRAME_MS * len(self.active))))
+            delay_ms = bounded_flush_ms(settlement.manifest, FRAME_MS * len(self.active))
+            self.flush_at = Millis(now + delay_ms)
         if self.flush_at is not None and self.flush_at <= now:
             effects += self.flush(settlement, context.incarnation)
         return effects
@@ -393,7 +393,7 @@ class JobVisitors(msgspec.Struct):
                 hold.claimed, self.wanted[number] = False, False
                 self.write(settlement, peer, [Release((number,))])
             elif hold.claimed and hold.renew_at <= now:
-                hold.renew_at = Millis(now + settlement.manifest.lease_ms // 2)
+                hold.renew_at = renewal_at(now, settlement.manifest.lease_ms, visitor=True)
                 self.write(settlement, peer, [Claim((number,))])
 
 

@@ -68,7 +68,7 @@ class Membership(msgspec.Struct):
         return self.hello(peer)
 
     def _oldest(self, peers: Collection[PeerId]) -> PeerId:
-        """Choose the entry to evict, so that visitors do not displace connected peers."""
+        """Choose the entry to evict, so that passing peers do not displace connected peers."""
         return next((peer for peer in peers if peer not in self.connected), next(iter(peers)))
 
     def corner(self, peer: PeerId, others: Iterable[PeerId]) -> bool:

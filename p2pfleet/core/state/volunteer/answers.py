@@ -23,7 +23,7 @@ from p2pfleet.core.model.ids import Digest, FrameHash, Millis, PeerId, cid_from_
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.rules.commitment import seed_hash
 from p2pfleet.core.state.voting import ballots
-from p2pfleet.core.state.voting.settlement import Settlement
+from p2pfleet.core.state.voting.settlement import Counts, Settlement
 from p2pfleet.core.state.voting.units import ATTEMPT_MAX, ATTEMPTS_A_PEER
 from p2pfleet.core.wire.messages import (
     COMMIT_ITEMS_MAX,
@@ -37,8 +37,6 @@ from p2pfleet.core.wire.messages import (
 )
 
 COMPARE_RETRY_MS = 3_000
-
-Counts = Callable[[PeerId], bool]
 
 
 class Batch(msgspec.Struct):

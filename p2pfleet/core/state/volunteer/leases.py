@@ -8,8 +8,8 @@ import msgspec
 
 from p2pfleet.core.effects import Effect, Withdraw
 from p2pfleet.core.model.ids import Millis, PeerId
-from p2pfleet.core.state.volunteer.answers import Counts
-from p2pfleet.core.state.voting.settlement import Settlement
+from p2pfleet.core.rules.claims import renewal_at
+from p2pfleet.core.state.voting.settlement import Counts, Settlement
 from p2pfleet.core.wire.messages import Claim, Entry, Release
 
 YOUNG_CLAIM_MS = 1_000
@@ -50,24 +50,19 @@ class OwnLeases(msgspec.Struct):
     def hold(
         self, numbers: Iterable[int], now: Millis, until: Millis, since: Millis | None = None
     ) -> None:
-        """Hold units until ``until``, and plan their renewal after two thirds of that time."""
-        renew_at = Millis(until - (until - now) // 3)
+        """Hold units until ``until``, and plan their renewal."""
+        renew_at = renewal_at(now, until - now)
         held = Held(now if since is None else since, until, renew_at)
         self.held.update(dict.fromkeys(numbers, held))
         self.quiet_until = min(self.quiet_until, renew_at)
 
     def claim(
-        self,
-        settlement: Settlement,
-        numbers: Sequence[int],
-        now: Millis,
-        debtor: bool,
-        hold: bool = True,
+        self, settlement: Settlement, numbers: Sequence[int], now: Millis, hold: bool = True
     ) -> list[Entry]:
         """Claim units that the allowance has room for; with ``hold``, for executing them."""
         if not numbers:
             return []
-        settlement.leases.claim(self.me, numbers, now, debtor)
+        settlement.leases.claim(self.me, numbers, now, settlement.in_debt(self.me, now))
         for number in numbers if self.unclaimed else ():
             self.unclaimed.pop(number, None)
         if hold:

@@ -11,10 +11,9 @@ from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.model.permission import Permission
 from p2pfleet.core.rules import claims as rule
 from p2pfleet.core.rules import shards
-from p2pfleet.core.state.volunteer.answers import Counts
 from p2pfleet.core.state.volunteer.assignments import Assignments, ExpectedWorkers, Picks
 from p2pfleet.core.state.voting import budget
-from p2pfleet.core.state.voting.settlement import Settlement
+from p2pfleet.core.state.voting.settlement import Counts, Settlement
 from p2pfleet.core.wire.messages import AuthorPosition, Manifest
 
 SCAN_UNITS = 4_096
@@ -118,14 +117,12 @@ class UnitSelector(msgspec.Struct):
         if self.eligible_by != by:
             self.eligible_at.clear()
             self.eligible_by = by
-        early = now < settlement.everybody_at
         theirs: Picks = {}
         begun = [number for number in settlement.begun if free(number) and number in self.places]
         for number in sorted(begun, key=self.places.__getitem__):
             if len(picked) >= room:
                 return picked
-            wanted = self._wants(settlement, number, context, early)
-            if wanted and not context.other_class(number):
+            if self._wants(settlement, number, context) and not context.other_class(number):
                 rivals = self._rivals(settlement, assignments, number, context)
                 unit = settlement.units.get(number)
                 neglected = unit and unit.votes and now - unit.latest_vote >= NEGLECTED_MS
@@ -140,7 +137,7 @@ class UnitSelector(msgspec.Struct):
             if (
                 number not in settlement.begun
                 and free(number)
-                and self._wants(settlement, number, context, early)
+                and self._wants(settlement, number, context)
             ):
                 rivals = self._rivals(settlement, assignments, number, context)
                 (picked if rivals is None else theirs)[number] = rivals
@@ -161,7 +158,6 @@ class UnitSelector(msgspec.Struct):
         now, counts = context.now, context.counts
         shard, unit = settlement.shard(number), settlement.units.get(number)
         flying = [peer for peer in settlement.flying(number, now, counts) if peer != self.me]
-        early = now < settlement.everybody_at
         rivals = [
             peer
             for peer in assignments.before_me(
@@ -170,20 +166,18 @@ class UnitSelector(msgspec.Struct):
             if peer not in flying
             and (unit is None or not (peer in unit.commits or peer in unit.failures))
             and counts(peer)
-            and not (early and settlement.eligible_at(number, peer, now) > now)
+            and settlement.eligible(number, peer, now)
         ]
         mine = settlement.missing(number, [*flying, *rivals], now)
         return None if mine and assignments.expected[shard].complete else rivals
 
-    def _wants(
-        self, settlement: Settlement, number: int, context: ClaimContext, early: bool
-    ) -> bool:
+    def _wants(self, settlement: Settlement, number: int, context: ClaimContext) -> bool:
         # This takes a quarter of a volunteer's time in the core, so the cheap tests come first.
         unit = settlement.units.get(number)
         if (unit is not None and unit.final) or not budget.affordable(settlement, number):
             return False
         now = context.now
-        at = self.eligible_at.get(number) if early else now
+        at = self.eligible_at.get(number) if settlement.in_lottery(now) else now
         if at is None:
             at = self.eligible_at[number] = settlement.eligible_at(number, self.me, now)
         owed = None if unit is None else unit.waiting(self.me)

@@ -207,7 +207,7 @@ class Volunteer(msgspec.Struct):
                 return [], []
         elif not (room := self._refill(settlement, context, share)):
             return [], []
-        volunteers, debtor = context.volunteers(), settlement.in_debt(self.me, now)
+        volunteers = context.volunteers()
         room = min(room, self._doable(settlement, now, context.permission.ends_at, each_ms))
         claims = min(room, self._claimable(settlement, now, each_ms))
         for shard in self.selector.served or (0,):
@@ -233,7 +233,7 @@ class Volunteer(msgspec.Struct):
         sources = context.sources()
         self.leases.unclaimed.update(dict.fromkeys(early, True))
         self.leases.hold(early, now, Millis(now + settlement.manifest.lease_ms))
-        entries = self.leases.claim(settlement, picked, now, debtor)
+        entries = self.leases.claim(settlement, picked, now)
         claimed = {number: rivals[number] for number in picked}
         stolen = self.assignments.steal(claimed, settlement.shard, now)
         self.leases.note_steals(settlement, claimed, stolen, now)
@@ -259,7 +259,7 @@ class Volunteer(msgspec.Struct):
 
     def _claimable(self, settlement: Settlement, now: Millis, each_ms: float | None) -> int:
         """Return how many more claims the allowance, and for groups the lease, has room for."""
-        room = settlement.leases.room(self.me, now, settlement.in_debt(self.me, now))
+        room = settlement.room(self.me, now)
         if not settlement.drafting:
             return room
         most = rule.group_claims(each_ms, self.slots, settlement.manifest.lease_ms)
@@ -268,18 +268,17 @@ class Volunteer(msgspec.Struct):
     def _claim_started(self, settlement: Settlement, context: ClaimContext) -> list[Entry]:
         """Claim the units that were started early. Finished ones come first, and then commit."""
         now, leases = context.now, self.leases
-        debtor = settlement.in_debt(self.me, now)
         for number in [n for n in self.unannounced if settlement.unit(n).final]:
             del self.unannounced[number]
-        finished = list(self.unannounced)[: settlement.leases.room(self.me, now, debtor)]
+        finished = list(self.unannounced)[: settlement.room(self.me, now)]
         for number in finished:
             self.answers.add(number, *self.unannounced.pop(number))
-        entries = leases.claim(settlement, finished, now, debtor, hold=False)
+        entries = leases.claim(settlement, finished, now, hold=False)
         if context.paused:
             return entries
         running = [number for number in leases.held if number in leases.unclaimed]
         due = running[: self._claimable(settlement, now, self.mean_ms)] if running else []
-        return entries + leases.claim(settlement, due, now, debtor)
+        return entries + leases.claim(settlement, due, now)
 
     def started(self) -> Iterable[int]:
         """Return the held units that have gone to the runtime."""

@@ -83,6 +83,7 @@ class Settlement(msgspec.Struct):
     """The units of one job by number. An untouched unit has no entry.
 
     - ``since``: the first sight of the job (monotonic; backdated after a restart).
+    - ``lottery_ms``: how long after that every peer is eligible for every unit.
     - ``judge``: true at the publisher. ``active_at``: when a counted volunteer last worked.
     - ``decided``, ``finals``: by shard, how many units are in ``DECIDED`` and in ``FINAL``.
     - ``heard``: all received frames. ``latest``: the newest position by author and shard.
@@ -111,6 +112,7 @@ class Settlement(msgspec.Struct):
     leases: Leases
     since: Millis = Millis(0)
     judge: bool = False
+    lottery_ms: int = 0
     units: dict[int, Unit] = {}
     tally: dict[str, int] = {}
     decided: dict[int, int] = {}
@@ -162,6 +164,8 @@ class Settlement(msgspec.Struct):
         of_newcomers = rule.missing(stop, (), (), 0, False)
         made.of_newcomers = stop.quorum if isinstance(stop, FixedQuorum) else of_newcomers
         made.at_first = of_newcomers
+        steps = sortition.doublings(-(-manifest.trust.crowd // manifest.shards), made.of_newcomers)
+        made.lottery_ms = 2 * steps * manifest.trust.step_ms
         return made
 
     # ---- queries ----------------------------------------------------------------------------
@@ -244,12 +248,17 @@ class Settlement(msgspec.Struct):
         owed = self.owed.get(peer)
         return owed is not None and next(iter(owed.values()), now + 1) <= now
 
-    @property
-    def everybody_at(self) -> Millis:
-        """The time from which every peer is eligible for every unit."""
-        trust = self.manifest.trust
-        steps = sortition.doublings(-(-trust.crowd // self.manifest.shards), self.of_newcomers)
-        return Millis(self.since + 2 * steps * trust.step_ms)
+    def room(self, peer: PeerId, now: Millis) -> int:
+        """Return how many more units a peer's allowance lets it claim."""
+        return self.leases.room(peer, now, self.in_debt(peer, now))
+
+    def in_lottery(self, now: Millis) -> bool:
+        """Whether some peers are not yet eligible for some units."""
+        return now < self.since + self.lottery_ms
+
+    def eligible(self, number: int, peer: PeerId, now: Millis) -> bool:
+        """Whether a volunteer or a visitor may claim a unit now."""
+        return not self.in_lottery(now) or self.eligible_at(number, peer, now) <= now
 
     def eligible_at(self, number: int, peer: PeerId, now: Millis) -> Millis:
         """Return when a peer may claim a unit. Newcomers and peers in debt come last."""

@@ -64,6 +64,13 @@ def answer(bench, job, tab, unit):
             bench.tell(ev.FromVisitor(tab, bench.committed(effect.act)))
 
 
+def test_a_visitors_claim_is_renewed_after_half_of_its_lease():
+    bench, job = serving(units=1, lease_ms=12_000)
+    hold = bench.node.jobs[job].visitors.workers[TABS[0]].held[0]
+    assert ms.Claim((0,)) not in entries(bench.wait(hold.since + 5_900 - bench.now))
+    assert ms.Claim((0,)) in entries(bench.wait(400))
+
+
 def test_a_gateway_claims_under_its_visitors_keys_only():
     bench, _ = serving(tabs=2)
     frames = [one.body for one in only(ef.Sign, bench.effects) if isinstance(one.body, ms.Frame)]
