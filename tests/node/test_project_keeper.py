@@ -99,8 +99,8 @@ def test_names_are_bounded_and_kept_for_those_who_earned_credit(
         book.take(BOB, "Bob")
         await book.save()
         for number in range(10):
-            book.take(PeerId(bytes([number]) * 32), "visitor")
-        assert sorted(book.view().values()) == ["Ann", "Bob", "visitor", "visitor"]
+            book.take(PeerId(bytes([number]) * 32), "stranger")
+        assert sorted(book.view().values()) == ["Ann", "Bob", "stranger", "stranger"]
         assert (await opened()).view() == {peer_text(ALICE): "Ann"}
         book.take(PAULA, "Paula")
         await book.save()

@@ -1,9 +1,9 @@
-"""How much 200 visitors a second on the project page slow a running job.
+"""How much 200 views a second of the project page slow a running job.
 
-    python -m tests.ui.visitors [--rounds N] [--seconds S] [--rate R]
+    python -m tests.ui.page_views [--rounds N] [--seconds S] [--rate R]
 
 A volunteer on each core computes one job at full speed. The publisher is started by `p2pfleet run`
-and serves the page. Rounds without and with visitors alternate (ABBA), and each counts the units
+and serves the page. Rounds without and with readers alternate (ABBA), and each counts the units
 that the volunteers execute. A visit is a whole page view on a new connection, from one of 5,000
 loopback addresses. Exits with 1 if the job is 10 % slower, or if any visit is not served.
 """
@@ -51,7 +51,7 @@ REQUEST = (
 )
 
 
-class Visitors:
+class Readers:
     """Makes visits at a fixed rate, whether or not the earlier ones have been answered."""
 
     def __init__(self, port: int) -> None:
@@ -125,7 +125,7 @@ def measure(network: LocalNetwork, page: psutil.Process, port: int, options) -> 
         counts = (network.ask(node.number, "status")["executed"] for node in network.nodes)
         return sum(counts), time.monotonic()
 
-    warm, visitors = Visitors(port), Visitors(port)
+    warm, readers = Readers(port), Readers(port)
     warm.visit(20, WARM_UP_S)
     warm.finish()
     speeds: dict[bool, list[float]] = {False: [], True: []}
@@ -135,14 +135,14 @@ def measure(network: LocalNetwork, page: psutil.Process, port: int, options) -> 
         visited = number % 4 in (1, 2)
         before, began_s = executed()
         if visited:
-            visitors.visit(options.rate, options.seconds)
+            readers.visit(options.rate, options.seconds)
         else:
             time.sleep(options.seconds)
         after, ended_s = executed()
-        visitors.finish()
+        readers.finish()
         speeds[visited].append((after - before) / (ended_s - began_s))
     assert all(speeds[False] + speeds[True]), "the job ended or stalled during a round"
-    visits, quiet = visitors.outcomes.total(), statistics.mean(speeds[False])
+    visits, quiet = readers.outcomes.total(), statistics.mean(speeds[False])
     losses = [(a - b) / quiet for a, b in zip(speeds[False], speeds[True], strict=True)]
     return {
         "cores": usable_cores(),
@@ -151,9 +151,9 @@ def measure(network: LocalNetwork, page: psutil.Process, port: int, options) -> 
         "units_per_s_visited": [round(one, 1) for one in speeds[True]],
         "slowdown": round(statistics.mean(losses), 4),
         "slowdown_standard_error": round(statistics.stdev(losses) / len(losses) ** 0.5, 4),
-        "visits": dict(visitors.outcomes),
-        "wait_ms_median": round(1000 * statistics.median(visitors.waits_s)),
-        "wait_ms_longest": round(1000 * max(visitors.waits_s)),
+        "visits": dict(readers.outcomes),
+        "wait_ms_median": round(1000 * statistics.median(readers.waits_s)),
+        "wait_ms_longest": round(1000 * max(readers.waits_s)),
         "page_cpu_ms_per_visit": round(1000 * (cpu_s(page) - page_s) / visits, 3),
         "generator_cpu_ms_per_visit": round(1000 * (time.process_time() - own_s) / visits, 3),
         "page_memory_mb": round(page.memory_info().rss / 2**20),

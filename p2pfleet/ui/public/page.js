@@ -12,7 +12,7 @@ if (copy) {
   };
 }
 
-// The tab's page begins at once if it finds this note of what the visitor has agreed to.
+// The tab's page begins at once if it finds this note of what the reader has agreed to.
 document.addEventListener("click", ({ target }) => {
   if (target.id === "start") sessionStorage.setItem(`p2pfleet start ${target.pathname}`, target.dataset.download);
 });

@@ -8,10 +8,10 @@ import os
 import socket
 import ssl
 import threading
-from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
+from operator import countOf
 from pathlib import Path
 from typing import Final
 from urllib.parse import unquote
@@ -131,7 +131,6 @@ class _Server:
         self._requests = RateLimit(ALL_REQUESTS, OWN_REQUESTS)
         self._tunnels = Quota(TUNNELS_MAX, OWN_TUNNELS_MAX)
         self._open: dict[trio.CancelScope, str] = {}  # oldest first
-        self._counts: Counter[str] = Counter()
 
     async def run(self, listener: socket.socket, stopped: threading.Event) -> None:
         async with background() as nursery:
@@ -141,16 +140,15 @@ class _Server:
 
     def _admit(self, peer: str) -> http.Answer | None:
         client = self._clients.of_peer(peer)
-        crowded = client and self._counts[client] >= OWN_CONNECTIONS_MAX
+        crowded = client and countOf(self._open.values(), client) >= OWN_CONNECTIONS_MAX
         if crowded or not self._connections.allows(client):
             return None
         if len(self._open) >= CONNECTIONS_MAX:  # idle connections must not lock others out
             oldest = next(iter(self._open))
             oldest.cancel()
-            self._forget(oldest)
+            del self._open[oldest]
         scope = trio.move_on_after(CONNECTION_S)
         self._open[scope] = client
-        self._counts[client] += 1
         return partial(self._serve, peer, scope)
 
     async def _serve(self, peer: str, scope: trio.CancelScope, raw: trio.SocketStream) -> None:
@@ -166,7 +164,7 @@ class _Server:
                 if request and (response := await self._answer(request, peer, scope, stream)):
                     await stream.send_all(b"".join(response.encoded(request.method)))
         finally:
-            self._forget(scope)
+            self._open.pop(scope, None)
 
     async def _answer(
         self, request: http.Request, peer: str, scope: trio.CancelScope, stream: trio.abc.Stream
@@ -184,15 +182,9 @@ class _Server:
             return await self._site.get(request, path)
         with self._tunnels.hold(client) as allowed, suppress(OSError):
             if allowed:
-                self._forget(scope)
+                self._open.pop(scope, None)
                 scope.deadline = math.inf
                 await tunnel(self._folder, head, stream)
                 return None
         scope.deadline = trio.current_time() + CLOSE_S
         return _NO_NODE
-
-    def _forget(self, scope: trio.CancelScope) -> None:
-        if (client := self._open.pop(scope, None)) is not None:
-            self._counts[client] -= 1
-            if not self._counts[client]:
-                del self._counts[client]

@@ -99,7 +99,7 @@ def test_records_and_memories_of_jobs_are_bounded_in_number(monkeypatch) -> None
     monkeypatch.setattr(membership, "RECORDS_MAX", 5)
     bench = Bench()
     for number in range(9):
-        who = peer(f"visitor {number}")
+        who = peer(f"stranger {number}")
         bench.tell(ev.PeerConnected(who))
         bench.tell(ev.HelloReceived(who, record(who)))
         bench.tell(ev.PeerDisconnected(who))

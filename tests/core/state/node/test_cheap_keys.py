@@ -440,14 +440,14 @@ def test_only_connected_peers_are_participants() -> None:
     for one in keys(300):
         heard(bench, Voter(one, job.job), ms.Release((0,)))
         bench.tell(ev.FramesSummaryReceived(one, job.job, ()))
-    for one in keys(300, "visitor"):
+    for one in keys(300, "passing"):
         bench.meet(one)
         bench.tell(ev.FramesSummaryReceived(one, job.job, ()))
         bench.tell(ev.PeerDisconnected(one))
     assert list(bench.node.jobs[job.job].participants.peers) == [PAULA]
 
 
-def test_visitors_do_not_evict_the_records_of_connected_peers(monkeypatch) -> None:
+def test_passing_peers_do_not_evict_the_records_of_connected_peers(monkeypatch) -> None:
     monkeypatch.setattr(membership, "RECORDS_MAX", 5)
     bench = Bench()
     bench.meet(BOB)
