@@ -1,10 +1,14 @@
-"""What every back end does, as far as its ``Backend`` value claims: all registered, and a toy."""
+"""What every back end does, as far as its ``Backend`` value claims: all real ones, and a toy.
+
+A tab may not blame a job (``ports/tabs.py``). Where the others do, it must refuse instead.
+"""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
-from contextlib import aclosing, asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import aclosing, asynccontextmanager, nullcontext
 from typing import Any
+from unittest.mock import patch
 
 import msgspec
 import numpy as np
@@ -15,14 +19,16 @@ import trio
 import trio.testing
 from onnx import helper
 
+from p2pfleet.adapters.browser import child
 from p2pfleet.adapters.sandbox import SandboxConfig
 from p2pfleet.adapters.sandbox.inside.model import session_options
 from p2pfleet.adapters.sandbox.pool import LINUX
 from p2pfleet.adapters.sandbox.selector import BACKENDS
 from p2pfleet.adapters.sandbox.unconfined import UNCONFINED, UnconfinedSandbox
-from p2pfleet.core.model.job import Limits
-from p2pfleet.core.model.needs import CLASS, CONTRIB_OPS, class_need
+from p2pfleet.core.model.job import Exact, Limits
+from p2pfleet.core.model.needs import CLASS, CONTRIB_OPS, EVERY_NEED, class_need
 from p2pfleet.core.wire.messages import Offer
+from p2pfleet.node.tabs.backend import OWN_BROWSER as TAB
 from p2pfleet.ports.sandbox import (
     Backend,
     ExecutionFault,
@@ -32,10 +38,12 @@ from p2pfleet.ports.sandbox import (
     SandboxReport,
     TensorSpec,
 )
+from p2pfleet.ports.tabs import Unsuited
 
 from . import models
 from .guarded import PATIENCE_S, ended, guarded, until
 from .models import NUMPY_TYPES, arrays, bundle
+from .tab_backend import Renderers, TabSandbox, open_tab
 from .toy_backend import TOY
 from .warm import EAGER, eager, warm_sandbox
 
@@ -48,16 +56,28 @@ TWO = bundle(y=np.full(1, 2, np.float32))
 ENDLESS = models.counting_loop(None)
 
 
-def each_backend(enforcing: str = "") -> Callable[..., Any]:
+IN_ONE_TAB: list[Callable[[Backend], Awaitable[None]]] = []
+"""Chromium takes seconds to start, so the last test runs these tests with one tab."""
+
+
+def each_backend(enforcing: str = "", own_tab: bool = False) -> Callable[..., Any]:
     """Run a test on every back end, or on those that claim to enforce this limit."""
     backends = [
         backend
-        for backend in (*BACKENDS, TOY)
+        for backend in (*BACKENDS, TAB, TOY)
         if not enforcing or {limit.name: limit.held for limit in backend.limits}[enforcing]
     ]
-    return pytest.mark.parametrize("backend", backends, ids=lambda backend: backend.name)
+
+    def decorate(test: Any) -> Any:
+        if TAB in backends and not own_tab:
+            backends.remove(TAB)
+            IN_ONE_TAB.append(test.__wrapped__)
+        return pytest.mark.parametrize("backend", backends, ids=lambda one: one.name)(test)
+
+    return decorate
 
 
+_TABS: list[TabSandbox] = []
 _PROBED: list[SandboxReport] = []
 
 
@@ -68,18 +88,23 @@ async def opened(backend: Backend, config: SandboxConfig = EAGER) -> AsyncIterat
         context = warm_sandbox(config)
     elif backend is UNCONFINED and _PROBED:
         context = aclosing(UnconfinedSandbox(config, *_PROBED))
+    elif backend is TAB:
+        context = nullcontext(*_TABS) if _TABS else open_tab()
     else:
         context = backend.open(config, None)
     async with context as sandbox:
         if backend is UNCONFINED:
             _PROBED[:] = [sandbox.report]
-        yield sandbox
+        with patch.object(child, "WALL_MAX_S", config.max_wall_ms / 1000):  # a tab's own limit
+            yield sandbox
 
 
-async def with_process(sandbox: Sandbox, model: bytes) -> tuple[SandboxJob, psutil.Process]:
+async def with_process(sandbox: Sandbox, model: bytes) -> tuple[SandboxJob, Any]:
     """Load a model, and find the process that was started for it."""
     before = psutil.Process().children(recursive=True)
     job = await sandbox.load(model, LIMITS)
+    if isinstance(sandbox, TabSandbox):
+        return job, Renderers()
     (process,) = set(psutil.Process().children(recursive=True)) - set(before)
     return job, process
 
@@ -89,6 +114,14 @@ async def computes(process: psutil.Process) -> None:
     await until(lambda: sum(process.cpu_times()[:2]) > before + 0.02)
 
 
+async def rests(process: Renderers) -> None:
+    """Wait until a tab has stopped computing. Its process lives on."""
+    before = -1.0
+    while (used := sum(process.cpu_times())) > before + 0.02:
+        before = used
+        await trio.sleep(0.3)
+
+
 async def fails(job: SandboxJob, inputs: bytes, pattern: str) -> None:
     with pytest.raises(ExecutionFault, match=pattern):
         await job.execute(inputs)
@@ -96,7 +129,8 @@ async def fails(job: SandboxJob, inputs: bytes, pattern: str) -> None:
 
 async def is_over(job: SandboxJob, sandbox: Sandbox) -> None:
     """Check that the job is dead and holds no process."""
-    await fails(job, ONE, r"^killed: .*ended already")
+    why = "" if isinstance(sandbox, TabSandbox) else ".*ended already"  # a tab names the cause
+    await fails(job, ONE, f"^killed: {why}")
     await until(lambda: not getattr(sandbox, "children", 0))
 
 
@@ -108,10 +142,10 @@ async def still_serves(sandbox: Sandbox) -> None:
 # ---- what it states ------------------------------------------------------------------------------
 
 
-@each_backend()
+@each_backend(own_tab=True)
 @guarded()
 async def test_it_opens_with_a_report_and_ends_its_jobs_when_it_closes(backend: Backend) -> None:
-    async with backend.open(EAGER, None) as sandbox:
+    async with open_tab() if backend is TAB else backend.open(EAGER, None) as sandbox:
         report = sandbox.report
         job = await sandbox.load(models.doubling(), LIMITS)
     await is_over(job, sandbox)
@@ -130,8 +164,15 @@ async def test_it_opens_with_a_report_and_ends_its_jobs_when_it_closes(backend: 
 
 @each_backend()
 @guarded()
-async def test_it_runs_contrib_operators_if_it_accepts_them(backend: Backend) -> None:
+async def test_it_runs_contrib_operators_if_it_accepts_them_and_refuses_needs_it_lacks(
+    backend: Backend,
+) -> None:
     async with opened(backend) as sandbox:
+        for need in EVERY_NEED - backend.accepts:
+            assert need.strip() in backend.refusal([need], exact=False)
+            if backend is TAB:
+                with pytest.raises(Unsuited):
+                    await sandbox.admit(models.doubling(), needs=(need,))
         if CONTRIB_OPS in sandbox.report.accepts(None):
             job = await sandbox.load(models.gelu(), LIMITS)
             assert job.signature.needs == (CONTRIB_OPS,)
@@ -173,14 +214,23 @@ async def test_it_counts_and_computes_units_of_every_size_as_onnxruntime(backend
             (TensorSpec("x", "float32", (None, 16)),), (TensorSpec("y", "float32", (None, 16)),)
         )
         for rows in (3, 1):
-            work = await job.count(bundle(x=np.ones((rows, 16), np.float32)))
-            assert work == 2 * rows * 16 * 16 + rows * 16
+            inputs = bundle(x=np.ones((rows, 16), np.float32))
+            if backend is TAB:
+                with pytest.raises(ExecutionFault, match=r"^unsuited: .*does not count"):
+                    await job.count(inputs)
+            else:
+                assert await job.count(inputs) == 2 * rows * 16 * 16 + rows * 16
+        if backend is TAB:
+            with pytest.raises(Unsuited, match="floating-point outputs are compared exactly"):
+                await sandbox.admit(model, comparison=Exact())
         for rows in (0, 1, 7, 1023, 1024, 1025, 30_000, 3):
             x = np.random.default_rng(rows).standard_normal((rows, 16)).astype(np.float32)
             (y,) = session.run(None, {"x": x})
             done = await job.execute(bundle(x=x))
-            np.testing.assert_allclose(arrays(done.outputs)["y"], y, rtol=1e-5)
-            assert done.outputs == bundle(y=y) or not backend.exact
+            # WebAssembly rounds otherwise, which matters for a sum near zero.
+            atol = 1e-5 if backend is TAB else 0
+            np.testing.assert_allclose(arrays(done.outputs)["y"], y, rtol=1e-5, atol=atol)
+            assert done.outputs == bundle(y=y) or not backend.exact or backend is TAB
             assert 0 < done.cpu_us <= done.wall_ms * 1000
 
 
@@ -217,13 +267,20 @@ WRONG_INPUTS: dict[str, tuple[bytes, str]] = {
 
 @each_backend()
 @guarded()
-async def test_a_wrong_input_or_a_large_output_is_named_and_the_job_lives_on(
+async def test_a_wrong_input_or_a_large_output_is_named_and_ends_only_a_tabs_job(
     backend: Backend,
 ) -> None:
     good, large = (bundle(x=np.ones((rows, 16), np.float32)) for rows in (1, 20))
     async with opened(backend) as sandbox:
         job = await sandbox.load(models.matmul(16), Limits(256 * MB, 10_000, 1024))
         before = (await job.execute(good)).outputs
+        if backend is TAB:
+            await fails(job, large, "^unsuited: ")
+            await is_over(job, sandbox)
+            job = await sandbox.load(models.matmul(16), LIMITS)
+            await fails(job, WRONG_INPUTS["axis"][0], "^unsuited: an input does not fit")
+            await is_over(job, sandbox)
+            return
         for case, (wrong, sentence) in WRONG_INPUTS.items():
             with pytest.raises(ExecutionFault) as caught:
                 await job.execute(wrong)
@@ -244,13 +301,16 @@ async def test_a_model_that_is_refused_or_fails_is_to_blame_itself(backend: Back
         [("x", 1, [4]), ("i", 7, [1])],
         [("y", 1, [1])],
     )
+    refusal, refused, failed = ExecutionFault, "model", "model"
+    if backend is TAB:
+        refusal, refused, failed = Unsuited, "its model was refused", "unsuited"
     async with opened(backend) as sandbox:
         for model in (b"garbage", models.external_data("../../../../../../etc/passwd")):
-            with pytest.raises(ExecutionFault, match=r"^model: .*breaks the rule"):
+            with pytest.raises(refusal, match=f"^{refused}: .*breaks the rule"):
                 await sandbox.load(model, LIMITS)
         job = await sandbox.load(gather, LIMITS)
         inputs = bundle(x=np.ones(4, np.float32), i=np.array([99], np.int64))
-        await fails(job, inputs, r"^model: .*out of data bounds")
+        await fails(job, inputs, f"^{failed}: .*out of data bounds")
         await is_over(job, sandbox)
 
 
@@ -271,7 +331,7 @@ async def test_an_endless_loop_is_ended_by_the_wall_limit_if_that_is_nearer(
 ) -> None:
     async with opened(backend, eager(max_wall_ms=200)) as sandbox:
         job = await sandbox.load(ENDLESS, LIMITS)
-        await fails(job, ONE, r"^wall: .* 200 ms")
+        await fails(job, ONE, "^wall: .* in the tab" if backend is TAB else r"^wall: .* 200 ms")
         await is_over(job, sandbox)
     async with opened(backend) as sandbox:
         await still_serves(sandbox)
@@ -319,22 +379,25 @@ async def test_a_frozen_job_waits_for_the_thaw_and_a_killed_one_is_over(backend:
 
 
 @each_backend("wall limit")
-@pytest.mark.parametrize("how", ["killed", "cancelled"])
 @guarded()
-async def test_a_running_unit_can_be_ended(backend: Backend, how: str) -> None:
-    async with opened(backend) as sandbox:
-        job, process = await with_process(sandbox, ENDLESS)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(fails, job, ONE, "^killed: .*stopped by this node")
-            await computes(process)
-            for _ in range(2):
-                job.kill() if how == "killed" else nursery.cancel_scope.cancel()
-        assert ended(process)
-        await is_over(job, sandbox)
-        await still_serves(sandbox)
+async def test_a_running_unit_can_be_ended(backend: Backend) -> None:
+    for how in ("killed", "cancelled"):
+        async with opened(backend) as sandbox:
+            job, process = await with_process(sandbox, ENDLESS)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(fails, job, ONE, "^killed: .*stopped by this node")
+                await computes(process)
+                for _ in range(2):
+                    job.kill() if how == "killed" else nursery.cancel_scope.cancel()
+            if backend is TAB:
+                await rests(process)
+            else:
+                assert ended(process)
+            await is_over(job, sandbox)
+            await still_serves(sandbox)
 
 
-@each_backend("wall limit")
+@each_backend("wall limit", own_tab=True)
 @pytest.mark.parametrize("running", [False, True])
 def test_a_frozen_unit_uses_no_cpu_and_outlives_its_wall_limit(
     backend: Backend, running: bool
@@ -358,20 +421,36 @@ def test_a_frozen_unit_uses_no_cpu_and_outlives_its_wall_limit(
                     await computes(process)
                 job.freeze()  # otherwise before the task has begun the unit
                 job.freeze()
-                await until(lambda: process.status() == psutil.STATUS_STOPPED)
-                await trio.testing.wait_all_tasks_blocked()
-                used = process.cpu_times()[:2]
-                clock.jump(frozen_s)
-                await trio.sleep(0.1)
-                assert process.cpu_times()[:2] == used
+                if backend is TAB:  # it abandons the unit, and repeats it after the thaw
+                    await rests(process)
+                    clock.jump(frozen_s)
+                else:
+                    await until(lambda: process.status() == psutil.STATUS_STOPPED)
+                    await trio.testing.wait_all_tasks_blocked()
+                    used = process.cpu_times()[:2]
+                    clock.jump(frozen_s)
+                    await trio.sleep(0.1)
+                    assert process.cpu_times()[:2] == used
                 job.thaw()
                 await until(lambda: results)
                 await work(job)
                 job.freeze()
                 job.kill()
-                await until(lambda: ended(process))
+                await (rests(process) if backend is TAB else until(lambda: ended(process)))
 
     trio.run(main, clock=clock)
     assert EAGER.wall_ms(LIMITS.cpu_ms) < frozen_s * 1000
     assert [done.outputs for done in results] == [bundle(y=np.full(1, rounds + 1, np.float32))] * 2
     assert results[0].wall_ms < frozen_s * 1000
+
+
+@guarded(4 * PATIENCE_S)
+async def test_the_browser_passes_the_other_tests_in_one_tab() -> None:
+    assert test_a_running_unit_can_be_ended.__wrapped__ in IN_ONE_TAB
+    async with open_tab() as sandbox:
+        _TABS.append(sandbox)
+        try:
+            for test in IN_ONE_TAB:
+                await test(TAB)
+        finally:
+            _TABS.clear()

@@ -119,7 +119,8 @@ def open_session(model: bytes, options: ort.SessionOptions | None = None) -> ort
         enable_fallback=0,
     )
     # The wrapper keeps the bytes in order to rebuild a session; the child's memory is counted.
-    session._model_bytes = None
+    # The attribute is private, so it is found by its value.
+    vars(session).update({name: None for name, value in vars(session).items() if value is model})
     return session
 
 
@@ -151,6 +152,9 @@ class Model:
             raise
         except Exception as error:
             raise _fault_of(error) from None
+        # The wrapper's checks of the inputs repeat ours, and add a third to a tiny model's call.
+        # What it wraps is private; without that, the wrapper gives the same results.
+        self._run = getattr(self._session, "_sess", self._session).run
         self._unranked = admitted.unranked
         self._packed_bytes = len(weights) if weights and _packs(admitted, prepack) else 0
         self._names = [spec.name for spec in self.outputs]
@@ -202,8 +206,7 @@ class Model:
         return self.inputs
 
     def _call(self, feeds: dict[str, Any]) -> list[Any]:
-        # The wrapper's checks of the inputs repeat ours, and add a third to a tiny model's call.
-        values: list[Any] = self._session._sess.run(self._names, feeds, None)
+        values: list[Any] = self._run(self._names, feeds, None)
         return values
 
 
