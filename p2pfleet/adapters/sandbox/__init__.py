@@ -8,7 +8,7 @@ Where possible the server runs in its own namespaces, without network, files or 
 Each child locks itself down irreversibly before reading its model. A self-test at start-up sets the
 sandbox's grade (``grading``). ``inside`` holds the code of the server and its children.
 
-The node never parses a model; it passes the bytes in a sealed memfd. Small bundles travel in
+The node never parses a model; it passes the bytes in a read-only memfd. Small bundles travel in
 messages, large ones through a shared-memory arena. Children are killed through pidfds.
 
 Without a working Linux sandbox, only own and trusted models run, in ordinary processes

@@ -1,4 +1,4 @@
-"""Memory shared with a child: sealed memfds that the node never maps.
+"""Memory shared with a child: restricted memfds that the node never maps.
 
 The node uses only ``pread`` and ``pwrite``. They copy, so data cannot change after it is checked;
 they release the GIL; and a child cannot make them fault.
@@ -20,7 +20,7 @@ _MAX_IO_BYTES = 2**30
 
 
 def memory_file(name: str) -> int:
-    """A new, empty memfd that can be sealed and not be executed; returns its descriptor."""
+    """A new, empty memfd that can be restricted and not be executed; returns its descriptor."""
     flags = os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING
     try:
         return os.memfd_create(name, flags | _MFD_NOEXEC_SEAL)
@@ -30,15 +30,15 @@ def memory_file(name: str) -> int:
         return os.memfd_create(name, flags)
 
 
-def seal(fd: int, *, grow: bool = True, write: bool = False) -> None:
-    """Forbid shrinking for good, and growing and writing as asked; seal the seals."""
+def restrict(fd: int, *, grow: bool = True, write: bool = False) -> None:
+    """Forbid shrinking, and growing and writing as asked. This is final."""
     # Here, so that the package can be imported on systems that have no sandbox.
     import fcntl
 
-    seals = fcntl.F_SEAL_SEAL | fcntl.F_SEAL_SHRINK
-    seals |= fcntl.F_SEAL_GROW if grow else 0
-    seals |= fcntl.F_SEAL_WRITE if write else 0
-    fcntl.fcntl(fd, fcntl.F_ADD_SEALS, seals)
+    flags = fcntl.F_SEAL_SEAL | fcntl.F_SEAL_SHRINK
+    flags |= fcntl.F_SEAL_GROW if grow else 0
+    flags |= fcntl.F_SEAL_WRITE if write else 0
+    fcntl.fcntl(fd, fcntl.F_ADD_SEALS, flags)
 
 
 async def write_fully(fd: int, data: bytes, offset: int = 0) -> None:
@@ -49,12 +49,12 @@ async def write_fully(fd: int, data: bytes, offset: int = 0) -> None:
         _write(fd, data, offset)
 
 
-async def sealed_model(model: bytes) -> int:
+async def read_only_model(model: bytes) -> int:
     """The model in a memfd that nobody can change any more; returns its descriptor."""
     fd = memory_file("p2pfleet-model")
     try:
         await write_fully(fd, model)
-        seal(fd, write=True)
+        restrict(fd, write=True)
     except BaseException:
         os.close(fd)
         raise
@@ -73,10 +73,10 @@ class Arena:
         self._fds: list[int] = []
         try:
             self._inputs = self._own(memory_file("p2pfleet-inputs"))
-            seal(self._inputs, grow=False)
+            restrict(self._inputs, grow=False)
             self._outputs = self._own(memory_file("p2pfleet-outputs"))
             os.ftruncate(self._outputs, output_capacity)
-            seal(self._outputs)
+            restrict(self._outputs)
             again = f"/proc/self/fd/{self._inputs}"
             self._readable_inputs = self._own(os.open(again, os.O_RDONLY | os.O_CLOEXEC))
         except BaseException:

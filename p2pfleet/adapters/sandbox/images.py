@@ -8,7 +8,7 @@ from contextlib import ExitStack, suppress
 
 import trio
 
-from p2pfleet.adapters.sandbox.arena import memory_file, seal
+from p2pfleet.adapters.sandbox.arena import memory_file, restrict
 from p2pfleet.adapters.sandbox.inside.terms import BLOCK, ChildLimits
 
 MERGE_FROM_BYTES = 32 * 2**20
@@ -29,7 +29,7 @@ def with_image(terms: ChildLimits) -> ChildLimits:
 
 
 class Image:
-    """A memfd of opaque blocks, which grows until the first load has ended and is then sealed."""
+    """A memfd of opaque blocks, which grows until the first load has ended, and is then fixed."""
 
     def __init__(self, capacity: int) -> None:
         self.fd = memory_file("p2pfleet-image")
@@ -49,7 +49,7 @@ class Image:
     def append(self, block: bytes) -> bool:
         """Add a block that a child has offered; return whether it was taken."""
         if self._size < self._capacity:
-            with suppress(OSError):  # it is sealed, or the machine has no memory
+            with suppress(OSError):  # it is read-only, or the machine has no memory
                 if os.pwrite(self.fd, block, self._size) == BLOCK:
                     self._size += BLOCK
                     return True
@@ -58,7 +58,7 @@ class Image:
     def loaded(self) -> None:
         """Count a finished load. Each load holds a private copy, so few may run at once."""
         if not self._loads:
-            seal(self.fd, write=True)
+            restrict(self.fd, write=True)
         self._loads += 1
         self._loading.total_tokens = max(1, min(self._loads, self.users) // 2)
 

@@ -11,7 +11,7 @@ from contextlib import ExitStack, aclosing, asynccontextmanager
 import msgspec
 import trio
 
-from p2pfleet.adapters.sandbox.arena import sealed_model
+from p2pfleet.adapters.sandbox.arena import read_only_model
 from p2pfleet.adapters.sandbox.config import ENGINE, ENGINE_SINCE, SandboxConfig
 from p2pfleet.adapters.sandbox.fork_server import ForkFailed, ForkServer, Namespaces, ServerGone
 from p2pfleet.adapters.sandbox.forked_child import ForkedChild
@@ -129,7 +129,7 @@ class SandboxPool(Sandbox):
                     image = self._images.acquire(family, terms, held)
                     shared_fds.append(image.fd)
                     loading = image, held.enter_context(await image.turn())
-                model_fd = await sealed_model(model)
+                model_fd = await read_only_model(model)
             except OSError as error:
                 raise ExecutionFault(
                     "crash", f"this machine has no room for it: {error}"

@@ -1,4 +1,4 @@
-"""The weights of large models in sealed memory, one copy for all children of a node."""
+"""The weights of large models in read-only memory, one copy for all children of a node."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 import trio
 
-from p2pfleet.adapters.sandbox.arena import memory_file, seal, write_fully
+from p2pfleet.adapters.sandbox.arena import memory_file, restrict, write_fully
 from p2pfleet.core.model.ids import Cid
 from p2pfleet.core.model.job import WeightBlob
 from p2pfleet.ports.sandbox import ExecutionFault
@@ -32,7 +32,7 @@ class _Held:
 class SharedWeights:
     """Fills a memfd for each set of weights in use, blob by blob, and frees it after its children.
 
-    A child maps the verified, sealed copy and never the blobs' files, which could change or be
+    A child maps the verified, read-only copy and never the blobs' files, which could change or be
     evicted under it.
     """
 
@@ -53,7 +53,7 @@ class SharedWeights:
             yield data
 
     async def acquire(self, blobs: Blobs) -> int:
-        """Return the sealed memfd, valid until :meth:`release`. Raises as above, and OSError."""
+        """Return the read-only memfd, valid until :meth:`release`. Raises as above, and OSError."""
         if blobs not in self._held:
             async with self._filling:
                 if blobs not in self._held:
@@ -89,7 +89,7 @@ class SharedWeights:
                 async for data in contents:
                     await write_fully(fd, data, position)
                     position += len(data)
-            seal(fd, write=True)
+            restrict(fd, write=True)
         except BaseException:
             os.close(fd)
             raise

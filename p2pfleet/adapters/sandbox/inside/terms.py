@@ -54,7 +54,7 @@ class ChildLimits(NamedTuple):
     """The largest output bundle."""
 
     model_bytes: int
-    """The size of the model, which lies in its own sealed memory."""
+    """The size of the model, which lies in its own read-only memory."""
 
     input_capacity: int
     """Bytes of address space for the input half of the arena."""
@@ -78,7 +78,7 @@ class ChildLimits(NamedTuple):
     """For text generation: the token limit, end tokens, temperature, top-p and seed."""
 
     weights_bytes: int = 0
-    """The size of the weights beside the model, in sealed memory that children share."""
+    """The size of the weights beside the model, in read-only memory that children share."""
 
     image_bytes: int = 0
     """Bytes of address space for the image of a child that merges (``merging.py``)."""

@@ -16,7 +16,7 @@ from unittest import mock
 
 import msgpack
 
-from p2pfleet.adapters.sandbox.arena import Arena, memory_file, seal
+from p2pfleet.adapters.sandbox.arena import Arena, memory_file, restrict
 from p2pfleet.adapters.sandbox.config import SandboxConfig
 from p2pfleet.adapters.sandbox.inside import child, serving
 from p2pfleet.adapters.sandbox.inside.lockdown import Locks
@@ -87,7 +87,7 @@ def _attempt(name: str, world: World, null_fd: int) -> Outcome:
     terms = SandboxConfig().terms(limits, len(model))
     model_fd = memory_file("p2pfleet-model")
     os.write(model_fd, model)
-    seal(model_fd, write=True)
+    restrict(model_fd, write=True)
     arena = Arena(terms.output_capacity)
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     ours.settimeout(_SECONDS)
