@@ -133,6 +133,10 @@ def test_the_readme_has_at_most_900_words() -> None:
     assert len((ROOT / "README.md").read_text("utf-8").split()) <= 900
 
 
+def test_the_manual_has_at_most_45000_words() -> None:
+    assert sum(len(page.read_text("utf-8").split()) for page in DOCS.rglob("*.md")) <= 45_000
+
+
 def test_the_index_links_every_page() -> None:
     index = (DOCS / "README.md").read_text("utf-8")
     pages = {page.relative_to(DOCS).as_posix() for page in DOCS.rglob("*.md")} - {"README.md"}
