@@ -12,6 +12,7 @@ from typing import Protocol
 
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.lazy_imports import AUTOTLS_IMPORTS, postponed
+from p2pfleet.adapters.network.patches import check_names
 from p2pfleet.core.model.ids import NetworkId, PeerId
 from p2pfleet.ports.bulk import BlobGate, BlobReader, Bulk
 from p2pfleet.ports.clock import Clock
@@ -114,6 +115,7 @@ def open_network(
     the public hosts and ports that invitations name, which UPnP keeps forwarded; it may block.
     """
     with postponed(*AUTOTLS_IMPORTS):
+        check_names()
         from p2pfleet.adapters.network.host import Host
         from p2pfleet.adapters.network.lifecycle import open_host
 

@@ -19,6 +19,8 @@ from libp2p.protocol_muxer.multiselect_client import MULTISELECT_PROTOCOL_ID, Mu
 from libp2p.stream_muxer.exceptions import MuxedStreamClosed, MuxedStreamEOF, MuxedStreamError
 from libp2p.utils import encode_delim
 
+from p2pfleet.adapters.network.patches import replace
+
 
 class FastStream(NetStream):  # type: ignore[misc]
     """A stream of the library, over the own multiplexer."""
@@ -90,5 +92,5 @@ class FastClient(MultiselectClient):  # type: ignore[misc]
 
 def make_quick(host: Any) -> None:
     """Have ``host`` use all of this; the kind of its streams is global to the process."""
-    swarm_connection.NetStream = FastStream
-    host.multiselect_client = FastClient()
+    replace(swarm_connection, "NetStream", FastStream)
+    replace(host, "multiselect_client", FastClient())

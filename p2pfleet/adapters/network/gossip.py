@@ -29,6 +29,7 @@ from p2pfleet.adapters.network.guard.fault_isolation import contain_tasks, descr
 from p2pfleet.adapters.network.guard.rate_limits import AddressGroups, Budget
 from p2pfleet.adapters.network.guard.scoring import Score, parameters
 from p2pfleet.adapters.network.identity import peer_of
+from p2pfleet.adapters.network.patches import replace
 from p2pfleet.core.errors import Accept, Forged, Ignore, Reject, Verdict
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.rules.token_bucket import TokenBucket
@@ -277,7 +278,7 @@ class Announcements:
         )
         self.score = self._router.score = Score(self._router.scorer, topic)
         self._router.fleet_topic = topic
-        self._router.mcache = _ContentCache(3, 5)
+        replace(self._router, "mcache", _ContentCache(3, 5))
         self._pubsub = _Pubsub(
             host,
             self._router,
@@ -292,7 +293,7 @@ class Announcements:
         )
         self._pubsub.fleet = self
         # Starting from the second, two runs in quick succession would reuse numbers.
-        self._pubsub.counter = clock.wall_ms() * 1_000_000
+        replace(self._pubsub, "counter", clock.wall_ms() * 1_000_000)
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:

@@ -55,6 +55,7 @@ from p2pfleet.adapters.network.nat.circuit import remote_endpoint
 from p2pfleet.adapters.network.nat.traversal import Nat
 from p2pfleet.adapters.network.nat.upnp import Published
 from p2pfleet.adapters.network.own_machines import OwnMachines
+from p2pfleet.adapters.network.patches import replace
 from p2pfleet.adapters.network.sessions import Session, Sessions
 from p2pfleet.core.effects import PeerTarget
 from p2pfleet.core.errors import Accept, P2pfleetError, Reject, Verdict
@@ -179,7 +180,7 @@ class Host:
         self._told_now: list[Any] = []
         self._told_until = 0.0
         # Identify, the DHT and signed records ask for it, and so do relays.
-        self._host.get_addrs = self._told_addresses
+        replace(self._host, "get_addrs", self._told_addresses)
         self._wants: tuple[PeerTarget, ...] = ()
         self._machines = OwnMachines(self._host)
         self._nat = Nat(

@@ -18,6 +18,7 @@ from p2pfleet.adapters.network.guard.admission import MAX_CONNECTIONS_PER_PEER, 
 from p2pfleet.adapters.network.guard.connection_gater import ConnectionGater
 from p2pfleet.adapters.network.guard.fault_isolation import TimedHandler
 from p2pfleet.adapters.network.guard.rate_limits import AddressGroups
+from p2pfleet.adapters.network.patches import replace
 
 _TIMED = {
     "/ipfs/id/1.0.0": 15.0,
@@ -64,13 +65,13 @@ def library_host(
     acquaintances.keep = lambda identity: identity in swarm.connections
     muxer.use_own_muxer(swarm)
     make_quick(host)
-    swarm.retry_config = RetryConfig(max_retries=0)
+    replace(swarm, "retry_config", RetryConfig(max_retries=0))
     connect_quickly(swarm, config.connect_s, gater)
     # Its resource manager counts what ends abnormally for ever; admission and the stream guard
     # bound the same things.
     swarm.set_resource_manager(None)
-    swarm.auto_connector.maybe_connect = _nothing
-    swarm.auto_connector.run_background_task = _nothing
+    replace(swarm.auto_connector, "maybe_connect", _nothing)
+    replace(swarm.auto_connector, "run_background_task", _nothing)
     return host
 
 
@@ -94,7 +95,7 @@ def notice_connections(
         swarm._round_robin_index.pop(conn.muxed_conn.peer_id, None)  # kept for every key ever met
         closed(conn)
 
-    swarm.remove_conn = removed
+    replace(swarm, "remove_conn", removed)
 
 
 class _Notices(INotifee):  # type: ignore[misc]

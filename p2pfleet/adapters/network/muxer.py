@@ -36,6 +36,7 @@ from p2pfleet.adapters.network.guard.fault_isolation import describe, refused, s
 from p2pfleet.adapters.network.guard.memory_budget import MemoryBudget
 from p2pfleet.adapters.network.guard.rate_limits import Budget
 from p2pfleet.adapters.network.noise_io import NoiseIO
+from p2pfleet.adapters.network.patches import replace
 
 logger = logging.getLogger(__name__)
 
@@ -584,4 +585,4 @@ def use_own_muxer(swarm: Any) -> None:
         )
         return muxers._annotate_connection(kind(secured, peer_id), secured, protocol)
 
-    muxers.new_conn = new_conn
+    replace(muxers, "new_conn", new_conn)

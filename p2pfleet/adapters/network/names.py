@@ -15,6 +15,7 @@ import trio
 from multiaddr.resolvers import DNSResolver
 
 from p2pfleet.adapters.network.addresses import endpoint, is_relayed, parse_dialable, usable
+from p2pfleet.adapters.network.patches import replace
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.rules.backoff import backoff
 
@@ -35,8 +36,8 @@ def defer_library_resolver() -> None:
 
     libp2p constructs a resolver on import, which fails while the file names no server.
     """
-    DNSResolver.__init__ = lambda self: None
-    DNSResolver._resolver = property(lambda self: dns.asyncresolver.Resolver())
+    replace(DNSResolver, "_resolver", property(lambda self: dns.asyncresolver.Resolver()))
+    replace(DNSResolver, "__init__", lambda self: None)
 
 
 async def resolve_host(address: str, threads: trio.CapacityLimiter) -> list[str]:

@@ -13,6 +13,7 @@ from libp2p.peer import peer_record
 from multiaddr import Multiaddr
 
 from p2pfleet.adapters.network.addresses import at_home, endpoint, on_loopback
+from p2pfleet.adapters.network.patches import replace
 
 
 def _on_a_lan(addresses: Iterable[Any]) -> bool:
@@ -36,7 +37,7 @@ class _Seconds:
 
 
 # The library's signed records would tell everybody a machine's clock to the nanosecond.
-peer_record.timestamp_seq = _Seconds()
+replace(peer_record, "timestamp_seq", _Seconds())
 
 
 class AddressFilter:

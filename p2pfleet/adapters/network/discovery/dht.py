@@ -37,6 +37,7 @@ from p2pfleet.adapters.network.discovery.record_store import (
 from p2pfleet.adapters.network.guard.fault_isolation import contain_tasks, describe, refused
 from p2pfleet.adapters.network.guard.limits import Buckets
 from p2pfleet.adapters.network.identity import library_id, peer_of
+from p2pfleet.adapters.network.patches import replace
 from p2pfleet.core.errors import Malformed, Reject, Verdict
 from p2pfleet.core.model.ids import NetworkId, PeerId
 from p2pfleet.core.rules.backoff import backoff
@@ -102,12 +103,13 @@ class Rendezvous:
         self._joined = trio.Event()
         self._lost = trio.Event()
         self._stale = trio.Event()
-        KBucket._ping_peer = _is_connected
+        replace(KBucket, "_ping_peer", _is_connected)
         # Megabytes of strangers' addresses are no answer to anything that is asked here.
         for module in (kad_dht, peer_routing, provider_store, value_store):
-            module.MAX_DHT_MESSAGE_SIZE = _MAX_MESSAGE_BYTES
-            module.QUERY_TIMEOUT = 2 * config.query_s
-        utils.consume_envelope = read_record
+            replace(module, "MAX_DHT_MESSAGE_SIZE", _MAX_MESSAGE_BYTES)
+        for module in (kad_dht, peer_routing, provider_store):
+            replace(module, "QUERY_TIMEOUT", 2 * config.query_s)
+        replace(utils, "consume_envelope", read_record)
         self._dht = KadDHT(
             host,
             DHTMode.SERVER,
@@ -119,14 +121,14 @@ class Rendezvous:
             strict_validation=True,
         )
         self._provides = Buckets(_PROVIDES_PER_S, _PROVIDES_AT_ONCE)
-        self._dht._check_provider_rate_limit = self._may_provide
-        self._dht.refresh_routing_table = self._refresh
-        self._dht.provider_store = Providers(host, self._dht.peer_routing)
-        self._dht.provider_store.passes_on = passes_on
-        self._dht.value_store = Values(host, host.get_id())
-        self._dht.provider_store.own = self._key
+        replace(self._dht, "_check_provider_rate_limit", self._may_provide)
+        replace(self._dht, "refresh_routing_table", self._refresh)
+        providers = Providers(host, self._dht.peer_routing)
+        providers.own, providers.passes_on = self._key, passes_on
+        replace(self._dht, "provider_store", providers)
+        replace(self._dht, "value_store", Values(host, host.get_id()))
         # Twelve for everybody would let four strangers keep everybody out; each has its own limit.
-        self._dht._inbound_limiter = trio.CapacityLimiter(256)
+        replace(self._dht, "_inbound_limiter", trio.CapacityLimiter(256))
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:

@@ -26,6 +26,7 @@ from p2pfleet.adapters.network.guard.limits import (
 from p2pfleet.adapters.network.guard.socket_meter import ATTEMPT_BYTES
 from p2pfleet.adapters.network.identity import library_id, peer_of
 from p2pfleet.adapters.network.names import resolve_host
+from p2pfleet.adapters.network.patches import replace
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.rules.token_bucket import TokenBucket
 
@@ -88,10 +89,10 @@ class Admission:
         self._add_conn: Callable[..., Any] = swarm.add_conn
         self._dial_peer: Callable[..., Any] = swarm.dial_peer
         self._upgrade: Callable[..., Any] = swarm.upgrader.upgrade_connection
-        swarm.upgrader.upgrade_connection = self._upgrade_admitted
-        swarm._handle_inbound_connection = self.inbound
-        swarm.add_conn = self.add
-        swarm.dial_peer = self.dial
+        replace(swarm.upgrader, "upgrade_connection", self._upgrade_admitted)
+        replace(swarm, "_handle_inbound_connection", self.inbound)
+        replace(swarm, "add_conn", self.add)
+        replace(swarm, "dial_peer", self.dial)
 
     @property
     def capacity(self) -> int:
@@ -331,7 +332,7 @@ def connect_quickly(swarm: Any, seconds: float, gater: ConnectionGater) -> None:
     The handshake may take longer: then somebody is there, and busy.
     """
     for transport in swarm.transport_manager.get_transports():
-        transport.dial = _limited(transport.dial, seconds, gater)
+        replace(transport, "dial", _limited(transport.dial, seconds, gater))
 
 
 def _limited(

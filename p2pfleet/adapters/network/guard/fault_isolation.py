@@ -26,6 +26,7 @@ from p2pfleet.adapters.network.guard.rate_limits import (
     PeerRateLimiter,
 )
 from p2pfleet.adapters.network.identity import peer_of
+from p2pfleet.adapters.network.patches import replace
 from p2pfleet.core.errors import Reject, Verdict
 from p2pfleet.core.model.ids import PeerId, short_peer
 from p2pfleet.system.sockets import allow_restart
@@ -66,10 +67,10 @@ def tame_library() -> None:
         for name in ("libp2p", "libp2p.network.auto_connector", "zeroconf"):
             logging.getLogger(name).setLevel(logging.CRITICAL + 1)
         logging.getLogger("multiaddr").setLevel(logging.WARNING)
-    swarm_connection.logging = logging.getLogger("libp2p.network.connection")
-    tcp._set_reuse_flags = allow_restart
-    tcp._open_reuseport_listeners = _open_listeners
-    TrioTCPStream.get_remote_address = _remote_address
+    replace(swarm_connection, "logging", logging.getLogger("libp2p.network.connection"))
+    replace(tcp, "_set_reuse_flags", allow_restart)
+    replace(tcp, "_open_reuseport_listeners", _open_listeners)
+    replace(TrioTCPStream, "get_remote_address", _remote_address)
 
 
 _library_listeners = tcp._open_reuseport_listeners
@@ -119,7 +120,7 @@ def contain_tasks(manager: Any) -> None:
 
         start(contained, name=name or getattr(task, "__qualname__", str(task)))
 
-    manager.run_task = run_task
+    replace(manager, "run_task", run_task)
 
 
 class Tasks:

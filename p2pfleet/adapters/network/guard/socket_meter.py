@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import trio
 
+from p2pfleet.adapters.network.patches import replace
 from p2pfleet.ports.traffic import TrafficLimit
 from p2pfleet.system.sockets import tcp_info
 
@@ -99,4 +100,6 @@ def meter_stream(stream: Any, traffic: TrafficLimit) -> None:
         meter.update()
         await aclose()
 
-    stream.send_all, stream.receive_some, stream.aclose = send, receive, close
+    replace(stream, "send_all", send)
+    replace(stream, "receive_some", receive)
+    replace(stream, "aclose", close)
