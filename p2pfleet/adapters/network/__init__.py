@@ -116,12 +116,12 @@ def open_network(
     """
     with postponed(*AUTOTLS_IMPORTS):
         check_names()
-        from p2pfleet.adapters.network.host import Host
+        from p2pfleet.adapters.network.assembly import Assembly
         from p2pfleet.adapters.network.lifecycle import open_host
 
     assert len(seed) == 32
     build = partial(
-        Host,
+        Assembly,
         config,
         seed=seed,
         network=network,
@@ -137,4 +137,4 @@ def open_network(
         traffic=traffic,
         published=published,
     )
-    return open_host(config, lambda tasks: build(tasks=tasks))
+    return open_host(config, build)

@@ -36,7 +36,7 @@ def library_host(
     listen: list[Any],
     gater: ConnectionGater,
     yamux: Any,
-    acquaintances: BoundedPeerStore,
+    peerstore: BoundedPeerStore,
 ) -> Any:
     """A host with the identity of ``pair``, over Noise and ``yamux`` only, that dials once, keeps
     every connection, and lets ``gater`` judge those who come. ``exchange`` is the Noise key."""
@@ -46,7 +46,7 @@ def library_host(
         listen_addrs=listen,
         sec_opt={NOISE: gater.noise(pair, exchange.private_key)},
         muxer_opt={muxer.PROTOCOL: yamux},
-        peerstore_opt=acquaintances,
+        peerstore_opt=peerstore,
         connection_config=ConnectionConfig(
             max_connections=limit,
             min_connections=0,
@@ -62,7 +62,7 @@ def library_host(
         disable_identify_address_discovery=True,
     )
     swarm: Any = host.get_network()
-    acquaintances.keep = lambda identity: identity in swarm.connections
+    peerstore.keep = lambda identity: identity in swarm.connections
     muxer.use_own_muxer(swarm)
     make_quick(host)
     replace(swarm, "retry_config", RetryConfig(max_retries=0))

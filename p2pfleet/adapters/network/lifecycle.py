@@ -9,17 +9,20 @@ from contextlib import asynccontextmanager
 import trio
 
 from p2pfleet.adapters.network.addresses import parse_bootstrap, parse_listen
+from p2pfleet.adapters.network.assembly import CLOSE_S, Assembly
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.guard.fault_isolation import Tasks, describe, tame_library
-from p2pfleet.adapters.network.host import CLOSE_S, Host
+from p2pfleet.adapters.network.host import Host
 from p2pfleet.adapters.network.names import is_dnsaddr
 from p2pfleet.core.errors import P2pfleetError
 
 logger = logging.getLogger(__name__)
 
+Build = Callable[[Tasks], Assembly]
+
 
 @asynccontextmanager
-async def open_host(config: NetworkConfig, build: Callable[[Tasks], Host]) -> AsyncIterator[Host]:
+async def open_host(config: NetworkConfig, build: Build) -> AsyncIterator[Host]:
     """Run the host that ``build`` makes; see ``open_network``."""
     tame_library()
     for text in config.listen:
@@ -56,7 +59,7 @@ def _single(error: BaseException) -> BaseException | None:
 class _Lifecycle:
     """Runs a host behind a shield: cancelling the caller closes it instead of tearing it."""
 
-    def __init__(self, build: Callable[[Tasks], Host]) -> None:
+    def __init__(self, build: Build) -> None:
         self._build = build
         self._scope = trio.CancelScope(shield=True)
         self.stop = trio.Event()
@@ -69,8 +72,9 @@ class _Lifecycle:
             with self._scope:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._deadline)
-                    self.host = self._build(Tasks(nursery))
-                    await self.host.run(self.stop, self.started.set)
+                    parts = self._build(Tasks(nursery))
+                    self.host = Host(parts)
+                    await parts.run(self.stop, self.started.set)
                     nursery.cancel_scope.cancel()
         except Exception as error:
             alone = _single(error)

@@ -35,7 +35,7 @@ REPLACED = (
     ("libp2p.transport.tcp.tcp", "_set_reuse_flags"),
     # IPv4 and IPv6 on one port, and the address of an IPv6 peer. Test: discovery/test_names.py
     ("libp2p.transport.tcp.tcp", "_open_reuseport_listeners"),
-    ("libp2p.io.trio:TrioTCPStream", "get_remote_address"),
+    ("libp2p.io.trio:TrioTCPStream", "get_remote_address", "_cached_remote_address"),
     # Start without a name server. Test: discovery/test_names.py
     ("multiaddr.resolvers:DNSResolver", "__init__", "_resolver"),
     # This module logs through the root logger, which installs a handler. Test: test_patches.py
@@ -91,7 +91,6 @@ OVERRIDDEN = (
 # Private names that we use as they are. Many are first used long after the start.
 USED = (
     ("libp2p.host.basic_host:BasicHost", "_push_identify_to_all_peers"),
-    ("libp2p.io.trio:TrioTCPStream", "_cached_remote_address"),
     ("libp2p.kad_dht.provider_store:ProviderStore", "_get_providers_from_peer_with_closers"),
     ("libp2p.kad_dht.provider_store:ProviderStore", "_send_add_provider"),
     ("libp2p.kad_dht.value_store:ValueStore", "_get_from_peer", "_store_at_peer"),

@@ -10,7 +10,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 import trio
@@ -30,6 +30,9 @@ from p2pfleet.ports.network import (
     Validator,
 )
 from p2pfleet.ports.traffic import UNLIMITED, TrafficLimit
+
+if TYPE_CHECKING:
+    from p2pfleet.adapters.network.assembly import Assembly
 
 NETWORK = NetworkId(hashlib.sha256(b"a network of tests").digest())
 T = TypeVar("T")
@@ -194,6 +197,26 @@ def node(
         bans=bans,
         traffic=traffic,
     )
+
+
+def parts(network: Any) -> Assembly:
+    """Return what is behind a node's port: its swarm, sessions, admission control and so on."""
+    return network._parts
+
+
+def kademlia(network: Any) -> Any:
+    """Return libp2p's DHT of a node."""
+    return parts(network).rendezvous._dht
+
+
+def gossipsub(network: Any) -> Any:
+    """Return a node's GossipSub router."""
+    return parts(network).gossip._router
+
+
+def topic_of(network: Any) -> str:
+    """Return the gossip topic of a node's announcements."""
+    return parts(network).gossip._topic
 
 
 async def next_of(network: Any, kind: type[T]) -> T:

@@ -14,7 +14,16 @@ from p2pfleet.adapters.network.nat.circuit import finish
 from p2pfleet.adapters.network.streams import open_stream, read_exactly
 from p2pfleet.core.wire.names import COPIES_PROTOCOL
 from tests.adapters.network.guard.test_closed import KEY, Gate
-from tests.adapters.network.harness import NETWORK, identity, meet, node, part, trio_test, until
+from tests.adapters.network.harness import (
+    NETWORK,
+    identity,
+    meet,
+    node,
+    part,
+    parts,
+    trio_test,
+    until,
+)
 
 
 def way(host: Any) -> str:
@@ -22,7 +31,7 @@ def way(host: Any) -> str:
 
 
 async def challenged(witness: Any, peer: Any) -> tuple[Any, bytes]:
-    stream = await open_stream(witness._host, library_id(peer.peer), COPIES_PROTOCOL)
+    stream = await open_stream(parts(witness).libp2p, library_id(peer.peer), COPIES_PROTOCOL)
     return stream, await read_exactly(stream, copies.CHALLENGE_BYTES)
 
 
@@ -49,8 +58,8 @@ async def test_a_common_peer_tells_both_copies_and_the_alarm_ends_with_one(
         async with node(2, witness.addresses) as copy:
             await until(lambda: original.copied and copy.copied)
             monkeypatch.setattr(copies, "PROOF_LIFE_S", 0.3)
-            await until(lambda: original._copies._proven_until < trio.current_time() + 1)
-        await until(lambda: not original.copied and not witness._copies._introducing)
+            await until(lambda: parts(original).copies._proven_until < trio.current_time() + 1)
+        await until(lambda: not original.copied and not parts(witness).copies._introducing)
         assert not witness.copied
 
 
@@ -90,8 +99,8 @@ async def test_on_the_lan_only_a_handshake_with_another_process_counts(closed: b
     how: Any = {"gate": Gate(1, 2), "swarm_key": KEY} if closed else {}
     async with node(1, **how) as one, node(1, **how) as copy, node(2, **how) as other:
         for innocent in (way(one), way(other)):
-            assert not await one._copies._is_copy(Multiaddr(innocent))
-        one._heard_on_lan(one.peer, [way(copy)])
+            assert not await parts(one).copies._is_copy(Multiaddr(innocent))
+        parts(one).heard_on_lan(one.peer, [way(copy)])
         await until(lambda: one.copied)
 
 

@@ -12,11 +12,11 @@ import trio
 from p2pfleet.adapters.network import NetworkConfig
 from p2pfleet.ports.network import Disconnected, Received
 from tests.adapters.network.discovery.test_discovery import child
-from tests.adapters.network.harness import QUICK, meet, next_of, node, part, trio_test, until
+from tests.adapters.network.harness import QUICK, meet, next_of, node, part, parts, trio_test, until
 
 
 def links(network: Any) -> list[Any]:
-    return [connection.muxed_conn for connection in network._swarm.get_connections()]
+    return [connection.muxed_conn for connection in parts(network).swarm.get_connections()]
 
 
 class Pings:

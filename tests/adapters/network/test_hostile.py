@@ -24,12 +24,16 @@ from tests.adapters.network.harness import (
     QUICK,
     MemoryPartial,
     Shelf,
+    gossipsub,
+    kademlia,
     meet,
     next_of,
     node,
     noise,
+    parts,
     ref_of,
     seed_of,
+    topic_of,
     trio_test,
     until,
 )
@@ -73,7 +77,7 @@ class Attacker:
     def __init__(self, host: Any, victim: Any) -> None:
         self.host = host
         self.victim = victim.peer
-        self.identity = victim._host.get_id()
+        self.identity = parts(victim).libp2p.get_id()
 
     @property
     def connection(self) -> Any:
@@ -175,8 +179,8 @@ async def test_garbage_at_the_tcp_port(tmp_path: Any, caplog: pytest.LogCaptureF
             for body in RAW:
                 nursery.start_soon(hit, body)
         await check_lives(victim, honest)
-        assert not victim._admission._shaking
-        assert victim._admission._inbound.total() == 1
+        assert not parts(victim).admission._shaking
+        assert parts(victim).admission._inbound.total() == 1
     assert sum("refused a stranger: handshake" in line for line in caplog.messages) >= len(RAW)
 
 
@@ -252,7 +256,7 @@ def prefix(length: int) -> bytes:
 async def test_hostile_gossip(tmp_path: Any, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG, logger="p2pfleet")
     async with victim_and_honest(tmp_path) as (victim, honest), attacker(victim, 66) as mallory:
-        bodies = gossip_attacks(victim._gossip._topic)
+        bodies = gossip_attacks(topic_of(victim))
         for body in bodies:
             await mallory.say(MESHSUB, body, False)
         stream = await mallory.stream(MESHSUB)
@@ -260,10 +264,10 @@ async def test_hostile_gossip(tmp_path: Any, caplog: pytest.LogCaptureFixture) -
             await stream.write(body)
         await trio.sleep(0.3)
         await check_lives(victim, honest)
-        router = victim._gossip._router
-        assert set(router.mesh) == {victim._gossip._topic}
-        assert set(victim._gossip._pubsub.peer_topics) <= {victim._gossip._topic}
-        assert set(router.back_off) <= {victim._gossip._topic}
+        router = gossipsub(victim)
+        assert set(router.mesh) == {topic_of(victim)}
+        assert set(parts(victim).gossip._pubsub.peer_topics) <= {topic_of(victim)}
+        assert set(router.back_off) <= {topic_of(victim)}
     refusals = [line for line in caplog.messages if "refused" in line]
     for reason in ("not ours", "announcement of", "too many message ids", "too much in one"):
         assert any(reason in line for line in refusals), reason
@@ -288,7 +292,7 @@ async def test_a_message_that_is_too_long_ends_the_stream_and_counts_as_a_reject
         with trio.move_on_after(2), contextlib.suppress(Exception):
             await mallory.host.new_stream(mallory.identity, [PING])
         assert {one.peer for one in victim.peers()} == {honest.peer}
-        assert len(victim._swarm.connections) == 1
+        assert len(parts(victim).swarm.connections) == 1
         await check_lives(victim, honest)
     assert any("at most 69632 are allowed" in line for line in caplog.messages)
 
@@ -378,7 +382,7 @@ async def test_kademlia_keeps_no_foreign_records(tmp_path: Any) -> None:
                 body = message.SerializeToString()
                 await mallory.say(KAD, prefix(len(body)) + body, False)
         await trio.sleep(0.3)
-        dht = victim._rendezvous._dht
+        dht = kademlia(victim)
         assert dht.value_store.size() == 0
-        assert set(dht.provider_store.providers) <= {victim._rendezvous._key}
+        assert set(dht.provider_store.providers) <= {parts(victim).rendezvous._key}
         await check_lives(victim, honest)

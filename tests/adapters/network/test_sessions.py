@@ -24,6 +24,7 @@ from tests.adapters.network.harness import (
     node,
     noise,
     part,
+    parts,
     seed_of,
     trio_test,
     until,
@@ -148,7 +149,7 @@ async def test_a_peer_that_restarts_on_another_port_is_found_again() -> None:
 async def test_a_lost_connection_is_dialled_again() -> None:
     async with node(1) as a, node(2, a.addresses) as b:
         await meet(a, b)
-        (connection,) = b._swarm.get_connections()
+        (connection,) = parts(b).swarm.get_connections()
         await connection.close()
         await part(b, a.peer)
         assert (await next_of(b, Connected)).peer == a.peer
@@ -160,7 +161,7 @@ async def test_a_lost_connection_is_dialled_again() -> None:
 async def test_a_failed_stream_is_reopened_and_its_messages_still_arrive() -> None:
     async with node(1) as a, node(2, a.addresses) as b:
         await meet(a, b)
-        for stream in list(a._swarm.get_connections()[0].get_streams()):
+        for stream in list(parts(a).swarm.get_connections()[0].get_streams()):
             if "frames" in str(stream.get_protocol()):
                 await stream.reset()
         await a.send(b.peer, b"still here")
@@ -210,8 +211,8 @@ async def test_a_full_node_reports_no_more_than_its_limit() -> None:
         await meet(a, b)
         await meet(a, c)
         async with node(4, a.addresses, config=lonely) as d:
-            await until(lambda: len(a._swarm.connections) == 3)
-            await until(lambda: len(a._swarm.connections) == 2)
+            await until(lambda: len(parts(a).swarm.connections) == 3)
+            await until(lambda: len(parts(a).swarm.connections) == 2)
             assert {one.peer for one in a.peers()} == {b.peer, c.peer}
             assert a.peer not in {one.peer for one in d.peers()}
 
@@ -226,7 +227,7 @@ async def test_a_node_does_not_dial_itself() -> None:
     config = msgspec.structs.replace(QUICK, listen=(f"/ip4/127.0.0.1/tcp/{port}",))
     async with node(1, (f"/ip4/127.0.0.1/tcp/{port}/p2p/{peer}",), config=config) as a:
         await trio.sleep(0.8)
-        assert not a._swarm.get_connections()
+        assert not parts(a).swarm.get_connections()
 
 
 @trio_test()
@@ -278,7 +279,7 @@ async def test_a_dialler_that_speaks_only_plaintext_is_refused() -> None:
             with pytest.raises(Exception, match="unable to connect"):
                 await plain.connect(info_from_p2p_addr(Multiaddr(a.addresses[0])))
         assert not dialling.cancelled_caught
-        assert not a._swarm.get_connections()
+        assert not parts(a).swarm.get_connections()
         await plain.close()
 
 

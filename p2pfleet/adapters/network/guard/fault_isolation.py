@@ -92,7 +92,7 @@ def _remote_address(stream: Any) -> tuple[str, int] | None:
             host, port = stream.stream.socket.getpeername()[:2]
         except OSError:
             return None
-        stream._cached_remote_address = (str(host), int(port))
+        replace(stream, "_cached_remote_address", (str(host), int(port)))
     address: tuple[str, int] = stream._cached_remote_address
     return address
 

@@ -35,6 +35,7 @@ from tests.adapters.network.harness import (
     next_of,
     node,
     noise,
+    parts,
     ref_of,
     trio_test,
 )
@@ -44,7 +45,7 @@ BIG = noise(20_000_000, 20)
 
 async def answers_to(asker: Any, server: Any, *requests: BlobRequest) -> list[bytes]:
     """The header that each request gets, as it comes over one stream; nothing may follow it."""
-    stream = await open_stream(asker._host, server._host.get_id(), BLOB_PROTOCOL)
+    stream = await open_stream(parts(asker).libp2p, parts(server).libp2p.get_id(), BLOB_PROTOCOL)
     answers = []
     for request in requests:
         await stream.write(frame(codec.encode(request)))
@@ -99,7 +100,7 @@ async def test_many_ranges_travel_over_few_streams(tmp_path: Path) -> None:
     pack = shelf.put(data)
     async with node(1, blobs=shelf) as a, node(2, a.addresses) as b:
         await meet(a, b)
-        opened = a._swarm.get_connections()[0].muxed_conn.streams
+        opened = parts(a).swarm.get_connections()[0].muxed_conn.streams
 
         async def fetch(offset: int) -> None:
             part = data[offset : offset + 1000]
@@ -258,7 +259,7 @@ async def test_a_request_of_another_network_is_answered_as_absent(tmp_path: Path
     cid = shelf.put(b"the bytes")
     async with node(1, blobs=shelf) as a, node(2, a.addresses) as b:
         await meet(a, b)
-        stream = await open_stream(b._host, a._host.get_id(), BLOB_PROTOCOL)
+        stream = await open_stream(parts(b).libp2p, parts(a).libp2p.get_id(), BLOB_PROTOCOL)
         for network, found in ((NetworkId(bytes(32)), False), (NETWORK, True)):
             request = BlobRequest(network=network, cid=cid, offset=0, length=9)
             await stream.write(frame(codec.encode(request)))
@@ -274,7 +275,7 @@ async def test_a_reader_that_stands_still_is_dropped(tmp_path: Path) -> None:
     config = msgspec.structs.replace(QUICK, blob_chunk_s=0.5, serves=1, serves_per_peer=1)
     async with node(1, blobs=shelf, config=config) as a, node(2, a.addresses) as b:
         await meet(a, b)
-        stream = await open_stream(b._host, a._host.get_id(), BLOB_PROTOCOL)
+        stream = await open_stream(parts(b).libp2p, parts(a).libp2p.get_id(), BLOB_PROTOCOL)
         request = BlobRequest(network=NETWORK, cid=cid, offset=0, length=len(BIG))
         await stream.write(frame(codec.encode(request)))
         # The only slot is taken by a stream that nobody reads, and is free again.

@@ -32,6 +32,7 @@ from tests.adapters.network.harness import (
     next_of,
     node,
     noise,
+    parts,
     ref_of,
     trio_test,
     until,
@@ -133,7 +134,7 @@ async def test_the_bulk_connections_end_with_the_last_libp2p_connection(tmp_path
         await meet(a, b)
         await b.bulk.fetch(MemoryPartial(ref_of(DATA)), [a.peer])
         assert a.bulk._server._open
-        for connection in a._swarm.get_connections():
+        for connection in parts(a).swarm.get_connections():
             await connection.close()
         assert (await next_of(a, Disconnected)).peer == b.peer
         await until(lambda: not a.bulk._server._open)
@@ -297,7 +298,7 @@ async def test_where_the_port_is_closed_blobs_come_over_libp2p(tmp_path: Path) -
             assert await b.bulk.fetch(partial, [a.peer]) == a.peer
             assert bytes(partial.data) == DATA
         assert a.peer in b.bulk._transport._not_before, "and it is not tried each time"
-        assert b._bans.rejects(a.peer) == 0, "bad luck is nobody's fault"
+        assert parts(b).bans.rejects(a.peer) == 0, "bad luck is nobody's fault"
 
 
 @trio_test(30)

@@ -18,7 +18,7 @@ from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.adapters.network.nat.circuit import IDENTIFY, read_message
 from p2pfleet.adapters.network.streams import open_stream
 from p2pfleet.core.model.ids import PeerId, peer_text
-from tests.adapters.network.harness import QUICK, Book, meet, node, seed_of, trio_test
+from tests.adapters.network.harness import QUICK, Book, meet, node, parts, seed_of, trio_test
 
 ROOM, HALL = Multiaddr("/ip4/192.168.1.7/tcp/4001"), Multiaddr("/ip6/fd00::7/tcp/4001")
 STREET = Multiaddr("/ip4/203.0.113.7/tcp/4001")
@@ -129,7 +129,7 @@ async def test_identify_and_signed_records_carry_no_private_address(
         near = f"/ip4/127.0.0.1/tcp/{port}/p2p/{peer_text(shy.peer)}"
         async with node(3, (near,)) as asker:
             await meet(shy, asker)
-            stream = await open_stream(asker._host, library_id(shy.peer), IDENTIFY)
+            stream = await open_stream(parts(asker).libp2p, library_id(shy.peer), IDENTIFY)
             answer = await read_message(stream, Identify, most=32 * 1024)
             told = [str(Multiaddr(one)) for one in answer.listen_addrs]
             _, record = consume_envelope(answer.signedPeerRecord, "libp2p-peer-record")

@@ -17,7 +17,7 @@ from libp2p.kad_dht.peer_routing import PeerRouting
 from p2pfleet.adapters.network.discovery.connection_manager import ConnectionManager
 from p2pfleet.core.effects import PeerTarget
 from p2pfleet.core.model.ids import PeerId
-from tests.adapters.network.harness import QUICK, meet, node, trio_test, until
+from tests.adapters.network.harness import QUICK, meet, node, parts, trio_test, until
 
 KEY = b"\x12\x20" + hashlib.sha256(b"a shard").digest()
 FAST = msgspec.structs.replace(
@@ -110,9 +110,9 @@ async def test_where_everybody_is_connected_nobody_searches_through_the_network(
             )
         await until(lambda: all(len(one.peers()) == 5 for one in nodes))
         nodes[1].attend((PeerTarget(KEY, 5, provide=True),))
-        attending = nodes[1]._connection_manager
+        attending = parts(nodes[1]).connection_manager
         await until(lambda: attending.provides > 0 and attending.look_ups > 1)
-        looking = nodes[2]._rendezvous
+        looking = parts(nodes[2]).rendezvous
         found: dict[PeerId, list[str]] = {}
         while nodes[1].peer not in found:
             found = await looking.find(KEY)
@@ -129,10 +129,10 @@ async def test_those_who_provide_a_key_tell_each_other_of_the_others() -> None:
             )
         middle, one, other = nodes
         await until(lambda: len(middle.peers()) == 2)
-        await one._rendezvous.provide(KEY, (middle.peer,), thorough=False)
+        await parts(one).rendezvous.provide(KEY, (middle.peer,), thorough=False)
         found: dict[PeerId, list[str]] = {}
         while one.peer not in found:
-            found = await other._rendezvous.find(KEY, (middle.peer,), thorough=False)
+            found = await parts(other).rendezvous.find(KEY, (middle.peer,), thorough=False)
         assert found[one.peer]
 
 

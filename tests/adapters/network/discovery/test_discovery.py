@@ -17,7 +17,16 @@ from p2pfleet.core.errors import ACCEPT, Reject, Verdict
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.wire.names import MAX_ANNOUNCEMENT_BYTES
 from p2pfleet.ports.network import Announced, Disconnected
-from tests.adapters.network.harness import QUICK, meet, next_of, node, trio_test, until
+from tests.adapters.network.harness import (
+    QUICK,
+    gossipsub,
+    meet,
+    next_of,
+    node,
+    topic_of,
+    trio_test,
+    until,
+)
 
 
 class Child:
@@ -119,7 +128,7 @@ async def test_an_announcement_reaches_every_node_once() -> None:
         async with trio.open_nursery() as nursery:
             for one in nodes:
                 nursery.start_soon(listen, one)
-            await until(lambda: all(one._gossip._router.mesh[one._gossip._topic] for one in nodes))
+            await until(lambda: all(gossipsub(one).mesh[topic_of(one)] for one in nodes))
             said = [b"announcement %d" % number for number in range(8)]
             for number, data in enumerate(said):
                 await nodes[number % 4].announce(data)
@@ -145,7 +154,7 @@ async def test_what_the_validator_rejects_is_not_handed_on_and_costs_the_peer() 
     strict = msgspec.structs.replace(QUICK, reject_limit=3)
     async with node(1, validator=judge, config=strict) as a, node(2, a.addresses) as b:
         await meet(a, b)
-        await until(lambda: bool(b._gossip._router.mesh[b._gossip._topic]))
+        await until(lambda: bool(gossipsub(b).mesh[topic_of(b)]))
         await b.announce(b"crash")
         await b.announce(b"bad 1")
         await b.announce(b"good")
@@ -161,7 +170,7 @@ async def test_an_announcement_has_a_largest_size_and_a_rate() -> None:
     slow = msgspec.structs.replace(QUICK, announcements_per_s=0.1, announcements_burst=5)
     async with node(1, config=slow) as a, node(2, a.addresses) as b:
         await meet(a, b)
-        await until(lambda: bool(b._gossip._router.mesh[b._gossip._topic]))
+        await until(lambda: bool(gossipsub(b).mesh[topic_of(b)]))
         with pytest.raises(AssertionError):
             await b.announce(bytes(MAX_ANNOUNCEMENT_BYTES + 1))
         await b.announce(bytes(MAX_ANNOUNCEMENT_BYTES))

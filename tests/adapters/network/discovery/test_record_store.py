@@ -22,7 +22,7 @@ from p2pfleet.adapters.network.discovery.record_store import (
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.adapters.network.streams import open_stream
 from p2pfleet.core.model.ids import PeerId
-from tests.adapters.network.harness import meet, node, seed_of, trio_test, until
+from tests.adapters.network.harness import kademlia, meet, node, parts, seed_of, trio_test, until
 
 KAD = "/ipfs/kad/1.0.0"
 
@@ -35,7 +35,7 @@ def provider(number: int) -> Any:
 @trio_test(30)
 async def test_nobody_fills_the_store_of_provider_records_nor_do_all_together() -> None:
     async with node(1) as alone:
-        store = alone._rendezvous._dht.provider_store
+        store = kademlia(alone).provider_store
         store.add_provider(store.own, provider(1))
         for number in range(200):
             store.add_provider(b"key %d" % number, provider(1))
@@ -62,11 +62,11 @@ def provided(identity: Any, key: bytes) -> bytes:
 
 async def send_records(victim: Any, other: Any, keys: Iterator[bytes]) -> None:
     """Tell ``victim`` of providers until it has parted from ``other``; of 10,000 at most."""
-    identity = other._host.get_id()
+    identity = parts(other).libp2p.get_id()
     sent = 0
     while not victim.bans() and sent < 10_000:
         try:
-            stream = await open_stream(other._host, library_id(victim.peer), KAD)
+            stream = await open_stream(parts(other).libp2p, library_id(victim.peer), KAD)
             while not victim.bans() and sent < 10_000:
                 await stream.write(provided(identity, next(keys)))
                 sent += 1
@@ -75,7 +75,7 @@ async def send_records(victim: Any, other: Any, keys: Iterator[bytes]) -> None:
             await trio.sleep(0.01)
     assert sent < 10_000
     assert [ban.peer for ban in victim.bans()] == [other.peer]
-    await until(lambda: not victim._swarm.get_connections(identity))
+    await until(lambda: not parts(victim).swarm.get_connections(identity))
 
 
 @pytest.mark.parametrize(
@@ -96,6 +96,6 @@ async def test_what_a_node_tells_of_itself_when_it_starts_is_far_from_too_much()
     async with node(1) as one, node(2, one.addresses) as two:
         await meet(one, two)
         for _ in range(20):
-            await two._rendezvous._provide_once(thorough=False)
+            await parts(two).rendezvous._provide_once(thorough=False)
         assert one.bans() == ()
-        assert one._bans.rejects(two.peer) == 0
+        assert parts(one).bans.rejects(two.peer) == 0

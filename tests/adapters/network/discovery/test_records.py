@@ -19,7 +19,7 @@ from p2pfleet.core.wire.messages import JobsRecord, OwnJob
 from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.crypto.jobs_records import JobsRecords
 from p2pfleet.runtime.crypto.signing import Signer
-from tests.adapters.network.harness import QUICK, meet, node, trio_test, until
+from tests.adapters.network.harness import QUICK, kademlia, meet, node, parts, trio_test, until
 
 NETWORK = NetworkId(bytes(32))
 PAULA, MALLORY = Signer(b"p" * 32), Signer(b"m" * 32)
@@ -74,10 +74,10 @@ async def test_what_is_no_record_of_that_publisher_is_not_stored() -> None:
     async with keeping(1) as one, keeping(2, *one.addresses) as two:
         await meet(one, two)
         await soon(lambda: one.put_record(KEY, record(1)))
-        store = two._rendezvous._dht.value_store
+        store = kademlia(two).value_store
         await until(lambda: KEY.encode() in store.store)
-        give = one._rendezvous._dht.value_store._store_at_peer
-        identity = two._host.get_id()
+        give = kademlia(one).value_store._store_at_peer
+        identity = parts(two).libp2p.get_id()
         for key, value in (
             (KEY, record(9, MALLORY)),  # another's
             (KEY, b"junk"),
@@ -87,7 +87,7 @@ async def test_what_is_no_record_of_that_publisher_is_not_stored() -> None:
             ("/other/key", record(9)),
             ("key", record(9)),
         ):
-            one._rendezvous._dht.value_store.store.pop(key.encode(), None)
+            kademlia(one).value_store.store.pop(key.encode(), None)
             assert not await give(identity, key.encode(), value), key
             assert not await one.put_record(key, value)
         assert list(store.store) == [KEY.encode()]
@@ -99,9 +99,9 @@ async def test_what_is_no_record_of_that_publisher_is_not_stored() -> None:
 async def test_a_node_that_was_given_no_rule_stores_nothing() -> None:
     async with keeping(1) as one, node(2, one.addresses) as two:
         await meet(one, two)
-        assert PROTOCOL_ID in two._host.multiselect.handlers
-        assert not await one._rendezvous._dht.value_store._store_at_peer(
-            two._host.get_id(), KEY.encode(), record(1)
+        assert PROTOCOL_ID in parts(two).libp2p.multiselect.handlers
+        assert not await kademlia(one).value_store._store_at_peer(
+            parts(two).libp2p.get_id(), KEY.encode(), record(1)
         )
         assert not await two.put_record(KEY, record(1))
         assert await two.get_record(KEY) is None
@@ -110,7 +110,7 @@ async def test_a_node_that_was_given_no_rule_stores_nothing() -> None:
 @trio_test(60)
 async def test_few_values_are_kept() -> None:
     async with keeping(1) as one:
-        store = one._rendezvous._dht.value_store
+        store = kademlia(one).value_store
         for number in range(600):
             store.put(b"/p2pfleet/jobs/%d" % number, b"value")
         assert len(store.store) == 512
@@ -129,21 +129,21 @@ async def test_a_node_gets_to_know_the_others_with_one_search(
         node(3, two.addresses, config=alone) as three,
     ):
         await meet(two, three)
-        table = one._rendezvous._dht.routing_table
-        assert not table.peer_in_table(three._host.get_id())
+        table = kademlia(one).routing_table
+        assert not table.peer_in_table(parts(three).libp2p.get_id())
         searched: list[bytes] = []
-        search = one._rendezvous._search
+        search = parts(one).rendezvous._search
 
         async def counting(key: bytes) -> Any:
             searched.append(key)
             return await search(key)
 
-        monkeypatch.setattr(one._rendezvous, "_search", counting)
+        monkeypatch.setattr(parts(one).rendezvous, "_search", counting)
 
         async def knows() -> bool:
             searched.clear()
-            await one._rendezvous._dht.refresh_routing_table()
+            await kademlia(one).refresh_routing_table()
             assert len(searched) <= 1
-            return bool(table.peer_in_table(three._host.get_id()))
+            return bool(table.peer_in_table(parts(three).libp2p.get_id()))
 
         await soon(knows)

@@ -24,7 +24,7 @@ from p2pfleet.adapters.network.discovery import peerstore, record_store
 from p2pfleet.adapters.network.discovery.peerstore import BoundedPeerStore, read_record
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.core.model.ids import PeerId, peer_text
-from tests.adapters.network.harness import QUICK, Book, node, seed_of, trio_test
+from tests.adapters.network.harness import QUICK, Book, kademlia, node, parts, seed_of, trio_test
 
 DOMAIN = "libp2p-peer-record"
 RECORDS = 10_000
@@ -83,8 +83,8 @@ def fakes(count: int) -> Iterator[_Stream]:
 @trio_test(120)
 async def test_ten_thousand_fake_records_leave_little_behind_and_the_networks_own_stand() -> None:
     async with node(1) as one:
-        table = one._rendezvous._dht
-        own = one._rendezvous._key
+        table = kademlia(one)
+        own = parts(one).rendezvous._key
         friend = library_id(PeerId(seed_of(2)))
         info = type("Info", (), {"peer_id": friend, "addrs": [Multiaddr("/ip4/192.0.2.1/tcp/1")]})
         table.provider_store.add_provider(own, info)
@@ -98,14 +98,14 @@ async def test_ten_thousand_fake_records_leave_little_behind_and_the_networks_ow
         grown = psutil.Process().memory_info().rss - before
         print(f"{RECORDS} fake records: {grown / 2**20:.1f} MiB more")
         assert grown < BOUND_BYTES
-        store, peers = table.provider_store.providers, one._host.get_peerstore()
+        store, peers = table.provider_store.providers, parts(one).libp2p.get_peerstore()
         assert 0 < sum(map(len, store.values())) <= record_store.MAX_RECORDS
         assert len(store) <= record_store.MAX_KEYS
         assert len(peers.peer_data_map) <= peerstore.MAX_PEERS
         assert len(peers.peer_record_map) <= peerstore.MAX_RECORDS
         assert [one.peer_id for one in table.provider_store.get_providers(own)] == [friend]
         # The library would have thrown out the one without addresses: this node's own key.
-        assert peers.privkey(one._host.get_id()) is not None
+        assert peers.privkey(parts(one).libp2p.get_id()) is not None
 
 
 def test_a_record_that_is_told_again_is_the_same_and_a_forged_one_never_holds() -> None:
@@ -174,7 +174,7 @@ async def test_who_was_there_before_is_dialled_before_whom_strangers_name() -> N
     book = Book([(friend, f"{address}/p2p/{peer_text(friend)}")])
     quiet = msgspec.structs.replace(QUICK, target_peers=0)
     async with node(1, config=quiet, book=book) as one:
-        dialler = one._dialler
+        dialler = parts(one).dialler
         dialler._known[friend].failures = 2
         for number in range(5000):
             dialler.learn(PeerId(seed_of(number)), [f"/ip4/203.0.113.{number % 250}/tcp/4001"])

@@ -16,7 +16,17 @@ from p2pfleet.adapters.store import BanFile
 from p2pfleet.core.errors import Forged, P2pfleetError, Proven, Reject
 from p2pfleet.core.model.ids import PeerId, sha256
 from p2pfleet.ports.network import Ban
-from tests.adapters.network.harness import QUICK, Book, Shelf, meet, node, part, trio_test, until
+from tests.adapters.network.harness import (
+    QUICK,
+    Book,
+    Shelf,
+    meet,
+    node,
+    part,
+    parts,
+    trio_test,
+    until,
+)
 
 CONFIG = NetworkConfig(reject_limit=4, reject_window_s=10, ban_s=60)
 PEER = PeerId(bytes(range(32)))
@@ -248,7 +258,7 @@ async def test_a_banned_peer_is_parted_from_and_refused_after_a_restart_until_it
     async with node(2) as other:
         async with victim() as first:
             at = first.addresses
-            other._dialler.learn(first.peer, [at[0].partition("/p2p/")[0]])
+            parts(other).dialler.learn(first.peer, [at[0].partition("/p2p/")[0]])
             await meet(first, other)
             for _ in range(QUICK.reject_limit):
                 first.report(other.peer, WRONG)
@@ -257,11 +267,11 @@ async def test_a_banned_peer_is_parted_from_and_refused_after_a_restart_until_it
             await until(lambda: bool(book.load_bans()))
         async with victim() as second:
             assert [ban.peer for ban in second.bans()] == [other.peer]
-            other._dialler.learn(second.peer, [second.addresses[0].partition("/p2p/")[0]])
+            parts(other).dialler.learn(second.peer, [second.addresses[0].partition("/p2p/")[0]])
             await trio.sleep(1.5)  # long enough to come back in, were it let in
             assert second.peers() == ()
             assert second.unban(other.peer)
-            other._dialler.wake()
+            parts(other).dialler.wake()
             await meet(second, other)
             assert second.bans() == ()
 
@@ -269,18 +279,18 @@ async def test_a_banned_peer_is_parted_from_and_refused_after_a_restart_until_it
 @trio_test(30)
 async def test_who_is_banned_while_its_connection_is_being_added_is_parted_from(tmp_path) -> None:
     async with node(1) as victim, node(2) as other:
-        add = victim._admission._add_conn
+        add = parts(victim).admission._add_conn
 
         async def banned_meanwhile(muxed: Any, direction: str) -> Any:
             conn = await add(muxed, direction)
             victim.report(other.peer, Proven("two answers"))
             return conn
 
-        victim._admission._add_conn = banned_meanwhile
-        other._dialler.learn(victim.peer, [victim.addresses[0].partition("/p2p/")[0]])
+        parts(victim).admission._add_conn = banned_meanwhile
+        parts(other).dialler.learn(victim.peer, [victim.addresses[0].partition("/p2p/")[0]])
         await until(lambda: bool(victim.bans()))
-        await until(lambda: not victim._swarm.connections)
-        await until(lambda: not other._swarm.connections)
+        await until(lambda: not parts(victim).swarm.connections)
+        await until(lambda: not parts(other).swarm.connections)
         assert victim.peers() == ()
 
 
@@ -288,16 +298,16 @@ async def test_who_is_banned_while_its_connection_is_being_added_is_parted_from(
 async def test_of_the_banned_no_muxer_is_negotiated_and_nobody_else_pays_for_it(tmp_path) -> None:
     async with node(1) as victim, node(2) as other:
         upgraded: list[Any] = []
-        upgrade = victim._admission._upgrade
+        upgrade = parts(victim).admission._upgrade
 
         async def noticed(secured: Any, identity: Any) -> Any:
             upgraded.append(identity)
             return await upgrade(secured, identity)
 
-        victim._admission._upgrade = noticed
+        parts(victim).admission._upgrade = noticed
         victim.report(other.peer, Proven("two answers"))
-        other._dialler.learn(victim.peer, [victim.addresses[0].partition("/p2p/")[0]])
-        await until(lambda: victim._admission.came_back > 0)
+        parts(other).dialler.learn(victim.peer, [victim.addresses[0].partition("/p2p/")[0]])
+        await until(lambda: parts(victim).admission.came_back > 0)
         assert upgraded == []
         async with node(3, victim.addresses) as third:
             await meet(victim, third)
@@ -306,7 +316,7 @@ async def test_of_the_banned_no_muxer_is_negotiated_and_nobody_else_pays_for_it(
 @trio_test(40)
 async def test_where_the_banned_come_back_all_wait_a_little_and_nobody_is_locked_out() -> None:
     async with node(1) as victim:
-        admission, group = victim._admission, address_group("127.0.0.1")
+        admission, group = parts(victim).admission, address_group("127.0.0.1")
         for _ in range(1000):
             admission._came_back(group)
         began = trio.current_time()
@@ -322,11 +332,11 @@ async def test_where_the_banned_come_back_all_wait_a_little_and_nobody_is_locked
 async def test_whoever_comes_from_where_nobody_was_banned_does_not_wait(latency) -> None:
     async with node(1) as victim:
         for _ in range(1000):
-            victim._admission._came_back(address_group("10.0.0.7"))
+            parts(victim).admission._came_back(address_group("10.0.0.7"))
         began = trio.current_time()
         async with node(2, victim.addresses) as honest:
             await meet(victim, honest)
-        assert victim._admission._returns[b"127.0.0.1"].owe(0) == 0
+        assert parts(victim).admission._returns[b"127.0.0.1"].owe(0) == 0
         latency(trio.current_time() - began, 15)
 
 
@@ -335,7 +345,7 @@ async def test_when_somebody_is_thrown_out_nobody_is_looked_for_in_a_hurry() -> 
     async with node(1) as victim, node(2, victim.addresses) as other:
         await meet(victim, other)
         hurried: list[bool] = []
-        victim._rendezvous.lost = lambda: hurried.append(True)
+        parts(victim).rendezvous.lost = lambda: hurried.append(True)
         victim.report(other.peer, Proven("two answers"))
         await part(victim, other.peer)
         assert hurried == []
@@ -345,16 +355,16 @@ async def test_when_somebody_is_thrown_out_nobody_is_looked_for_in_a_hurry() -> 
 async def test_who_was_left_without_fault_makes_nobody_wait() -> None:
     async with node(1) as victim, node(2) as other:
         turned_away: list[Any] = []
-        refusal = victim._admission.refusal
+        refusal = parts(victim).admission.refusal
 
         def noticed(identity: Any) -> str | None:
             reason: str | None = refusal(identity)
             turned_away.extend([reason] if reason else [])
             return reason
 
-        victim._admission.refusal = noticed
-        victim._bans.hold_off(other.peer)
-        other._dialler.learn(victim.peer, [victim.addresses[0].partition("/p2p/")[0]])
+        parts(victim).admission.refusal = noticed
+        parts(victim).bans.hold_off(other.peer)
+        parts(other).dialler.learn(victim.peer, [victim.addresses[0].partition("/p2p/")[0]])
         await until(lambda: bool(turned_away))
-        await until(lambda: not victim._admission._shaking)
-        assert victim._admission.came_back == 0
+        await until(lambda: not parts(victim).admission._shaking)
+        assert parts(victim).admission.came_back == 0

@@ -31,6 +31,7 @@ from tests.adapters.network.harness import (
     node,
     noise,
     part,
+    parts,
     seed_of,
     trio_test,
     until,
@@ -219,13 +220,13 @@ async def test_members_meet() -> None:
 async def test_a_stranger_is_refused_before_a_muxer_and_is_never_reported() -> None:
     muxed: list[Any] = []
     async with node(1, gate=Gate(1, 2)) as a:
-        upgrade = a._swarm.upgrader.upgrade_connection
+        upgrade = parts(a).swarm.upgrader.upgrade_connection
 
         async def watched(*what: Any) -> Any:
             muxed.append(what)
             return await upgrade(*what)
 
-        a._swarm.upgrader.upgrade_connection = watched
+        parts(a).swarm.upgrader.upgrade_connection = watched
         async with node(3, a.addresses) as stranger:  # it does not know that the network is closed
             await until(lambda: a.refused.get(NO_MEMBER, 0) >= 1)
             assert muxed == []
@@ -247,8 +248,8 @@ async def test_a_member_does_not_say_who_it_is_to_a_stranger() -> None:
     async with node(3) as stranger, node(1, gate=Gate(1)) as a:
         identity = library_id(stranger.peer)
         with pytest.raises(SwarmException, match="closed network"):
-            await a._admission.dial_address(identity, Multiaddr(stranger.addresses[0]))
-        noise = a._swarm.upgrader.security_multistream.transports["/noise"]
+            await parts(a).admission.dial_address(identity, Multiaddr(stranger.addresses[0]))
+        noise = parts(a).swarm.upgrader.security_multistream.transports["/noise"]
         with pytest.raises(NotAMember):
             await noise.secure_outbound(Recorded(), identity)
         assert written == []
@@ -292,7 +293,7 @@ async def test_a_peer_that_is_left_hears_the_last_word_and_does_not_come_back() 
         assert (await next_of(b, Received)).data == b"goodbye"
         await part(b, a.peer)
         await part(a, b.peer)
-        assert a._admission.refusal(library_id(b.peer)) is not None
+        assert parts(a).admission.refusal(library_id(b.peer)) is not None
 
 
 @trio_test()

@@ -33,6 +33,7 @@ from tests.adapters.network.harness import (
     next_of,
     node,
     part,
+    parts,
     trio_test,
     until,
 )
@@ -247,7 +248,7 @@ async def test_a_peer_that_reads_nothing_is_parted_from_when_too_much_waits_for_
         with pytest.raises(PeerGone, match="send queue"):
             await send_on()
         await part(victim, other.peer)
-        assert victim._memory.measure() == 0
+        assert parts(victim).memory.measure() == 0
 
 
 class Flood:

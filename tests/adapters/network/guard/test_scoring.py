@@ -16,7 +16,18 @@ from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.core.errors import ACCEPT, Ignore, Reject, Verdict
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.ports.network import Announced
-from tests.adapters.network.harness import QUICK, meet, next_of, node, seed_of, trio_test, until
+from tests.adapters.network.harness import (
+    QUICK,
+    gossipsub,
+    meet,
+    next_of,
+    node,
+    parts,
+    seed_of,
+    topic_of,
+    trio_test,
+    until,
+)
 from tests.adapters.network.test_hostile import attacker
 
 PATIENT = msgspec.structs.replace(QUICK, reject_limit=10_000)
@@ -127,7 +138,7 @@ async def announce(
 @trio_test(30)
 async def test_who_gossips_rejects_is_graylisted_who_gossips_ignores_is_not() -> None:
     async with node(1, config=PATIENT, validator=lambda peer, data: judged(data)) as victim:
-        gossip = victim._gossip
+        gossip = parts(victim).gossip
         async with attacker(victim, 50) as wrong, attacker(victim, 51) as late:
             streams = {one: await one.stream(PROTOCOL) for one in (wrong, late)}
             for number in range(12):
@@ -150,7 +161,7 @@ async def test_announcements_with_signatures_that_do_not_match_ban_whoever_hands
     async with node(1, config=config) as victim, attacker(victim, 52) as forger:
         stream = await forger.stream(PROTOCOL)
         for number in range(3):
-            await announce(forger, stream, b"forged %d" % number, victim._gossip._topic, True)
+            await announce(forger, stream, b"forged %d" % number, topic_of(victim), True)
         await until(lambda: len(victim.bans()) == 1)
         assert "signature" in victim.bans()[0].reason
         await until(lambda: not forger.connected)
@@ -161,13 +172,13 @@ async def test_a_peer_of_the_mesh_that_sends_rejects_leaves_it_and_is_told() -> 
     config = PATIENT
     async with node(1, config=config) as first, node(2, (first.addresses[0],)) as second:
         await meet(first, second)
-        router = first._gossip._router
+        router = gossipsub(first)
         identity = library_id(second.peer)
         await until(lambda: identity in router.mesh.get(router.fleet_topic, ()))
         for _ in range(9):
-            first._gossip.score.judged(identity, Reject("wrong"))
+            parts(first).gossip.score.judged(identity, Reject("wrong"))
         await until(lambda: identity not in router.mesh[router.fleet_topic])
-        theirs = second._gossip._router
+        theirs = gossipsub(second)
         await until(lambda: library_id(first.peer) not in theirs.mesh[theirs.fleet_topic])
 
 
@@ -175,7 +186,7 @@ async def test_a_peer_of_the_mesh_that_sends_rejects_leaves_it_and_is_told() -> 
 async def test_who_announces_without_end_is_banned_who_only_hands_on_is_not() -> None:
     config = msgspec.structs.replace(QUICK, announcements_per_s=0.5, announcements_burst=4.0)
     async with node(1, config=config) as victim:
-        topic = victim._gossip._topic
+        topic = topic_of(victim)
         async with attacker(victim, 53) as flooder, attacker(victim, 54) as forwarder:
             made, passed = await flooder.stream(PROTOCOL), await forwarder.stream(PROTOCOL)
             author = attacker_key(55)
@@ -196,10 +207,10 @@ async def test_who_announces_without_end_is_banned_who_only_hands_on_is_not() ->
 async def test_a_node_announces_no_more_than_others_take_from_it() -> None:
     config = msgspec.structs.replace(QUICK, announcements_per_s=0.1, announcements_burst=3.0)
     async with node(1, config=config) as alone:
-        before = alone._gossip._pubsub.counter
+        before = parts(alone).gossip._pubsub.counter
         for number in range(50):
             await alone.announce(b"%d" % number)
-        assert alone._gossip._pubsub.counter - before <= 4
+        assert parts(alone).gossip._pubsub.counter - before <= 4
 
 
 def test_gossip_messages_are_read_whole_however_they_are_cut_and_none_is_too_long() -> None:
@@ -224,7 +235,7 @@ def test_gossip_messages_are_read_whole_however_they_are_cut_and_none_is_too_lon
 @trio_test(30)
 async def test_hearts_beat_slower_where_nothing_happens_and_scores_fade_as_fast() -> None:
     async with node(1, config=PATIENT) as calm:
-        gossip = calm._gossip
+        gossip = parts(calm).gossip
         router = gossip._router
         for _ in range(6):
             gossip.score.judged(ONE, Reject("wrong"))

@@ -32,7 +32,17 @@ from p2pfleet.adapters.network.streams import StreamFailed, open_stream
 from p2pfleet.core.errors import Reject
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.ports.network import Connected, Received
-from tests.adapters.network.harness import QUICK, meet, next_of, node, noise, part, trio_test, until
+from tests.adapters.network.harness import (
+    QUICK,
+    meet,
+    next_of,
+    node,
+    noise,
+    part,
+    parts,
+    trio_test,
+    until,
+)
 from tests.runtime.power.test_traffic_budget import Host
 
 RELAY = msgspec.structs.replace(QUICK, relay="on")
@@ -41,28 +51,28 @@ ALONE = msgspec.structs.replace(QUICK, target_peers=0)
 
 async def reserve(one: Any, relay: Any) -> bool:
     """Ask for a place as a node does that has found out that nobody can dial it."""
-    return bool(await one._nat.circuits._reserve(relay.peer))
+    return bool(await parts(one).nat.circuits._reserve(relay.peer))
 
 
 def way(one: Any) -> Any:
     """The address of ``one`` through its relay."""
-    (address,) = one._nat.circuits.addresses()
+    (address,) = parts(one).nat.circuits.addresses()
     return Multiaddr(address)
 
 
 async def call(one: Any, other: Any) -> None:
-    await one._admission.dial_address(library_id(other.peer), way(other))
+    await parts(one).admission.dial_address(library_id(other.peer), way(other))
 
 
 async def ask(one: Any, other: Any, protocol: str, message: Any, kind: Any) -> Any:
     """Send one message on a new stream, and read one."""
-    stream = await open_stream(one._host, library_id(other.peer), protocol)
+    stream = await open_stream(parts(one).libp2p, library_id(other.peer), protocol)
     await write_message(stream, message)
     return await read_message(stream, kind)
 
 
 def connections(one: Any, other: Any) -> list[Any]:
-    return [c for c in one._swarm.get_connections(library_id(other.peer)) if not c.is_closed]
+    return [c for c in parts(one).swarm.get_connections(library_id(other.peer)) if not c.is_closed]
 
 
 @asynccontextmanager
@@ -85,7 +95,9 @@ async def three(
 @trio_test(45)
 async def test_messages_and_blobs_pass_through_a_relay_that_cannot_read_them() -> None:
     async with three() as (relay, one, other):
-        other._nat.punching._allowed = one._nat.punching._allowed = None  # no holes here
+        parts(other).nat.punching._allowed = parts(one).nat.punching._allowed = (
+            None  # no holes here
+        )
         assert await reserve(one, relay)
         assert any("/p2p-circuit/p2p/" in address for address in one.addresses)
         await call(other, one)
@@ -97,10 +109,10 @@ async def test_messages_and_blobs_pass_through_a_relay_that_cannot_read_them() -
             assert (await next_of(one, Received)).data == noise(size, 1)
             await one.send(other.peer, noise(size, 2))
             assert (await next_of(other, Received)).data == noise(size, 2)
-        assert relay._nat.relay.circuits == 1
-        await other._sessions.close(library_id(one.peer))
+        assert parts(relay).nat.relay.circuits == 1
+        await parts(other).sessions.close(library_id(one.peer))
         await part(one, other.peer)
-        await until(lambda: relay._nat.relay.circuits == 0)
+        await until(lambda: parts(relay).nat.relay.circuits == 0)
 
 
 @trio_test(45)
@@ -129,7 +141,7 @@ async def test_a_relay_gives_as_many_places_and_circuits_as_it_may() -> None:
         connect.peer.id = library_id(other.peer).to_bytes()
         answer = await ask(one, relay, HOP, connect, HopMessage)
         assert answer.status == Status.NO_RESERVATION
-        relay._nat.relay._circuits["127.0.0.1"] = QUICK.relay_circuits // 2
+        parts(relay).nat.relay._circuits["127.0.0.1"] = QUICK.relay_circuits // 2
         connect.peer.id = library_id(one.peer).to_bytes()
         answer = await ask(other, relay, HOP, connect, HopMessage)
         assert answer.status == Status.RESOURCE_LIMIT_EXCEEDED, "one address has half of them"
@@ -145,20 +157,20 @@ async def test_a_circuit_ends_after_its_bytes_and_after_its_time() -> None:
         await next_of(one, Received)
         await one.send(other.peer, noise(60_000, 1))
         await part(one, other.peer)
-        assert relay._nat.relay.circuits == 0
+        assert parts(relay).nat.relay.circuits == 0
     async with three(relay_circuit_s=2.0) as (relay, one, other):
         assert await reserve(one, relay)
         await call(other, one)
         await meet(other, one)
         await part(one, other.peer)
-        assert relay._nat.relay.circuits == 0
+        assert parts(relay).nat.relay.circuits == 0
 
 
 @trio_test(45)
 async def test_a_circuit_ends_before_the_daily_traffic_limit() -> None:
     budget = Host().budget(100)
     async with three() as (relay, one, other):
-        relay._nat.relay._traffic = budget.for_node(lambda: False)
+        parts(relay).nat.relay._traffic = budget.for_node(lambda: False)
         assert await reserve(one, relay)
         await call(other, one)
         await meet(other, one)
@@ -178,7 +190,7 @@ async def test_a_node_that_carries_nothing_says_so_and_off_speaks_none_of_it() -
     async with three(relay="off") as (relay, one, _):
         assert not await reserve(one, relay)
         with pytest.raises(StreamFailed):
-            await open_stream(one._host, library_id(relay.peer), HOP)
+            await open_stream(parts(one).libp2p, library_id(relay.peer), HOP)
 
 
 @trio_test(45)
@@ -192,7 +204,7 @@ async def test_garbage_and_unasked_for_callers_are_refused() -> None:
             for data in (b"\xff" * 20, b"\x05hello", b"\x00", b"\xff\xff\x03"):
                 # A refusal may come before the stream stands.
                 with contextlib.suppress(StreamFailed, StreamError):
-                    stream = await open_stream(one._host, library_id(relay.peer), protocol)
+                    stream = await open_stream(parts(one).libp2p, library_id(relay.peer), protocol)
                     await stream.write(data)
                     await stream.close()
         strange = HopMessage(type=HopMessage.CONNECT)
@@ -220,7 +232,7 @@ async def test_a_node_dials_only_who_asks_and_only_where_it_comes_from() -> None
     async with node(1, config=ALONE) as one, node(2, one.addresses) as other, node(3) as third:
         await meet(one, other)
         own = other.addresses[0].partition("/p2p/")[0]
-        assert await observed_by(other._host, one.peer) is not None
+        assert await observed_by(parts(other).libp2p, one.peer) is not None
         answer = await dialled(other, one, own)
         assert answer.status == Message.OK
         assert str(Multiaddr(answer.addr)) == own
@@ -249,7 +261,7 @@ async def test_who_asks_too_often_to_be_dialled_is_refused() -> None:
 @trio_test(30)
 async def test_an_address_of_a_router_is_believed_when_two_agree() -> None:
     async with node(1, config=ALONE) as one:
-        found = one._nat.reachability
+        found = parts(one).nat.reachability
         here = "192.0.2.7"
         told = f"/ip4/{here}/tcp/4001"
         found._answers = type(found._answers)({b"a": (here, told), b"b": (here, None)})
@@ -281,7 +293,7 @@ async def test_a_relayed_connection_becomes_direct_where_nothing_is_in_between(
                 and not any(relayed(connection) for connection in connections(other, one))
             )
         )
-        await until(lambda: relay._nat.relay.circuits == 0)
+        await until(lambda: parts(relay).nat.relay.circuits == 0)
         await until(lambda: any(found.peer == one.peer for found in other.peers()))
         while "/p2p-circuit" in (event := await next_of(other, Connected)).address:
             pass

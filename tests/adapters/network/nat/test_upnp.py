@@ -14,7 +14,7 @@ import trio
 import trio.testing
 
 from p2pfleet.adapters.network.nat import upnp
-from tests.adapters.network.harness import QUICK, identity, node, trio_test, until
+from tests.adapters.network.harness import QUICK, identity, node, parts, trio_test, until
 
 
 class Router:
@@ -108,7 +108,7 @@ async def test_auto_waits_until_a_peer_sees_another_address_and_cannot_dial_it(
     monkeypatch.setattr(upnp.PortMapper, "run", run)
     config = msgspec.structs.replace(QUICK, listen=("/ip4/0.0.0.0/tcp/0",), mdns=False, upnp="auto")
     async with node(1, config=config) as host:
-        reachability = host._nat.reachability
+        reachability = parts(host).nat.reachability
         for answer in ((router.lanaddr, None), ("11.0.0.1", "/ip4/11.0.0.1/tcp/1")):
             reachability._answers[identity(2)[0]] = answer
             reachability._conclude()
