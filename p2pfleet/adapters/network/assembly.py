@@ -39,6 +39,7 @@ from p2pfleet.adapters.network.guard.connection_gater import ConnectionGater
 from p2pfleet.adapters.network.guard.fault_isolation import (
     StreamGuard,
     Tasks,
+    close_quietly,
     contain_tasks,
     describe,
     shielded,
@@ -359,7 +360,7 @@ class Assembly:
         for conn in list(self.swarm.get_connections()):
             local = local_host(conn)
             if local is not None and local not in here and not ip_address(local).is_loopback:
-                self.tasks.start_soon(_close_quietly, conn)
+                self.tasks.start_soon(close_quietly, conn)
         await self._send.send(Moved(tuple(map(str, self.own.advertised()))))
         self.rendezvous.provide_soon()
         await self.libp2p._push_identify_to_all_peers()
@@ -372,7 +373,7 @@ class Assembly:
             before, offline = offline, self._traffic.offline
             if offline:
                 for connection in self.swarm.get_connections():
-                    self.tasks.start_soon(_close_quietly, connection)
+                    self.tasks.start_soon(close_quietly, connection)
             elif before:
                 self.dialler.start_over()
 
@@ -390,7 +391,7 @@ class Assembly:
         with trio.move_on_after(CLOSE_S):
             async with trio.open_nursery() as nursery:
                 for connection in self.swarm.get_connections():
-                    nursery.start_soon(_close_quietly, connection)
+                    nursery.start_soon(close_quietly, connection)
 
     async def _close(self) -> None:
         with shielded(CLOSE_S):
@@ -398,10 +399,3 @@ class Assembly:
             await self.libp2p.close()
         self.tasks.close()
         self._send.close()
-
-
-async def _close_quietly(connection: Any) -> None:
-    try:
-        await connection.close()
-    except Exception as error:
-        logger.debug("close failed: %s", describe(error))

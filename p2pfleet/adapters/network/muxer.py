@@ -32,7 +32,13 @@ from libp2p.stream_muxer.exceptions import (
 from libp2p.stream_muxer.yamux.yamux import PROTOCOL_ID
 
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.guard.fault_isolation import describe, refused, shielded
+from p2pfleet.adapters.network.guard.fault_isolation import (
+    close_quietly,
+    describe,
+    refused,
+    shielded,
+    suppressed,
+)
 from p2pfleet.adapters.network.guard.memory_budget import MemoryBudget
 from p2pfleet.adapters.network.guard.rate_limits import Budget
 from p2pfleet.adapters.network.noise_io import NoiseIO
@@ -356,17 +362,11 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
         self.streams.clear()
         self._drained.set()
         with shielded(_CLOSE_S):
-            try:
-                # Ends the task that reads, and with it all others.
-                await self.secured_conn.close()
-            except Exception as error:
-                logger.debug("closing: %s", describe(error))
+            await close_quietly(self.secured_conn)  # ends the reading task, and so all others
             self.event_closed.set()
             if self.on_close is not None:
-                try:
+                with suppressed("closing"):
                     await self.on_close()
-                except Exception as error:
-                    logger.debug("closing: %s", describe(error))
 
     def _held(self) -> int:
         """Bytes that wait, to be read here or to be taken by the peer."""

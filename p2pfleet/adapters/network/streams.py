@@ -5,18 +5,16 @@ Each message is prefixed with its length (4 bytes, big-endian).
 
 from __future__ import annotations
 
-import logging
 from collections import deque
 from collections.abc import AsyncIterator
 from typing import Any
 
 import trio
+from libp2p.network.stream.exceptions import StreamEOF
 from libp2p.protocol_muxer.multiselect_communicator import MultiselectCommunicator
 
 from p2pfleet.adapters.network.guard.fault_isolation import reset_quietly
 from p2pfleet.adapters.network.guard.rate_limits import PeerRateLimiter
-
-logger = logging.getLogger(__name__)
 
 PREFIX_BYTES = 4
 _READ_BYTES = 256 * 1024
@@ -134,8 +132,6 @@ async def write_with_timeout(stream: Any, data: bytes, stall_s: float) -> None:
 
 async def read_some(stream: Any, limit: int) -> bytes:
     """The next bytes, at most ``limit``; empty at the end. Raises :class:`StreamFailed`."""
-    from libp2p.network.stream.exceptions import StreamEOF
-
     try:
         data: bytes = await stream.read(limit)
     except StreamEOF:

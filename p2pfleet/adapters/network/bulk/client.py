@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import socket
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextvars import ContextVar
 from functools import partial
 from typing import Any
@@ -17,7 +17,7 @@ from weakref import WeakValueDictionary
 import trio
 
 from p2pfleet.adapters.network.addresses import usable
-from p2pfleet.adapters.network.bulk.certificate import check, dialling_context
+from p2pfleet.adapters.network.bulk.certificate import Sign, check, dialling_context
 from p2pfleet.adapters.network.bulk.control import BulkControl
 from p2pfleet.adapters.network.bulk.responder import MAX_HEADER_BYTES, encoded
 from p2pfleet.adapters.network.bulk.stream_transport import BlobTransport, checked_header
@@ -31,6 +31,7 @@ from p2pfleet.adapters.network.bulk.tls_socket import (
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.guard.fault_isolation import describe
 from p2pfleet.adapters.network.guard.limits import MAX_TRACKED_PEERS, is_loopback
+from p2pfleet.adapters.network.guard.rate_limits import counting
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.adapters.network.interfaces import on_own_lan, own_interfaces
 from p2pfleet.adapters.network.streams import StreamFailed
@@ -44,7 +45,6 @@ logger = logging.getLogger(__name__)
 _IDLE_PER_PEER = 2
 _IDLE_S = 30.0
 
-Sign = Callable[[bytes], bytes]
 Asked = Sequence[tuple[BlobRequest, Sink]]
 
 PROGRESS: ContextVar[Progress] = ContextVar("progress", default=lambda moved: None)
@@ -120,20 +120,16 @@ class BulkTransport:
         self, connection: TlsSocket, source: PeerId, asked: Asked, block: int
     ) -> list[bool]:
         seconds = self._config.blob_answer_s + SLOWEST_S + _length(asked) / SLOWEST_BYTES_PER_S
-        self._used[source] += 1
-        clean = False
         try:
-            found = await connection.run(self._threads, seconds, _receive, connection, asked, block)
-            clean = True
-            return found
-        finally:
-            self._used[source] -= 1
-            if not self._used[source]:
-                del self._used[source]
-            if clean:
-                self._keep(source, connection)
-            else:
-                connection.abort()
+            with counting(self._used, source):
+                found = await connection.run(
+                    self._threads, seconds, _receive, connection, asked, block
+                )
+        except BaseException:
+            connection.abort()
+            raise
+        self._keep(source, connection)
+        return found
 
     # ---- kept connections --------------------------------------------------------------------
 
@@ -195,37 +191,31 @@ class BulkTransport:
         if host is None:
             self._avoid(peer, config.bulk_unreachable_s, "no dialable address")
             return None
-        connection = None
-        self._used[peer] += 1
         try:
-            ticket = await self._control.ask(
-                peer, TicketRequest(self._network), config.bulk_handshake_s
-            )
-            if isinstance(ticket, NoTicket):
-                self._avoid(peer, ticket.wait_ms / 1000, "the peer issued no ticket")
-                return None
-            if not isinstance(ticket, Ticket):
-                raise Malformed("the reply is not a ticket")
-            with trio.fail_after(config.bulk_connect_s):
-                plain = await _connect(host, ticket.port)
-            connection = TlsSocket(plain, self._context, False, config.blob_chunk_s, self._traffic)
-            await connection.run(
-                self._threads, config.bulk_handshake_s, self._open, connection, ticket, peer
-            )
-            return connection
+            with counting(self._used, peer):
+                return await self._dial_with_ticket(peer, host)
         except (StreamFailed, Malformed, OSError, trio.TooSlowError) as error:
-            if connection is not None:
-                connection.abort()
             self._avoid(peer, config.bulk_unreachable_s, describe(error))
             return None
+
+    async def _dial_with_ticket(self, peer: PeerId, host: str) -> TlsSocket | None:
+        config = self._config
+        seconds = config.bulk_handshake_s
+        ticket = await self._control.ask(peer, TicketRequest(self._network), seconds)
+        if isinstance(ticket, NoTicket):
+            self._avoid(peer, ticket.wait_ms / 1000, "the peer issued no ticket")
+            return None
+        if not isinstance(ticket, Ticket):
+            raise Malformed("the reply is not a ticket")
+        with trio.fail_after(config.bulk_connect_s):
+            plain = await _connect(host, ticket.port)
+        connection = TlsSocket(plain, self._context, False, config.blob_chunk_s, self._traffic)
+        try:
+            await connection.run(self._threads, seconds, self._open, connection, ticket, peer)
         except BaseException:
-            if connection is not None:
-                connection.abort()
+            connection.abort()
             raise
-        finally:
-            self._used[peer] -= 1
-            if not self._used[peer]:
-                del self._used[peer]
+        return connection
 
     def _open(self, connection: TlsSocket, ticket: Ticket, peer: PeerId) -> None:
         check(connection.handshake(), peer, ticket.certificate)

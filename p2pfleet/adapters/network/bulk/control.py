@@ -5,23 +5,20 @@ A stream carries any number of sequential requests, each with one reply.
 
 from __future__ import annotations
 
-import logging
+import math
 from collections.abc import Callable
 from typing import Any
 
 import trio
 
 from p2pfleet.adapters.network.bulk.responder import BlobResponder, encoded
-from p2pfleet.adapters.network.bulk.stream_transport import Report, answer_on
+from p2pfleet.adapters.network.bulk.stream_transport import Report, StreamPool, answer_on
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.guard.fault_isolation import reset_quietly
 from p2pfleet.adapters.network.guard.rate_limits import AddressGroups, Budget
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.adapters.network.streams import (
     StreamFailed,
     TooLong,
-    open_stream,
-    read_message,
     write_with_timeout,
 )
 from p2pfleet.core.errors import Malformed, Reject
@@ -36,8 +33,6 @@ from p2pfleet.core.wire.blobs import (
     TicketRequest,
 )
 from p2pfleet.core.wire.names import BULK_PROTOCOL, MAX_PIECES
-
-logger = logging.getLogger(__name__)
 
 MAX_BULK_MESSAGE_BYTES = MAX_PIECES // 8 + 256
 _QUESTIONS_PER_S = 200.0
@@ -92,47 +87,27 @@ class BulkControl:
     """Asks peers, over streams that are kept for the next question."""
 
     def __init__(self, config: NetworkConfig, host: Any, report: Report) -> None:
-        self._config = config
-        self._host = host
         self._report = report
-        self._idle: dict[PeerId, list[Any]] = {}
+        self.pool = StreamPool(config, host, BULK_PROTOCOL, _IDLE_STREAMS_PER_PEER)
 
     async def ask(self, peer: PeerId, question: BulkMessage, seconds: float) -> BulkMessage:
         """The answer of ``peer``. Raises :class:`StreamFailed` when it gives none in time, or does
         not speak the protocol, and :class:`Malformed` (which is reported) for nonsense."""
-        stream = self._kept(peer)
-        with trio.move_on_after(seconds):
-            if stream is not None:
-                try:
-                    return await self._ask(peer, stream, question)
-                except StreamFailed as error:
-                    logger.debug("a kept bulk stream: %s", error)
-            stream = await open_stream(
-                self._host, library_id(peer), BULK_PROTOCOL, self._config.negotiate_s
-            )
-            return await self._ask(peer, stream, question)
-        raise StreamFailed("did not answer in time")
+        limit = MAX_BULK_MESSAGE_BYTES
 
-    async def _ask(self, peer: PeerId, stream: Any, question: BulkMessage) -> BulkMessage:
-        try:
-            await write_with_timeout(stream, encoded(question), self._config.blob_chunk_s)
-            data = await read_message(stream, MAX_BULK_MESSAGE_BYTES)
-            if data is None:
-                raise StreamFailed("ended the stream instead of answering")
-            answer: BulkMessage = codec.decode(data, BulkMessage, MAX_BULK_MESSAGE_BYTES)
-        except (Malformed, TooLong) as error:
-            await reset_quietly(stream)
-            self._report(peer, Reject(f"answer about blobs: {error}"))
-            raise Malformed(f"sent a malformed answer: {error}") from error
-        except BaseException:
-            await reset_quietly(stream)
-            raise
-        idle = self._idle.setdefault(peer, [])
-        if len(idle) < _IDLE_STREAMS_PER_PEER:
-            idle.append(stream)
-        else:
-            await reset_quietly(stream)
-        return answer
+        def parse(data: bytes) -> BulkMessage:
+            answer: BulkMessage = codec.decode(data, BulkMessage, limit)
+            return answer
+
+        with trio.move_on_after(seconds):
+            try:
+                stream, answer = await self.pool.request(peer, question, limit, parse, math.inf)
+            except (Malformed, TooLong) as error:
+                self._report(peer, Reject(f"answer about blobs: {error}"))
+                raise Malformed(f"sent a malformed answer: {error}") from error
+            await self.pool.keep(peer, stream)
+            return answer
+        raise StreamFailed("did not answer in time")
 
     async def pieces(self, peer: PeerId, question: PiecesRequest, seconds: float) -> Pieces:
         """The answer about pieces; raises like :meth:`ask`."""
@@ -141,16 +116,3 @@ class BulkControl:
             self._report(peer, Reject("the reply is not about pieces"))
             raise Malformed("sent an unexpected reply")
         return answer
-
-    def _kept(self, peer: PeerId) -> Any:
-        idle = self._idle.get(peer, [])
-        while idle:
-            stream = idle.pop()
-            muxed = stream.muxed_stream
-            if not (muxed.closed or muxed.recv_closed or muxed.send_closed):
-                return stream
-        return None
-
-    def disconnected(self, peer: PeerId) -> None:
-        """Forget the streams kept for ``peer``."""
-        self._idle.pop(peer, None)

@@ -19,6 +19,7 @@ from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.guard.fault_isolation import describe
 from p2pfleet.adapters.network.guard.rate_limits import PEERS_A_PLACE, AddressGroups, Budget
 from p2pfleet.adapters.network.identity import library_id
+from p2pfleet.adapters.network.streams import frame
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.ids import Cid, NetworkId, PeerId, cid_from_sha256
 from p2pfleet.core.wire import codec
@@ -236,8 +237,7 @@ def unpacked(bits: bytes, count: int) -> bytearray:
 
 def encoded(message: object) -> bytes:
     """A message with its length in front."""
-    data = codec.encode(message)
-    return len(data).to_bytes(4, "big") + data
+    return frame(codec.encode(message))
 
 
 def _open(path: Path) -> int | None:

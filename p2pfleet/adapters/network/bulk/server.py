@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import socket
-import ssl
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from functools import partial
@@ -29,6 +28,7 @@ from p2pfleet.adapters.network.bulk.tls_socket import SLOWEST_BYTES_PER_S, SLOWE
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.guard.fault_isolation import describe, refused
 from p2pfleet.adapters.network.guard.limits import address_group, is_loopback
+from p2pfleet.adapters.network.guard.rate_limits import counting
 from p2pfleet.adapters.network.guard.socket_meter import ATTEMPT_BYTES
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.adapters.network.streams import StreamFailed, TooLong
@@ -156,19 +156,18 @@ class BulkServer:
             self._traffic.count(ATTEMPT_BYTES)
             await trio.aclose_forcefully(stream)
             return
-        self._from[group] += 1
         try:
-            await self._serve_stranger(stream, group)
+            with counting(self._from, group):
+                await self._serve_stranger(stream, group)
         except Exception as error:
             logger.debug("bulk connection from %s: %s", group, describe(error))
-        finally:
-            self._from[group] -= 1
-            if not self._from[group]:
-                del self._from[group]
 
     async def _serve_stranger(self, stream: trio.SocketStream, group: str) -> None:
-        connection = taken_over(
-            stream, self._certificate.context, True, self._config.blob_chunk_s, self._traffic
+        # Threads drive the connection from here on, so it leaves trio.
+        plain = socket.fromfd(stream.socket.fileno(), stream.socket.family, socket.SOCK_STREAM)
+        stream.socket.close()
+        connection = TlsSocket(
+            plain, self._certificate.context, True, self._config.blob_chunk_s, self._traffic
         )
         try:
             self._shaking += 1
@@ -232,16 +231,3 @@ def _give(
 def _opened(connection: TlsSocket) -> bytes:
     connection.handshake()
     return connection.receive_exactly(OPENING_BYTES)
-
-
-def taken_over(
-    stream: trio.SocketStream,
-    context: ssl.SSLContext,
-    server: bool,
-    stall_s: float,
-    traffic: TrafficLimit,
-) -> TlsSocket:
-    """The connection of a trio stream, for threads. Raises :class:`StreamFailed`."""
-    plain = socket.fromfd(stream.socket.fileno(), stream.socket.family, socket.SOCK_STREAM)
-    stream.socket.close()
-    return TlsSocket(plain, context, server, stall_s, traffic)

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
-from typing import Any, Protocol
+from contextlib import suppress
+from functools import partial
+from typing import Any, Protocol, TypeVar
 
 import trio
 
@@ -45,6 +47,7 @@ _DISK_BYTES = 4 * BLOB_CHUNK_BYTES
 _IDLE_STREAMS_PER_PEER = 2
 _RANGES_A_REQUEST = 4
 
+T = TypeVar("T")
 Report = Callable[[PeerId, Verdict], None]
 
 
@@ -152,7 +155,8 @@ class BlobServer:
             left = request.length
             while left or header:
                 size = min(left, _DISK_BYTES)
-                data = await _pread(descriptor, size, position)
+                read = partial(read_at, descriptor, size, position)
+                data = await trio.to_thread.run_sync(read) if size else b""
                 if len(data) != size:
                     raise StreamFailed("the file was truncated")
                 await self._send(stream, header + data)
@@ -164,10 +168,64 @@ class BlobServer:
         await write_with_timeout(stream, data, self._config.blob_chunk_s)
 
 
-async def _pread(descriptor: int, size: int, position: int) -> bytes:
-    if size == 0:
-        return b""
-    return await trio.to_thread.run_sync(read_at, descriptor, size, position)
+class StreamPool:
+    """Sends requests of one protocol, and keeps up to ``most`` idle streams to each peer."""
+
+    def __init__(self, config: NetworkConfig, host: Any, protocol: str, most: int) -> None:
+        self._config = config
+        self._host = host
+        self._protocol = protocol
+        self._most = most
+        self._idle: dict[PeerId, list[Any]] = {}
+
+    async def request(
+        self, peer: PeerId, message: object, limit: int, parse: Callable[[bytes], T], seconds: float
+    ) -> tuple[Any, T]:
+        """Send ``message``; return the stream, to :meth:`keep` or reset, and the parsed reply.
+
+        Raises :class:`StreamFailed`, also after ``seconds`` without a reply, :class:`TooLong` for
+        a reply over ``limit`` bytes, and what ``parse`` raises.
+        """
+
+        async def send_on(stream: Any) -> tuple[Any, T]:
+            try:
+                with trio.move_on_after(seconds):
+                    await write_with_timeout(stream, encoded(message), self._config.blob_chunk_s)
+                    data = await read_message(stream, limit)
+                    if data is None:
+                        raise StreamFailed("ended the stream instead of answering")
+                    return stream, parse(data)
+                raise StreamFailed("did not answer in time")
+            except BaseException:
+                await reset_quietly(stream)
+                raise
+
+        if (kept := self._take(peer)) is not None:
+            with suppress(StreamFailed):  # it may have ended meanwhile
+                return await send_on(kept)
+        host, negotiate_s = self._host, self._config.negotiate_s
+        return await send_on(await open_stream(host, library_id(peer), self._protocol, negotiate_s))
+
+    def _take(self, peer: PeerId) -> Any:
+        idle = self._idle.get(peer, [])
+        while idle:
+            stream = idle.pop()
+            muxed = stream.muxed_stream
+            if not (muxed.closed or muxed.recv_closed or muxed.send_closed):
+                return stream
+        return None
+
+    async def keep(self, peer: PeerId, stream: Any) -> None:
+        """Keep a stream for the next request, or reset it if enough are idle."""
+        idle = self._idle.setdefault(peer, [])
+        if len(idle) < self._most:
+            idle.append(stream)
+        else:
+            await reset_quietly(stream)
+
+    def disconnected(self, peer: PeerId) -> None:
+        """Forget the streams kept for ``peer``."""
+        self._idle.pop(peer, None)
 
 
 class StreamTransport:
@@ -175,64 +233,34 @@ class StreamTransport:
 
     def __init__(self, config: NetworkConfig, host: Any) -> None:
         self._config = config
-        self._host = host
-        self._idle: dict[PeerId, list[Any]] = {}
+        self.pool = StreamPool(config, host, BLOB_PROTOCOL, _IDLE_STREAMS_PER_PEER)
 
     async def receive(self, source: PeerId, request: BlobRequest, block: int, sink: Sink) -> bool:
         """See :class:`BlobTransport`."""
-        stream, data = await self._answer(source, request, MAX_HEADER_BYTES)
-        clean = False
+        parse, seconds = partial(checked_header, length=request.length), self._config.blob_answer_s
+        stream, found = await self.pool.request(source, request, MAX_HEADER_BYTES, parse, seconds)
         try:
-            found = checked_header(data, request.length)
             if found:
                 await self._receive(stream, request.length, block, sink)
-            clean = True
-        finally:
-            if clean:
-                await self._keep(source, stream)
-            else:
-                await reset_quietly(stream)
+        except BaseException:
+            await reset_quietly(stream)
+            raise
+        await self.pool.keep(source, stream)
         return found
 
     async def small(self, source: PeerId, request: RangesRequest) -> tuple[bytes, ...]:
         """See :class:`BlobTransport`."""
-        stream, data = await self._answer(source, request, MAX_RANGES_BYTES)
-        try:
+
+        def parse(data: bytes) -> tuple[bytes, ...]:
             answer: Ranges = codec.decode(data, Ranges, MAX_RANGES_BYTES)
             if len(answer.ranges) != len(request.ranges):
                 raise Malformed(f"{len(answer.ranges)} ranges instead of {len(request.ranges)}")
-        except Malformed:
-            await reset_quietly(stream)
-            raise
-        await self._keep(source, stream)
-        return answer.ranges
+            return answer.ranges
 
-    async def _answer(
-        self, source: PeerId, request: BlobRequest | RangesRequest, limit: int
-    ) -> tuple[Any, bytes]:
-        """A stream to ``source``, and the message there that answers."""
-        stream, kept = await self._stream(source)
-        try:
-            return stream, await self._ask(stream, request, limit)
-        except StreamFailed:
-            if not kept:
-                raise
-        # A kept stream may have ended meanwhile.
-        stream = await self._open(source)
-        return stream, await self._ask(stream, request, limit)
-
-    async def _ask(self, stream: Any, request: BlobRequest | RangesRequest, limit: int) -> bytes:
-        try:
-            with trio.move_on_after(self._config.blob_answer_s):
-                await write_with_timeout(stream, encoded(request), self._config.blob_chunk_s)
-                data = await read_message(stream, limit)
-                if data is None:
-                    raise StreamFailed("ended the stream instead of answering")
-                return data
-            raise StreamFailed("did not answer in time")
-        except BaseException:
-            await reset_quietly(stream)
-            raise
+        seconds = self._config.blob_answer_s
+        stream, ranges = await self.pool.request(source, request, MAX_RANGES_BYTES, parse, seconds)
+        await self.pool.keep(source, stream)
+        return ranges
 
     async def _receive(self, stream: Any, left: int, block: int, sink: Sink) -> None:
         gathered = bytearray()
@@ -258,30 +286,3 @@ class StreamTransport:
         block = bytes(gathered)
         gathered.clear()
         await trio.to_thread.run_sync(sink, memoryview(block))
-
-    # ---- kept streams ------------------------------------------------------------------------
-
-    async def _stream(self, source: PeerId) -> tuple[Any, bool]:
-        idle = self._idle.get(source, [])
-        while idle:
-            stream = idle.pop()
-            muxed = stream.muxed_stream
-            if not (muxed.closed or muxed.recv_closed or muxed.send_closed):
-                return stream, True
-        return await self._open(source), False
-
-    async def _open(self, source: PeerId) -> Any:
-        return await open_stream(
-            self._host, library_id(source), BLOB_PROTOCOL, self._config.negotiate_s
-        )
-
-    async def _keep(self, source: PeerId, stream: Any) -> None:
-        idle = self._idle.setdefault(source, [])
-        if len(idle) < _IDLE_STREAMS_PER_PEER:
-            idle.append(stream)
-        else:
-            await reset_quietly(stream)
-
-    def disconnected(self, peer: PeerId) -> None:
-        """Forget the streams kept for ``peer``."""
-        self._idle.pop(peer, None)

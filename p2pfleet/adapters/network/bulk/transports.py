@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from p2pfleet.adapters.network.bulk.certificate import OwnCertificate
-from p2pfleet.adapters.network.bulk.client import BulkTransport, Sign
+from p2pfleet.adapters.network.bulk.certificate import OwnCertificate, Sign
+from p2pfleet.adapters.network.bulk.client import BulkTransport
 from p2pfleet.adapters.network.bulk.control import BulkControl, BulkControlServer
 from p2pfleet.adapters.network.bulk.fetcher import BlobFetcher
 from p2pfleet.adapters.network.bulk.incoming import IncomingBlobs
@@ -88,8 +88,8 @@ class Blobs:
 
     def disconnected(self, peer: PeerId) -> None:
         """A connection to ``peer`` is gone; what hangs on it, and on the last one, ends."""
-        self._streams.disconnected(peer)
-        self._control.disconnected(peer)
+        self._streams.pool.disconnected(peer)
+        self._control.pool.disconnected(peer)
         if not self._host.get_network().get_connections(library_id(peer)):
             self._server.disconnected(peer)
             self._transport.disconnected(peer)

@@ -25,7 +25,7 @@ import msgspec
 import trio
 
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.guard.fault_isolation import describe
+from p2pfleet.adapters.network.guard.fault_isolation import describe, suppressed
 from p2pfleet.core.effects import PeerTarget
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.rules.backoff import backoff
@@ -279,10 +279,8 @@ class ConnectionManager:
             mates = self._mates(due[0])
             others = len({*mates, *self._found.get(due[0], ())}) if mates else 0
             thorough = random.random() * (1 + others) < SPEAKERS  # noqa: S311
-            try:
+            with suppressed("providing a shard"):
                 await self._keys.provide(due[0], mates, thorough)
-            except Exception as error:
-                logger.debug("providing a shard: %s", describe(error))
             took = trio.current_time() - now
             rested = trio.current_time() + REST * took
             self._provided[due[0]] = max(self._provided.get(due[0], now), rested)

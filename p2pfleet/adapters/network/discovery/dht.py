@@ -12,7 +12,7 @@ from __future__ import annotations
 import itertools
 import logging
 import random
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -34,7 +34,12 @@ from p2pfleet.adapters.network.discovery.record_store import (
     Providers,
     Values,
 )
-from p2pfleet.adapters.network.guard.fault_isolation import contain_tasks, describe, refused
+from p2pfleet.adapters.network.guard.fault_isolation import (
+    contain_tasks,
+    describe,
+    refused,
+    suppressed,
+)
 from p2pfleet.adapters.network.guard.limits import Buckets
 from p2pfleet.adapters.network.identity import library_id, peer_of
 from p2pfleet.adapters.network.patches import replace
@@ -56,6 +61,8 @@ _REFRESH_SPREAD_S = 300.0
 _PROVIDES_PER_S = 1.0
 _PROVIDES_AT_ONCE = 64.0
 """A node provides one key, to each other a few times when it starts, then every few minutes."""
+
+Found = Callable[[PeerId, list[str]], None]
 
 
 class _Rule(Validator):  # type: ignore[misc]
@@ -88,7 +95,7 @@ class Rendezvous:
         host: Any,
         network: NetworkId,
         peers: Callable[[], int],
-        found: Callable[[PeerId, list[str]], None],
+        found: Found,
         report: Callable[[PeerId, Verdict], None],
         records: RecordRule | None = None,
         passes_on: Callable[[Any], bool] = lambda address: True,
@@ -202,8 +209,7 @@ class Rendezvous:
         took: list[bool] = []
 
         async def give(identity: Any) -> None:
-            with trio.move_on_after(self._config.query_s):
-                took.append(await self._dht.value_store._store_at_peer(identity, name, data))
+            took.append(await self._dht.value_store._store_at_peer(identity, name, data))
 
         await self._with_nearest(name, give)
         return any(took)
@@ -217,38 +223,36 @@ class Rendezvous:
         found: list[bytes] = [] if kept is None else [kept.value]
 
         async def ask(identity: Any) -> None:
-            with trio.move_on_after(self._config.query_s):
-                value = await self._dht.value_store._get_from_peer(identity, name)
-                if isinstance(value, bytes):
-                    rule.validate(key, value)
-                    found.append(value)
+            value = await self._dht.value_store._get_from_peer(identity, name)
+            if isinstance(value, bytes):
+                rule.validate(key, value)
+                found.append(value)
 
         await self._with_nearest(name, ask)
         return found[rule.select(key, found)] if found else None
 
     async def _with_nearest(self, name: bytes, act: Callable[[Any], Any]) -> None:
         """Do something with the nodes nearest to a key, and with some that are connected anyway."""
-
-        async def contained(identity: Any) -> None:
-            try:
-                await act(identity)
-            except Exception as error:
-                logger.debug("a value of the DHT: %s", describe(error))
-
         with trio.move_on_after(self._config.lookup_s):
             await self._joined.wait()
             known = self._dht.routing_table.find_local_closest_peers(name, MAX_PROVIDERS)
             nearest = [one for one in known if one in self._host.get_network().connections]
             nearest = nearest[:_QUERIED]
-            with trio.move_on_after(self._config.lookup_s / 2):
-                try:
-                    nearest += await self._dht.peer_routing.find_closest_peers_network(name)
-                except Exception as error:
-                    logger.debug("nearest nodes: %s", describe(error))
-            async with trio.open_nursery() as nursery:
-                for identity in list(dict.fromkeys(nearest))[: 2 * _QUERIED]:
-                    if identity != self._host.get_id():
-                        nursery.start_soon(contained, identity)
+            with trio.move_on_after(self._config.lookup_s / 2), suppressed("nearest nodes"):
+                nearest += await self._dht.peer_routing.find_closest_peers_network(name)
+            chosen = list(dict.fromkeys(nearest))[: 2 * _QUERIED]
+            await self._with_each((one for one in chosen if one != self._host.get_id()), act)
+
+    async def _with_each(self, identities: Iterable[Any], act: Callable[[Any], Any]) -> None:
+        """Run ``act`` for all these peers at once. One that fails or times out is skipped."""
+
+        async def contained(identity: Any) -> None:
+            with trio.move_on_after(self._config.query_s), suppressed("a DHT request"):
+                await act(identity)
+
+        async with trio.open_nursery() as nursery:
+            for identity in identities:
+                nursery.start_soon(contained, identity)
 
     async def _contained(self, task: Callable[[], Any]) -> None:
         while True:
@@ -304,9 +308,7 @@ class Rendezvous:
             nearest: list[Any] = []
             with trio.move_on_after(self._config.lookup_s / 2):
                 nearest = await self._search(key)
-            async with trio.open_nursery() as nursery:
-                for identity in nearest:
-                    nursery.start_soon(self._ask, identity, key, found.__setitem__)
+            await self._ask(nearest, key, found.__setitem__)
         return found
 
     async def _search(self, key: bytes) -> list[Any]:
@@ -328,12 +330,7 @@ class Rendezvous:
         here = [one for mate in mates if (one := library_id(mate)) in connected]
         return random.sample(here, min(len(here), most))
 
-    async def _others_are_nearer(
-        self,
-        key: bytes,
-        found: Callable[[PeerId, list[str]], None],
-        mates: Sequence[Any] = (),
-    ) -> bool:
+    async def _others_are_nearer(self, key: bytes, found: Found, mates: Sequence[Any] = ()) -> bool:
         """Ask ``mates``, and some of the nearest that are connected, who provides a key; whether
         one of them knows a node that is nearer to it, and not connected.
 
@@ -342,10 +339,7 @@ class Rendezvous:
         """
         nearest = self._nearest_connected(key)
         nearest = random.sample(nearest, min(len(nearest), _ASKED))
-        told: list[Any] = []
-        async with trio.open_nursery() as nursery:
-            for identity in dict.fromkeys([*mates, *nearest]):
-                nursery.start_soon(self._ask, identity, key, found, told)
+        told = await self._ask(dict.fromkeys([*mates, *nearest]), key, found)
         if not told:  # nobody is here, or nobody answers: that says nothing of the others
             return True
         connected, me = self._host.get_network().connections, self._host.get_id()
@@ -371,19 +365,9 @@ class Rendezvous:
                 await self._dht.provider_store._send_add_provider(identity, key)
 
     async def _far_provide(self, key: bytes) -> None:
-        async def give(identity: Any) -> None:
-            with trio.move_on_after(self._config.query_s):
-                try:
-                    await self._dht.provider_store._send_add_provider(identity, key)
-                except Exception as error:
-                    logger.debug("providing: %s", describe(error))
-
-        told = self._nearest_connected(key)[:_TOLD]
-        nearest = await self._search(key)
-        async with trio.open_nursery() as nursery:
-            for identity in nearest:
-                if identity not in told:
-                    nursery.start_soon(give, identity)
+        store, told = self._dht.provider_store, self._nearest_connected(key)[:_TOLD]
+        others = [one for one in await self._search(key) if one not in told]
+        await self._with_each(others, lambda one: store._send_add_provider(one, key))
 
     # ---- the network's key -------------------------------------------------------------------
 
@@ -418,33 +402,24 @@ class Rendezvous:
 
     async def _look_once(self, thorough: bool) -> None:
         """Ask some nodes near the key; if ``thorough``, and they know of nearer ones, those."""
-        dht = self._dht
-        self._tell(dht.provider_store.get_providers(self._key), self._found)
-        if not await self._others_are_nearer(self._key, self._found) or not thorough:
-            return
-        async with trio.open_nursery() as nursery:
-            for identity in await self._search(self._key):
-                nursery.start_soon(self._ask, identity, self._key, self._found)
+        self._tell(self._dht.provider_store.get_providers(self._key), self._found)
+        if await self._others_are_nearer(self._key, self._found) and thorough:
+            await self._ask(await self._search(self._key), self._key, self._found)
 
-    async def _ask(
-        self,
-        identity: Any,
-        key: bytes,
-        found: Callable[[PeerId, list[str]], None],
-        nearer: list[Any] | None = None,
-    ) -> None:
-        """Ask a node who provides a key; ``nearer`` gets the nodes that it names as nearer ones."""
-        with trio.move_on_after(self._config.query_s):
-            try:
-                store = self._dht.provider_store
-                told, others = await store._get_providers_from_peer_with_closers(identity, key)
-                self._tell(told[:MAX_PROVIDERS], found)
-                if nearer is not None:
-                    nearer.extend(others[:MAX_PROVIDERS])
-            except Exception as error:
-                logger.debug("rendezvous look-up: %s", describe(error))
+    async def _ask(self, identities: Iterable[Any], key: bytes, found: Found) -> list[Any]:
+        """Ask these nodes for a key's providers; return the nodes that they name as nearer."""
+        store = self._dht.provider_store
+        nearer: list[Any] = []
 
-    def _tell(self, providers: list[Any], found: Callable[[PeerId, list[str]], None]) -> None:
+        async def ask(identity: Any) -> None:
+            providers, others = await store._get_providers_from_peer_with_closers(identity, key)
+            self._tell(providers[:MAX_PROVIDERS], found)
+            nearer.extend(others[:MAX_PROVIDERS])
+
+        await self._with_each(identities, ask)
+        return nearer
+
+    def _tell(self, providers: list[Any], found: Found) -> None:
         for info in providers:
             peer = peer_of(info.peer_id)
             addresses = [text for one in info.addrs[:MAX_ADDRESSES] if (text := usable(one))]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
 from collections.abc import Callable
 from typing import Any
@@ -17,20 +16,24 @@ from p2pfleet.adapters.network.addresses import CIRCUIT, is_relayed, parse_diala
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.guard.bans import Bans
 from p2pfleet.adapters.network.guard.connection_gater import ConnectionGater
-from p2pfleet.adapters.network.guard.fault_isolation import describe, refused, shielded
+from p2pfleet.adapters.network.guard.fault_isolation import (
+    close_quietly,
+    describe,
+    refused,
+    shielded,
+)
 from p2pfleet.adapters.network.guard.limits import (
     Buckets,
     address_group,
     is_loopback,
 )
+from p2pfleet.adapters.network.guard.rate_limits import counting
 from p2pfleet.adapters.network.guard.socket_meter import ATTEMPT_BYTES
 from p2pfleet.adapters.network.identity import library_id, peer_of
 from p2pfleet.adapters.network.names import resolve_host
 from p2pfleet.adapters.network.patches import replace
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.rules.token_bucket import TokenBucket
-
-logger = logging.getLogger(__name__)
 
 MAX_CONNECTIONS_PER_PEER = 2
 _HANDSHAKES_PER_ADDRESS = 8
@@ -126,33 +129,29 @@ class Admission:
         try:
             group = address_group(str(socket.stream.socket.getpeername()[0]))
         except OSError:
-            await _close_quietly(socket)
+            await _close_socket(socket)
             return
         reason = self._refusal_of_address(group)
         if reason is not None:
             refused(None, reason)
             self._gater.traffic.count(ATTEMPT_BYTES)
-            await _close_quietly(socket)
+            await _close_socket(socket)
             return
-        self._inbound[group] += 1
         try:
-            await trio.sleep(self._accepts.owe(1))
-            if not is_loopback(group):
-                await trio.sleep(self._accepts_from[group.encode()].owe(1))
-            await trio.sleep(min(self._returns[group.encode()].owe(0), MAX_PAUSE_S))
-            muxed = await self._shake_hands(socket, listening, group)
-            if muxed is not None:
-                await muxed.event_closed.wait()
+            with counting(self._inbound, group):
+                await trio.sleep(self._accepts.owe(1))
+                if not is_loopback(group):
+                    await trio.sleep(self._accepts_from[group.encode()].owe(1))
+                await trio.sleep(min(self._returns[group.encode()].owe(0), MAX_PAUSE_S))
+                muxed = await self._shake_hands(socket, listening, group)
+                if muxed is not None:
+                    await muxed.event_closed.wait()
         finally:
-            self._inbound[group] -= 1
-            if not self._inbound[group]:
-                del self._inbound[group]
-            await _close_quietly(socket)
+            await _close_socket(socket)
 
     async def _shake_hands(self, socket: Any, listening: Any, group: str) -> Any:
-        self._shaking[group] += 1
         try:
-            with trio.fail_after(self._config.handshake_s):
+            with counting(self._shaking, group), trio.fail_after(self._config.handshake_s):
                 return await self._swarm.upgrade_inbound_raw_conn(
                     self._gater.protected(RawConnection(socket, False)), listening
                 )
@@ -167,10 +166,6 @@ class Admission:
                 self._bans.failed_handshake(group)
             elif turned_away.banned:
                 self._came_back(group)
-        finally:
-            self._shaking[group] -= 1
-            if not self._shaking[group]:
-                del self._shaking[group]
         return None
 
     def _came_back(self, group: str) -> None:
@@ -238,13 +233,8 @@ class Admission:
         peer = peer_of(identity)
         assert peer is not None
         before = list(self._swarm.connections.get(identity, ()))
-        self._adding[peer] += 1
-        try:
+        with counting(self._adding, peer):
             conn = await self._add_conn(muxed, direction)
-        finally:
-            self._adding[peer] -= 1
-            if not self._adding[peer]:
-                del self._adding[peer]
         if self.ban(identity) is not None:  # since a moment ago, and this one was not closed then
             self._swarm.manager.run_task(conn.close)
         # A peer that comes again may have lost the older connections without our noticing.
@@ -290,20 +280,16 @@ class Admission:
         if self._closed or self._inbound[_CIRCUITS] >= self._config.max_peers:
             refused(None, "too many connections through relays")
             return
-        self._inbound[_CIRCUITS] += 1
         try:
-            with trio.fail_after(self._config.handshake_s):
-                muxed = await self._swarm.upgrade_inbound_raw_conn(raw, way)
-            arrived(muxed.peer_id)
-            await muxed.event_closed.wait()
+            with counting(self._inbound, _CIRCUITS):
+                with trio.fail_after(self._config.handshake_s):
+                    muxed = await self._swarm.upgrade_inbound_raw_conn(raw, way)
+                arrived(muxed.peer_id)
+                await muxed.event_closed.wait()
         except trio.TooSlowError:
             refused(None, "a handshake through a relay took too long")
         except SwarmException as error:
             refused(None, f"through a relay: {describe(error.__cause__ or error)}")
-        finally:
-            self._inbound[_CIRCUITS] -= 1
-            if not self._inbound[_CIRCUITS]:
-                del self._inbound[_CIRCUITS]
 
     async def _dial_once(self, identity: Any, dial: Callable[[], Any]) -> Any:
         while identity in self._dials:
@@ -358,9 +344,6 @@ def _limited(
     return limited
 
 
-async def _close_quietly(socket: Any) -> None:
+async def _close_socket(socket: Any) -> None:
     with shielded(1.0):
-        try:
-            await socket.close()
-        except Exception as error:
-            logger.debug("close failed: %s", describe(error))
+        await close_quietly(socket)

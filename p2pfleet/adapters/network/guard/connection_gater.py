@@ -7,7 +7,6 @@ a member and has no proof of invitation. No muxer is negotiated and no stream is
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
 from typing import Any
 
@@ -31,8 +30,6 @@ from p2pfleet.adapters.network.guard.swarm_key import ProtectedConnection
 from p2pfleet.adapters.network.identity import peer_of
 from p2pfleet.ports.network import MemberGate
 from p2pfleet.ports.traffic import UNLIMITED, TrafficLimit
-
-logger = logging.getLogger(__name__)
 
 WRONG_KEY = "swarm key"
 NO_MEMBER = "not a member"

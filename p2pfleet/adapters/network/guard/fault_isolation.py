@@ -10,7 +10,8 @@ from __future__ import annotations
 import logging
 import os
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import trio
@@ -24,6 +25,7 @@ from p2pfleet.adapters.network.guard.rate_limits import (
     AddressGroups,
     Budget,
     PeerRateLimiter,
+    counting,
 )
 from p2pfleet.adapters.network.identity import peer_of
 from p2pfleet.adapters.network.patches import replace
@@ -46,6 +48,15 @@ def describe(error: BaseException) -> str:
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
     return f"{type(error).__name__}: {str(error)[:200]}"
+
+
+@contextmanager
+def suppressed(what: str) -> Iterator[None]:
+    """Swallow any ``Exception`` of the block, and log it at DEBUG after ``what``."""
+    try:
+        yield
+    except Exception as error:
+        logger.debug("%s: %s", what, describe(error))
 
 
 def refused(peer_id: Any, reason: str) -> None:
@@ -154,11 +165,14 @@ class Tasks:
 
 async def reset_quietly(stream: Any) -> None:
     """Reset a stream within a second, whatever state it is in."""
-    with shielded(1.0):
-        try:
-            await stream.reset()
-        except Exception as error:
-            logger.debug("reset failed: %s", describe(error))
+    with shielded(1.0), suppressed("reset failed"):
+        await stream.reset()
+
+
+async def close_quietly(connection: Any) -> None:
+    """Close a connection or a socket; a failure is only logged."""
+    with suppressed("close failed"):
+        await connection.close()
 
 
 class StreamGuard:
@@ -196,22 +210,14 @@ class StreamGuard:
         if not self._rates[key].take():
             await self._refuse(stream, "opens streams too quickly")
             return
-        self._open[key] += 1
-        self._open_at[place] += 1
-        try:
-            await self._serve(stream)
-            if stream.get_protocol() is None:
-                refused(identity, "a stream with an unsupported protocol")
-        except Exception as error:
-            refused(identity, f"stream {stream.get_protocol()}: {describe(error)}")
-            await reset_quietly(stream)
-        finally:
-            self._open[key] -= 1
-            self._open_at[place] -= 1
-            if not self._open[key]:
-                del self._open[key]
-            if not self._open_at[place]:
-                del self._open_at[place]
+        with counting(self._open, key), counting(self._open_at, place):
+            try:
+                await self._serve(stream)
+                if stream.get_protocol() is None:
+                    refused(identity, "a stream with an unsupported protocol")
+            except Exception as error:
+                refused(identity, f"stream {stream.get_protocol()}: {describe(error)}")
+                await reset_quietly(stream)
 
     async def _refuse(self, stream: Any, reason: str) -> None:
         """Nobody who means well gets here: it counts against the peer."""
@@ -268,14 +274,9 @@ class TimedHandler:
             refused(identity, f"more than {_HANDLED_AT_ONCE} streams of {self._protocol} at once")
             await reset_quietly(stream)
             return
-        self._open[key] += 1
-        try:
+        with counting(self._open, key):
             with trio.move_on_after(self._seconds) as scope:
                 await self._serve(_Slowed(stream, self._rates[key]))
             if scope.cancelled_caught:
                 refused(identity, f"stream {self._protocol} took over {self._seconds:.0f} s")
                 await reset_quietly(stream)
-        finally:
-            self._open[key] -= 1
-            if not self._open[key]:
-                del self._open[key]

@@ -7,6 +7,9 @@ a testnet puts a hundred nodes there.
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from p2pfleet.adapters.network.config import NetworkConfig
@@ -15,6 +18,18 @@ from p2pfleet.core.rules.token_bucket import TokenBucket
 
 PEERS_A_PLACE = 4.0
 """How many peers' budgets a place has."""
+
+
+@contextmanager
+def counting(counter: Counter[Any], key: object) -> Iterator[None]:
+    """Count ``key`` while the block runs. A key at zero is removed, which bounds the counter."""
+    counter[key] += 1
+    try:
+        yield
+    finally:
+        counter[key] -= 1
+        if not counter[key]:
+            del counter[key]
 
 
 class AddressGroups:

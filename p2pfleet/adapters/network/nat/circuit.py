@@ -7,7 +7,6 @@ its bytes or cut it.
 
 from __future__ import annotations
 
-import logging
 from typing import Any, TypeVar
 
 import trio
@@ -18,7 +17,7 @@ from libp2p.network.connection.raw_connection import RawConnection
 from multiaddr import Multiaddr
 
 from p2pfleet.adapters.network.addresses import is_relayed
-from p2pfleet.adapters.network.guard.fault_isolation import describe, reset_quietly
+from p2pfleet.adapters.network.guard.fault_isolation import reset_quietly, suppressed
 from p2pfleet.adapters.network.streams import (
     StreamFailed,
     TooLong,
@@ -26,8 +25,6 @@ from p2pfleet.adapters.network.streams import (
     read_some,
     write_with_timeout,
 )
-
-logger = logging.getLogger(__name__)
 
 HOP = "/libp2p/circuit/relay/0.2.0/hop"
 STOP = "/libp2p/circuit/relay/0.2.0/stop"
@@ -90,12 +87,9 @@ async def read_message(
 async def finish(stream: Any) -> None:
     """End a conversation after the last word: waits until the other side has taken it and closed,
     or two seconds. A reset would overtake it."""
-    with trio.move_on_after(2.0):
-        try:
-            await stream.close()
-            await read_some(stream, 1)
-        except Exception as error:
-            logger.debug("the end of a conversation: %s", describe(error))
+    with trio.move_on_after(2.0), suppressed("the end of a conversation"):
+        await stream.close()
+        await read_some(stream, 1)
 
 
 class CircuitStream(ReadWriteCloser):  # type: ignore[misc]

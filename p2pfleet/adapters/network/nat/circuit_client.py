@@ -18,7 +18,12 @@ from libp2p.relay.circuit_v2.pb.circuit_pb2 import HopMessage, Status, StopMessa
 from p2pfleet.adapters.network.addresses import CIRCUIT, endpoint, parse_dialable, with_peer
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.guard.admission import Admission
-from p2pfleet.adapters.network.guard.fault_isolation import describe, refused, reset_quietly
+from p2pfleet.adapters.network.guard.fault_isolation import (
+    describe,
+    refused,
+    reset_quietly,
+    suppressed,
+)
 from p2pfleet.adapters.network.identity import library_id, peer_of
 from p2pfleet.adapters.network.nat.circuit import (
     HOP,
@@ -81,10 +86,8 @@ class Circuits:
         while True:
             await trio.sleep(_KEEP_EVERY_S * random.uniform(0.8, 1.2))  # noqa: S311
             before = self.addresses()
-            try:
+            with suppressed("places on relays"):
                 await self._keep()
-            except Exception as error:
-                logger.debug("places on relays: %s", describe(error))
             if self.addresses() != before:
                 self._changed()
 
