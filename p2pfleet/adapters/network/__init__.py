@@ -45,16 +45,16 @@ class OpenNetwork(Network, Protocol):
 
     @property
     def refused(self) -> Mapping[str, int]:
-        """How often strangers were refused while hands were shaken, by reason."""
+        """The number of peers refused during the handshake, by reason."""
         ...
 
     def accompany(self, peers: Sequence[PeerId], report: Callable[[], Awaitable[bytes]]) -> None:
-        """These are other machines of this node's owner: be connected with them, and tell them what
-        ``report`` gives when they ask. Replaces the earlier ones; returns at once."""
+        """Set the owner's other machines: stay connected to them, and answer their status requests
+        with ``report``. Replaces the earlier list; returns at once."""
         ...
 
     async def ask_machine(self, peer: PeerId) -> bytes | None:
-        """What another machine of the owner tells; ``None`` if it says nothing to this one.
+        """Return the status of another machine of the owner; ``None`` if it refuses.
 
         Raises :class:`PeerGone`.
         """
@@ -62,7 +62,7 @@ class OpenNetwork(Network, Protocol):
 
     @property
     def reachable(self) -> bool | None:
-        """Whether others can dial this node directly, as they found; ``None``: not known (yet)."""
+        """Whether peers could dial this node directly; ``None`` while that is unknown."""
         ...
 
     @property
@@ -76,11 +76,11 @@ class OpenNetwork(Network, Protocol):
         ...
 
     def bans(self) -> tuple[Ban, ...]:
-        """Whom this node refuses now, the newest first."""
+        """Return the current bans, newest first."""
         ...
 
     def unban(self, who: PeerId | str) -> bool:
-        """Lift the ban of a peer or an address; whether there was one."""
+        """Lift the ban of a peer or an address; return whether there was one."""
         ...
 
 
@@ -107,7 +107,7 @@ def open_network(
     announcements in the event loop; ``may_fetch`` is asked there about every blob that a peer wants
     from this node, before any of it is looked up. ``gate`` says who may connect at all (a closed
     network; ``None``: everybody), ``swarm_key`` (32 bytes) encrypts every connection. ``bans``
-    is where bans outlive the process. Entering
+    stores bans across restarts. Entering
     raises :class:`P2pfleetError` when an address is malformed or cannot be listened on. Leaving
     closes every connection within two seconds, also under cancellation; after that ``events`` ends.
     ``records`` judges values of the DHT; without it none is stored here. ``traffic`` counts every

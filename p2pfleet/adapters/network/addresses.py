@@ -63,13 +63,13 @@ def _parse(text: str) -> Multiaddr | None:
 
 
 def on_loopback(address: Any) -> bool:
-    """Whether an address leads to this machine only."""
+    """Whether an address is on the loopback interface."""
     return str(address).startswith(("/ip4/127.", "/ip6/::1/"))
 
 
 def at_home(address: Any) -> bool:
-    """Whether a multiaddress (of a relay: the relay's) leads nowhere but within a private network
-    or this machine. A name is for everybody."""
+    """Whether a multiaddress is private or loopback. A relayed address counts as its relay's, and a
+    host name as public."""
     kind, host = str(address).split("/", 3)[1:3]
     if kind not in ("ip4", "ip6"):
         return False
@@ -85,7 +85,7 @@ def is_relayed(address: Any) -> bool:
 
 
 def _split(address: Any) -> tuple[str, str | None]:
-    """An address without the peer whom it leads to, and that peer's id, if it stands there."""
+    """Split an address into its route and the id of its target peer, if it names one."""
     way, circuit, rest = str(address).partition(CIRCUIT)
     if circuit:
         return way + circuit, rest.removeprefix("/p2p/") or None
@@ -105,7 +105,7 @@ def parse_listen(text: str) -> Multiaddr:
 
 
 def parse_announced(text: str) -> Multiaddr:
-    """An address that others shall dial. Raises :class:`P2pfleetError`."""
+    """Parse an address from the ``announce`` setting. Raises :class:`P2pfleetError`."""
     address = _parse(text)
     if address is None or _part(address, "p2p") or usable(address) is None:
         raise usage_error(
@@ -131,7 +131,7 @@ def parse_dialable(text: str) -> tuple[PeerId, str] | None:
 
 
 def parse_bootstrap(text: str) -> tuple[PeerId, str]:
-    """The same of an address that a person wrote. Raises :class:`P2pfleetError`."""
+    """Like :func:`parse_dialable`, for a user's input. Raises :class:`P2pfleetError`."""
     found = parse_dialable(text)
     if found is None:
         raise usage_error(
@@ -142,8 +142,8 @@ def parse_bootstrap(text: str) -> tuple[PeerId, str]:
 
 
 def usable(address: Any) -> str | None:
-    """A stranger's address as text without ``/p2p``, if it can be dialled at all."""
-    if isinstance(address, Multiaddr):  # the DHT tells the same ones all the time
+    """Return an untrusted address as text without ``/p2p``; ``None`` if it cannot be dialled."""
+    if isinstance(address, Multiaddr):  # cached, because the DHT repeats the same addresses
         data = address.to_bytes()
         return _usable(data) if len(data) <= MAX_ADDRESS_CHARS else None
     text = str(address)
@@ -179,7 +179,7 @@ def endpoint(host: str, port: int) -> str:
 def expand(addresses: Iterable[Any]) -> list[Multiaddr]:
     """Listening addresses as others can dial them: a wildcard becomes every interface's address.
 
-    Loopback stands last: it only helps nodes on the same machine. Peers keep eight addresses of a
+    Loopback comes last: it only helps nodes on the same machine. Peers keep eight addresses of a
     node, so only two of a machine's many IPv6 addresses are given, public ones first.
     """
     found: dict[str, None] = {}

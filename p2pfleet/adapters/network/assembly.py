@@ -221,7 +221,7 @@ class Assembly:
     # ---- verdicts --------------------------------------------------------------------------------
 
     def report(self, peer: PeerId, verdict: Verdict) -> None:
-        """Tell what a message of ``peer`` turned out to be."""
+        """Charge ``peer`` for a message that was not accepted, and ban it for too many Rejects."""
         if isinstance(verdict, Accept) or peer == self.peer:
             return
         key = library_id(peer).to_bytes()
@@ -245,7 +245,7 @@ class Assembly:
     # ---- connections -------------------------------------------------------------------------
 
     def connection_opened(self, conn: Any) -> None:
-        """The swarm has a new connection."""
+        """Tell every part about a new connection."""
         peer = peer_of(conn.muxed_conn.peer_id)
         if peer is None:
             return
@@ -273,7 +273,7 @@ class Assembly:
             logger.debug("introducing %s: %s", short_peer(peer), describe(error))
 
     async def _listening(self, peer: PeerId, conn: Any, dialled: str | None) -> list[Any]:
-        """Where ``peer`` can be dialled: what we dialled, or what identify tells in a while."""
+        """Return the address that we dialled, or else wait for those that identify reports."""
         if dialled is not None:
             return [Multiaddr(dialled)]
         identity = conn.muxed_conn.peer_id
@@ -285,7 +285,7 @@ class Assembly:
         return []
 
     def connection_closed(self, conn: Any) -> None:
-        """The swarm lost a connection."""
+        """Tell every part that a connection has closed."""
         peer = peer_of(conn.muxed_conn.peer_id)
         if peer is not None:
             self.places.disconnected(conn.muxed_conn)
@@ -300,7 +300,7 @@ class Assembly:
 
     def _session_ended(self, peer: PeerId, was_ours: bool) -> None:
         self.dialler.ended(peer, was_ours)
-        if not self.bans.banned(peer):  # who was thrown out need not be made up for at once
+        if not self.bans.banned(peer):  # replacing a banned peer is not urgent
             self.rendezvous.lost()
 
     # ---- life --------------------------------------------------------------------------------
@@ -342,19 +342,19 @@ class Assembly:
                 await self._hang_up()
 
     def _filter_tightened(self) -> None:
-        """The network turned out to reach beyond this home: others shall forget what it is like."""
+        """Withdraw the private addresses, because the network reaches beyond this LAN."""
         if self._started:
             self.tasks.start_soon(self._advertise)
 
     def _moved(self) -> None:
-        """This machine has other addresses than before."""
+        """React to a change of this machine's interface addresses."""
         self.dialler.start_over()
         self.lan.moved()
         self.nat.moved()
         self.tasks.start_soon(self._advertise)
 
     async def _advertise(self) -> None:
-        """Tell everybody the new addresses, and drop what hangs on the old ones."""
+        """Push the new addresses to all peers, and close connections bound to old ones."""
         self.own.invalidate()
         here = {str(one.ip) for one in own_interfaces()}
         for conn in list(self.swarm.get_connections()):
@@ -386,7 +386,7 @@ class Assembly:
                 await trio.sleep(1.0)
 
     async def _hang_up(self) -> None:
-        """Close every connection, all at once, and let no new one in."""
+        """Close all connections concurrently, and refuse new ones."""
         self.admission.close()
         with trio.move_on_after(CLOSE_S):
             async with trio.open_nursery() as nursery:

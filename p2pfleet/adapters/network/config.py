@@ -10,41 +10,38 @@ import msgspec
 class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Settings of :func:`open_network`. Durations in seconds, rates per second.
 
-    ``listen``, ``announce`` and ``bootstrap`` are multiaddresses. ``announce`` replaces what is
-    told to others (for a forwarded port); without it the listening addresses are told, a wildcard
-    as the addresses of the machine's interfaces. A bootstrap address ends in ``/p2p/<id>``, or is
+    ``listen``, ``announce`` and ``bootstrap`` are multiaddresses. ``announce`` replaces the
+    advertised addresses (for a forwarded port); by default they are the listening ones, with a
+    wildcard expanded to the machine's interfaces. A bootstrap address ends in ``/p2p/<id>``, or is
     a ``/dnsaddr``.
 
-    ``max_peers`` bounds the peers that are reported; up to ``visitors`` further connections are
-    served for ``visit_s``, so that newcomers can ask a full node's DHT for the way.
+    ``max_peers`` bounds the peers that have a session. Up to ``spare_peers`` more may stay
+    connected for ``spare_s``, so that newcomers can query a full node's DHT.
 
-    A peer that is watched is asked for a sign of life after ``beat_s`` of silence, and taken for
-    gone after ``silence_s``; any other is asked after ``ping_every_s``, and has ``ping_timeout_s``.
+    A watched peer is pinged after ``beat_s`` of silence and dropped after ``silence_s``. Any other
+    is pinged after ``ping_every_s``, and has ``ping_timeout_s`` to answer.
 
-    What a peer may use is counted for its address as well, which has as much as four peers, except
-    on loopback (``budget_loopback`` counts there too). ``useless_per_s`` are messages that turned
-    out to be of no use; a peer that owes some is read more slowly. ``frames_per_s`` are frames of
-    the multiplexer, and messages of the encryption, of less than a KiB. ``held_bytes_per_peer`` and
-    ``held_bytes`` bound all buffers together.
-    One node has ``query_s`` to answer a question to the DHT, and a search through it ``lookup_s``.
-    ``attend_every_s`` is the least time between two look-ups in the DHT for those whom the node
-    wants to be connected with, ``attend_again_s`` (and more, where nobody new is found) between two
-    for the same, ``provide_pause_s`` between two provides; a new key waits for ``attend_first_s``.
-    A full node gives a newcomer a place every ``room_every_s``.
-    ``mdns`` says whether the node announces itself on the LANs that it listens on, and looks for
-    others there.
+    Rate limits apply per peer, and four times as high per address, except on loopback (unless
+    ``budget_loopback``). ``useless_per_s`` limits messages that were not accepted; a peer over it
+    is read more slowly. ``frames_per_s`` limits yamux frames, and Noise messages under a KiB.
+    ``held_bytes_per_peer`` and ``held_bytes`` bound all buffers together.
 
-    ``relay`` says whether the node carries connections for those that nobody can dial (``auto``: if
-    it can be dialled itself), and lets others carry its own where that is needed; ``off`` is
-    neither. ``relay_circuit_bytes`` and ``relay_circuit_s`` bound one carried connection,
-    ``relay_bytes_per_s`` all together.
+    ``query_s`` is the timeout of one DHT query, ``lookup_s`` of a whole look-up. Look-ups for
+    target peers are ``attend_every_s`` apart, and ``attend_again_s`` for the same key (with
+    back-off while they find nobody new). A new key waits ``attend_first_s``; provides are
+    ``provide_pause_s`` apart. A full node evicts a peer for a newcomer every ``room_every_s``.
+    ``mdns`` turns on announcing and discovery on the LANs that the node listens on.
+
+    ``relay`` says whether the node relays for peers that cannot be dialled (``auto``: if it can be
+    dialled itself); ``off`` also stops it from using relays. ``relay_circuit_bytes`` and
+    ``relay_circuit_s`` bound one circuit, ``relay_bytes_per_s`` all together.
 
     ``upnp`` says whether the router is asked to forward the node's ports (``auto``: once peers see
     the node behind NAT and cannot dial it). The mappings are renewed every ``upnp_renew_s``.
 
     ``bulk_port`` is the TCP port of the bulk channel (0: the system chooses), on the hosts of
-    ``listen``. Blobs from ``bulk_from_bytes`` on are worth a connection of their own, and those
-    from ``pieces_from_bytes`` on are fetched from up to ``piece_sources`` peers at once.
+    ``listen``. Blobs of at least ``bulk_from_bytes`` open a connection of that channel, and those
+    of at least ``pieces_from_bytes`` are fetched from up to ``piece_sources`` peers at once.
     """
 
     listen: tuple[str, ...] = ("/ip4/127.0.0.1/tcp/0",)
@@ -53,8 +50,8 @@ class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     max_peers: int = 50
     target_peers: int = 24
-    visitors: int = 16
-    visit_s: float = 30.0
+    spare_peers: int = 16
+    spare_s: float = 30.0
     max_peers_per_address: int = 8
     max_peers_on_loopback: int = 256
     max_handshakes: int = 64
@@ -153,8 +150,7 @@ class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
     piece_timeout_s: float = 45.0
 
     def patient(self, times: int) -> NetworkConfig:
-        """So many times as patient with others: for a slow link, and for a machine so crowded that
-        peers in good health are silent for long."""
+        """Multiply the timeouts by ``times``, for a slow link or an overloaded machine."""
         stretched = {name: times * getattr(self, name) for name in _TIMEOUTS}
         return msgspec.structs.replace(self, **stretched)
 

@@ -2,7 +2,7 @@
 
 Each process has its own Noise static key. A peer that is connected to two processes with one
 identity passes a challenge from each to the other, and a node that hears its own peer id on the LAN
-shakes hands with that address. Either way the proof is fresh and made with the node's own key, so
+handshakes with that address. Either way the proof is fresh and made with the node's own key, so
 no other peer can forge or replay it (``protocol/identity.md``).
 """
 

@@ -23,7 +23,7 @@ from p2pfleet.adapters.network.patches import replace
 
 
 class FastStream(NetStream):  # type: ignore[misc]
-    """A stream of the library, over the own multiplexer."""
+    """A libp2p stream without locks, over our multiplexer."""
 
     def _usable(self) -> None:
         if self._state is StreamState.RESET:
@@ -32,11 +32,11 @@ class FastStream(NetStream):  # type: ignore[misc]
             raise StreamError("the stream has failed")
 
     async def set_state(self, state: StreamState) -> None:
-        """Remember ``state``."""
+        """Set the state without taking a lock."""
         self._state = state
 
     async def read(self, n: int | None = None) -> bytes:
-        """See the library."""
+        """Return at most ``n`` bytes. Raises ``StreamEOF`` at the end, and ``StreamReset``."""
         self._usable()
         try:
             data: bytes = await self.muxed_stream.read(n)
@@ -52,7 +52,7 @@ class FastStream(NetStream):  # type: ignore[misc]
         return data
 
     async def write(self, data: bytes) -> None:
-        """See the library."""
+        """Write all of ``data``. Raises ``StreamClosed`` and ``StreamReset``."""
         self._usable()
         if self._state in (StreamState.CLOSE_WRITE, StreamState.CLOSE_BOTH):
             raise StreamClosed("the stream is closed for writing")
@@ -91,6 +91,6 @@ class FastClient(MultiselectClient):  # type: ignore[misc]
 
 
 def make_quick(host: Any) -> None:
-    """Have ``host`` use all of this; the kind of its streams is global to the process."""
+    """Install both classes in ``host``. The stream class applies to the whole process."""
     replace(swarm_connection, "NetStream", FastStream)
     replace(host, "multiselect_client", FastClient())

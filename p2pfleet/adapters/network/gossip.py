@@ -63,9 +63,9 @@ def message_id(message: Any) -> bytes:
 
 
 def next_framed(buffer: bytearray) -> bytes | None:
-    """Take the first message, with its length (a varint), out of ``buffer``, if it is whole.
+    """Remove and return the first varint-prefixed message of ``buffer``, if it is complete.
 
-    Raises the library's ``ParseError`` for a length that is too large or none.
+    Raises libp2p's ``ParseError`` for a length that is too large or malformed.
     """
     length = 0
     for at, byte in enumerate(buffer[:_MAX_VARINT_BYTES]):
@@ -95,14 +95,14 @@ class _ContentCache(MessageCache):  # type: ignore[misc]
 
 
 class _Router(GossipSub):  # type: ignore[misc]
-    """The mesh, with what strangers can grow or amplify cut off."""
+    """The GossipSub router, with bounds on what untrusted peers can grow or amplify."""
 
     fleet_topic: str
     score: Score
     disturbed_at: float = -math.inf
 
     def note_disturbance(self) -> None:
-        """Something happened that the next heartbeats have to deal with."""
+        """Return to the short heartbeat interval, because the mesh may need maintenance."""
         self.disturbed_at = trio.current_time()
         self.heartbeat_interval = _BEAT_S
 
@@ -161,14 +161,12 @@ class _Router(GossipSub):  # type: ignore[misc]
         self.recent_message_deliveries.clear()
 
     async def _maintain_mesh_quality(self, topic: str) -> None:
-        """Instead of the library's, which changes the mesh without telling peers: who sent what
-        was wrong leaves it, and is told."""
+        """Prune graylisted peers, and notify them. libp2p's version changes the mesh silently."""
         for identity in [one for one in self.mesh.get(topic, ()) if self.score.graylisted(one)]:
             self.mesh[topic].discard(identity)
             await self.emit_prune(topic, identity, False, False)
-        # The last that a heartbeat does. Where nobody came, went or said anything, it is most of
-        # what an idle node does: it can do it less often, as long as scores fade as fast. But who
-        # has too few peers for a mesh takes in the next one at once.
+        # This ends each heartbeat. Heartbeats are most of an idle node's work, so a quiet, full
+        # mesh has fewer of them, while its scores decay at the same rate.
         met = len(self.mesh.get(topic, ())) >= self.degree_low
         if met and trio.current_time() - self.disturbed_at > _CALM_AFTER_S:
             self.heartbeat_interval = _CALM_BEAT_S
@@ -181,7 +179,7 @@ class _Router(GossipSub):  # type: ignore[misc]
 
 
 class _Pubsub(Pubsub):  # type: ignore[misc]
-    """The library's pubsub with its own reader: every message checked in turn, nothing raised."""
+    """libp2p's pubsub with our reader, which checks messages in order and raises nothing."""
 
     fleet: Announcements
 
@@ -207,7 +205,7 @@ class _Pubsub(Pubsub):  # type: ignore[misc]
                 # of a delivery, and addresses come from identify and the DHT.
                 rpc.ClearField("senderRecord")
                 await self._take(rpc, identity)
-                # Also what is empty costs work, and one read may bring thousands.
+                # Empty messages cost work too, and one read may bring thousands.
                 await trio.sleep(received.owe(_RPC_COST_BYTES))
 
     async def _take(self, rpc: Any, identity: Any) -> None:
@@ -248,8 +246,8 @@ class Announcements:
         useless: Budget,
         rejects: Callable[[PeerId], int],
     ) -> None:
-        """``useless`` is what peers may send that is of no use, ``rejects`` counts what a peer sent
-        lately that was wrong, over gossip or otherwise."""
+        """``useless`` limits messages that are not accepted. ``rejects`` counts a peer's recent
+        Rejects on any protocol."""
         self._ours = ours
         self._topic = topic
         self._validator = validator
@@ -292,7 +290,7 @@ class Announcements:
             allowed_topics={topic},
         )
         self._pubsub.fleet = self
-        # Starting from the second, two runs in quick succession would reuse numbers.
+        # libp2p counts from the time in seconds, so a quick restart would reuse numbers.
         replace(self._pubsub, "counter", clock.wall_ms() * 1_000_000)
 
     @asynccontextmanager
@@ -311,7 +309,7 @@ class Announcements:
                     nursery.cancel_scope.cancel()
 
     async def _mend(self) -> None:
-        """Give peers a gossip stream again to whom the first one failed; the library does not."""
+        """Reopen gossip streams that have failed, which libp2p does not do."""
         while True:
             await trio.sleep(_MEND_S)
             for identity in self._ours():
@@ -322,7 +320,7 @@ class Announcements:
         """Gossip one announcement."""
         assert 0 < len(data) <= MAX_ANNOUNCEMENT_BYTES
         if not self._own_rate.take():
-            # Others would take no more, and hold it against this node. It is announced again.
+            # Peers would drop it and penalize this node. The core announces it again later.
             logger.debug("dropped one of this node's announcements: too many at once")
             return
         await self._pubsub.publish(self._topic, data)
@@ -345,7 +343,7 @@ class Announcements:
         if not self._rates[key].take() or self._useless[key].owe(0) > 0:
             refused(forwarder, "announces too much")
             peer = peer_of(forwarder)
-            # What others made may be too much without the fault of who hands it on.
+            # Only the author is blamed for a flood, never a peer that forwards it.
             if peer is not None and message.from_id == key and not self._floods[key].take():
                 self._report(peer, Reject("floods announcements"))
             return False
@@ -355,10 +353,7 @@ class Announcements:
         return True
 
     def accepts(self, forwarder: Any, message: Any) -> bool:
-        """Judge what a peer hands on, the cheapest checks first; whether it is handed on further.
-
-        Never raises.
-        """
+        """Validate a message, cheapest checks first; return whether to forward it. Never raises."""
         peer = peer_of(forwarder)
         if peer is None or not self.wanted(forwarder, message):
             return False
@@ -375,7 +370,7 @@ class Announcements:
     def _verdict(self, peer: PeerId, message: Any) -> Verdict:
         try:
             signed = signature_validator(message)
-        except Exception as error:  # whatever the library makes of a key that is none
+        except Exception as error:  # libp2p raises many kinds for a malformed key
             return Forged(f"the announcement's key cannot be used: {describe(error)}")
         if not signed:
             return Forged("the announcement's signature does not match")
@@ -388,7 +383,7 @@ class Announcements:
             return Ignore("the validator failed")
 
     async def _hand_over(self) -> None:
-        """Announcements wait for their turn among the readers of streams; the oldest are lost."""
+        """Move announcements to the event channel. While it is full, the oldest are dropped."""
         while True:
             while self._waiting:
                 await self._events.send(self._waiting.popleft())

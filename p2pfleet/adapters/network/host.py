@@ -53,12 +53,12 @@ class Host:
 
     @property
     def refused(self) -> Mapping[str, int]:
-        """How often strangers were refused while hands were shaken, by reason."""
+        """The number of peers refused during the handshake, by reason."""
         return dict(self._parts.gater.refused)
 
     @property
     def reachable(self) -> bool | None:
-        """Whether others can dial this node directly, as they found; ``None``: not known (yet)."""
+        """Whether peers could dial this node directly; ``None`` while that is unknown."""
         return self._parts.nat.reachability.reachable
 
     @property
@@ -72,7 +72,7 @@ class Host:
         return self._parts.admission.turned_away
 
     def leave(self, peer: PeerId) -> None:
-        """Part from ``peer`` when what is queued for it has left, and refuse it for a while."""
+        """Disconnect ``peer`` after a second for queued messages, and refuse it for a while."""
         self._parts.bans.hold_off(peer)
         self._parts.tasks.start_soon(self._leave, library_id(peer))
 
@@ -85,16 +85,16 @@ class Host:
         self._parts.dialler.enter_at(addresses)
 
     def reconsider(self) -> None:
-        """Who belongs to the closed network has changed: part from the others, dial the new."""
+        """Apply a change of a closed network's members: drop removed ones, and dial new ones."""
         for identity in list(self._parts.swarm.connections):
             if not self._parts.gater.admits(identity):
                 self._parts.gater.turn_away(identity)
-                # Not before it has heard why.
+                # After a delay, so that it receives the reason.
                 self._parts.tasks.start_soon(self._leave, identity)
         self._parts.dialler.wake()
 
     async def put_record(self, key: str, data: bytes) -> bool:
-        """Store a value under a key of the DHT; whether anybody took it."""
+        """Store a value in the DHT; return whether any peer took it."""
         return await self._parts.rendezvous.put_record(key, data)
 
     async def get_record(self, key: str) -> bytes | None:
@@ -102,7 +102,7 @@ class Host:
         return await self._parts.rendezvous.get_record(key)
 
     def hold_off(self, alone: bool) -> None:
-        """Part from everybody and meet nobody, until told otherwise."""
+        """Disconnect and refuse all peers while ``alone`` is set."""
         self._parts.admission.alone = alone
         if alone:
             for identity in list(self._parts.swarm.connections):
@@ -111,12 +111,12 @@ class Host:
             self._parts.dialler.wake()
 
     def attend(self, wants: Sequence[PeerTarget]) -> None:
-        """Be connected with those who provide these keys, as far as they are found."""
+        """Set the targets of the connection manager."""
         self._wants = tuple(wants)
         self._attend()
 
     def accompany(self, peers: Sequence[PeerId], report: Callable[[], Awaitable[bytes]]) -> None:
-        """Be connected with other machines of the owner, and tell them how this one does."""
+        """Stay connected to the owner's other machines, and answer them with ``report``."""
         self._parts.machines.accompany(peers, report)
         self._attend()
 
@@ -126,7 +126,7 @@ class Host:
         self._parts.connection_manager.attend((*companions, *self._wants))
 
     async def ask_machine(self, peer: PeerId) -> bytes | None:
-        """What another machine of the owner tells. Raises :class:`PeerGone`."""
+        """Return the status of another machine of the owner. Raises :class:`PeerGone`."""
         return await self._parts.machines.ask(peer)
 
     def watch(self, peers: Sequence[PeerId]) -> None:
@@ -141,11 +141,11 @@ class Host:
         self._parts.report(peer, verdict)
 
     def bans(self) -> tuple[Ban, ...]:
-        """Whom this node refuses now, the newest first."""
+        """Return the current bans, newest first."""
         return self._parts.bans.running()
 
     def unban(self, who: PeerId | str) -> bool:
-        """Lift the ban of a peer or an address; whether there was one."""
+        """Lift the ban of a peer or an address; return whether there was one."""
         lifted = self._parts.bans.lift(who)
         if lifted:
             self._parts.dialler.wake()

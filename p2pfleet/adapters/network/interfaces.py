@@ -41,14 +41,14 @@ def own_interfaces() -> frozenset[Interface]:
 
 
 def _prefix(netmask: str | None) -> int:
-    """The length of a netmask in bits; a whole address if the system does not tell."""
+    """Return the length of a netmask in bits; 32 if the system reports none."""
     if not netmask:
         return 32
     return int(ipaddress.ip_address(netmask)).bit_count()
 
 
 def on_own_lan(host: str, interfaces: frozenset[Interface]) -> bool:
-    """Whether ``host`` is an address in a network that this machine hangs on itself."""
+    """Whether ``host`` is in the subnet of one of ``interfaces``."""
     try:
         address = ipaddress.ip_address(host)
     except ValueError:
@@ -57,7 +57,7 @@ def on_own_lan(host: str, interfaces: frozenset[Interface]) -> bool:
 
 
 def tcp_socket(connection: Any) -> Any:
-    """The socket that a connection of the library hangs on; ``None`` if it is relayed."""
+    """Return the socket under a libp2p connection; ``None`` if it is relayed."""
     try:
         raw = connection.muxed_conn.secured_conn.conn
         while not isinstance(raw, trio.SocketStream):
@@ -68,7 +68,7 @@ def tcp_socket(connection: Any) -> Any:
 
 
 def local_host(connection: Any) -> str | None:
-    """The own address that a connection of the library hangs on, if it has one."""
+    """Return the local IP address of a libp2p connection, if it has one."""
     socket = tcp_socket(connection)
     try:
         return None if socket is None else str(socket.getsockname()[0]).partition("%")[0]
@@ -77,7 +77,7 @@ def local_host(connection: Any) -> str | None:
 
 
 async def watch_addresses(changed: Callable[[], Any], every_s: float = _LOOK_EVERY_S) -> None:
-    """Call ``changed`` whenever this machine has other addresses than before, for ever."""
+    """Call ``changed`` whenever this machine's addresses change. Runs until cancelled."""
     before = own_interfaces()
     while True:
         await trio.sleep(every_s)

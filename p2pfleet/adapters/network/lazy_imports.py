@@ -16,10 +16,10 @@ AUTOTLS_IMPORTS = ("httpx", "requests")
 
 @contextmanager
 def postponed(*names: str) -> Iterator[None]:
-    """Inside, ``import name`` costs nothing: the module is loaded at the first look into it.
+    """Inside the block, ``import name`` defers loading until an attribute is first used.
 
-    For what libraries import at their top and need in a corner that is never entered. It saves
-    nothing where somebody says ``from name import``.
+    This is for modules that a library imports at its top and rarely needs. It saves nothing for
+    ``from name import``.
     """
     held = {name: _LazyModule(name) for name in names if name not in sys.modules}
     sys.modules.update(held)

@@ -26,7 +26,7 @@ _TIMED = {
     "/ipfs/kad/1.0.0": 60.0,
     "/ipfs/ping/1.0.0": 600.0,
 }
-"""What the library answers by itself, and for how many seconds a stream at most."""
+"""The protocols that libp2p serves itself, and the longest life of a stream in seconds."""
 
 
 def library_host(
@@ -38,9 +38,9 @@ def library_host(
     yamux: Any,
     peerstore: BoundedPeerStore,
 ) -> Any:
-    """A host with the identity of ``pair``, over Noise and ``yamux`` only, that dials once, keeps
-    every connection, and lets ``gater`` judge those who come. ``exchange`` is the Noise key."""
-    limit = (config.max_peers + config.visitors) * MAX_CONNECTIONS_PER_PEER + 8
+    """Build a host with the identity ``pair`` and the Noise key ``exchange``. It speaks only Noise
+    and ``yamux``, never retries or prunes, and lets ``gater`` check each handshake."""
+    limit = (config.max_peers + config.spare_peers) * MAX_CONNECTIONS_PER_PEER + 8
     host = new_host(
         key_pair=pair,
         listen_addrs=listen,
@@ -58,7 +58,7 @@ def library_host(
             inbound_stream_protocol_negotiation_timeout=config.negotiate_s,
             outbound_stream_protocol_negotiation_timeout=config.negotiate_s,
         ),
-        # What strangers claim to see us as is not worth more than their other claims.
+        # The addresses that peers claim to observe are not trusted.
         disable_identify_address_discovery=True,
     )
     swarm: Any = host.get_network()
@@ -67,8 +67,8 @@ def library_host(
     make_quick(host)
     replace(swarm, "retry_config", RetryConfig(max_retries=0))
     connect_quickly(swarm, config.connect_s, gater)
-    # Its resource manager counts what ends abnormally for ever; admission and the stream guard
-    # bound the same things.
+    # The resource manager never releases what ends abnormally. Admission control and the stream
+    # guard bound the same resources.
     swarm.set_resource_manager(None)
     replace(swarm.auto_connector, "maybe_connect", _nothing)
     replace(swarm.auto_connector, "run_background_task", _nothing)
@@ -76,7 +76,7 @@ def library_host(
 
 
 def limit_answers(host: Any, places: AddressGroups) -> None:
-    """Bound what peers can have the library's own handlers do."""
+    """Put time and rate limits on libp2p's own stream handlers."""
     for protocol, seconds in _TIMED.items():
         handler = host.multiselect.handlers[protocol]
         host.set_stream_handler(protocol, TimedHandler(protocol, handler, seconds, places))
@@ -85,7 +85,7 @@ def limit_answers(host: Any, places: AddressGroups) -> None:
 def notice_connections(
     swarm: Any, opened: Callable[[Any], None], closed: Callable[[Any], None]
 ) -> None:
-    """Have ``opened`` and ``closed`` told of every connection."""
+    """Call ``opened`` and ``closed`` for every connection."""
     swarm.register_notifee(_Notices(opened))
     # The library's notice comes a tenth of a second late, perhaps after the next connection.
     remove = swarm.remove_conn
@@ -119,4 +119,4 @@ class _Notices(INotifee):  # type: ignore[misc]
 
 
 async def _nothing(*_: Any) -> None:
-    """Instead of a decision of the library."""
+    """Stand in for libp2p's automatic dialling."""

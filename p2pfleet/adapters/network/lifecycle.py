@@ -57,7 +57,7 @@ def _single(error: BaseException) -> BaseException | None:
 
 
 class _Lifecycle:
-    """Runs a host behind a shield: cancelling the caller closes it instead of tearing it."""
+    """Runs a host in a shielded scope, so that cancelling the caller closes it cleanly."""
 
     def __init__(self, build: Build) -> None:
         self._build = build
@@ -87,7 +87,7 @@ class _Lifecycle:
             ) from error
 
     async def _deadline(self) -> None:
-        """Whatever does not end by itself when it is told to is cancelled."""
+        """Cancel whatever still runs shortly after the stop."""
         await self.stop.wait()
         await trio.sleep(CLOSE_S + 0.3)
         self._scope.cancel()

@@ -49,7 +49,7 @@ logger = logging.getLogger(__name__)
 PROTOCOL = PROTOCOL_ID
 FIRST_WINDOW_BYTES = 256 * 1024
 MAX_WINDOW_BYTES = 2 * 2**20
-"""What a stream may have on its way; 2 MiB keep 100 MB/s flowing at 20 ms."""
+"""The largest flow-control window of a stream; 2 MiB sustain 100 MB/s at 20 ms."""
 
 _HEADER = struct.Struct("!BBHII")  # version, type, flags, stream, length
 _DATA, _WINDOW, _PING, _FAREWELL = range(4)
@@ -61,7 +61,7 @@ _UNACCEPTED_MAX = 256
 _MANY = 64
 _UNENDED_S = 60.0
 _ANSWERED_COST = 4
-"""What has to be answered, a ping or a new stream, costs as many frames."""
+"""A frame that needs a reply (a ping or a new stream) counts as this many frames."""
 _SOON_S = 1.0
 _TURN = 64
 _CLOSE_S = 5.0
@@ -74,16 +74,16 @@ class MuxerError(Exception):
 
 
 class _Leaves(Exception):
-    """The peer takes leave."""
+    """The peer sent a Go Away frame."""
 
 
 def _unset(event: trio.Event) -> trio.Event:
-    """An event to wait for: the same as others wait for, if there are any."""
+    """Return ``event`` if it can still be waited for, or else a new one."""
     return trio.Event() if event.is_set() else event
 
 
 class Stream(IMuxedStream):  # type: ignore[misc]
-    """One stream of a connection: both directions end on their own."""
+    """One stream of a connection. Each direction is closed separately."""
 
     def __init__(self, muxer: Muxer, number: int, greeting: int) -> None:
         self.muxed_conn = muxer
@@ -102,7 +102,7 @@ class Stream(IMuxedStream):  # type: ignore[misc]
 
     @property
     def closed(self) -> bool:
-        """Whether nothing moves here any more, in either direction."""
+        """Whether both directions have ended."""
         return self.lost or (self.send_closed and self.recv_closed)
 
     @property
@@ -115,12 +115,12 @@ class Stream(IMuxedStream):  # type: ignore[misc]
         flag, self._greeting = self._greeting, 0
         return flag
 
-    # ---- for whoever uses it -----------------------------------------------------------------
+    # ---- for the application -----------------------------------------------------------------
 
     async def read(self, n: int | None = None) -> bytes:
-        """What is here, at most ``n`` bytes; waits for the first.
+        """Return at most ``n`` buffered bytes, waiting for the first.
 
-        Raises the library's ``MuxedStreamEOF`` at the end, and ``MuxedStreamReset``.
+        Raises libp2p's ``MuxedStreamEOF`` at the end, and ``MuxedStreamReset``.
         """
         await self.muxed_conn.breathe()
         while not self._buffer:
@@ -140,7 +140,7 @@ class Stream(IMuxedStream):  # type: ignore[misc]
         return data
 
     def _make_room(self) -> None:
-        """Let the peer send more once half of the window is used; much more, if that was soon."""
+        """Send a window update once half is used, and double a window that was used up quickly."""
         used = self._window - self._room - len(self._buffer)
         if 2 * used < self._window or self.recv_closed or self.lost:
             return
@@ -154,9 +154,9 @@ class Stream(IMuxedStream):  # type: ignore[misc]
         self.muxed_conn.put(_WINDOW, self.greeting(), self.number, used)
 
     async def write(self, data: bytes) -> None:
-        """Have all of ``data`` sent; returns when it is on its way.
+        """Queue all of ``data`` for sending, within the flow-control window.
 
-        Raises the library's ``MuxedStreamClosed`` after :meth:`close`, and ``MuxedStreamReset``.
+        Raises libp2p's ``MuxedStreamClosed`` after :meth:`close`, and ``MuxedStreamReset``.
         """
         await self.muxed_conn.breathe()
         at = 0
@@ -193,17 +193,17 @@ class Stream(IMuxedStream):  # type: ignore[misc]
         self._settle()
 
     def _say(self, end: int) -> None:
-        """One of the ends, in a frame of its own: not everybody looks for it beside a greeting."""
+        """Send FIN or RST in its own frame: some implementations miss it beside SYN or ACK."""
         if greeting := self.greeting():
             self.muxed_conn.put(_WINDOW, greeting, self.number, 0)
         self.muxed_conn.put(_WINDOW, end, self.number, 0)
 
     def set_deadline(self, ttl: int) -> None:
-        """Not offered: whoever waits says for how long."""
+        """Not supported; callers use trio's timeouts."""
         raise NotImplementedError
 
     def get_remote_address(self) -> tuple[str, int] | None:
-        """Where the other end of the connection is."""
+        """Return the host and port of the peer."""
         return self.muxed_conn.get_remote_address()
 
     async def __aenter__(self) -> Stream:
@@ -212,7 +212,7 @@ class Stream(IMuxedStream):  # type: ignore[misc]
     # ---- for the connection ------------------------------------------------------------------
 
     def arrived(self, data: bytes) -> None:
-        """The peer sent these bytes. Raises :class:`MuxerError` if they are more than it may."""
+        """Buffer received bytes. Raises :class:`MuxerError` if they exceed the window."""
         self._room -= len(data)
         if self._room < 0:
             raise MuxerError("more bytes than the window allows")
@@ -221,7 +221,7 @@ class Stream(IMuxedStream):  # type: ignore[misc]
             self._readable.set()
 
     def granted(self, more: int) -> None:
-        """The peer takes so many bytes more."""
+        """Enlarge the send window by ``more`` bytes."""
         self.send_window += more
         self._writable.set()
 
@@ -232,8 +232,7 @@ class Stream(IMuxedStream):  # type: ignore[misc]
         self._settle()
 
     def end(self) -> None:
-        """Nothing moves any more: it was reset, or the connection is gone. What had arrived can
-        still be read."""
+        """End both directions after a reset or a lost connection. Buffered data stays readable."""
         self.lost = True
         self._readable.set()
         self._writable.set()
@@ -260,7 +259,7 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
         self.peer_id = peer_id
         self._key = peer_id.to_bytes()
         self._limiter = frames[self._key]
-        self._sealed = NoiseIO(secured)
+        self._noise = NoiseIO(secured)
         self.streams: dict[int, Stream] = {}
         self._next = 1 if secured.is_initiator else 2
         self._accepted, self._unaccepted = trio.open_memory_channel[Stream](_UNACCEPTED_MAX)
@@ -294,7 +293,7 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
 
     @property
     def is_closed(self) -> bool:
-        """Whether it is over."""
+        """Whether the connection has ended."""
         return self.event_closed.is_set()
 
     def get_remote_address(self) -> tuple[str, int] | None:
@@ -344,7 +343,7 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
             await self._end()
 
     async def close(self, error_code: int = 0) -> None:
-        """Take leave, and end the connection."""
+        """Send Go Away, and end the connection."""
         if not self._over.is_set():
             self.put(_FAREWELL, 0, 0, error_code)
             with trio.move_on_after(_FAREWELL_S):
@@ -369,7 +368,7 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
                     await self.on_close()
 
     def _held(self) -> int:
-        """Bytes that wait, to be read here or to be taken by the peer."""
+        """Return the bytes in the send queue and in all receive buffers."""
         return len(self._leaving) + sum(stream.waiting for stream in self.streams.values())
 
     # ---- outgoing ----------------------------------------------------------------------------
@@ -383,12 +382,13 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
         self._filled.set()
 
     async def room(self) -> None:
-        """Wait while too much is in the queue."""
+        """Wait while the send queue is full."""
         while len(self._leaving) > _QUEUE_BYTES and not self._over.is_set():
             await self._drained.wait()
 
     async def breathe(self) -> None:
-        """Let others have their turn now and then: whoever finds everything ready never waits."""
+        """Yield to the scheduler now and then, so that a stream that never blocks starves
+        nobody."""
         self._turns += 1
         if self._turns % _TURN:
             await trio.lowlevel.checkpoint_if_cancelled()
@@ -403,7 +403,7 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
             frames, self._leaving = self._leaving, bytearray()
             self._answers = 0
             try:
-                await self._sealed.write(frames)
+                await self._noise.write(frames)
             except Exception as error:
                 logger.debug("a connection broke: %s", describe(error))
                 await self._end()
@@ -414,10 +414,10 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
     # ---- incoming ----------------------------------------------------------------------------
 
     async def _receive(self) -> None:
-        """Take what comes, until the end. Raises :class:`MuxerError`."""
+        """Read and dispatch frames until the connection ends. Raises :class:`MuxerError`."""
         buffer = bytearray()
         while not self._over.is_set():
-            data, small = await self._sealed.read()
+            data, small = await self._noise.read()
             if data is None:
                 return
             self.heard = trio.current_time()
@@ -430,7 +430,7 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
                 await trio.sleep(pause)
 
     def _take(self, buffer: bytearray) -> int:
-        """Take the frames out of ``buffer``; how many there were."""
+        """Consume the frames in ``buffer``; return their cost for the rate limit."""
         at = count = 0
         while len(buffer) > at:
             if self._body is not None:
@@ -456,7 +456,7 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
         return count
 
     def _frame(self, version: int, kind: int, flags: int, number: int, length: int) -> int:
-        """One frame, whose data is yet to come; how many frames it counts for."""
+        """Handle a frame's header; return its cost for the rate limit."""
         if version or kind > _FAREWELL:
             raise MuxerError(f"a frame of version {version} and type {kind}")
         if kind == _PING:
@@ -491,7 +491,7 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
         self.streams[number] = stream
 
     def _forget(self) -> None:
-        """Do not wait for ever for peers that never end their side."""
+        """Drop streams that we closed long ago and the peer never did."""
         if len(self.streams) >= _MANY:
             late = trio.current_time() - _UNENDED_S
             for number in [n for n, one in self.streams.items() if one.closed_at < late]:
@@ -505,14 +505,13 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
             stream.finished()
 
     def _answer(self, kind: int, flags: int, number: int, length: int) -> None:
-        """Put a frame in the queue that the peer caused. Raises :class:`MuxerError` when it takes
-        none of them."""
+        """Queue a reply. Raises :class:`MuxerError` if the peer lets too many pile up unread."""
         self._answers += 1
         if self._answers > _ANSWERS_MAX:
             raise MuxerError("the peer does not read replies")
         self.put(kind, flags, number, length)
 
-    # ---- signs of life -----------------------------------------------------------------------
+    # ---- heartbeat ---------------------------------------------------------------------------
 
     def _pinged(self, flags: int, nonce: int) -> int:
         if flags & _SYN:
@@ -523,7 +522,7 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
         return 1
 
     def watch(self, closely: bool) -> None:
-        """Whether the peer's silence is to be noticed within ``silence_s``."""
+        """Set whether a silent peer must be detected within ``silence_s``."""
         hurry = closely and not self.watched
         self.watched = closely
         if hurry and self._waiting is not None:
@@ -535,7 +534,7 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
         return self._config.beat_s if self.watched else self._config.ping_every_s
 
     async def _listen(self) -> None:
-        """Ask for a sign of life after each silence."""
+        """Ping the peer whenever it has been silent for the interval."""
         while not self._over.is_set():
             rest = self._every_s * random.uniform(0.9, 1.1)  # noqa: S311
             with trio.move_on_at(max(self.heard + rest, trio.current_time())) as self._waiting:
@@ -557,7 +556,7 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
         with trio.move_on_after(timeout_s) as self._waiting:
             await self._ping()
             return True
-        # Late itself (this machine slept, or the process stood still): once more.
+        # If this process was suspended, the reply may be waiting unread.
         if trio.current_time() - self._waiting.deadline > _LATE_S:
             await trio.sleep(_LATE_S)
         return self.heard > asked
@@ -576,7 +575,7 @@ def bounded_yamux(config: NetworkConfig, memory: MemoryBudget, frames: Budget) -
 
 
 def use_own_muxer(swarm: Any) -> None:
-    """Make the swarm use the multiplexer it was given; for yamux it takes the library's own."""
+    """Make the swarm use our multiplexer. For yamux, libp2p would otherwise take its own."""
     muxers = swarm.upgrader.muxer_multistream
 
     async def new_conn(secured: Any, peer_id: Any) -> Any:

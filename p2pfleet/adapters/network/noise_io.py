@@ -18,13 +18,13 @@ _PREFIX_BYTES = 2
 
 
 class NoiseIO:
-    """Reads and writes below ``secured``, a connection after its handshake, which nobody else may
-    use from now on but to close it. One reader and one writer."""
+    """Takes over the I/O of ``secured``, a connection after its handshake; others may only close it
+    from now on. Supports one reader and one writer."""
 
     def __init__(self, secured: Any) -> None:
         messages = secured.conn
-        self._open = messages.decrypt
-        self._seal = messages.encrypt
+        self._decrypt = messages.decrypt
+        self._encrypt = messages.encrypt
         raw = messages.read_writer.read_write_closer
         self._read, self._write = raw.read, raw.write
         if type(raw) is RawConnection and type(raw.stream) is TrioTCPStream:
@@ -33,8 +33,8 @@ class NoiseIO:
         self._first: bytes = secured._drain(None)  # came with the last message of the negotiation
 
     async def read(self) -> tuple[bytes | None, int]:
-        """The plain text of all that the next read brings, and how many small pieces that took;
-        ``None`` at the end. Raises what the socket and the encryption raise."""
+        """Return the plaintext of one socket read (``None`` at the end), and its number of small
+        messages. Raises what the socket and the cipher raise."""
         if self._first:
             first, self._first = self._first, b""
             return first, 1
@@ -49,7 +49,7 @@ class NoiseIO:
             end = start + int.from_bytes(self._arrived[at:start], "big")
             if len(self._arrived) < end:
                 break
-            text = self._open(bytes(self._arrived[start:end]))
+            text = self._decrypt(bytes(self._arrived[start:end]))
             small += len(text) < _SMALL_BYTES
             plain += text
             at = end
@@ -58,9 +58,9 @@ class NoiseIO:
 
     async def write(self, data: bytearray) -> None:
         """Encrypt and send ``data``, in as few messages as possible."""
-        sealed = bytearray()
+        encrypted = bytearray()
         for at in range(0, len(data), MAX_PLAINTEXT_LENGTH):
-            message = self._seal(bytes(data[at : at + MAX_PLAINTEXT_LENGTH]))
-            sealed += len(message).to_bytes(_PREFIX_BYTES, "big")
-            sealed += message
-        await self._write(bytes(sealed))
+            message = self._encrypt(bytes(data[at : at + MAX_PLAINTEXT_LENGTH]))
+            encrypted += len(message).to_bytes(_PREFIX_BYTES, "big")
+            encrypted += message
+        await self._write(bytes(encrypted))

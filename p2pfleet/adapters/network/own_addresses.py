@@ -104,7 +104,7 @@ async def listen(host: Any, addresses: list[Any]) -> None:
 
 
 def _why_not(address: Any) -> str:
-    """The system's reason why an address cannot be bound, by trying."""
+    """Bind ``address`` once more, to get the system's reason for the failure."""
     text = str(address)
     host, port = text.split("/")[2], int(text.split("/")[4])
     family = socket.AF_INET6 if ":" in host else socket.AF_INET

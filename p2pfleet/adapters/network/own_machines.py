@@ -34,8 +34,8 @@ ANSWER_S = 10.0
 
 
 class OwnMachines:
-    """Asks and answers over the connections of ``host``. It speaks the protocol whether its owner
-    has other machines or not: so nobody sees by it who has."""
+    """Client and server of the protocol. Every node offers it, so that it does not reveal which
+    owners have several machines."""
 
     def __init__(self, host: Any) -> None:
         self._host = host
@@ -44,7 +44,7 @@ class OwnMachines:
         host.set_stream_handler(MACHINES_PROTOCOL, self.serve)
 
     def accompany(self, peers: Sequence[PeerId], report: Callable[[], Awaitable[bytes]]) -> None:
-        """From now on these are the owner's, and hear what ``report`` gives."""
+        """Set the owner's machines, and the function that makes the status for them."""
         self.peers, self._report = frozenset(peers), report
 
     async def serve(self, stream: Any) -> None:
@@ -66,7 +66,7 @@ class OwnMachines:
             await reset_quietly(stream)
 
     async def ask(self, peer: PeerId) -> bytes | None:
-        """What ``peer`` tells; ``None`` if it is there and says nothing to this node.
+        """Return the status of ``peer``; ``None`` if it is connected but refuses.
 
         Raises :class:`PeerGone` when it is not connected, or does not answer in time.
         """
@@ -81,7 +81,7 @@ class OwnMachines:
                 connections = self._host.get_network().get_connections(identity)
                 if all(one.is_closed for one in connections):
                     raise PeerGone(f"{short_peer(peer)} is not connected") from error
-                return None  # a reset may overtake the word that the protocol is spoken
+                return None  # a reset may overtake the protocol negotiation's reply
             finally:
                 if stream is not None:
                     await reset_quietly(stream)

@@ -1,8 +1,8 @@
 """Message streams: one session per peer, from its first connection to its last.
 
 A peer is reported once both sides have opened a stream of the frames protocol; all its messages
-come between that event and ``Disconnected``. A full node admits newcomers as visitors, which get no
-session, may use the DHT and are then disconnected.
+come between that event and ``Disconnected``. A full node admits newcomers as spare peers, which get
+no session, may use the DHT and are then disconnected.
 
 Delivery is in order. If a stream fails on a live connection, the last write is repeated on a new
 stream: a message may arrive twice, but is lost only with the connection.
@@ -51,7 +51,7 @@ class _Reader:
 
 
 class Session:
-    """One peer, as long as at least one connection to it stands."""
+    """The state of one peer while it has at least one connection."""
 
     def __init__(self, peer: PeerId, config: NetworkConfig) -> None:
         self.peer = peer
@@ -118,7 +118,7 @@ class Sessions:
         return session is not None and session.event is not None and not session.gone.is_set()
 
     def dialled(self, peer: PeerId) -> bool:
-        """Whether this node opened a connection to ``peer`` that stands."""
+        """Whether ``peer`` has an open connection that this node dialled."""
         return any(c.direction.name == "OUTBOUND" for c in self._connections(library_id(peer)))
 
     def __len__(self) -> int:
@@ -132,7 +132,7 @@ class Sessions:
         return [c for c in self._host.get_network().get_connections(identity) if not c.is_closed]
 
     def connected(self, peer: PeerId) -> None:
-        """A connection to ``peer`` stands."""
+        """Start a session for a new connection, evicting another peer if that is allowed."""
         if self._session(peer) is not None or self.has(peer) or peer in self._waiting:
             return
         other = self._makes_room(peer, [one for one in self._sessions.values() if not one.leaves])
@@ -143,7 +143,7 @@ class Sessions:
         self._tasks.start_soon(self._displace, self._sessions[other], peer)
 
     async def _displace(self, session: Session, newcomer: PeerId) -> None:
-        """All places are taken: part from one peer in favour of another."""
+        """Disconnect one peer of a full node, and give its slot to ``newcomer``."""
         logger.debug("%s makes room for %s", short_peer(session.peer), short_peer(newcomer))
         session.leaves = True
         try:
@@ -168,12 +168,12 @@ class Sessions:
         return session
 
     def disconnected(self, peer: PeerId) -> None:
-        """A connection to ``peer`` is gone; perhaps the last."""
+        """End the session of ``peer`` if its last connection has closed, or it has moved."""
         session = self._sessions.get(peer)
         if session is None:
             return
         if not self._connections(session.identity) or self._has_moved(session):
-            # Who comes from elsewhere now is reported anew, from there.
+            # A peer that has moved is reported again, with its new address.
             session.gone.set()
 
     def _has_moved(self, session: Session) -> bool:
@@ -183,7 +183,7 @@ class Sessions:
         return all(_place(str(one)) != place for one in self._addresses(session))
 
     async def settled(self, peer: PeerId) -> None:
-        """Wait until it is known whether ``peer`` is one of ours."""
+        """Wait until it is known whether ``peer`` speaks the frames protocol."""
         session = self._sessions.get(peer)
         if session is not None:
             await session.settled.wait()
@@ -256,8 +256,8 @@ class Sessions:
                 self.connected(session.peer)
 
     async def _send_away(self, identity: Any) -> None:
-        """Not one of ours: it may ask the DHT for a while."""
-        await trio.sleep(self._config.visit_s)
+        """Disconnect a peer without a session, after it has had time to query the DHT."""
+        await trio.sleep(self._config.spare_s)
         peer = peer_of(identity)
         if peer is None or not self.has(peer):
             await self.close(identity)
@@ -317,7 +317,8 @@ class Sessions:
             logger.debug("to %s: %s", short_peer(session.peer), error)
 
     async def _notice_end(self, stream: Any, writing: trio.CancelScope) -> None:
-        """The other side never writes here: whatever can be read is the end of the stream."""
+        """Cancel ``writing`` when a read returns. The peer never writes here, so that is the
+        end."""
         try:
             await read_some(stream, 1)
         except StreamFailed as error:
@@ -391,5 +392,5 @@ class Sessions:
 
 
 def _place(address: str) -> str:
-    """The machine in an address, without the port; of a relayed one the way there."""
+    """Return an address without its port, marked if it is relayed."""
     return address.partition("/tcp/")[0] + (CIRCUIT if is_relayed(address) else "")

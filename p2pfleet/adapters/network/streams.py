@@ -24,7 +24,7 @@ _AT_ONCE = 64
 
 
 class StreamFailed(Exception):
-    """A stream could not be opened, ended in the middle, or stood still for too long."""
+    """A stream could not be opened, ended inside a message, or stalled."""
 
 
 class TooLong(Exception):
@@ -44,7 +44,7 @@ class SendQueue:
 
     @property
     def size(self) -> int:
-        """Bytes that wait."""
+        """The bytes in the queue."""
         return self._bytes
 
     @property
@@ -78,7 +78,7 @@ class SendQueue:
         return count, bytes(framed)
 
     def done(self, count: int) -> None:
-        """The first ``count`` messages are written."""
+        """Remove the first ``count`` messages, which have been written."""
         for _ in range(count):
             self._bytes -= len(self._waiting.popleft())
         self._drained.set()
@@ -180,11 +180,10 @@ async def read_messages(
     size: PeerRateLimiter,
     useless: PeerRateLimiter,
 ) -> AsyncIterator[list[bytes]]:
-    """Every message of a stream, a few at a time, slowed down to what the purses have.
+    """Yield the messages of a stream in small batches, at the pace of the rate limiters.
 
-    ``useless`` is charged elsewhere, with what the messages turned out to be.
-
-    Raises :class:`TooLong` and :class:`StreamFailed`.
+    The caller charges ``useless`` for messages that it does not accept. Raises :class:`TooLong` and
+    :class:`StreamFailed`.
     """
     buffer = bytearray()
     while True:
@@ -196,7 +195,7 @@ async def read_messages(
         buffer += data
         if pause := size.owe(len(data)):
             await trio.sleep(pause)
-        # One read may bring fifty thousand tiny ones: what they are shows while they are handled.
+        # One read may bring 50,000 tiny messages, and ``useless`` is only charged as they are used.
         while found := _whole(buffer, limit):
             yield found
             if pause := max(messages.owe(len(found)), useless.owe(0)):

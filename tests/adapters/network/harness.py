@@ -1,4 +1,4 @@
-"""What the network's tests share: running trio, small ports, waiting for events."""
+"""Shared helpers of the network tests: running trio, fake ports, a node's parts, and waiting."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 NETWORK = NetworkId(hashlib.sha256(b"a network of tests").digest())
 T = TypeVar("T")
 
-QUICK = NetworkConfig(retry_first_s=0.2, greeting_s=4.0, visit_s=2.0, lookup_first_s=0.2)
+QUICK = NetworkConfig(retry_first_s=0.2, greeting_s=4.0, spare_s=2.0, lookup_first_s=0.2)
 
 
 def trio_test(seconds: float = 30.0) -> Callable[[Callable[..., Awaitable[None]]], Any]:
@@ -152,7 +152,7 @@ def seed_of(number: int) -> bytes:
 
 
 def identity(number: int) -> tuple[PeerId, Callable[[bytes], bytes]]:
-    """Who node ``number`` is, and how it signs."""
+    """Return the peer id and the signing function of node ``number``."""
     key = SigningKey(seed_of(number))
     return PeerId(bytes(key.verify_key)), lambda data: key.sign(data).signature
 
@@ -220,7 +220,7 @@ def topic_of(network: Any) -> str:
 
 
 async def next_of(network: Any, kind: type[T]) -> T:
-    """The next event of one kind; others are passed over."""
+    """Return the next event of one kind, skipping others."""
     while True:
         event = await network.events.receive()
         if isinstance(event, kind):
@@ -228,7 +228,7 @@ async def next_of(network: Any, kind: type[T]) -> T:
 
 
 async def meet(*networks: Any) -> None:
-    """Wait until every one of these reported every other."""
+    """Wait until each of these nodes has reported all the others as connected."""
     for network in networks:
         wanted = {other.peer for other in networks} - {network.peer}
         while wanted - {one.peer for one in network.peers()}:

@@ -49,7 +49,7 @@ def signed(number: int, challenge: bytes, network: bytes = NETWORK) -> bytes:
 
 
 @trio_test()
-async def test_a_common_peer_tells_both_copies_and_the_alarm_ends_with_one(
+async def test_a_common_peer_alerts_both_copies_and_the_alarm_ends_when_one_stops(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(copies, "REPEAT_S", 0.05)

@@ -1,4 +1,4 @@
-"""The heartbeat: who stops is noticed, co-workers within seconds; and silence is cheap."""
+"""The heartbeat detects stopped peers, watched ones within seconds, and sends few pings."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def links(network: Any) -> list[Any]:
 
 
 class Pings:
-    """Counts the questions that a node's connections ask from now on."""
+    """Counts the pings that a node's connections send from now on."""
 
     def __init__(self, network: Any) -> None:
         self.asked = 0
@@ -38,7 +38,7 @@ class Pings:
 
 
 @trio_test(60)
-async def test_a_frozen_co_worker_is_noticed_within_ten_seconds_by_the_settings_as_they_are(
+async def test_a_frozen_watched_peer_is_detected_within_ten_seconds_with_default_settings(
     latency,
 ) -> None:
     usual = NetworkConfig()
@@ -59,7 +59,7 @@ async def test_a_frozen_co_worker_is_noticed_within_ten_seconds_by_the_settings_
 
 
 @trio_test(60)
-async def test_who_is_not_watched_has_its_time_and_who_becomes_watched_is_hurried(latency) -> None:
+async def test_watching_a_peer_shortens_its_timeout_at_once(latency) -> None:
     config = msgspec.structs.replace(QUICK, beat_s=0.2, silence_s=0.6, ping_every_s=3600.0)
     async with node(1, config=config) as a, child(7, a.addresses[0]) as other:
         await until(lambda: len(a.peers()) == 1)
@@ -75,7 +75,7 @@ async def test_who_is_not_watched_has_its_time_and_who_becomes_watched_is_hurrie
 
 
 @trio_test()
-async def test_what_is_sent_anyway_is_a_beat_so_that_a_busy_connection_carries_no_pings() -> None:
+async def test_traffic_counts_as_a_heartbeat_so_a_busy_connection_carries_no_pings() -> None:
     config = msgspec.structs.replace(QUICK, beat_s=0.5, silence_s=5.0)
     async with node(1, config=config) as a, node(2, a.addresses, config=config) as b:
         await meet(a, b)
@@ -100,7 +100,7 @@ async def test_what_is_sent_anyway_is_a_beat_so_that_a_busy_connection_carries_n
 
 
 @trio_test()
-async def test_a_watched_peer_that_is_parted_from_and_met_again_is_still_watched() -> None:
+async def test_a_watched_peer_is_still_watched_after_it_reconnects() -> None:
     async with node(1) as a, node(2, a.addresses) as b:
         await meet(a, b)
         a.watch([b.peer])
@@ -112,7 +112,7 @@ async def test_a_watched_peer_that_is_parted_from_and_met_again_is_still_watched
 
 
 @trio_test(90)
-async def test_a_node_that_was_itself_suspended_takes_nobody_for_gone() -> None:
+async def test_a_node_that_was_suspended_drops_no_peer() -> None:
     config = msgspec.structs.replace(QUICK, beat_s=0.3, silence_s=1.0)
     async with node(1, config=config) as a, child(7, a.addresses[0]):
         await until(lambda: len(a.peers()) == 1)

@@ -1,4 +1,4 @@
-"""Whatever a stranger sends, the victim lives, serves an honest peer, and logs what it refused."""
+"""After any hostile input, a node keeps running, serves an honest peer and logs its refusals."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ PROTOCOLS = [IDENTIFY, PUSH, PING, KAD, MESHSUB, FRAME_PROTOCOL, BLOB_PROTOCOL, 
 
 
 class Attacker:
-    """A libp2p host that knows the transport and then says what it likes."""
+    """A libp2p host that completes the handshake and then sends arbitrary data."""
 
     def __init__(self, host: Any, victim: Any) -> None:
         self.host = host
@@ -139,7 +139,7 @@ async def attacker(victim: Any, number: int) -> AsyncIterator[Attacker]:
 
 
 async def check_lives(victim: Any, honest: Any) -> None:
-    """An honest peer is served: both ways, and with a blob."""
+    """Check that an honest peer can exchange messages and fetch a blob."""
     await honest.send(victim.peer, b"are you there")
     while (await next_of(victim, Received)).peer != honest.peer:
         pass
@@ -351,7 +351,9 @@ async def test_a_peer_that_sends_past_every_window_is_disconnected(
 
 
 @trio_test(30)
-async def test_streams_at_once_are_limited(tmp_path: Any, caplog: pytest.LogCaptureFixture) -> None:
+async def test_concurrent_streams_are_limited(
+    tmp_path: Any, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level(logging.DEBUG, logger="p2pfleet")
     few = msgspec.structs.replace(PATIENT, max_streams_per_peer=12)
     async with (

@@ -1,4 +1,4 @@
-"""A node starts without the HTTP clients that libp2p would import, and who wants them gets them."""
+"""The HTTP clients that libp2p imports are loaded only when they are used."""
 
 from __future__ import annotations
 

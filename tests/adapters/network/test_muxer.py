@@ -1,4 +1,4 @@
-"""The own yamux: against itself and the library's, with arbitrary reads, writes and ends."""
+"""Our yamux against itself and libp2p's, with arbitrary reads, writes and closes."""
 
 from __future__ import annotations
 
@@ -44,7 +44,8 @@ class Secured:
         return b""
 
     async def read(self, n: int) -> bytes:
-        """As the library's multiplexer reads: whole messages, as many bytes as it wants."""
+        """Read for libp2p's multiplexer: take whole messages, and return the bytes that it asks
+        for."""
         while len(self._ahead) < n:
             length = await self._exactly(2)
             if len(length) < 2:
@@ -78,7 +79,7 @@ def own(secured: Any, identity: Any) -> Any:
 
 @asynccontextmanager
 async def pair(one: Any = own, other: Any = own) -> AsyncIterator[tuple[Any, Any]]:
-    """Two ends of a connection that are served."""
+    """Run both ends of a connection."""
     here, there = trio.testing.memory_stream_pair()
     ends = one(Secured(here, True), Identity()), other(Secured(there, False), Identity())
     async with trio.open_nursery() as nursery:
@@ -93,7 +94,7 @@ async def pair(one: Any = own, other: Any = own) -> AsyncIterator[tuple[Any, Any
 
 
 async def all_of(stream: Any, sizes: list[int]) -> bytes:
-    """What a stream brings until its end, read in pieces of these sizes."""
+    """Read a stream to its end, in pieces of these sizes."""
     data = b""
     try:
         for turn in range(10**9):
@@ -119,7 +120,7 @@ PARTS = st.lists(st.binary(max_size=3000) | st.integers(1, 200_000).map(bytes), 
     streams=st.lists(st.tuples(PARTS, PARTS), min_size=1, max_size=4),
     sizes=st.lists(st.integers(3_000, 70_000), min_size=1, max_size=3),
 )
-def test_every_stream_brings_what_was_written_in_order(
+def test_every_stream_delivers_its_data_in_order(
     one: Any, other: Any, streams: list[tuple[list[bytes], list[bytes]]], sizes: list[int]
 ) -> None:
     """Questions and answers of any length, on several streams at once, each ended by its writer."""
@@ -147,7 +148,7 @@ def test_every_stream_brings_what_was_written_in_order(
     trio.run(main)
 
 
-def test_whoever_reads_slowly_holds_up_one_stream_and_nobody_else() -> None:
+def test_a_slow_reader_blocks_only_its_own_stream() -> None:
     async def main() -> None:
         async with pair() as (here, there), trio.open_nursery() as nursery:
             slow = await here.open_stream()
@@ -192,7 +193,7 @@ def test_a_reset_ends_both_sides_and_a_lost_connection_all_streams() -> None:
     trio.run(main)
 
 
-def test_streams_that_a_peer_never_ends_are_forgotten_and_nobody_waits_on_them() -> None:
+def test_streams_that_a_peer_never_closes_are_dropped_and_their_readers_released() -> None:
     async def main() -> None:
         async with pair() as (here, _), trio.open_nursery() as nursery:
             streams = [await here.open_stream() for _ in range(64)]

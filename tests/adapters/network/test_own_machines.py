@@ -1,4 +1,4 @@
-"""An owner's machines find each other and tell each other how they do; nobody else hears a word."""
+"""An owner's machines find each other and exchange their status; other peers get no reply."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ async def test_machines_of_one_owner_find_each_other_and_only_they_are_answered(
 
 
 @trio_test()
-async def test_what_is_not_there_or_says_too_much_is_no_answer() -> None:
+async def test_an_absent_machine_or_an_oversized_reply_gives_no_status() -> None:
     async def long() -> bytes:
         return bytes(MAX_REPORT_BYTES + 1)
 

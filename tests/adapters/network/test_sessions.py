@@ -73,7 +73,7 @@ async def test_the_largest_message_passes_and_a_larger_one_is_not_even_queued() 
 
 
 @trio_test()
-async def test_sending_to_somebody_who_is_not_connected_says_so() -> None:
+async def test_sending_to_an_unconnected_peer_raises_peer_gone() -> None:
     async with node(1) as a, node(2, a.addresses) as b:
         await meet(a, b)
         with pytest.raises(PeerGone):
@@ -182,7 +182,7 @@ async def test_the_saved_address_book_replaces_the_bootstrap_list() -> None:
 
 
 @trio_test()
-async def test_a_peer_with_too_many_rejects_is_sent_away_and_refused() -> None:
+async def test_a_peer_with_too_many_rejects_is_disconnected_and_refused() -> None:
     config = msgspec.structs.replace(QUICK, reject_limit=3)
     async with node(1, config=config) as a, node(2, a.addresses) as b:
         await meet(a, b)
@@ -201,7 +201,7 @@ async def test_a_peer_with_too_many_rejects_is_sent_away_and_refused() -> None:
 
 @trio_test()
 async def test_a_full_node_reports_no_more_than_its_limit() -> None:
-    config = msgspec.structs.replace(QUICK, max_peers=2, visit_s=0.5)
+    config = msgspec.structs.replace(QUICK, max_peers=2, spare_s=0.5)
     lonely = msgspec.structs.replace(QUICK, target_peers=1)
     async with (
         node(1, config=config) as a,
@@ -231,7 +231,7 @@ async def test_a_node_does_not_dial_itself() -> None:
 
 
 @trio_test()
-async def test_a_port_in_use_is_an_error_for_people() -> None:
+async def test_a_port_in_use_gives_a_clear_error() -> None:
     async with node(1) as a:
         taken = a.addresses[0].rpartition("/p2p/")[0]
         config = msgspec.structs.replace(QUICK, listen=(taken,))
@@ -253,7 +253,7 @@ async def test_a_port_in_use_is_an_error_for_people() -> None:
         NetworkConfig(bootstrap=("nonsense " * 50,)),
     ],
 )
-def test_a_malformed_address_is_an_error_for_people(config: NetworkConfig) -> None:
+def test_a_malformed_address_gives_a_clear_error(config: NetworkConfig) -> None:
     @trio_test(5)
     async def attempt() -> None:
         async with node(1, config=config):
@@ -352,7 +352,7 @@ async def test_ipv6_works_and_its_addresses_are_saved() -> None:
 
 
 @trio_test()
-async def test_an_exception_of_the_caller_comes_out_as_it_is() -> None:
+async def test_an_exception_of_the_caller_propagates_unchanged() -> None:
     with pytest.raises(KeyError, match="mine"):
         async with node(1):
             raise KeyError("mine")

@@ -1,4 +1,4 @@
-"""Background tasks of a node: what fails there ends alone."""
+"""A failing background task does not affect the rest of the node."""
 
 from __future__ import annotations
 

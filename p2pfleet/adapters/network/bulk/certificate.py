@@ -43,16 +43,13 @@ def _key_bytes(certificate: x509.Certificate | ec.EllipticCurvePrivateKey) -> by
 
 
 class OwnCertificate:
-    """This run's certificate, and the server side's TLS settings with it.
-
-    ``digest`` is its SHA-256.
-    """
+    """This run's certificate, with the server's TLS ``context`` and its SHA-256 ``digest``."""
 
     def __init__(self, peer: PeerId, sign: Sign) -> None:
         key = ec.generate_private_key(ec.SECP256R1())
         signature = sign(_SIGNED_PREFIX + _key_bytes(key))
         bound = _KEY_HEAD + peer + _SIGNATURE_HEAD + signature
-        # Without a clock: the ticket says how long it is good for.
+        # Always valid, so that clocks do not matter. The ticket has the expiry.
         certificate = (
             x509.CertificateBuilder()
             .subject_name(x509.Name([]))
@@ -87,10 +84,7 @@ def dialling_context() -> ssl.SSLContext:
 
 
 def check(certificate: bytes | None, peer: PeerId, digest: bytes) -> None:
-    """See that a certificate (DER) is the one announced, and bound to ``peer``.
-
-    Raises :class:`Malformed`.
-    """
+    """Raise :class:`Malformed` unless a DER certificate has ``digest`` and belongs to ``peer``."""
     if not certificate or len(certificate) > MAX_CERTIFICATE_BYTES:
         raise Malformed("no certificate, or one that is too long")
     if hashlib.sha256(certificate).digest() != digest:
@@ -113,7 +107,7 @@ def bound_peer(certificate: bytes) -> PeerId:
         raise
     except Exception as error:  # the library's many kinds, for many ways to be malformed
         raise Malformed(f"not a self-signed certificate: {type(error).__name__}") from error
-    # How many bits of the last byte are no part of the signature is not signed itself: none are.
+    # DER's count of unused bits in the signature is not signed, so only zero is accepted.
     if not certificate.endswith(b"\0" + parsed.signature):
         raise Malformed("the certificate's signature is not written as it should be")
     if len(found) != 1 or others:

@@ -48,7 +48,7 @@ _IDLE_S = 30.0
 Asked = Sequence[tuple[BlobRequest, Sink]]
 
 PROGRESS: ContextVar[Progress] = ContextVar("progress", default=lambda moved: None)
-"""Told of the bytes that arrive for the current task, which has reserved them."""
+"""Called with the bytes that arrive for the current task, which has reserved that traffic."""
 
 
 class BulkTransport:
@@ -93,14 +93,14 @@ class BulkTransport:
         asked = [(request, partial(counted, sink)) for request, sink in asked]
         if _length(asked) < self._config.bulk_from_bytes:
             return await self._receive_by_any(source, asked, block)
-        # A peer serves no more at a time. Waiting there instead takes a new connection for each,
-        # and when those are used up a stream of libp2p, at twice the processor time.
+        # A peer serves only this many at once. Queueing there would take a connection each, and
+        # then fall back to libp2p streams, at twice the processor time.
         turn = self._turns.setdefault(source, trio.Semaphore(self._config.serves_per_peer))
         async with turn:
             return await self._receive_by_any(source, asked, block)
 
     async def small(self, source: PeerId, request: RangesRequest) -> tuple[bytes, ...]:
-        """See :class:`BlobTransport`: what is small comes over libp2p."""
+        """Fetch small ranges, always over libp2p."""
         return await self._fallback.small(source, request)
 
     async def _receive_by_any(self, source: PeerId, asked: Asked, block: int) -> list[bool]:
@@ -150,7 +150,7 @@ class BulkTransport:
             connection.abort()
 
     async def tidy(self) -> None:
-        """Close what has not been used for a while, for ever; everything at the end."""
+        """Close idle connections periodically, and all kept ones when cancelled."""
         try:
             while True:
                 await trio.sleep(_IDLE_S / 2)
@@ -181,7 +181,7 @@ class BulkTransport:
             self._not_before.popitem(last=False)
 
     async def _dial(self, peer: PeerId) -> TlsSocket | None:
-        """A new connection to ``peer``; ``None`` if there is none to be had now."""
+        """Open a connection to ``peer``; return ``None`` if that is not possible now."""
         config = self._config
         if not config.bulk or self._not_before.get(peer, 0.0) > trio.current_time():
             return None
@@ -222,9 +222,8 @@ class BulkTransport:
         connection.send(opening(ticket.ticket, ticket.certificate, self._sign))
 
     def _host_of(self, peer: PeerId) -> str | None:
-        """Where ``peer`` may be dialled directly: at the address of a libp2p connection that we
-        dialled, or from which it came if that is on a LAN of ours, or it says that it listens
-        there."""
+        """Return the remote host of a libp2p connection to ``peer``, if it is safe to dial: we
+        dialled it, it is on this machine or our LAN, or the peer advertises it."""
         identity = library_id(peer)
         for connection in reversed(self._host.get_network().get_connections(identity)):
             remote = connection.muxed_conn.get_remote_address()

@@ -43,7 +43,7 @@ GiveTicket = Callable[[PeerId], Ticket | NoTicket]
 
 
 class BulkControlServer:
-    """Answers the questions of peers."""
+    """Answers ticket and piece requests."""
 
     def __init__(
         self,
@@ -84,15 +84,15 @@ class BulkControlServer:
 
 
 class BulkControl:
-    """Asks peers, over streams that are kept for the next question."""
+    """Sends ticket and piece requests, over reused streams."""
 
     def __init__(self, config: NetworkConfig, host: Any, report: Report) -> None:
         self._report = report
         self.pool = StreamPool(config, host, BULK_PROTOCOL, _IDLE_STREAMS_PER_PEER)
 
     async def ask(self, peer: PeerId, question: BulkMessage, seconds: float) -> BulkMessage:
-        """The answer of ``peer``. Raises :class:`StreamFailed` when it gives none in time, or does
-        not speak the protocol, and :class:`Malformed` (which is reported) for nonsense."""
+        """Return the reply of ``peer``. Raises :class:`StreamFailed` on a timeout or if it lacks
+        the protocol. Reports a malformed reply, and raises :class:`Malformed`."""
         limit = MAX_BULK_MESSAGE_BYTES
 
         def parse(data: bytes) -> BulkMessage:
@@ -110,7 +110,7 @@ class BulkControl:
         raise StreamFailed("did not answer in time")
 
     async def pieces(self, peer: PeerId, question: PiecesRequest, seconds: float) -> Pieces:
-        """The answer about pieces; raises like :meth:`ask`."""
+        """Ask which pieces to fetch. Raises like :meth:`ask`."""
         answer = await self.ask(peer, question, seconds)
         if not isinstance(answer, Pieces):
             self._report(peer, Reject("the reply is not about pieces"))

@@ -60,7 +60,7 @@ class BlobFetcher:
         self._distrusted: OrderedDict[tuple[Cid, PeerId], float] = OrderedDict()
 
     async def fetch(self, partial: PartialBlob, sources: Sequence[PeerId]) -> PeerId:
-        """Fill ``partial``; returns who completed it. Raises :class:`BlobNotFound`."""
+        """Fill ``partial``; return the peer that completed it. Raises :class:`BlobNotFound`."""
         ordered = list(dict.fromkeys(sources))
         async with self._turn(partial.ref.length - partial.present):
             if ordered and partial.ref.length >= self._config.pieces_from_bytes:
@@ -134,7 +134,7 @@ class BlobFetcher:
         finally:
             if shared:
                 self._arriving.end(cid)
-        # Only the whole has a hash: who was wrong shows once the right bytes are here.
+        # Pieces have no hashes, so the culprit is only known once the right bytes are here.
         suspects = await trio.to_thread.run_sync(SuspectPieces, pieces, fetch.senders)
         alone = None if before else suspects.alone()
         if alone is not None:
@@ -189,8 +189,8 @@ class BlobFetcher:
         )
 
     def _distrust(self, cid: Cid, peers: Sequence[PeerId]) -> None:
-        """These handed on what they had not checked, and the whole was wrong: take no pieces of it
-        from them for a while."""
+        """Refuse pieces from ``peers`` for a while: they forwarded unverified ones of a bad
+        blob."""
         for peer in peers:
             self._distrusted[cid, peer] = trio.current_time() + _DISTRUST_S
             self._distrusted.move_to_end((cid, peer))
@@ -207,15 +207,14 @@ class BlobFetcher:
         refused(library_id(source), "a blob that does not match its hash")
         self._report(source, Reject("wrong bytes of a blob"))
 
-    # ---- from the front ----------------------------------------------------------------------
+    # ---- sequentially ------------------------------------------------------------------------
 
     async def _fetch_whole(self, partial: PartialBlob, sources: Sequence[PeerId]) -> PeerId:
         """Fill ``partial`` from the first source that can."""
         answers: list[str] = []
         alone: PeerId | None = None
         for source in sources:
-            # Bytes that were there before may be the wrong ones: whoever completes them is
-            # to blame only for what came from it alone.
+            # Earlier bytes may be the wrong ones, so a source is blamed only if it sent all.
             for _ in range(2):
                 if partial.present == 0:
                     alone = source
@@ -235,7 +234,7 @@ class BlobFetcher:
         raise BlobNotFound("; ".join(answers) or "no source is available")
 
     async def _fetch_from(self, source: PeerId, partial: PartialBlob) -> str | None:
-        """Let ``source`` send what is missing; ``None``, or why it did not."""
+        """Fetch the missing bytes from ``source``; return ``None``, or the reason for a failure."""
         ref = partial.ref
         left = ref.length - partial.present
         if left <= 0:

@@ -12,14 +12,14 @@ from p2pfleet.ports.bulk import ArrivingPieces, PartialBlob
 
 
 class IncomingBlobs:
-    """The whole blobs that are being fetched, by CID. (Ranges of packs are nobody else's.)"""
+    """The whole blobs that are being fetched, by CID. Ranges of packs are not shared."""
 
     def __init__(self) -> None:
         self._here: dict[Cid, tuple[int, ArrivingPieces]] = {}
         self._changed: defaultdict[Cid, trio.Event] = defaultdict(trio.Event)
 
     def begin(self, partial: PartialBlob, pieces: ArrivingPieces) -> bool:
-        """Hand on what is here of ``partial`` from now on; whether it is the first of its name."""
+        """Start serving the pieces of ``partial``; return false for a range or a duplicate."""
         ref = partial.ref
         if ref.offset or ref.cid != cid_from_sha256(ref.sha256) or ref.cid in self._here:
             return False
@@ -27,18 +27,18 @@ class IncomingBlobs:
         return True
 
     def end(self, cid: Cid) -> None:
-        """It is kept now, or given up."""
+        """Stop serving a blob's pieces, because it is stored or abandoned."""
         self._here.pop(cid, None)
         self.progress(cid)
 
     def progress(self, cid: Cid) -> None:
-        """A piece has come."""
+        """Wake the tasks that wait for a piece of this blob."""
         changed = self._changed.pop(cid, None)
         if changed is not None:
             changed.set()
 
     async def wait(self, cid: Cid, seconds: float) -> None:
-        """Wait until something comes of a blob that is arriving; at most ``seconds``."""
+        """Wait at most ``seconds`` for the next piece of a blob."""
         with trio.move_on_after(seconds):
             await self._changed[cid].wait()
 

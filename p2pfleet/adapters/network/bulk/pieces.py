@@ -42,7 +42,7 @@ _TRUST_MAX_MS: Final = 5_000
 
 
 class _Flight:
-    """Pieces that a source is sending now, in this order."""
+    """A transfer in progress: the pieces that one source is sending, in order."""
 
     def __init__(self, source: PeerId, pieces: list[int]) -> None:
         self.source = source
@@ -54,9 +54,8 @@ class _Flight:
 class PieceFetch:
     """Fills ``pieces`` of ``partial`` from ``sources`` (the first one most likely has them all).
 
-    ``wholes_only``: take nothing from sources that have not checked the whole themselves. From
-    those in ``distrusted`` nothing else is taken in any case. After :meth:`run`, ``senders`` says
-    who sent which piece, and whether it claimed to have checked the whole.
+    A source must have verified the whole blob if it is ``distrusted``, or if ``wholes_only`` is
+    set. After :meth:`run`, ``senders`` has each piece's sender, and whether it claimed that.
     """
 
     def __init__(
@@ -100,8 +99,8 @@ class PieceFetch:
         self.senders: dict[int, tuple[PeerId, bool]] = {}
 
     async def run(self) -> PeerId:
-        """Fetch what is missing; who sent the last of it. Raises :class:`BlobNotFound`, and
-        :class:`P2pfleetError` when it cannot be kept."""
+        """Fetch the missing pieces; return the last sender. Raises :class:`BlobNotFound`, and
+        :class:`P2pfleetError` when they cannot be stored."""
         self._held = await trio.to_thread.run_sync(self._pieces.held)
         self._missing = self._held.count(0)
         if self._missing:
@@ -123,7 +122,7 @@ class PieceFetch:
         return self._last
 
     async def _watch(self, scope: trio.CancelScope) -> None:
-        """End it when all is here, when it cannot be kept, or when nothing comes any more."""
+        """Cancel the workers when the blob is complete, storing fails, or nothing arrives."""
         while self._missing and self._error is None:
             await self._change(1.0)
             quiet_s = trio.current_time() - self._progress_at
@@ -162,12 +161,12 @@ class PieceFetch:
         self._answers[source] = why
 
     def _absent(self, source: PeerId) -> None:
-        """It has nothing of it now; perhaps it is about to begin."""
+        """Ask ``source`` again later: it has no piece now, but may be about to download."""
         self._left(source, "does not have it")
         self._later.append((trio.current_time() + _ABSENT_AGAIN_S, source))
 
     async def _take_from(self, source: PeerId) -> None:
-        """Take from one source what it gives, until it is of no more use."""
+        """Fetch pieces from one source until it has no more to give, or fails."""
         failures = dull = 0
         piece_s = _GRANT_S
         waited = False
@@ -195,11 +194,11 @@ class PieceFetch:
                         return None
                 waited |= bool(answer.wait_ms)
                 pause = min(max(answer.wait_ms / 1000, _PAUSE_MIN_S), _PAUSE_MAX_S)
-                # Who has all and wants us to wait will say the same, whatever comes from others.
+                # A complete source's delay does not depend on what arrives from others.
                 await (trio.sleep if answer.complete and answer.wait_ms else self._change)(pause)
                 continue
             if waited:
-                # What it wanted us to find elsewhere was not to be found: next time, wait less.
+                # No other source had the pieces while we waited, so wait less next time.
                 more = self._in_vain.get(source, 0) + _TRUST_STEP_MS
                 self._in_vain[source] = min(more, _TRUST_MAX_MS)
             dull, waited = 0, False
@@ -225,8 +224,8 @@ class PieceFetch:
         return None
 
     def _wanted(self, source: PeerId, piece_s: float) -> bytearray:
-        """What to ask ``source`` for, one byte a piece: 1 what nobody sends yet; without such, 2
-        what somebody else sends too slowly."""
+        """Return a flag for each piece to request from ``source``: 1 if nobody is sending it, or,
+        when there is no such piece, 2 if another source is too slow with it."""
         wanted = bytearray(1 - flag for flag in self._held)
         for flight in self._flights:
             for piece in flight.pieces:
@@ -250,7 +249,7 @@ class PieceFetch:
         return any(here and want for here, want in zip(held, wanted, strict=True))
 
     async def _ask(self, source: PeerId, wanted: bytearray, piece_s: float) -> Pieces:
-        """What ``source`` says about pieces. Raises :class:`Malformed`."""
+        """Ask ``source`` which pieces to fetch. Raises :class:`Malformed`."""
         most = max(1, min(int(_GRANT_S / max(piece_s, 0.001)), PIECES_A_GRANT))
         begun = [flight.moved_at for flight in self._flights]
         waited_s = trio.current_time() - max([self._progress_at, *begun])
@@ -278,7 +277,7 @@ class PieceFetch:
         return min(PIECE_BYTES, self._ref.length - piece * PIECE_BYTES)
 
     async def _transfer(self, source: PeerId, take: list[int], complete: bool) -> bool:
-        """Fetch these pieces; whether ``source`` has them. Raises what a carrier raises."""
+        """Fetch these pieces; return whether ``source`` has them. Raises like a transport."""
         flight = _Flight(source, take)
         self._flights.append(flight)
         try:
@@ -300,7 +299,7 @@ class PieceFetch:
             piece = next(coming)
             if len(block) == self._length(piece):
                 ours = self._pieces.write(piece, block)
-                # Not waited for: the end of this thread's work is told behind it, the same way.
+                # No need to wait: the thread's completion is queued behind this call.
                 token.run_sync_soon(self._arrived, piece, flight, complete, ours)
 
         request = BlobRequest(

@@ -45,10 +45,10 @@ Place = tuple[int, int]
 
 
 class BlobResponder:
-    """Looks up what peers ask for, as far as they may have it, and in turn.
+    """Looks up requested blobs, with access control and limits on concurrent transfers.
 
-    A blob that ``may_fetch`` denies to a peer, or that does not fit into the traffic limit, is not
-    here for that peer. ``given_bytes`` counts what peers were given, or began to be given.
+    A blob that ``may_fetch`` denies, or that exceeds the traffic limit, is reported as absent.
+    ``given_bytes`` counts the bytes of all transfers that were started.
     """
 
     def __init__(
@@ -76,13 +76,13 @@ class BlobResponder:
         self._requests = Budget(places, _REQUESTS_PER_S, _REQUESTS_PER_S * 2)
 
     async def pace(self, peer: PeerId, requests: int = 1) -> None:
-        """Wait as long as ``peer`` has to, that asks a lot."""
+        """Charge ``peer`` for its requests, and wait if it is over its rate limit."""
         await trio.sleep(self._requests[library_id(peer).to_bytes()].owe(requests))
 
     @asynccontextmanager
     async def turn(self, peer: PeerId) -> AsyncIterator[None]:
-        """Hold one of the slots for transfers; so many at once, and fewer for each peer and for
-        each address: a few that read slowly do not keep everybody else waiting."""
+        """Hold a transfer slot. Each peer and address gets only some of the slots, so that a few
+        slow readers cannot block everybody else."""
         most = self._config.serves_per_peer
         place = self._places.of(library_id(peer).to_bytes())
         async with AsyncExitStack() as stack:
@@ -104,10 +104,9 @@ class BlobResponder:
                 self._turns.pop(who, None)
 
     def _wanted(self, peer: PeerId | None, cid: Cid) -> Cid:
-        """What to look up for ``peer``: ``cid``, or a name that nothing has.
+        """Return ``cid`` if ``peer`` may fetch it, or else a CID that no blob has.
 
-        A blob that is denied is looked for like one that is not here, in the same places, so that
-        the time which the answer takes tells nothing either.
+        A denied blob is thus looked up like an absent one, and timing does not tell them apart.
         """
         if peer is not None and self._may_fetch(peer, cid):
             return cid
@@ -117,10 +116,10 @@ class BlobResponder:
     async def opened(
         self, peer: PeerId, requests: Sequence[BlobRequest]
     ) -> AsyncIterator[list[Place | None]]:
-        """Where each range can be read while the block runs; ``None`` if not by ``peer``.
+        """Open each range for the duration of the block; ``None`` if it is absent or denied.
 
-        All are opened at once: else who reads the first one slowly could get an output that was
-        made meanwhile, and that nobody had a reason to deny when it was asked for.
+        All are opened at once. Otherwise a peer could read the first slowly and get an output that
+        was created meanwhile, after its access check had passed.
         """
         wanted = [
             (each, self._wanted(peer if each.network == self._network else None, each.cid))
@@ -163,7 +162,7 @@ class BlobResponder:
         return None if descriptor is None else (descriptor, offset + request.offset)
 
     async def small(self, peer: PeerId, request: RangesRequest) -> tuple[bytes, ...]:
-        """The bytes of each of several small ranges; none for what is not here for ``peer``."""
+        """Return the bytes of several small ranges; empty for those that are absent or denied."""
         here = peer if request.network == self._network else None
         wanted = [self._wanted(here, each.cid) for each in request.ranges]
         found = await trio.to_thread.run_sync(self._read, request.ranges, wanted)
@@ -180,15 +179,15 @@ class BlobResponder:
         return tuple(data or b"" for data in self._blobs.ranges(spans, RANGES_BYTES))
 
     async def pieces(self, peer: PeerId, request: PiecesRequest) -> Pieces:
-        """Which pieces are here, and which ``peer`` should take; waits a while for news of a blob
-        that is arriving and has nothing for it yet. Raises :class:`Malformed`."""
+        """Say which pieces are here and which ``peer`` should fetch. Waits briefly if the blob is
+        still arriving and has nothing new. Raises :class:`Malformed`."""
         count = -(-request.length // PIECE_BYTES)
         if len(request.held) > -(-count // 8):
             raise Malformed("a map of more pieces than there are")
         answer = await self._pieces(peer, request, count)
         if answer.held and not answer.take and not answer.wait_ms:
             await self._arriving.wait(request.cid, _NEWS_S)
-            await trio.sleep(_MORE_NEWS_S)  # else a fast line costs a question for every piece
+            await trio.sleep(_MORE_NEWS_S)  # or a fast link costs a request for every piece
             answer = await self._pieces(peer, request, count)
         return answer
 
@@ -219,7 +218,7 @@ class BlobResponder:
 
 
 def packed(flags: bytearray) -> bytes:
-    """A map of pieces from one byte each; never empty."""
+    """Pack one flag per piece into a bitmap, which is never empty."""
     bits = bytearray(max(1, -(-len(flags) // 8)))
     for piece, flag in enumerate(flags):
         if flag:
@@ -228,7 +227,7 @@ def packed(flags: bytearray) -> bytes:
 
 
 def unpacked(bits: bytes, count: int) -> bytearray:
-    """One byte each from a map of pieces; what the map says of others is left out."""
+    """Unpack a bitmap into ``count`` flags, ignoring further bits."""
     flags = bytearray(count)
     for piece in range(min(count, 8 * len(bits))):
         flags[piece] = bits[piece // 8] >> piece % 8 & 1

@@ -47,7 +47,7 @@ _NEVER_MS = 3_600_000
 
 
 class BulkServer:
-    """Listens, gives tickets to connected peers, and serves who shows one."""
+    """Listens, issues tickets to connected peers, and serves connections that present one."""
 
     def __init__(
         self,
@@ -76,7 +76,7 @@ class BulkServer:
         self._listeners: list[trio.SocketListener] = []
 
     async def listen(self, hosts: list[str]) -> None:
-        """Take one port on every host. Where that fails, peers use the libp2p connection."""
+        """Bind the same port on every host. Where that fails, peers use libp2p streams."""
         for host in dict.fromkeys(hosts):
             port = self.port or self._config.bulk_port
             try:
@@ -110,7 +110,7 @@ class BulkServer:
                 await self._unlisten()
 
     def ticket(self, peer: PeerId) -> Ticket | NoTicket:
-        """The answer to a peer that wants to connect."""
+        """Issue a ticket to ``peer``, or say how long it should wait."""
         if not self.port:
             return NoTicket(_NEVER_MS)
         if len(self._open.get(peer, ())) >= self._config.bulk_connections_per_peer:

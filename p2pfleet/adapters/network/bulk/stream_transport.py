@@ -52,19 +52,19 @@ Report = Callable[[PeerId, Verdict], None]
 
 
 class BlobTransport(Protocol):
-    """One way for the bytes of a blob."""
+    """A way to download ranges of blobs."""
 
     async def receive(self, source: PeerId, request: BlobRequest, block: int, sink: Sink) -> bool:
-        """Have ``source`` send a range, in blocks of ``block`` bytes (the last one shorter; of a
-        broken transfer, the last one may be any shorter). Whether it has it.
+        """Download a range into ``sink``, in blocks of ``block`` bytes; return whether ``source``
+        has it. The last block may be shorter, also when the transfer breaks.
 
-        Raises :class:`StreamFailed` (bad luck), :class:`Malformed` and :class:`TooLong` (its
-        fault), and what ``sink`` raises.
+        Raises :class:`StreamFailed` (nobody's fault), :class:`Malformed` and :class:`TooLong` (the
+        source's fault), and what ``sink`` raises.
         """
         ...
 
     async def small(self, source: PeerId, request: RangesRequest) -> tuple[bytes, ...]:
-        """What ``source`` has of several small ranges, in order, unchecked; empty what it has not.
+        """Download several small ranges, unverified; empty for those that ``source`` lacks.
 
         Raises :class:`StreamFailed`, :class:`Malformed` and :class:`TooLong` as above.
         """
@@ -87,10 +87,10 @@ async def answer_on(
     reply: Callable[[Any, PeerId, Any], Awaitable[None]],
     report: Report,
 ) -> None:
-    """Have every message of ``kind`` on a stream answered by ``reply``, one after another.
+    """Call ``reply`` for each message of ``kind`` on a stream, in order.
 
-    Ends the stream when nothing comes for ``idle_s``, and with the first message that is malformed
-    or longer than ``limit``: a Reject.
+    Resets the stream after ``idle_s`` of silence, or after a message that is malformed or longer
+    than ``limit``, which is reported as a Reject.
     """
     identity = stream.muxed_conn.peer_id
     peer = peer_of(identity)
@@ -277,7 +277,7 @@ class StreamTransport:
                 if len(gathered) == block:
                     await self._pass_on(gathered, sink)
         finally:
-            # What came is kept also when the rest does not come: the next source continues.
+            # Keep a partial block too, so that the next source can resume after it.
             if gathered:
                 with trio.CancelScope(shield=True):
                     await self._pass_on(gathered, sink)

@@ -29,7 +29,7 @@ class _Given:
 
 
 class PieceAllocator:
-    """What this node has given lately, by blob."""
+    """Remembers which pieces of each blob were recently granted, and to whom."""
 
     def __init__(self, now: Callable[[], float] = trio.current_time) -> None:
         self._now = now
@@ -44,8 +44,8 @@ class PieceAllocator:
         most: int,
         waited_ms: int,
     ) -> tuple[tuple[int, ...], int]:
-        """The pieces that ``peer`` should ask for now, ascending, and how many ms it should wait
-        if there are none (0: there is nothing here that it lacks).
+        """Return the pieces that ``peer`` should fetch now, ascending, and the ms to wait if there
+        are none (0: it lacks nothing that is here).
 
         ``held`` and ``asker_held`` have one byte a piece; at most ``most`` are granted.
         """
@@ -57,7 +57,7 @@ class PieceAllocator:
         levels: dict[int, list[int]] = {}
         for piece in (*range(given.next, len(held)), *range(given.next)):
             if held[piece] and not asker_held[piece]:
-                # What got lost on its way to the same peer is given again.
+                # A piece that this peer was granted and still lacks is granted again at once.
                 copies = 0 if own[piece] else given.counts[piece]
                 levels.setdefault(copies, []).append(piece)
         if not levels:

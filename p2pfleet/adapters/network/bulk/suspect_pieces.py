@@ -11,7 +11,7 @@ from p2pfleet.ports.bulk import ArrivingPieces
 
 
 class SuspectPieces:
-    """Remembers what each piece was, and who sent it (see ``PieceFetch.senders``). Blocks."""
+    """Remembers each piece's hash and sender (see ``PieceFetch.senders``). Its methods block."""
 
     def __init__(self, pieces: ArrivingPieces, senders: Mapping[int, tuple[PeerId, bool]]) -> None:
         self._senders = dict(senders)
@@ -21,7 +21,7 @@ class SuspectPieces:
         self.blamed: set[PeerId] = set()
 
     def alone(self) -> PeerId | None:
-        """Who sent every single piece and claimed to have checked the whole, if one did."""
+        """Return the peer that sent every piece and claimed to have verified them, if any."""
         claims = set(self._senders.values())
         if len(self._senders) < self._count or len(claims) != 1:
             return None
@@ -29,18 +29,17 @@ class SuspectPieces:
         return peer if complete else None
 
     def unchecked(self) -> list[PeerId]:
-        """Who handed pieces on without having checked the whole, sorted."""
+        """Return the peers that forwarded pieces of an unverified blob, sorted."""
         return sorted({peer for peer, complete in self._senders.values() if not complete})
 
     def in_order_of_trust(self, sources: Sequence[PeerId]) -> list[PeerId]:
-        """Whom to ask for all of it, each alone: who sent the least of the wrong one first, and
-        nobody who was blamed for it already."""
+        """Return the sources not yet blamed, those that sent the fewest suspect pieces first."""
         sent = Counter(peer for peer, _ in self._senders.values())
         return sorted((one for one in sources if one not in self.blamed), key=sent.__getitem__)
 
     def compared(self, right: ArrivingPieces) -> tuple[list[PeerId], list[PeerId]]:
-        """Held against the right pieces: who claimed to have checked the whole and sent others,
-        and who sent none that was wrong; both sorted."""
+        """Compare with the right pieces. Return the peers that sent wrong ones as verified, and the
+        peers that sent no wrong one; both sorted."""
         wrong: set[PeerId] = set()
         wrong_unchecked: set[PeerId] = set()
         for piece, (peer, complete) in self._senders.items():

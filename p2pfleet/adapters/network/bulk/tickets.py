@@ -23,13 +23,13 @@ _SIGNED_PREFIX = b"p2pfleet-bulk-1:"
 
 
 def opening(ticket: bytes, certificate: bytes, sign: Callable[[bytes], bytes]) -> bytes:
-    """What the dialler says first: the ticket, and its signature over it and the SHA-256
-    of the certificate that it was shown."""
+    """Build the client's first message: the ticket, and a signature over the ticket and the SHA-256
+    of the server's certificate."""
     return ticket + sign(_SIGNED_PREFIX + ticket + certificate)
 
 
 class Tickets:
-    """The tickets that are out. ``certificate`` is the SHA-256 of this node's certificate."""
+    """The outstanding tickets. ``certificate`` is the SHA-256 of this node's certificate."""
 
     def __init__(
         self,
@@ -44,7 +44,7 @@ class Tickets:
         self._most = most
         self._most_per_peer = most_per_peer
         self._now = now
-        # By their hash: how long a look-up takes tells nothing about the tickets.
+        # Keyed by hash, so that the time of a look-up reveals nothing about a ticket.
         self._out: OrderedDict[bytes, tuple[PeerId, float]] = OrderedDict()
         self._count: Counter[PeerId] = Counter()
 
@@ -60,7 +60,7 @@ class Tickets:
         return found
 
     def issue(self, peer: PeerId) -> bytes | None:
-        """A new ticket for ``peer``; ``None`` while too many are out."""
+        """Return a new ticket for ``peer``; ``None`` while too many are outstanding."""
         now = self._now()
         while self._out and next(iter(self._out.values()))[1] <= now:
             self._forget(next(iter(self._out)))
@@ -72,7 +72,7 @@ class Tickets:
         return ticket
 
     def redeem(self, said: bytes) -> PeerId | None:
-        """Whose ticket is at the head of an opening, if it is good and signed. Used up then."""
+        """Consume the ticket of an opening and return its owner; ``None`` if it is not valid."""
         ticket, signature = said[:TICKET_BYTES], said[TICKET_BYTES:]
         key = hashlib.sha256(ticket).digest()
         found = self._out.get(key)
@@ -84,11 +84,11 @@ class Tickets:
                 signature, _SIGNED_PREFIX + ticket + self._certificate
             )
         except (InvalidSignature, ValueError):
-            return None  # still good for whom it was given to
+            return None  # the ticket stays valid for its owner
         self._forget(key)
         return peer if self._now() < until else None
 
     def withdraw(self, peer: PeerId) -> None:
-        """``peer`` is gone: its tickets open nothing any more."""
+        """Revoke all tickets of ``peer``."""
         for key in [key for key, (owner, _) in self._out.items() if owner == peer]:
             self._forget(key)

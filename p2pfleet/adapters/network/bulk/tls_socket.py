@@ -67,9 +67,9 @@ class TlsSocket:
     async def run(
         self, limiter: trio.CapacityLimiter, seconds: float, work: Callable[..., T], *args: object
     ) -> T:
-        """``work(*args)`` in a thread. Cancelled or late, it ends with the connection.
+        """Run ``work(*args)`` in a thread. Cancellation or a timeout aborts the connection.
 
-        Raises what ``work`` raises, and :class:`StreamFailed` when it is late.
+        Raises what ``work`` raises, and :class:`StreamFailed` after ``seconds``.
         """
         done, token = trio.Event(), trio.lowlevel.current_trio_token()
         outcomes: list[Callable[[], T]] = []
@@ -105,7 +105,7 @@ class TlsSocket:
             await trio.lowlevel.wait_readable(self._plain)
 
     def quiet(self) -> bool:
-        """Whether it stands, and nothing more has come than was read."""
+        """Whether the connection is open and has no unread data."""
         if self._over or self._unread():
             return False
         return not select.select([self._plain], [], [], 0)[0]
@@ -114,12 +114,12 @@ class TlsSocket:
         return bool(self._tls.pending() or self._incoming.pending)
 
     def abort(self) -> None:
-        """End the connection now, whatever a thread does with it. Idempotent."""
+        """End the connection now, even while a thread uses it. Idempotent."""
         if self._over:
             return
         self._over = True
         if self._working:
-            # The descriptor is closed by who runs the thread.
+            # run() closes the descriptor once the thread has ended.
             try:
                 self._plain.shutdown(socket.SHUT_RDWR)
             except OSError:
@@ -131,13 +131,13 @@ class TlsSocket:
 
     @property
     def over(self) -> bool:
-        """Whether it was ended from here."""
+        """Whether :meth:`abort` was called."""
         return self._over
 
     # ---- in a thread -------------------------------------------------------------------------
 
     def handshake(self) -> bytes | None:
-        """Shake hands; the other side's certificate (DER)."""
+        """Do the TLS handshake; return the peer's certificate (DER)."""
         try:
             while True:
                 try:
@@ -169,20 +169,20 @@ class TlsSocket:
             left = left[self._plain.send(left) :]
 
     def _pull(self) -> bool:
-        """Say what TLS has to say, and wait for more; ``False`` at the end."""
+        """Flush pending TLS output, then wait for input; return ``False`` at the end."""
         self._push()
         data = self._plain.recv(_AT_ONCE_BYTES)
         self._meter.received(len(data))
         return bool(self._incoming.write(data))
 
     def _read_into(self, view: memoryview) -> int:
-        """Some bytes into ``view``; how many, 0 at the end."""
+        """Read into ``view``; return the number of bytes, 0 at the end."""
         until = time.monotonic() + self._stall_s
         while True:
             try:
                 return self._tls.read(len(view), view)  # type: ignore[return-value]
             except ssl.SSLWantReadError:
-                if time.monotonic() > until:  # drops of a record that never ends are no progress
+                if time.monotonic() > until:  # trickling an endless record is not progress
                     raise TimeoutError from None
                 if not self._pull():
                     return 0
@@ -221,10 +221,9 @@ class TlsSocket:
         return messages
 
     def receive_blocks(self, length: int, block: int, sink: Sink) -> None:
-        """``length`` bytes in blocks of ``block`` (the last one shorter), each given to ``sink``.
+        """Pass ``length`` bytes to ``sink`` in blocks of ``block``; the last may be shorter.
 
-        Gives up on who sends slower than the slowest rate. What came of a broken block is given to
-        ``sink`` as well.
+        Gives up on a sender below the minimum rate. ``sink`` also gets a block that broke off.
         """
         view = memoryview(bytearray(min(block, length)))
         until = time.monotonic() + SLOWEST_S + length / SLOWEST_BYTES_PER_S

@@ -25,7 +25,7 @@ from p2pfleet.ports.traffic import TrafficLimit
 
 
 class Blobs:
-    """The ``Bulk`` port of a host, and what serves others. Takes its protocols on ``host``."""
+    """The ``Bulk`` port and the servers behind it. Registers its protocols on ``host``."""
 
     def __init__(
         self,
@@ -71,7 +71,7 @@ class Blobs:
 
     @property
     def given_bytes(self) -> int:
-        """Bytes of blobs that peers were given by this node, over both carriers."""
+        """The bytes of blobs that this node has served, over both transports."""
         return self._answers.given_bytes
 
     @property
@@ -87,7 +87,7 @@ class Blobs:
         tasks.start_soon(self._transport.tidy)
 
     def disconnected(self, peer: PeerId) -> None:
-        """A connection to ``peer`` is gone; what hangs on it, and on the last one, ends."""
+        """Drop the kept streams of ``peer`` and, after its last connection, its TLS ones."""
         self._streams.pool.disconnected(peer)
         self._control.pool.disconnected(peer)
         if not self._host.get_network().get_connections(library_id(peer)):

@@ -26,7 +26,7 @@ def _on_a_lan(addresses: Iterable[Any]) -> bool:
 
 
 class _Seconds:
-    """Ever larger numbers that tell the time to the second."""
+    """Strictly increasing sequence numbers that reveal the time only to the second."""
 
     def __init__(self) -> None:
         self._last = 0
@@ -41,10 +41,10 @@ replace(peer_record, "timestamp_seq", _Seconds())
 
 
 class AddressFilter:
-    """What one node tells of addresses, its own and others'.
+    """Decides which addresses, its own and other peers', a node advertises.
 
-    ``announced`` are told whatever they are; ``bootstrap`` are those that the node starts from.
-    ``changed`` is called when less may be told than before.
+    ``announced`` addresses always pass. ``bootstrap`` shows whether the network is public.
+    ``changed`` is called when the filter becomes stricter.
     """
 
     def __init__(
@@ -59,21 +59,20 @@ class AddressFilter:
         self._changed = changed
 
     def hear(self, addresses: Iterable[Any]) -> None:
-        """The node knows of these, its own or others': without a bootstrap they tell where the
-        network lives."""
+        """Note known addresses. Without a bootstrap list, a public one makes the network public."""
         if not self._settled and not _on_a_lan(addresses):
             self._settled = self._abroad = True
             self._changed()
 
     def passes_on(self, address: Any) -> bool:
-        """Whether others may hear of an address, whosoever it is."""
+        """Whether an address, of this node or another, may be advertised."""
         return not self._abroad or str(address) in self._announced or not at_home(address)
 
     def told(self, ways: Sequence[Any]) -> list[Any]:
-        """Those of this node's own addresses that everybody may hear of; never none of some.
+        """Filter this node's own addresses; if none is left, return one on loopback.
 
-        Who has nothing else to tell tells an address on loopback: it says nothing, and without any
-        the library tells those that it listens on, and others keep no record.
+        That one reveals nothing. With an empty list, libp2p would advertise the listening
+        addresses, and peers would keep no record.
         """
         self.hear(ways)
         found = [one for one in ways if self.passes_on(one)]

@@ -38,12 +38,12 @@ LOOK_UPS = 4
 CALL_S = 1.0
 KEPT = 8
 REST = 10
-"""How many times as long as a question to the DHT took it is left in peace with the same."""
+"""The pause before a DHT request is repeated, as a multiple of the time that it took."""
 THOROUGH_TURNS = 4
-"""Who has mates searches through the network for more in every fourth look-up: two groups that do
-not know of each other have to meet."""
+"""A node that is connected to providers of a key still does a full search in every fourth look-up,
+so that separate groups merge."""
 SPEAKERS = 4
-"""How many of those who provide a key tell the nodes nearest to it in each turn, on average."""
+"""How many providers of a key, on average, announce it to the nearest nodes in each round."""
 
 
 def _jitter() -> float:
@@ -51,41 +51,41 @@ def _jitter() -> float:
 
 
 class Keys(Protocol):
-    """What the DHT is for here."""
+    """The part of the DHT that the connection manager uses."""
 
     async def provide(self, key: bytes, mates: Sequence[PeerId], thorough: bool) -> None:
-        """Say that this node provides a key: to nodes that are connected, among them ``mates``, who
-        provide it as well; ``thorough``: to those nearest to it. Slow, and may be lost."""
+        """Announce a key to connected nodes, including ``mates``, which also provide it; if
+        ``thorough``, to the nearest nodes too. Slow, and may be lost."""
         ...
 
     async def find(
         self, key: bytes, mates: Sequence[PeerId], thorough: bool
     ) -> dict[PeerId, list[str]]:
-        """Who says that it provides a key, and where it listens: asked are the same. Slow."""
+        """Return a key's providers and their addresses, asking the same nodes. Slow."""
         ...
 
     async def where(self, peer: PeerId) -> list[str]:
-        """Where a peer listens, as far as the DHT knows. Slow."""
+        """Return the addresses that the DHT has for a peer. Slow."""
         ...
 
 
 class ConnectionSlots(Protocol):
-    """One who is connected, or about to be: :class:`Session`."""
+    """A peer that is connected, or about to be; implemented by :class:`Session`."""
 
     @property
     def peer(self) -> PeerId:
-        """Who it is."""
+        """The peer's id."""
         ...
 
     @property
     def since(self) -> float:
-        """Since when, on trio's clock."""
+        """The start of the session, on trio's clock."""
         ...
 
 
 class ConnectionManager:
-    """Looks for whom is wanted, and says who has to make room. ``dialled`` says whether this node
-    dialled a peer that is connected, ``seek`` takes addresses of those that are to be dialled."""
+    """Finds target peers, and chooses which peer a full node evicts. ``dialled`` says whether this
+    node dialled a connected peer; ``seek`` receives the peers to dial, with their addresses."""
 
     def __init__(
         self,
@@ -114,7 +114,7 @@ class ConnectionManager:
         self.provides = 0
 
     def attend(self, wants: Sequence[PeerTarget]) -> None:
-        """From now on these are wanted, and no others."""
+        """Replace the targets."""
         most = self._config.target_peers
         self._wants = tuple(
             msgspec.structs.replace(want, peers=min(want.peers, most)) for want in wants[:WANTS_MAX]
@@ -122,7 +122,7 @@ class ConnectionManager:
         keys = {key for want in self._wants for key in (want.key, *want.whom)}
         now = trio.current_time()
         for known in (self._provided, self._looked):
-            # What was asked a moment ago is not asked again because it was not wanted in between.
+            # A key keeps its delay when it briefly stops being a target.
             for key in [k for k, at in known.items() if k not in keys and now > at]:
                 del known[key]
         self._first = {
@@ -140,7 +140,7 @@ class ConnectionManager:
     # ---- room --------------------------------------------------------------------------------
 
     def wanted(self, peer: PeerId) -> bool:
-        """Whether a peer is wanted: it is one of those whom the core means, or says so itself."""
+        """Whether a target names ``peer``, or lacks providers and the DHT lists it as one."""
         return any(
             peer in want.here
             or peer in want.whom
@@ -149,7 +149,7 @@ class ConnectionManager:
         )
 
     def makes_room(self, newcomer: PeerId, here: Sequence[ConnectionSlots]) -> PeerId | None:
-        """Who of those that are here gives its place to a newcomer; ``None``: nobody."""
+        """Return the peer to evict for ``newcomer``; ``None`` if the newcomer gets no slot."""
         spare = [place for place in here if not self.wanted(place.peer)]
         now = trio.current_time()
         if not self.wanted(newcomer) and any(want.callers for want in self._wants):
@@ -182,7 +182,7 @@ class ConnectionManager:
                 await trio.sleep(self._config.attend_every_s)
 
     def _lacking(self) -> Iterator[bytes]:
-        """Keys of which too few are connected, and peers of whom it is not known where they are."""
+        """Yield keys with too few connected providers, and target peers without an address."""
         for want in self._wants:
             for peer in want.whom:
                 if not self._connected(peer) and not self._addresses(peer):
@@ -191,7 +191,7 @@ class ConnectionManager:
                 yield want.key
 
     async def _next_due(self) -> bytes:
-        """What to look up, as soon as there is something."""
+        """Wait until a look-up is due, and return its key."""
         while True:
             self._wake = trio.Event()
             now = trio.current_time()
@@ -214,7 +214,7 @@ class ConnectionManager:
         return await self._keys.find(key, mates, thorough)
 
     def _mates(self, key: bytes) -> tuple[PeerId, ...]:
-        """Who of those that are connected provides a key."""
+        """Return the connected providers of a key."""
         return next((want.here for want in self._wants if want.key == key), ())
 
     async def _look_up(self, key: bytes, room: trio.Semaphore) -> None:
@@ -231,7 +231,7 @@ class ConnectionManager:
         self._looked[key] = max(self._looked.get(key, now), now + REST * (now - began))
         known = self._found.get(key, {})
         news = [peer for peer in found if peer not in known]
-        # Where nobody new turns up it is looked ever more rarely.
+        # Back off while look-ups find no new peer.
         longest = self._config.attend_again_s * 16
         pause = self._pause.get(key, self._config.attend_again_s)
         self._pause[key] = self._config.attend_again_s if news else backoff(pause, longest, 1)
@@ -240,7 +240,7 @@ class ConnectionManager:
             self._choose()
 
     def _choose(self) -> None:
-        """Have those dialled that are lacking."""
+        """Pass the missing target peers to the dial queue."""
         sought: dict[PeerId, list[str]] = {}
         for want in self._wants:
             found = self._found.get(want.key, {})
@@ -255,11 +255,11 @@ class ConnectionManager:
         self._seek(sought)
 
     def _addresses(self, peer: PeerId) -> list[str]:
-        """Where a peer is, if it was found for anything."""
+        """Return the addresses of a peer from any earlier look-up."""
         return next((found[peer] for found in self._found.values() if peer in found), [])
 
     async def _provide(self) -> None:
-        """Say which keys this node provides, one a second at most."""
+        """Announce the keys that this node provides, at most one a second."""
         while True:
             now = trio.current_time()
             mine = [want.key for want in self._wants if want.provide]

@@ -60,13 +60,13 @@ _ADDRESS_TTL_S = 3600
 _REFRESH_SPREAD_S = 300.0
 _PROVIDES_PER_S = 1.0
 _PROVIDES_AT_ONCE = 64.0
-"""A node provides one key, to each other a few times when it starts, then every few minutes."""
+"""Ample: a node sends each peer a few provider records at its start, then one in some minutes."""
 
 Found = Callable[[PeerId, list[str]], None]
 
 
 class _Rule(Validator):  # type: ignore[misc]
-    """Our rule for values, as the library asks for it."""
+    """Adapts a ``RecordRule`` to libp2p's validator interface."""
 
     def __init__(self, rule: RecordRule) -> None:
         self._rule = rule
@@ -79,15 +79,15 @@ class _Rule(Validator):  # type: ignore[misc]
 
 
 async def _is_connected(bucket: KBucket, identity: Any) -> bool:
-    """Instead of the ping with which the library decides whether a full bucket keeps its oldest.
+    """Decide whether a full bucket keeps its oldest peer, without libp2p's ping.
 
-    It opens a stream, and perhaps a connection, for every node that is heard of.
+    That ping opens a stream, and perhaps a connection, for every node that is heard of.
     """
     return identity in bucket.host.get_network().connections
 
 
 class Rendezvous:
-    """Provides the network's key and looks for those who do."""
+    """The DHT client and server. Provides the network's key, and finds its other providers."""
 
     def __init__(
         self,
@@ -111,7 +111,7 @@ class Rendezvous:
         self._lost = trio.Event()
         self._stale = trio.Event()
         replace(KBucket, "_ping_peer", _is_connected)
-        # Megabytes of strangers' addresses are no answer to anything that is asked here.
+        # libp2p allows 4 MiB, far more than any reply to our requests needs.
         for module in (kad_dht, peer_routing, provider_store, value_store):
             replace(module, "MAX_DHT_MESSAGE_SIZE", _MAX_MESSAGE_BYTES)
         for module in (kad_dht, peer_routing, provider_store):
@@ -120,7 +120,7 @@ class Rendezvous:
         self._dht = KadDHT(
             host,
             DHTMode.SERVER,
-            # Of one namespace, by one rule; or nobody can store values here.
+            # Only values of our namespace are stored, and none without a rule.
             validator=NamespacedValidator(
                 {} if records is None else {NAMESPACE: _Rule(records)}, strict_validation=True
             ),
@@ -134,7 +134,7 @@ class Rendezvous:
         providers.own, providers.passes_on = self._key, passes_on
         replace(self._dht, "provider_store", providers)
         replace(self._dht, "value_store", Values(host, host.get_id()))
-        # Twelve for everybody would let four strangers keep everybody out; each has its own limit.
+        # A few peers could fill libp2p's twelve shared slots. Each peer has its own limit.
         replace(self._dht, "_inbound_limiter", trio.CapacityLimiter(256))
 
     @asynccontextmanager
@@ -149,7 +149,7 @@ class Rendezvous:
                 nursery.cancel_scope.cancel()
 
     async def connected(self, peer: PeerId, addresses: list[Any]) -> None:
-        """Tell the routing table; ``addresses`` are those the peer listens on."""
+        """Add a peer to the routing table, with the addresses that it listens on."""
         if addresses:
             identity = library_id(peer)
             self._host.get_peerstore().add_addrs(identity, addresses, _ADDRESS_TTL_S)
@@ -157,18 +157,18 @@ class Rendezvous:
         self._joined.set()
 
     def provide_soon(self) -> None:
-        """The addresses of this node are others now."""
+        """Renew the provider record soon, because this node's addresses have changed."""
         self._stale.set()
 
     def lost(self) -> None:
-        """A peer went: look for others soon."""
+        """Look for more peers soon, because one has disconnected."""
         self._lost.set()
 
     async def _refresh(self) -> None:
-        """Every ten minutes, get to know nodes in another part of the network.
+        """Refresh one random bucket of the routing table; libp2p calls this every ten minutes.
 
-        The library searches for a key out of every bucket each time: some hundred questions, most
-        of them to nodes that are not connected, and of all who started together at once.
+        Its own version refreshes every bucket: hundreds of queries, most to unconnected nodes, and
+        simultaneous on all nodes that started together.
         """
         buckets = [bucket for bucket in self._dht.routing_table.buckets if bucket.size()]
         if not buckets:  # it has just started
@@ -183,7 +183,7 @@ class Rendezvous:
                 await self._dht.routing_table.add_peer(PeerInfo(identity, addresses))
 
     def _may_provide(self, identity: Any) -> bool:
-        """Whether to look at one more record of a peer; the library ends its stream otherwise."""
+        """Rate-limit a peer's provider records. If this is false, libp2p ends the stream."""
         if self._provides[identity.to_bytes()].take():
             return True
         reason = "sends too many provider records"
@@ -196,7 +196,7 @@ class Rendezvous:
     # ---- values ------------------------------------------------------------------------------
 
     async def put_record(self, key: str, data: bytes) -> bool:
-        """Store a value with the nodes nearest to its key; whether anybody took it."""
+        """Store a value on the nodes nearest to its key; return whether any took it."""
         if self._records is None:
             return False
         name = key.encode()
@@ -232,7 +232,7 @@ class Rendezvous:
         return found[rule.select(key, found)] if found else None
 
     async def _with_nearest(self, name: bytes, act: Callable[[Any], Any]) -> None:
-        """Do something with the nodes nearest to a key, and with some that are connected anyway."""
+        """Run ``act`` for the nodes nearest to a key, and for the nearest connected ones."""
         with trio.move_on_after(self._config.lookup_s):
             await self._joined.wait()
             known = self._dht.routing_table.find_local_closest_peers(name, MAX_PROVIDERS)
@@ -269,11 +269,11 @@ class Rendezvous:
             await self._provide_once(thorough=False)
             await trio.sleep(pause * random.uniform(0.8, 1.2))  # noqa: S311
         while True:
-            # Newcomers need a few who are known everywhere, not all of a large network.
+            # Newcomers need only a few providers at the nearest nodes, not a whole network.
             thorough = random.random() * (1 + self._peers()) < _QUERIED  # noqa: S311
             await self._provide_once(thorough)
             if self._stale.is_set():
-                self._lost.set()  # whom one can meet at a new address may be looking, too
+                self._lost.set()  # other peers may be reachable from the new address
             self._stale = trio.Event()
             pause = self._config.provide_every_s * random.uniform(0.7, 1.3)  # noqa: S311
             with trio.move_on_after(pause) as waiting:
@@ -286,8 +286,8 @@ class Rendezvous:
     async def provide(
         self, key: bytes, mates: Sequence[PeerId] = (), thorough: bool = True
     ) -> None:
-        """Say that this node provides a key: to ``mates``, who do as well, and to those nearest to
-        it; if not ``thorough``, only to those that are connected."""
+        """Announce a key to ``mates``, which also provide it, and to the nearest nodes; unless
+        ``thorough``, only to connected ones."""
         with trio.move_on_after(self._config.lookup_s):
             await self._joined.wait()
             await self._near_provide(key, self._some(mates, _TOLD))
@@ -297,7 +297,7 @@ class Rendezvous:
     async def find(
         self, key: bytes, mates: Sequence[PeerId] = (), thorough: bool = True
     ) -> dict[PeerId, list[str]]:
-        """Who says that it provides a key, and where it listens."""
+        """Return the providers of a key, with their addresses."""
         found: dict[PeerId, list[str]] = {}
         with trio.move_on_after(self._config.lookup_s):
             await self._joined.wait()
@@ -312,10 +312,10 @@ class Rendezvous:
         return found
 
     async def _search(self, key: bytes) -> list[Any]:
-        """The nodes nearest to a key in the whole network, as far as they are found.
+        """Search the whole network for the nodes nearest to a key.
 
-        Every question costs both sides milliseconds, so that fewer are looked for than the twenty
-        of the library: who provides a key says so again long before all eight are gone.
+        Each query costs both sides milliseconds, so it looks for eight and not libp2p's twenty.
+        Providers renew their records long before all eight have left.
         """
         try:
             found = await self._dht.peer_routing.find_closest_peers_network(key, _QUERIED)
@@ -325,22 +325,22 @@ class Rendezvous:
         return [one for one in found if one != self._host.get_id()]
 
     def _some(self, mates: Sequence[PeerId], most: int) -> list[Any]:
-        """Some of these peers, at random, as far as they are connected."""
+        """Return a random sample of the connected ``mates``."""
         connected = self._host.get_network().connections
         here = [one for mate in mates if (one := library_id(mate)) in connected]
         return random.sample(here, min(len(here), most))
 
     async def _others_are_nearer(self, key: bytes, found: Found, mates: Sequence[Any] = ()) -> bool:
-        """Ask ``mates``, and some of the nearest that are connected, who provides a key; whether
-        one of them knows a node that is nearer to it, and not connected.
+        """Ask ``mates`` and some of the nearest connected nodes for a key's providers; return
+        whether any of them names a nearer node that is not connected.
 
-        If not, a search through the network would only ask the same nodes again, for ten times the
-        processor time: where everybody is connected with everybody there is nobody else.
+        If none does, as in a fully connected network, a full search would ask the same nodes again
+        at ten times the processor time.
         """
         nearest = self._nearest_connected(key)
         nearest = random.sample(nearest, min(len(nearest), _ASKED))
         told = await self._ask(dict.fromkeys([*mates, *nearest]), key, found)
-        if not told:  # nobody is here, or nobody answers: that says nothing of the others
+        if not told:  # without an answer, nearer nodes may well exist
             return True
         connected, me = self._host.get_network().connections, self._host.get_id()
         others = {one for one in told if one not in connected and one != me}
@@ -348,7 +348,7 @@ class Rendezvous:
         return not others.isdisjoint(ranked[: len(nearest)])
 
     async def where(self, peer: PeerId) -> list[str]:
-        """Where a peer listens, as far as the nodes nearest to it know."""
+        """Return the addresses that the nodes nearest to a peer have for it."""
         found: dict[PeerId, list[str]] = {}
         with trio.move_on_after(self._config.lookup_s):
             await self._joined.wait()
@@ -378,7 +378,7 @@ class Rendezvous:
                 await self._far_provide(self._key)
 
     def _nearest_connected(self, key: bytes) -> list[Any]:
-        """The connected peers nearest to a key, as far as they take part in the DHT."""
+        """Return the connected peers in the routing table that are nearest to a key."""
         known = self._dht.routing_table.find_local_closest_peers(key, MAX_PROVIDERS)
         connected = self._host.get_network().connections
         return [one for one in known if one in connected][:_QUERIED]
@@ -401,7 +401,7 @@ class Rendezvous:
                 await trio.sleep(random.uniform(0.5, 1.5))  # noqa: S311
 
     async def _look_once(self, thorough: bool) -> None:
-        """Ask some nodes near the key; if ``thorough``, and they know of nearer ones, those."""
+        """Ask nearby nodes for the network's providers; if ``thorough``, nearer ones too."""
         self._tell(self._dht.provider_store.get_providers(self._key), self._found)
         if await self._others_are_nearer(self._key, self._found) and thorough:
             await self._ask(await self._search(self._key), self._key, self._found)

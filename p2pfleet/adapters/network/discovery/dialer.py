@@ -48,7 +48,7 @@ _FORGET_AFTER = 10
 _PROVEN_IS_WORTH = 3
 _LONELY_DIALS = 8
 _SAVE_AGAIN_S = 900.0
-# What a peer told of itself is kept behind everything that a connection proved.
+# Self-reported addresses are saved as this much older, so that dialled ones rank first.
 _TOLD_IS_OLDER_MS = 30 * 86_400_000
 
 
@@ -65,24 +65,24 @@ class _Known:
 
     @property
     def promise(self) -> tuple[int, bool]:
-        """The smaller, the sooner it should be dialled."""
+        """The sort key of the dial queue; the smallest is dialled first."""
         return max(0, self.failures - _PROVEN_IS_WORTH * self.proven), not self.proven
 
     def add(self, address: str, proven: bool) -> bool:
-        """Keep an address, the proven ones in front; whether it is new."""
+        """Add an address, in front if it is proven; return whether it is new."""
         new = address not in self.addresses
         self.addresses[address] = None
         if proven:
             self.addresses.move_to_end(address, last=False)
         while len(self.addresses) > _MAX_ADDRESSES:
-            # The oldest unproven hearsay goes; what was just learnt is tried at least once.
+            # Drop the last address but one, so that the newest is tried at least once.
             del self.addresses[list(self.addresses)[-2]]
         return new
 
 
 class Dialler:
-    """Keeps the node connected to ``target_peers`` of the peers it knows; ``heard`` is told every
-    address of somebody that it learns."""
+    """Keeps the node connected to ``target_peers`` known peers. ``heard`` receives every address
+    that it learns."""
 
     def __init__(
         self,
@@ -120,7 +120,7 @@ class Dialler:
                 self._learn(peer, [address], bootstrap=True)
 
     async def load(self) -> None:
-        """Take over the saved address book."""
+        """Load the saved address book."""
         try:
             entries = await trio.to_thread.run_sync(self._book.load_addresses)
         except Exception as error:
@@ -137,29 +137,29 @@ class Dialler:
 
     @property
     def lonely(self) -> bool:
-        """Whether nobody is connected."""
+        """Whether this node has no session."""
         return not len(self._sessions)
 
     def start_over(self) -> None:
-        """The machine is on another network now: what failed before may work."""
+        """Reset all back-offs, because the machine's connectivity has changed."""
         for known in self._known.values():
             known.failures = 0
             known.not_before = trio.current_time() + random.uniform(0.0, 0.3)  # noqa: S311
         self._wake.set()
 
     def wake(self) -> None:
-        """Look again at whom to dial: what held a peer back may be gone."""
+        """Check the dial queue again, because a peer may no longer be refused."""
         self._wake.set()
 
     def seek(self, peers: dict[PeerId, list[str]]) -> None:
-        """These are to be dialled, however many are connected; replaces the earlier ones."""
+        """Dial these peers even beyond ``target_peers``. Replaces the earlier set."""
         self._sought = frozenset(peers)
         for peer, addresses in peers.items():
             self._learn(peer, addresses)
         self._wake.set()
 
     def learn(self, peer: PeerId, addresses: list[str]) -> None:
-        """Addresses of ``peer`` that somebody told."""
+        """Add unverified addresses of ``peer``."""
         if self._learn(peer, addresses):
             self._wake.set()
 
@@ -174,8 +174,8 @@ class Dialler:
         self._heard(addresses[:_MAX_ADDRESSES])
         new = [known.add(address, proven=False) for address in addresses[:_MAX_ADDRESSES]]
         if any(new):
-            # It may have moved: worth a try before its pause is over. Two that hear of each other
-            # at the same time should not both dial.
+            # The peer may have moved, so shorten its back-off. Of two nodes that learn of each
+            # other at once, the smaller id dials first.
             known.failures = min(known.failures, 3)
             pause = 0.0 if bootstrap or self._me < peer else self._config.retry_first_s
             soon = trio.current_time() + pause
@@ -191,7 +191,7 @@ class Dialler:
             del self._known[one.peer]
 
     async def connected(self, peer: PeerId, address: str | None) -> None:
-        """A connection stands; ``address`` if we dialled it, which proves it."""
+        """Note a connection. ``address`` is given if we dialled it, and is saved as proven."""
         if address is None:
             return
         self._learn(peer, [address])
@@ -206,7 +206,7 @@ class Dialler:
         await self._write(peer, address)
 
     async def told(self, peer: PeerId, addresses: list[str]) -> None:
-        """One of ours, which dialled us, says where it listens."""
+        """Note the addresses that an inbound peer with a session reports for itself."""
         self.learn(peer, addresses)
         if addresses and peer not in self._booked:
             await self._write(peer, addresses[0], _TOLD_IS_OLDER_MS)
@@ -231,14 +231,14 @@ class Dialler:
                     await self._write(peer, address)
 
     def opened(self, peer: PeerId) -> None:
-        """``peer`` is one of ours."""
+        """Mark ``peer`` as proven, because its session has opened."""
         known = self._known.get(peer)
         if known is not None:
             known.failures = 0
             known.proven = True
 
     def ended(self, peer: PeerId, was_ours: bool) -> None:
-        """The session with ``peer`` is over: back to the queue."""
+        """Return ``peer`` to the dial queue. ``was_ours`` says whether its session had opened."""
         known = self._known.get(peer)
         if known is None:
             return
@@ -304,11 +304,10 @@ class Dialler:
         )
 
     async def _dial(self, known: _Known) -> None:
-        """Dial one peer and see it through.
+        """Dial one peer and wait for its session.
 
-        The place in the queue is kept until the peer proved to be one of ours, and then as long
-        again: on an overloaded machine, where everything takes seconds, nodes that went on
-        dialling at full speed would let one another's handshakes time out for ever.
+        The dial slot is held until the session settles, and then about as long again. On an
+        overloaded machine, nodes that dial at full speed make each other's handshakes time out.
         """
         began = trio.current_time()
         try:
@@ -343,8 +342,7 @@ class Dialler:
 
 
 def _likely_first(addresses: list[str]) -> list[str]:
-    """Addresses in the order in which to try them: private ones of somebody else's LAN come last,
-    and those that lead through a relay after the others."""
+    """Sort addresses for dialling: public or on our LAN, relayed, other LANs, loopback."""
     here = own_interfaces()
 
     def rank(address: str) -> int:

@@ -45,7 +45,7 @@ def service_type(network: NetworkId) -> str:
 
 
 def texts(addresses: list[str]) -> dict[str, str]:
-    """The TXT record that tells these full multiaddresses."""
+    """Build the TXT record for these full multiaddresses."""
     fit = [one for one in addresses if len(f"dnsaddr99={one}") <= _MAX_TXT_BYTES][:MAX_ADDRESSES]
     return {f"dnsaddr{number or ''}": one for number, one in enumerate(fit)}
 
@@ -71,7 +71,7 @@ def announced(
 
 
 class Lan:
-    """Announces this node on the LAN and reports whom else it hears of."""
+    """Announces this node on the LAN, and reports the other nodes that it finds there."""
 
     def __init__(
         self,
@@ -82,13 +82,13 @@ class Lan:
         self._type = service_type(network)
         self._addresses = addresses
         self._found = found
-        # As RFC 6763 has it a name for people; nobody reads this one.
+        # RFC 6763 expects a readable instance name, but nobody sees this one.
         self._name = f"{secrets.token_hex(16)}.{self._type}"
         self._heard: OrderedDict[str, float] = OrderedDict()
         self._moved = trio.Event()
 
     def moved(self) -> None:
-        """The addresses of this machine are others now: announce them anew."""
+        """Announce again, because this machine's addresses have changed."""
         self._moved.set()
 
     async def run(self) -> None:
@@ -108,7 +108,7 @@ class Lan:
                     await self._moved.wait()
 
     def _tells(self, address: str, interfaces: frozenset[Interface]) -> bool:
-        """Whether an own address is one on a LAN."""
+        """Whether one of this node's addresses is on a LAN."""
         parsed = parse_dialable(address)
         return (
             parsed is not None
@@ -117,7 +117,7 @@ class Lan:
         )
 
     async def _serve(self, told: list[str], interfaces: frozenset[Interface]) -> None:
-        """Until this machine has other addresses."""
+        """Announce and browse until this machine's addresses change."""
         from zeroconf import ServiceBrowser, Zeroconf
 
         hosts = list(dict.fromkeys(one.split("/")[2] for one in told))
@@ -127,7 +127,7 @@ class Lan:
         token = trio.lowlevel.current_trio_token()
 
         def notice(zeroconf: Any, service_type: str, name: str, state_change: Any) -> None:
-            """In the library's thread."""
+            """Queue a service name. Runs in zeroconf's thread."""
             if state_change.name != "Removed" and name != self._name:
                 try:
                     token.run_sync_soon(partial(_put, send, name))
@@ -146,7 +146,7 @@ class Lan:
                 nursery.cancel_scope.cancel()
             await trio.to_thread.run_sync(browser.cancel, abandon_on_cancel=True)
         finally:
-            # Says goodbye to the LAN. A thread that hangs is left alone: it is a daemon's.
+            # This withdraws the announcement. A hanging thread is a daemon, and is abandoned.
             with shielded(_CLOSE_S):
                 await trio.to_thread.run_sync(zeroconf.close, abandon_on_cancel=True)
 
@@ -165,7 +165,7 @@ class Lan:
     async def _ask(
         self, zeroconf: Any, names: trio.MemoryReceiveChannel[str], interfaces: frozenset[Interface]
     ) -> None:
-        """What those say that were heard of."""
+        """Resolve each discovered service name, and report its peer."""
         from zeroconf import ServiceInfo
 
         async for name in names:

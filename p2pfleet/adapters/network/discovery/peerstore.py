@@ -24,9 +24,9 @@ MAX_RECORD_BYTES = 4096
 
 
 def read_record(data: bytes, domain: str) -> tuple[Any, Any]:
-    """What a peer has signed about itself, and the envelope; raises where it is not valid.
+    """Verify a signed peer record; return its envelope and the record, or raise.
 
-    Every answer of the DHT holds a dozen of them, nearly always the same.
+    Results are cached: each DHT reply holds a dozen records, nearly always the same ones.
     """
     if len(data) > MAX_RECORD_BYTES:
         raise ValueError("too large for a record of addresses")
@@ -40,7 +40,7 @@ def _read_record(data: bytes, domain: str) -> tuple[Any, Any]:
 
 
 class _Bounded(dict[Any, Any]):
-    """A mapping that forgets its oldest entries, as far as they may be forgotten."""
+    """A dict that evicts its oldest entries, except those that ``keep`` protects."""
 
     def __init__(self, most: int, keep: Callable[[Any], bool]) -> None:
         super().__init__()
@@ -56,16 +56,16 @@ class _Bounded(dict[Any, Any]):
                 del self[old]
 
     def setdefault(self, key: Any, default: Any = None) -> Any:
-        """As of a dict."""
+        """Like ``dict.setdefault``, but with eviction."""
         if key not in self:
             self[key] = default
         return self[key]
 
 
 class BoundedPeerStore(PeerStore):  # type: ignore[misc]
-    """The library's peer store, for so many peers, addresses and records, whatever is told.
+    """libp2p's peer store, with bounds on peers, addresses and records.
 
-    What it holds the DHT hands on: only addresses that ``passes_on`` allows.
+    The DHT serves its content, so it keeps only addresses that ``passes_on`` allows.
     """
 
     def __init__(self, passes_on: Callable[[Any], bool] = lambda address: True) -> None:
@@ -81,7 +81,7 @@ class BoundedPeerStore(PeerStore):  # type: ignore[misc]
         return self.keep(identity) or (data is not None and data.privkey is not None)
 
     def known(self, peer_id: Any) -> list[Any]:
-        """Where a peer says that it listens, as far as that is still good."""
+        """Return the addresses that a peer advertises, unless they have expired."""
         data = self.peer_data_map.get(peer_id)
         return [] if data is None or data.is_expired() else list(data.get_addrs())
 
@@ -113,7 +113,7 @@ class BoundedPeerStore(PeerStore):  # type: ignore[misc]
         super().set_protocols(peer_id, _few(protocols))
 
     def add_protocols(self, peer_id: Any, protocols: Sequence[str]) -> None:
-        """As many more as there is room for."""
+        """Add protocols up to the limit."""
         known = self.get_protocols(peer_id) if self.has_peer(peer_id) else []
         super().set_protocols(peer_id, _few([*known, *protocols]))
 

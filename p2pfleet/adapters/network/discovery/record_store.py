@@ -22,10 +22,9 @@ RECORD_S = 900.0
 
 
 class Providers(ProviderStore):  # type: ignore[misc]
-    """Provider records: the newest of a key, for a quarter of an hour, of few keys.
+    """Provider records: the newest of each key, for 15 minutes, for a bounded number of keys.
 
-    Records of keys that this node does not provide itself give way to each other, the key's that
-    was provided longest ago first: nobody can push this network's own out.
+    The least recently provided key is evicted first, but never this network's own.
     """
 
     own: bytes = b""
@@ -55,8 +54,8 @@ class Providers(ProviderStore):  # type: ignore[misc]
             del self.providers[spare]
 
     def _make_room(self, name: str) -> None:
-        """For one more record of this provider the oldest of its own goes: nobody fills the store
-        alone, and who works on one job after the other is not to blame for it."""
+        """Evict a provider's oldest record at its quota. One peer then cannot fill the store, and a
+        volunteer that works on many jobs in turn is not penalized."""
         own = [key for key, of in self.providers.items() if name in of and key != self.own]
         if len(own) >= MAX_KEYS_OF_ONE:
             oldest = min(own, key=lambda key: self.providers[key][name].timestamp)
@@ -78,7 +77,7 @@ class Providers(ProviderStore):  # type: ignore[misc]
 
 
 class Values(ValueStore):  # type: ignore[misc]
-    """Values: few, and only what the library has judged by our rule."""
+    """A bounded store of the values that have passed our validator."""
 
     def _evict_if_full(self) -> None:
         while len(self.store) >= MAX_VALUES:

@@ -44,12 +44,12 @@ _RETURNS_PER_S = 0.5
 _RETURNS_AT_ONCE = 4.0
 _NAME_QUERIES = 8
 MAX_PAUSE_S = 4.0
-"""How much later somebody is let in from where the banned come back again and again. Less than
-anybody's patience with a handshake: whoever shares the address waits, but gets in."""
+"""The longest delay for connections from an address where banned peers keep reconnecting. It is
+below every handshake timeout, so other peers at that address still get in."""
 
 
 class _NotAdmitted(SwarmException):  # type: ignore[misc]
-    """The handshake went well; the peer may not stay, which need not be its fault."""
+    """The handshake succeeded, but the peer is refused, not necessarily through its own fault."""
 
     def __init__(self, reason: str | None, banned: bool) -> None:
         super().__init__(reason)
@@ -57,10 +57,10 @@ class _NotAdmitted(SwarmException):  # type: ignore[misc]
 
 
 class Admission:
-    """The gate in front of the swarm, for both directions.
+    """Checks every inbound and outbound connection of the swarm.
 
-    Replaces the library's inbound path, which keeps a task and one of 250 slots for every
-    connection that ever stood, so that a node stops accepting after its 250th visitor.
+    Replaces libp2p's inbound path, which never frees a connection's task and slot, so that a node
+    would stop accepting after 250 connections.
     """
 
     def __init__(
@@ -79,7 +79,7 @@ class Admission:
         self._accepts_from = Buckets(config.accepts_per_address_s, config.accepts_per_address_s * 8)
         self._returns = Buckets(_RETURNS_PER_S, _RETURNS_AT_ONCE)
         self.came_back = 0
-        """How often somebody banned shook hands again."""
+        """The number of handshakes by banned peers."""
         self.turned_away = 0
         """How many dials in a row ended between the handshake and the choice of a muxer."""
         self._adding: Counter[PeerId] = Counter()
@@ -99,8 +99,8 @@ class Admission:
 
     @property
     def capacity(self) -> int:
-        """Peers that may be connected at once, visitors included."""
-        return self._config.max_peers + self._config.visitors
+        """Peers that may be connected at once, spare ones included."""
+        return self._config.max_peers + self._config.spare_peers
 
     def close(self) -> None:
         """Refuse everybody from now on."""
@@ -169,15 +169,14 @@ class Admission:
         return None
 
     def _came_back(self, group: str) -> None:
-        """Somebody banned shook hands from there: a debt that grows no larger than the pause."""
+        """Charge an address for a banned peer's handshake, up to a delay of ``MAX_PAUSE_S``."""
         self.came_back += 1
         returns = self._returns[group.encode()]
         if returns.owe(0) < MAX_PAUSE_S:
             returns.owe(1)
 
     async def _upgrade_admitted(self, secured: Any, identity: Any) -> Any:
-        """The library's, which negotiates a muxer, for admitted peers only: who may not stay costs
-        no more than finding out who it is."""
+        """Negotiate a muxer only with an admitted peer, so that others cost just a handshake."""
         self._check(identity)
         try:
             muxed = await self._upgrade(secured, identity)
@@ -193,7 +192,7 @@ class Admission:
         if reason is not None:
             refused(identity, reason)
             peer = peer_of(identity)
-            # Not those who were only left for a while: that is nobody's fault.
+            # A peer that is only held off has done nothing wrong.
             banned = peer is not None and self._bans.left_ms(peer) > 0
             raise _NotAdmitted(reason, banned)
 
@@ -235,7 +234,7 @@ class Admission:
         before = list(self._swarm.connections.get(identity, ()))
         with counting(self._adding, peer):
             conn = await self._add_conn(muxed, direction)
-        if self.ban(identity) is not None:  # since a moment ago, and this one was not closed then
+        if self.ban(identity) is not None:  # banned while this connection was being added
             self._swarm.manager.run_task(conn.close)
         # A peer that comes again may have lost the older connections without our noticing.
         for older in before[: len(before) + 1 - MAX_CONNECTIONS_PER_PEER]:
@@ -245,7 +244,7 @@ class Admission:
         return conn
 
     def dial_at_once(self, most: int) -> None:
-        """How many peers may be dialled at the same time from now on."""
+        """Set the limit on concurrent dials."""
         self._dialling.total_tokens = most
 
     def dialling(self, identity: Any) -> bool:
@@ -253,7 +252,7 @@ class Admission:
         return identity in self._dials
 
     async def dial(self, identity: Any) -> Any:
-        """The swarm's ``dial_peer``, which the DHT's look-ups call by themselves, gated."""
+        """The swarm's ``dial_peer`` with admission control. The DHT calls it directly."""
         return await self._dial_once(identity, lambda: self._dial_peer(identity))
 
     async def dial_address(self, identity: Any, address: Any) -> None:
@@ -269,14 +268,13 @@ class Admission:
         dial_circuit = self.dial_circuit
         if relay is None or dial_circuit is None:
             raise SwarmException("connections through relays are switched off")
-        # Before the place in the queue is taken, for the relay needs one as well.
+        # Dial the relay before taking a dial slot, because that needs a slot too.
         if not self._swarm.get_connections(library_id(relay[0])):
             await self.dial_address(library_id(relay[0]), Multiaddr(relay[1]))
         await self._dial_once(identity, lambda: dial_circuit(identity, address))
 
     async def inbound_circuit(self, raw: Any, way: Any, arrived: Callable[[Any], None]) -> None:
-        """Serve one connection that came through a relay until it ends; ``arrived`` is told who it
-        is once that is proven."""
+        """Serve one relayed connection until it ends. ``arrived`` gets the authenticated peer."""
         if self._closed or self._inbound[_CIRCUITS] >= self._config.max_peers:
             refused(None, "too many connections through relays")
             return
@@ -313,9 +311,9 @@ class Admission:
 
 
 def connect_quickly(swarm: Any, seconds: float, gater: ConnectionGater) -> None:
-    """Give up on an address that does not take a TCP connection within ``seconds``.
+    """Give up on an address that does not accept a TCP connection within ``seconds``.
 
-    The handshake may take longer: then somebody is there, and busy.
+    The handshake has a longer timeout, since that peer is reachable and may be busy.
     """
     for transport in swarm.transport_manager.get_transports():
         replace(transport, "dial", _limited(transport.dial, seconds, gater))

@@ -48,7 +48,7 @@ class _Entry:
 
 
 class _Counted:
-    """What happened to whom within a window: a count a key, of few keys."""
+    """Counts events per key in a sliding window, for a bounded number of keys."""
 
     def __init__(self, window_ms: int) -> None:
         self._window_ms = window_ms
@@ -79,7 +79,7 @@ class _Counted:
 
 
 class Bans:
-    """The peers and addresses that this node refuses, and what is counted towards it."""
+    """The banned peers and addresses, and the counters that lead to a ban."""
 
     def __init__(
         self,
@@ -106,7 +106,7 @@ class Bans:
     # ---- what leads to a ban -----------------------------------------------------------------
 
     def reject(self, peer: PeerId, verdict: Reject, place: str | None = None) -> bool:
-        """Count one Reject; whether ``peer``, who is at ``place``, is banned now because of it."""
+        """Count a Reject of ``peer``, whose address group is ``place``; return whether it bans."""
         now = self._clock.monotonic_ms()
         weight = _FORGED_WEIGHT if isinstance(verdict, Forged) else 1
         if isinstance(verdict, Proven):
@@ -123,7 +123,7 @@ class Bans:
         return True
 
     def failed_handshake(self, place: str) -> None:
-        """Count a handshake that came to nothing; too many ban the address."""
+        """Count a failed handshake; too many ban the address."""
         if not self.bannable(place):
             return
         now = self._clock.monotonic_ms()
@@ -136,7 +136,7 @@ class Bans:
         return self._rejects.count(peer, self._clock.monotonic_ms())
 
     def bannable(self, place: str) -> bool:
-        """Whether an address may be banned as a whole: only one that nobody nearby shares."""
+        """Whether an address may be banned: it must be public, and not this node's own."""
         try:
             network = ipaddress.ip_network(place)
         except ValueError:
@@ -146,8 +146,8 @@ class Bans:
         return place not in {address_group(one) for one in self._own_addresses()}
 
     def hold_off(self, peer: PeerId) -> None:
-        """Refuse ``peer`` for as long as a first ban lasts, for a reason that is nobody's fault: it
-        is not listed, not remembered, and makes no later ban longer."""
+        """Refuse ``peer`` for as long as a first ban, but without blame: this is not listed or
+        saved, and makes no later ban longer."""
         self._held_off[peer] = self._clock.monotonic_ms() + self._first_ms
         self._held_off.move_to_end(peer)
         if len(self._held_off) > MAX_TRACKED_PEERS:
@@ -191,18 +191,18 @@ class Bans:
         return False
 
     def left_ms(self, who: PeerId | str) -> int:
-        """For how long a peer or an address is refused yet."""
+        """Return the remaining time of a peer's or an address's ban."""
         entry = self._entries.get(who)
         return 0 if entry is None else max(0, entry.until - self._clock.monotonic_ms())
 
     def running(self) -> tuple[Ban, ...]:
-        """The bans that hold now, the newest first."""
+        """Return the current bans, newest first."""
         now = self._clock.monotonic_ms()
         found = [entry.ban for who, entry in list(self._entries.items()) if self._runs(who, now)]
         return tuple(sorted(found, key=lambda ban: -ban.since_ms))
 
     def lift(self, who: PeerId | str) -> bool:
-        """Forget a ban and what led to it; whether there was one."""
+        """Forget a ban and its counters; return whether there was one."""
         self._rejects.forget(who)
         self._offences.forget(who)
         self._failures.forget(who)
@@ -214,7 +214,7 @@ class Bans:
     # ---- across restarts ---------------------------------------------------------------------
 
     async def load(self) -> None:
-        """Take over what was saved. A book that cannot be read is said and begun anew."""
+        """Load the saved bans. If they cannot be read, log a warning and start without them."""
         if self._book is None:
             return
         try:
@@ -225,7 +225,7 @@ class Bans:
         self.restore(found)
 
     def restore(self, found: Iterable[Ban]) -> None:
-        """Take bans over that were saved earlier, by another monotonic clock."""
+        """Adopt saved bans, converting their wall-clock times to the monotonic clock."""
         now, wall = self._clock.monotonic_ms(), self._clock.wall_ms()
         for ban in found:
             who = ban.address if ban.peer is None else ban.peer
@@ -236,12 +236,12 @@ class Bans:
         self._bound()
 
     async def keep(self) -> None:
-        """Save whatever changes, for ever."""
+        """Save the bans after each change. Runs until cancelled."""
         while True:
             await self._changed.wait()
             self._changed = trio.Event()
             await self._save()
-            await trio.sleep(1.0)  # a crowd of bans is one write
+            await trio.sleep(1.0)  # a burst of bans needs only one write
 
     async def close(self) -> None:
         """Save what has not been saved yet."""

@@ -40,7 +40,7 @@ class NotAMember(HandshakeFailure):  # type: ignore[misc]
 
 
 class ConnectionGater:
-    """What stands in front of a node of a closed network; of an open one it lets everybody in.
+    """Checks the swarm key and membership of a closed network; in an open one, admits everybody.
 
     ``refused`` counts the refusals, by reason.
     """
@@ -66,12 +66,12 @@ class ConnectionGater:
         refused(None, "it does not have the network's swarm key")
 
     def admits(self, identity: Any) -> bool:
-        """Whether a peer may be connected to, as far as is known of it."""
+        """Whether a peer is a known member, or the network is open."""
         peer = peer_of(identity)
         return self._gate is None or (peer is not None and self._gate.admits(peer))
 
     def lets_in(self, identity: Any, proof: bytes) -> bool:
-        """The same for a peer that dialled this node and brought ``proof``; counts a refusal."""
+        """Whether an inbound peer is a member or has a valid ``proof``; counts a refusal."""
         if self.admits(identity):
             return True
         peer = peer_of(identity)
@@ -86,7 +86,7 @@ class ConnectionGater:
         refused(identity, "it does not belong to this closed network")
 
     def proof(self) -> bytes:
-        """What this node shows where it dials."""
+        """Return the proof of invitation that this node sends when it dials."""
         return b"" if self._gate is None else self._gate.proof()
 
     def noise(self, pair: Any, exchange: Any) -> Any:
@@ -97,7 +97,7 @@ class ConnectionGater:
 
 
 class _MemberNoise(Transport):  # type: ignore[misc]
-    """Noise that ends the handshake with a stranger."""
+    """A Noise transport that aborts the handshake with a non-member."""
 
     def __init__(self, pair: Any, exchange: Any, gater: ConnectionGater) -> None:
         super().__init__(pair, noise_privkey=exchange)
@@ -114,10 +114,10 @@ class _MemberPattern(PatternXX):  # type: ignore[misc]
         self._gater = gater
 
     async def handshake_outbound(self, conn: Any, remote_peer: Any) -> Any:
-        """As the side that dialled.
+        """Do the handshake as the initiator, with members only.
 
-        The library compares the other's proved identity with ``remote_peer`` before it sends its
-        own, so that it is enough to ask about that one first.
+        libp2p verifies that the responder is ``remote_peer`` before it sends our identity, so
+        checking ``remote_peer`` beforehand is enough.
         """
         if remote_peer is None or not self._gater.admits(remote_peer):
             self._gater.turn_away(remote_peer)
@@ -125,21 +125,21 @@ class _MemberPattern(PatternXX):  # type: ignore[misc]
         return await super().handshake_outbound(conn, remote_peer)
 
     def make_handshake_payload(self, extensions: Any = None) -> Any:
-        """The payload of the side that dialled: its identity, and the proof that it belongs."""
+        """Build the initiator's payload: its identity, and its proof of invitation."""
         proof = self._gater.proof()
         if extensions is None and proof:
             extensions = NoiseExtensions(early_data=proof)
         return super().make_handshake_payload(extensions)
 
     async def handshake_inbound(self, conn: Any) -> Any:
-        """As the side that was dialled: the XX handshake as its responder, and then the gater."""
+        """Do the XX handshake as the responder, and then ask the gater."""
         state = self.create_noise_state(prologue=self.prologue)
         state.set_as_responder()
         state.start_handshake()
         handshake = state.noise_protocol.handshake_state
         messages = NoiseHandshakeReadWriter(conn, state)
         await messages.read_msg()
-        # Whoever asks may be a stranger: it is shown the identity alone.
+        # The initiator may be a non-member, so it gets the identity without the proof.
         await messages.write_msg(super().make_handshake_payload().serialize())
         payload = NoiseHandshakePayload.deserialize(await messages.read_msg())
         if handshake.rs is None or not state.handshake_finished:

@@ -60,19 +60,18 @@ def suppressed(what: str) -> Iterator[None]:
 
 
 def refused(peer_id: Any, reason: str) -> None:
-    """Log that something a peer did was refused."""
+    """Log that a peer's connection, stream or message was refused."""
     peer = None if peer_id is None else peer_of(peer_id)
     logger.debug("refused %s: %s", "a stranger" if peer is None else short_peer(peer), reason)
 
 
 def tame_library() -> None:
-    """Settings of the library that are global to the process. Idempotent.
+    """Apply the changes to libp2p that affect the whole process. Idempotent.
 
-    Its loggers write to stderr (one of them through the root logger, which installs a handler),
-    at ERROR for what any stranger can cause. Its TCP listener sets SO_REUSEPORT, with which two
-    nodes on one port both start and share the connections at random instead of the second
-    learning that the port is taken. It does not know where an IPv6 connection comes from, and
-    cannot listen on one port with both IP versions.
+    Its loggers write to stderr, at ERROR for what any peer can cause. Its TCP listener sets
+    SO_REUSEPORT, with which two nodes on one port both start and share the connections at random.
+    It does not know where an IPv6 connection comes from, and cannot listen on one port with both IP
+    versions.
     """
     if not os.environ.get("LIBP2P_DEBUG"):
         for name in ("libp2p", "libp2p.network.auto_connector", "zeroconf"):
@@ -109,7 +108,7 @@ def _remote_address(stream: Any) -> tuple[str, int] | None:
 
 
 def contain_tasks(manager: Any) -> None:
-    """Let a failing task of a running service end alone, not take the service with it."""
+    """Keep a failing task of a libp2p service from ending the service."""
     start = manager.run_task
 
     def run_task(
@@ -135,10 +134,10 @@ def contain_tasks(manager: Any) -> None:
 
 
 class Tasks:
-    """Own background tasks: one that fails is logged and forgotten. Ignores what comes too late.
+    """Starts background tasks, and logs those that fail. After :meth:`close` it starts none.
 
-    A task that fails while it is cancelled raises both in one group, which is no ``Exception``:
-    without ``except*`` a node that was being closed said that its network had failed.
+    A task that fails while it is cancelled raises both in one group, which is no ``Exception``.
+    Without ``except*``, a node that is closing would report that its network had failed.
     """
 
     def __init__(self, nursery: trio.Nursery) -> None:
@@ -151,7 +150,7 @@ class Tasks:
             self._nursery.start_soon(self._contained, task, args)
 
     def close(self) -> None:
-        """Start nothing any more."""
+        """Ignore further calls of :meth:`start_soon`."""
         self._closed = True
 
     async def _contained(self, task: Callable[..., Awaitable[None]], args: Any) -> None:
@@ -176,7 +175,7 @@ async def close_quietly(connection: Any) -> None:
 
 
 class StreamGuard:
-    """Stands in front of every inbound stream: counts, limits, contains."""
+    """Limits the number and rate of inbound streams, and contains their handlers' exceptions."""
 
     def __init__(
         self,
@@ -220,7 +219,7 @@ class StreamGuard:
                 await reset_quietly(stream)
 
     async def _refuse(self, stream: Any, reason: str) -> None:
-        """Nobody who means well gets here: it counts against the peer."""
+        """Reset a stream and report a Reject. Honest peers never reach these limits."""
         identity = stream.muxed_conn.peer_id
         refused(identity, reason)
         peer = peer_of(identity)
@@ -236,7 +235,7 @@ _HANDLED_AT_ONCE = 4
 
 
 class _Slowed:
-    """A stream whose reading is slowed down to what a limiter has."""
+    """A stream whose reads are rate limited."""
 
     def __init__(self, stream: Any, limiter: PeerRateLimiter) -> None:
         self._stream = stream
@@ -246,7 +245,7 @@ class _Slowed:
         return getattr(self._stream, name)
 
     async def read(self, n: int | None = None) -> bytes:
-        """What the stream reads, perhaps later."""
+        """Read, and then wait if the peer is over its rate limit."""
         data: bytes = await self._stream.read(n)
         pause = self._limiter.owe(max(len(data), _READ_COST_BYTES))
         if pause > 0:
@@ -255,7 +254,7 @@ class _Slowed:
 
 
 class TimedHandler:
-    """A library handler that would serve its peer for ever and at any rate, given limits."""
+    """Wraps a libp2p stream handler with a timeout, a rate limit and a concurrency limit."""
 
     def __init__(
         self, protocol: str, serve: Handler, seconds: float, places: AddressGroups

@@ -15,7 +15,7 @@ Gauge = Callable[[], int]
 
 
 class MemoryBudget:
-    """How many bytes are held, for whom."""
+    """Accounts for buffered bytes by peer."""
 
     def __init__(self, config: NetworkConfig, part: Callable[[bytes], None]) -> None:
         """``part`` closes the connections to the peer with that library id."""
@@ -51,10 +51,9 @@ class MemoryBudget:
         return self._sum
 
     def admits(self, key: bytes, more: int) -> bool:
-        """Whether ``more`` bytes of a peer may be held as well; makes room by parting from others.
+        """Whether a peer may buffer ``more`` bytes. May disconnect another peer to make room.
 
-        The sum is as of when each peer last sent something, and is measured anew before anybody is
-        parted from.
+        The total uses each peer's last known size, and is measured again before a disconnection.
         """
         held = self.held(key) + more
         if held > self._per_peer:

@@ -17,7 +17,7 @@ from p2pfleet.adapters.network.guard.limits import Buckets, address_group, is_lo
 from p2pfleet.core.rules.token_bucket import TokenBucket
 
 PEERS_A_PLACE = 4.0
-"""How many peers' budgets a place has."""
+"""The allowance of an address group, as a multiple of one peer's."""
 
 
 @contextmanager
@@ -33,25 +33,25 @@ def counting(counter: Counter[Any], key: object) -> Iterator[None]:
 
 
 class AddressGroups:
-    """Where the connected peers are: an address group, or ``None`` for loopback and unknown."""
+    """The address group of each connected peer; ``None`` for loopback and unknown peers."""
 
     def __init__(self, config: NetworkConfig) -> None:
         self._loopback = config.budget_loopback
         self._places: dict[bytes, dict[int, str | None]] = {}
 
     def group(self, address: str) -> str | None:
-        """What an IP address counts as."""
+        """Return the group of an IP address; ``None`` if it has no group limit."""
         group = address_group(address)
         return None if is_loopback(group) and not self._loopback else group
 
     def connected(self, connection: Any) -> None:
-        """A connection stands; it knows the peer at its other end, and the address."""
+        """Record the address group of a new connection."""
         remote = connection.get_remote_address()
         group = self._way(connection) if remote is None else self.group(str(remote[0]))
         self._places.setdefault(connection.peer_id.to_bytes(), {})[id(connection)] = group
 
     def _way(self, connection: Any) -> str | None:
-        """All who come through one relay are in one place, which is no address to be banned."""
+        """Return the group of a relayed connection: its relay's route, which cannot be banned."""
         return next((str(one) for one in connection.get_transport_addresses()), None)
 
     def disconnected(self, connection: Any) -> None:
@@ -63,19 +63,19 @@ class AddressGroups:
             self._places.pop(key, None)
 
     def of(self, key: bytes) -> str | None:
-        """Where the peer with this library id (its bytes) connects from: the newest connection."""
+        """Return the group of a peer's newest connection. ``key`` is its libp2p id, as bytes."""
         standing = self._places.get(key)
         return None if standing is None else next(reversed(standing.values()))
 
 
 class PeerRateLimiter:
-    """What one peer may spend of one thing: its own budget, and its place's."""
+    """The token buckets of one peer and of its address group, charged together."""
 
     def __init__(self, buckets: tuple[TokenBucket, ...]) -> None:
         self._buckets = buckets
 
     def owe(self, amount: float) -> float:
-        """Spend ``amount`` in any case; the seconds to wait until the debts are worked off."""
+        """Spend ``amount`` even into debt; return the seconds until the debts are repaid."""
         return max(bucket.owe(amount) for bucket in self._buckets)
 
     def take(self, amount: float = 1.0) -> bool:
@@ -88,7 +88,7 @@ class PeerRateLimiter:
 
 
 class Budget:
-    """One thing that peers use up, at ``rate`` a second and at most ``burst`` at once."""
+    """A rate limit on one resource: ``rate`` a second for each peer, up to ``burst`` at once."""
 
     def __init__(self, places: AddressGroups, rate: float, burst: float) -> None:
         self._places = places

@@ -22,19 +22,19 @@ from p2pfleet.core.errors import Accept, Reject, Verdict
 from p2pfleet.core.model.ids import PeerId
 
 GOSSIP_FROM = -20.0
-"""Below it a peer is told no message ids any more."""
+"""Below this score, a peer is sent no message ids."""
 GRAYLIST_FROM = -40.0
-"""Below it a peer is put out of the mesh, and not let in."""
+"""Below this score, a peer is pruned from the mesh and cannot graft."""
 PUBLISH_FROM = -100.0
-"""Below it nothing is taken from a peer, and nothing sent to it. Whoever is wrong that often within
-a minute is banned before; this is for those who take their time."""
+"""Below this score, no message is accepted from a peer or sent to it. A fast offender is banned
+first; this catches slow ones."""
 
 _REJECT = 10.0
 _HALF_LIFE_240S = 0.99712
 
 
 def parameters(rejects: Callable[[PeerId], int]) -> ScoreParams:
-    """What the scorer is given; ``rejects`` counts those of a peer that count towards a ban."""
+    """Return the scorer's parameters. ``rejects`` counts a peer's Rejects towards a ban."""
 
     def elsewhere(identity: Any) -> float:
         peer = peer_of(identity)
@@ -50,7 +50,7 @@ def parameters(rejects: Callable[[PeerId], int]) -> ScoreParams:
         gossip_threshold=GOSSIP_FROM,
         publish_threshold=PUBLISH_FROM,
         graylist_threshold=GRAYLIST_FROM,
-        # Nobody is told of peers by gossip, so nothing need be good enough for it.
+        # Peer exchange is not used.
         accept_px_threshold=float("inf"),
         app_specific_score_fn=elsewhere,
     )
@@ -68,19 +68,19 @@ class Score:
         return float(self._scorer.score(identity, self._topics))
 
     def graylisted(self, identity: Any) -> bool:
-        """Whether a peer does not belong into the mesh."""
+        """Whether a peer's score is too low for the mesh."""
         return self.of(identity) < GRAYLIST_FROM
 
     def heard(self, identity: Any) -> bool:
-        """Whether anything is taken from a peer at all."""
+        """Whether a peer's score is high enough for its messages to be accepted."""
         return self.of(identity) >= PUBLISH_FROM
 
     def fade(self) -> None:
-        """Let a heartbeat's worth of all that is counted be forgotten."""
+        """Decay all scores by one heartbeat."""
         self._scorer.on_heartbeat()
 
     def judged(self, identity: Any, verdict: Verdict) -> None:
-        """A peer handed on an announcement, first of all peers; an Ignore moves nothing."""
+        """Score the first delivery of an announcement by its verdict; an Ignore changes nothing."""
         if isinstance(verdict, Accept):
             self._scorer.on_first_delivery(identity, self._topics[0])
         elif isinstance(verdict, Reject):

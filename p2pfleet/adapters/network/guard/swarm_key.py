@@ -19,7 +19,7 @@ from libp2p.network.connection.raw_connection import RawConnection
 from p2pfleet.core.model.swarm_key import SWARM_KEY_BYTES
 
 NONCE_BYTES = 24
-# What a libp2p connection over TCP begins with in both directions, whatever comes then.
+# The first bytes of every libp2p connection over TCP, in both directions.
 GREETING = b"\x13/multistream/1.0.0\n"
 _CONSTANTS = struct.unpack("<4I", b"expand 32-byte k")
 _WORD = 0xFFFFFFFF
@@ -49,7 +49,7 @@ def _quarter_round(x: list[int], a: int, b: int, c: int, d: int) -> None:
 
 
 def key_stream(key: bytes, nonce: bytes) -> Callable[[bytes], bytes]:
-    """XSalsa20 from its beginning: what it returns goes on where the last call stopped."""
+    """Return an XSalsa20 cipher function. Each call continues the key stream."""
     assert len(key) == SWARM_KEY_BYTES
     assert len(nonce) == NONCE_BYTES
     cipher = Salsa20.new(key=hsalsa20(key, nonce[:16]), nonce=nonce[16:])
@@ -64,7 +64,7 @@ class ProtectedConnection(RawConnection):  # type: ignore[misc]
     """
 
     def __init__(self, inner: Any, key: bytes, wrong: Callable[[], None]) -> None:
-        # A connection through a relay stays one, and keeps the way that it takes.
+        # A relayed connection keeps its type and its route.
         kind, way = inner._connection_type, inner._actual_addresses
         super().__init__(inner.stream, inner.is_initiator, kind, way)
         self._inner = inner

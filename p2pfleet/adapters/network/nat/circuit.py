@@ -39,7 +39,7 @@ M = TypeVar("M")
 
 
 class Refused(Exception):
-    """The other side said no, or nothing that makes sense."""
+    """The peer refused a request, or sent a malformed or unexpected message."""
 
 
 async def write_message(stream: Any, message: Any, seconds: float = 10.0) -> None:
@@ -85,15 +85,15 @@ async def read_message(
 
 
 async def finish(stream: Any) -> None:
-    """End a conversation after the last word: waits until the other side has taken it and closed,
-    or two seconds. A reset would overtake it."""
+    """Close a stream, and wait up to two seconds for the peer to close its side. A reset could
+    overtake the last message."""
     with trio.move_on_after(2.0), suppressed("the end of a conversation"):
         await stream.close()
         await read_some(stream, 1)
 
 
 class CircuitStream(ReadWriteCloser):  # type: ignore[misc]
-    """A stream to a relay, as the library wants the bottom of a connection."""
+    """Adapts a stream to a relay to the byte stream that a libp2p connection is built on."""
 
     def __init__(self, stream: Any, stall_s: float) -> None:
         self._stream = stream
@@ -108,7 +108,7 @@ class CircuitStream(ReadWriteCloser):  # type: ignore[misc]
             raise ConnectionClosedError(str(error), transport="circuit") from error
 
     async def write(self, data: bytes) -> None:
-        """All of ``data``, however slow the relay is."""
+        """Write all of ``data``, unless the relay stalls."""
         async with self._writing:
             try:
                 await write_with_timeout(self._stream, data, self._stall_s)
@@ -120,7 +120,7 @@ class CircuitStream(ReadWriteCloser):  # type: ignore[misc]
         await reset_quietly(self._stream)
 
     def get_remote_address(self) -> tuple[str, int] | None:
-        """Nobody knows."""
+        """Return ``None``: the relay hides the peer's address."""
         return None
 
 

@@ -48,7 +48,7 @@ _RENEW_S = 120.0
 
 
 class Circuits:
-    """The ways to this node through relays, and from it through the relays of others."""
+    """Holds reservations on relays, and dials and accepts circuits."""
 
     def __init__(
         self,
@@ -76,13 +76,13 @@ class Circuits:
         host.set_stream_handler(STOP, self.serve)
 
     def addresses(self) -> list[str]:
-        """The ways to this node through relays, without its own id."""
+        """Return this node's relayed addresses, without its own id."""
         return [f"{way}{CIRCUIT}" for _, way in self._reserved.values()]
 
-    # ---- places on relays --------------------------------------------------------------------
+    # ---- reservations ------------------------------------------------------------------------
 
     async def keep_places(self) -> None:
-        """Hold places on relays for as long as they are needed, for ever."""
+        """Make and renew reservations while they are needed. Runs until cancelled."""
         while True:
             await trio.sleep(_KEEP_EVERY_S * random.uniform(0.8, 1.2))  # noqa: S311
             before = self.addresses()
@@ -112,7 +112,7 @@ class Circuits:
                 self._refused[relay] = trio.current_time()
 
     def _direct(self, peer: PeerId) -> Any:
-        """A connection to ``peer`` that this node dialled: so others may dial the same address."""
+        """Return a direct outbound connection to ``peer``, whose address others can dial too."""
         for connection in self._swarm.get_connections(library_id(peer)):
             outbound = connection.direction.name == "OUTBOUND"
             if not connection.is_closed and outbound and not relayed(connection):
@@ -137,7 +137,7 @@ class Circuits:
                 await reset_quietly(stream)
         if answer.type != HopMessage.STATUS or answer.status != Status.OK:
             return False
-        # By its own clock it tells when it ends; nobody needs to be believed for a day.
+        # The expiry is by the relay's clock and is untrusted, so clamp it.
         seconds = min(max(answer.reservation.expire - time.time(), 60.0), 3600.0)
         way = with_peer(endpoint(*remote), relay)
         self._reserved[relay] = trio.current_time() + seconds, way
@@ -146,9 +146,9 @@ class Circuits:
     # ---- connections -------------------------------------------------------------------------
 
     async def dial(self, identity: Any, address: Any) -> None:
-        """Reach a peer through the relay in ``address``, to which a connection stands.
+        """Dial a peer through the relay in ``address``, which must be connected already.
 
-        Raises :class:`StreamFailed`, :class:`Refused` or what the library raises.
+        Raises :class:`StreamFailed`, :class:`Refused` or what libp2p raises.
         """
         relay = parse_dialable(str(address).partition(CIRCUIT)[0])
         if relay is None:
@@ -169,7 +169,7 @@ class Circuits:
             raise
 
     async def serve(self, stream: Any) -> None:
-        """The stream handler of relays that bring somebody."""
+        """Handle the STOP protocol, by which a relay offers an inbound circuit."""
         relay = peer_of(stream.muxed_conn.peer_id)
         place = None if relay is None else self._reserved.get(relay)
         try:

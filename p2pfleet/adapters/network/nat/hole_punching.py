@@ -85,7 +85,7 @@ class Punching:
         host.set_stream_handler(PUNCH, self.serve)
 
     def _circuit(self, peer: PeerId) -> Any:
-        """The relayed connection to a peer to which there is no other; else ``None``."""
+        """Return the relayed connection to a peer, unless there is also a direct one."""
         connections = [
             one for one in self._swarm.get_connections(library_id(peer)) if not one.is_closed
         ]
@@ -93,7 +93,7 @@ class Punching:
             return None
         return connections[-1]
 
-    # ---- who was called ----------------------------------------------------------------------
+    # ---- the called side ---------------------------------------------------------------------
 
     async def upgrade(self, peer: PeerId) -> None:
         """Try to replace a connection that came through a relay by a direct one."""
@@ -116,8 +116,8 @@ class Punching:
             self._busy.discard(peer)
 
     async def _plainly(self, peer: PeerId) -> bool:
-        """Dial the addresses at which the peer says that it listens: perhaps only this node hides
-        behind a router. Whether that led to a connection."""
+        """Dial the peer's advertised addresses, in case only this node is behind NAT; return
+        whether that worked."""
         told = self._host.get_peerstore().known(library_id(peer))
         near = on_loopback(_way(self._circuit(peer)))
         await self._dial_all(peer, _direct(told, near), None, server=False)
@@ -155,10 +155,10 @@ class Punching:
                 await connection.close()
         return True
 
-    # ---- who called --------------------------------------------------------------------------
+    # ---- the calling side --------------------------------------------------------------------
 
     async def serve(self, stream: Any) -> None:
-        """The stream handler of the one that was called."""
+        """Answer a hole-punching request from the peer that this node dialled through a relay."""
         peer = peer_of(stream.muxed_conn.peer_id)
         try:
             if peer is None or not relayed(stream.swarm_conn) or peer in self._busy:
@@ -187,8 +187,8 @@ class Punching:
     # ---- both --------------------------------------------------------------------------------
 
     async def _seen_at(self, circuit: Any) -> tuple[tuple[str, int] | None, list[str]]:
-        """The own end of the connection to the relay, and the addresses to name: how the relay
-        sees it, and those at which everybody can dial this node."""
+        """Return the local endpoint of the relay connection, and the addresses to offer: the one
+        that the relay observes, and this node's public ones."""
         relay = parse_dialable(_way(circuit))
         told = list(self._own())
         local = None
@@ -259,12 +259,12 @@ class Punching:
             self._punched.popitem(last=False)
 
     def was_punched(self, address: str) -> bool:
-        """Whether an address leads through a hole: nobody else can dial it, nor this node later."""
+        """Whether an address came from hole punching, so that it cannot be dialled again."""
         return address in self._punched
 
 
 async def _connected(text: str, source: tuple[str, int] | None) -> trio.SocketStream:
-    """Dial from a given own port. Raises :class:`OSError`."""
+    """Connect, from the local endpoint ``source`` if it is given. Raises :class:`OSError`."""
     _, family, host, _, port = text.split("/")
     kind = trio.socket.AF_INET6 if family == "ip6" else trio.socket.AF_INET
     sock = trio.socket.socket(kind)
@@ -292,7 +292,7 @@ def _way(circuit: Any) -> str:
 
 
 def _addresses(message: Any, circuit: Any) -> list[str]:
-    """What the other side names, as far as it could be dialled from here."""
+    """Return the dialable addresses in the peer's CONNECT message."""
     told = []
     for raw in message.ObsAddrs[: 2 * _MAX_ADDRESSES]:
         try:
@@ -303,7 +303,7 @@ def _addresses(message: Any, circuit: Any) -> list[str]:
 
 
 def _direct(addresses: list[Any], near: bool) -> list[str]:
-    """Those that can be dialled from here; ``near``: on this very machine, too."""
+    """Return the direct IP addresses; those on loopback only if ``near``."""
     found = []
     for address in addresses:
         text = usable(address)

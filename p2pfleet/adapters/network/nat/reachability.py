@@ -57,7 +57,7 @@ _MAX_ANSWERS = 16
 
 
 async def observed_by(host: Any, peer: PeerId) -> tuple[str, int] | None:
-    """From which address ``peer`` says to see this node come, over the newest connection.
+    """Return the address that ``peer`` observes for this node on their newest connection.
 
     Raises :class:`StreamFailed`, :class:`TooLong` and :class:`Refused`.
     """
@@ -76,9 +76,9 @@ async def observed_by(host: Any, peer: PeerId) -> tuple[str, int] | None:
 
 
 class Reachability:
-    """What others found out about this node, and finding it out for others.
+    """Asks peers to dial this node back, and does so for them.
 
-    ``reachable`` is ``None`` for as long as it is not known.
+    ``reachable`` is ``None`` until a peer has answered.
     """
 
     def __init__(
@@ -108,14 +108,14 @@ class Reachability:
         host.set_stream_handler(REACH, self.serve)
 
     def ask_again(self) -> None:
-        """The addresses are others now: nothing is known any more."""
+        """Discard the answers and ask again, because this node's addresses have changed."""
         self._answers.clear()
         self._again.set()
 
     # ---- asking ------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Find out, again and again, for ever."""
+        """Ask some peers periodically. Runs until cancelled."""
         while True:
             await trio.sleep(_FIRST_S)
             self._again = trio.Event()
@@ -163,8 +163,7 @@ class Reachability:
     def _conclude(self) -> None:
         own = {str(one.ip) for one in own_interfaces()}
         answers = list(self._answers.values())
-        # Who sees this node's own address has no router in between, and so is no witness to what
-        # those see who have.
+        # A peer that observes one of our own addresses is not beyond a NAT, so prefer the others.
         outside = [one for one in answers if one[0] not in own] or answers
         mapped: dict[str, int] = {}
         for seen, dialled in outside:
@@ -185,7 +184,7 @@ class Reachability:
     # ---- answering ---------------------------------------------------------------------------
 
     async def serve(self, stream: Any) -> None:
-        """The stream handler: dial who asks, where it comes from and nowhere else."""
+        """Handle a dial-back request. Only the requester's own IP address is dialled."""
         try:
             ask = await read_message(stream, Message)
             answer = Message(type=Message.DIAL_RESPONSE)
@@ -222,7 +221,7 @@ class Reachability:
                     return
 
     async def _reaches(self, identity: Any, text: str) -> bool:
-        """Whether that very peer answers there."""
+        """Whether a handshake at that address authenticates ``identity``."""
         _, _, host, _, port = text.split("/")
         socket = None
         try:

@@ -55,7 +55,7 @@ class _Budget:
 
 
 class Relay:
-    """Reservations and circuits of others. ``serves`` says whether this node carries now."""
+    """Grants reservations and carries circuits, while ``serves`` returns true."""
 
     def __init__(
         self,
@@ -71,7 +71,7 @@ class Relay:
         self._serves = serves
         self._addresses = addresses
         self._reserved: OrderedDict[Any, tuple[float, str]] = OrderedDict()
-        # Each counts for both of its ends, and for the address of who called.
+        # A circuit counts for both of its peers, and for the caller's address group.
         self._circuits: Counter[Any] = Counter()
         self._requests = Buckets(_REQUESTS_PER_S, 64.0)
         self._bytes = TokenBucket(
@@ -100,7 +100,7 @@ class Relay:
             await reset_quietly(stream)
 
     def _endpoint(self, identity: Any) -> str | None:
-        """Where a peer is that is connected directly."""
+        """Return the address group of a directly connected peer."""
         for connection in self._host.get_network().get_connections(identity):
             found = None if connection.is_closed else remote_endpoint(connection)
             if found is not None:
@@ -205,7 +205,7 @@ class Relay:
                 await reset_quietly(onward)
 
     async def _onward(self, source: Any, target: Any) -> Any:
-        """The other half of a circuit, if the target takes it."""
+        """Open the circuit's stream to ``target``; return ``None`` if it refuses."""
         stream = None
         try:
             stream = await open_stream(self._host, target, STOP, self._config.negotiate_s)

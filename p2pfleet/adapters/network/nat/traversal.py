@@ -27,10 +27,9 @@ from p2pfleet.ports.traffic import TrafficLimit
 class Nat:
     """Reachability, port mapping, relays and hole punching of one node.
 
-    ``listening`` gives the addresses that it listens on, ``changed`` is called when others can
-    reach it elsewhere than before, ``protect`` wraps raw connections as the network wants them;
-    ``address_filter`` knows which addresses others may hear of, and ``published`` which public
-    ones were given out.
+    ``listening`` returns its listening addresses, and ``published`` the public ones that were given
+    out. ``changed`` is called when its dialable addresses change. ``protect`` meters a raw
+    connection and applies the swarm key.
     """
 
     def __init__(
@@ -67,10 +66,10 @@ class Nat:
         )
 
     def start(self, bulk_port: int) -> None:
-        """Begin to find out and to keep places, in the background."""
+        """Start reachability checks, port mapping and relay reservations in the background."""
         # Not the expanded addresses: a node that starts at boot may get its first one later.
         if all(map(on_loopback, self._host.get_transport_addrs())):
-            return  # on one machine there is nothing in between
+            return  # loopback has no NAT
         self._tasks.start_soon(self.reachability.run)
         if self._config.upnp != "off" and not self._config.announce:
             self._tasks.start_soon(self._map_ports, bulk_port)
@@ -90,12 +89,12 @@ class Nat:
         self._changed()
 
     def addresses(self) -> list[Any]:
-        """Where else this node can be dialled than where it listens."""
+        """Return this node's addresses at a router or through relays."""
         ways = [] if self.circuits is None else self.circuits.addresses()
         return [Multiaddr(one) for one in (*self._dialable(), *ways)]
 
     def moved(self) -> None:
-        """The addresses of this machine are others now."""
+        """Check and map again, because this machine's addresses have changed."""
         self.reachability.ask_again()
         self.mapper.moved()
 
@@ -117,7 +116,7 @@ class Nat:
         return [one.peer for one in self._sessions.peers() if not is_relayed(one.address)]
 
     def _relays(self) -> list[PeerId]:
-        """Connected peers that may carry."""
+        """Return the directly connected peers that offer the relay protocol."""
         store = self._host.get_peerstore()
         return [
             peer

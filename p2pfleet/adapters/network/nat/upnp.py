@@ -58,7 +58,7 @@ def _ports_from(first: int) -> range:
     return range(first, min(first + _PORTS_TRIED, 65536))
 
 
-class Gateway:
+class Router:
     """The LAN's UPnP router. Every method blocks, and raises :class:`NoMapping`.
 
     The constructor searches by multicast. ``owner`` labels this node's mappings in the router.
@@ -143,7 +143,7 @@ class PortMapper:
         self._renew_s = renew_s
         self._changed = changed
         self._published = published
-        self._gateway: Gateway | None = None
+        self._router: Router | None = None
         self._public = ""
         self._mapped: dict[int, int] = {}  # internal ports, by external port
         self._asked: set[int] = set()  # a request may succeed although its reply is lost
@@ -177,7 +177,7 @@ class PortMapper:
                 self.address = address
                 self._changed()
             # A router that has answered before is probably restarting.
-            longest = self._renew_s if self._gateway is None else min(self._renew_s, _CHECK_S)
+            longest = self._renew_s if self._router is None else min(self._renew_s, _CHECK_S)
             pause = self._renew_s if address else backoff(_RETRY_FIRST_S, longest, failures)
             failures = 0 if address else failures + 1
             with trio.move_on_after(pause):
@@ -186,8 +186,8 @@ class PortMapper:
     async def close(self) -> None:
         """Remove the mappings. A slow router delays the exit of the process, not this call."""
         self._closed = True
-        if self._gateway is not None:
-            thread = threading.Thread(target=self._unmap_all, args=(self._gateway,), daemon=False)
+        if self._router is not None:
+            thread = threading.Thread(target=self._unmap_all, args=(self._router,), daemon=False)
             thread.start()
             await trio.to_thread.run_sync(thread.join, _UNMAP_S, abandon_on_cancel=True)
 
@@ -202,14 +202,14 @@ class PortMapper:
     def _is_current(self, port: int) -> bool:
         """Whether a renewal would change nothing but the leases. Needs no search."""
         with self._lock, suppress(NoMapping):
-            gateway = self._gateway
-            if gateway is None:
+            router = self._router
+            if router is None:
                 return True
             lacking = (one for one in self._wanted(port) if one not in self._mapped)
             return (
-                gateway.public_host() == self._public
-                and all(gateway.forwards(*one) for one in self._mapped.items())
-                and not any(map(gateway.is_free, lacking))
+                router.public_host() == self._public
+                and all(router.forwards(*one) for one in self._mapped.items())
+                and not any(map(router.is_free, lacking))
             )
         return False
 
@@ -219,32 +219,32 @@ class PortMapper:
 
     def _renew(self, host: str, port: int, bulk_port: int) -> str:
         # Searched for each time: a restarted router may serve UPnP on another port.
-        gateway = Gateway(self._owner)
-        if host not in ("0.0.0.0", gateway.lan_host):  # noqa: S104
-            raise NoMapping(f"the node does not listen on the router's LAN ({gateway.lan_host})")
-        public = gateway.public_host()
+        router = Router(self._owner)
+        if host not in ("0.0.0.0", router.lan_host):  # noqa: S104
+            raise NoMapping(f"the node does not listen on the router's LAN ({router.lan_host})")
+        public = router.public_host()
         with self._lock:
-            self._gateway, self._public = gateway, public
+            self._router, self._public = router, public
             if self._closed:
                 raise NoMapping("the node is stopping")
             wanted = self._wanted(port)
             before = [one for one, inner in self._mapped.items() if inner == port]
             spare = dict.fromkeys(one for one in (*before, *_ports_from(port)) if one not in wanted)
             spare.pop(bulk_port, None)
-            externals = self._map_port(gateway, port, wanted, spare)
+            externals = self._map_port(router, port, wanted, spare)
             self._mapped = dict.fromkeys(externals, port)
             if bulk_port and bulk_port not in externals:
                 # Tickets name the bulk port, so only the same external port is of use.
                 with suppress(NoMapping):
-                    self._map(gateway, bulk_port, bulk_port)
+                    self._map(router, bulk_port, bulk_port)
                     self._mapped[bulk_port] = bulk_port
             # The spare ports include what a killed process left behind.
-            self._unmap(gateway, {*self._asked, *spare} - {*self._mapped, *wanted, bulk_port})
+            self._unmap(router, {*self._asked, *spare} - {*self._mapped, *wanted, bulk_port})
             self._warn(public, externals)
             return endpoint(public, externals[0])
 
     def _map_port(
-        self, gateway: Gateway, port: int, wanted: list[int], spare: Iterable[int]
+        self, router: Router, port: int, wanted: list[int], spare: Iterable[int]
     ) -> list[int]:
         """Map all that the router grants of ``wanted``, or else one of ``spare``."""
         granted: list[int] = []
@@ -253,7 +253,7 @@ class PortMapper:
             if granted and external not in wanted:
                 break
             try:
-                self._map(gateway, external, port)
+                self._map(router, external, port)
                 granted.append(external)
             except NoMapping as error:
                 refusals.append(error)
@@ -261,13 +261,13 @@ class PortMapper:
             raise refusals[0]
         return granted
 
-    def _map(self, gateway: Gateway, external: int, port: int) -> None:
+    def _map(self, router: Router, external: int, port: int) -> None:
         self._asked.add(external)
         try:
-            gateway.map(external, port)
+            router.map(external, port)
         except NoMapping:
             # A lease outlasts several renewals, so one failure need not move the node.
-            if not gateway.forwards(external, port):
+            if not router.forwards(external, port):
                 raise
 
     def _warn(self, public: str, externals: list[int]) -> None:
@@ -288,18 +288,18 @@ class PortMapper:
                 logger.warning("%s", one)
         self._warnings = warnings
 
-    def _unmap(self, gateway: Gateway, externals: Iterable[int]) -> None:
+    def _unmap(self, router: Router, externals: Iterable[int]) -> None:
         for external in sorted(externals):
             try:
-                gateway.unmap(external)
+                router.unmap(external)
             except NoMapping as error:
                 logger.debug("the router keeps forwarding port %d: %s", external, error)
 
-    def _unmap_all(self, gateway: Gateway) -> None:
+    def _unmap_all(self, router: Router) -> None:
         with self._lock:
             try:
-                gateway.public_host()
+                router.public_host()
             except NoMapping:  # a router may keep its mappings through a restart
                 with suppress(NoMapping):
-                    gateway = Gateway(self._owner)
-            self._unmap(gateway, self._asked)
+                    router = Router(self._owner)
+            self._unmap(router, self._asked)

@@ -1,4 +1,4 @@
-"""Blobs between real hosts: whole, resumed, wrong, absent, refused."""
+"""Blob transfers between real hosts: complete, resumed, corrupt, absent and denied."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ BIG = noise(20_000_000, 20)
 
 
 async def answers_to(asker: Any, server: Any, *requests: BlobRequest) -> list[bytes]:
-    """The header that each request gets, as it comes over one stream; nothing may follow it."""
+    """Send requests over one stream and return each reply's header; no data may follow it."""
     stream = await open_stream(parts(asker).libp2p, parts(server).libp2p.get_id(), BLOB_PROTOCOL)
     answers = []
     for request in requests:
@@ -67,7 +67,7 @@ async def test_a_blob_of_20_mb_arrives_whole(tmp_path: Path) -> None:
 
 
 @trio_test(60)
-async def test_an_interrupted_blob_is_resumed_where_it_stood(tmp_path: Path) -> None:
+async def test_an_interrupted_blob_is_resumed_at_its_offset(tmp_path: Path) -> None:
     shelf = Shelf(tmp_path)
     shelf.put(BIG)
     partial = MemoryPartial(ref_of(BIG))
@@ -147,9 +147,7 @@ async def test_many_small_ranges_are_answered_at_once(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("bulk", [True, False], ids=["bulk channel", "stream"])
 @trio_test(30)
-async def test_of_larger_ranges_asked_together_each_is_given_or_denied_by_itself(
-    tmp_path: Path, bulk: bool
-) -> None:
+async def test_each_pipelined_range_has_its_own_access_check(tmp_path: Path, bulk: bool) -> None:
     shelf = Shelf(tmp_path)
     # More than a server takes together: the rest waits its turn.
     absent, denied, *given = [noise(90_000 + n, n) for n in range(REQUESTS_AHEAD + 3)]
@@ -167,7 +165,7 @@ async def test_of_larger_ranges_asked_together_each_is_given_or_denied_by_itself
 
 
 @trio_test(30)
-async def test_what_came_before_a_transfer_broke_counts_and_nobody_is_blamed(
+async def test_ranges_received_before_a_transfer_broke_are_kept_and_nobody_is_blamed(
     tmp_path: Path,
 ) -> None:
     shelf = Shelf(tmp_path)
@@ -187,7 +185,7 @@ async def test_what_came_before_a_transfer_broke_counts_and_nobody_is_blamed(
 
 @pytest.mark.parametrize("length", [5, 300_000])
 @trio_test(30)
-async def test_who_sends_wrong_ranges_is_reported(tmp_path: Path, length: int) -> None:
+async def test_a_peer_that_sends_wrong_ranges_is_reported(tmp_path: Path, length: int) -> None:
     shelf, right = Shelf(tmp_path), noise(length, 1)
     shelf.put(noise(length, 2), cid_of(right))
     strict = msgspec.structs.replace(QUICK, reject_limit=1)
@@ -234,7 +232,7 @@ async def test_a_source_is_not_blamed_for_bytes_that_were_there_before(tmp_path:
 
 
 @trio_test(30)
-async def test_a_blob_that_nobody_has_is_not_found_and_says_who_was_asked(tmp_path: Path) -> None:
+async def test_the_error_for_an_absent_blob_names_the_peers_that_were_asked(tmp_path: Path) -> None:
     shelf = Shelf(tmp_path)
     short = shelf.put(b"twelve bytes")
     async with (
@@ -269,7 +267,7 @@ async def test_a_request_of_another_network_is_answered_as_absent(tmp_path: Path
 
 
 @trio_test(30)
-async def test_a_reader_that_stands_still_is_dropped(tmp_path: Path) -> None:
+async def test_a_stalled_reader_is_dropped(tmp_path: Path) -> None:
     shelf = Shelf(tmp_path)
     cid = shelf.put(BIG)
     config = msgspec.structs.replace(QUICK, blob_chunk_s=0.5, serves=1, serves_per_peer=1)
@@ -285,7 +283,7 @@ async def test_a_reader_that_stands_still_is_dropped(tmp_path: Path) -> None:
 
 
 @trio_test(30)
-async def test_a_full_disk_comes_out_of_the_fetch(tmp_path: Path) -> None:
+async def test_fetch_raises_the_error_of_a_full_disk(tmp_path: Path) -> None:
     shelf = Shelf(tmp_path)
     data = noise(3_000_000, 8)
     shelf.put(data)
@@ -305,7 +303,7 @@ async def test_a_full_disk_comes_out_of_the_fetch(tmp_path: Path) -> None:
 
 
 @trio_test(30)
-async def test_a_blob_goes_to_those_only_who_may_have_it(tmp_path: Path) -> None:
+async def test_a_blob_is_served_only_to_authorized_peers(tmp_path: Path) -> None:
     shelf = Shelf(tmp_path)
     held, free = noise(5_000, 1), noise(5_000, 2)
     for data in (held, free):
@@ -340,7 +338,7 @@ async def test_a_blob_goes_to_those_only_who_may_have_it(tmp_path: Path) -> None
 
 
 @trio_test(30)
-async def test_a_blob_that_is_denied_is_answered_and_looked_for_as_one_that_is_not_here(
+async def test_a_denied_blob_is_looked_up_and_answered_like_an_absent_one(
     tmp_path: Path,
 ) -> None:
     shelf = Shelf(tmp_path)

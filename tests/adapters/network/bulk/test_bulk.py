@@ -1,4 +1,4 @@
-"""The bulk channel between real hosts: who gets in, what is refused, what falls back."""
+"""The bulk channel between real hosts: tickets, refusals and the fallback to streams."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ async def ticket_for(asker: Any, server: Any) -> Ticket:
 
 
 class Caller:
-    """A client of the bulk channel that says what it is told to. Blocks."""
+    """A blocking, scripted client of the bulk channel."""
 
     def __init__(self, port: int) -> None:
         plain = socket.create_connection(("127.0.0.1", port), 10)
@@ -65,7 +65,7 @@ class Caller:
         return self
 
     def read(self, length: int) -> bytes:
-        """So many bytes, or what comes before the end."""
+        """Return that many bytes, or fewer if the connection ends."""
         data = b""
         try:
             while len(data) < length and (part := self.tls.recv(length - len(data))):
@@ -82,7 +82,7 @@ class Caller:
 
 
 async def answer_to(port: int, *what: Any) -> bytes:
-    """What a server says to an opening and a request for one byte."""
+    """Return the server's reply to an opening and a request for one byte."""
 
     def talk() -> bytes:
         with Caller(port) as caller:
@@ -92,7 +92,7 @@ async def answer_to(port: int, *what: Any) -> bytes:
 
 
 async def called(ticket: Ticket) -> Caller:
-    """Node 2 on the bulk channel, with a ticket."""
+    """Connect node 2 to the bulk channel with a ticket."""
     return await trio.to_thread.run_sync(lambda: Caller(ticket.port).open(ticket, identity(2)[1]))
 
 
@@ -107,7 +107,7 @@ def shelf_of(folder: Path, data: bytes, name: Cid | None = None) -> Shelf:
 
 
 @trio_test(30)
-async def test_a_large_blob_travels_beside_libp2p_and_the_connection_is_used_again(
+async def test_a_large_blob_uses_the_bulk_channel_and_the_connection_is_reused(
     tmp_path: Path,
 ) -> None:
     shelf = shelf_of(tmp_path, DATA)
@@ -197,7 +197,7 @@ async def test_the_tickets_and_connections_of_a_peer_are_bounded(tmp_path: Path)
 
 
 @trio_test(30)
-async def test_ends_that_stand_still_are_dropped(tmp_path: Path) -> None:
+async def test_stalled_connections_are_dropped(tmp_path: Path) -> None:
     config = msgspec.structs.replace(
         QUICK, bulk_handshake_s=0.4, bulk_idle_s=0.4, blob_chunk_s=0.4, bulk_ticket_s=60.0
     )
@@ -244,7 +244,7 @@ async def test_ends_that_stand_still_are_dropped(tmp_path: Path) -> None:
 
 
 @trio_test(30)
-async def test_malformed_requests_are_held_against_the_peer(tmp_path: Path) -> None:
+async def test_malformed_requests_count_as_rejects(tmp_path: Path) -> None:
     for number, said in enumerate((b"\xff\xff\xff\xff", encoded(ABSENT), encoded("x" * 20))):
         shelf = shelf_of(tmp_path / str(number), DATA)
         async with node(1, blobs=shelf, config=STRICT) as a, node(2, a.addresses) as b:
@@ -302,7 +302,7 @@ async def test_where_the_port_is_closed_blobs_come_over_libp2p(tmp_path: Path) -
 
 
 @trio_test(30)
-async def test_a_port_that_is_taken_costs_the_bulk_channel_only(tmp_path: Path) -> None:
+async def test_a_bulk_port_in_use_disables_only_the_bulk_channel(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         config = msgspec.structs.replace(QUICK, bulk_port=taken.getsockname()[1])
         shelf = shelf_of(tmp_path, DATA)
@@ -313,7 +313,7 @@ async def test_a_port_that_is_taken_costs_the_bulk_channel_only(tmp_path: Path) 
 
 
 class Impostor:
-    """Something else that listens where a peer said that it does. Says what it is told to."""
+    """A scripted TLS server that listens at the port that a peer's ticket names."""
 
     def __init__(self, own: OwnCertificate, answer: bytes = b"", stay: bool = False) -> None:
         self.listening = socket.create_server(("127.0.0.1", 0))
@@ -345,16 +345,14 @@ class Impostor:
 
 
 def lead_to(server: Any, impostor: Impostor, certificate: bytes) -> None:
-    """Let a node's tickets lead to an impostor."""
+    """Make a node's tickets name the impostor's port."""
     server.bulk._server.port = impostor.port
     given = server.bulk._server._certificate
     given.digest = certificate
 
 
 @pytest.mark.parametrize("same_digest", [True, False], ids=["announced", "another"])
-def test_a_certificate_of_another_identity_is_not_talked_to(
-    tmp_path: Path, same_digest: bool
-) -> None:
+def test_a_certificate_of_another_identity_is_refused(tmp_path: Path, same_digest: bool) -> None:
     @trio_test(30)
     async def run() -> None:
         shelf = shelf_of(tmp_path, DATA)
@@ -390,7 +388,9 @@ LIES = {
 
 
 @pytest.mark.parametrize("lie", LIES, ids=list(LIES))
-def test_a_source_that_lies_is_left_and_blamed_for_what_it_did(tmp_path: Path, lie: str) -> None:
+def test_a_misbehaving_source_is_dropped_and_blamed_only_for_protocol_faults(
+    tmp_path: Path, lie: str
+) -> None:
     answer, why, blamed = LIES[lie]
 
     @trio_test(30)
@@ -434,7 +434,7 @@ async def test_bytes_beyond_the_end_are_not_taken_for_the_next_answer(tmp_path: 
 
 
 @trio_test(30)
-async def test_a_source_that_stands_still_is_left_in_time_and_the_next_continues(
+async def test_a_stalled_source_times_out_and_the_next_one_resumes(
     tmp_path: Path,
 ) -> None:
     config = msgspec.structs.replace(QUICK, blob_chunk_s=0.5)

@@ -1,4 +1,4 @@
-"""What the bulk channel is made of, without hosts: certificates, tickets, blocks, messages."""
+"""The parts of the bulk channel, without hosts: certificates, tickets, blocks and messages."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from tests.adapters.network.harness import NETWORK, identity
 # ---- certificates and tickets ------------------------------------------------------------------
 
 
-def test_a_certificate_says_whose_it_is_and_any_change_of_it_is_noticed() -> None:
+def test_a_certificate_names_its_peer_and_tampering_is_detected() -> None:
     peer, sign = identity(1)
     own = OwnCertificate(peer, sign)
     shown = certificate_of(own)
@@ -52,7 +52,7 @@ def test_a_certificate_says_whose_it_is_and_any_change_of_it_is_noticed() -> Non
 
 
 def certificate_of(own: OwnCertificate) -> bytes:
-    """What a dialler is shown."""
+    """Return the certificate that a client receives."""
     ours, theirs = socket.socketpair()
 
     def serve() -> None:
@@ -73,7 +73,7 @@ SHOWN = certificate_of(OwnCertificate(*identity(1)))
 
 @given(at=st.integers(0, len(SHOWN) - 1), bit=st.integers(0, 7), cut=st.booleans())
 @settings(max_examples=150, deadline=None)
-def test_a_flipped_bit_or_a_cut_leaves_no_certificate_of_that_peer(
+def test_a_flipped_bit_or_a_truncation_invalidates_a_certificate(
     at: int, bit: int, cut: bool
 ) -> None:
     data = bytearray(SHOWN)
@@ -85,8 +85,8 @@ def test_a_flipped_bit_or_a_cut_leaves_no_certificate_of_that_peer(
     raise AssertionError(f"taken for one of {peer.hex()}")
 
 
-def test_a_signature_is_written_in_one_way_only() -> None:
-    """Where it ends in zero bits, DER lets them be called unused, and nothing signs how many."""
+def test_a_signature_has_only_one_accepted_encoding() -> None:
+    """DER can declare trailing zero bits as unused, and that count is not signed."""
     peer, sign = identity(1)
     for _ in range(20):
         shown = certificate_of(OwnCertificate(peer, sign))
@@ -109,7 +109,7 @@ def test_a_signature_is_written_in_one_way_only() -> None:
     )
 )
 @settings(max_examples=60, deadline=None)
-def test_a_ticket_is_good_once_in_time_and_for_its_owner_only(acts: list[Any]) -> None:
+def test_a_ticket_is_valid_once_before_its_expiry_and_only_for_its_owner(acts: list[Any]) -> None:
     now = [100.0]
     certificate = bytes(range(32))
     tickets = Tickets(certificate, 10.0, most=6, most_per_peer=3, now=lambda: now[0])
@@ -144,7 +144,7 @@ def test_a_ticket_is_good_once_in_time_and_for_its_owner_only(acts: list[Any]) -
 
 
 def pair(stall_s: float = 5) -> tuple[TlsSocket, Any]:
-    """A dialler for threads, and the server's end of it."""
+    """Return a client ``TlsSocket`` and the server's end of its connection."""
     with socket.create_server(("127.0.0.1", 0)) as listening:
         ours = socket.create_connection(listening.getsockname())
         theirs, _ = listening.accept()
@@ -160,7 +160,7 @@ def pair(stall_s: float = 5) -> tuple[TlsSocket, Any]:
     return tls, ends[0]
 
 
-def test_drops_of_a_record_that_never_ends_are_no_progress() -> None:
+def test_trickling_an_endless_tls_record_times_out() -> None:
     reader, writer = pair(stall_s=1)
 
     async def drip() -> None:
@@ -187,7 +187,7 @@ def test_drops_of_a_record_that_never_ends_are_no_progress() -> None:
     missing=st.integers(0, 3),
 )
 @settings(max_examples=40, deadline=None)
-def test_blocks_come_whole_and_in_order_however_the_bytes_come(
+def test_blocks_arrive_whole_and_in_order_however_the_bytes_are_split(
     sizes: list[int], block: int, missing: int
 ) -> None:
     reader, writer = pair()
@@ -221,7 +221,7 @@ def test_blocks_come_whole_and_in_order_however_the_bytes_come(
 
 @given(said=st.binary(max_size=300))
 @settings(max_examples=60, deadline=None)
-def test_whatever_is_said_a_message_is_read_refused_or_missing(said: bytes) -> None:
+def test_arbitrary_bytes_give_a_message_or_a_known_error(said: bytes) -> None:
     reader, writer = pair()
     writer.sendall(said)
     writer.close()
@@ -238,7 +238,7 @@ def test_whatever_is_said_a_message_is_read_refused_or_missing(said: bytes) -> N
     reader._plain.close()
 
 
-def test_a_request_says_what_it_wants_in_the_form_of_the_stream() -> None:
+def test_a_request_is_framed_as_on_a_blob_stream() -> None:
     request = BlobRequest(NETWORK, cid_of(b"a blob"), 1, 2)
     data = encoded(request)
     assert int.from_bytes(data[:4], "big") == len(data) - 4

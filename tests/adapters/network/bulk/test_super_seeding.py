@@ -1,4 +1,4 @@
-"""How pieces are spread: what was given least first, and what was given only to who waited."""
+"""Super-seeding: the least uploaded pieces go first, and are repeated only after a wait."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ BLOB = (cid_of(b"model"), 0, 8)
 PEERS = [PeerId(bytes([number]) * 32) for number in range(12)]
 
 
-def test_those_who_ask_together_get_different_pieces_and_all_of_them_are_given_once() -> None:
+def test_concurrent_requesters_get_different_pieces_and_each_piece_is_granted_once() -> None:
     rations = PieceAllocator(now=lambda: 0.0)
     held, none = bytearray(b"\1" * 50), bytearray(50)
     given_out = [p for i in range(10) for p in rations.grant(BLOB, PEERS[i], held, none, 5, 0)[0]]
@@ -22,7 +22,7 @@ def test_those_who_ask_together_get_different_pieces_and_all_of_them_are_given_o
     assert len(rations.grant(BLOB, PEERS[11], held, none, 5, WAIT_PER_COPY_MS)[0]) == 5
 
 
-def test_after_a_minute_of_rest_everything_is_given_anew() -> None:
+def test_grants_are_forgotten_after_an_idle_minute() -> None:
     now = [0.0]
     rations = PieceAllocator(now=lambda: now[0])
     held, none = bytearray(b"\1\1"), bytearray(2)
@@ -35,7 +35,7 @@ def test_after_a_minute_of_rest_everything_is_given_anew() -> None:
 
 @given(st.lists(st.tuples(st.integers(0, 11), st.integers(0, 255), st.integers(0, 255),
                           st.integers(1, 16), st.integers(0, 9000)), max_size=40))  # fmt: skip
-def test_only_what_is_here_and_lacking_is_given_and_never_too_much(
+def test_only_held_and_missing_pieces_are_granted_up_to_the_limit(
     asks: list[tuple[int, int, int, int, int]],
 ) -> None:
     rations = PieceAllocator(now=lambda: 0.0)
@@ -52,9 +52,7 @@ def test_only_what_is_here_and_lacking_is_given_and_never_too_much(
 
 
 @given(st.lists(st.booleans(), max_size=300), st.binary(max_size=40))
-def test_a_map_says_what_is_here_and_nothing_of_pieces_beyond(
-    flags: list[bool], noise: bytes
-) -> None:
+def test_a_piece_bitmap_round_trips_and_ignores_extra_bits(flags: list[bool], noise: bytes) -> None:
     held = bytearray(flags)
     assert unpacked(packed(held), len(held)) == held
     assert len(packed(held)) == max(1, -(-len(held) // 8))

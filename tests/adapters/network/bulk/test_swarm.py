@@ -1,4 +1,4 @@
-"""Large blobs between real hosts: in pieces, from several sources, handed on meanwhile."""
+"""Large blobs between real hosts: fetched in pieces from several sources, and shared meanwhile."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ Open = Callable[..., FilePacks]
 
 @pytest.fixture
 def packs(tmp_path: Path) -> Iterator[Open]:
-    """Opens packs in folders of their own; ``wrong``: under that name lie other bytes."""
+    """Open pack stores in separate folders. ``wrong`` stores other bytes under the blob's CID."""
     known: list[FilePacks] = []
 
     def opener(name: str, data: bytes = b"", wrong: bytes = b"") -> FilePacks:
@@ -84,7 +84,7 @@ async def fetch(here: Any, blobs: FilePacks, sources: Sequence[Any]) -> PeerId:
 @pytest.mark.parametrize(
     ("bulk", "fetchers"), [(True, 10), (False, 4)], ids=["bulk channel", "libp2p streams"]
 )
-def test_those_who_fetch_share_what_one_source_has(
+def test_downloaders_share_the_upload_load_of_one_source(
     packs: Open, bulk: bool, fetchers: int, capsys: Any
 ) -> None:
     @trio_test(90)
@@ -127,7 +127,7 @@ async def test_several_sources_send_at_the_same_time(packs: Open) -> None:
 
 
 def hold_up(server: Any, gate: trio.Event) -> trio.Event:
-    """Let a node answer requests for blobs only once ``gate`` is set; set when it was asked."""
+    """Delay a node's blob replies until ``gate`` is set; return an event that a request sets."""
     asked = trio.Event()
     answers = server.bulk._answers
     opened = answers.opened
@@ -175,7 +175,7 @@ async def test_a_source_that_goes_away_in_the_middle_is_replaced(packs: Open) ->
 
 
 @trio_test(60)
-async def test_a_node_hands_on_what_it_has_while_it_fetches_the_rest(packs: Open) -> None:
+async def test_a_node_serves_its_pieces_while_it_fetches_the_rest(packs: Open) -> None:
     shelves = [packs("publisher", BIG), packs("first"), packs("second")]
     async with fleet(shelves) as (publisher, first, second):
         partial = shelves[1].partial(ref_of(BIG))
@@ -239,7 +239,9 @@ class PieceQuestion:
 
 
 @trio_test(60)
-async def test_pieces_go_to_each_other_first_and_again_to_those_who_waited(packs: Open) -> None:
+async def test_requesters_get_different_pieces_first_and_repeats_only_after_waiting(
+    packs: Open,
+) -> None:
     shelves = [packs("source", BIG), packs("b"), packs("c")]
     async with fleet(shelves) as (a, b, c):
         first = await PieceQuestion(b, cid_of(BIG)).to(a)
@@ -257,7 +259,7 @@ async def test_pieces_go_to_each_other_first_and_again_to_those_who_waited(packs
 
 
 @trio_test(60)
-async def test_a_node_that_was_stopped_goes_on_with_the_pieces_that_are_missing(
+async def test_a_restarted_node_fetches_only_the_missing_pieces(
     packs: Open,
 ) -> None:
     source = packs("source", BIG)
@@ -292,7 +294,7 @@ async def test_a_node_that_was_stopped_goes_on_with_the_pieces_that_are_missing(
 
 
 def rejects(here: Any) -> list[PeerId]:
-    """Collects whom a node holds something against."""
+    """Collect the peers that a node reports."""
     found: list[PeerId] = []
     report = here.bulk._fetcher._report
 
@@ -306,7 +308,7 @@ def rejects(here: Any) -> list[PeerId]:
 
 
 @trio_test(60)
-async def test_among_several_sources_the_one_with_wrong_bytes_is_found_out(packs: Open) -> None:
+async def test_the_source_of_wrong_bytes_is_identified_among_several(packs: Open) -> None:
     shelves = [packs("a", BIG), packs("liar", BIG, BAD), packs("b", BIG), packs("here")]
     async with fleet(shelves) as (a, liar, b, here):
         blamed = rejects(here)
@@ -326,7 +328,7 @@ async def test_among_several_sources_the_one_with_wrong_bytes_is_found_out(packs
 
 
 @trio_test(60)
-async def test_a_single_source_with_wrong_bytes_is_found_out(packs: Open) -> None:
+async def test_a_single_source_of_wrong_bytes_is_reported(packs: Open) -> None:
     shelves = [packs("liar", BIG, BAD), packs("here")]
     strict = msgspec.structs.replace(CONFIG, reject_limit=1)
     async with fleet(shelves, strict) as (liar, here):
@@ -338,7 +340,7 @@ async def test_a_single_source_with_wrong_bytes_is_found_out(packs: Open) -> Non
 
 
 @trio_test(60)
-async def test_who_hands_on_what_it_could_not_check_is_not_blamed_but_asked_no_more(
+async def test_a_peer_that_forwards_unverified_bad_pieces_is_avoided_but_not_blamed(
     packs: Open,
 ) -> None:
     shelves = [packs("publisher", BIG), packs("dupe"), packs("here")]
@@ -378,7 +380,7 @@ async def test_wrong_pieces_from_before_a_restart_are_nobodys_fault(packs: Open)
 
 
 @trio_test(60)
-async def test_a_large_blob_that_nobody_has_is_not_found_and_says_who_was_asked(
+async def test_the_error_for_an_absent_large_blob_names_the_peers_that_were_asked(
     packs: Open,
 ) -> None:
     shelves = [packs("a"), packs("b"), packs("here")]

@@ -1,4 +1,4 @@
-"""Addresses of private networks stay there; who lives on one tells them all the same."""
+"""Private addresses are advertised only in networks that are entirely private."""
 
 from __future__ import annotations
 
@@ -46,11 +46,11 @@ DEVICES = {
         ("/dns4/lab.example/tcp/1", False), (str(RELAY), True),
     ],
 )  # fmt: skip
-def test_which_addresses_lead_nowhere_but_home(address: str, private: bool) -> None:
+def test_which_addresses_are_private(address: str, private: bool) -> None:
     assert at_home(address) is private
 
 
-def test_a_node_of_a_public_network_keeps_its_private_addresses_to_itself() -> None:
+def test_a_node_of_a_public_network_does_not_advertise_private_addresses() -> None:
     telling = AddressFilter([], [NEAR, FAR])
     assert telling.told([ROOM, STREET, HALL, RELAY, SELF]) == [STREET]
     assert telling.told([ROOM, HALL, SELF]) == [SELF]
@@ -58,7 +58,7 @@ def test_a_node_of_a_public_network_keeps_its_private_addresses_to_itself() -> N
     assert telling.told([]) == []
 
 
-def test_a_network_that_lives_on_private_addresses_tells_them() -> None:
+def test_a_private_network_advertises_private_addresses() -> None:
     everything = [ROOM, HALL, RELAY, SELF]
     assert AddressFilter([], []).told(everything) == everything
     assert AddressFilter([], []).told([*everything, STREET]) == [STREET], (
@@ -79,7 +79,7 @@ def test_public_ipv6_addresses_beside_private_ipv4_ones_are_still_a_lan() -> Non
     assert AddressFilter([], []).told([six, HALL, SELF]) == [six]
 
 
-def test_without_a_bootstrap_one_public_address_of_anybody_ends_it() -> None:
+def test_without_a_bootstrap_any_public_address_makes_the_network_public() -> None:
     changes: list[bool] = []
     telling = AddressFilter([], [], lambda: changes.append(True))
     telling.hear([NEAR])
@@ -95,7 +95,7 @@ def test_without_a_bootstrap_one_public_address_of_anybody_ends_it() -> None:
 
 
 @trio_test()
-async def test_who_comes_back_by_its_address_book_tells_no_more_than_before(
+async def test_a_node_that_restarts_from_its_address_book_advertises_no_more_than_before(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(psutil, "net_if_addrs", lambda: DEVICES)
@@ -105,11 +105,11 @@ async def test_who_comes_back_by_its_address_book_tells_no_more_than_before(
         assert "192.168.77.5" not in str(back.told)
 
 
-def test_what_the_owner_announces_is_told_whatever_it_is() -> None:
+def test_announced_addresses_are_always_advertised() -> None:
     assert AddressFilter([ROOM], [FAR]).told([ROOM, RELAY]) == [ROOM]
 
 
-def test_a_neighbour_s_private_address_is_not_handed_on() -> None:
+def test_the_private_address_of_another_peer_is_not_passed_on() -> None:
     for bootstrap, kept in ((FAR, [STREET]), (NEAR, [ROOM, STREET])):
         store = BoundedPeerStore(AddressFilter([], [bootstrap]).passes_on)
         identity = library_id(PeerId(seed_of(9)))
@@ -121,7 +121,7 @@ def test_a_neighbour_s_private_address_is_not_handed_on() -> None:
 async def test_identify_and_signed_records_carry_no_private_address(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A node that listens everywhere, and whose network has a bootstrap in the Internet."""
+    """The node listens on all interfaces, and its network has a public bootstrap address."""
     wide = msgspec.structs.replace(QUICK, listen=("/ip4/0.0.0.0/tcp/0",), mdns=False)
     monkeypatch.setattr(psutil, "net_if_addrs", lambda: DEVICES)
     async with node(1, (FAR,), config=wide) as shy, node(2, config=wide) as host:

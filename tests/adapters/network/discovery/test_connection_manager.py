@@ -1,4 +1,4 @@
-"""Who is wanted is found and gets a place; a full node is full for nobody for ever."""
+"""Target peers are found and get a slot, and a full node refuses no newcomer for ever."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ FAST = msgspec.structs.replace(
     QUICK, attend_first_s=0.1, attend_every_s=0.1, attend_again_s=0.5, mdns=False
 )
 LONELY = msgspec.structs.replace(FAST, target_peers=1)
-FULL = msgspec.structs.replace(FAST, max_peers=3, target_peers=3, visit_s=0.5)
+FULL = msgspec.structs.replace(FAST, max_peers=3, target_peers=3, spare_s=0.5)
 
 
 def peers_of(host: Any) -> set[PeerId]:
@@ -38,7 +38,7 @@ async def watch_size(host: Any, sizes: list[int]) -> None:
 
 
 @trio_test()
-async def test_who_provides_a_key_is_found_and_takes_the_place_of_who_is_not_wanted() -> None:
+async def test_a_provider_of_a_target_key_is_found_and_replaces_a_peer_that_is_no_target() -> None:
     async with AsyncExitStack() as stack:
         way = await stack.enter_async_context(node(1, config=FAST))
         mates = [
@@ -65,7 +65,7 @@ async def test_who_provides_a_key_is_found_and_takes_the_place_of_who_is_not_wan
 
 
 @trio_test()
-async def test_a_full_node_makes_room_for_a_newcomer_in_time() -> None:
+async def test_a_full_node_eventually_makes_room_for_a_newcomer() -> None:
     full_for_a_while = msgspec.structs.replace(FULL, max_peers=2, room_every_s=1.0)
     async with (
         node(1, config=full_for_a_while) as full,
@@ -80,7 +80,7 @@ async def test_a_full_node_makes_room_for_a_newcomer_in_time() -> None:
 
 
 @trio_test()
-async def test_who_is_wanted_itself_is_found_by_its_name_and_stays() -> None:
+async def test_a_target_peer_is_found_by_its_id_and_is_not_evicted() -> None:
     async with AsyncExitStack() as stack:
         way = await stack.enter_async_context(node(1, config=FAST))
         wanted = await stack.enter_async_context(node(2, way.addresses, config=LONELY))
@@ -91,7 +91,7 @@ async def test_who_is_wanted_itself_is_found_by_its_name_and_stays() -> None:
 
 
 @trio_test()
-async def test_where_everybody_is_connected_nobody_searches_through_the_network(
+async def test_a_fully_connected_network_does_no_full_search(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     searches: list[bytes] = []
@@ -120,7 +120,7 @@ async def test_where_everybody_is_connected_nobody_searches_through_the_network(
 
 
 @trio_test()
-async def test_those_who_provide_a_key_tell_each_other_of_the_others() -> None:
+async def test_providers_of_a_key_learn_of_each_other_from_a_common_peer() -> None:
     async with AsyncExitStack() as stack:
         nodes = [await stack.enter_async_context(node(1, config=LONELY))]
         for number in (2, 3):
@@ -137,7 +137,7 @@ async def test_those_who_provide_a_key_tell_each_other_of_the_others() -> None:
 
 
 class Dht:
-    """Counts what it is asked, and knows two peers."""
+    """A fake DHT that counts requests and knows two peers."""
 
     def __init__(self) -> None:
         self.provided: list[tuple[float, bytes]] = []
@@ -158,7 +158,7 @@ class Dht:
 
 
 class Spot(msgspec.Struct, frozen=True):
-    """Somebody who is connected."""
+    """A connected peer."""
 
     peer: PeerId
     since: float
@@ -168,7 +168,7 @@ ONE, TWO, THREE = (PeerId(bytes([n]) * 32) for n in (1, 2, 3))
 
 
 @trio_test()
-async def test_the_dht_is_asked_for_what_is_lacking_only_and_rarely() -> None:
+async def test_the_dht_is_queried_rarely_and_only_for_missing_peers() -> None:
     dht = Dht()
     sought: list[dict[PeerId, list[str]]] = []
     config = msgspec.structs.replace(
@@ -219,7 +219,7 @@ def test_where_the_dht_is_slow_look_ups_do_not_pile_up() -> None:
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def test_of_many_who_provide_a_key_few_search_through_the_network() -> None:
+def test_only_a_few_of_many_providers_do_a_full_search() -> None:
     mates = tuple(PeerId(n.to_bytes(32, "big")) for n in range(10, 29))
     told: dict[str, list[bool]] = {"provide": [], "find": []}
 
@@ -254,8 +254,8 @@ def test_of_many_who_provide_a_key_few_search_through_the_network() -> None:
     assert told["find"][:8] == [False, False, False, True] * 2
 
 
-def test_who_answers_slowly_is_asked_as_much_more_rarely() -> None:
-    """A busy network takes ten seconds for a look-up: nobody makes it busier by asking again."""
+def test_slow_look_ups_are_repeated_proportionally_less_often() -> None:
+    """A look-up takes ten seconds in a busy network, and repeating it would add to the load."""
 
     class Busy(Dht):
         async def find(self, *what: Any) -> dict[PeerId, list[str]]:
@@ -284,7 +284,7 @@ def test_who_answers_slowly_is_asked_as_much_more_rarely() -> None:
 
 
 @trio_test()
-async def test_who_is_wanted_is_never_displaced_and_whom_this_node_dialled_only_for_such() -> None:
+async def test_targets_are_never_evicted_and_dialled_peers_only_for_a_target() -> None:
     attending = ConnectionManager(
         msgspec.structs.replace(FAST, room_every_s=0.05),
         Dht(),
@@ -307,7 +307,7 @@ async def test_who_is_wanted_is_never_displaced_and_whom_this_node_dialled_only_
 
 
 @trio_test()
-async def test_whoever_is_wanted_by_name_is_asked_for_once_and_dialled_where_it_is() -> None:
+async def test_a_target_peer_is_looked_up_once_and_dialled_at_its_address() -> None:
     dht, sought = Dht(), list[dict[PeerId, list[str]]]()
     config = msgspec.structs.replace(FAST, attend_every_s=0.05, attend_again_s=30.0)
     attending = ConnectionManager(
@@ -324,7 +324,7 @@ async def test_whoever_is_wanted_by_name_is_asked_for_once_and_dialled_where_it_
     assert [key for _, key in dht.asked] == [THREE, lost]
 
 
-def test_callers_take_turns_but_displace_neither_each_other_at_once_nor_the_first_dialled() -> None:
+def test_callers_evict_neither_recent_callers_nor_the_first_dialled_peers() -> None:
     here = [SimpleNamespace(peer=bytes([n]) * 32, since=0.0) for n in range(10)]
     caller = PeerId(b"c" * 32)
 

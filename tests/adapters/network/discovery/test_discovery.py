@@ -1,4 +1,4 @@
-"""Finding each other through the DHT, gossip, and noticing who is gone."""
+"""Discovery through the DHT, gossip, and failure detection."""
 
 from __future__ import annotations
 
@@ -142,7 +142,7 @@ async def test_an_announcement_reaches_every_node_once() -> None:
 
 
 @trio_test(30)
-async def test_what_the_validator_rejects_is_not_handed_on_and_costs_the_peer() -> None:
+async def test_a_rejected_announcement_is_not_forwarded_and_counts_against_its_sender() -> None:
     judged: list[bytes] = []
 
     def judge(peer: PeerId, data: bytes) -> Verdict:
@@ -166,7 +166,7 @@ async def test_what_the_validator_rejects_is_not_handed_on_and_costs_the_peer() 
 
 
 @trio_test(30)
-async def test_an_announcement_has_a_largest_size_and_a_rate() -> None:
+async def test_announcements_are_limited_in_size_and_rate() -> None:
     slow = msgspec.structs.replace(QUICK, announcements_per_s=0.1, announcements_burst=5)
     async with node(1, config=slow) as a, node(2, a.addresses) as b:
         await meet(a, b)

@@ -1,4 +1,4 @@
-"""Multicast DNS: which records are made, and how little of others' is believed."""
+"""Multicast DNS: building our records, and validating those of other nodes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def record(*addresses: str) -> dict[bytes, bytes | None]:
     }
 
 
-def test_what_one_node_announces_the_other_reads() -> None:
+def test_a_txt_record_round_trips() -> None:
     near = [NEAR, f"/ip6/fd00::9/tcp/4001/p2p/{NAME}"]
     told = {key.encode(): value.encode() for key, value in texts(near).items()}
     assert announced(dict(told), HERE) == (PEER, [one.partition("/p2p/")[0] for one in near])
@@ -30,7 +30,7 @@ def test_what_one_node_announces_the_other_reads() -> None:
     assert len(texts([NEAR] * 50)) == MAX_ADDRESSES
 
 
-def test_the_service_s_name_tells_the_network_and_is_a_valid_one() -> None:
+def test_the_service_name_is_valid_and_depends_on_the_network() -> None:
     name = service_type(NETWORK)
     assert NETWORK.hex()[:10] in name
     assert len(name.split(".")[0].removeprefix("_")) <= 15
@@ -45,7 +45,7 @@ def test_only_addresses_on_an_own_lan_are_dialled() -> None:
     assert announced(record(far, NEAR), HERE) == (PEER, ["/ip4/192.168.7.9/tcp/4001"])
 
 
-def test_garbage_in_a_record_is_passed_over() -> None:
+def test_garbage_in_a_record_is_skipped() -> None:
     other = f"/ip4/192.168.7.9/tcp/4002/p2p/{peer_text(PeerId(seed_of(2)))}"
     found = announced(record("\x00", "/ip4/x", "é" * 300, NEAR, other), HERE)
     assert found == (PEER, ["/ip4/192.168.7.9/tcp/4001"]), "and one record speaks for one peer"

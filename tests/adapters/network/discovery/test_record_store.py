@@ -1,4 +1,4 @@
-"""What the DHT of a node keeps for strangers."""
+"""Limits on the provider records that a node stores for other peers."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def provider(number: int) -> Any:
 
 
 @trio_test(30)
-async def test_nobody_fills_the_store_of_provider_records_nor_do_all_together() -> None:
+async def test_provider_records_are_bounded_per_peer_and_in_total() -> None:
     async with node(1) as alone:
         store = kademlia(alone).provider_store
         store.add_provider(store.own, provider(1))
@@ -61,7 +61,7 @@ def provided(identity: Any, key: bytes) -> bytes:
 
 
 async def send_records(victim: Any, other: Any, keys: Iterator[bytes]) -> None:
-    """Tell ``victim`` of providers until it has parted from ``other``; of 10,000 at most."""
+    """Send ``victim`` up to 10,000 provider records, until it disconnects ``other``."""
     identity = parts(other).libp2p.get_id()
     sent = 0
     while not victim.bans() and sent < 10_000:
@@ -84,7 +84,7 @@ async def send_records(victim: Any, other: Any, keys: Iterator[bytes]) -> None:
     ids=["of ever other keys", "of one"],
 )
 @trio_test(60)
-async def test_who_tells_of_fake_providers_is_banned(keys: Any) -> None:
+async def test_a_peer_that_floods_provider_records_is_banned(keys: Any) -> None:
     async with node(1) as victim, node(2, victim.addresses) as other:
         await meet(victim, other)
         await send_records(victim, other, keys())
@@ -92,7 +92,7 @@ async def test_who_tells_of_fake_providers_is_banned(keys: Any) -> None:
 
 
 @trio_test(30)
-async def test_what_a_node_tells_of_itself_when_it_starts_is_far_from_too_much() -> None:
+async def test_the_provider_records_of_a_starting_node_stay_within_the_rate_limit() -> None:
     async with node(1) as one, node(2, one.addresses) as two:
         await meet(one, two)
         for _ in range(20):

@@ -36,7 +36,7 @@ def record(sequence: int, signer: Signer = PAULA, lasts_ms: int = 60_000) -> byt
 
 
 async def soon(holds: Callable[[], Awaitable[bool]]) -> None:
-    """Again and again: a routing table learns of the others in a moment."""
+    """Retry until it holds, since routing tables take a moment to fill."""
     for _ in range(100):
         if await holds():
             return
@@ -70,7 +70,7 @@ async def test_a_record_that_one_node_puts_is_found_by_another() -> None:
 
 
 @trio_test(60)
-async def test_what_is_no_record_of_that_publisher_is_not_stored() -> None:
+async def test_a_value_that_is_not_a_valid_record_of_its_publisher_is_not_stored() -> None:
     async with keeping(1) as one, keeping(2, *one.addresses) as two:
         await meet(one, two)
         await soon(lambda: one.put_record(KEY, record(1)))
@@ -108,7 +108,7 @@ async def test_a_node_that_was_given_no_rule_stores_nothing() -> None:
 
 
 @trio_test(60)
-async def test_few_values_are_kept() -> None:
+async def test_the_number_of_stored_values_is_bounded() -> None:
     async with keeping(1) as one:
         store = kademlia(one).value_store
         for number in range(600):
@@ -118,7 +118,7 @@ async def test_few_values_are_kept() -> None:
 
 
 @trio_test(60)
-async def test_a_node_gets_to_know_the_others_with_one_search(
+async def test_a_refresh_adds_unknown_nodes_with_one_search(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(dht, "_REFRESH_SPREAD_S", 0.0)

@@ -1,4 +1,4 @@
-"""What strangers can make a node remember through the DHT, identify and their records: little."""
+"""Bounds on what untrusted peers can make a node store, through the DHT and identify."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class _Connection:
 
 
 class _Stream:
-    """A stream of the DHT that is read to its end; what is answered is thrown away."""
+    """A DHT stream with fixed input, which discards the replies."""
 
     def __init__(self, identity: Any, data: bytes) -> None:
         self.muxed_conn = _Connection(identity)
@@ -61,8 +61,7 @@ def _address(luck: random.Random) -> Multiaddr:
 
 
 def fakes(count: int) -> Iterator[_Stream]:
-    """Provider records of keys that nobody looks for, each from an identity of its own, signed and
-    with more addresses than anybody has."""
+    """Make signed provider records for unused keys, each with a new identity and many addresses."""
     luck = random.Random(5)
     for _ in range(count):
         pair = create_new_key_pair(luck.randbytes(32))
@@ -81,7 +80,9 @@ def fakes(count: int) -> Iterator[_Stream]:
 
 
 @trio_test(120)
-async def test_ten_thousand_fake_records_leave_little_behind_and_the_networks_own_stand() -> None:
+async def test_ten_thousand_fake_records_use_bounded_memory_and_do_not_evict_the_networks_own() -> (
+    None
+):
     async with node(1) as one:
         table = kademlia(one)
         own = parts(one).rendezvous._key
@@ -108,7 +109,7 @@ async def test_ten_thousand_fake_records_leave_little_behind_and_the_networks_ow
         assert peers.privkey(parts(one).libp2p.get_id()) is not None
 
 
-def test_a_record_that_is_told_again_is_the_same_and_a_forged_one_never_holds() -> None:
+def test_a_repeated_record_is_cached_and_a_forged_one_is_always_refused() -> None:
     pair = create_new_key_pair(bytes(32))
     luck = random.Random(1)
 
@@ -143,7 +144,7 @@ def test_an_outdated_record_is_not_kept_and_does_not_silence_its_peer() -> None:
     assert store.addrs(identity) == new.record().addrs
 
 
-def test_of_one_peer_few_addresses_and_protocols_are_kept() -> None:
+def test_the_addresses_and_protocols_of_a_peer_are_bounded() -> None:
     store = BoundedPeerStore()
     identity = library_id(PeerId(seed_of(1)))
     luck = random.Random(1)
@@ -156,7 +157,7 @@ def test_of_one_peer_few_addresses_and_protocols_are_kept() -> None:
     assert len(store.get_protocols(identity)) == peerstore.MAX_PROTOCOLS
 
 
-def test_who_is_connected_is_not_forgotten_for_strangers() -> None:
+def test_connected_peers_are_not_evicted_from_the_peer_store() -> None:
     store = BoundedPeerStore()
     friend = library_id(PeerId(seed_of(1)))
     store.keep = lambda identity: identity == friend
@@ -168,7 +169,7 @@ def test_who_is_connected_is_not_forgotten_for_strangers() -> None:
 
 
 @trio_test(60)
-async def test_who_was_there_before_is_dialled_before_whom_strangers_name() -> None:
+async def test_proven_peers_are_dialled_before_unverified_ones() -> None:
     friend = PeerId(seed_of(900_000))
     address = "/ip4/192.0.2.9/tcp/4001"
     book = Book([(friend, f"{address}/p2p/{peer_text(friend)}")])

@@ -1,4 +1,4 @@
-"""Bans: what leads to one, how long it lasts, what it does to an address, and that it stays."""
+"""Bans: their causes and duration, address bans, and persistence."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ WRONG = Reject("wrong")
 
 
 class SetClock:
-    """A clock that stands where it was put."""
+    """A clock that the test sets."""
 
     def __init__(self, ms: int = 0, wall: int = 10**12) -> None:
         self.ms = ms
@@ -49,7 +49,7 @@ class SetClock:
 
 
 class Shown:
-    """A ban book in memory."""
+    """A ban store in memory."""
 
     def __init__(self) -> None:
         self.bans: list[Ban] = []
@@ -89,7 +89,7 @@ async def test_rejects_within_the_window_ban_for_a_while() -> None:
 
 
 @trio_test(5)
-async def test_a_signature_that_does_not_match_counts_twice() -> None:
+async def test_a_bad_signature_counts_twice() -> None:
     bans = Bans(SetClock(), CONFIG)
     assert [bans.reject(PEER, Forged("forged")) for _ in range(2)] == [False, True]
     assert bans.running()[0].reason == "forged"
@@ -120,7 +120,7 @@ async def test_bans_grow_with_repetition_up_to_a_day_and_are_forgotten_after_one
 
 
 @trio_test(5)
-async def test_an_address_is_banned_after_its_peers_were_again_and_again() -> None:
+async def test_an_address_is_banned_after_several_bans_of_its_peers() -> None:
     clock = SetClock()
     bans = Bans(clock, CONFIG)
     for number in range(CONFIG.address_ban_peers):
@@ -133,7 +133,7 @@ async def test_an_address_is_banned_after_its_peers_were_again_and_again() -> No
 
 
 @trio_test(5)
-async def test_handshakes_that_fail_again_and_again_ban_an_address() -> None:
+async def test_repeated_failed_handshakes_ban_an_address() -> None:
     bans = Bans(SetClock(), CONFIG)
     for _ in range(CONFIG.failed_handshakes_per_address):
         assert not bans.banned(PUBLIC)
@@ -149,7 +149,7 @@ async def test_handshakes_that_fail_again_and_again_ban_an_address() -> None:
      "fd12:3456::/64", "fe80::/64", "no address", "2606:4700:1:2::/64", "198.51.100.7"],
 )  # fmt: skip
 @trio_test(5)
-async def test_an_address_that_a_house_or_a_laboratory_shares_is_never_banned(place: str) -> None:
+async def test_a_private_or_own_address_is_never_banned(place: str) -> None:
     bans = Bans(SetClock(), CONFIG, own_addresses=lambda: ["2606:4700:1:2:3::4", "192.168.0.2"])
     for number in range(10):
         banned_once(bans, peer(number), place)
@@ -158,7 +158,7 @@ async def test_an_address_that_a_house_or_a_laboratory_shares_is_never_banned(pl
 
 
 @trio_test(5)
-async def test_a_ban_can_be_lifted_and_then_counting_begins_anew() -> None:
+async def test_lifting_a_ban_resets_its_counters() -> None:
     bans = Bans(SetClock(), CONFIG)
     banned_once(bans)
     assert bans.lift(PEER)
@@ -169,7 +169,7 @@ async def test_a_ban_can_be_lifted_and_then_counting_begins_anew() -> None:
 
 
 @trio_test(5)
-async def test_who_is_held_off_without_fault_is_neither_listed_nor_remembered() -> None:
+async def test_a_held_off_peer_is_neither_listed_nor_remembered() -> None:
     clock = SetClock()
     bans = Bans(clock, CONFIG)
     bans.hold_off(PEER)
@@ -199,9 +199,7 @@ async def test_the_list_of_bans_is_bounded_and_those_that_last_longest_stay() ->
     [(0, 60_000), (20_000, 40_000), (-(10**9), 60_000), (60_000, 0), (10**9, 0)],
 )
 @trio_test(5)
-async def test_a_ban_that_was_saved_goes_on_whatever_the_clocks_do(
-    passed_ms: int, left_ms: int
-) -> None:
+async def test_a_saved_ban_survives_clock_changes(passed_ms: int, left_ms: int) -> None:
     clock = SetClock()
     before = Bans(clock, CONFIG)
     banned_once(before)
@@ -216,7 +214,7 @@ async def test_a_ban_that_was_saved_goes_on_whatever_the_clocks_do(
 
 
 @trio_test(5)
-async def test_what_changes_is_saved() -> None:
+async def test_changes_to_bans_are_saved() -> None:
     book = Shown()
     bans = Bans(SetClock(), CONFIG, book)
     async with trio.open_nursery() as nursery:
@@ -240,14 +238,14 @@ def test_the_file_of_bans_holds_peers_and_addresses(tmp_path) -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"{", b"[1]", b'[{"peer": "x"}]', b"\xff" * 100])
-def test_a_damaged_file_of_bans_is_named(tmp_path, data: bytes) -> None:
+def test_the_error_for_a_damaged_ban_file_names_it(tmp_path, data: bytes) -> None:
     (tmp_path / "bans.json").write_bytes(data)
     with pytest.raises(P2pfleetError, match=r"bans\.json cannot be read"):
         BanFile(tmp_path).load_bans()
 
 
 @trio_test(40)
-async def test_a_banned_peer_is_parted_from_and_refused_after_a_restart_until_it_is_unbanned(
+async def test_a_banned_peer_is_disconnected_and_refused_across_restarts_until_it_is_unbanned(
     tmp_path,
 ) -> None:
     book = BanFile(tmp_path)
@@ -277,7 +275,7 @@ async def test_a_banned_peer_is_parted_from_and_refused_after_a_restart_until_it
 
 
 @trio_test(30)
-async def test_who_is_banned_while_its_connection_is_being_added_is_parted_from(tmp_path) -> None:
+async def test_a_peer_banned_while_its_connection_is_being_added_is_disconnected(tmp_path) -> None:
     async with node(1) as victim, node(2) as other:
         add = parts(victim).admission._add_conn
 
@@ -295,7 +293,7 @@ async def test_who_is_banned_while_its_connection_is_being_added_is_parted_from(
 
 
 @trio_test(30)
-async def test_of_the_banned_no_muxer_is_negotiated_and_nobody_else_pays_for_it(tmp_path) -> None:
+async def test_no_muxer_is_negotiated_with_a_banned_peer_and_others_still_connect(tmp_path) -> None:
     async with node(1) as victim, node(2) as other:
         upgraded: list[Any] = []
         upgrade = parts(victim).admission._upgrade
@@ -314,7 +312,7 @@ async def test_of_the_banned_no_muxer_is_negotiated_and_nobody_else_pays_for_it(
 
 
 @trio_test(40)
-async def test_where_the_banned_come_back_all_wait_a_little_and_nobody_is_locked_out() -> None:
+async def test_reconnecting_banned_peers_delay_their_address_but_do_not_lock_it_out() -> None:
     async with node(1) as victim:
         admission, group = parts(victim).admission, address_group("127.0.0.1")
         for _ in range(1000):
@@ -329,7 +327,7 @@ async def test_where_the_banned_come_back_all_wait_a_little_and_nobody_is_locked
 
 
 @trio_test(20)
-async def test_whoever_comes_from_where_nobody_was_banned_does_not_wait(latency) -> None:
+async def test_other_addresses_are_not_delayed(latency) -> None:
     async with node(1) as victim:
         for _ in range(1000):
             parts(victim).admission._came_back(address_group("10.0.0.7"))
@@ -341,7 +339,7 @@ async def test_whoever_comes_from_where_nobody_was_banned_does_not_wait(latency)
 
 
 @trio_test(30)
-async def test_when_somebody_is_thrown_out_nobody_is_looked_for_in_a_hurry() -> None:
+async def test_disconnecting_a_banned_peer_triggers_no_look_up() -> None:
     async with node(1) as victim, node(2, victim.addresses) as other:
         await meet(victim, other)
         hurried: list[bool] = []
@@ -352,7 +350,7 @@ async def test_when_somebody_is_thrown_out_nobody_is_looked_for_in_a_hurry() -> 
 
 
 @trio_test(30)
-async def test_who_was_left_without_fault_makes_nobody_wait() -> None:
+async def test_a_held_off_peer_does_not_delay_its_address() -> None:
     async with node(1) as victim, node(2) as other:
         turned_away: list[Any] = []
         refusal = parts(victim).admission.refusal

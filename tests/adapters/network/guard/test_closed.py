@@ -45,7 +45,7 @@ def peer(number: int) -> PeerId:
 
 
 class Gate:
-    """Admits the peers of these numbers, and whoever brings the right word."""
+    """Admits the peers with these numbers, and any peer with the right proof."""
 
     def __init__(self, *numbers: int, word: bytes = b"", shows: bytes = b"") -> None:
         self.members = {peer(number) for number in numbers}
@@ -70,7 +70,7 @@ class Gate:
 # ---- the cipher ------------------------------------------------------------------------------
 
 
-def test_the_stream_is_the_one_that_nacl_uses_whatever_the_writes_are() -> None:
+def test_the_key_stream_matches_nacl_however_the_writes_are_split() -> None:
     # libsodium's box leaves out the first 32 bytes of the stream, with which it makes the tag.
     nonce = secrets.token_bytes(24)
     expected = SecretBox(KEY).encrypt(bytes(1000), nonce).ciphertext[16:]
@@ -111,7 +111,7 @@ class Wire:
 
 
 @pytest.mark.parametrize("at_once", [1, 7, 4096])
-def test_what_one_side_writes_the_other_reads_however_it_is_cut(at_once: int) -> None:
+def test_data_round_trips_however_it_is_split(at_once: int) -> None:
     async def run() -> None:
         left, right = trio.testing.memory_stream_pair()
         wrong: list[str] = []
@@ -135,7 +135,7 @@ def test_what_one_side_writes_the_other_reads_however_it_is_cut(at_once: int) ->
 
 
 @pytest.mark.parametrize("first", [GREETING + bytes(24), bytes(4096), b"x" * 25])
-def test_whoever_has_no_key_is_found_out_by_its_first_bytes(first: bytes) -> None:
+def test_a_peer_without_the_key_is_detected_by_its_first_bytes(first: bytes) -> None:
     async def run() -> None:
         left, right = trio.testing.memory_stream_pair()
         wrong: list[str] = []
@@ -153,7 +153,7 @@ def test_whoever_has_no_key_is_found_out_by_its_first_bytes(first: bytes) -> Non
 
 
 @trio_test()
-async def test_hosts_with_one_key_talk() -> None:
+async def test_hosts_with_the_same_key_connect() -> None:
     async with node(1, swarm_key=KEY) as a, node(2, a.addresses, swarm_key=KEY) as b:
         await meet(a, b)
         await a.send(b.peer, bytes(60_000))
@@ -175,7 +175,7 @@ def test_a_host_without_the_key_is_refused_and_others_still_come(key: bytes | No
 
 
 @trio_test()
-async def test_a_host_with_a_key_dials_one_without_and_both_live_on() -> None:
+async def test_dialling_a_host_without_the_key_fails_and_both_keep_running() -> None:
     async with node(1) as a, node(2, a.addresses, swarm_key=KEY) as b:
         await until(lambda: b.refused.get(WRONG_KEY, 0) >= 1)
         assert a.peers() == ()
@@ -209,7 +209,7 @@ async def test_garbage_before_the_key_does_not_end_a_node() -> None:
 
 
 @trio_test()
-async def test_members_meet() -> None:
+async def test_members_connect() -> None:
     gate = Gate(1, 2)
     async with node(1, gate=gate) as a, node(2, a.addresses, gate=gate) as b:
         await meet(a, b)
@@ -238,7 +238,7 @@ async def test_a_stranger_is_refused_before_a_muxer_and_is_never_reported() -> N
 
 
 @trio_test()
-async def test_a_member_does_not_say_who_it_is_to_a_stranger() -> None:
+async def test_a_member_does_not_reveal_its_identity_to_a_non_member_that_it_dials() -> None:
     written: list[bytes] = []
 
     class Recorded:
@@ -257,7 +257,7 @@ async def test_a_member_does_not_say_who_it_is_to_a_stranger() -> None:
 
 
 @trio_test()
-async def test_who_was_invited_comes_in_with_its_proof_and_without_it_not() -> None:
+async def test_an_invited_peer_is_admitted_only_with_its_proof() -> None:
     gate = Gate(1, word=b"the word")
     async with node(1, gate=gate) as a:
         async with node(2, a.addresses, gate=Gate(1, 2, shows=b"another word")) as b:
@@ -270,7 +270,7 @@ async def test_who_was_invited_comes_in_with_its_proof_and_without_it_not() -> N
 
 
 @trio_test()
-async def test_a_removed_member_is_parted_from_at_once_and_does_not_come_back(latency) -> None:
+async def test_a_removed_member_is_disconnected_and_cannot_reconnect(latency) -> None:
     gate = Gate(1, 2)
     async with node(1, gate=gate) as a, node(2, a.addresses, gate=Gate(1, 2)) as b:
         await meet(a, b)
@@ -285,7 +285,7 @@ async def test_a_removed_member_is_parted_from_at_once_and_does_not_come_back(la
 
 
 @trio_test()
-async def test_a_peer_that_is_left_hears_the_last_word_and_does_not_come_back() -> None:
+async def test_leave_delivers_queued_messages_and_then_refuses_the_peer() -> None:
     async with node(1) as a, node(2, a.addresses) as b:
         await meet(a, b)
         await a.send(b.peer, b"goodbye")

@@ -43,7 +43,7 @@ def test_a_bucket_gives_its_burst_and_then_its_rate() -> None:
         ("not an address", "not an address"),
     ],
 )
-def test_addresses_are_grouped_by_who_is_likely_behind_them(address: str, group: str) -> None:
+def test_addresses_are_grouped_by_ipv4_address_or_ipv6_prefix(address: str, group: str) -> None:
     assert address_group(address) == group
     assert not is_loopback(group)
 
@@ -70,7 +70,7 @@ def test_addresses_are_read_with_and_without_their_peer() -> None:
     assert endpoint("::1", 7) == "/ip6/::1/tcp/7"
 
 
-def test_a_wildcard_is_told_as_the_addresses_of_the_interfaces() -> None:
+def test_a_wildcard_expands_to_the_addresses_of_the_interfaces() -> None:
     told = [str(one) for one in expand([parse_listen("/ip4/0.0.0.0/tcp/4001")])]
     assert "/ip4/127.0.0.1/tcp/4001" in told
     assert not any("0.0.0.0" in one for one in told)

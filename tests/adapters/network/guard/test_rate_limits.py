@@ -1,4 +1,4 @@
-"""What one peer and one address may use: messages, streams, memory, and a turn like everybody."""
+"""Limits per peer and per address: messages, streams, memory and transfer slots."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class Identity:
 
 
 class Connection:
-    """As much of a connection as a place needs."""
+    """The part of a connection that ``AddressGroups`` uses."""
 
     def __init__(self, key: bytes, address: str | None, *ways: str) -> None:
         self.peer_id = Identity(key)
@@ -64,7 +64,7 @@ class Connection:
         return list(self._ways)
 
 
-def test_a_peer_is_where_its_newest_connection_is_and_nowhere_once_it_is_gone() -> None:
+def test_a_peer_has_the_address_group_of_its_newest_connection_until_it_disconnects() -> None:
     places = AddressGroups(CONFIG)
     first, second = Connection(b"a", "203.0.113.9"), Connection(b"a", "2001:db8:1:2:3::4")
     places.connected(first)
@@ -84,7 +84,7 @@ def test_a_peer_is_where_its_newest_connection_is_and_nowhere_once_it_is_gone() 
 
 
 @trio_test(5)
-async def test_many_peers_behind_one_address_have_no_more_than_four() -> None:
+async def test_peers_behind_one_address_share_the_allowance_of_four() -> None:
     places = AddressGroups(CONFIG)
     keys = [b"peer %d" % number for number in range(16)]
     for key in keys:
@@ -100,7 +100,7 @@ async def test_many_peers_behind_one_address_have_no_more_than_four() -> None:
     assert budget[b"elsewhere"].owe(5) > 0
 
 
-def test_all_buffers_of_a_peer_are_one_account() -> None:
+def test_all_buffers_of_a_peer_count_together() -> None:
     parted: list[bytes] = []
     holding = MemoryBudget(CONFIG, parted.append)
     buffers = {"window": 60, "queue": 30}
@@ -118,7 +118,7 @@ def test_all_buffers_of_a_peer_are_one_account() -> None:
     assert (holding.measure(), parted) == (0, [])
 
 
-def test_when_all_hold_too_much_together_who_holds_most_has_to_go() -> None:
+def test_over_the_total_memory_limit_the_largest_holder_is_disconnected() -> None:
     parted: list[bytes] = []
     holding = MemoryBudget(CONFIG, parted.append)
     held = {b"a": 90, b"b": 70, b"c": 80}
@@ -166,7 +166,7 @@ async def test_a_flooder_delays_neither_other_peers_nor_announcements() -> None:
 
 
 @trio_test(30)
-async def test_what_turns_out_to_be_of_no_use_is_read_ever_more_slowly() -> None:
+async def test_a_peer_whose_messages_are_not_accepted_is_read_more_slowly() -> None:
     config = msgspec.structs.replace(QUICK, useless_per_s=20.0, useless_burst=20.0)
     async with node(1, config=config) as victim, node(2, (victim.addresses[0],)) as other:
         await meet(victim, other)
@@ -189,7 +189,7 @@ async def test_what_turns_out_to_be_of_no_use_is_read_ever_more_slowly() -> None
         assert victim.bans() == ()
 
 
-def test_tiny_messages_of_no_use_are_not_handed_on_by_the_thousand() -> None:
+def test_tiny_useless_messages_are_throttled_within_one_read() -> None:
     taken = 0
 
     async def main() -> None:
@@ -207,7 +207,7 @@ def test_tiny_messages_of_no_use_are_not_handed_on_by_the_thousand() -> None:
 
 
 @trio_test(5)
-async def test_those_who_read_slowly_from_one_address_leave_others_a_turn() -> None:
+async def test_slow_readers_at_one_address_leave_transfer_slots_for_others() -> None:
     places = AddressGroups(CONFIG)
     peers = [PeerId(bytes([number]) * 32) for number in range(1, 13)]
     for number, peer in enumerate(peers):
@@ -232,7 +232,7 @@ async def test_those_who_read_slowly_from_one_address_leave_others_a_turn() -> N
 
 
 @trio_test(30)
-async def test_a_peer_that_reads_nothing_is_parted_from_when_too_much_waits_for_it() -> None:
+async def test_a_peer_that_reads_nothing_is_disconnected_when_its_buffers_are_full() -> None:
     small = msgspec.structs.replace(QUICK, held_bytes_per_peer=2**20)
     deaf = msgspec.structs.replace(QUICK, events=2)
     async with (
@@ -252,7 +252,8 @@ async def test_a_peer_that_reads_nothing_is_parted_from_when_too_much_waits_for_
 
 
 class Flood:
-    """The side of a connection, or of a stream, that reads: much of very little, and no end."""
+    """The reading side of a connection or stream that delivers many tiny messages and never
+    ends."""
 
     def __init__(self, data: bytes) -> None:
         self._left = data
@@ -273,8 +274,8 @@ class Flood:
     async def close(self) -> None: ...
 
 
-def sealed(data: bytes, at_once: int = 60_000) -> bytes:
-    """What carries ``data``, so much of it in each message; the encryption changes nothing."""
+def noise_messages(data: bytes, at_once: int = 60_000) -> bytes:
+    """Split ``data`` into unencrypted Noise messages of ``at_once`` bytes."""
     parts = (data[at : at + at_once] for at in range(0, len(data), at_once))
     return b"".join(len(part).to_bytes(2, "big") + part for part in parts)
 
@@ -286,12 +287,12 @@ DATA = struct.pack("!BBHII", 0, 0, 0, 99, 10_000) + bytes(10_000)
 @pytest.mark.parametrize(
     "flood",
     [
-        pytest.param(sealed(WINDOW_UPDATE * 10_000), id="window updates"),
-        pytest.param(sealed(PING * 10_000), id="pings"),
-        pytest.param(sealed(DATA, at_once=1), id="data, encrypted byte by byte"),
+        pytest.param(noise_messages(WINDOW_UPDATE * 10_000), id="window updates"),
+        pytest.param(noise_messages(PING * 10_000), id="pings"),
+        pytest.param(noise_messages(DATA, at_once=1), id="data, encrypted byte by byte"),
     ],
 )
-def test_what_carries_nothing_over_a_connection_does_not_keep_a_node_busy(flood: bytes) -> None:
+def test_empty_frames_and_messages_are_rate_limited(flood: bytes) -> None:
     async def main() -> None:
         reading = Flood(flood)
         session = SimpleNamespace(

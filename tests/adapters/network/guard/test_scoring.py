@@ -1,4 +1,4 @@
-"""GossipSub's scores, by the library's own scorer: signs, caps, and what real hosts do by them."""
+"""GossipSub scores with libp2p's scorer: signs, caps, and their effect on real hosts."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ ONE = library_id(PeerId(seed_of(7)))
 
 
 def judged(data: bytes) -> Verdict:
-    """A validator that does what the announcement says."""
+    """A validator that returns the verdict named in the announcement."""
     if data.startswith(b"reject"):
         return Reject("it asked for it")
     return Ignore("it asked for it") if data.startswith(b"ignore") else ACCEPT
@@ -67,13 +67,13 @@ def test_rejects_lower_a_score_ignores_do_not_and_first_deliveries_raise_it() ->
     assert not mine.heard(ONE)
 
 
-def test_what_a_peer_sent_outside_gossip_counts_as_well() -> None:
+def test_rejects_on_other_protocols_lower_the_score_too() -> None:
     _, mine = score(rejects=18)
     assert mine.of(ONE) == -45.0
     assert mine.graylisted(ONE)
 
 
-def test_a_score_recovers_with_time_and_cannot_be_saved_up() -> None:
+def test_a_score_recovers_with_time_and_is_capped() -> None:
     scorer, mine = score()
     for _ in range(1_000):
         mine.judged(ONE, Reject("wrong"))
@@ -90,7 +90,7 @@ def test_a_score_recovers_with_time_and_cannot_be_saved_up() -> None:
     assert -31.0 < mine.of(ONE) < -29.0
 
 
-def test_the_gates_of_the_library_follow_the_same_thresholds() -> None:
+def test_libp2p_applies_the_same_thresholds() -> None:
     scorer, mine = score()
     for rejects in range(14):
         assert scorer.allow_gossip(ONE, ["topic"]) == (rejects <= 2)
@@ -114,7 +114,7 @@ async def announce(
     forged: bool = False,
     author: Any = None,
 ) -> None:
-    """One announcement as any GossipSub peer would sign and send it."""
+    """Sign and send one announcement as any GossipSub peer would."""
     from libp2p.peer.id import ID
     from libp2p.pubsub.pb import rpc_pb2
     from libp2p.pubsub.pubsub import PUBSUB_SIGNING_PREFIX
@@ -136,7 +136,7 @@ async def announce(
 
 
 @trio_test(30)
-async def test_who_gossips_rejects_is_graylisted_who_gossips_ignores_is_not() -> None:
+async def test_rejects_graylist_a_peer_and_ignores_do_not() -> None:
     async with node(1, config=PATIENT, validator=lambda peer, data: judged(data)) as victim:
         gossip = parts(victim).gossip
         async with attacker(victim, 50) as wrong, attacker(victim, 51) as late:
@@ -156,7 +156,7 @@ async def test_who_gossips_rejects_is_graylisted_who_gossips_ignores_is_not() ->
 
 
 @trio_test(30)
-async def test_announcements_with_signatures_that_do_not_match_ban_whoever_hands_them_on() -> None:
+async def test_forwarding_announcements_with_bad_signatures_bans_the_forwarder() -> None:
     config = msgspec.structs.replace(QUICK, reject_limit=6)
     async with node(1, config=config) as victim, attacker(victim, 52) as forger:
         stream = await forger.stream(PROTOCOL)
@@ -168,7 +168,7 @@ async def test_announcements_with_signatures_that_do_not_match_ban_whoever_hands
 
 
 @trio_test(30)
-async def test_a_peer_of_the_mesh_that_sends_rejects_leaves_it_and_is_told() -> None:
+async def test_a_mesh_peer_that_sends_rejects_is_pruned() -> None:
     config = PATIENT
     async with node(1, config=config) as first, node(2, (first.addresses[0],)) as second:
         await meet(first, second)
@@ -183,7 +183,7 @@ async def test_a_peer_of_the_mesh_that_sends_rejects_leaves_it_and_is_told() -> 
 
 
 @trio_test(30)
-async def test_who_announces_without_end_is_banned_who_only_hands_on_is_not() -> None:
+async def test_a_flood_bans_its_author_but_not_a_forwarder() -> None:
     config = msgspec.structs.replace(QUICK, announcements_per_s=0.5, announcements_burst=4.0)
     async with node(1, config=config) as victim:
         topic = topic_of(victim)
@@ -204,7 +204,7 @@ async def test_who_announces_without_end_is_banned_who_only_hands_on_is_not() ->
 
 
 @trio_test(10)
-async def test_a_node_announces_no_more_than_others_take_from_it() -> None:
+async def test_a_node_keeps_its_own_announcements_within_the_rate_limit() -> None:
     config = msgspec.structs.replace(QUICK, announcements_per_s=0.1, announcements_burst=3.0)
     async with node(1, config=config) as alone:
         before = parts(alone).gossip._pubsub.counter
@@ -213,7 +213,7 @@ async def test_a_node_announces_no_more_than_others_take_from_it() -> None:
         assert parts(alone).gossip._pubsub.counter - before <= 4
 
 
-def test_gossip_messages_are_read_whole_however_they_are_cut_and_none_is_too_long() -> None:
+def test_gossip_messages_are_reassembled_and_limited_in_length() -> None:
     from libp2p.exceptions import ParseError
     from libp2p.utils.varint import encode_uvarint
 
@@ -233,7 +233,7 @@ def test_gossip_messages_are_read_whole_however_they_are_cut_and_none_is_too_lon
 
 
 @trio_test(30)
-async def test_hearts_beat_slower_where_nothing_happens_and_scores_fade_as_fast() -> None:
+async def test_an_idle_mesh_has_fewer_heartbeats_and_the_same_score_decay() -> None:
     async with node(1, config=PATIENT) as calm:
         gossip = parts(calm).gossip
         router = gossip._router

@@ -1,4 +1,4 @@
-"""Relays, holes and reachability, their bounds, and peers that ask for more or tell lies."""
+"""Relays, hole punching and reachability: their limits, and peers that misbehave."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ ALONE = msgspec.structs.replace(QUICK, target_peers=0)
 
 
 async def reserve(one: Any, relay: Any) -> bool:
-    """Ask for a place as a node does that has found out that nobody can dial it."""
+    """Reserve a relay slot, as a node does that cannot be dialled."""
     return bool(await parts(one).nat.circuits._reserve(relay.peer))
 
 
@@ -79,7 +79,7 @@ def connections(one: Any, other: Any) -> list[Any]:
 async def three(
     swarm_key: bytes | None = None, **changes: Any
 ) -> AsyncIterator[tuple[Any, Any, Any]]:
-    """A relay, and two that are connected to it and would not dial each other by themselves."""
+    """Start a relay, and two nodes that are connected to it and do not dial each other."""
     config = msgspec.structs.replace(RELAY, **changes)
     async with node(1, config=config, swarm_key=swarm_key) as relay:
         few = msgspec.structs.replace(QUICK, target_peers=1, lookup_first_s=30.0)
@@ -116,7 +116,7 @@ async def test_messages_and_blobs_pass_through_a_relay_that_cannot_read_them() -
 
 
 @trio_test(45)
-async def test_who_is_banned_does_not_come_back_through_a_relay() -> None:
+async def test_a_banned_peer_cannot_reconnect_through_a_relay() -> None:
     async with three() as (relay, one, other):
         assert await reserve(one, relay)
         for _ in range(QUICK.reject_limit):
@@ -127,7 +127,7 @@ async def test_who_is_banned_does_not_come_back_through_a_relay() -> None:
 
 
 @trio_test(45)
-async def test_a_relay_gives_as_many_places_and_circuits_as_it_may() -> None:
+async def test_a_relay_limits_reservations_and_circuits() -> None:
     async with three(relay_reservations=1, relay_circuits_per_peer=0) as (relay, one, other):
         assert await reserve(one, relay)
         assert await reserve(one, relay), "renewing is no second place"
@@ -148,7 +148,7 @@ async def test_a_relay_gives_as_many_places_and_circuits_as_it_may() -> None:
 
 
 @trio_test(45)
-async def test_a_circuit_ends_after_its_bytes_and_after_its_time() -> None:
+async def test_a_circuit_ends_at_its_byte_limit_and_its_time_limit() -> None:
     async with three(relay_circuit_bytes=100_000) as (relay, one, other):
         assert await reserve(one, relay)
         await call(other, one)
@@ -184,7 +184,7 @@ async def test_a_circuit_ends_before_the_daily_traffic_limit() -> None:
 
 
 @trio_test(45)
-async def test_a_node_that_carries_nothing_says_so_and_off_speaks_none_of_it() -> None:
+async def test_a_node_that_is_no_relay_refuses_and_off_does_not_offer_the_protocol() -> None:
     async with three(relay="auto") as (relay, one, _):
         assert not await reserve(one, relay), "nobody has dialled it yet"
     async with three(relay="off") as (relay, one, _):
@@ -194,7 +194,7 @@ async def test_a_node_that_carries_nothing_says_so_and_off_speaks_none_of_it() -
 
 
 @trio_test(45)
-async def test_garbage_and_unasked_for_callers_are_refused() -> None:
+async def test_garbage_and_unsolicited_circuits_are_refused() -> None:
     async with three() as (relay, one, other):
         stop = StopMessage(type=StopMessage.CONNECT)
         stop.peer.id = library_id(other.peer).to_bytes()
@@ -220,7 +220,7 @@ async def test_garbage_and_unasked_for_callers_are_refused() -> None:
 
 
 async def dialled(one: Any, other: Any, *addresses: str, identity: Any = None) -> Any:
-    """What ``other`` answers when ``one`` asks to be dialled there."""
+    """Return the reply of ``other`` when ``one`` asks for a dial-back at these addresses."""
     question = Message(type=Message.DIAL)
     question.dial.peer.id = (identity or library_id(one.peer)).to_bytes()
     question.dial.peer.addrs.extend(Multiaddr(text).to_bytes() for text in addresses)
@@ -228,7 +228,7 @@ async def dialled(one: Any, other: Any, *addresses: str, identity: Any = None) -
 
 
 @trio_test(45)
-async def test_a_node_dials_only_who_asks_and_only_where_it_comes_from() -> None:
+async def test_a_dial_back_goes_only_to_the_requester_at_its_own_address() -> None:
     async with node(1, config=ALONE) as one, node(2, one.addresses) as other, node(3) as third:
         await meet(one, other)
         own = other.addresses[0].partition("/p2p/")[0]
@@ -249,7 +249,7 @@ async def test_a_node_dials_only_who_asks_and_only_where_it_comes_from() -> None
 
 
 @trio_test(45)
-async def test_who_asks_too_often_to_be_dialled_is_refused() -> None:
+async def test_dial_back_requests_are_rate_limited() -> None:
     async with node(1, config=ALONE) as one, node(2, one.addresses) as other:
         await meet(one, other)
         own = other.addresses[0].partition("/p2p/")[0]
@@ -281,7 +281,7 @@ async def test_an_address_of_a_router_is_believed_when_two_agree() -> None:
 
 @pytest.mark.parametrize("swarm_key", [None, bytes(range(32))], ids=["open", "swarm key"])
 @trio_test(60)
-async def test_a_relayed_connection_becomes_direct_where_nothing_is_in_between(
+async def test_a_relayed_connection_becomes_direct_without_nat(
     swarm_key: bytes | None,
 ) -> None:
     async with three(swarm_key) as (relay, one, other):

@@ -1,4 +1,4 @@
-"""When a router is searched for, and routers that miniupnpd cannot play. Nothing is sent here."""
+"""When a node searches for a router, and router behaviour that miniupnpd lacks. Sends nothing."""
 
 from __future__ import annotations
 
@@ -70,25 +70,25 @@ def router(monkeypatch: pytest.MonkeyPatch) -> Router:
 def test_behind_another_nat_no_address_is_advertised(router: Router, public: str) -> None:
     router.public = public
     with pytest.raises(upnp.NoMapping, match="no public address"):
-        upnp.Gateway("me").public_host()
+        upnp.Router("me").public_host()
 
 
 def test_a_router_without_leases_gets_a_permanent_mapping(router: Router) -> None:
-    upnp.Gateway("me").map(1, 1)
+    upnp.Router("me").map(1, 1)
     router.permanent_only = True
-    upnp.Gateway("me").map(2, 2)
+    upnp.Router("me").map(2, 2)
     assert [entry[4] for entry in router.entries.values()] == [upnp.LEASE_S, 0]
 
 
 def test_only_the_nodes_own_mappings_are_replaced_or_removed(router: Router) -> None:
     theirs = "192.168.1.9", 1, "game console", True, 0
     router.entries = {1: theirs, 2: ("192.168.1.8", 2, "p2pfleet me", True, 0)}
-    gateway = upnp.Gateway("me")
-    assert gateway.free_port(1) == 2
+    client = upnp.Router("me")
+    assert client.free_port(1) == 2
     with pytest.raises(upnp.NoMapping, match="elsewhere"):
-        gateway.map(1, 1)
-    gateway.unmap(1)
-    gateway.map(2, 2)
+        client.map(1, 1)
+    client.unmap(1)
+    client.map(2, 2)
     assert router.entries == {1: theirs, 2: (router.lanaddr, 2, "p2pfleet me", True, upnp.LEASE_S)}
 
 
@@ -237,7 +237,7 @@ def test_an_error_during_a_renewal_moves_no_port(router: Router, simulate: Any, 
     assert router.entries == {}
 
 
-def test_a_spare_port_is_not_the_bulk_port_and_leftovers_of_a_crash_go(
+def test_a_spare_port_is_not_the_bulk_port_and_mappings_left_by_a_crash_are_removed(
     router: Router, simulate: Any
 ) -> None:
     async def scenario() -> None:
