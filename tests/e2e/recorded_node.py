@@ -48,7 +48,7 @@ def record_everything(record: Record) -> None:
     from p2pfleet.adapters.network.noise_io import NoiseIO
 
     write_message, write, send = BaseNoiseMsgReadWriter.write_msg, FastStream.write, TlsSocket.send
-    begin, write_sealed = NoiseIO.__init__, NoiseIO.write
+    begin, write_noise = NoiseIO.__init__, NoiseIO.write
 
     async def noted_message(self: Any, msg: bytes, prefix_encoded: bool = False) -> None:
         record.write("noise", id(self), _host(self.get_remote_address()), msg)
@@ -58,9 +58,9 @@ def record_everything(record: Record) -> None:
         self.host = _host(secured.get_remote_address())
         begin(self, secured)
 
-    async def noted_sealed(self: Any, data: bytearray) -> None:
+    async def noted_noise(self: Any, data: bytearray) -> None:
         record.write("noise", id(self), self.host, data)
-        await write_sealed(self, data)
+        await write_noise(self, data)
 
     async def noted_write(self: Any, data: bytes) -> None:
         way = str(self.get_protocol() or "negotiation")
@@ -72,7 +72,7 @@ def record_everything(record: Record) -> None:
         send(self, data)
 
     BaseNoiseMsgReadWriter.write_msg = noted_message
-    NoiseIO.__init__, NoiseIO.write = noted_begin, noted_sealed  # type: ignore[method-assign]
+    NoiseIO.__init__, NoiseIO.write = noted_begin, noted_noise  # type: ignore[method-assign]
     FastStream.write = noted_write  # type: ignore[method-assign]
     TlsSocket.send = noted_send  # type: ignore[method-assign,assignment]
 

@@ -17,12 +17,7 @@ from libp2p.tools.anyio_service import background_trio_service
 from multiaddr import Multiaddr
 
 from p2pfleet.adapters.network import muxer
-from p2pfleet.adapters.network.addresses import (
-    endpoint,
-    parse_announced,
-    parse_listen,
-    usable,
-)
+from p2pfleet.adapters.network.addresses import endpoint, parse_announced, parse_listen, usable
 from p2pfleet.adapters.network.bulk.transports import Blobs
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.copies import CopyDetector
@@ -142,14 +137,7 @@ class Assembly:
             lambda newcomer, here: self.connection_manager.makes_room(newcomer, here),
         )
         self.dialler: Dialler = Dialler(
-            config,
-            swarm,
-            me,
-            addresses,
-            clock,
-            self.sessions,
-            self.admission,
-            address_filter.hear,
+            config, swarm, me, addresses, clock, self.sessions, self.admission, address_filter.hear
         )
         self.rendezvous = Rendezvous(
             config,
@@ -162,11 +150,7 @@ class Assembly:
             address_filter.passes_on,
         )
         self.connection_manager: ConnectionManager = ConnectionManager(
-            config,
-            self.rendezvous,
-            self.sessions.has,
-            self.sessions.dialled,
-            self.dialler.seek,
+            config, self.rendezvous, self.sessions.has, self.sessions.dialled, self.dialler.seek
         )
         self.own: OwnAddresses = OwnAddresses(
             self.libp2p, announced, address_filter, lambda: self.nat.addresses()
@@ -218,7 +202,7 @@ class Assembly:
         limit_answers(self.libp2p, self.places)
         notice_connections(swarm, self.connection_opened, self.connection_closed)
 
-    # ---- verdicts --------------------------------------------------------------------------------
+    # ---- verdicts ----------------------------------------------------------------------------
 
     def report(self, peer: PeerId, verdict: Verdict) -> None:
         """Charge ``peer`` for a message that was not accepted, and ban it for too many Rejects."""
@@ -293,6 +277,7 @@ class Assembly:
             self.sessions.disconnected(peer)
 
     def heard_on_lan(self, peer: PeerId, addresses: list[str]) -> None:
+        """Handle an mDNS record. One with this node's own id may come from a copy."""
         if peer == self.peer:
             self.copies.heard_at(addresses)
         else:
@@ -303,7 +288,7 @@ class Assembly:
         if not self.bans.banned(peer):  # replacing a banned peer is not urgent
             self.rendezvous.lost()
 
-    # ---- life --------------------------------------------------------------------------------
+    # ---- lifecycle ---------------------------------------------------------------------------
 
     async def run(self, stop: trio.Event, started: Callable[[], None]) -> None:
         """Listen and serve until ``stop``; then close everything, within two seconds.

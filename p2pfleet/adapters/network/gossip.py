@@ -317,7 +317,7 @@ class Announcements:
                     self._pubsub._schedule_peer_stream_retry(identity)
 
     async def publish(self, data: bytes) -> None:
-        """Gossip one announcement."""
+        """Gossip one announcement. Lossy."""
         assert 0 < len(data) <= MAX_ANNOUNCEMENT_BYTES
         if not self._own_rate.take():
             # Peers would drop it and penalize this node. The core announces it again later.

@@ -10,13 +10,8 @@ import trio
 from p2pfleet.adapters.network.assembly import Assembly
 from p2pfleet.adapters.network.identity import library_id, peer_of
 from p2pfleet.core.effects import PeerTarget
-from p2pfleet.core.errors import Verdict
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.ports.bulk import Bulk
-from p2pfleet.ports.network import (
-    Ban,
-    Connected,
-)
 
 LEAVE_S = 1.0
 
@@ -30,6 +25,14 @@ class Host:
         self.peer = parts.peer
         self.events = parts.events
         self.bulk: Bulk = parts.blobs
+        # Methods of the port that one part implements alone.
+        self.peers, self.send = parts.sessions.peers, parts.sessions.send
+        self.announce = parts.gossip.publish
+        self.enter_at = parts.dialler.enter_at
+        self.put_record, self.get_record = parts.rendezvous.put_record, parts.rendezvous.get_record
+        self.ask_machine = parts.machines.ask
+        self.report = parts.report
+        self.bans = parts.bans.running
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -39,17 +42,6 @@ class Host:
     def told(self) -> tuple[str, ...]:
         """The addresses that any peer may learn."""
         return tuple(map(str, self._parts.own.advertised()))
-
-    def peers(self) -> tuple[Connected, ...]:
-        return self._parts.sessions.peers()
-
-    async def send(self, peer: PeerId, data: bytes) -> None:
-        """Queue one message. Raises :class:`PeerGone`."""
-        await self._parts.sessions.send(peer, data)
-
-    async def announce(self, data: bytes) -> None:
-        """Gossip one announcement. Lossy."""
-        await self._parts.gossip.publish(data)
 
     @property
     def refused(self) -> Mapping[str, int]:
@@ -80,10 +72,6 @@ class Host:
         await trio.sleep(LEAVE_S)
         await self._parts.sessions.close(identity)
 
-    def enter_at(self, addresses: Sequence[str]) -> None:
-        """Dial these as bootstrap addresses from now on."""
-        self._parts.dialler.enter_at(addresses)
-
     def reconsider(self) -> None:
         """Apply a change of a closed network's members: drop removed ones, and dial new ones."""
         for identity in list(self._parts.swarm.connections):
@@ -92,14 +80,6 @@ class Host:
                 # After a delay, so that it receives the reason.
                 self._parts.tasks.start_soon(self._leave, identity)
         self._parts.dialler.wake()
-
-    async def put_record(self, key: str, data: bytes) -> bool:
-        """Store a value in the DHT; return whether any peer took it."""
-        return await self._parts.rendezvous.put_record(key, data)
-
-    async def get_record(self, key: str) -> bytes | None:
-        """The best value that the DHT has for a key."""
-        return await self._parts.rendezvous.get_record(key)
 
     def hold_off(self, alone: bool) -> None:
         """Disconnect and refuse all peers while ``alone`` is set."""
@@ -125,24 +105,12 @@ class Host:
         companions = (PeerTarget(b"", 0, provide=False, whom=own),) if own else ()
         self._parts.connection_manager.attend((*companions, *self._wants))
 
-    async def ask_machine(self, peer: PeerId) -> bytes | None:
-        """Return the status of another machine of the owner. Raises :class:`PeerGone`."""
-        return await self._parts.machines.ask(peer)
-
     def watch(self, peers: Sequence[PeerId]) -> None:
         """Notice within ``silence_s`` when one of these stops."""
         self._parts.watched = frozenset(peers)
         for identity, connections in list(self._parts.swarm.connections.items()):
             for connection in connections:
                 connection.muxed_conn.watch(peer_of(identity) in self._parts.watched)
-
-    def report(self, peer: PeerId, verdict: Verdict) -> None:
-        """Count the verdict on a message of ``peer``, which may ban it."""
-        self._parts.report(peer, verdict)
-
-    def bans(self) -> tuple[Ban, ...]:
-        """Return the current bans, newest first."""
-        return self._parts.bans.running()
 
     def unban(self, who: PeerId | str) -> bool:
         """Lift the ban of a peer or an address; return whether there was one."""

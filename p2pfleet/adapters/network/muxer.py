@@ -387,8 +387,7 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
             await self._drained.wait()
 
     async def breathe(self) -> None:
-        """Yield to the scheduler now and then, so that a stream that never blocks starves
-        nobody."""
+        """Yield now and then, so that a stream that never blocks cannot starve other tasks."""
         self._turns += 1
         if self._turns % _TURN:
             await trio.lowlevel.checkpoint_if_cancelled()

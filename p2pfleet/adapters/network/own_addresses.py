@@ -10,12 +10,7 @@ from typing import Any
 import trio
 from multiaddr import Multiaddr
 
-from p2pfleet.adapters.network.addresses import (
-    endpoint,
-    expand,
-    is_relayed,
-    on_loopback,
-)
+from p2pfleet.adapters.network.addresses import endpoint, expand, is_relayed, on_loopback
 from p2pfleet.adapters.network.discovery.address_filter import AddressFilter
 from p2pfleet.adapters.network.patches import replace
 from p2pfleet.core.errors import P2pfleetError

@@ -317,8 +317,7 @@ class Sessions:
             logger.debug("to %s: %s", short_peer(session.peer), error)
 
     async def _notice_end(self, stream: Any, writing: trio.CancelScope) -> None:
-        """Cancel ``writing`` when a read returns. The peer never writes here, so that is the
-        end."""
+        """Cancel ``writing`` when the stream ends. The peer never writes here."""
         try:
             await read_some(stream, 1)
         except StreamFailed as error:

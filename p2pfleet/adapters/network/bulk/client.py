@@ -31,7 +31,7 @@ from p2pfleet.adapters.network.bulk.tls_socket import (
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.guard.fault_isolation import describe
 from p2pfleet.adapters.network.guard.limits import MAX_TRACKED_PEERS, is_loopback
-from p2pfleet.adapters.network.guard.rate_limits import counting
+from p2pfleet.adapters.network.guard.rate_limits import counting, remember
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.adapters.network.interfaces import on_own_lan, own_interfaces
 from p2pfleet.adapters.network.streams import StreamFailed
@@ -175,10 +175,7 @@ class BulkTransport:
 
     def _avoid(self, peer: PeerId, seconds: float, why: str) -> None:
         logger.debug("no bulk channel to %s for %.0f s: %s", short_peer(peer), seconds, why)
-        self._not_before[peer] = trio.current_time() + seconds
-        self._not_before.move_to_end(peer)
-        if len(self._not_before) > MAX_TRACKED_PEERS:
-            self._not_before.popitem(last=False)
+        remember(self._not_before, peer, trio.current_time() + seconds, MAX_TRACKED_PEERS)
 
     async def _dial(self, peer: PeerId) -> TlsSocket | None:
         """Open a connection to ``peer``; return ``None`` if that is not possible now."""

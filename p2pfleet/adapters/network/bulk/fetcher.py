@@ -19,6 +19,7 @@ from p2pfleet.adapters.network.bulk.tls_socket import Sink
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.guard.fault_isolation import refused
 from p2pfleet.adapters.network.guard.limits import MAX_TRACKED_PEERS
+from p2pfleet.adapters.network.guard.rate_limits import remember
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.adapters.network.streams import StreamFailed, TooLong
 from p2pfleet.core.errors import Malformed, Reject
@@ -191,11 +192,9 @@ class BlobFetcher:
     def _distrust(self, cid: Cid, peers: Sequence[PeerId]) -> None:
         """Refuse pieces from ``peers`` for a while: they forwarded unverified ones of a bad
         blob."""
+        until = trio.current_time() + _DISTRUST_S
         for peer in peers:
-            self._distrusted[cid, peer] = trio.current_time() + _DISTRUST_S
-            self._distrusted.move_to_end((cid, peer))
-        while len(self._distrusted) > MAX_TRACKED_PEERS:
-            self._distrusted.popitem(last=False)
+            remember(self._distrusted, (cid, peer), until, MAX_TRACKED_PEERS)
 
     def _wrong(self, source: PeerId, suspects: SuspectPieces | None = None) -> None:
         """``source`` sent wrong bytes; it is blamed once for each blob."""

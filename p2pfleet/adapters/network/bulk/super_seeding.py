@@ -12,6 +12,7 @@ from collections.abc import Callable
 
 import trio
 
+from p2pfleet.adapters.network.guard.rate_limits import remember
 from p2pfleet.core.model.ids import Cid, PeerId
 
 WAIT_PER_COPY_MS = 1_000
@@ -50,10 +51,8 @@ class PieceAllocator:
         ``held`` and ``asker_held`` have one byte a piece; at most ``most`` are granted.
         """
         given = self._of(blob, len(held))
-        own = given.to.setdefault(peer, bytearray(len(held)))
-        given.to.move_to_end(peer)
-        if len(given.to) > _MAX_PEERS:
-            given.to.popitem(last=False)
+        own = given.to.get(peer, bytearray(len(held)))
+        remember(given.to, peer, own, _MAX_PEERS)
         levels: dict[int, list[int]] = {}
         for piece in (*range(given.next, len(held)), *range(given.next)):
             if held[piece] and not asker_held[piece]:
@@ -77,9 +76,7 @@ class PieceAllocator:
     def _of(self, blob: tuple[Cid, int, int], pieces: int) -> _Given:
         given = self._given.get(blob)
         if given is None or given.at + _FORGET_S < self._now():
-            given = self._given[blob] = _Given(pieces)
+            given = _Given(pieces)
             given.at = self._now()
-        self._given.move_to_end(blob)
-        if len(self._given) > _MAX_BLOBS:
-            self._given.popitem(last=False)
+        remember(self._given, blob, given, _MAX_BLOBS)
         return given

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
 from p2pfleet.adapters.network.bulk.certificate import OwnCertificate, Sign
@@ -18,9 +17,8 @@ from p2pfleet.adapters.network.guard.fault_isolation import Tasks
 from p2pfleet.adapters.network.guard.rate_limits import AddressGroups
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.core.model.ids import NetworkId, PeerId
-from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.wire.names import BLOB_PROTOCOL, BULK_PROTOCOL
-from p2pfleet.ports.bulk import BlobGate, BlobReader, PartialBlob
+from p2pfleet.ports.bulk import BlobGate, BlobReader
 from p2pfleet.ports.traffic import TrafficLimit
 
 
@@ -55,19 +53,12 @@ class Blobs:
         self._fetcher = BlobFetcher(
             config, network, self._transport, self._control, arriving, report, traffic
         )
+        self.fetch, self.fetch_several = self._fetcher.fetch, self._fetcher.fetch_several
         control_server = BulkControlServer(
             config, network, answers, self._server.ticket, report, places
         )
         host.set_stream_handler(BLOB_PROTOCOL, BlobServer(config, answers, report).serve)
         host.set_stream_handler(BULK_PROTOCOL, control_server.serve)
-
-    async def fetch(self, partial: PartialBlob, sources: Sequence[PeerId]) -> PeerId:
-        """See the port ``Bulk``."""
-        return await self._fetcher.fetch(partial, sources)
-
-    async def fetch_several(self, refs: Sequence[BlobRef], source: PeerId) -> list[bytes | None]:
-        """See the port ``Bulk``."""
-        return await self._fetcher.fetch_several(refs, source)
 
     @property
     def given_bytes(self) -> int:

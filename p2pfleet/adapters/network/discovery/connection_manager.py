@@ -19,13 +19,14 @@ from __future__ import annotations
 import logging
 import random
 from collections.abc import Callable, Iterator, Sequence
-from typing import Protocol
 
 import msgspec
 import trio
 
 from p2pfleet.adapters.network.config import NetworkConfig
+from p2pfleet.adapters.network.discovery.dht import Rendezvous
 from p2pfleet.adapters.network.guard.fault_isolation import describe, suppressed
+from p2pfleet.adapters.network.sessions import Session
 from p2pfleet.core.effects import PeerTarget
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.rules.backoff import backoff
@@ -50,39 +51,6 @@ def _jitter() -> float:
     return random.uniform(0.7, 1.3)  # noqa: S311
 
 
-class Keys(Protocol):
-    """The part of the DHT that the connection manager uses."""
-
-    async def provide(self, key: bytes, mates: Sequence[PeerId], thorough: bool) -> None:
-        """Announce a key to connected nodes, including ``mates``, which also provide it; if
-        ``thorough``, to the nearest nodes too. Slow, and may be lost."""
-        ...
-
-    async def find(
-        self, key: bytes, mates: Sequence[PeerId], thorough: bool
-    ) -> dict[PeerId, list[str]]:
-        """Return a key's providers and their addresses, asking the same nodes. Slow."""
-        ...
-
-    async def where(self, peer: PeerId) -> list[str]:
-        """Return the addresses that the DHT has for a peer. Slow."""
-        ...
-
-
-class ConnectionSlots(Protocol):
-    """A peer that is connected, or about to be; implemented by :class:`Session`."""
-
-    @property
-    def peer(self) -> PeerId:
-        """The peer's id."""
-        ...
-
-    @property
-    def since(self) -> float:
-        """The start of the session, on trio's clock."""
-        ...
-
-
 class ConnectionManager:
     """Finds target peers, and chooses which peer a full node evicts. ``dialled`` says whether this
     node dialled a connected peer; ``seek`` receives the peers to dial, with their addresses."""
@@ -90,13 +58,13 @@ class ConnectionManager:
     def __init__(
         self,
         config: NetworkConfig,
-        keys: Keys,
+        dht: Rendezvous,
         connected: Callable[[PeerId], bool],
         dialled: Callable[[PeerId], bool],
         seek: Callable[[dict[PeerId, list[str]]], None],
     ) -> None:
         self._config = config
-        self._keys = keys
+        self._dht = dht
         self._connected = connected
         self._dialled = dialled
         self._seek = seek
@@ -148,7 +116,7 @@ class ConnectionManager:
             for want in self._wants
         )
 
-    def makes_room(self, newcomer: PeerId, here: Sequence[ConnectionSlots]) -> PeerId | None:
+    def makes_room(self, newcomer: PeerId, here: Sequence[Session]) -> PeerId | None:
         """Return the peer to evict for ``newcomer``; ``None`` if the newcomer gets no slot."""
         spare = [place for place in here if not self.wanted(place.peer)]
         now = trio.current_time()
@@ -206,12 +174,12 @@ class ConnectionManager:
 
     async def _ask(self, key: bytes) -> dict[PeerId, list[str]]:
         if any(key in want.whom for want in self._wants):
-            addresses = await self._keys.where(PeerId(key))
+            addresses = await self._dht.where(PeerId(key))
             return {PeerId(key): addresses} if addresses else {}
         mates, turn = self._mates(key), self._turns.get(key, 0)
         self._turns[key] = turn + 1
         thorough = not mates or turn % THOROUGH_TURNS == THOROUGH_TURNS - 1
-        return await self._keys.find(key, mates, thorough)
+        return await self._dht.find(key, mates, thorough)
 
     def _mates(self, key: bytes) -> tuple[PeerId, ...]:
         """Return the connected providers of a key."""
@@ -280,7 +248,7 @@ class ConnectionManager:
             others = len({*mates, *self._found.get(due[0], ())}) if mates else 0
             thorough = random.random() * (1 + others) < SPEAKERS  # noqa: S311
             with suppressed("providing a shard"):
-                await self._keys.provide(due[0], mates, thorough)
+                await self._dht.provide(due[0], mates, thorough)
             took = trio.current_time() - now
             rested = trio.current_time() + REST * took
             self._provided[due[0]] = max(self._provided.get(due[0], now), rested)

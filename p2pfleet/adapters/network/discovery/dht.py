@@ -287,7 +287,7 @@ class Rendezvous:
         self, key: bytes, mates: Sequence[PeerId] = (), thorough: bool = True
     ) -> None:
         """Announce a key to ``mates``, which also provide it, and to the nearest nodes; unless
-        ``thorough``, only to connected ones."""
+        ``thorough``, only to connected ones. Slow, and may be lost."""
         with trio.move_on_after(self._config.lookup_s):
             await self._joined.wait()
             await self._near_provide(key, self._some(mates, _TOLD))
@@ -297,7 +297,7 @@ class Rendezvous:
     async def find(
         self, key: bytes, mates: Sequence[PeerId] = (), thorough: bool = True
     ) -> dict[PeerId, list[str]]:
-        """Return the providers of a key, with their addresses."""
+        """Return a key's providers and their addresses, asking the nodes of :meth:`provide`."""
         found: dict[PeerId, list[str]] = {}
         with trio.move_on_after(self._config.lookup_s):
             await self._joined.wait()

@@ -23,6 +23,7 @@ import trio
 
 from p2pfleet.adapters.network.addresses import parse_dialable
 from p2pfleet.adapters.network.guard.fault_isolation import describe, shielded
+from p2pfleet.adapters.network.guard.rate_limits import remember
 from p2pfleet.adapters.network.interfaces import Interface, on_own_lan, own_interfaces
 from p2pfleet.core.model.ids import NetworkId, PeerId
 
@@ -189,10 +190,7 @@ class Lan:
         now = trio.current_time()
         if self._heard.get(name, -_AGAIN_S) + _AGAIN_S > now:
             return False
-        self._heard[name] = now
-        self._heard.move_to_end(name)
-        if len(self._heard) > _MAX_KNOWN:
-            self._heard.popitem(last=False)
+        remember(self._heard, name, now, _MAX_KNOWN)
         return True
 
 

@@ -22,6 +22,7 @@ import trio
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.guard.fault_isolation import describe
 from p2pfleet.adapters.network.guard.limits import MAX_TRACKED_PEERS, address_group, is_loopback
+from p2pfleet.adapters.network.guard.rate_limits import remember
 from p2pfleet.core.errors import Forged, Proven, Reject
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.rules.backoff import backoff
@@ -55,12 +56,10 @@ class _Counted:
         self._times: OrderedDict[bytes | str, deque[int]] = OrderedDict()
 
     def add(self, key: bytes | str, now: int, weight: int = 1) -> int:
-        times = self._times.setdefault(key, deque())
-        self._times.move_to_end(key)
+        times = self._times.get(key, deque())
+        remember(self._times, key, times, MAX_TRACKED_PEERS)
         times.extend([now] * weight)
         self._expire(times, now)
-        if len(self._times) > MAX_TRACKED_PEERS:
-            self._times.popitem(last=False)
         return len(times)
 
     def count(self, key: bytes | str, now: int) -> int:
@@ -148,10 +147,8 @@ class Bans:
     def hold_off(self, peer: PeerId) -> None:
         """Refuse ``peer`` for as long as a first ban, but without blame: this is not listed or
         saved, and makes no later ban longer."""
-        self._held_off[peer] = self._clock.monotonic_ms() + self._first_ms
-        self._held_off.move_to_end(peer)
-        if len(self._held_off) > MAX_TRACKED_PEERS:
-            self._held_off.popitem(last=False)
+        until = self._clock.monotonic_ms() + self._first_ms
+        remember(self._held_off, peer, until, MAX_TRACKED_PEERS)
 
     def _ban(self, who: PeerId | str, reason: str, now: int) -> None:
         before = self._entries.pop(who, None)

@@ -7,7 +7,7 @@ a testnet puts a hundred nodes there.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -18,6 +18,14 @@ from p2pfleet.core.rules.token_bucket import TokenBucket
 
 PEERS_A_PLACE = 4.0
 """The allowance of an address group, as a multiple of one peer's."""
+
+
+def remember(table: OrderedDict[Any, Any], key: object, value: object, most: int) -> None:
+    """Make this the newest entry of ``table``, and evict the oldest one beyond ``most``."""
+    table[key] = value
+    table.move_to_end(key)
+    if len(table) > most:
+        table.popitem(last=False)
 
 
 @contextmanager

@@ -7,6 +7,9 @@ its bytes or cut it.
 
 from __future__ import annotations
 
+import logging
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any, TypeVar
 
 import trio
@@ -14,10 +17,11 @@ from libp2p.connection_types import ConnectionType
 from libp2p.io.abc import ReadWriteCloser
 from libp2p.io.exceptions import ConnectionClosedError
 from libp2p.network.connection.raw_connection import RawConnection
+from libp2p.utils import encode_varint_prefixed
 from multiaddr import Multiaddr
 
 from p2pfleet.adapters.network.addresses import is_relayed
-from p2pfleet.adapters.network.guard.fault_isolation import reset_quietly, suppressed
+from p2pfleet.adapters.network.guard.fault_isolation import describe, reset_quietly, suppressed
 from p2pfleet.adapters.network.streams import (
     StreamFailed,
     TooLong,
@@ -25,6 +29,8 @@ from p2pfleet.adapters.network.streams import (
     read_some,
     write_with_timeout,
 )
+
+logger = logging.getLogger(__name__)
 
 HOP = "/libp2p/circuit/relay/0.2.0/hop"
 STOP = "/libp2p/circuit/relay/0.2.0/stop"
@@ -42,14 +48,22 @@ class Refused(Exception):
     """The peer refused a request, or sent a malformed or unexpected message."""
 
 
+@asynccontextmanager
+async def serving(stream: Any, what: str) -> AsyncIterator[None]:
+    """Reset ``stream`` after the block. A peer's failure or bad message is only logged."""
+    try:
+        yield
+    except (StreamFailed, TooLong, Refused, ValueError) as error:
+        logger.debug("%s: %s", what, describe(error))
+    finally:
+        await reset_quietly(stream)
+
+
 async def write_message(stream: Any, message: Any, seconds: float = 10.0) -> None:
     """Write one message. Raises :class:`StreamFailed`."""
     data = message.SerializeToString()
     assert len(data) < MAX_MESSAGE_BYTES
-    prefix = (
-        bytes([len(data)]) if len(data) < 128 else bytes([len(data) & 127 | 128, len(data) >> 7])
-    )
-    await write_with_timeout(stream, prefix + data, seconds)
+    await write_with_timeout(stream, encode_varint_prefixed(data), seconds)
 
 
 async def read_message(

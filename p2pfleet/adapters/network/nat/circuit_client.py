@@ -34,6 +34,7 @@ from p2pfleet.adapters.network.nat.circuit import (
     read_message,
     relayed,
     remote_endpoint,
+    serving,
     write_message,
 )
 from p2pfleet.adapters.network.streams import StreamFailed, TooLong, open_stream
@@ -172,7 +173,7 @@ class Circuits:
         """Handle the STOP protocol, by which a relay offers an inbound circuit."""
         relay = peer_of(stream.muxed_conn.peer_id)
         place = None if relay is None else self._reserved.get(relay)
-        try:
+        async with serving(stream, "somebody through a relay"):
             ask = await read_message(stream, StopMessage)
             source = ID(ask.peer.id)
             reason = self._admission.ban(source)
@@ -189,7 +190,3 @@ class Circuits:
             way = place[1] + CIRCUIT
             raw = circuit_connection(stream, way, False, self._config.stall_s)
             await self._admission.inbound_circuit(self._protect(raw), way, self._arrived)
-        except (StreamFailed, TooLong, Refused, ValueError) as error:
-            logger.debug("somebody through a relay: %s", describe(error))
-        finally:
-            await reset_quietly(stream)

@@ -36,6 +36,7 @@ from p2pfleet.adapters.network.guard.fault_isolation import (
     shielded,
 )
 from p2pfleet.adapters.network.guard.limits import Buckets
+from p2pfleet.adapters.network.guard.rate_limits import remember
 from p2pfleet.adapters.network.identity import library_id, peer_of
 from p2pfleet.adapters.network.interfaces import tcp_socket
 from p2pfleet.adapters.network.nat.circuit import (
@@ -43,6 +44,7 @@ from p2pfleet.adapters.network.nat.circuit import (
     Refused,
     read_message,
     relayed,
+    serving,
     write_message,
 )
 from p2pfleet.adapters.network.nat.reachability import observed_by
@@ -160,7 +162,7 @@ class Punching:
     async def serve(self, stream: Any) -> None:
         """Answer a hole-punching request from the peer that this node dialled through a relay."""
         peer = peer_of(stream.muxed_conn.peer_id)
-        try:
+        async with serving(stream, "a hole"):
             if peer is None or not relayed(stream.swarm_conn) or peer in self._busy:
                 raise Refused("no hole is needed")
             if len(self._busy) >= _MAX_AT_ONCE or not self._allowed[peer].take():
@@ -179,10 +181,6 @@ class Punching:
                 )
             finally:
                 self._busy.discard(peer)
-        except (StreamFailed, TooLong, Refused) as error:
-            logger.debug("a hole: %s", describe(error))
-        finally:
-            await reset_quietly(stream)
 
     # ---- both --------------------------------------------------------------------------------
 
@@ -238,7 +236,7 @@ class Punching:
 
     async def _handshake(self, peer: PeerId, stream: Any, text: str, server: bool) -> bool:
         raw = self._protect(RawConnection(TrioTCPStream(stream), not server))
-        self._remember(text)
+        remember(self._punched, text, None, _MAX_PUNCHED)
         try:
             if server:
                 await self._swarm.upgrade_inbound_raw_conn(raw, Multiaddr(text))
@@ -252,11 +250,6 @@ class Punching:
             with shielded(1.0):
                 await raw.close()
             raise
-
-    def _remember(self, text: str) -> None:
-        self._punched[text] = None
-        if len(self._punched) > _MAX_PUNCHED:
-            self._punched.popitem(last=False)
 
     def was_punched(self, address: str) -> bool:
         """Whether an address came from hole punching, so that it cannot be dialled again."""

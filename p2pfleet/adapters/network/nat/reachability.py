@@ -25,6 +25,7 @@ from p2pfleet.adapters.network.addresses import endpoint, is_relayed, usable
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.guard.fault_isolation import describe, reset_quietly, shielded
 from p2pfleet.adapters.network.guard.limits import Buckets, address_group, is_loopback
+from p2pfleet.adapters.network.guard.rate_limits import remember
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.adapters.network.interfaces import own_interfaces
 from p2pfleet.adapters.network.nat.circuit import (
@@ -34,6 +35,7 @@ from p2pfleet.adapters.network.nat.circuit import (
     finish,
     read_message,
     remote_endpoint,
+    serving,
     write_message,
 )
 from p2pfleet.adapters.network.streams import StreamFailed, TooLong, open_stream
@@ -155,10 +157,7 @@ class Reachability:
         finally:
             if stream is not None:
                 await reset_quietly(stream)
-        self._answers.pop(peer, None)
-        self._answers[peer] = seen[0], dialled
-        if len(self._answers) > _MAX_ANSWERS:
-            self._answers.popitem(last=False)
+        remember(self._answers, peer, (seen[0], dialled), _MAX_ANSWERS)
 
     def _conclude(self) -> None:
         own = {str(one.ip) for one in own_interfaces()}
@@ -185,7 +184,7 @@ class Reachability:
 
     async def serve(self, stream: Any) -> None:
         """Handle a dial-back request. Only the requester's own IP address is dialled."""
-        try:
+        async with serving(stream, "whether somebody can be dialled"):
             ask = await read_message(stream, Message)
             answer = Message(type=Message.DIAL_RESPONSE)
             answer.dialResponse.status = Message.E_DIAL_REFUSED
@@ -198,10 +197,6 @@ class Reachability:
                     await self._try(stream.muxed_conn.peer_id, found, answer.dialResponse)
             await write_message(stream, answer)
             await finish(stream)
-        except (StreamFailed, TooLong, Refused, ValueError) as error:
-            logger.debug("whether somebody can be dialled: %s", describe(error))
-        finally:
-            await reset_quietly(stream)
 
     def _candidates(self, ask: Any, host: str) -> list[str]:
         found = []

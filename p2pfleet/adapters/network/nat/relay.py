@@ -29,6 +29,7 @@ from p2pfleet.adapters.network.nat.circuit import (
     read_message,
     relayed,
     remote_endpoint,
+    serving,
     write_message,
 )
 from p2pfleet.adapters.network.streams import (
@@ -86,7 +87,7 @@ class Relay:
 
     async def serve(self, stream: Any) -> None:
         """The stream handler: one request."""
-        try:
+        async with serving(stream, "a request to relay"):
             message = await read_message(stream, HopMessage)
             if message.type == HopMessage.RESERVE:
                 await self._reserve(stream)
@@ -94,10 +95,6 @@ class Relay:
                 await self._connect(stream, ID(message.peer.id))
             else:
                 await _say(stream, Status.MALFORMED_MESSAGE)
-        except (StreamFailed, TooLong, Refused, ValueError) as error:
-            logger.debug("a request to relay: %s", describe(error))
-        finally:
-            await reset_quietly(stream)
 
     def _endpoint(self, identity: Any) -> str | None:
         """Return the address group of a directly connected peer."""

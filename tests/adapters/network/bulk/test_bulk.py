@@ -186,7 +186,7 @@ async def test_the_tickets_and_connections_of_a_peer_are_bounded(tmp_path: Path)
             callers.append(await called(ticket))
         await until(lambda: len(a.bulk._server._open.get(b.peer, ())) == most)
         assert isinstance(await b.bulk._control.ask(a.peer, more, 10.0), NoTicket)
-        # Without a ticket out, nobody even shakes hands.
+        # While no ticket is outstanding, the server refuses before the handshake.
         with pytest.raises(OSError, match=r"reset|EOF|closed|Broken"):
             await trio.to_thread.run_sync(Caller, tickets[0].port)
         for caller in callers:

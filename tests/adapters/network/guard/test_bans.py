@@ -322,7 +322,7 @@ async def test_reconnecting_banned_peers_delay_their_address_but_do_not_lock_it_
             await meet(victim, honest)
         waited = trio.current_time() - began
         assert waited > 0.5 * MAX_PAUSE_S
-        # A thousand returns are no longer remembered than a few.
+        # The debt is capped, however many banned peers return.
         assert admission._returns[group.encode()].owe(0) <= MAX_PAUSE_S + 2.5
 
 

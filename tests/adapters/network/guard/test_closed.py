@@ -92,6 +92,8 @@ class Wire:
 
     is_initiator = True
 
+    _connection_type = _actual_addresses = None
+
     def __init__(self, stream: Any, at_once: int) -> None:
         self.stream = stream
         self._at_once = at_once

@@ -94,7 +94,7 @@ async def test_peers_behind_one_address_share_the_allowance_of_four() -> None:
     taken = sum(budget[key].take() for key in keys for _ in range(20))
     assert taken == 10 * PEERS_A_PLACE
     assert sum(budget[b"elsewhere"].take() for _ in range(20)) == 10
-    # Who comes again has not forgotten what it took.
+    # A peer that reconnects keeps its debt.
     assert not budget[b"elsewhere"].take()
     assert budget[b"elsewhere"].owe(0) == 0
     assert budget[b"elsewhere"].owe(5) > 0
@@ -276,8 +276,8 @@ class Flood:
 
 def noise_messages(data: bytes, at_once: int = 60_000) -> bytes:
     """Split ``data`` into unencrypted Noise messages of ``at_once`` bytes."""
-    parts = (data[at : at + at_once] for at in range(0, len(data), at_once))
-    return b"".join(len(part).to_bytes(2, "big") + part for part in parts)
+    pieces = (data[at : at + at_once] for at in range(0, len(data), at_once))
+    return b"".join(len(part).to_bytes(2, "big") + part for part in pieces)
 
 
 WINDOW_UPDATE, PING = (struct.pack("!BBHII", 0, kind, 0, 99, 7) for kind in (1, 2))

@@ -271,7 +271,7 @@ async def test_an_address_of_a_router_is_believed_when_two_agree() -> None:
         found._conclude()
         assert (found.reachable, found.mapped) == (True, (told,))
         assert any(address.startswith(f"{told}/p2p/") for address in one.addresses)
-        # Who sees another address is another witness to it, not to this one.
+        # A peer that sees another address does not confirm this one.
         found._answers.clear()
         for number in range(3):
             found._answers[bytes([number])] = here, None
