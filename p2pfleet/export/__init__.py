@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from p2pfleet.adapters.inputs import Array
+from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.extras import need
 
 __all__ = ["TrainStep", "sklearn", "torch", "train_step"]
@@ -97,6 +98,10 @@ def train_step(module: Any, loss: Callable[[Any, Any], Any], example: Any) -> Tr
             fails, or its gradients differ.
     """
     need("torch")
-    from p2pfleet.export.training import step_of
+    try:
+        from p2pfleet.export.training import step_of
+    except ImportError as error:  # it uses private modules of torch
+        message = f"this version of torch cannot export a training step: {error}."
+        raise P2pfleetError(message, "Install torch 2.13.") from None
 
     return TrainStep(*step_of(module, loss, example))

@@ -151,6 +151,8 @@ class BrokerLink:
         from paho.mqtt.client import Client, MQTTv311
         from paho.mqtt.enums import CallbackAPIVersion
 
+        if not hasattr(Client, "_sock_recv"):  # else the override below would limit nothing
+            raise P2pfleetError("paho-mqtt has no Client._sock_recv.", "Install paho-mqtt 2.2.")
         link = self
 
         class Bounded(Client):

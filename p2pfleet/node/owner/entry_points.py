@@ -106,15 +106,15 @@ def own_addresses(folder: Path, network: NetworkFile, peer: str) -> tuple[str, .
 
 def _forwarded(folder: Path, listening: list[str], peer: str) -> list[str]:
     """Return the public address that the node will ask its router for; nothing is mapped yet."""
-    from p2pfleet.adapters.network.nat.upnp import Gateway, NoMapping
+    from p2pfleet.adapters.network.nat.upnp import NoMapping, Router
 
     ports = [int(one.rpartition("/")[2]) for one in listening if not on_loopback(one)]
     if not ports:
         return []
     try:
-        gateway = Gateway(peer)
-        port = gateway.free_port(ports[0], [one for _, one in published_endpoints(folder)])
-        return [f"/ip4/{gateway.public_host()}/tcp/{port}"]
+        router = Router(peer)
+        port = router.free_port(ports[0], [one for _, one in published_endpoints(folder)])
+        return [f"/ip4/{router.public_host()}/tcp/{port}"]
     except NoMapping:
         return []
 

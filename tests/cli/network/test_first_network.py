@@ -45,7 +45,7 @@ def searches(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         found.append(owner)
         raise upnp.NoMapping("no router offers UPnP")
 
-    monkeypatch.setattr(upnp, "Gateway", search)
+    monkeypatch.setattr(upnp, "Router", search)
     monkeypatch.setattr(psutil, "net_if_addrs", lambda: DEVICES)
     return found
 
