@@ -14,6 +14,7 @@ from tests.e2e.small_network import small_network
 pytestmark = pytest.mark.e2e
 
 WINDOW_S = 60.0
+TURNS = 8
 
 
 def test_a_job_completes_on_others_when_a_volunteer_denies_its_publisher(tmp_path: Path) -> None:
@@ -79,7 +80,7 @@ def test_two_publishers_share_a_volunteer_by_weight_however_many_jobs_they_have(
 ) -> None:
     quick = affine_model(tmp_path / "quick.onnx", layers=100, width=256)
     slow = affine_model(tmp_path / "slow.onnx", layers=600, width=256)
-    (data,) = inputs(tmp_path / "in", 1, rows=16 * 8_000, width=256)
+    (data,) = inputs(tmp_path / "in", 1, rows=16 * 12_000, width=256)
     with small_network(tmp_path / "net") as net:
         other = net.publisher()
         volunteer = net.volunteer()
@@ -98,15 +99,30 @@ def test_two_publishers_share_a_volunteer_by_weight_however_many_jobs_they_have(
             rows: list[dict[str, Any]] = volunteer.client.call("work")["publishers"]
             return {row["peer"]: row["core_s"] for row in rows}
 
+        def served_alone(peer: str, rival: str) -> dict[str, float] | None:
+            first = used()
+            time.sleep(0.2)
+            then = used()
+            return then if then[peer] > first[peer] and then[rival] == first[rival] else None
+
+        def next_turn() -> dict[str, float]:
+            """Return the seconds used when the slot next passes from ``many`` to ``one``."""
+            wait_until("the turn of the three jobs", lambda: served_alone(many, one))
+            return wait_until("the turn of the single job", lambda: served_alone(one, many))
+
         wait_until("it works for both", lambda: min(used().get(p, 0) for p in (many, one)) > 1)
-        before = used()
-        time.sleep(WINDOW_S)
-        after = used()
+        # A turn lasts as long as ten loads of the model, so longer on a busy machine. A window of
+        # fixed length would end anywhere within one; this one spans whole turns.
+        before = after = next_turn()
+        began, turns = time.monotonic(), 0
+        while turns < TURNS or time.monotonic() - began < WINDOW_S:
+            after, turns = next_turn(), turns + 1
+        took_s = time.monotonic() - began
         got = {peer: after[peer] - before[peer] for peer in (many, one)}
         with capsys.disabled():
             print(
-                f"\nshares 1 : 2, 3 jobs against 1, units 6 : 1: in {WINDOW_S:.0f} s "
-                f"{got[many]:.1f} s and {got[one]:.1f} s of one core"
+                f"\nshares 1 : 2, 3 jobs against 1, units 6 : 1: in {took_s:.0f} s "
+                f"({turns} turns) {got[many]:.1f} s and {got[one]:.1f} s of one core"
             )
-        assert sum(got.values()) > 0.8 * WINDOW_S, "the core is not idle"
+        assert sum(got.values()) > 0.8 * took_s, "the core is not idle"
         assert abs(got[one] / sum(got.values()) - 2 / 3) < 0.06
