@@ -42,7 +42,7 @@ def test_portable_code_makes_no_call_that_means_something_else_on_windows():
     assert matches(UNPORTABLE, LINUX_ONLY.match) == []
 
 
-@pytest.mark.parametrize("platform", ["win32", "darwin"])
+@pytest.mark.parametrize("platform", ["win32", pytest.param("darwin", marks=pytest.mark.long)])
 def test_the_types_hold_on(platform):
     relaxed = ("--no-warn-unreachable", "--no-warn-unused-ignores")  # they suit one platform only
     cache = ("--cache-dir", f".mypy_cache/{platform}")

@@ -172,6 +172,7 @@ def same(one: FleetWeek, other: FleetWeek) -> bool:
     return hours and cars and one.sums == other.sums
 
 
+@pytest.mark.long
 def test_a_seed_gives_the_same_numbers_whatever_the_chunk() -> None:
     assumptions = assumed(fleet__joins_share=0.3)
     small, large = (fleet_week(assumptions, 30_000, 7, chunk) for chunk in (1, 1_000_000))
@@ -304,6 +305,7 @@ def test_electricity_cost_and_wear_follow_from_the_energy() -> None:
 # ---- how sure it is --------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_every_headline_has_an_ordered_uncertainty_range() -> None:
     assumptions = load_fleet(PATH)
     unsure = uncertainty(assumptions, 100_000, 0, draws=24, cars=24)
@@ -400,6 +402,7 @@ def few_draws(monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
+@pytest.mark.long
 def test_the_command_reports_a_fleet_as_json_and_as_text(
     capsys: pytest.CaptureFixture[str], request: pytest.FixtureRequest
 ) -> None:

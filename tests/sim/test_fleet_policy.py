@@ -113,6 +113,7 @@ WORLDS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("world", WORLDS)
 def test_the_model_computes_when_the_real_policy_allows_it(world: str) -> None:
     assumptions = assumed(fleet__joins_share=1.0, **WORLDS[world])

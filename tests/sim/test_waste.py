@@ -55,6 +55,7 @@ def test_24_peers_of_4_links_each_take_at_most_2_2_executions_a_unit():
     assert outcome.executions <= 2.2 * 72
 
 
+@pytest.mark.long
 def test_shards_whose_messages_take_up_to_15_seconds_do_not_repeat_each_others_work():
     outcome = simulate(
         world(

@@ -39,6 +39,7 @@ def script(job: str, name: str, *arguments: str | Path) -> tuple[int, Any, str]:
     return done.returncode, json.loads(done.stdout), done.stderr
 
 
+@pytest.mark.long
 @pytest.mark.e2e
 def test_search_finds_the_signals_of_a_file_and_draws_them(tmp_path: Path) -> None:
     tones = [Tone(1000, 49, 75.0), Tone(8180, 353, 60.0), Tone(13_000, -7, 50.0)]

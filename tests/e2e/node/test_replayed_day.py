@@ -245,6 +245,7 @@ def _clock(minute: float) -> str:
     return f"{int(minute) // 60:02}:{int(minute) % 60:02}"
 
 
+@pytest.mark.long
 def test_a_car_computes_in_its_allowed_hours_of_a_replayed_morning(tmp_path: Path, latency) -> None:
     live_through(
         tmp_path, part(tmp_path / "morning.jsonl", "02:00", "08:22"), turns(MORNING), latency
