@@ -1,4 +1,4 @@
-"""Bad weather on real processes: long forms, whose newest results are kept, and short ones."""
+"""Kills, partitions and bad links on real processes. The shipped scenarios' results are kept."""
 
 from __future__ import annotations
 
