@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from operator import countOf
 from typing import Final, Protocol
 
 import trio
@@ -50,37 +51,29 @@ class Places:
 
     def __init__(self, total: int, own: int, shared: bool) -> None:
         self._total, self._own, self._shared = total, own, shared
-        self._places: dict[_Place, bool] = {}
-        self._held: Counter[str] = Counter()
+        self._places: dict[_Place, str] = {}  # with their parties
 
     @contextmanager
     def hold(self, party: str, tab: Occupant) -> Iterator[trio.CancelScope | None]:
         """Yield a scope that is cancelled when the tab is displaced; ``None`` without a place."""
-        capped = bool(party) and self._held[party] >= self._own
+        capped = bool(party) and countOf(self._places.values(), party) >= self._own
         if capped or len(self._places) >= self._total:
             other = self._displaced(party, capped) if self._shared and tab.ready else None
             if other is None:
                 yield None
                 return
             other.scope.cancel()
-            self._free(other)
+            del self._places[other]
         place = _Place(party, tab, trio.current_time(), trio.CancelScope())
-        self._places[place] = True
-        self._held[party] += 1
+        self._places[place] = party
         try:
             yield place.scope
         finally:
-            self._free(place)
-
-    def _free(self, place: _Place) -> None:
-        if self._places.pop(place, False):
-            self._held[place.party] -= 1
-            if not self._held[place.party]:
-                del self._held[place.party]
+            self._places.pop(place, None)
 
     def _displaced(self, party: str, capped: bool) -> _Place | None:
         """Choose an idle tab, or else one of a party that has two places more."""
-        held, long_ago = self._held, trio.current_time() - IDLE_S
+        held, long_ago = Counter(self._places.values()), trio.current_time() - IDLE_S
         working = {place.party for place in self._places if place.tab.answered_at > long_ago}
 
         def is_idle(place: _Place) -> bool:
