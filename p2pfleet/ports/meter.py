@@ -21,11 +21,8 @@ class MeterState(msgspec.Struct, frozen=True):
 class EnergyMeter(Protocol):
     """Measures the machine's energy use by the best method available at each reading."""
 
-    def take(self, *, must: bool = False) -> Interval | None:
-        """Return the measurements since the last interval. Blocks; call it in a thread.
-
-        Returns ``None`` while it waits for an external meter's next step, unless ``must`` is set.
-        """
+    def take(self) -> Interval:
+        """Return the measurements since the last interval. Blocks; call it in a thread."""
         ...
 
     @property

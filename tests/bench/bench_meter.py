@@ -83,7 +83,7 @@ class Bench:
         self.plain.execute("COMMIT")
 
     def looked(self) -> None:
-        assert self.meter.take(must=True) is not None
+        self.meter.take()
 
 
 def main(arguments: argparse.Namespace) -> int:

@@ -39,7 +39,7 @@ print(json.dumps({
     "idle priority": idle,
     "ticks": clocks.elapsed_ns() > began[0] and clocks.awake_s() > began[1],
     "zone": str(zone_of("Europe/Berlin")),
-    "meter": open_meter().take(must=True).method,
+    "meter": open_meter().take().method,
 }))
 """
 

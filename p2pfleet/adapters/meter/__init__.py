@@ -1,4 +1,4 @@
-"""Energy measurement from an external meter, CPU counters, the battery or an estimate."""
+"""Energy measurement from CPU counters, the battery or an estimate."""
 
 from p2pfleet.adapters.meter.machine import MachineMeter, open_meter
 

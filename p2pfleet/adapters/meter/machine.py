@@ -11,15 +11,11 @@ from pathlib import Path
 
 from p2pfleet.adapters.meter.battery import BatteryPower
 from p2pfleet.adapters.meter.cpu_time import CpuSeconds, cpu_seconds, threads
-from p2pfleet.adapters.meter.external import ExternalMeter, TotalKwh
 from p2pfleet.adapters.meter.rapl import POWERCAP, Rapl
 from p2pfleet.core.model.metering import Interval, Method
 from p2pfleet.ports.meter import MeterState
 from p2pfleet.system.batteries import POWER_SUPPLY
 from p2pfleet.system.clocks import awake_s, elapsed_ns
-
-HOLD_S = 600.0
-"""How long the next step of an external meter is waited for; after that it counts as standing."""
 
 
 def clocks() -> tuple[float, float]:
@@ -32,14 +28,13 @@ class MachineMeter:
 
     def __init__(
         self,
-        external: ExternalMeter,
         rapl: Rapl,
         battery: BatteryPower,
         cpu: Callable[[], CpuSeconds] = cpu_seconds,
         clock: Callable[[], tuple[float, float]] = clocks,
         threads: int = 1,
     ) -> None:
-        self._external, self._rapl, self._battery = external, rapl, battery
+        self._rapl, self._battery = rapl, battery
         self._cpu, self._clock, self._threads = cpu, clock, threads
         self._at, self._at_asleep_too = clock()
         self._used = cpu()
@@ -50,12 +45,10 @@ class MachineMeter:
     def state(self) -> MeterState:
         return self._state
 
-    def take(self, *, must: bool = False) -> Interval | None:
+    def take(self) -> Interval:
         with self._lock:
             at, at_asleep_too = self._clock()
             span_s = max(0.0, at - self._at)
-            if not must and span_s < HOLD_S and not self._external.moved:
-                return None
             used = self._cpu()
             method, machine_uj = self._drawn(span_s)
             # Of what was counted while the machine slept, nothing was ours.
@@ -78,25 +71,15 @@ class MachineMeter:
 
     def _drawn(self, span_s: float) -> tuple[Method, int | None]:
         found: list[tuple[Method, int | None]] = [
-            ("meter", self._external.take_uj()),
             ("rapl", self._rapl.take_uj()),
             ("battery", self._battery.take_uj(span_s)),
         ]
         return next((each for each in found if each[1] is not None), ("calibrated", None))
 
     def _missing(self) -> tuple[str, ...]:
-        sources = (self._external, self._rapl, self._battery)
-        return tuple(source.missing for source in sources if source.missing)
+        return tuple(source.missing for source in (self._rapl, self._battery) if source.missing)
 
 
-def open_meter(
-    total_kwh: TotalKwh | None = None,
-    *,
-    powercap: Path = POWERCAP,
-    power_supply: Path = POWER_SUPPLY,
-) -> MachineMeter:
-    """The meter of this machine; ``total_kwh`` is what an external meter of it shows, if there is
-    one. Reads a few files; raises nothing."""
-    return MachineMeter(
-        ExternalMeter(total_kwh), Rapl(powercap), BatteryPower(power_supply), threads=threads()
-    )
+def open_meter(*, powercap: Path = POWERCAP, power_supply: Path = POWER_SUPPLY) -> MachineMeter:
+    """Return the meter of this machine. Reads a few files; raises nothing."""
+    return MachineMeter(Rapl(powercap), BatteryPower(power_supply), threads=threads())

@@ -19,8 +19,8 @@ GUESSED_CPU_W = 5.0
 """Default watts per busy thread. Small boards use about 1, laptops 2 to 5, larger ones 4 to 10."""
 
 Method = Literal["meter", "rapl", "battery", "calibrated", "configured"]
-"""Metering methods, best first: an external meter, the CPU's energy counter, battery discharge, CPU
-seconds times watts, and configured watts times seconds.
+"""Metering methods, best first: the CPU's energy counter, battery discharge, CPU seconds times
+watts, and configured watts times seconds. ``meter``, for an external meter, has no source.
 """
 
 MEASURED: frozenset[str] = frozenset({"meter", "rapl", "battery"})

@@ -2,7 +2,7 @@
 
 Samples are taken every ``tick_s`` seconds while units run, once a minute otherwise, and when a unit
 starts after an idle spell. Each is one durable write, so a crash loses only the energy since the
-last sample (or an external meter's last step). Metering errors never stop a unit.
+last sample. Metering errors never stop a unit.
 """
 
 from __future__ import annotations
@@ -124,18 +124,15 @@ class Metering:
                 self._changed = trio.Event()
                 due = trio.current_time() >= self._sampled_at + self._config.tick_s
                 if due or self._accounts.full:
-                    await self.sample(must=self._accounts.full)
+                    await self.sample()
         finally:
             with trio.move_on_after(STOP_S, shield=True):
-                await self.sample(must=True)
+                await self.sample()
 
-    async def sample(self, *, must: bool = False) -> None:
-        """Take a sample and store the energy used since the last. Errors are logged, not raised.
-
-        Without ``must``, an external meter may defer the sample until its next step.
-        """
+    async def sample(self) -> None:
+        """Take a sample and store the energy used since the last. Errors are logged, not raised."""
         async with self._sampling:
-            await self._sample(must)
+            await self._sample()
 
     async def spent(self, job: JobId) -> tuple[int, bool]:
         """Return a job's microjoules so far, and whether all of them were measured.
@@ -143,20 +140,18 @@ class Metering:
         Raises:
             P2pfleetError: The ledger cannot be read.
         """
-        await self.sample(must=True)
+        await self.sample()
         rows = await trio.to_thread.run_sync(self._ledger.jobs, 0, job)
         measured = all(row.method in MEASURED for row in rows)
         return sum(row.amount.energy_uj for row in rows), measured
 
-    async def _sample(self, must: bool) -> None:
+    async def _sample(self) -> None:
         self._sampled_at = trio.current_time()
         counted = False
         try:
-            interval = await trio.to_thread.run_sync(lambda: self._meter.take(must=must))
-            if interval is not None:
-                around = self._around()
-                entries = self._accounts.settle(interval, around, self._config, self._now())
-                self._count(entries, interval.span_s)
+            interval = await trio.to_thread.run_sync(self._meter.take)
+            entries = self._accounts.settle(interval, self._around(), self._config, self._now())
+            self._count(entries, interval.span_s)
             counted, self._failed = True, False
             if self._waiting:
                 await self._write()

@@ -14,8 +14,6 @@ import pytest
 from p2pfleet.adapters.meter import MachineMeter, open_meter
 from p2pfleet.adapters.meter.battery import BatteryPower
 from p2pfleet.adapters.meter.cpu_time import CpuSeconds, cpu_seconds
-from p2pfleet.adapters.meter.external import ExternalMeter
-from p2pfleet.adapters.meter.machine import HOLD_S
 from p2pfleet.adapters.meter.rapl import Rapl
 from p2pfleet.adapters.telemetry import power_supplies
 from p2pfleet.system import cpu_time
@@ -40,17 +38,15 @@ def battery(folder: Path, number: int = 0, status: str = "Discharging", **files:
 
 
 class World:
-    """A machine whose clocks, processor and outside meter say what the test wants."""
+    """A machine whose clocks and processor say what the test wants."""
 
     def __init__(self, folder: Path) -> None:
         self.powercap, self.power_supply = folder / "powercap", folder / "power_supply"
         self.now, self.slept = 100.0, 0.0
         self.cpu = CpuSeconds(10.0, 50.0)
-        self.shows: float | None = None
 
-    def meter(self, external: bool = False) -> MachineMeter:
+    def meter(self) -> MachineMeter:
         return MachineMeter(
-            ExternalMeter((lambda: self.shows) if external else None),
             Rapl(self.powercap),
             BatteryPower(self.power_supply),
             cpu=lambda: self.cpu,
@@ -226,96 +222,43 @@ def test_a_machine_without_a_battery_knows_nothing_of_one(tmp_path: Path) -> Non
 # ---- the best method there is --------------------------------------------------------------------
 
 
-def test_the_external_meter_comes_first_and_the_others_as_it_falls_silent(world: World) -> None:
-    world.shows = 5.0
+def test_the_processors_counter_comes_first_and_the_others_as_it_falls_silent(world: World) -> None:
     domain = package(world.powercap, 0, 0, 10**12)
     battery(world.power_supply, power_now=10_000_000)
-    meter = world.meter(external=True)
+    meter = world.meter()
 
-    world.shows = 5.001
-    put(domain, energy_uj=1_000)
+    put(domain, energy_uj=2_000)
     world.work(5)
     first = meter.take()
-    assert first is not None
-    assert (first.method, first.machine_uj, first.span_s) == ("meter", 3_600_000_000, 5.0)
+    assert (first.method, first.machine_uj, first.span_s) == ("rapl", 2_000, 5.0)
     assert (first.own_cpu_s, first.busy_cpu_s, first.threads) == (1.0, 2.0, 4)
-
-    world.shows = None
-    put(domain, energy_uj=3_000)
-    world.work(5)
-    second = meter.take()
-    assert second is not None
-    assert (second.method, second.machine_uj) == ("rapl", 2_000)
-    assert any("external meter" in each for each in meter.state.missing)
 
     (domain / "energy_uj").unlink()
     world.work(5)
-    third = meter.take()
-    assert third is not None
-    assert (third.method, third.machine_uj, third.on_battery) == ("battery", 50_000_000, True)
+    second = meter.take()
+    assert (second.method, second.machine_uj, second.on_battery) == ("battery", 50_000_000, True)
 
     put(world.power_supply / "BAT0", status="Charging")
     world.work(5)
-    fourth = meter.take()
-    assert fourth is not None
-    assert (fourth.method, fourth.machine_uj, fourth.on_battery) == ("calibrated", None, False)
+    third = meter.take()
+    assert (third.method, third.machine_uj, third.on_battery) == ("calibrated", None, False)
     assert meter.state.method == "calibrated"
-    assert len(meter.state.missing) == 3
-
-
-def test_the_next_step_of_an_external_meter_is_waited_for(world: World) -> None:
-    world.shows = 5.0
-    meter = world.meter(external=True)
-    world.work(5)
-    assert meter.take() is None
-    world.work(5)
-    world.shows = 5.01
-    found = meter.take()
-    assert found is not None
-    assert (found.span_s, found.own_cpu_s, found.machine_uj) == (10.0, 2.0, 36_000_000_000)
-
-
-def test_but_not_for_ever_and_not_at_the_end(world: World) -> None:
-    world.shows = 5.0
-    meter = world.meter(external=True)
-    world.work(HOLD_S)
-    stood = meter.take()
-    assert stood is not None
-    assert (stood.method, stood.machine_uj) == ("meter", 0)
-    world.work(5)
-    assert meter.take() is None
-    assert meter.take(must=True) is not None
-
-
-@pytest.mark.parametrize("said", [float("nan"), float("inf"), -1.0, 1e12, None, 4.0])
-def test_an_external_meter_that_says_what_cannot_be_or_begins_anew_is_left_out(
-    world: World, said: float | None
-) -> None:
-    world.shows = 5.0
-    meter = world.meter(external=True)
-    world.shows = said
-    world.work(5)
-    found = meter.take()
-    assert found is not None
-    assert found.method == "calibrated"
+    assert len(meter.state.missing) == 2
 
 
 def test_what_was_drawn_while_the_machine_slept_was_not_ours(world: World) -> None:
-    world.shows = 0.0
-    meter = world.meter(external=True)
+    domain = package(world.powercap, 0, 0, 10**12)
+    meter = world.meter()
     world.work(10)
     world.slept = 30.0
-    world.shows = 0.004
-    found = meter.take()
-    assert found is not None
-    assert found.machine_uj == 3_600_000_000
+    put(domain, energy_uj=4_000)
+    assert meter.take().machine_uj == 1_000
 
 
 def test_processor_time_never_runs_backwards(world: World) -> None:
     meter = world.meter()
     world.work(5, own=-3.0, busy=-4.0)
     found = meter.take()
-    assert found is not None
     assert (found.own_cpu_s, found.busy_cpu_s) == (0.0, 0.0)
 
 
@@ -364,7 +307,6 @@ def test_the_nodes_of_a_local_network_are_not_our_own(monkeypatch: pytest.Monkey
 def test_this_machine_has_a_meter_of_some_kind(tmp_path: Path) -> None:
     meter = open_meter(powercap=tmp_path, power_supply=tmp_path)
     found = meter.take()
-    assert found is not None
     assert (found.method, found.machine_uj) == ("calibrated", None)
     assert found.threads >= 1
-    assert len(meter.state.missing) == 3
+    assert len(meter.state.missing) == 2

@@ -88,7 +88,7 @@ def test_without_kernel_files_the_system_is_asked(monkeypatch: pytest.MonkeyPatc
     assert "temperature" in machine.state.trouble
     assert "metered" in machine.state.trouble
     meter = open_meter()
-    interval = meter.take(must=True)
+    interval = meter.take()
     assert interval is not None
     assert (interval.method, interval.on_battery) == ("calibrated", True)
     assert "no battery" not in " ".join(meter.state.missing)

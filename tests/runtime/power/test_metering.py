@@ -32,11 +32,11 @@ class Meter:
 
     def __init__(self) -> None:
         self.state = MeterState("rapl")
-        self.looks: list[bool] = []
+        self.looks = 0
         self.failure: Exception | None = None
 
-    def take(self, *, must: bool = False) -> Interval | None:
-        self.looks.append(must)
+    def take(self) -> Interval:
+        self.looks += 1
         if self.failure is not None:
             raise self.failure
         return Interval(
@@ -121,16 +121,15 @@ def test_while_units_run_it_looks_every_few_seconds_and_else_once_a_minute(world
         async with trio.open_nursery() as nursery:
             await nursery.start(world.metering.run)
             await trio.sleep(2 * IDLE_S + 1)
-            assert len(world.meter.looks) == 2
+            assert world.meter.looks == 2
             run = world.metering.began(JOB, 1)
             await trio.sleep(16)
-            assert len(world.meter.looks) == 5
+            assert world.meter.looks == 5
             world.metering.ended(run, 500_000)
             await trio.sleep(6)
             assert world.ledger.units() == 1
             nursery.cancel_scope.cancel()
-        assert world.ledger.joules() == 10 * len(world.meter.looks)
-        assert world.meter.looks[-1] is True
+        assert world.ledger.joules() == 10 * world.meter.looks
 
     played(play, world)
 
