@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from p2pfleet.adapters.inputs import Array
-from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.comparison import ABSOLUTE_UNIT, RELATIVE_UNIT
 from p2pfleet.core.rules.comparison import DEFAULTS
 from p2pfleet.jobs.submit.local_model import LocalModel
@@ -58,8 +58,3 @@ def apart(wanted: Array, found: Array) -> Array:
 def first_line(error: BaseException) -> str:
     """What a framework's ``error`` says, short enough for a sentence, without a full stop."""
     return (str(error) or type(error).__name__).strip().split("\n")[0].rstrip(".")[:300]
-
-
-def wrong(message: str, advice: str) -> P2pfleetError:
-    """An error of whoever calls."""
-    return usage_error(message, advice)

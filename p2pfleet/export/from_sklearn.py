@@ -15,8 +15,8 @@ from sklearn.exceptions import NotFittedError
 from sklearn.utils.validation import check_is_fitted
 
 from p2pfleet.adapters.inputs import Array
-from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.export.checking import admitted, apart, first_line, run, wrong
+from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.export.checking import admitted, apart, first_line, run
 
 INPUT = "X"
 METHODS = ("predict", "transform", "predict_proba", "decision_function")
@@ -54,12 +54,12 @@ def _check(estimator: Any, kind: str) -> None:
     try:
         check_is_fitted(estimator)
     except (NotFittedError, TypeError) as error:
-        raise wrong(
+        raise usage_error(
             f"{kind} cannot be exported: {first_line(error)}.", "Pass a fitted estimator."
         ) from None
     classes = getattr(estimator, "classes_", ())
     if any(np.asarray(one).dtype.kind in "OSU" for one in classes):
-        raise wrong(
+        raise usage_error(
             f"the class labels of this {kind} are text; only numbers are supported.",
             "Fit it on integer labels: classes, y = np.unique(y, return_inverse=True). Then "
             "classes[answer] restores the text.",
@@ -74,19 +74,19 @@ def _rows(estimator: Any, example: Any, kind: str) -> Array:
             if rows.dtype.kind not in "biuf":
                 rows = rows.astype(np.float64)
         except (TypeError, ValueError) as error:
-            raise wrong(
+            raise usage_error(
                 f"the example is not a numeric table: {first_line(error)}.",
                 "Encode text as numbers locally first.",
             ) from None
         if rows.ndim != 2 or not rows.size:
-            raise wrong(
+            raise usage_error(
                 f"the example has the shape {list(rows.shape)}.",
                 "Pass an array of shape [n, features].",
             )
         return np.asarray(rows)
     features = getattr(estimator, "n_features_in_", None)
     if features is None:
-        raise wrong(f"{kind} does not declare its number of features.", "Pass example rows.")
+        raise usage_error(f"{kind} does not declare its number of features.", "Pass example rows.")
     random = np.random.default_rng(0)
     sizes = 10.0 ** random.uniform(-1, 2, (256, 1))
     return (random.standard_normal((256, features)) * sizes).astype(np.float32)
@@ -104,13 +104,13 @@ def _answers(estimator: Any, rows: Array, kind: str, random: bool) -> dict[str, 
                 answer = getattr(estimator, method)(rows)
         except Exception as error:
             rows_were = "random numbers" if random else "the example"
-            raise wrong(
+            raise usage_error(
                 f"{method} of this {kind} fails for {rows_were}: {first_line(error)}.",
                 "Pass valid rows: sklearn(estimator, example).",
             ) from None
         answers[method] = np.asarray(answer.toarray() if hasattr(answer, "toarray") else answer)
     if not answers:
-        raise wrong(
+        raise usage_error(
             f"{kind} has none of the methods {', '.join(METHODS)}.", "Use another estimator."
         )
     return answers

@@ -16,8 +16,8 @@ import torch
 from google.protobuf.message import Message
 
 from p2pfleet.adapters.inputs import Array
-from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.export.checking import admitted, apart, first_line, run, wrong
+from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.export.checking import admitted, apart, first_line, run
 from p2pfleet.jobs.submit.local_model import LocalModel
 
 OPSET = 20
@@ -31,7 +31,7 @@ def model_of(module: Any, example: Any) -> bytes:
         names, _ = _outputs(module, given, kind)
         inputs = input_names(module, len(given), kind)
         if clash := set(inputs) & set(names):
-            raise wrong(
+            raise usage_error(
                 f"{clash.pop()!r} is both an input and an output of {kind}.",
                 "Rename one of them.",
             )
@@ -57,10 +57,12 @@ def kind_of(module: Any) -> str:
     """The name of its class. Raises :class:`P2pfleetError` if it is no module, or not here."""
     kind = type(module).__name__
     if not isinstance(module, torch.nn.Module):
-        raise wrong(f"{kind} is not a torch.nn.Module.", "Pass the module itself.")
+        raise usage_error(f"{kind} is not a torch.nn.Module.", "Pass the module itself.")
     for value in (*module.parameters(), *module.buffers()):
         if value.device.type != "cpu":
-            raise wrong(f"{kind} is on the device {value.device}.", "Call module.cpu() first.")
+            raise usage_error(
+                f"{kind} is on the device {value.device}.", "Call module.cpu() first."
+            )
     return kind
 
 
@@ -70,12 +72,12 @@ def tensors(example: Any) -> tuple[Any, ...]:
     try:
         found = tuple(torch.as_tensor(one).detach().cpu() for one in several)
     except (TypeError, ValueError, RuntimeError) as error:
-        raise wrong(
+        raise usage_error(
             f"the example contains a value that is not a tensor: {first_line(error)}.",
             "Pass the module's arguments as a tensor or a tuple of tensors.",
         ) from None
     if not found or not all(one.numel() for one in found):
-        raise wrong("the example is empty.", "Pass a few rows of the module's input.")
+        raise usage_error("the example is empty.", "Pass a few rows of the module's input.")
     return found
 
 
@@ -87,7 +89,7 @@ def input_names(module: Any, count: int, kind: str) -> list[str]:
         if parameter.kind in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD)
     ]
     if len(names) < count:
-        raise wrong(
+        raise usage_error(
             f"forward of {kind} takes {len(names)} named arguments, and the example has {count}.",
             "Pass one tensor per argument, and use named arguments instead of *args.",
         )
@@ -198,7 +200,7 @@ def _outputs(module: Any, batch: Sequence[Any], kind: str) -> tuple[list[str], l
         with torch.no_grad():
             answer = module(*batch)
     except Exception as error:  # the module's own
-        raise wrong(
+        raise usage_error(
             f"{kind} cannot be called with the example: {first_line(error)}.",
             "Pass the module's arguments as a tensor or a tuple of tensors.",
         ) from None
@@ -209,7 +211,7 @@ def _outputs(module: Any, batch: Sequence[Any], kind: str) -> tuple[list[str], l
     else:
         named = {"output": answer}
     if not named or not all(isinstance(value, torch.Tensor) for value in named.values()):
-        raise wrong(
+        raise usage_error(
             f"{kind} returns values that are not tensors.",
             "Wrap it in a module that returns a tensor, a tuple or a dictionary of them.",
         )

@@ -15,8 +15,8 @@ from torch.fx.experimental.proxy_tensor import make_fx
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from p2pfleet.adapters.inputs import Array
-from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.export.checking import admitted, apart, first_line, run, wrong
+from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.export.checking import admitted, apart, first_line, run
 from p2pfleet.export.derivatives import decompositions
 from p2pfleet.export.from_torch import (
     batched,
@@ -71,7 +71,7 @@ def step_of(
     """See ``p2pfleet.export.train_step``; the model, and the parameters by name."""
     kind = kind_of(module)
     if not isinstance(example, tuple | list) or len(example) != 2:
-        raise wrong(
+        raise usage_error(
             "the example of a training step must be a pair of inputs and target.",
             "Pass (inputs, target); inputs may be a tuple of tensors.",
         )
@@ -110,15 +110,17 @@ def _state(module: Any, inputs: Sequence[str], kind: str) -> tuple[dict[str, Any
         (learned if value.requires_grad else fixed)[name] = value.detach().cpu().clone()
     fixed.update({name: value.detach().cpu().clone() for name, value in module.named_buffers()})
     if not learned:
-        raise wrong(f"{kind} has no trainable parameters.", "Set requires_grad on at least one.")
+        raise usage_error(
+            f"{kind} has no trainable parameters.", "Set requires_grad on at least one."
+        )
     for name, value in learned.items():
         if value.dtype != torch.float32:
-            raise wrong(
+            raise usage_error(
                 f"the parameter {name!r} is {value.dtype}; training runs in single precision.",
                 "Call module.float() first.",
             )
     if clash := sorted({*learned, *fixed} & set(inputs)):
-        raise wrong(
+        raise usage_error(
             f"{clash[0]!r} is both a parameter of {kind} and an input of the step.",
             "Rename the argument of forward, or wrap the module in another.",
         )
@@ -133,14 +135,14 @@ def _check(step: TrainingModule, state: Sequence[Any], batch: Sequence[Any], kin
         changed = not all(torch.equal(one, two) for one, two in zip(copies, state, strict=True))
         second = step(*copies, *batch)
     except Exception as error:  # the module's own
-        raise wrong(
+        raise usage_error(
             f"torch cannot run a training step of {kind}: {first_line(error)}.",
             "loss(module(inputs), target) must be a differentiable scalar.",
         ) from None
     if first[0].dtype != torch.float32:
-        raise wrong(f"the loss is {first[0].dtype}.", "Make it a float32.")
+        raise usage_error(f"the loss is {first[0].dtype}.", "Make it a float32.")
     if changed:
-        raise wrong(
+        raise usage_error(
             f"{kind} changes its buffers during training, as batch normalisation does; volunteers "
             "do not return buffers.",
             "Call module.eval() first to freeze the buffers and train the rest.",
@@ -148,7 +150,7 @@ def _check(step: TrainingModule, state: Sequence[Any], batch: Sequence[Any], kin
     if any(
         apart(numpy_of(one), numpy_of(two)).any() for one, two in zip(first, second, strict=True)
     ):
-        raise wrong(
+        raise usage_error(
             f"the step of {kind} is not deterministic (as with dropout), so volunteers could not "
             "agree.",
             "Call module.eval() first, or remove the random operations.",
@@ -193,7 +195,7 @@ def _with_constants(data: bytes, fixed: dict[str, Any]) -> bytes:
 def _compare(wanted: dict[str, Array], found: dict[str, Array], kind: str) -> None:
     largest = max(float(np.max(np.abs(value), initial=0)) for value in wanted.values())
     if not np.isfinite(largest):
-        raise wrong(
+        raise usage_error(
             f"the loss or gradients of {kind} are not finite on data like the example.",
             "Pass an example with the value range of your data.",
         )
@@ -214,7 +216,7 @@ def _check_mean(step: TrainingModule, state: Sequence[Any], batch: Sequence[Any]
     doubled = [torch.cat([one, one]) if row else one for one, row in zip(batch, rows, strict=True)]
     once, twice = (numpy_of(step(*state, *values)[0]) for values in (batch, doubled))
     if apart(once, twice).any():
-        raise wrong(
+        raise usage_error(
             f"the loss is not a mean over the batch: it is {float(once):.4g}, but "
             f"{float(twice):.4g} with every row duplicated.",
             "Take the mean (reduction='mean').",

@@ -124,11 +124,6 @@ async def _open_folder(config: NodeConfig) -> AsyncIterator[Folder]:
             yield Folder(config, seed, store, packs)
 
 
-def check_network_signatures(config: NodeConfig) -> None:
-    """Raise :class:`P2pfleetError` unless the owner signed the file's requirement and members."""
-    check_signatures(config.network)
-
-
 def own_admission(config: NodeConfig) -> VerifiedAdmission | None:
     """Read the admission that ``p2pfleet network join`` stored, if there is one."""
     file = config.data_dir / ADMISSION_FILE

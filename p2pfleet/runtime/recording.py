@@ -57,17 +57,16 @@ _step_decoder = msgspec.msgpack.Decoder(RecordedStep)
 class Recorder:
     """Writes the segments ``current`` and ``previous`` in a folder."""
 
-    def __init__(self, folder: Path, segment_bytes: int = SEGMENT_BYTES) -> None:
+    def __init__(self, folder: Path) -> None:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._folder = folder
-        self._limit = segment_bytes
         self._file: BinaryIO | None = None
         self._size = 0
         self._failed = False
 
     def before(self, node: Node) -> None:
         """Call before the core handles an event, so that a new segment can start with its state."""
-        if self._failed or (self._file is not None and self._size < self._limit):
+        if self._failed or (self._file is not None and self._size < SEGMENT_BYTES):
             return
         try:
             self._begin(node)

@@ -9,11 +9,9 @@ from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire.messages import JobsSummary
 
 
-def forwards(node: Node | None, publisher: PeerId) -> bool:
+def forwards(node: Node, publisher: PeerId) -> bool:
     """Return whether to pass on a publisher's gossip. A node that is still starting cannot tell."""
-    if node is None or not node.restored:
-        return False
-    return node.roster.member(publisher) and node.admits(publisher)
+    return node.restored and node.roster.member(publisher) and node.admits(publisher)
 
 
 class UnlistedFilter:

@@ -29,16 +29,15 @@ REPLACE_S: Final = 5.0
 _POSITION_LOCKS: Final = [threading.Lock() for _ in range(64)]
 
 
-def open_file(path: Path, flags: int, mode: int = 0o600) -> int:
+def open_file(path: Path, flags: int) -> int:
     """Return a binary descriptor, which does not keep others from renaming or deleting the file.
 
-    A new file is for its owner only, unless ``mode`` says otherwise. Opening a named pipe for
-    reading does not wait for a writer.
+    A new file is for its owner only. Opening a named pipe for reading does not wait for a writer.
     """
     if sys.platform == "win32":
-        return windows.open_file(path, flags, private=not mode & 0o077)
+        return windows.open_file(path, flags)
     return os.open(
-        path, flags if flags & (os.O_WRONLY | os.O_RDWR) else flags | os.O_NONBLOCK, mode
+        path, flags if flags & (os.O_WRONLY | os.O_RDWR) else flags | os.O_NONBLOCK, 0o600
     )
 
 

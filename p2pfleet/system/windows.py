@@ -67,14 +67,14 @@ def _owner_only(folder: bool) -> Any:
     return attributes
 
 
-def open_file(path: Path, flags: int, private: bool) -> int:
+def open_file(path: Path, flags: int) -> int:
     """As ``os.open``, but others may rename or delete the open file."""
     access = win32file.GENERIC_READ * (not flags & os.O_WRONLY)
     access |= win32file.GENERIC_WRITE * bool(flags & (os.O_WRONLY | os.O_RDWR))
     creation = win32file.OPEN_EXISTING
     if flags & os.O_CREAT:
         creation = win32file.CREATE_NEW if flags & os.O_EXCL else win32file.OPEN_ALWAYS
-    attributes = _owner_only(False) if private and flags & os.O_CREAT else None
+    attributes = _owner_only(False) if flags & os.O_CREAT else None
     with os_errors(path):
         handle = win32file.CreateFile(
             os.fspath(path), access, _SHARE_ALL, attributes, creation,

@@ -35,7 +35,7 @@ from p2pfleet.adapters.sandbox.config import SandboxConfig
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import Cid, cid_of
 from p2pfleet.core.model.job import Limits, RunOptions
-from p2pfleet.core.wire.generation import prompt_bundle, tokens_of
+from p2pfleet.core.wire.generation import prompt_bundle
 from p2pfleet.jobs.submit.generation.decoder import store_decoder
 from p2pfleet.jobs.tasks import prepare_task
 from p2pfleet.jobs.tasks.generate import Generate
@@ -115,7 +115,7 @@ async def in_sandbox(folder: Path, work: Work) -> dict[str, Any]:
             ended = await child.advance(dict(islice(waiting.items(), TOGETHER)))
             for number, execution in ended.items():
                 assert execution is not None, f"prompt {number} was set aside"
-                answers[number] = tokens_of(execution.outputs)
+                answers[number] = tiny.tokens_of(execution.outputs)
                 spent_us += execution.cpu_us
                 del waiting[number]
     return {"answers": answers, "s": spent_us / 1e6}

@@ -16,9 +16,10 @@ from typing import Any
 
 from p2pfleet import __version__
 from p2pfleet.adapters.control import server
-from p2pfleet.adapters.control.socket_path import socket_path
+from p2pfleet.adapters.control.socket_path import SOCKET_NAME
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
+from p2pfleet.system.channel import short_path
 
 NETWORK = NetworkFile(NetworkParameters("testnet-fake", testnet=True))
 PEER = "12D3KooWDpJ7As7BWAwRMfu1VU2WCqNjvq387JEYKDBj4kx6nXTN"
@@ -178,7 +179,7 @@ def serving(data_dir: Path) -> Iterator[FakeNode]:
     node = FakeNode(data_dir)
     (data_dir / "control.sock").unlink(missing_ok=True)
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    with socket_path(data_dir) as path:
+    with short_path(data_dir / SOCKET_NAME) as path:
         listener.bind(path)
     listener.listen(8)
 

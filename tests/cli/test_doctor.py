@@ -17,7 +17,7 @@ import msgspec
 import pytest
 import trio
 
-from p2pfleet.adapters.control.socket_path import socket_path
+from p2pfleet.adapters.control.socket_path import SOCKET_NAME
 from p2pfleet.adapters.store.data_folder import lock_data_dir
 from p2pfleet.adapters.store.packs import FilePacks
 from p2pfleet.adapters.store.policy_state_file import POLICY_STATE_FILE
@@ -31,6 +31,7 @@ from p2pfleet.node.app import open_node
 from p2pfleet.node.telemetry_setup import read_sources
 from p2pfleet.node.work_filter import WORK_FILE
 from p2pfleet.system import readings
+from p2pfleet.system.channel import short_path
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import FakeNode, serving
 
@@ -94,7 +95,7 @@ def test_a_node_that_hangs_is_a_problem_and_holds_nothing_up(
     invoke("init")
     monkeypatch.setattr(command, "ANSWER_S", 0.2)
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as hung:
-        with socket_path(home) as path:
+        with short_path(home / SOCKET_NAME) as path:
             hung.bind(path)
         hung.listen()
         result = invoke("doctor", "--json")

@@ -13,8 +13,9 @@ import trio
 from p2pfleet import __version__
 from p2pfleet.adapters.control import client
 from p2pfleet.adapters.control.server import serve_control
-from p2pfleet.adapters.control.socket_path import socket_path
+from p2pfleet.adapters.control.socket_path import SOCKET_NAME
 from p2pfleet.core.errors import ExitCode
+from p2pfleet.system.channel import short_path
 
 COMMANDS = [
     ("status",), ("peers",), ("pause",), ("resume",), ("credit",), ("work",), ("machines",),
@@ -28,7 +29,7 @@ def frozen(invoke, home, monkeypatch):
     monkeypatch.setattr(client, "SILENCE_S", 0.02)
     monkeypatch.setattr(client, "PING_S", 0.02)
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
-        with socket_path(home) as path:
+        with short_path(home / SOCKET_NAME) as path:
             listener.bind(path)
         listener.listen(4)  # later commands find the backlog full
         yield

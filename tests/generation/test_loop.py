@@ -21,13 +21,12 @@ from p2pfleet.core.wire.generation import (
     UnitDecoding,
     draft_of,
     prompt_bundle,
-    tokens_of,
     with_draft,
 )
 from p2pfleet.jobs.submit.generation.trial import SKETCH_TOLERANCE
 from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.runtime.executor.comparison import verdict
-from tests.generation.tiny import LAYOUTS, VOCABULARY, Plain, decoder
+from tests.generation.tiny import LAYOUTS, VOCABULARY, Plain, decoder, tokens_of
 
 LIMITS = Limits(2**28, 60_000, 2**20)
 CONFIG = SandboxConfig(idle=False, nice=0)

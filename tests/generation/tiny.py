@@ -6,6 +6,7 @@ The layouts compute the same function: ``optimum`` with standard operators and `
 
 from __future__ import annotations
 
+import struct
 from pathlib import Path
 from tempfile import NamedTemporaryFile
 
@@ -14,6 +15,7 @@ import onnxruntime as ort
 from onnx import TensorProto, helper, numpy_helper
 
 from p2pfleet.adapters.sandbox.inside.model import session_options
+from p2pfleet.core.wire.generation import draft_of
 from p2pfleet.jobs.submit.generation.decoder import store_decoder
 
 VOCABULARY, LAYERS, HEADS, HEAD, POSITIONS = 320, 2, 2, 16, 1024
@@ -193,3 +195,8 @@ def prompt_files(folder, prompts, max_tokens=32_768):
         tokens = np.array(prompt, np.int32)
         np.savez(path, prompt=tokens, max_tokens=np.int32(max_tokens), stream=np.int64(number))
     return tuple(map(str, paths))
+
+
+def tokens_of(output: bytes) -> list[int]:
+    """Return the tokens of an output, with the end token if it has one."""
+    return [token for (token,) in struct.iter_unpack("<i", draft_of(output))]

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from p2pfleet.core.rules.credibility import (
     VOTERS_MAX,
+    common_weight,
     joint,
-    joint_common_cause,
     reaches,
     replicas_missing,
 )
@@ -36,6 +36,12 @@ def naive_joint(groups: dict[int, list[int]], faulty_ppm: int) -> dict[int, Frac
         worlds[truth] = chance
     total = sum(worlds.values())
     return {result: worlds[result] / total for result in groups}
+
+
+def joint_common_cause(groups: dict[int, list[int]], faulty_ppm: int) -> dict[int, Fraction]:
+    """Each result's credibility from the rule's weights, if faulty peers lie on the same units."""
+    weights = {result: common_weight(group, faulty_ppm) for result, group in groups.items()}
+    return {result: weight / (1 + sum(weights.values())) for result, weight in weights.items()}
 
 
 def naive_common(groups: dict[int, list[int]], faulty_ppm: int) -> dict[int, Fraction]:

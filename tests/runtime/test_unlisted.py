@@ -78,7 +78,8 @@ def test_only_the_gossip_of_listed_publishers_is_forwarded() -> None:
     node = member().node
     assert [forwards(node, one) for one in (PAULA, MALLORY)] == [True, False]
     assert forwards(Bench().node, MALLORY)
-    assert not forwards(None, PAULA)
+    node.restored = False
+    assert not forwards(node, PAULA)
 
 
 @guarded()

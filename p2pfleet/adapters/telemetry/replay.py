@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, NoReturn
@@ -71,13 +72,9 @@ class Replay:
             )
         self._paths = [paths] if isinstance(paths, Path) else list(paths)
         self._told: set[str] = set()
-        first: Moment | None = None
-        self.lines = 0
-        self.last_utc_ms = 0
-        for moment in moments(self._paths):
-            first = first or moment
-            self.last_utc_ms = moment.utc_ms
-            self.lines += 1
+        every = moments(self._paths)
+        first = next(every, None)
+        deque(every, maxlen=0)  # checks the other lines
         if first is None:
             raise P2pfleetError("The recording is empty.", "Name another day.")
         self.first_utc_ms = first.utc_ms

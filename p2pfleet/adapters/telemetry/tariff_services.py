@@ -16,7 +16,6 @@ from p2pfleet.core.model.energy import Stretch, Tariff
 if TYPE_CHECKING:
     import httpx
 
-DAY_MS = 86_400_000
 _HORIZON = timedelta(days=2)
 _TIBBER_QUERY = (
     "{ viewer { homes { currentSubscription { priceInfo(resolution: QUARTER_HOURLY) "

@@ -23,8 +23,9 @@ from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.state.volunteer.fair_share import FairShare
 from p2pfleet.durable_file import os_errors_explained
-from p2pfleet.node.app import check_network_signatures, own_admission
+from p2pfleet.node.app import own_admission
 from p2pfleet.node.work_filter import WorkFilter
+from p2pfleet.runtime.crypto.membership import check_signatures
 from p2pfleet.system.files import try_writing
 
 _FAMILIES = {"ip4": socket.AF_INET, "ip6": socket.AF_INET6}
@@ -43,7 +44,7 @@ async def obstacles(context: CheckContext) -> list[Finding]:
     ]
     if config is not None:
         steps += [
-            partial(check_network_signatures, config),
+            partial(check_signatures, config.network),
             partial(_identity, config),
             *([partial(own_admission, config)] if config.network.terms.closed else []),
             *(partial(_listen, address) for address in _required(config.listen)),

@@ -63,10 +63,6 @@ def credibility(checks: int, faulty_ppm: int) -> Fraction:
 def odds(checks: int, faulty_ppm: int) -> Fraction:
     """Return the weight of one vote: W = Cr / (1 - Cr), at least 1."""
     _demand_bounds({0: (checks,)}, faulty_ppm)
-    return _odds(checks, faulty_ppm)
-
-
-def _odds(checks: int, faulty_ppm: int) -> Fraction:
     return Fraction(max(checks, 1) * MILLION - faulty_ppm, faulty_ppm)
 
 
@@ -119,23 +115,16 @@ def passed_together(group: Sequence[int]) -> int:
     return max((place * checks for place, checks in enumerate(ranked, 1)), default=0)
 
 
-def _common_weight(group: Sequence[int], faulty_ppm: int) -> Fraction:
-    newcomer = Fraction(MILLION - faulty_ppm, faulty_ppm)
-    return newcomer ** len(group) / luckiest(passed_together(group))
-
-
-def joint_common_cause(groups: Mapping[K, Sequence[int]], faulty_ppm: int) -> dict[K, Fraction]:
-    """Return each result's credibility if faulty peers lie on the same units.
+def common_weight(group: Sequence[int], faulty_ppm: int) -> Fraction:
+    """Return the weight of a result's votes if faulty peers lie on the same units.
 
     Colluders are wrong together with probability s, not s^m. After n checks passed together, m
     votes for a wrong result have the likelihood f^m s (1 - s)^n, against (1 - f)^m for a right one.
     So W(a) = ((1 - f) / f)^m / max over s of s (1 - s)^n, normalised as in :func:`joint`. This is
     the project's own derivation; ``protocol/credibility.md`` has the simulation behind it.
     """
-    _demand_bounds(groups, faulty_ppm)
-    weights = {result: _common_weight(group, faulty_ppm) for result, group in groups.items()}
-    total = 1 + sum(weights.values(), Fraction(0))
-    return {result: weight / total for result, weight in weights.items()}
+    newcomer = Fraction(MILLION - faulty_ppm, faulty_ppm)
+    return newcomer ** len(group) / luckiest(passed_together(group))
 
 
 def reaches(
@@ -143,7 +132,8 @@ def reaches(
 ) -> bool:
     """Whether the votes certify ``candidate``. ``groups`` maps each result to its voters' checks.
 
-    :func:`joint` must reach :func:`threshold`, and :func:`joint_common_cause` must reach theta.
+    :func:`joint` must reach :func:`threshold`, and the credibility from :func:`common_weight` must
+    reach theta.
     """
     _demand_bounds(groups, faulty_ppm, error_ppb)
     return candidate in groups and _Against(groups, candidate, faulty_ppm, error_ppb).certified(
@@ -165,13 +155,13 @@ class _Against:
             margin / (1 - margin) * (1 + sum((_weight(o, faulty_ppm) for o in others), Fraction(0)))
         )
         self._needed_common = Fraction(BILLION - error_ppb, error_ppb) * (
-            1 + sum((_common_weight(o, faulty_ppm) for o in others), Fraction(0))
+            1 + sum((common_weight(o, faulty_ppm) for o in others), Fraction(0))
         )
 
     def certified(self, group: Sequence[int]) -> bool:
         return (
             _weight(group, self._faulty_ppm) >= self._needed
-            and _common_weight(group, self._faulty_ppm) >= self._needed_common
+            and common_weight(group, self._faulty_ppm) >= self._needed_common
         )
 
 

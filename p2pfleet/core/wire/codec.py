@@ -8,13 +8,11 @@ value. Bounds are declared on the types and checked during decoding.
 from __future__ import annotations
 
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 from p2pfleet.core.errors import Malformed
-
-T = TypeVar("T")
 
 _encoder = msgspec.msgpack.Encoder()
 

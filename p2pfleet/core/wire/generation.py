@@ -75,8 +75,3 @@ def draft_of(output: bytes) -> bytes:
         return b""
     found = [one.data for one in tensors if (one.name, one.dtype) == ("tokens", "int32")]
     return found[0] if found else b""
-
-
-def tokens_of(output: bytes) -> list[int]:
-    """Return the tokens of an output, with the end token if it has one."""
-    return [token for (token,) in struct.iter_unpack("<i", draft_of(output))]

@@ -24,7 +24,7 @@ from nacl import bindings
 from wsproto import ConnectionType, WSConnection, events
 from wsproto.utilities import LocalProtocolError
 
-from p2pfleet.adapters.control.socket_path import socket_path
+from p2pfleet.system.channel import short_path
 
 Compute = Callable[[bytes, bytes], bytes | Awaitable[bytes]]
 """Returns the output bundle, given the model and an input bundle. It may raise, or be async."""
@@ -66,7 +66,7 @@ class Socket:
         if isinstance(place, tuple):
             stream, host = await trio.open_tcp_stream(*place[:2]), f"{place[0]}:{place[1]}"
         else:
-            with socket_path(Path(place).parent, Path(place).name) as short:
+            with short_path(Path(place)) as short:
                 stream, host = await trio.open_unix_socket(short), "tabs.test"
         headers["origin"] = f"http://{host}" if origin is None else origin
         extra = [(k.replace("_", "-").encode(), v.encode()) for k, v in headers.items() if v]

@@ -13,8 +13,9 @@ import trio
 from p2pfleet import __version__
 from p2pfleet.adapters.control.client import STABLE_METHODS, ControlClient
 from p2pfleet.adapters.control.server import serve_control
-from p2pfleet.adapters.control.socket_path import socket_path
+from p2pfleet.adapters.control.socket_path import SOCKET_NAME
 from p2pfleet.core.errors import ExitCode, P2pfleetError, for_caller, option
+from p2pfleet.system.channel import short_path
 from tests.cli.fake_node import JOB, PEER, serving
 
 # Releases 0.1.0 and 0.2.0 send no version.
@@ -80,7 +81,7 @@ def test_errors_name_options_as_the_caller_writes_them(tmp_path: Path) -> None:
         with for_caller(keywords=True):
             found = [ControlClient(tmp_path).call("spell")]
         found.append(ControlClient(tmp_path).call("spell"))
-        with socket.socket(socket.AF_UNIX) as raw, socket_path(tmp_path) as path:
+        with socket.socket(socket.AF_UNIX) as raw, short_path(tmp_path / SOCKET_NAME) as path:
             raw.connect(path)
             # A request of release 0.2.0, and three that are malformed or unknown.
             raw.sendall(b'{"method":"spell","params":{}}\n[]\n{"method":"\xff"}\n{"method":"x"}\n')

@@ -77,7 +77,7 @@ def test_a_day_is_replayed_in_144_seconds_at_rate_600(tmp_path: Path) -> None:
     assert heard.tariffs == [Tariff((Stretch(T0, T0 + DAY, 0.25),))]
     assert heard.plans == [Plan(T0 + DAY, 40.5), None]
     assert heard.alive_count == {"car": 2, "house": 1, "machine": 0}
-    assert (replay.lines, replay.first_utc_ms, replay.last_utc_ms) == (4, T0, T0 + DAY)
+    assert replay.first_utc_ms == T0
     assert "ended" in replay.state.trouble
 
 

@@ -15,10 +15,10 @@ from p2pfleet.core.rules.credibility import (
     CHECKS_MAX,
     VOTERS_MAX,
     beyond_bounds,
+    common_weight,
     countable_newcomers,
     credibility,
     joint,
-    joint_common_cause,
     luckiest,
     odds,
     passed_together,
@@ -82,7 +82,8 @@ def test_colluders_that_lie_on_the_same_units_need_more_than_the_product_rule_as
     # Two short records: 39 * 39 / ... suffices for independent errors, not for a common cause.
     pair = {"a": [10, 10]}
     assert joint(pair, FIFTH)["a"] >= threshold(PER_MILLE)
-    assert joint_common_cause(pair, FIFTH)["a"] < 1 - Fraction(PER_MILLE, 10**9)
+    weight = common_weight(pair["a"], FIFTH)
+    assert weight / (1 + weight) < 1 - Fraction(PER_MILLE, 10**9)
     assert not reaches(pair, "a", FIFTH, PER_MILLE)
     assert reaches({"a": [20, 20]}, "a", FIFTH, PER_MILLE)
 
