@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Sequence
 
 from p2pfleet.config.toml_file import Mistakes
-from p2pfleet.core.errors import Malformed
+from p2pfleet.core.errors import Malformed, usage_error
 from p2pfleet.core.model.ids import parse_peer
 
 MAX_ADDRESS_CHARS = 200
@@ -60,6 +60,12 @@ def check_bootstrap(address: str) -> str | None:
     except Malformed as error:
         return f"{address[:MAX_ADDRESS_CHARS]!r}: {error}"
     return None
+
+
+def require_bootstrap(addresses: Sequence[str]) -> None:
+    """Raise :class:`P2pfleetError` for the first of ``addresses`` that leads to no node."""
+    for problem in filter(None, map(check_bootstrap, addresses)):
+        raise usage_error(f"{problem}.", "Nothing was changed.")
 
 
 def _parsed(address: str) -> re.Match[str] | None:

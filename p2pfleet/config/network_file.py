@@ -135,22 +135,25 @@ def load_network(path: Path) -> NetworkFile:
     )
 
 
+def _complete(
+    table: Mapping[str, Any], keys: Mapping[str, Any], name: str, mistakes: Mistakes, what: str = ""
+) -> dict[str, Any]:
+    """Return the values of a section that needs all its keys; nothing if it has a mistake there."""
+    values = checked(table, keys, mistakes, f"{name}.")
+    if missing := [key for key in keys if key not in table]:
+        mistakes.add(name, f"{what}lacks {', '.join(missing)}")
+    return values if len(values) == len(keys) else {}
+
+
 def _succession(table: Mapping[str, Any], mistakes: Mistakes) -> dict[str, Any]:
-    values = checked(table, _SUCCESSION_KEYS, mistakes, "succession.")
-    if missing := [key for key in _SUCCESSION_KEYS if key not in table]:
-        mistakes.add("succession", f"lacks {', '.join(missing)}")
-    if len(values) < len(_SUCCESSION_KEYS):
+    if not (values := _complete(table, _SUCCESSION_KEYS, "succession", mistakes)):
         return {}
     (key,) = checked_peers((values["key"],), "succession.key", mistakes) or (None,)
     return {"successor": key, "changes": tuple(map(bytes.fromhex, values["changes"]))}
 
 
 def _page(table: Mapping[str, Any], mistakes: Mistakes) -> SignedPage | None:
-    values = checked(table, _PAGE_KEYS, mistakes, "members.")
-    missing = [key for key in _PAGE_KEYS if key not in table]
-    if missing:
-        mistakes.add("members", f"a page lacks {', '.join(missing)}")
-    if len(values) < len(_PAGE_KEYS):
+    if not (values := _complete(table, _PAGE_KEYS, "members", mistakes, "a page ")):
         return None
     peers = checked_peers([row[0] for row in values["entries"]], "members.entries", mistakes)
     if len(peers) < len(values["entries"]):
@@ -172,13 +175,10 @@ def _page(table: Mapping[str, Any], mistakes: Mistakes) -> SignedPage | None:
 def _requirement(
     table: Mapping[str, Any], owned: bool, mistakes: Mistakes
 ) -> SignedRequirement | None:
-    values = checked(table, _REQUIREMENT_KEYS, mistakes, "requirement.")
-    missing = [key for key in _REQUIREMENT_KEYS if key not in table]
-    if missing:
-        mistakes.add("requirement", f"lacks {', '.join(missing)}")
+    values = _complete(table, _REQUIREMENT_KEYS, "requirement", mistakes)
     if not owned:
         mistakes.add("requirement", "needs an owner's signature, but the network has no owner")
-    if len(values) < len(_REQUIREMENT_KEYS):
+    if not values:
         return None
     return SignedRequirement(**{**values, "signature": bytes.fromhex(values["signature"])})
 

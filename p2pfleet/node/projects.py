@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 PROJECTS: Final = "projects"
 LEFT: Final = "left"
 PROJECTS_MAX: Final = 8
+RESTART_S: Final = 60
 LEAVING: Final = "leaving"
 """Marks a project's folder from ``leave`` until its node has stopped and its files are moved."""
 MOVING: Final = "moving.json"
@@ -151,6 +152,16 @@ def apply_projects(home: Path) -> bool:
     return client.alive() and bool(client.call("restart"))
 
 
+def reload_network(folder: Path) -> bool:
+    """Give the project's running node its description; return whether there is such a node."""
+    from p2pfleet.adapters.control.client import ControlClient
+
+    client = ControlClient(folder)
+    if running := client.alive():
+        client.call("reload_network")
+    return running
+
+
 def leave(home: Path, folder: Path) -> bool:
     """Leave the project in ``folder``, and return whether a node was running.
 
@@ -190,15 +201,15 @@ def finish_leaving(home: Path) -> None:
             _move(home, others[0], home)
 
 
-def _rearrange(home: Path, wait_s: float = 60.0) -> bool:
+def _rearrange(home: Path) -> bool:
     """Finish leaving, through the running node if there is one. Return whether there is."""
     from p2pfleet.adapters.control.client import RESTART
 
     running = apply_projects(home)
-    deadline = time.monotonic() + wait_s
+    deadline = time.monotonic() + RESTART_S
     while running and _unfinished(home):
         if time.monotonic() > deadline:
-            raise usage_error(f"the node in {home} did not restart in {wait_s:.0f} s.", RESTART)
+            raise usage_error(f"the node in {home} did not restart in {RESTART_S} s.", RESTART)
         time.sleep(0.1)
     finish_leaving(home)
     return running

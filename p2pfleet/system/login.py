@@ -127,21 +127,21 @@ class ScheduledTask:
         self._change("/Create", "/XML", str(self.file))
 
     def registered(self) -> bool:
-        return self.file.exists() and not _run(self._schtasks, "/Query", "/TN", self.name)
+        return self.file.exists() and not run_tool(self._schtasks, "/Query", "/TN", self.name)
 
     def start(self) -> str:
-        return _run(self._schtasks, "/Run", "/TN", self.name)
+        return run_tool(self._schtasks, "/Run", "/TN", self.name)
 
     def remove(self) -> None:
         try:
             self._change("/Delete")
         except P2pfleetError:
-            if not _run(self._schtasks, "/Query", "/TN", self.name):
+            if not run_tool(self._schtasks, "/Query", "/TN", self.name):
                 raise
         self.file.unlink(missing_ok=True)
 
     def _change(self, verb: str, *more: str) -> None:
-        if problem := _run(self._schtasks, verb, "/TN", self.name, *more, "/F"):
+        if problem := run_tool(self._schtasks, verb, "/TN", self.name, *more, "/F"):
             raise P2pfleetError(
                 f"'schtasks {verb}' failed for the task '{self.name}': {problem}.",
                 suggest(
@@ -188,11 +188,11 @@ class LaunchAgent:
         return self.file.exists()
 
     def start(self) -> str:
-        _run(self._launchctl, "enable", f"{self._domain}/{self.name}")
-        return _run(self._launchctl, "bootstrap", self._domain, str(self.file))
+        run_tool(self._launchctl, "enable", f"{self._domain}/{self.name}")
+        return run_tool(self._launchctl, "bootstrap", self._domain, str(self.file))
 
     def remove(self) -> None:
-        _run(self._launchctl, "bootout", f"{self._domain}/{self.name}")  # fails if not loaded
+        run_tool(self._launchctl, "bootout", f"{self._domain}/{self.name}")  # fails if not loaded
         self.file.unlink(missing_ok=True)
 
 
@@ -232,7 +232,7 @@ def _check_printable(text: str) -> None:
         )
 
 
-def _run(*command: str) -> str:
+def run_tool(*command: str) -> str:
     """Run a system tool, and return why it failed; empty on success."""
     try:
         # With a pipe, Windows would wait past the timeout for every process that inherited it.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from p2pfleet.system.files import open_file
+from p2pfleet.system.files import opened
 
 MAX_BYTES = 64 * 1024
 
@@ -13,15 +13,10 @@ MAX_BYTES = 64 * 1024
 def text(path: Path) -> str:
     """What a file holds, without white space around it; empty if it cannot be read."""
     try:
-        descriptor = open_file(path, os.O_RDONLY)
+        with opened(path, os.O_RDONLY) as descriptor:
+            return os.read(descriptor, MAX_BYTES).decode(errors="replace").strip()
     except (OSError, ValueError):
         return ""
-    try:
-        return os.read(descriptor, MAX_BYTES).decode(errors="replace").strip()
-    except OSError:
-        return ""
-    finally:
-        os.close(descriptor)
 
 
 def whole(path: Path) -> int | None:

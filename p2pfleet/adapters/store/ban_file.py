@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.adapters.store.json_file import damage_explained
 from p2pfleet.core.model.ids import parse_peer, peer_text
 from p2pfleet.durable_file import replace_file
 from p2pfleet.ports.network import Ban
@@ -34,7 +35,8 @@ class BanFile:
 
     def load_bans(self) -> list[Ban]:
         """What was saved last. Raises :class:`P2pfleetError` when the file is damaged."""
-        try:
+        advice = "Remove it. This lifts all bans; nothing else is lost."
+        with damage_explained(self._path, advice), suppress(FileNotFoundError):
             with self._path.open("rb") as file:
                 rows = msgspec.json.decode(file.read(MAX_FILE_BYTES), type=list[_Row])
             return [
@@ -48,14 +50,7 @@ class BanFile:
                 )
                 for row in rows[:MAX_BANS]
             ]
-        except FileNotFoundError:
-            return []
-        except Exception as error:
-            raise P2pfleetError(
-                f"{self._path} cannot be read: {str(error)[:200]}.",
-                "Remove it. This lifts all bans; nothing else is lost.",
-                ExitCode.DAMAGED,
-            ) from error
+        return []
 
     def save_bans(self, bans: Sequence[Ban]) -> None:
         rows = [

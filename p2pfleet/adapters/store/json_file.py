@@ -2,17 +2,30 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import Advice, ExitCode, P2pfleetError
 from p2pfleet.durable_file import os_errors_explained, replace_file
 
 Value = TypeVar("Value")
 
 MAX_FILE_BYTES = 2**20
+
+
+@contextmanager
+def damage_explained(path: Path, advice: str | Advice) -> Iterator[None]:
+    """Turn a failure to read or parse ``path`` in the block into a :class:`P2pfleetError`."""
+    try:
+        yield
+    except Exception as error:
+        raise P2pfleetError(
+            f"{path} cannot be read: {str(error)[:200]}.", advice, ExitCode.DAMAGED
+        ) from error
 
 
 class JsonFile(Generic[Value]):
@@ -28,16 +41,12 @@ class JsonFile(Generic[Value]):
 
     def load(self) -> Value:
         """What was saved last. Blocks; raises :class:`P2pfleetError` when the file is damaged."""
-        try:
+        with damage_explained(self._path, self._advice), suppress(FileNotFoundError):
             with self._path.open("rb") as file:
-                value: Value = msgspec.json.decode(file.read(MAX_FILE_BYTES), type=self._kind)
-                return value
-        except FileNotFoundError:
-            return self._without
-        except (OSError, msgspec.DecodeError) as error:
-            raise P2pfleetError(
-                f"{self._path} cannot be read: {str(error)[:200]}.", self._advice, ExitCode.DAMAGED
-            ) from error
+                data = file.read(MAX_FILE_BYTES)
+            value: Value = msgspec.json.decode(data, type=self._kind)
+            return value
+        return self._without
 
     def save(self, value: Value) -> None:
         """Keep this, durably. Blocks; raises :class:`P2pfleetError`."""

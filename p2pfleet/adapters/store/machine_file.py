@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
 import msgspec
 from msgspec import Meta
 
-from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest
+from p2pfleet.adapters.store.json_file import damage_explained
+from p2pfleet.core.errors import suggest
 from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
 from p2pfleet.core.wire.own_machines import MachineReport
 from p2pfleet.durable_file import os_errors_explained, replace_file
@@ -35,24 +37,16 @@ class MachineFile:
 
     def load(self) -> tuple[OwnMachine, ...]:
         """What was saved last. Raises :class:`P2pfleetError` when the file is damaged."""
-        try:
+        advice = suggest("Remove it, and add your other machines again ({}).", "machines add")
+        with damage_explained(self._path, advice), suppress(FileNotFoundError):
+            kind = Annotated[list[_Row], Meta(max_length=MAX_MACHINES)]
             with self._path.open("rb") as file:
-                data = file.read(MAX_FILE_BYTES)
-            rows = msgspec.json.decode(
-                data, type=Annotated[list[_Row], Meta(max_length=MAX_MACHINES)]
-            )
+                rows = msgspec.json.decode(file.read(MAX_FILE_BYTES), type=kind)
             return tuple(
                 OwnMachine(row.name, PeerId(parse_peer(row.peer)), row.seen_ms, row.report)
                 for row in rows
             )
-        except FileNotFoundError:
-            return ()
-        except Exception as error:
-            raise P2pfleetError(
-                f"{self._path} cannot be read: {str(error)[:200]}.",
-                suggest("Remove it, and add your other machines again ({}).", "machines add"),
-                ExitCode.DAMAGED,
-            ) from error
+        return ()
 
     def save(self, machines: Sequence[OwnMachine]) -> None:
         """Keep these, durably, and no others."""

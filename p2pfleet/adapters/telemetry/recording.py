@@ -25,7 +25,7 @@ from p2pfleet.adapters.telemetry.recorded_lines import (
     encoded,
 )
 from p2pfleet.core.model.energy import KINDS, Plan, Source, Stretch, Tariff
-from p2pfleet.system.files import open_file
+from p2pfleet.system.files import opened
 
 _log = logging.getLogger(__name__)
 
@@ -191,14 +191,11 @@ class Recording:
             return
         if path.is_symlink():
             raise OSError(errno.ELOOP, f"{path.name} is a link")
-        descriptor = open_file(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
-        try:
+        with opened(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT) as descriptor:
             size = os.fstat(descriptor).st_size
             # Whole lines or none: a disk that is full takes a part.
             if os.write(descriptor, content) != len(content):
                 os.ftruncate(descriptor, size)
-        finally:
-            os.close(descriptor)
 
 
 def _near(stretches: tuple[Stretch, ...], now_ms: int) -> tuple[Stretch, ...]:

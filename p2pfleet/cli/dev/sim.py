@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+import msgspec
 
 from p2pfleet.cli.options import common
 from p2pfleet.cli.output import Output, duration, exit_codes, table
@@ -147,8 +148,6 @@ def sim(
         return
     if vehicles is not None:
         raise click.UsageError("--vehicles needs a fleet model, such as: sim fleet.")
-    import msgspec
-
     from p2pfleet.sim.rates import bound_rate, wrong_rate
     from p2pfleet.sim.run import simulate
 
@@ -210,8 +209,6 @@ def sim(
 
 
 def _credibility(output: Output, seed: int, quick: bool) -> None:
-    import msgspec
-
     from p2pfleet.sim.table import lines, table
 
     found = table(seed, quick, output.note)
@@ -219,8 +216,6 @@ def _credibility(output: Output, seed: int, quick: bool) -> None:
 
 
 def _cross_check(output: Output, seed: int, quick: bool) -> None:
-    import msgspec
-
     from p2pfleet.sim.table_check import cross_check, lines
 
     found = cross_check(seed, quick, output.note)
@@ -238,8 +233,6 @@ def _scale(
     quorum: int | None,
     unit_s: int | None,
 ) -> None:
-    import msgspec
-
     from p2pfleet.core.rules.terms import QUORUM
     from p2pfleet.sim.scale import (
         END_MS,
@@ -345,18 +338,9 @@ def _scenarios(named: str, output: Output) -> list[tuple[str, Scenario]]:
 
 
 def _document(outcome: Outcome) -> dict[str, Any]:
-    import msgspec
-
     found = [
-        {
-            "checker": violation.checker,
-            "at_ms": violation.at_ms,
-            "machine": violation.machine,
-            "text": violation.text,
-            "job": None if violation.job is None else violation.job.hex(),
-            "unit": violation.unit,
-        }
-        for violation in outcome.violations
+        msgspec.structs.asdict(one) | {"job": None if one.job is None else one.job.hex()}
+        for one in outcome.violations
     ]
     plain = {
         field: msgspec.to_builtins(getattr(outcome, field))

@@ -19,7 +19,13 @@ from p2pfleet.cli.network.owner import (
     signer_of,
 )
 from p2pfleet.cli.node.identity_setup import make_identity
-from p2pfleet.cli.node.init import agree_option, finish_setup, next_command, profile_option
+from p2pfleet.cli.node.init import (
+    agree_option,
+    finish_setup,
+    next_command,
+    note_upnp,
+    profile_option,
+)
 from p2pfleet.cli.node.joining import (
     open_invitation,
     restart_node,
@@ -30,7 +36,7 @@ from p2pfleet.cli.node.joining import (
 from p2pfleet.cli.node.unfinished import awaits_consent, is_unused, resume_setup
 from p2pfleet.cli.options import common, data_dir_option
 from p2pfleet.cli.output import Output, duration, exit_codes
-from p2pfleet.config.addresses import check_bootstrap
+from p2pfleet.config.addresses import require_bootstrap
 from p2pfleet.config.network_file import (
     NETWORK_FILE,
     check_network_name,
@@ -123,11 +129,7 @@ def new(
         set_up(folder, profile, network, settings)
     finish_setup(output, folder, profile, agree)
     invitation = _invite(output, network, folder, "", hours, uses, target)
-    if not no_upnp:
-        output.note(
-            f"While it runs, the node asks the router to forward port {port} (UPnP); set "
-            "'upnp = false' in node.toml to prevent that."
-        )
+    note_upnp(output, settings)
     where = folder_option(folder)
     output.note(f"next, on this machine:       p2pfleet run{where}")
     paper = "INVITATION" if target is None else quote(target.name)
@@ -244,8 +246,7 @@ def join(
     from p2pfleet.adapters.store import peer_of
 
     opened = open_invitation(invitation)
-    for problem in filter(None, map(check_bootstrap, bootstrap)):
-        raise usage_error(f"{problem}.", "Nothing was changed.")
+    require_bootstrap(bootstrap)
     addresses = tuple(dict.fromkeys((*opened.network.bootstrap, *bootstrap)))
     folder = folder_of(data_dir)
     network = with_known(msgspec.structs.replace(opened.network, bootstrap=addresses), folder)

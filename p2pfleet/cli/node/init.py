@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -119,6 +120,16 @@ def finish_setup(output: Output, folder: Path, profile: str, agree: bool) -> Non
             + suggest("the car, the node stays paused. '{}' lists what is missing.", "config check")
         )
     offer_agreement(output, folder, agree)
+
+
+def note_upnp(output: Output, settings: dict[str, Any]) -> None:
+    """Say if the new ``settings`` make the node open a port on the router."""
+    if settings.get("upnp"):
+        output.note(
+            "While it runs, the node asks the router to forward port "
+            f"{settings['listen'][0].rpartition('/')[2]} (UPnP); set 'upnp = false' in node.toml "
+            "to prevent that."
+        )
 
 
 def next_command(profile: str, folder: Path) -> str:

@@ -10,7 +10,7 @@ import click
 import msgspec
 
 from p2pfleet.cli.output import Output, duration
-from p2pfleet.config.addresses import check_bootstrap
+from p2pfleet.config.addresses import require_bootstrap
 from p2pfleet.config.network_file import MAX_BOOTSTRAP
 from p2pfleet.config.toml_file import MAX_FILE_BYTES
 from p2pfleet.core.errors import P2pfleetError, usage_error
@@ -38,8 +38,7 @@ def open_invitation(invitation: str) -> OpenedInvitation:
             f"The invitation has expired ({utc_text(opened.invitation.expires_ms)}).",
             "Ask the network's owner for another.",
         )
-    for problem in filter(None, map(check_bootstrap, opened.network.bootstrap)):
-        raise usage_error(f"{problem}.", "Nothing was changed.")
+    require_bootstrap(opened.network.bootstrap)
     return opened
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shlex
 import shutil
-import subprocess
 import sys
 from pathlib import Path
 from typing import Final
@@ -25,10 +24,10 @@ from p2pfleet.config.toml_file import write_file
 from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest, usage_error
 from p2pfleet.node.data_dir import DataDir, folder_option, make_folder
 from p2pfleet.system.files import user_id
+from p2pfleet.system.login import run_tool
 from p2pfleet.system.processes import is_root
 
 SYSTEM_UNITS: Final = Path("/etc/systemd/system")
-_TIMEOUT_S = 120
 _HOMES = ("/home", "/root")
 _PRIVATE = ("/tmp", "/var/tmp")  # noqa: S108  (a system unit has its own)
 
@@ -251,13 +250,4 @@ def _run(program: str, *arguments: str) -> str:
     path = shutil.which(program)
     if path is None:
         return f"{program} is not installed"
-    try:
-        done = subprocess.run(
-            [path, "--no-ask-password", *arguments],
-            capture_output=True, text=True, timeout=_TIMEOUT_S, check=False,
-        )  # fmt: skip
-    except (OSError, subprocess.TimeoutExpired) as error:
-        return str(error)
-    if done.returncode == 0:
-        return ""
-    return " ".join(done.stderr.split()).rstrip(".")[:300] or f"exit code {done.returncode}"
+    return run_tool(path, "--no-ask-password", *arguments)

@@ -16,7 +16,7 @@ from urllib.parse import quote, urlsplit
 import click
 
 from p2pfleet.cli.network.owner import folder_of, owners_folder, signer_of
-from p2pfleet.cli.node.init import agree_option, finish_setup
+from p2pfleet.cli.node.init import agree_option, finish_setup, note_upnp
 from p2pfleet.cli.options import BY_DEFAULT, FOLDER, common, data_dir_option, stacked
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.cli.project.texts import card, one_line, read_about, recovery_advice
@@ -242,7 +242,6 @@ def update(
     Whatever is not given stays as it is. A network that you own but that has no description yet
     becomes a project; that needs --about and --contact.
     """
-    from p2pfleet.adapters.control.client import ControlClient
     from p2pfleet.config.editing import set_keys
 
     folder, fields = folder_of(data_dir), given_fields(output, **given)
@@ -288,11 +287,9 @@ def update(
     fields["addresses"] = tuple(dict.fromkeys(listed))[:PROJECT_ADDRESSES_MAX]
     project = sign_project(folder, network.parameters, signer, time.time_ns() // 10**6, **fields)
 
-    client = ControlClient(folder)
-    if running := client.alive():
-        client.call("reload_network")
-        if settings:
-            projects.apply_projects(folder)
+    running = projects.reload_network(folder)
+    if running and settings:
+        projects.apply_projects(folder)
     if known is None:
         output.note("Volunteers will run only the jobs of the publishers below; see --publisher.")
     if known is None or host or "page" in fields:
@@ -320,16 +317,6 @@ def show(output: Output, data_dir: Path | None) -> None:
             f"This node has no description of the network {network.parameters.name}.",
             "It gets one from the members while it runs, once the owner has written one with "
             "'p2pfleet project update'.",
-        )
-
-
-def note_upnp(output: Output, settings: dict[str, Any]) -> None:
-    """Say if the new ``settings`` make the node open a port on the router."""
-    if settings.get("upnp"):
-        output.note(
-            "While it runs, the node asks the router to forward port "
-            f"{settings['listen'][0].rpartition('/')[2]} (UPnP); set 'upnp = false' in node.toml "
-            "to prevent that."
         )
 
 

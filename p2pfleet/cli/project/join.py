@@ -139,7 +139,7 @@ def join(
     if offer.invitation is not None and not member:
         output.note(start_by(offer.invitation))
     restart = not member or offer.invitation is not None or (name, share) != (None, None)
-    running = projects.apply_projects(home) if restart else _reload(folder)
+    running = projects.apply_projects(home) if restart else projects.reload_network(folder)
 
     where = folder_option(home if config.slots else folder)
     go_on = f"p2pfleet status{where}" if running else next_command(profile, home)
@@ -398,16 +398,6 @@ def _set_up(
     if name is not None:
         set_keys(home, {"display_name": name})
     return folder, peer_text(peer)
-
-
-def _reload(folder: Path) -> bool:
-    """Give the project's running node its description; return whether there is such a node."""
-    from p2pfleet.adapters.control.client import ControlClient
-
-    client = ControlClient(folder)
-    if running := client.alive():
-        client.call("reload_network")
-    return running
 
 
 def _asks(output: Output) -> bool:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from p2pfleet import __version__
 from p2pfleet.cli.network.owner import folder_of, owners_folder, signer_of
 from p2pfleet.cli.node.identity_setup import make_identity
-from p2pfleet.cli.node.init import agree_option, finish_setup
+from p2pfleet.cli.node.init import agree_option, finish_setup, note_upnp
 from p2pfleet.cli.node.joining import restart_node
 from p2pfleet.cli.options import common
 from p2pfleet.cli.output import Output, exit_codes
@@ -82,7 +82,7 @@ def add_recovery(
     file = write_recovery(Recovery(seed, network, project.changes, texts), recovery_file, folder)
     put_project(folder, project, signer_of(folder, existing=True).peer)
     if running:
-        _reload(folder)
+        projects.reload_network(folder)
     output.note(recovery_advice(file))
     output.note("It protects each member from the moment that the member has heard of it.")
     describe.note_spread(output, folder, project, running)
@@ -232,7 +232,7 @@ def recover(
 
     if fresh:
         finish_setup(output, folder, profile, agree)
-    describe.note_upnp(output, settings)
+    note_upnp(output, settings)
     output.note(
         f"Members learn of it from each other, and from the page: make sure that {place.page} "
         "leads to this machine or to a new export. Add your colleagues again with "
@@ -293,12 +293,6 @@ def _running(folder: Path) -> bool:
     return alive
 
 
-def _reload(folder: Path) -> None:
-    from p2pfleet.adapters.control.client import ControlClient
-
-    ControlClient(folder).call("reload_network")
-
-
 def _settle_identity(folder: Path) -> None:
     """Adopt a key that waits in ``folder``. Raises :class:`P2pfleetError` if its node runs."""
     from p2pfleet.adapters.store import lock_data_dir
@@ -331,7 +325,7 @@ def _finish(
     """Spread the change, make the new key the identity in ``holder``, and print the result."""
     had_key, restarted = (holder / "identity.key").exists(), False
     if running:
-        _reload(folder)
+        projects.reload_network(folder)
     if running and holder == folder:
         time.sleep(SPREAD_S)
         restarted = restart_node(output, projects.home_of(folder))

@@ -87,7 +87,7 @@ from p2pfleet.jobs.submit.submission import (
     told,
     window_ms,
 )
-from p2pfleet.jobs.submit.trial import Trial, cannot_load, split_axis, unconfined
+from p2pfleet.jobs.submit.trial import Trial, cannot_load, split_axis, unconfined, warning
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature, Sandbox
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
@@ -362,12 +362,7 @@ class _Packed(NamedTuple):
 
 
 def _warning(request: SubmitRequest, problem: str) -> tuple[str, ...]:
-    if problem and request.strict:
-        raise usage_error(
-            f"The job was not published: {problem}.",
-            f"Omit {option('strict')} to publish it anyway.",
-        )
-    return (f"{problem}.",) if problem else ()
+    return (warning(problem, "", request.strict),) if problem else ()
 
 
 async def _read_model(

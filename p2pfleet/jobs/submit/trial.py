@@ -273,7 +273,7 @@ async def run_others(
                 # Smaller units may need nearly as much.
                 bench.usage |= Usage(**{limit.field: limit.of(bench.limits)})
         text = f"unit {unit.number} ({unit.name}) fails in the trial run: {problem}"
-        warnings.append(_warning(text, remedy, request.strict))
+        warnings.append(warning(text, remedy, request.strict))
         break
     return ran, tuple(warnings)
 
@@ -301,17 +301,18 @@ async def batch_warnings(
                 "Dynamic quantisation and batch statistics cause this: use the float32 model, "
                 "exported in evaluation mode."
             )
-            return (_warning(text, remedy, request.strict),)
+            return (warning(text, remedy, request.strict),)
     return ()
 
 
-def _warning(text: str, remedy: str, strict: bool) -> str:
+def warning(text: str, remedy: str, strict: bool) -> str:
+    """Return a warning; if ``strict``, raise it as :class:`P2pfleetError` instead."""
     if strict:
         raise usage_error(
             f"The job was not published: {text}.",
-            f"{remedy} Omit {option('strict')} to publish it anyway.",
+            f"{remedy} Omit {option('strict')} to publish it anyway.".lstrip(),
         )
-    return f"{text}. {remedy}"
+    return f"{text}. {remedy}".rstrip()
 
 
 def cannot_run(

@@ -9,7 +9,7 @@ import unicodedata
 from collections.abc import Sequence
 from pathlib import Path
 
-from p2pfleet.config.addresses import check_bootstrap
+from p2pfleet.config.addresses import require_bootstrap
 from p2pfleet.core.errors import Malformed, suggest, usage_error
 from p2pfleet.core.model.ids import PeerId, parse_peer
 from p2pfleet.core.model.network import (
@@ -98,8 +98,7 @@ def addresses_after(
     before: Sequence[str], added: Sequence[str], removed: Sequence[str]
 ) -> list[str]:
     """Return the addresses after a change. Raises :class:`P2pfleetError`."""
-    for problem in filter(None, map(check_bootstrap, added)):
-        raise usage_error(f"{problem}.", "Nothing was changed.")
+    require_bootstrap(added)
     for address in sorted(set(removed).difference(before)):
         raise usage_error(f"{address[:200]!r} is not listed.", suggest("See '{}'.", "project show"))
     found = [one for one in dict.fromkeys((*before, *added)) if one not in removed]
