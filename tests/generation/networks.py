@@ -8,11 +8,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from p2pfleet.core.wire.generation import tokens_of
 from p2pfleet.runtime.crypto.private_jobs import UnitCipher
 from tests.e2e import small_network as small
 from tests.e2e.local import COMMAND
-from tests.generation.tiny import prompt_files
+from tests.generation.tiny import prompt_files, tokens_of
 
 CHECKOUT = Path(__file__).parents[2]
 

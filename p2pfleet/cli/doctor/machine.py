@@ -136,5 +136,5 @@ def _method_here() -> Method:
     from p2pfleet.adapters.meter import open_meter
 
     meter = open_meter()
-    meter.take(must=True)
+    meter.take()
     return meter.state.method
