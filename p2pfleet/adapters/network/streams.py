@@ -14,7 +14,7 @@ from libp2p.network.stream.exceptions import StreamEOF
 from libp2p.protocol_muxer.multiselect_communicator import MultiselectCommunicator
 
 from p2pfleet.adapters.network.guard.fault_isolation import reset_quietly
-from p2pfleet.adapters.network.guard.rate_limits import PeerRateLimiter
+from p2pfleet.core.rules.token_bucket import JointLimit
 
 PREFIX_BYTES = 4
 _READ_BYTES = 256 * 1024
@@ -176,9 +176,9 @@ def frame(message: bytes) -> bytes:
 async def read_messages(
     stream: Any,
     limit: int,
-    messages: PeerRateLimiter,
-    size: PeerRateLimiter,
-    useless: PeerRateLimiter,
+    messages: JointLimit,
+    size: JointLimit,
+    useless: JointLimit,
 ) -> AsyncIterator[list[bytes]]:
     """Yield the messages of a stream in small batches, at the pace of the rate limiters.
 

@@ -28,6 +28,11 @@ def address_group(address: str) -> str:
     return str(host if host.version == 4 else ipaddress.ip_network((host, 64), strict=False))
 
 
+def is_loopback(group: str) -> bool:
+    """Whether an address group is this machine itself."""
+    return group.startswith(("127.", "::/64"))
+
+
 def block_of(address: str) -> str:
     """Return the block of a visitor's address, such as ``192.0.2.0/24``, or ``UNKNOWN``.
 

@@ -40,11 +40,6 @@ class TokenBucket:
         self._tokens -= amount
         return max(0.0, -self._tokens / self._rate)
 
-    @property
-    def full(self) -> bool:
-        """Whether the bucket is full, and so equivalent to a new one."""
-        return self.has(self._burst)
-
 
 class JointLimit:
     """Several buckets that all have to pay, such as a peer's own and that of its address."""

@@ -30,13 +30,13 @@ from p2pfleet.adapters.network.bulk.tls_socket import (
 )
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.guard.fault_isolation import describe
-from p2pfleet.adapters.network.guard.limits import MAX_TRACKED_PEERS, is_loopback
-from p2pfleet.adapters.network.guard.rate_limits import counting, remember
+from p2pfleet.adapters.network.guard.rate_limits import MAX_TRACKED_PEERS, counting, remember
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.adapters.network.interfaces import on_own_lan, own_interfaces
 from p2pfleet.adapters.network.streams import StreamFailed
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.ids import NetworkId, PeerId, short_peer
+from p2pfleet.core.rules.subnets import is_loopback
 from p2pfleet.core.wire.blobs import BlobRequest, NoTicket, RangesRequest, Ticket, TicketRequest
 from p2pfleet.ports.traffic import Progress, TrafficLimit
 

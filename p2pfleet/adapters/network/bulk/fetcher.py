@@ -18,8 +18,7 @@ from p2pfleet.adapters.network.bulk.suspect_pieces import SuspectPieces
 from p2pfleet.adapters.network.bulk.tls_socket import Sink
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.guard.fault_isolation import refused
-from p2pfleet.adapters.network.guard.limits import MAX_TRACKED_PEERS
-from p2pfleet.adapters.network.guard.rate_limits import remember
+from p2pfleet.adapters.network.guard.rate_limits import MAX_TRACKED_PEERS, remember
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.adapters.network.streams import StreamFailed, TooLong
 from p2pfleet.core.errors import Malformed, Reject

@@ -27,13 +27,13 @@ from p2pfleet.adapters.network.bulk.tickets import OPENING_BYTES, Tickets
 from p2pfleet.adapters.network.bulk.tls_socket import SLOWEST_BYTES_PER_S, SLOWEST_S, TlsSocket
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.guard.fault_isolation import describe, refused
-from p2pfleet.adapters.network.guard.limits import address_group, is_loopback
 from p2pfleet.adapters.network.guard.rate_limits import counting
 from p2pfleet.adapters.network.guard.socket_meter import ATTEMPT_BYTES
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.adapters.network.streams import StreamFailed, TooLong
 from p2pfleet.core.errors import Malformed, Reject
 from p2pfleet.core.model.ids import PeerId
+from p2pfleet.core.rules.subnets import address_group, is_loopback
 from p2pfleet.core.wire import codec
 from p2pfleet.core.wire.blobs import BlobHeader, BlobRequest, NoTicket, Ticket
 from p2pfleet.core.wire.names import REQUESTS_AHEAD

@@ -40,7 +40,7 @@ from p2pfleet.adapters.network.guard.fault_isolation import (
     refused,
     suppressed,
 )
-from p2pfleet.adapters.network.guard.limits import Buckets
+from p2pfleet.adapters.network.guard.rate_limits import Buckets
 from p2pfleet.adapters.network.identity import library_id, peer_of
 from p2pfleet.adapters.network.patches import replace
 from p2pfleet.core.errors import Malformed, Reject, Verdict

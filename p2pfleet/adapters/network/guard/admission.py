@@ -22,17 +22,13 @@ from p2pfleet.adapters.network.guard.fault_isolation import (
     refused,
     shielded,
 )
-from p2pfleet.adapters.network.guard.limits import (
-    Buckets,
-    address_group,
-    is_loopback,
-)
-from p2pfleet.adapters.network.guard.rate_limits import counting
+from p2pfleet.adapters.network.guard.rate_limits import Buckets, counting
 from p2pfleet.adapters.network.guard.socket_meter import ATTEMPT_BYTES
 from p2pfleet.adapters.network.identity import library_id, peer_of
 from p2pfleet.adapters.network.names import resolve_host
 from p2pfleet.adapters.network.patches import replace
 from p2pfleet.core.model.ids import PeerId
+from p2pfleet.core.rules.subnets import address_group, is_loopback
 from p2pfleet.core.rules.token_bucket import TokenBucket
 
 MAX_CONNECTIONS_PER_PEER = 2

@@ -21,11 +21,11 @@ import trio
 
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.guard.fault_isolation import describe
-from p2pfleet.adapters.network.guard.limits import MAX_TRACKED_PEERS, address_group, is_loopback
-from p2pfleet.adapters.network.guard.rate_limits import remember
+from p2pfleet.adapters.network.guard.rate_limits import MAX_TRACKED_PEERS, remember
 from p2pfleet.core.errors import Forged, Proven, Reject
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.rules.backoff import backoff
+from p2pfleet.core.rules.subnets import address_group, is_loopback
 from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.network import Ban, BanStore
 

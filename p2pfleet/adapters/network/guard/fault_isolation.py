@@ -24,13 +24,13 @@ from p2pfleet.adapters.network.guard.rate_limits import (
     PEERS_A_PLACE,
     AddressGroups,
     Budget,
-    PeerRateLimiter,
     counting,
 )
 from p2pfleet.adapters.network.identity import peer_of
 from p2pfleet.adapters.network.patches import replace
 from p2pfleet.core.errors import Reject, Verdict
 from p2pfleet.core.model.ids import PeerId, short_peer
+from p2pfleet.core.rules.token_bucket import JointLimit
 from p2pfleet.system.sockets import allow_restart
 
 logger = logging.getLogger(__name__)
@@ -237,7 +237,7 @@ _HANDLED_AT_ONCE = 4
 class _Slowed:
     """A stream whose reads are rate limited."""
 
-    def __init__(self, stream: Any, limiter: PeerRateLimiter) -> None:
+    def __init__(self, stream: Any, limiter: JointLimit) -> None:
         self._stream = stream
         self._limiter = limiter
 

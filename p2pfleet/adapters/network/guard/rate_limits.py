@@ -12,10 +12,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.guard.limits import Buckets, address_group, is_loopback
-from p2pfleet.core.rules.token_bucket import TokenBucket
+import trio
 
+from p2pfleet.adapters.network.config import NetworkConfig
+from p2pfleet.core.rules.subnets import address_group, is_loopback
+from p2pfleet.core.rules.token_bucket import JointLimit, LruTable, TokenBucket
+
+MAX_TRACKED_PEERS = 4096
 PEERS_A_PLACE = 4.0
 """The allowance of an address group, as a multiple of one peer's."""
 
@@ -76,23 +79,11 @@ class AddressGroups:
         return None if standing is None else next(reversed(standing.values()))
 
 
-class PeerRateLimiter:
-    """The token buckets of one peer and of its address group, charged together."""
+class Buckets(LruTable[TokenBucket]):
+    """One token bucket for each recent peer or address group, on trio's clock."""
 
-    def __init__(self, buckets: tuple[TokenBucket, ...]) -> None:
-        self._buckets = buckets
-
-    def owe(self, amount: float) -> float:
-        """Spend ``amount`` even into debt; return the seconds until the debts are repaid."""
-        return max(bucket.owe(amount) for bucket in self._buckets)
-
-    def take(self, amount: float = 1.0) -> bool:
-        """Spend ``amount`` if both have it."""
-        if any(not bucket.has(amount) for bucket in self._buckets):
-            return False
-        for bucket in self._buckets:
-            bucket.owe(amount)
-        return True
+    def __init__(self, rate: float, burst: float) -> None:
+        super().__init__(lambda: TokenBucket(rate, burst, trio.current_time), MAX_TRACKED_PEERS)
 
 
 class Budget:
@@ -103,9 +94,9 @@ class Budget:
         self._peers = Buckets(rate, burst)
         self._groups = Buckets(rate * PEERS_A_PLACE, burst * PEERS_A_PLACE)
 
-    def __getitem__(self, key: bytes) -> PeerRateLimiter:
+    def __getitem__(self, key: bytes) -> JointLimit:
         """The limiter of the peer with this library id; outlives its connections."""
         group = self._places.of(key)
         if group is None:
-            return PeerRateLimiter((self._peers[key],))
-        return PeerRateLimiter((self._peers[key], self._groups[group.encode()]))
+            return JointLimit(self._peers[key])
+        return JointLimit(self._peers[key], self._groups[group])

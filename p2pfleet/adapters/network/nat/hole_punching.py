@@ -35,8 +35,7 @@ from p2pfleet.adapters.network.guard.fault_isolation import (
     reset_quietly,
     shielded,
 )
-from p2pfleet.adapters.network.guard.limits import Buckets
-from p2pfleet.adapters.network.guard.rate_limits import remember
+from p2pfleet.adapters.network.guard.rate_limits import Buckets, remember
 from p2pfleet.adapters.network.identity import library_id, peer_of
 from p2pfleet.adapters.network.interfaces import tcp_socket
 from p2pfleet.adapters.network.nat.circuit import (

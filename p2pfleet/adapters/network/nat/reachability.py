@@ -24,8 +24,7 @@ from multiaddr import Multiaddr
 from p2pfleet.adapters.network.addresses import endpoint, is_relayed, usable
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.guard.fault_isolation import describe, reset_quietly, shielded
-from p2pfleet.adapters.network.guard.limits import Buckets, address_group, is_loopback
-from p2pfleet.adapters.network.guard.rate_limits import remember
+from p2pfleet.adapters.network.guard.rate_limits import Buckets, remember
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.adapters.network.interfaces import own_interfaces
 from p2pfleet.adapters.network.nat.circuit import (
@@ -40,6 +39,7 @@ from p2pfleet.adapters.network.nat.circuit import (
 )
 from p2pfleet.adapters.network.streams import StreamFailed, TooLong, open_stream
 from p2pfleet.core.model.ids import PeerId
+from p2pfleet.core.rules.subnets import address_group, is_loopback
 from p2pfleet.core.rules.token_bucket import TokenBucket
 
 logger = logging.getLogger(__name__)

@@ -19,7 +19,7 @@ from libp2p.relay.circuit_v2.pb.circuit_pb2 import HopMessage, Status, StopMessa
 
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.guard.fault_isolation import describe, refused, reset_quietly
-from p2pfleet.adapters.network.guard.limits import Buckets, address_group
+from p2pfleet.adapters.network.guard.rate_limits import Buckets
 from p2pfleet.adapters.network.muxer import MAX_WINDOW_BYTES
 from p2pfleet.adapters.network.nat.circuit import (
     HOP,
@@ -39,6 +39,7 @@ from p2pfleet.adapters.network.streams import (
     read_some,
     write_with_timeout,
 )
+from p2pfleet.core.rules.subnets import address_group
 from p2pfleet.core.rules.token_bucket import TokenBucket
 from p2pfleet.ports.traffic import OverBudget, TrafficLimit
 

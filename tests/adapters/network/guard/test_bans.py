@@ -11,10 +11,10 @@ import trio
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.guard.admission import MAX_PAUSE_S
 from p2pfleet.adapters.network.guard.bans import MAX_BAN_MS, MAX_BANS, Bans
-from p2pfleet.adapters.network.guard.limits import address_group
 from p2pfleet.adapters.store import BanFile
 from p2pfleet.core.errors import Forged, P2pfleetError, Proven, Reject
 from p2pfleet.core.model.ids import PeerId, sha256
+from p2pfleet.core.rules.subnets import address_group
 from p2pfleet.ports.network import Ban
 from tests.adapters.network.harness import (
     QUICK,

@@ -13,9 +13,9 @@ from p2pfleet.adapters.network.addresses import (
     parse_listen,
     usable,
 )
-from p2pfleet.adapters.network.guard.limits import address_group, is_loopback
 from p2pfleet.adapters.network.streams import SendQueue
 from p2pfleet.core.model.ids import PeerId, peer_text
+from p2pfleet.core.rules.subnets import address_group, is_loopback
 from p2pfleet.core.rules.token_bucket import TokenBucket
 from tests.adapters.network.harness import trio_test
 
@@ -30,7 +30,7 @@ def test_a_bucket_gives_its_burst_and_then_its_rate() -> None:
     assert [bucket.take() for _ in range(3)] == [True, True, False]
     assert bucket.owe(4) == 2.0
     now = 100.0
-    assert bucket.full
+    assert (bucket.has(3), bucket.has(3.1)) == (True, False)
 
 
 @pytest.mark.parametrize(
