@@ -35,13 +35,14 @@ from p2pfleet.api.fit import TrainStep, Volunteers, step_of
 from p2pfleet.api.job import JobWarning, Progress, TrioJob, UnitResult
 from p2pfleet.api.local import local_client
 from p2pfleet.api.pending import MapCall, MapFutures, PendingUnit
-from p2pfleet.api.tasks import Classification, Status, TaskRows, TaskSource
+from p2pfleet.api.tasks import Classification, Status, TaskRows
 from p2pfleet.api.terms import Terms
 from p2pfleet.api.trio_client import Items, Job, KnownModel, TrioClient, open_client
 from p2pfleet.core.errors import P2pfleetError, for_caller
 from p2pfleet.jobs.results.error_bound import ErrorBound, error_bound_of
 from p2pfleet.jobs.submit.keywords import merged
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
+from p2pfleet.jobs.task_request import TaskSource
 from p2pfleet.jobs.tasks import Task
 from p2pfleet.jobs.tasks.classify import Classify
 from p2pfleet.jobs.tasks.embed import Embed

@@ -16,18 +16,18 @@ import trio
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.api.errors import UnitFailed, fresh
 from p2pfleet.api.files import Files
-from p2pfleet.api.link import Link
 from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest
 from p2pfleet.extras import require
 from p2pfleet.jobs.results.answers import AnswerStream, JobNote, portions
-from p2pfleet.jobs.results.batches import Batching
 from p2pfleet.jobs.results.error_bound import ErrorBound, JobPart, error_bound_of
 from p2pfleet.jobs.results.failures import failure_text, name_of
 from p2pfleet.jobs.results.folder import check_results_folder, destination
-from p2pfleet.jobs.results.outcomes import ANSWERS_MAX, Answer, Changes
-from p2pfleet.jobs.results.single_file import JobResults, from_thread
+from p2pfleet.jobs.results.outcomes import ANSWERS, ANSWERS_MAX, CHANGES, FOLLOW, Answer, Changes
+from p2pfleet.jobs.results.single_file import JobResults, ThreadLink
 from p2pfleet.jobs.submit.no_volunteer_timeout import NoVolunteerTimeout, is_over
 from p2pfleet.node.own_publishers import remember_publisher
+from p2pfleet.ports.control import Link
+from p2pfleet.runtime.replies.jobs import ENDED, JOB, RESULTS, BasisView, JobView, SubmitReply
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -78,9 +78,9 @@ class Progress:
         return self.state != "active"
 
     @classmethod
-    def of(cls, view: Mapping[str, Any]) -> Progress:
+    def of(cls, view: JobView) -> Progress:
         """Build a snapshot from ``view``, the node's description of a job."""
-        return cls(**{name: view[name] for name in cls.__slots__})
+        return msgspec.convert(view, cls)
 
     def __str__(self) -> str:
         text = f"{self.settled} of {self.units} units done"
@@ -132,23 +132,23 @@ class TrioJob:
     """
 
     def __init__(
-        self, link: Link, answer: Mapping[str, Any], patience_s: float | None, files: Files
+        self, link: Link, answer: SubmitReply, patience_s: float | None, files: Files
     ) -> None:
         self.id: str = answer["job"]
-        self.warnings: tuple[str, ...] = tuple(answer.get("warnings", ()))
-        self.notes: tuple[str, ...] = tuple(answer.get("notes", ()))
-        self.terms: Mapping[str, Any] = answer.get("terms", {})
+        self.warnings: tuple[str, ...] = tuple(answer["warnings"])
+        self.notes: tuple[str, ...] = tuple(answer["notes"])
+        self.terms: Mapping[str, Any] = answer["terms"]
         self._link = link
         self._timeout = NoVolunteerTimeout(patience_s)
         self._files = files
 
     async def progress(self) -> Progress:
         """Return the job's current :class:`Progress`."""
-        return Progress.of(await self._link.call("job", job=self.id))
+        return Progress.of(await JOB.call(self._link, job=self.id))
 
     async def error_bound(self) -> ErrorBound:
         """Return the :class:`ErrorBound` of the results that are settled now."""
-        return error_bound_of([JobPart.of(await self._link.call("job", job=self.id))])
+        return error_bound_of([JobPart.of(await JOB.call(self._link, job=self.id))])
 
     async def results(self, *, final: bool = False) -> AsyncGenerator[UnitResult]:
         """Iterate over results as they arrive, until the job ends.
@@ -187,7 +187,7 @@ class TrioJob:
         while True:
             owed, before = bool(stream.owed), stream.delivered
             asked = {**stream.request(), "wait_s": SOON_S if owed else LOOK_S}
-            found = stream.receive(await self._link.call("changes", job=self.id, **asked))
+            found = stream.receive(await CHANGES.call(self._link, job=self.id, **asked))
             over = is_over(found.job) and not found.more
             for some in portions(stream.due(found.answers, over), found.batching):
                 if group := await trio.to_thread.run_sync(_read, stream, some, found, named):
@@ -222,15 +222,14 @@ class TrioJob:
 
         Units that were certified in one batch share them, and have its number as ``batch``.
         """
-        found = await self._link.call("follow", job=self.id)
-        batching = msgspec.convert(found["batching"], Batching)
+        found = await FOLLOW.call(self._link, job=self.id)
+        batching = found["batching"]
         items = [item for item, letter in enumerate(found["letters"]) if letter in "cs"]
         units = sorted(set(map(batching.unit_of, items)))
         proofs: dict[int, dict[str, Any]] = {}
         for start in range(0, len(units), ANSWERS_MAX):
             some = units[start : start + ANSWERS_MAX]
-            answers = await self._link.call("answers", job=self.id, units=some)
-            for answer in msgspec.convert(answers, list[Answer]):
+            for answer in await ANSWERS.call(self._link, job=self.id, units=some):
                 if answer.certificate is not None:
                     batch = {"batch": answer.unit} if batching.size else {}
                     proofs[answer.unit] = {**msgspec.to_builtins(answer.certificate), **batch}
@@ -255,11 +254,10 @@ class TrioJob:
         if wait:
             await self._ended()
         if form is None:
-            written = await self._link.call("results", job=self.id, output=str(path))
-            view = written["job"]
+            view = (await RESULTS.call(self._link, job=self.id, output=str(path)))["job"]
         else:
             await self._joined(lambda results: results.save(path, form, self._files.folder, stack))
-            view = await self._link.call("job", job=self.id)
+            view = await JOB.call(self._link, job=self.id)
         await trio.to_thread.run_sync(remember_publisher, view["publisher"])
         await self._link.call("fetched", job=self.id)
         return path
@@ -289,16 +287,16 @@ class TrioJob:
         """Delete the finished job and its results. See :meth:`PublishedJob.remove`."""
         await self._link.call("remove", jobs=[self.id], unfetched=True)
 
-    async def _basis(self) -> Mapping[str, Any] | None:
+    async def _basis(self) -> BasisView | None:
         """Return what the settled results rest on, if the node reports it."""
-        return JobPart.of(await self._link.call("job", job=self.id)).basis
+        return (await JOB.call(self._link, job=self.id))["basis"]
 
     async def _ended(self) -> None:
         """Wait until the job ends, without reading its outputs."""
-        while not is_over(view := await self._link.call("ended", job=self.id, wait_s=LOOK_S)):
+        while not is_over(view := await ENDED.call(self._link, job=self.id, wait_s=LOOK_S)):
             self._check_volunteers(view)
 
-    def _check_volunteers(self, view: Mapping[str, Any]) -> None:
+    def _check_volunteers(self, view: JobView) -> None:
         try:
             self._timeout.check(
                 view,
@@ -311,8 +309,7 @@ class TrioJob:
     async def _joined(self, join: Callable[[JobResults], T]) -> T:
         """Call ``join`` on the job's results in a thread, and turn its notes into warnings."""
         notes: list[str] = []
-        call = from_thread(self._link.call)
-        results = JobResults(call, self._files.data_dir, self.id, notes.append)
+        results = JobResults(ThreadLink(self._link), self._files.data_dir, self.id, notes.append)
         joined = await trio.to_thread.run_sync(join, results)
         for text in notes:
             warnings.warn(text, JobWarning, stacklevel=3)

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 import trio
 
@@ -18,6 +18,8 @@ from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.config.node_file import NodeConfig, load_config
 from p2pfleet.node.data_dir import DataDir, check_network, ready_folder
 from p2pfleet.node.logs import logged_aside
+from p2pfleet.ports.control import Link
+from p2pfleet.runtime.replies.node import STATUS
 
 if TYPE_CHECKING:
     from p2pfleet.node.app import RunningNode
@@ -26,21 +28,13 @@ LOG_FILE = "client.log"
 CALL_TIMEOUT_S = 600.0
 
 
-class Link(Protocol):
-    """Calls a node's control methods."""
-
-    async def call(self, method: str, **params: Any) -> Any:
-        """Return the method's JSON-compatible result. Raises :class:`P2pfleetError`."""
-        ...
-
-
 class EmbeddedLink:
     """Link to a node in this process."""
 
     def __init__(self, node: RunningNode) -> None:
         self.node = node
 
-    async def call(self, method: str, **params: Any) -> Any:
+    async def call(self, method: str, **params: Any) -> object:
         """See :meth:`Link.call`."""
         return await self.node.call(method, **params)
 
@@ -51,7 +45,7 @@ class SocketLink:
     def __init__(self, folder: Path, timeout_s: float = CALL_TIMEOUT_S) -> None:
         self._client = ControlClient(folder, timeout_s)
 
-    async def call(self, method: str, **params: Any) -> Any:
+    async def call(self, method: str, **params: Any) -> object:
         """See :meth:`Link.call`."""
         ask = partial(self._client.call, method, **params)
         return await trio.to_thread.run_sync(ask, abandon_on_cancel=True)
@@ -62,7 +56,7 @@ def node_is_running(place: DataDir) -> bool:
     client = ControlClient(place.folder)
     if not client.alive():
         return False
-    check_network(place, client.call("status")["network"])
+    check_network(place, STATUS.call_sync(client)["network"])
     return True
 
 

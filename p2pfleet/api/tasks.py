@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 import shutil
 import sys
 import time
@@ -33,6 +32,7 @@ from p2pfleet.jobs.results.token_rate import TokenRate
 from p2pfleet.jobs.tasks.chunking import DOCUMENT, END, START
 from p2pfleet.jobs.tasks.openai_batch import CUSTOM_ID, PROMPT_TOKENS
 from p2pfleet.node.data_dir import folder_option
+from p2pfleet.runtime.replies.jobs import JOB
 
 log = logging.getLogger(__name__)
 
@@ -71,16 +71,6 @@ class Classification:
     def score(self) -> float | None:
         """The probability of the best label, or ``None`` if the row has no result."""
         return self.scores[0] if self.scores else None
-
-
-@dataclass(frozen=True, slots=True)
-class TaskSource:
-    """A task's model and input, as the caller gave them."""
-
-    model: str | os.PathLike[str]
-    items: object
-    sheet: str | None
-    install_converter: bool
 
 
 class Status:
@@ -274,10 +264,10 @@ class TaskRows:
 
 
 async def _show_progress(job: TrioJob, status: Status, counts_tokens: bool) -> None:
-    tokens, rows = TokenRate(job._link.call, job.id), RowCount(status.noun)
+    tokens, rows = TokenRate(job._link, job.id), RowCount(status.noun)
     while True:
         with suppress(P2pfleetError):  # whoever waits for the results reports it
-            view = await job._link.call("job", job=job.id)
+            view = await JOB.call(job._link, job=job.id)
             progress = Progress.of(view)
             count = str(progress)
             if rows.update(view):

@@ -11,12 +11,10 @@ import os
 import warnings
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
-from functools import partial
 from itertools import chain, islice
 from pathlib import Path
-from typing import Any, Protocol, Unpack
+from typing import Any, Protocol, TypeVar, Unpack, cast
 
-import msgspec
 import numpy as np
 import trio
 
@@ -29,28 +27,33 @@ from p2pfleet.api.completions import Completion, completions
 from p2pfleet.api.errors import checked_terms, fresh
 from p2pfleet.api.files import Arrays, Files, Model, named
 from p2pfleet.api.job import JobWarning, TrioJob
-from p2pfleet.api.link import EmbeddedLink, Link, open_link
+from p2pfleet.api.link import EmbeddedLink, open_link
 from p2pfleet.api.pending import Outputs, PendingUnit
-from p2pfleet.api.tasks import Classification, Status, TaskRows, TaskSource
+from p2pfleet.api.tasks import Classification, Status, TaskRows
 from p2pfleet.api.terms import Terms
 from p2pfleet.core.errors import P2pfleetError, for_caller, usage_error
-from p2pfleet.jobs.convert import Converter, find_model
+from p2pfleet.jobs.convert import Converter
 from p2pfleet.jobs.results.error_bound import ErrorBound
 from p2pfleet.jobs.results.row_text import is_plain, plain_bound
 from p2pfleet.jobs.submit.keywords import check_complete, merged, request_from, with_files
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
-from p2pfleet.jobs.submit.request import Series
-from p2pfleet.jobs.tasks import Task, prepare_task
+from p2pfleet.jobs.submit.request import Series, SubmitRequest
+from p2pfleet.jobs.task_request import TaskSource, task_request
+from p2pfleet.jobs.tasks import Task
 from p2pfleet.jobs.tasks.classify import Classify
 from p2pfleet.jobs.tasks.embed import Embed
 from p2pfleet.jobs.tasks.generate import Generate
 from p2pfleet.jobs.tasks.rerank import Rerank
 from p2pfleet.node.data_dir import DataDir
+from p2pfleet.ports.control import ControlMethod, Link
 from p2pfleet.ports.sandbox import ModelSignature
+from p2pfleet.runtime.replies.jobs import ESTIMATE, SUBMIT, Findings, SubmitReply
+from p2pfleet.runtime.replies.sandbox import SIGNATURE
 
 _PATHS = (str, os.PathLike)
 _LIMITS = ("memory_mb", "cpu_s", "output_mb")
 
+Checked = TypeVar("Checked", bound=Findings)
 AnyPath = str | os.PathLike[str]
 
 
@@ -187,10 +190,8 @@ class TrioClient:
 
                 async def publish(bundles: Sequence[bytes], series: Series | None) -> TrioJob:
                     # Whoever cancels a future must not end a job that others wait for.
-                    own = {**terms, "resume": False}
-                    job = self._job(
-                        await self._ask_units("submit", path, bundles, own, None, series)
-                    )
+                    request = self._request({**terms, "resume": False}, series=series)
+                    job = self._job(await self._ask_units(SUBMIT, request, path, bundles))
                     for text in job.warnings:
                         warnings.warn(text, JobWarning, stacklevel=2)
                     return job
@@ -216,8 +217,7 @@ class TrioClient:
     async def _signature(self, path: Path, terms: Mapping[str, Any]) -> ModelSignature:
         limits = {word: terms[word] for word in _LIMITS if word in terms}
         with self._plain():
-            found = await self._link.call("signature", model=str(path), **limits)
-        return msgspec.convert(found, ModelSignature)
+            return await SIGNATURE.call(self._link, model=str(path), **limits)
 
     # ---- whole jobs --------------------------------------------------------------------------
 
@@ -234,11 +234,11 @@ class TrioClient:
         Raises:
             P2pfleetError: The model, inputs or terms are invalid.
         """
-        return self._job(await self._ask("submit", job, terms))
+        return self._job(await self._ask(SUBMIT, job, terms))
 
     async def estimate(self, job: Job, terms: Mapping[str, Any] | None = None) -> dict[str, Any]:
         """Return the figures of :meth:`Client.estimate`. Arguments and errors: ``publish``."""
-        return await self._ask("estimate", job, terms)
+        return dict(await self._ask(ESTIMATE, job, terms))
 
     # ---- tasks -------------------------------------------------------------------------------
 
@@ -362,10 +362,9 @@ class TrioClient:
         status: Status,
     ) -> tuple[TrioJob, TaskRows, list[str]]:
         """Publish ``task``; return its job, its empty rows and its warnings. Used by ``Client``."""
-        model, items = source.model, source.items
-        if not isinstance(model, _PATHS):
+        if not isinstance(source.model, _PATHS):
             raise usage_error(
-                f"the model of a task cannot be of type {type(model).__name__}.",
+                f"the model of a task cannot be of type {type(source.model).__name__}.",
                 'Pass an ONNX file beside its configuration, a model folder, or "hf:org/name".',
             )
 
@@ -380,23 +379,14 @@ class TrioClient:
         converter = Converter(lambda _: source.install_converter, step, status.shown)
         try:
             with self._files.folder() as folder, self._plain():
-                # The store needs a POSIX system, and this module must import on any.
-                from p2pfleet.jobs.results.unfinished import first_unit_names
-
-                unfinished = await trio.to_thread.run_sync(first_unit_names, self._files.data_dir)
-                found = await trio.to_thread.run_sync(find_model, model, task, converter)
-                prepare = partial(prepare_task, unfinished=unfinished, sheet=source.sheet)
-                task_files = await trio.to_thread.run_sync(
-                    prepare, task, found, items, folder, progress
-                )
+                task_files, request = await trio.to_thread.run_sync(
+                    task_request, task, source, self._request({"resume": True, **terms}),
+                    self._files.data_dir, folder, converter, progress,
+                )  # fmt: skip
                 rows = await trio.to_thread.run_sync(TaskRows, task_files.rows, self._files)
                 status.noun = task_files.noun
                 status.update(f"{task_files.count:,} rows read; testing the model", now=True)
-                answer = await self._ask_files(
-                    "submit", task_files.model, [task_files.inputs], {"resume": True, **terms},
-                    task_files.name,
-                    more={"rows": str(task_files.rows), "decoding": task_files.decoding},
-                )  # fmt: skip
+                answer = await SUBMIT.call(self._link, **request.params())
         finally:
             status.clear()
         job = self._job(answer)
@@ -421,27 +411,30 @@ class TrioClient:
 
     # ---- requests ----------------------------------------------------------------------------
 
-    def _job(self, answer: Mapping[str, Any]) -> TrioJob:
+    def _job(self, answer: SubmitReply) -> TrioJob:
         return TrioJob(self._link, answer, self._timeout_s, self._files)
 
-    async def _ask(self, method: str, job: Job, terms: Mapping[str, Any] | None) -> dict[str, Any]:
+    async def _ask(
+        self, method: ControlMethod[Checked], job: Job, terms: Mapping[str, Any] | None
+    ) -> Checked:
         """Write the job's inputs to disk if necessary, and call the node's ``method``."""
         terms = merged(self._terms if terms is None else terms, job.terms)
         path = await trio.to_thread.run_sync(self._files.model, job.model)
         name = self._files.model_name(job.model) if job.name is None else job.name
+        request = self._request(terms, name=name, **job._fields())
         inputs: Any = job.inputs
         if isinstance(inputs, str | os.PathLike):
             inputs = [inputs]
         elif is_table(inputs):
             with self._files.folder() as folder, self._plain():
                 table = await trio.to_thread.run_sync(write_table_input, inputs, folder)
-                return await self._ask_files(method, path, [table], terms, name, job)
+                return await self._ask_files(method, request, path, [table])
         if isinstance(inputs, np.ndarray):
             inputs = named(inputs, await self._signature(path, terms))
         if isinstance(inputs, Mapping):
             folder = await trio.to_thread.run_sync(self._files.arrays, inputs)
             try:
-                return await self._ask_files(method, path, [folder], terms, name, job)
+                return await self._ask_files(method, request, path, [folder])
             finally:
                 self._files.remove(folder)
         if not isinstance(inputs, Iterable):
@@ -452,7 +445,7 @@ class TrioClient:
         # In a thread: it may take its time.
         paths, units = await trio.to_thread.run_sync(_told_apart, iter(inputs))
         if paths:
-            return await self._ask_files(method, path, paths, terms, name, job)
+            return await self._ask_files(method, request, path, paths)
         if any(value is not None for value in job._fields().values()):
             raise usage_error(
                 "split, unit_seconds, columns and sheet do not apply to an iterable of units.",
@@ -461,49 +454,44 @@ class TrioClient:
         signature = await self._signature(path, terms)
         notes: dict[str, None] = {}
         bundles = _bundles(units, signature, notes.setdefault)
-        answer = await self._ask_units(method, path, bundles, terms, name)
-        return {**answer, "notes": [*notes, *answer.get("notes", ())]}
+        answer = await self._ask_units(method, request, path, bundles)
+        answer["notes"][:0] = notes
+        return answer
 
     async def _ask_units(
         self,
-        method: str,
+        method: ControlMethod[Checked],
+        request: SubmitRequest,
         model: Path,
         bundles: Iterable[bytes],
-        terms: Mapping[str, Any],
-        name: str | None,
-        series: Series | None = None,
-    ) -> dict[str, Any]:
+    ) -> Checked:
         embedded = isinstance(self._link, EmbeddedLink)
         in_memory = bundles if embedded and isinstance(bundles, list) else []
         file = await trio.to_thread.run_sync(self._files.units, () if in_memory else bundles)
         try:
             with lent(file, in_memory) if in_memory else nullcontext():
-                return await self._ask_files(
-                    method, model, [file], terms, name, more={"series": series}
-                )
+                return await self._ask_files(method, request, model, [file])
         finally:
             self._files.remove(file.parent)
 
     async def _ask_files(
         self,
-        method: str,
+        method: ControlMethod[Checked],
+        request: SubmitRequest,
         model: Path,
-        inputs: Sequence[str | os.PathLike[str]],
-        terms: Mapping[str, Any],
-        name: str | None,
-        job: Job | None = None,
-        more: Mapping[str, Any] | None = None,
-    ) -> dict[str, Any]:
-        fields = {} if job is None else job._fields()
+        inputs: Sequence[AnyPath],
+    ) -> Checked:
         paths = list(map(_expanded, inputs))
         with self._plain():
-            request = request_from(terms, name=name, **fields)
+            request = await trio.to_thread.run_sync(with_files, request, model, paths)
+            return await method.call(self._link, **request.params())
+
+    def _request(self, terms: Mapping[str, Any], **fields: Any) -> SubmitRequest:
+        """Return a checked request that lacks only its files."""
+        with self._plain():
+            request = request_from(terms, **fields)
             check_complete(request)
-            request = await trio.to_thread.run_sync(
-                partial(with_files, request, model, paths, **more or {})
-            )
-            answer: dict[str, Any] = await self._link.call(method, **request.params())
-        return answer
+        return request
 
     def folder(self) -> AbstractContextManager[Path]:
         """Return a context manager for a temporary folder that the node can read."""
@@ -511,8 +499,7 @@ class TrioClient:
 
     async def status(self) -> dict[str, Any]:
         """Return the node's status as a dictionary, like ``p2pfleet status --json``."""
-        found: dict[str, Any] = await self._link.call("status")
-        return found
+        return cast("dict[str, Any]", await self._link.call("status"))
 
     @contextmanager
     def _plain(self) -> Iterator[None]:

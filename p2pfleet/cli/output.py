@@ -16,6 +16,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import click
+import msgspec
 
 from p2pfleet.cli.hints import rendered
 from p2pfleet.core.errors import Advice, ExitCode, P2pfleetError
@@ -95,7 +96,7 @@ class Output:
     def result(self, document: Any, lines: Iterable[str | Advice]) -> None:
         """The result: ``document`` with ``--json``, else ``lines``."""
         if self.as_json:
-            click.echo(json.dumps(document, indent=2))
+            click.echo(json.dumps(document, indent=2, default=msgspec.to_builtins))
             return
         for line in lines:
             click.echo(clean(rendered(line, self.place)))

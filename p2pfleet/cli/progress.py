@@ -5,14 +5,14 @@ from __future__ import annotations
 import os
 import sys
 import time
-from collections.abc import Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from p2pfleet.cli.output import Output, duration
 from p2pfleet.jobs.results.row_text import ROW, RowCount, counted
 from p2pfleet.jobs.results.throughput import Throughput
 from p2pfleet.jobs.submit.no_volunteer_timeout import done_units, is_over
+from p2pfleet.runtime.replies.jobs import JobView
 
 if TYPE_CHECKING:
     from rich.progress import Progress as Bar
@@ -64,9 +64,9 @@ class JobProgress:
         if self._bar is not None:
             self._bar.stop()
 
-    def update(self, job: Mapping[str, Any]) -> None:
-        """Show the state in the job dictionary ``job``."""
-        now, units = time.monotonic(), int(job["units"])
+    def update(self, job: JobView) -> None:
+        """Show the state in ``job``."""
+        now, units = time.monotonic(), job["units"]
         if self._rows is not None and self._rows.update(job):
             if is_over(job):  # the summary follows, with the same count
                 if self.rate:
@@ -77,10 +77,10 @@ class JobProgress:
             line = f"{count}, {text}"
         else:
             # Results are settled in a few large lots.
-            done, total = min(units, done_units(job) + int(job["certified"])), units
+            done, total = min(units, done_units(job) + job["certified"]), units
             count, text = f"{done}/{units} units", self._unit_facts(job, done, now)
-            line = f"{int(job['settled'])} of {units} units done, {text}"
-            text, last = f"{int(job['settled'])} done, {text}", done_units(job) == units
+            line = f"{job['settled']} of {units} units done, {text}"
+            text, last = f"{job['settled']} done, {text}", done_units(job) == units
         if self._bar is not None:
             if not self._bar.task_ids:
                 self._bar.add_task("", total=total, count=count)
@@ -91,10 +91,10 @@ class JobProgress:
             self._line = line
             self._line_at = now + LINE_EVERY_S
 
-    def _row_facts(self, job: Mapping[str, Any], done: int, total: int, now: float) -> str:
+    def _row_facts(self, job: JobView, done: int, total: int, now: float) -> str:
         # The time before the first result goes into loading the model, so it is left out.
         left = self._pace.update(done, total, now) if done else None
-        volunteers = int(job["volunteers"])
+        volunteers = job["volunteers"]
         present = counted(volunteers, "volunteer") if volunteers else "waiting for volunteers"
         return _joined(
             job,
@@ -105,33 +105,32 @@ class JobProgress:
             "checking the results" if done == total else "",
         )
 
-    def _unit_facts(self, job: Mapping[str, Any], done: int, now: float) -> str:
-        units, blocked = int(job["units"]), _blocked(job)
+    def _unit_facts(self, job: JobView, done: int, now: float) -> str:
+        units, blocked = job["units"], _blocked(job)
         left = self._pace.update(done, units, now)
         audits = ", plus checks" if job["certified"] else ""
         return _joined(
             job,
-            f"{int(job['certified'])} awaiting checks" if job["certified"] else "",
-            f"{int(job['contested'])} disputed" if job["contested"] else "",
-            f"{int(job['failed'])} failed" if job["failed"] else "",
-            f"{int(job['running'])} executions running" if job["running"] or not blocked else "",
-            blocked or f"{int(job['volunteers'])} volunteers",
+            f"{job['certified']} awaiting checks" if job["certified"] else "",
+            f"{job['contested']} disputed" if job["contested"] else "",
+            f"{job['failed']} failed" if job["failed"] else "",
+            f"{job['running']} executions running" if job["running"] or not blocked else "",
+            blocked or f"{job['volunteers']} volunteers",
             self.rate,
             f"about {duration(left)} left{audits}" if left is not None and done < units else "",
-            "checking" if done == units and job.get("auditing") else "",
+            "checking" if done == units and job["auditing"] else "",
         )
 
 
-def _blocked(job: Mapping[str, Any]) -> str:
+def _blocked(job: JobView) -> str:
     """Say why too few volunteers can take the job. Those that are about to join do not count."""
-    waiting = job.get("waiting")
-    blocked = waiting and waiting["able"] < waiting["needed"]
-    return f"waiting ({job['waiting']['summary']})" if blocked else ""
+    found = job["waiting"]
+    return f"waiting ({found['summary']})" if found and found["able"] < found["needed"] else ""
 
 
-def _joined(job: Mapping[str, Any], *facts: str) -> str:
+def _joined(job: JobView, *facts: str) -> str:
     """Join the facts that are not empty, and add why the job is stalled."""
-    reason = "" if is_over(job) else job.get("reason", "")
-    if reason == (job.get("waiting") or {}).get("summary"):
+    reason = "" if is_over(job) else job["reason"]
+    if job["waiting"] and reason == job["waiting"]["summary"]:
         reason = ""
     return ", ".join(filter(None, facts)) + (reason and f": {reason}")

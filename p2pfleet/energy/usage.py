@@ -20,6 +20,7 @@ from p2pfleet.core.model.metering import (
 )
 from p2pfleet.core.rules.energy.metering import UJ_A_J, wear
 from p2pfleet.ports.meter import EnergyLedger, EnergyRow, MeterState
+from p2pfleet.runtime.replies.energy import AmountView, LedgerRow, LedgerView, RowKey
 
 DAYS_MAX: Final = 1000
 JOBS_SHOWN: Final = 1000
@@ -43,7 +44,7 @@ def ledger_view(
     days: int,
     job: JobId | None = None,
     meter: MeterState | None = None,
-) -> dict[str, Any]:
+) -> LedgerView:
     """The last ``days`` days up to ``today`` (days since 1970) for JSON; of one ``job`` also its
     units. ``meter`` is how the running node meters now, if one runs.
 
@@ -91,9 +92,9 @@ def _totals(rows: Iterable[EnergyRow]) -> list[EnergyRow]:
     return list(sums.values())
 
 
-def _row(row: EnergyRow, config: MeterConfig) -> dict[str, Any]:
+def _row(row: EnergyRow, config: MeterConfig) -> LedgerRow:
     amount = row.amount
-    known: dict[str, Any] = {}
+    known: RowKey = {}
     if row.day is not None:
         known["day"] = date_text(row.day)
     if row.job is not None:
@@ -117,9 +118,8 @@ def _row(row: EnergyRow, config: MeterConfig) -> dict[str, Any]:
     }
 
 
-def amount_view(amount: Amount, config: MeterConfig) -> dict[str, Any]:
-    """Energy with its money, CO2, sun and wear; each is ``None`` where nothing is known, and beside
-    it stands the part of the energy for which it is."""
+def amount_view(amount: Amount, config: MeterConfig) -> AmountView:
+    """Describe an amount of energy."""
     worn = None
     if amount.sourced_uj or not amount.energy_uj:
         worn = wear(amount.battery_uj, config)

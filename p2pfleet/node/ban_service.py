@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any
 
 import trio
 from msgspec.structs import replace
@@ -18,6 +17,13 @@ from p2pfleet.node.rpc import rpc
 from p2pfleet.node.tabs.ban_gate import BanGate
 from p2pfleet.ports.clock import Clock
 from p2pfleet.runtime.driver import Driver
+from p2pfleet.runtime.replies.peers import (
+    BlockView,
+    Conduct,
+    ProjectBan,
+    VolunteersView,
+    VolunteerView,
+)
 
 
 class BanService:
@@ -41,7 +47,7 @@ class BanService:
             await self._apply(saved)
 
     @rpc
-    async def volunteers(self) -> dict[str, Any]:
+    async def volunteers(self) -> VolunteersView:
         """List the known volunteers, the visitors' blocks, and the bans, newest first."""
         node, names = self._driver.node, self._names.view(hidden=True)
         agreed: Counter[PeerId] = Counter()
@@ -49,9 +55,9 @@ class BanService:
         for (_, peer), record in node.standing.current.items():
             agreed[peer] += record.agreed
             contradicted[peer] += record.contradicted
-        banned = {one.who for one in self._bans}
+        banned, here = {one.who for one in self._bans}, node.membership.here
 
-        def row(who: str, keys: Iterable[PeerId]) -> dict[str, Any]:
+        def row(who: str, keys: Iterable[PeerId]) -> Conduct:
             return {
                 "agreed": sum(agreed[key] for key in keys),
                 "contradicted": sum(contradicted[key] for key in keys),
@@ -62,24 +68,30 @@ class BanService:
         for job in node.jobs.values():
             if job.own:  # also those whose frames others forward
                 peers.update(job.settlement.answered.keys() - job.settlement.gateways.keys())
-        volunteers: list[dict[str, Any]] = [
-            {"peer": text, "name": names.get(text, ""), "connected": node.membership.here(peer)}
-            | row(text, [peer])
+        volunteers: list[VolunteerView] = [
+            {
+                "peer": text,
+                "name": names.get(text, ""),
+                "connected": here(peer),
+                **row(text, [peer]),
+            }
             for peer in peers - {node.me}
             for text in [peer_text(peer)]
         ]
         tabs = self._gate.tabs()
-        blocks: list[dict[str, Any]] = [
-            {"block": block, "tabs": tabs[block]} | row(block, keys)
+        blocks: list[BlockView] = [
+            {"block": block, "tabs": tabs[block], **row(block, keys)}
             for block, keys in self._gate.keys_by_block().items()
         ]
-        volunteers.sort(key=lambda one: (-one["contradicted"], not one["connected"], one["peer"]))
-        blocks.sort(key=lambda one: (-one["contradicted"], -one["tabs"], one["block"]))
+        volunteers.sort(
+            key=lambda one: (-(one["contradicted"] or 0), not one["connected"], one["peer"])
+        )
+        blocks.sort(key=lambda one: (-(one["contradicted"] or 0), -one["tabs"], one["block"]))
         bans = [one.view() for one in reversed(self._bans)]
         return {"volunteers": volunteers, "blocks": blocks, "bans": bans}
 
     @rpc
-    async def project_ban(self, who: str, reason: str = "") -> dict[str, Any]:
+    async def project_ban(self, who: str, reason: str = "") -> ProjectBan:
         """Ban a volunteer or a block; see :func:`with_ban`."""
         async with self._changing:
             me, names = peer_text(self._driver.node.me), self._names.view(hidden=True)
@@ -88,7 +100,7 @@ class BanService:
         return ban.view()
 
     @rpc
-    async def project_unban(self, who: str) -> dict[str, Any]:
+    async def project_unban(self, who: str) -> ProjectBan:
         """Lift a ban; see :func:`without_ban`."""
         async with self._changing:
             bans, ban = without_ban(self._bans, who)

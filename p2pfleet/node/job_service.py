@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, cast
 
 import msgspec
 import trio
@@ -26,14 +26,15 @@ from p2pfleet.core.state.job.job import FAILURES_KEPT, REMOVED, Ended
 from p2pfleet.core.state.node.survey import JobNeeds
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.jobs.results.items import JobItems
-from p2pfleet.jobs.results.outcomes import ANSWERS_MAX, Answer, Changes, Cursor, Outcomes
+from p2pfleet.jobs.results.outcomes import ANSWERS_MAX, Answer, Changes, Cursor, Followed, Outcomes
 from p2pfleet.jobs.results.reader import signed_retry
-from p2pfleet.jobs.results.summary import account_at
+from p2pfleet.jobs.results.summary import Account, account_at
 from p2pfleet.jobs.results.writer import RETRY, write_results
-from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate, shortfall
+from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate, with_offers
 from p2pfleet.jobs.submit.prepare import PreparedJob
+from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.submit.submission import limits_of
-from p2pfleet.jobs.submit.submitter import SUBMITTED, Submitter, answer, request_of, told_of
+from p2pfleet.jobs.submit.submitter import SUBMITTED, Submitter, answer, told_of
 from p2pfleet.node.job_cleanup import FinishedJobs
 from p2pfleet.node.owner.public_figures import PublicFigures
 from p2pfleet.node.rpc import rpc
@@ -49,22 +50,23 @@ from p2pfleet.runtime.executor.executor import Executor
 from p2pfleet.runtime.executor.unit_keys import delegate_of, own_lock
 from p2pfleet.runtime.executor.unit_run import UNIT_RUN, decided_unit
 from p2pfleet.runtime.offers import refresh_offers
+from p2pfleet.runtime.replies.jobs import (
+    CustodyView,
+    Estimate,
+    JobView,
+    Removal,
+    SubmitReply,
+    WrittenResults,
+)
+from p2pfleet.runtime.replies.public import PublicView, Tabs
+from p2pfleet.runtime.replies.sandbox import UnitRun
 from p2pfleet.runtime.views import custody_view, ended_view, job_view, spent_view
 
 SPENT_TIMEOUT_S, SPENT_POLL_S = 1.0, 0.05
 DISCOVERY_S, DISCOVERY_POLL_S = 10.0, 0.5
 
-View = dict[str, Any]
 Index = Annotated[int, msgspec.Meta(ge=0, lt=2**32)]
 FEW = msgspec.Meta(max_length=ANSWERS_MAX)
-
-
-class Removal(msgspec.Struct, frozen=True):
-    """The reply to ``remove``. If any job is ``unfetched``, none was removed."""
-
-    removed: list[str]
-    unfetched: list[str]
-    freed_bytes: int
 
 
 @dataclass(kw_only=True)
@@ -82,8 +84,8 @@ class JobService:
     submitter: Submitter
     finished: FinishedJobs
     read_signature: Callable[[str, Limits], Awaitable[ModelSignature]]
-    run_unit: Callable[..., Awaitable[View]]
-    visitors: Callable[[], View | None] = lambda: None
+    run_unit: Callable[..., Awaitable[UnitRun]]
+    visitors: Callable[[], Tabs | None] = lambda: None
 
     def __post_init__(self) -> None:
         secret_of = self.signer.job_secret
@@ -96,7 +98,7 @@ class JobService:
         self._unit_runs = trio.Lock()
         self._started = time.monotonic()
         self._energy_awaited: set[JobId] = set()
-        self._custody_cache: dict[JobId, tuple[float, View]] = {}
+        self._custody_cache: dict[JobId, tuple[float, CustodyView]] = {}
         self._public = PublicFigures(
             self.config.data_dir, self._node, self.store, self.packs, self.executor.fetch, self.job
         )
@@ -104,13 +106,13 @@ class JobService:
     # ---- publishing --------------------------------------------------------------------------
 
     @rpc
-    async def submit(self, fields: dict[str, Any], /) -> View:
-        """Check and publish the job of a ``SubmitRequest``. It is durable when this returns."""
+    async def submit(self, request: SubmitRequest, /) -> SubmitReply:
+        """Check and publish a job. It is durable when this returns."""
         prepared: list[PreparedJob] = []
-        return answer(await self.submitter.submit(request_of(fields), prepared.append), prepared)
+        return answer(await self.submitter.submit(request, prepared.append), prepared)
 
     @rpc
-    async def retry(self, job: JobId, changes: dict[str, Any]) -> View:
+    async def retry(self, job: JobId, changes: dict[str, Any]) -> SubmitReply:
         """Publish the unanswered items of a finished own job as a new job.
 
         ``changes`` replaces fields of the original ``SubmitRequest``.
@@ -121,23 +123,15 @@ class JobService:
         return answer(new, prepared)
 
     @rpc
-    async def estimate(self, fields: dict[str, Any], /) -> View:
+    async def estimate(self, request: SubmitRequest, /) -> Estimate:
         """Check a job as ``submit`` does and estimate its cost, without publishing it."""
-        request = request_of(fields)
         draft = await self.submitter.draft(request)
         assert draft.first is not None
         chosen = draft.table.chosen if isinstance(draft.table, PrivateTable) else ()
         network = await self._capacity(JobNeeds(draft.manifest, draft.needs, chosen))
-        told = told_of([draft])
-        lacking = shortfall(draft.manifest, network, draft.options.weights_bytes)
-        ratchet = request.max_wrong is not None
-        return {
-            **estimate(draft.manifest, draft.first, network, draft.options, ratchet, draft.layout),
-            **told,
-            "offers": lacking["offers"],
-            "warnings": told["warnings"] + lacking["warnings"],
-            "notes": told["notes"] + lacking["notes"],
-        }
+        manifest, options, ratchet = draft.manifest, draft.options, request.max_wrong is not None
+        figures = estimate(manifest, draft.first, network, options, ratchet, draft.layout)
+        return with_offers(figures, told_of([draft]), manifest, network, options.weights_bytes)
 
     async def _capacity(self, needs: JobNeeds) -> NetworkCapacity:
         """Ask which volunteers can take a job. A node that has just started waits for more."""
@@ -149,9 +143,8 @@ class JobService:
             await trio.sleep(DISCOVERY_POLL_S)
 
     @rpc
-    async def signature(self, fields: dict[str, Any], /) -> ModelSignature:
-        """Read a model's inputs and outputs. Takes the model and limits of a ``SubmitRequest``."""
-        request = request_of({"inputs": [], "name": "model", **fields})
+    async def signature(self, request: SubmitRequest, /) -> ModelSignature:
+        """Read a model's inputs and outputs. Only the request's model and limits matter."""
         return await self.read_signature(request.model, limits_of(request))
 
     # ---- looking jobs up ---------------------------------------------------------------------
@@ -165,17 +158,17 @@ class JobService:
             raise _unknown_job(prefix, ambiguous=len(found) > 1)
         return found[0]
 
-    def views(self) -> list[View]:
+    def views(self) -> list[JobView]:
         """Describe the jobs that the core knows: ended ones, then open ones, each oldest first."""
         return [self.outcomes.view(job) for job in self._known()]
 
-    def own_jobs(self) -> tuple[list[View], int]:
+    def own_jobs(self) -> tuple[list[JobView], int]:
         """Describe the known own jobs, and count the unknown ones in this node's jobs record."""
         missing = sum(not self._node.book.knows(job) for job in self._node.directory.named)
         return [job for job in self.views() if job["own"]], missing
 
     @rpc
-    async def jobs(self) -> list[View]:
+    async def jobs(self) -> list[JobView]:
         """Return :meth:`views`, once the state that they show is durable."""
         for job in self._known():
             await self.outcomes.refresh(job)
@@ -184,7 +177,7 @@ class JobService:
         return views
 
     @rpc
-    async def job(self, job: JobId, leaving: bool = False) -> View:
+    async def job(self, job: JobId, leaving: bool = False) -> JobView:
         """Describe a job. With ``leaving``, first ask its volunteers to copy its inputs now."""
         if leaving:
             await self.driver.submit(ev.PublisherLeaving(job, self._node.me))
@@ -194,14 +187,14 @@ class JobService:
         return view
 
     @rpc
-    async def public(self, publishers: tuple[str, ...]) -> View:
+    async def public(self, publishers: tuple[str, ...]) -> PublicView:
         """See :meth:`PublicFigures.view`."""
         peers = {self._node.me, *(self._manifest(job).publisher for job in self._known())}
-        view = await self._public.view({peer for peer in peers if peer_text(peer) in publishers})
-        return view | {"visitors": self.visitors()}
+        chosen = {peer for peer in peers if peer_text(peer) in publishers}
+        return await self._public.view(chosen, self.visitors())
 
     @rpc
-    async def account(self, job: JobId) -> View | None:
+    async def account(self, job: JobId) -> Account | None:
         """Report who computed a job, where answers differed and how it progressed."""
         batching = self.outcomes.batching(job)
         await self.driver.durable()
@@ -227,25 +220,25 @@ class JobService:
         ended = (job for job, known in self._node.ended.items() if known.state != REMOVED)
         return [*ended, *self._node.jobs]
 
-    def _core_view(self, job: JobId) -> View:
+    def _core_view(self, job: JobId) -> JobView:
         node = self._node
         if job in node.jobs:
             view = job_view(node, node.jobs[job], self._now(), self._custody(job))
             view["reason"] = self.executor.refused.get(job) or view["reason"]
         else:
             ended = self._ended(job)
-            view = ended_view(ended)
+            view = cast("JobView", ended_view(ended))
             view["energy"] = spent_view(*self.store.spent(job)) if ended.own else None
         return view
 
-    def _custody(self, job: JobId) -> View:
+    def _custody(self, job: JobId) -> CustodyView:
         """Return the custody view, cached for 200 times as long as it took to compute.
 
         It visits every output, and programs ask for a job's state many times a second.
         """
         began = time.monotonic()
-        until, view = self._custody_cache.get(job, (began, {}))
-        if began >= until:
+        until, view = self._custody_cache.get(job, (began, None))
+        if view is None or began >= until:
             view = custody_view(self._node, self._node.jobs[job], self._now())
             ended = time.monotonic()
             self._custody_cache = {
@@ -306,12 +299,12 @@ class JobService:
         return await self.outcomes.changes(job, cursor, wait_s, again)
 
     @rpc
-    async def ended(self, job: JobId, wait_s: float = 0) -> View:
+    async def ended(self, job: JobId, wait_s: float = 0) -> JobView:
         """See :meth:`Outcomes.ended`."""
         return await self.outcomes.ended(job, wait_s)
 
     @rpc
-    async def follow(self, job: JobId) -> View:
+    async def follow(self, job: JobId) -> Followed:
         """See :meth:`Outcomes.follow`."""
         return await self.outcomes.follow(job)
 
@@ -322,25 +315,25 @@ class JobService:
 
     @rpc
     async def results(
-        self, job: JobId, output: str, outputs: bool = True, file: View | None = None
-    ) -> View:
+        self, job: JobId, output: str, outputs: bool = True, file: dict[str, Any] | None = None
+    ) -> WrittenResults:
         """Write and sign a results folder with what is decided so far; see :func:`write_results`.
 
         Without ``outputs``, only the proofs are written. A retry's results go to ``output/retry``.
         With ``file``, the folder is the evidence of a results file with these hashes.
         Returns the views of the job and its retries.
         """
-        return _job_views(await self._write_results(job, Path(output), outputs, file))
+        return await self._write_results(job, Path(output), outputs, file)
 
     @rpc
-    async def scan(self, job: JobId) -> View:
+    async def scan(self, job: JobId) -> JobView:
         """Screen an own job's settled outputs; return its view, which counts malformed items."""
         await self._own_view(job)
         await self._cipher(job, self._manifest(job))  # fetches a lost table
         await self.outcomes.scan(job)
         return self.outcomes.view(job)
 
-    async def _own_view(self, job: JobId) -> View:
+    async def _own_view(self, job: JobId) -> JobView:
         await self._await_energy_reports(job)
         await self.outcomes.refresh(job)
         view = self.outcomes.view(job)
@@ -352,8 +345,8 @@ class JobService:
         return view
 
     async def _write_results(
-        self, job: JobId, output: Path, outputs: bool, file: View | None
-    ) -> View:
+        self, job: JobId, output: Path, outputs: bool, file: dict[str, Any] | None
+    ) -> WrittenResults:
         view = await self._own_view(job)
         # What follows reads the disk, which lags a moment behind the core.
         await self.driver.durable()
@@ -368,10 +361,10 @@ class JobService:
             delegate = await trio.to_thread.run_sync(delegate_of, self.packs, manifest)
         retry_of, again = await trio.to_thread.run_sync(self.submitter.retries, job)
         # The retry comes first, because this job's signature covers its report.
-        retried = {}
+        written: WrittenResults = {"job": view}  # not the report, which names every item
         if again is not None and (outputs or file is not None):
-            inner: View | None = None if file is None else {}
-            retried[RETRY] = await self._write_results(again, output / RETRY, outputs, inner)
+            inner: dict[str, Any] | None = None if file is None else {}
+            written["retry"] = await self._write_results(again, output / RETRY, outputs, inner)
         write = partial(
             write_results,
             output,
@@ -392,7 +385,8 @@ class JobService:
             signer=self.signer,
             retry_report=await trio.to_thread.run_sync(signed_retry, output, self._node.me, job),
         )
-        return {**await trio.to_thread.run_sync(write), **retried}
+        await trio.to_thread.run_sync(write)
+        return written
 
     async def _await_energy_reports(self, job: JobId) -> None:
         """Wait briefly, once per ended own job, for its volunteers to report their energy use."""
@@ -415,7 +409,7 @@ class JobService:
         return await trio.to_thread.run_sync(own_lock, self.packs, manifest, self.signer.job_secret)
 
     @rpc
-    async def unit_run(self, job: JobId, unit: int) -> View:
+    async def unit_run(self, job: JobId, unit: int) -> UnitRun:
         """Run one item in the local sandbox without telling peers. Calls run one at a time."""
         known = self._node.jobs.get(job) or self._ended(job)
         publisher = known.manifest.publisher
@@ -473,13 +467,13 @@ class JobService:
         await self.driver.durable()
         unsaved = await trio.to_thread.run_sync(self.finished.unfetched, found)
         if unsaved and not unfetched:
-            return Removal([], [job.hex() for job in unsaved], 0)
+            return Removal(removed=[], unfetched=[job.hex() for job in unsaved], freed_bytes=0)
         freed = 0
         for job in found:
             await self.driver.carry_out(ev.RemovalRequested(job))
             self.outcomes.forget(job)
             freed += await trio.to_thread.run_sync(self.finished.clear, job)
-        return Removal([job.hex() for job in found], [], freed)
+        return Removal(removed=[job.hex() for job in found], unfetched=[], freed_bytes=freed)
 
 
 def _unknown_job(prefix: str, ambiguous: bool = False) -> P2pfleetError:
@@ -488,9 +482,3 @@ def _unknown_job(prefix: str, ambiguous: bool = False) -> P2pfleetError:
         f"The job {prefix[:80]!r} {problem}.",
         suggest("See '{}'; give at least 8 digits of the id.", "job list"),
     )
-
-
-def _job_views(report: Mapping[str, Any]) -> View:
-    """Cut a report down to its job views. It names every item, so it may not fit in a reply."""
-    views = {"job": report["job"]}
-    return {**views, RETRY: _job_views(report[RETRY])} if RETRY in report else views

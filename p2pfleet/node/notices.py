@@ -6,7 +6,7 @@ import logging
 import time
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -15,6 +15,7 @@ from p2pfleet.core.state.peers.roster import Roster
 from p2pfleet.core.wire.messages import Invitation
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.node.projects import home_of
+from p2pfleet.runtime.replies.node import IdentityView
 
 if TYPE_CHECKING:
     from p2pfleet.adapters.network import OpenNetwork
@@ -90,7 +91,7 @@ class Notices:
     clock: Clock
     invitation: Invitation | None
 
-    def identity(self) -> dict[str, Any]:
+    def identity(self) -> IdentityView:
         """Return the ``identity`` field of ``status``."""
         copied = self.network.copied
         warning = f"{COPIED}. {copy_remedy(self.folder, self.node.roster.closed)}"

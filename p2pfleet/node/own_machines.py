@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Final, cast
 
 import msgspec
 import trio
+from msgspec.structs import asdict
 
 from p2pfleet import __version__
 from p2pfleet.adapters.network import OpenNetwork
@@ -25,6 +26,7 @@ from p2pfleet.ports.network import MachineStore, OwnMachine, PeerGone
 from p2pfleet.ports.store import Store
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.power.controller import PowerController
+from p2pfleet.runtime.replies.node import MachineView, ReportView
 from p2pfleet.runtime.views import idle_reason
 from p2pfleet.system.console import quote
 
@@ -74,13 +76,9 @@ def without_machine(known: Sequence[OwnMachine], name: str) -> tuple[OwnMachine,
     return left
 
 
-def machine_view(machine: OwnMachine, state: str) -> dict[str, Any]:
-    """Describe a machine for JSON. Its report is the last one received, and may be old.
-
-    ``state`` is ``here``, ``silent`` (it has not paired this node), ``away``, or ``unasked`` (no
-    node runs on this machine).
-    """
-    report = None if machine.report is None else msgspec.structs.asdict(machine.report)
+def machine_view(machine: OwnMachine, state: str) -> MachineView:
+    """Describe a machine that is in ``state``."""
+    report = None if machine.report is None else cast("ReportView", asdict(machine.report))
     return {
         "name": machine.name,
         "peer": peer_text(machine.peer),
@@ -163,7 +161,7 @@ class OwnMachines:
         """Remove a machine and stop answering its queries. Raises :class:`P2pfleetError`."""
         await self._change(lambda known: without_machine(known, name))
 
-    async def query(self) -> list[dict[str, Any]]:
+    async def query(self) -> list[MachineView]:
         """Query all machines; return this one first, then each other's current or last report."""
         states: dict[PeerId, str] = {}
         heard: dict[PeerId, OwnMachine] = {}

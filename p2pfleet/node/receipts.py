@@ -10,7 +10,7 @@ import errno
 import logging
 from collections.abc import Collection, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
@@ -25,6 +25,7 @@ from p2pfleet.durable_file import replace_file
 from p2pfleet.jobs.results.writer import SealedText
 from p2pfleet.ports.store import Store
 from p2pfleet.runtime.crypto.signing import open_sealed
+from p2pfleet.runtime.replies.peers import CreditSum, CreditView
 
 log = logging.getLogger(__name__)
 
@@ -65,7 +66,7 @@ def stored_receipts(
             yield sealed, receipt
 
 
-def credit_view(store: Store, me: PeerId, publishers: Collection[PeerId] = ()) -> dict[str, Any]:
+def credit_view(store: Store, me: PeerId, publishers: Collection[PeerId] = ()) -> CreditView:
     """Sum the credit that this node earned, and issued for its own jobs, by publisher and job.
 
     Blocks. Raises :class:`P2pfleetError` when the store cannot be read.
@@ -87,7 +88,7 @@ def credit_view(store: Store, me: PeerId, publishers: Collection[PeerId] = ()) -
                     {
                         "job": job.hex(),
                         "name": _name(store, job),
-                        **msgspec.to_builtins(sums[publisher][job]),
+                        **_total([sums[publisher][job]]),
                         "issued_ms": issued[job],
                     }
                     for job in sums[publisher]
@@ -98,8 +99,9 @@ def credit_view(store: Store, me: PeerId, publishers: Collection[PeerId] = ()) -
     }
 
 
-def _total(sums: Collection[Sum]) -> dict[str, int]:
-    return {name: sum(getattr(each, name) for each in sums) for name in Sum.__struct_fields__}
+def _total(sums: Collection[Sum]) -> CreditSum:
+    totals = {name: sum(getattr(each, name) for each in sums) for name in Sum.__struct_fields__}
+    return cast("CreditSum", totals)
 
 
 def _name(store: Store, job: JobId) -> str:
@@ -253,8 +255,7 @@ def checked_view(checked: CheckedReceipts) -> dict[str, Any]:
                 "publisher": peer_text(publisher),
                 **_total(jobs.values()),
                 "jobs": [
-                    {"job": job.hex(), **msgspec.to_builtins(total)}
-                    for job, total in sorted(jobs.items())
+                    {"job": job.hex(), **_total([total])} for job, total in sorted(jobs.items())
                 ],
             }
             for publisher, jobs in checked.sums.items()

@@ -69,6 +69,6 @@ def _checked(handler: Handler, find_job: Callable[[str], JobId]) -> Method:
         else:
             found = {name: find_job(getattr(request, name)) for name in jobs}
             reply = await handler(**msgspec.structs.asdict(request) | found)
-        return {} if types["return"] is NoneType else msgspec.to_builtins(reply)
+        return {} if types["return"] is NoneType else msgspec.to_builtins(reply, str_keys=True)
 
     return method

@@ -27,7 +27,7 @@ from p2pfleet.core.errors import Malformed, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import JobId, PeerId, parse_peer, peer_text
 from p2pfleet.core.state.job.job import REMOVED
 from p2pfleet.energy.usage import DAYS_MAX, ledger_view
-from p2pfleet.node.job_service import JobService, View
+from p2pfleet.node.job_service import JobService
 from p2pfleet.node.machine import Machine
 from p2pfleet.node.notices import Notices
 from p2pfleet.node.own_machines import OwnMachines
@@ -35,6 +35,7 @@ from p2pfleet.node.project_keeper import ProjectKeeper
 from p2pfleet.node.receipts import credit_view, export_receipts
 from p2pfleet.node.rpc import rpc
 from p2pfleet.node.telemetry_setup import heat_warning
+from p2pfleet.node.timeline import TimelineView
 from p2pfleet.node.work_filter import FilterChange, WorkFilter
 from p2pfleet.ports.sandbox import SandboxReport
 from p2pfleet.runtime.clock import SystemClock
@@ -44,6 +45,10 @@ from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.executor import Executor
 from p2pfleet.runtime.power.metering import local_day
+from p2pfleet.runtime.replies.energy import DecisionView, LedgerView
+from p2pfleet.runtime.replies.node import MachineView, ProjectUse, SettingsView, Status, WorkView
+from p2pfleet.runtime.replies.peers import BanView, CreditView, Member, PeerView, RecordView
+from p2pfleet.runtime.replies.sandbox import DeviceName, PairingCode, TabsView
 from p2pfleet.runtime.reputation_history import history_view
 from p2pfleet.runtime.views import (
     ban_view,
@@ -65,15 +70,6 @@ class Ping(msgspec.Struct, frozen=True):
     peer: str
     pid: int
     version: str
-
-
-class Member(msgspec.Struct, frozen=True):
-    """A peer on the roster of a closed network; it is not ``admitted`` after its removal."""
-
-    peer: str
-    name: str
-    admitted: bool
-    how: Literal["owner", "listed", "invited"]
 
 
 @dataclass(kw_only=True)
@@ -103,7 +99,7 @@ class NodeService:
         return Ping(peer_text(self.driver.node.me), os.getpid(), __version__)
 
     @rpc
-    async def status(self) -> View:
+    async def status(self) -> Status:
         """Report what the node is doing, or why it is idle."""
         # In a thread, because a write in progress holds the lock of the packs.
         config, packs = self.machine.config, self.machine.packs
@@ -198,7 +194,7 @@ class NodeService:
         return self.machine.restarts
 
     @rpc
-    async def share(self, network: str, share: int) -> list[View]:
+    async def share(self, network: str, share: int) -> list[ProjectUse]:
         """Set a project's share of the cores, and list the projects."""
         await self.machine.weigh(network, share)
         return self.machine.projects()
@@ -206,12 +202,12 @@ class NodeService:
     # ---- peers -------------------------------------------------------------------------------
 
     @rpc
-    async def peers(self) -> list[View]:
+    async def peers(self) -> list[PeerView]:
         """List the connected peers."""
         return [peer_view(self.driver.node, one.peer, one.address) for one in self.network.peers()]
 
     @rpc
-    async def bans(self) -> list[View]:
+    async def bans(self) -> list[BanView]:
         """List the bans in force, newest first."""
         return [ban_view(ban) for ban in self.network.bans()]
 
@@ -229,7 +225,9 @@ class NodeService:
         roster = self.driver.node.roster
 
         def member(peer: PeerId, how: Literal["owner", "listed", "invited"]) -> Member:
-            return Member(peer_text(peer), roster.name(peer), roster.member(peer), how)
+            return Member(
+                peer=peer_text(peer), name=roster.name(peer), admitted=roster.member(peer), how=how
+            )
 
         return [
             *([] if roster.terms.signer is None else [member(roster.terms.signer, "owner")]),
@@ -259,7 +257,7 @@ class NodeService:
         return self.keeper.names.view()
 
     @rpc
-    async def reputation(self, peer: str | None = None) -> list[View]:
+    async def reputation(self, peer: str | None = None) -> list[RecordView]:
         """List all reputations, best first; or that of ``peer``, with every update to it."""
         standing = self.driver.node.standing
         if peer is None:
@@ -277,13 +275,15 @@ class NodeService:
             return 1
 
     @rpc
-    async def reputation_history(self) -> list[View]:
+    async def reputation_history(self) -> list[RecordView]:
         """List all reputations, each with its score over time."""
         await self.driver.durable()
         return await trio.to_thread.run_sync(history_view, self.store, await self.reputation())
 
     @rpc
-    async def credit(self, publishers: tuple[str, ...] = (), export: str | None = None) -> View:
+    async def credit(
+        self, publishers: tuple[str, ...] = (), export: str | None = None
+    ) -> CreditView:
         """Sum the receipts of ``publishers``, or of all; or write them to the file ``export``."""
         chosen = [_peer(each) for each in publishers]
         await self.driver.durable()
@@ -295,7 +295,7 @@ class NodeService:
     # ---- the owner's choices -----------------------------------------------------------------
 
     @rpc
-    async def pause(self, for_ms: int | None = None) -> View:
+    async def pause(self, for_ms: int | None = None) -> DecisionView:
         """Stop computing, for ``for_ms`` or until ``resume``. The pause survives a restart."""
         if for_ms is not None and for_ms <= 0:
             raise P2pfleetError("The pause duration must be positive.", "Use, for example, 2h.")
@@ -303,13 +303,13 @@ class NodeService:
         return energy_view(self.machine.controller)
 
     @rpc
-    async def finish(self) -> View:
+    async def finish(self) -> DecisionView:
         """Finish the running units and start no others until ``resume``."""
         await self.machine.controller.take_order("finish")
         return energy_view(self.machine.controller)
 
     @rpc
-    async def resume(self) -> View:
+    async def resume(self) -> DecisionView:
         """Compute as the energy policy allows."""
         await self.machine.controller.take_order("auto")
         return energy_view(self.machine.controller)
@@ -317,7 +317,7 @@ class NodeService:
     @rpc
     async def energy(
         self, days: Annotated[int, msgspec.Meta(ge=1, le=DAYS_MAX)], job: str | None = None
-    ) -> View:
+    ) -> LedgerView:
         """Report the energy used in the last ``days`` days; see :func:`ledger_view`."""
         await self.machine.metering.sample()
         read = partial(
@@ -332,33 +332,33 @@ class NodeService:
         return await trio.to_thread.run_sync(read)
 
     @rpc
-    async def timeline(self) -> View:
+    async def timeline(self) -> TimelineView:
         """Report when the node computed, idled or paused in the last 24 hours."""
         return self.machine.timeline.view()
 
     @rpc
-    async def work(self) -> View:
+    async def work(self) -> WorkView:
         """List publishers and jobs, with whether this node works for them and why not."""
         return self.work_filter.view(self.driver.node)
 
     @rpc
-    async def choose(self, change: FilterChange, /) -> View:
+    async def choose(self, change: FilterChange, /) -> WorkView:
         """Save and apply a change of the work filter, and reply as ``work`` does."""
         await self.work_filter.change(change, self.driver.carry_out)
         return await self.work()
 
     @rpc
-    async def settings(self) -> View:
+    async def settings(self) -> SettingsView:
         """See :meth:`Settings.view`."""
         return self.machine.settings.view()
 
     @rpc
-    async def configure(self, changes: dict[str, Any], /) -> View:
+    async def configure(self, changes: dict[str, Any], /) -> SettingsView:
         """See :meth:`Settings.change`."""
         return await self.machine.settings.change(changes)
 
     @rpc
-    async def machines(self) -> list[View]:
+    async def machines(self) -> list[MachineView]:
         """Ask the owner's paired machines for their status."""
         return await self.own_machines.query()
 
@@ -374,12 +374,12 @@ class NodeService:
         await self.own_machines.remove(name)
 
     @rpc
-    async def devices(self) -> View:
+    async def devices(self) -> TabsView:
         """List the paired devices."""
         return self.machine.tabs_view()
 
     @rpc
-    async def device_pair(self, name: str = "") -> View:
+    async def device_pair(self, name: str = "") -> PairingCode:
         """See :meth:`Devices.pair`."""
         return await self.machine.devices.pair(name)
 
@@ -389,7 +389,7 @@ class NodeService:
         self.machine.devices.close_code()
 
     @rpc
-    async def device_remove(self, device: str) -> dict[str, str]:
+    async def device_remove(self, device: str) -> DeviceName:
         """See :meth:`Devices.remove`."""
         return await self.machine.devices.remove(device)
 

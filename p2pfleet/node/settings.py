@@ -25,6 +25,7 @@ from p2pfleet.node.telemetry_setup import (
 )
 from p2pfleet.resources import resource_path
 from p2pfleet.runtime.power.controller import PowerController
+from p2pfleet.runtime.replies.node import SettingsView
 from p2pfleet.system import usable_cores, usable_memory
 
 
@@ -54,7 +55,7 @@ class Settings:
         self._file = machine.config.file or machine.config.data_dir / NODE_FILE
         self._changing = trio.Lock()
 
-    def view(self, changed: Collection[str] = ()) -> dict[str, Any]:
+    def view(self, changed: Collection[str] = ()) -> SettingsView:
         """Return the preferences in force, and warnings about those that lack a sensor."""
         from p2pfleet.config.editing import editable_values
 
@@ -69,7 +70,7 @@ class Settings:
             "warnings": unheard(config) + heat_warning(config) * ("max_cpu_celsius" in changed),
         }
 
-    async def change(self, changes: Mapping[str, Any]) -> dict[str, Any]:
+    async def change(self, changes: Mapping[str, Any]) -> SettingsView:
         """Save and apply ``changes``, and return the new :meth:`view`.
 
         Raises:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from typing import Any, Final, Literal, Protocol
+from typing import Final, Literal, Protocol, TypedDict
 
 import msgspec
 import trio
@@ -13,6 +13,7 @@ from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.energy.preview.chart import WORDS
 from p2pfleet.ports.clock import Clock
+from p2pfleet.ports.control import ControlMethod
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.power.controller import PowerController
 
@@ -47,6 +48,14 @@ class Span(msgspec.Struct):
     end_ms: int
     state: State
     reason: str
+
+
+class TimelineView(TypedDict):
+    now_ms: int
+    spans: list[Span]
+
+
+TIMELINE = ControlMethod[TimelineView]("timeline")
 
 
 class Spans:
@@ -103,10 +112,10 @@ class Timeline:
         self._spans = Spans([])
         self._executed = 0
 
-    def view(self) -> dict[str, Any]:
+    def view(self) -> TimelineView:
         """Return the current time and the spans, for JSON."""
         self._sample()
-        return {"now_ms": self._clock.wall_ms(), "spans": msgspec.to_builtins(self._spans.items)}
+        return {"now_ms": self._clock.wall_ms(), "spans": self._spans.items}
 
     async def run(self) -> None:
         """Record until cancelled, and save once more then."""

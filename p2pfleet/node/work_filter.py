@@ -22,6 +22,7 @@ from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
 from p2pfleet.core.model.labels import SUBJECTS
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.state.volunteer.fair_share import Account, FairShare
+from p2pfleet.runtime.replies.node import WorkView
 from p2pfleet.runtime.views import skipped_view, work_view
 
 log = logging.getLogger(__name__)
@@ -145,7 +146,7 @@ class WorkFilter:
 
     # ---- the owner's view ---------------------------------------------------------------------
 
-    def view(self, node: Node) -> dict[str, Any]:
+    def view(self, node: Node) -> WorkView:
         """List publishers and jobs, with whether this node works for them and why not."""
         choice, accounts = node.consent.choice, self._fair_share.accounts
         jobs = [job for job in node.jobs.values() if not job.own]

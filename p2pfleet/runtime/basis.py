@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from msgspec.structs import asdict, replace
 
 from p2pfleet.core.model.audit import AuditTally
@@ -12,6 +10,7 @@ from p2pfleet.core.rules import error_bound
 from p2pfleet.core.rules.audit import block_units
 from p2pfleet.core.rules.error_bound import CONFIDENCE
 from p2pfleet.core.wire.messages import Manifest
+from p2pfleet.runtime.replies.jobs import BasisView
 
 
 def basis_view(
@@ -20,21 +19,11 @@ def basis_view(
     settled: int,
     items: int | None = None,
     token_gap: float = 0.0,
-) -> dict[str, Any]:
+) -> BasisView:
     """Describe what ``settled`` results of a job rest on.
 
     In a batched job, ``settled`` counts the items that have an output and ``items`` all of them.
     In a generation job, ``token_gap`` is the gap in logits that the publisher accepts.
-
-    Returns:
-        The counts of ``tally``; ``unaudited``, the settled units that neither an execution nor a
-        sample covers; ``block``, how many results share one audit at the job's lowest rate;
-        ``wrong_share_max``, a bound on the share of wrong settled results that holds with
-        ``confidence`` whatever the volunteers do (``None`` if the sample is too small to give
-        one); ``token_gap``; ``rows``; and ``sentence``, the same for people.
-
-        ``rows`` has the counts in rows, if the tally has them for exactly these results. The block,
-        the bound and the sentence then refer to rows.
     """
     if tally.rows is not None and tally.rows.items != settled:
         # Without the counts in rows, a verifier accepts only executions that certificates show.

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.record import Record
 from p2pfleet.core.rules.reputation import CAUGHT, DIFFERED, score
 from p2pfleet.ports.store import Store
+from p2pfleet.runtime.replies.peers import RecordView
 
 VERDICTS_MAX = 5_000
 POINTS_MAX = 60
 
 
-def history_view(store: Store, records: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
+def history_view(store: Store, records: Sequence[RecordView]) -> list[RecordView]:
     """Add ``history`` to each of the current ``records``. Blocks.
 
     A history is a list of [UTC milliseconds, score], oldest first. It is found by undoing the last
@@ -34,7 +34,7 @@ def history_view(store: Store, records: Sequence[Mapping[str, Any]]) -> list[dic
             points[peer].append((later_ms, _score(agreed, contradicted)))
         caught = kind in CAUGHT
         counts[peer] = max(0, agreed - (not caught)), max(0, contradicted - caught)
-    found = []
+    found: list[RecordView] = []
     for record in records:
         own = points[record["peer"]]
         own = own[:: len(own) // POINTS_MAX + 1]

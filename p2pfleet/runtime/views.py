@@ -1,9 +1,8 @@
-"""Status views of the core's state, as JSON-ready dictionaries without secrets."""
+"""Build the replies that describe the core's state. They hold no secrets."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 import msgspec
 
@@ -26,6 +25,21 @@ from p2pfleet.ports.network import Ban
 from p2pfleet.ports.sandbox import SandboxReport
 from p2pfleet.runtime.basis import basis_view
 from p2pfleet.runtime.power.controller import PowerController
+from p2pfleet.runtime.replies.energy import DecisionView
+from p2pfleet.runtime.replies.jobs import (
+    CoreView,
+    CustodyView,
+    DelegateView,
+    EffortView,
+    JobView,
+    LabelView,
+    RowsView,
+    SpentView,
+    StopView,
+)
+from p2pfleet.runtime.replies.node import ForeignJob, JobReason
+from p2pfleet.runtime.replies.peers import BanView, EventView, PeerView, RecordView
+from p2pfleet.runtime.replies.sandbox import SandboxView
 from p2pfleet.runtime.waiting import waiting_view
 
 MEANINGS = {
@@ -41,7 +55,7 @@ MEANINGS = {
 }
 
 
-def job_view(node: Node, job: Job, now: Millis, custody: dict[str, Any]) -> dict[str, Any]:
+def job_view(node: Node, job: Job, now: Millis, custody: CustodyView) -> JobView:
     """Describe an open job: its units by state, running replicas, and why it waits."""
     found = job_survey(node, job, now)
     limits, weights = job.manifest.limits, job.options.weights_bytes
@@ -64,29 +78,20 @@ def job_view(node: Node, job: Job, now: Millis, custody: dict[str, Any]) -> dict
         "not_for_tabs": not_for_tabs,
         "custody": custody,
         "key_delegate": delegate_view(job),
+        "batch": None,
     }
 
 
-def delegate_view(job: Job) -> dict[str, str] | None:
-    """Describe a private job's key delegate; ``None`` if none is known.
-
-    At the publisher, ``answer`` is kept (it has the secret), stranger, full, unable, or still
-    empty.
-    """
+def delegate_view(job: Job) -> DelegateView | None:
+    """Describe a private job's key delegate; ``None`` if none is known."""
     delegation = None if job.private is None else job.private.delegation
     if delegation is None or delegation.peer is None:
         return None
     return {"peer": peer_text(delegation.peer), "answer": delegation.answer}
 
 
-def custody_view(node: Node, job: Job, now: Millis) -> dict[str, Any]:
-    """Describe the replication of a job's blobs, as this node sees it.
-
-    ``blobs`` counts model, table and packs (0 until the table is known), and ``kept`` those with
-    all their ``copies``. ``outputs`` and ``outputs_kept`` count certified outputs likewise.
-    ``keepers`` have declared any blob. ``recorded`` says that the publisher's signed jobs record
-    lists the job.
-    """
+def custody_view(node: Node, job: Job, now: Millis) -> CustodyView:
+    """Describe the replication of a job's blobs, as this node sees it."""
     found = node.kept(job, now)
     outputs, outputs_kept = node.kept_outputs(job, now)
     record = node.directory.records.get(job.manifest.publisher)
@@ -103,12 +108,8 @@ def custody_view(node: Node, job: Job, now: Millis) -> dict[str, Any]:
     }
 
 
-def ended_view(job: Ended) -> dict[str, Any]:
-    """Describe a job that has ended.
-
-    Only its publisher has ``counted`` all units; another node's counts cover the votes that it saw.
-    ``done`` is the number of units that need no more work, or ``None`` if this node cannot know.
-    """
+def ended_view(job: Ended) -> CoreView:
+    """Describe a job that has ended."""
     units, settled = job.manifest.units, job.counts.get("settled", 0)
     seen, completed = sum(job.counts.values()), job.state == "completed"
     # An own job that was recalled into a new data folder can end before its votes have arrived.
@@ -150,14 +151,14 @@ def ended_view(job: Ended) -> dict[str, Any]:
     }
 
 
-def _rows_view(rows: RowTally | None, waiting: int) -> dict[str, int] | None:
+def _rows_view(rows: RowTally | None, waiting: int) -> RowsView | None:
     """Count the rows of an own task or table. ``waiting`` have a result that is not final yet."""
     if rows is None:
         return None
     return {"total": rows.total, "computed": rows.settled + waiting, "settled": rows.settled}
 
 
-def spent_view(told: Sequence[tuple[int, bool]], earned: int) -> dict[str, Any]:
+def spent_view(told: Sequence[tuple[int, bool]], earned: int) -> SpentView:
     """Sum the energy that a job's volunteers have reported.
 
     ``told`` holds each report's step and whether it was measured; ``earned`` is the number of
@@ -171,7 +172,7 @@ def spent_view(told: Sequence[tuple[int, bool]], earned: int) -> dict[str, Any]:
     }
 
 
-def label_view(labels: Labels) -> dict[str, str]:
+def label_view(labels: Labels) -> LabelView:
     """Describe a job's labels, which its publisher declares and nobody verifies."""
     return {
         "purpose": labels.purpose,
@@ -180,7 +181,7 @@ def label_view(labels: Labels) -> dict[str, str]:
     }
 
 
-def work_view(node: Node, job: Job) -> dict[str, Any]:
+def work_view(node: Node, job: Job) -> ForeignJob:
     """Describe another publisher's job, and whether this node works on it or why not."""
     reason = job.reason
     if node.slots == 0:
@@ -196,7 +197,7 @@ def work_view(node: Node, job: Job) -> dict[str, Any]:
     }
 
 
-def skipped_view(node: Node) -> list[dict[str, str]]:
+def skipped_view(node: Node) -> list[JobReason]:
     """Describe the last five jobs that this node refused for good, the newest first."""
     refused = [job for job in node.ended.values() if job.state == "refused"]
     return [
@@ -205,7 +206,7 @@ def skipped_view(node: Node) -> list[dict[str, str]]:
     ]
 
 
-def works_on(node: Node) -> list[dict[str, Any]]:
+def works_on(node: Node) -> list[ForeignJob]:
     """Describe the jobs in which this node holds claims."""
     held = [job for job in node.jobs.values() if job.volunteer is not None and job.volunteer.held]
     return [work_view(node, job) for job in held]
@@ -247,7 +248,7 @@ def _job_reason(node: Node, job: Job) -> str:
     return ""
 
 
-def stop_view(stop: StopRule) -> dict[str, Any]:
+def stop_view(stop: StopRule) -> StopView:
     """Describe a stop rule: a quorum, or a confidence with the assumed share of faulty peers."""
     if isinstance(stop, FixedQuorum):
         return {"quorum": stop.quorum, "confidence": None, "assume_faulty": None}
@@ -258,7 +259,7 @@ def stop_view(stop: StopRule) -> dict[str, Any]:
     }
 
 
-def effort_view(effort: Effort) -> dict[str, Any]:
+def effort_view(effort: Effort) -> EffortView:
     """Describe a job's priority, budget and deadline (wall-clock milliseconds)."""
     return {
         "priority": PRIORITIES[effort.priority],
@@ -267,12 +268,8 @@ def effort_view(effort: Effort) -> dict[str, Any]:
     }
 
 
-def record_view(standing: ReputationTable, peer: PeerId) -> dict[str, Any]:
-    """Describe a peer's reputation over all model classes, and any proven fault.
-
-    ``vote`` says whether this node, as a publisher, counts its votes; ``checks`` is its weight in a
-    trust snapshot, by model class.
-    """
+def record_view(standing: ReputationTable, peer: PeerId) -> RecordView:
+    """Describe a peer's reputation over all model classes, and any proven fault."""
     record = standing.record(peer)
     classes = sorted(name for name, other in standing.current if other == peer)
     return {
@@ -286,7 +283,7 @@ def record_view(standing: ReputationTable, peer: PeerId) -> dict[str, Any]:
     }
 
 
-def story_view(story: list[tuple[JobId, int, str, int]]) -> list[dict[str, Any]]:
+def story_view(story: list[tuple[JobId, int, str, int]]) -> list[EventView]:
     """Describe the updates of a peer's reputation, oldest first."""
     return [
         {"job": job.hex(), "unit": unit, "event": kind, "meaning": MEANINGS.get(kind, kind)}
@@ -294,7 +291,7 @@ def story_view(story: list[tuple[JobId, int, str, int]]) -> list[dict[str, Any]]
     ]
 
 
-def peer_view(node: Node, peer: PeerId, address: str) -> dict[str, Any]:
+def peer_view(node: Node, peer: PeerId, address: str) -> PeerView:
     """Describe a connected peer: its signed peer record and its reputation here."""
     record = node.membership.records.get(peer)
     view = record_view(node.standing, peer)
@@ -313,7 +310,7 @@ def peer_view(node: Node, peer: PeerId, address: str) -> dict[str, Any]:
     }
 
 
-def ban_view(ban: Ban) -> dict[str, Any]:
+def ban_view(ban: Ban) -> BanView:
     """Describe the ban of a peer or an address."""
     return {
         "peer": None if ban.peer is None else peer_text(ban.peer),
@@ -325,7 +322,7 @@ def ban_view(ban: Ban) -> dict[str, Any]:
     }
 
 
-def sandbox_view(report: SandboxReport) -> dict[str, Any]:
+def sandbox_view(report: SandboxReport) -> SandboxView:
     """Describe the result of the sandbox's self-test at start-up."""
     return {
         "grade": report.capability.grade,
@@ -334,19 +331,12 @@ def sandbox_view(report: SandboxReport) -> dict[str, Any]:
         "backend": report.backend.describe(),
         "numeric_class": report.capability.numeric_class.hex(),
         "onnxruntime": report.capability.onnxruntime,
-        "properties": [
-            {"name": shown.name, "held": shown.held, "detail": shown.detail}
-            for shown in report.properties
-        ],
+        "properties": msgspec.to_builtins(list(report.properties)),
     }
 
 
-def energy_view(controller: PowerController) -> dict[str, Any]:
-    """Describe the energy policy's decision, its reason, and the state of its data sources.
-
-    ``resume_ms`` is when a pause is expected to end (wall clock, UTC), and ``sure`` how certain
-    that is. ``recent`` holds the last decisions with their times, the newest last.
-    """
+def energy_view(controller: PowerController) -> DecisionView:
+    """Describe the energy policy's decision, its reason, and the state of its data sources."""
     decision = controller.decision
     return {
         "action": decision.action,
@@ -357,10 +347,10 @@ def energy_view(controller: PowerController) -> dict[str, Any]:
         "takes_units": decision.takes_units,
         "resume_ms": decision.resume_ms,
         "sure": decision.sure,
-        "order": msgspec.to_builtins(controller.order),
+        "order": controller.order,
         "limits": controller.limits(),
-        "sources": [msgspec.to_builtins(source) for source in controller.sources],
-        "recent": [msgspec.to_builtins(turn) for turn in controller.recent],
+        "sources": list(controller.sources),
+        "recent": list(controller.recent),
     }
 
 

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from p2pfleet.core.errors import option
 from p2pfleet.core.model.job import Limits
 from p2pfleet.core.state.node.survey import ABLE, Cause, Group, Survey
+from p2pfleet.runtime.replies.jobs import WaitingView
 
 NOBODY_ADVICE = (
     "Check that volunteers run on this network ('p2pfleet peers' on one of them), that the "
@@ -108,19 +107,14 @@ _WORDS: dict[Cause, tuple[str, str]] = {
 
 def waiting_view(
     found: Survey, asked: Limits, *, published: bool = True, weights_bytes: int = 0
-) -> dict[str, Any]:
-    """Describe a survey as a JSON-ready dictionary.
+) -> WaitingView:
+    """Describe a survey.
 
     Args:
         found: The connected volunteers by cause.
         asked: The job's limits.
         weights_bytes: The size of the weights beside its model.
         published: False for an estimate, where nobody can have joined yet.
-
-    Returns:
-        ``connected`` volunteers, how many are ``able`` (no obstacle is known), how many a unit
-        needs (``needed``), the ``causes`` (each with ``cause``, ``count`` and ``text``), a one-line
-        ``summary`` and the ``advice``.
     """
     able = len(found.peers(*ABLE))
     described = [_described(group, asked, published, weights_bytes) for group in found.groups]

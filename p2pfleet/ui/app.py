@@ -18,6 +18,9 @@ from starlette.responses import FileResponse, Response
 from starlette.routing import Route
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
+from p2pfleet.runtime.replies.jobs import JOBS
+from p2pfleet.runtime.replies.node import Status
+from p2pfleet.runtime.replies.sandbox import DEVICE_PAIR
 from p2pfleet.ui import members, pages
 from p2pfleet.ui.downloads import Downloads
 from p2pfleet.ui.fleet import Fleet
@@ -86,9 +89,10 @@ class Dashboard:
         query = _parsed(dict(request.query_params), _Query)
         member = self._fleet.viewed(query.node)
         found = pages.frame(self._fleet, member, query.page)
-        running = found["status"] is not None
+        status: Status | None = found["status"]
+        running = status is not None
         if query.page == "network":
-            found |= pages.network_page(self._fleet, member, found["status"])
+            found |= pages.network_page(self._fleet, member, status)
         if running and query.page == "machine":
             found |= pages.machine_page(self._fleet, member)
         elif running and query.page == "job":
@@ -96,7 +100,7 @@ class Dashboard:
         elif running:
             found["jobs"] = self._jobs.jobs(member.reader)
             # An empty list would claim that a node of another release has no jobs.
-            error = member.reader.entry("jobs", math.inf).error
+            error = member.reader.entry(JOBS, math.inf).error
             if query.page == "jobs" and error is not None and error.code != ExitCode.NO_NODE:
                 raise error.with_traceback(None)
         return _json(found)
@@ -118,7 +122,7 @@ class Dashboard:
             if name in NODE_METHODS:
                 return reader.call(name, **params)
             if name == "device_pair":
-                made = reader.call(name, **params)
+                made = DEVICE_PAIR.call_sync(reader, **params)
                 rows = segno.make_qr(made["url"], error="m").matrix
                 return {**made, "qr": ["".join(map(str, row)) for row in rows]}
             if name == "invite":

@@ -11,6 +11,7 @@ from typing import Final
 
 from p2pfleet.core.errors import usage_error
 from p2pfleet.node.scratch import scratch_folder
+from p2pfleet.runtime.replies.jobs import JOB
 from p2pfleet.ui.reader import NodeReader
 
 KINDS: Final = ("csv", "parquet", "npz", "zip", "html")
@@ -30,7 +31,7 @@ class Downloads:
             raise usage_error(
                 f"{kind[:40]!r} is not a download format.", f"Choose from {', '.join(KINDS)}."
             )
-        job = reader.call("job", job=job_id)["id"]
+        job = JOB.call_sync(reader, job=job_id)["id"]
         with ExitStack() as cleanup:
             scratch = cleanup.enter_context(scratch_folder(reader.folder))
             path = _write(reader, job, kind, scratch / f"job-{job[:12]}")
@@ -59,7 +60,7 @@ def _write(reader: NodeReader, job: str, kind: str, folder: Path) -> Path:
 
     path = folder.with_suffix(f".{kind}")
     if kind not in ("html", "zip"):
-        JobResults(reader.call, reader.folder, job).write(path, kind)
+        JobResults(reader, reader.folder, job).write(path, kind)
         return path
     reader.call("results", job=job, output=str(folder), outputs=kind == "zip")
     if kind == "html":

@@ -14,9 +14,14 @@ from functools import partial
 from typing import Any, Final
 
 from p2pfleet.core.errors import usage_error
+from p2pfleet.jobs.results.outcomes import FOLLOW
+from p2pfleet.jobs.results.summary import ACCOUNT
 from p2pfleet.jobs.results.throughput import Throughput
+from p2pfleet.ports.control import ControlMethod, Reply
+from p2pfleet.runtime.replies.jobs import JOB, JOBS, JobView
+from p2pfleet.runtime.replies.peers import REPUTATION
 from p2pfleet.ui.pages import LIVE_S
-from p2pfleet.ui.reader import NodeReader
+from p2pfleet.ui.reader import Entry, NodeReader
 
 CELLS_MAX: Final = 500
 STATE_LETTERS: Final = "ocsxf"
@@ -38,6 +43,13 @@ class _Watch:
     samples: deque[tuple[int, int]] = field(default_factory=lambda: deque(maxlen=SAMPLES_MAX))
 
 
+class PacedJob(JobView):
+    """A job's view, with the units done a second and the time left."""
+
+    rate: float | None
+    left_s: float | None
+
+
 class JobPages:
     """Builds the job pages for any node. Methods block; any thread."""
 
@@ -46,10 +58,10 @@ class JobPages:
         self._with_large_job: set[NodeReader] = set()
         self._lock = threading.Lock()
 
-    def jobs(self, reader: NodeReader) -> list[dict[str, Any]]:
+    def jobs(self, reader: NodeReader) -> list[PacedJob]:
         """Return the node's jobs, newest first, each with its ``rate`` and ``left_s``."""
         every_s = LARGE_LIVE_S if reader in self._with_large_job else LIVE_S
-        jobs: list[dict[str, Any]] = reader.read("jobs", every_s) or []
+        jobs = reader.read(JOBS, every_s) or []
         with self._lock:
             self._with_large_job.discard(reader)
             if any(job["state"] == "active" and job["units"] >= LARGE_UNITS for job in jobs):
@@ -60,32 +72,32 @@ class JobPages:
                 for job in jobs
                 if job["state"] == "active"
             }
-            return [{**job, **_pace(job, watches.get(job["id"]))} for job in reversed(jobs)]
+            return [_paced(job, watches.get(job["id"])) for job in reversed(jobs)]
 
     def job(self, reader: NodeReader, job_id: str, start: int, end: int | None) -> dict[str, Any]:
         """Return one job, with a map of its units from ``start`` to before ``end``."""
         job = next((one for one in self.jobs(reader) if one["id"].startswith(job_id)), None)
         if job is None:  # the list has only the jobs that ended last
-            older = reader.entry("job", 60, job=job_id)
-            if older.error is not None:
+            older = reader.entry(JOB, 60, job=job_id)
+            if older.value is None:
                 return {"job": None, "problem": str(older.error)}
-            job = {**older.value, **_pace(older.value, None)}
+            job = _paced(older.value, None)
         active = job["state"] == "active"
-        version = tuple(job[key] for key in ("state", "votes", "certified", "settled", "failed"))
+        version = job["state"], job["votes"], job["certified"], job["settled"], job["failed"]
 
-        def slowly(method: str, every_s: float, at_most_s: float) -> Any:
-            fetch = partial(reader.call, method, job=job["id"])
-            key = (method, job["id"])
+        def slowly(method: ControlMethod[Reply], every_s: float, at_most_s: float) -> Entry[Reply]:
+            fetch = partial(method.call_sync, reader, job=job["id"])
+            key = (method.name, job["id"])
             return reader.in_background(key, fetch, every_s if active else 0, version, at_most_s)
 
         followed = reputation = None
-        batch = job.get("batch") or 1
+        batch = job["batch"] or 1
         if job["own"]:
             every_s = max(LIVE_S, job["units"] / min(batch, MAP_BATCH_GAIN) / MAP_UNITS_PER_S)
-            followed = slowly("follow", every_s, 2).value
-            reputation = reader.read("reputation", 5)
+            followed = slowly(FOLLOW, every_s, 2).value
+            reputation = reader.read(REPUTATION, 5)
         # Last, because it keeps the node busy.
-        account = slowly("account", max(2, job["done"] / batch / ACCOUNT_UNITS_PER_S), 0.05)
+        account = slowly(ACCOUNT, max(2, (job["done"] or 0) / batch / ACCOUNT_UNITS_PER_S), 0.05)
         with self._lock:
             watch = self._watches[reader].get(job["id"])
             samples = [] if watch is None else list(watch.samples)
@@ -99,17 +111,18 @@ class JobPages:
         }
 
 
-def _pace(job: dict[str, Any], watch: _Watch | None) -> dict[str, Any]:
+def _paced(job: JobView, watch: _Watch | None) -> PacedJob:
     units = job["units"]
     done = min(units, job["certified"] + job["settled"] + job["failed"])
     if watch is None:
         rate = done / job["seconds"] if job["seconds"] and done else None
-        return {"done": done, "rate": rate, "left_s": None}
+        return {**job, "done": done, "rate": rate, "left_s": None}
     left_s = watch.throughput.update(done, units, time.monotonic())
     now_ms = round(time.time() * 1000)
     if not watch.samples or now_ms - watch.samples[-1][0] >= LIVE_S * 1000:
         watch.samples.append((now_ms, done))
-    return {"done": done, "rate": (units - done) / left_s if left_s else None, "left_s": left_s}
+    rate = (units - done) / left_s if left_s else None
+    return {**job, "done": done, "rate": rate, "left_s": left_s}
 
 
 def unit_map(letters: str, start: int, end: int | None) -> dict[str, Any]:

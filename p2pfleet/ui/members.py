@@ -16,6 +16,8 @@ from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.node.data_dir import remembered_network
 from p2pfleet.node.owner.invitations import MAX_HOURS, MAX_USES, address_warning, issue_invitation
 from p2pfleet.node.owner.members import issued_invitations, remove_members
+from p2pfleet.runtime.replies.node import Status
+from p2pfleet.runtime.replies.peers import MEMBERS
 from p2pfleet.ui.reader import NodeReader
 
 MEMBERS_EVERY_S: Final = 2.0
@@ -38,9 +40,9 @@ class Remove(msgspec.Struct, forbid_unknown_fields=True):
     who: str
 
 
-def roster(reader: NodeReader, status: dict[str, Any]) -> dict[str, Any] | None:
+def roster(reader: NodeReader, status: Status) -> dict[str, Any] | None:
     """Return the members and the valid invitations, if the node owns a closed network."""
-    rows = reader.read("members", MEMBERS_EVERY_S) if status["network"].get("closed") else None
+    rows = reader.read(MEMBERS, MEMBERS_EVERY_S) if status["network"]["closed"] else None
     if not any(row["how"] == "owner" and row["peer"] == status["peer"] for row in rows or ()):
         return None
     valid = partial(_valid_invitations, reader.folder, status["network"]["id"])

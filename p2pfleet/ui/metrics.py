@@ -11,6 +11,9 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from p2pfleet.energy.usage import DAYS_MAX
+from p2pfleet.runtime.replies.energy import ENERGY
+from p2pfleet.runtime.replies.jobs import JOBS
+from p2pfleet.runtime.replies.peers import REPUTATION
 from p2pfleet.ui.fleet import Fleet, Member
 from p2pfleet.ui.pages import LIVE_S, status_of
 
@@ -69,19 +72,20 @@ def _samples(member: Member) -> Iterator[tuple[Any, ...]]:
     yield "paused", status["paused"], decision["code"] if decision["action"] == "pause" else ""
     yield "cpu_share_ratio", decision["share_pct"] / 100
     yield "peers", status["peers"]
-    records = reader.read("reputation", LIVE_S) or []
+    records = reader.read(REPUTATION, LIVE_S) or []
     yield "peers_caught", sum(bool(one["contradicted"] or one["fault"]) for one in records)
     yield from (("jobs", count, state) for state, count in status["jobs"].items())
-    for job in reader.read("jobs", LIVE_S) or []:
+    for job in reader.read(JOBS, LIVE_S) or []:
         if job["own"] and job["state"] == "active":
             yield from (("job_units", job[state], job["id"][:12], state) for state in UNIT_STATES)
     yield "units_executed_total", status["executed"]
     joules: dict[str, float] = defaultdict(float)
-    for row in (reader.read("energy", 10, days=DAYS_MAX) or {}).get("totals", ()):
+    ledger = reader.read(ENERGY, 10, days=DAYS_MAX)
+    for row in ledger["totals"] if ledger else ():
         joules[row["method"]] += row["joules"]
     yield from (("energy_joules_total", value, method) for method, value in joules.items())
-    for direction in ("sent", "received"):
-        yield "message_bytes_total", status["traffic"][f"{direction}_bytes"], direction
+    yield "message_bytes_total", status["traffic"].sent_bytes, "sent"
+    yield "message_bytes_total", status["traffic"].received_bytes, "received"
     for name, reading in status.get("readings", {}).items():
         yield "sensor", reading["value"], name
         if reading["age_s"] is not None:

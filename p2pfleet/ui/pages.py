@@ -17,6 +17,17 @@ from typing import Any, Final
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.node.data_dir import DEFAULT_NETWORK, folder_option
 from p2pfleet.node.projects import has_project
+from p2pfleet.node.timeline import TIMELINE
+from p2pfleet.runtime.replies.energy import ENERGY
+from p2pfleet.runtime.replies.node import SETTINGS, STATUS, WORK, Status
+from p2pfleet.runtime.replies.peers import (
+    BANS,
+    CREDIT,
+    PEERS,
+    REPUTATION_HISTORY,
+    VOLUNTEERS,
+    PublisherCredit,
+)
 from p2pfleet.testnet.fork_server import PROGRAM
 from p2pfleet.ui.fleet import Fleet, Member
 from p2pfleet.ui.members import roster
@@ -30,12 +41,12 @@ DOCTOR_TIMEOUT_S: Final = 120.0
 
 def status_of(
     member: Member, every_s: float = LIVE_S
-) -> tuple[dict[str, Any] | None, dict[str, Any] | None]:
+) -> tuple[Status | None, dict[str, Any] | None]:
     """Return the node's status, or why there is none and the command that starts it."""
     state = member.process_state()
     if state in ("frozen", "stopped"):
         return None, {"message": f"This node is {state}.", "advice": "", "command": ""}
-    entry = member.reader.entry("status", every_s)
+    entry = member.reader.entry(STATUS, every_s)
     error = entry.error
     if error is None:
         return entry.value, None
@@ -77,12 +88,12 @@ def machine_page(fleet: Fleet, member: Member) -> dict[str, Any]:
     """Return the volunteer's views of a running node's machine, with all its projects."""
     group = [member] if fleet.testnet else fleet.members()
     reader = group[0].reader
-    energy = partial(reader.call, "energy", days=ENERGY_DAYS)
+    energy = partial(ENERGY.call_sync, reader, days=ENERGY_DAYS)
     doctor = reader.in_background(("doctor",), partial(_doctor, reader.folder), DOCTOR_EVERY_S)
-    settings = reader.read("settings", 5)
+    settings = reader.read(SETTINGS, 5)
     return {
         **_projects(group, settings["warnings"] if settings else []),
-        "timeline": reader.read("timeline", 5),
+        "timeline": reader.read(TIMELINE, 5),
         "settings": settings,
         "energy": reader.in_background(("energy",), energy, 20).value,
         "machines": machines(reader),
@@ -96,7 +107,7 @@ def _projects(group: list[Member], warnings: list[str]) -> dict[str, Any]:
     running = [(one, status) for one in group if (status := status_of(one)[0]) is not None]
     uses = {row["network"]: row for _, status in running[:1] for row in status.get("projects", ())}
     projects, works_on, publishers = [], [], []
-    credit: list[Any] = []
+    credit: list[PublisherCredit] = []
     names: dict[str, Any] = {}
     warned: dict[str, list[str]] = {}
     for member, status in running:
@@ -105,8 +116,8 @@ def _projects(group: list[Member], warnings: list[str]) -> dict[str, Any]:
         use = uses.get(network["id"], {"network": network["id"], "share": 1, "peers": 0})
         projects.append({**use, "node": member.key, "name": name, "project": project})
         works_on += status["works_on"]
-        publishers += (reader.read("work", 10) or {}).get("publishers", [])
-        receipts = reader.in_background(("credit",), partial(reader.call, "credit"), 120).value
+        publishers += work["publishers"] if (work := reader.read(WORK, 10)) else []
+        receipts = reader.in_background(("credit",), partial(CREDIT.call_sync, reader), 120).value
         credit += receipts["publishers"] if receipts else []
         names |= peer_names(reader, status)
         for text in _warnings(status):
@@ -125,9 +136,9 @@ def _projects(group: list[Member], warnings: list[str]) -> dict[str, Any]:
     }
 
 
-def _warnings(status: dict[str, Any]) -> Iterator[str]:
+def _warnings(status: Status) -> Iterator[str]:
     network = status["network"]
-    copied = status.get("identity", {}).get("warning")
+    copied = status["identity"]["warning"] if "identity" in status else ""
     yield from filter(
         None, (copied, network["outside"], status["upgrade"], status["clock"]["warning"])
     )
@@ -150,21 +161,21 @@ def _doctor(folder: Path) -> Any:
         ) from error
 
 
-def network_page(fleet: Fleet, chosen: Member, status: dict[str, Any] | None) -> dict[str, Any]:
+def network_page(fleet: Fleet, chosen: Member, status: Status | None) -> dict[str, Any]:
     """Return every node with its connections, and the reputations that ``chosen`` keeps."""
     running = status is not None
     members = fleet.members() if fleet.testnet else [replace(chosen, name="this machine")]
     with ThreadPoolExecutor(16) as pool:
         nodes = list(pool.map(partial(_node_row, every_s=max(2, len(members) / 8)), members))
-    reader, project = chosen.reader, status and status.get("project")
+    reader, project = chosen.reader, status.get("project") if status else None
     publishes = status and project and status["peer"] in (project["owner"], *project["publishers"])
     return {
-        "volunteers": reader.read("volunteers", 2) if publishes else None,
+        "volunteers": reader.read(VOLUNTEERS, 2) if publishes else None,
         "members": nodes,
         "roster": status and roster(reader, status),
         "warnings": list(_warnings(status)) if status else [],
-        "reputation": reader.read("reputation_history", 3) if running else None,
-        "bans": reader.read("bans", 5) if running else None,
+        "reputation": reader.read(REPUTATION_HISTORY, 3) if running else None,
+        "bans": reader.read(BANS, 5) if running else None,
     }
 
 
@@ -178,5 +189,5 @@ def _node_row(member: Member, every_s: float) -> dict[str, Any]:
         "process": member.process_state(),
         "set_to_lie": record is not None and record.liar,
         "status": status and {key: status[key] for key in ("paused", "reason", "executed")},
-        "peers": (member.reader.read("peers", every_s) if status else None) or [],
+        "peers": (member.reader.read(PEERS, every_s) if status else None) or [],
     }

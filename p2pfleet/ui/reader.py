@@ -10,10 +10,11 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Generic
 
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.ports.control import ControlMethod, Reply
 
 READ_TIMEOUT_S: Final = 15.0
 RETRY_S: Final = 0.8
@@ -21,10 +22,10 @@ ENTRIES_MAX: Final = 64
 
 
 @dataclass
-class Entry:
+class Entry(Generic[Reply]):
     """The last answer to one request: its ``value``, or the ``error`` that prevented it."""
 
-    value: Any = None
+    value: Reply | None = None
     error: P2pfleetError | None = None
     at_s: float = -math.inf
     version: Hashable = None
@@ -34,7 +35,7 @@ class Entry:
         """Whether to ask again."""
         return time.monotonic() - self.at_s >= (RETRY_S if self.error else every_s)
 
-    def load(self, fetch: Callable[[], Any], version: Hashable = None) -> None:
+    def load(self, fetch: Callable[[], Reply], version: Hashable = None) -> None:
         """Replace the answer."""
         try:
             self.value, self.error = fetch(), None
@@ -48,30 +49,30 @@ class NodeReader:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self._entries: OrderedDict[Hashable, Entry] = OrderedDict()
+        self._entries: OrderedDict[Hashable, Entry[Any]] = OrderedDict()
         self._lock = threading.Lock()
 
-    def entry(self, method: str, every_s: float, **params: Any) -> Entry:
+    def entry(self, method: ControlMethod[Reply], every_s: float, **params: Any) -> Entry[Reply]:
         """Return the answer to ``method``, at most ``every_s`` seconds old."""
-        entry = self._entry((method, *params.items()))
+        entry = self._entry((method.name, *params.items()))
         with entry.loading:
             if entry.due(every_s):
                 client = ControlClient(self.folder, READ_TIMEOUT_S)
-                entry.load(partial(client.call, method, **params))
+                entry.load(partial(method.call_sync, client, **params))
         return entry
 
-    def read(self, method: str, every_s: float, **params: Any) -> Any:
+    def read(self, method: ControlMethod[Reply], every_s: float, **params: Any) -> Reply | None:
         """Return the value of :meth:`entry`; ``None`` if the node did not give one."""
         return self.entry(method, every_s, **params).value
 
     def in_background(
         self,
         key: Hashable,
-        fetch: Callable[[], Any],
+        fetch: Callable[[], Reply],
         every_s: float,
         version: Hashable = None,
         wait_s: float = 0.05,
-    ) -> Entry:
+    ) -> Entry[Reply]:
         """Return the last result of the slow ``fetch``, waiting at most ``wait_s`` for a new one.
 
         It is fetched again after ``every_s`` seconds. With a ``version``, only if that has changed.
@@ -91,7 +92,7 @@ class NodeReader:
             thread.join(wait_s)
         return entry
 
-    def call(self, method: str, /, **params: Any) -> Any:
+    def call(self, method: str, /, **params: Any) -> object:
         """Call ``method`` now, without the cache. Raises :class:`P2pfleetError`."""
         return ControlClient(self.folder).call(method, **params)
 
@@ -101,7 +102,7 @@ class NodeReader:
             for key in [k for k in self._entries if isinstance(k, tuple) and k[0] in methods]:
                 del self._entries[key]
 
-    def _entry(self, key: Hashable) -> Entry:
+    def _entry(self, key: Hashable) -> Entry[Any]:
         with self._lock:
             entry = self._entries.setdefault(key, Entry())
             self._entries.move_to_end(key)

@@ -11,6 +11,7 @@ import trio
 from p2pfleet.api.files import Files
 from p2pfleet.api.job import TrioJob
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from tests.cli.fake_node import SUBMITTED, job
 
 
 class Deserted:
@@ -19,15 +20,14 @@ class Deserted:
     async def call(self, method: str, **params: Any) -> Any:
         assert method == "ended", "nothing is written before the job ends"
         await trio.lowlevel.checkpoint()
-        counts = dict.fromkeys(("volunteers", "settled", "failed", "certified"), 0)
-        return {"state": "active", "reason": "", **counts}
+        return job(volunteers=0)
 
 
 @pytest.mark.parametrize("name", ["out.npz", "folder"])
 def test_save_stops_waiting_when_no_volunteer_joins(tmp_path: Path, name: str) -> None:
     files = Files(tmp_path)
-    job = TrioJob(Deserted(), {"job": "ab" * 32}, 0, files)
+    waiting = TrioJob(Deserted(), SUBMITTED, 0, files)
     with pytest.raises(P2pfleetError) as caught:
-        trio.run(job.save, tmp_path / name)
+        trio.run(waiting.save, tmp_path / name)
     files.close()
     assert caught.value.code == ExitCode.NO_PEERS

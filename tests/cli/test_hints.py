@@ -19,7 +19,7 @@ from p2pfleet.config.network_file import save_network
 from p2pfleet.core.errors import P2pfleetError, suggest
 from p2pfleet.node.data_dir import DataDir
 from tests.cli.conftest import Invoke, document
-from tests.cli.fake_node import DONE, JOB, NETWORK, job, serving
+from tests.cli.fake_node import DONE, JOB, NETWORK, SUBMITTED, job, serving
 
 FOLDER = DataDir(Path("/my data"), None)
 
@@ -171,7 +171,7 @@ def test_printed_commands_reach_the_same_node(invoke: Invoke, tmp_path: Path) ->
         assert invoke(*watch).exit_code == 0
         assert invoke(*printed(invoke(*submit, "--wait").stderr, "job results")).exit_code == 0
         node.answers["job"] = lambda _: job(state="completed", open=0, settled=9, failed=1)
-        node.answers["retry"] = lambda _: {"job": JOB}
+        node.answers["retry"] = lambda _: SUBMITTED
         invoke(*printed(invoke(*submit, "--wait").stderr, "job retry"))
     assert node.of("cancel") == [{"job": JOB}]
     assert node.of("results")[0]["output"] == str(tmp_path / f"results-{JOB[:12]}")

@@ -18,6 +18,7 @@ SHOW = """
 from p2pfleet.cli.output import Output
 from p2pfleet.cli.progress import JobProgress
 job = dict(state="active", units=36, settled=0, failed=0, certified=0, contested=0)
+job |= dict(rows=None, waiting=None, auditing=False, reason="")
 job |= dict(running=4, volunteers=3)
 with JobProgress(Output(as_json=False, debug=False)) as progress:
     for settled in (0, 12, 36):

@@ -89,5 +89,5 @@ def test_a_bad_parameter_is_named(method: str, params: dict[str, Any], word: str
 def test_every_method_that_the_package_calls_exists() -> None:
     sources = (Path(__file__).parents[2] / "p2pfleet").rglob("*.py")
     called = {name for file in sources for name in re.findall(r'\.call\("(\w+)"', file.read_text())}
-    assert {"status", "submit"} <= called
+    assert {"cancel", "stop"} <= called
     assert {*called, *STABLE_METHODS} <= METHODS.keys()

@@ -71,7 +71,7 @@ def test_the_timeline_survives_a_restart_unless_no_readings_are_kept(tmp_path, h
         )
         with pytest.raises(InterruptedError):
             await timeline.run()
-        return [Span(**span) for span in timeline.view()["spans"]]
+        return timeline.view()["spans"]
 
     class Stop:
         async def wait(self):

@@ -82,7 +82,7 @@ class ControlClient:
             return False
         return True
 
-    def call(self, method: str, /, **params: Any) -> Any:
+    def call(self, method: str, /, **params: Any) -> object:
         """Return the result of ``method``.
 
         Raises:

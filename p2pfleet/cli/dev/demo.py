@@ -23,6 +23,9 @@ from p2pfleet.node.data_dir import DataDir, join_network
 from p2pfleet.node.own_publishers import remember_publisher
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.resources import resource_path
+from p2pfleet.runtime.replies.jobs import JOBS, JobView
+from p2pfleet.runtime.replies.peers import RecordView, Score
+from p2pfleet.runtime.replies.public import PUBLIC
 from p2pfleet.testnet.cluster import MAX_NODES, LocalNetwork
 from p2pfleet.testnet.temporary import temporary_network
 
@@ -149,9 +152,9 @@ def _keep_tabs_busy(data_dir: Path) -> None:
 
 def _has_idle_tab(client: ControlClient) -> bool:
     with suppress(P2pfleetError):  # the user may have stopped the node on the dashboard
-        visitors = client.call("public", publishers=[])["visitors"]
-        busy = any(job["state"] == "active" for job in client.call("jobs"))
-        return bool(visitors and visitors["online"]) and not busy
+        visitors = PUBLIC.call_sync(client, publishers=[])["visitors"]
+        busy = any(job["state"] == "active" for job in JOBS.call_sync(client))
+        return bool(visitors and visitors.online) and not busy
     return False
 
 
@@ -187,7 +190,7 @@ def _dashboard(output: Output, network: LocalNetwork, no_open: bool) -> Iterator
 
 def _publish(
     output: Output, network: LocalNetwork, data_dir: Path, folder: Path, deadline: float
-) -> tuple[dict[str, Any], list[dict[str, Any]]]:
+) -> tuple[JobView, list[RecordView]]:
     """Publish the digits from ``data_dir``; return the finished job and the peers' records."""
     from p2pfleet.jobs.submit.request import SubmitRequest
 
@@ -218,8 +221,8 @@ def _publish(
 def _judge(
     network: LocalNetwork,
     folder: Path,
-    job: dict[str, Any],
-    reputation: list[dict[str, Any]],
+    job: JobView,
+    reputation: list[RecordView],
 ) -> tuple[dict[str, Any], list[str]]:
     """What the demo showed: as a document, and for people."""
     from p2pfleet.cli.dev.demo_answers import compare
@@ -229,9 +232,11 @@ def _judge(
     verification = verify_results(results)
     comparison = compare(results, resource_path("testnet", "jobs", "digits"), UNIT_IMAGES)
     records = {record["peer"]: record for record in reputation}
-    nodes = []
+    nodes: list[dict[str, Any]] = []
     for node in (one for one in network.nodes if not one.publisher):
-        record = records.get(node.peer, {"agreed": 0, "contradicted": 0, "score": 0.0})
+        record = records.get(node.peer) or Score(
+            peer=node.peer, agreed=0, contradicted=0, score=0.0
+        )
         nodes.append(
             {
                 "peer": node.peer,
@@ -254,7 +259,7 @@ def _judge(
         "state": job["state"],
         "units": job["units"],
         "images": comparison.images,
-        "certified": int(job["certified"]) + int(job["settled"]),
+        "certified": job["certified"] + job["settled"],
         "settled": job["settled"],
         "failed": job["failed"],
         "accuracy": comparison.accuracy,
@@ -273,7 +278,7 @@ def _summary(
     document: dict[str, Any],
     verification: Verification,
     comparison: Comparison,
-    job: dict[str, Any],
+    job: JobView,
 ) -> list[str]:
     same = "identical, byte for byte" if comparison.equal else "DIFFERENT"
     check = (

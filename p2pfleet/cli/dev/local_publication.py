@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -15,10 +15,12 @@ from p2pfleet.cli.output import Output
 from p2pfleet.config.node_file import load_config
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.logs import log_to_file
+from p2pfleet.ports.control import Link
+from p2pfleet.runtime.replies.jobs import JOB, SUBMIT, JobView
+from p2pfleet.runtime.replies.peers import PEERS, REPUTATION, RecordView
 from p2pfleet.testnet.cluster import LocalNetwork
 
 if TYPE_CHECKING:
-    from p2pfleet.api.link import Link
     from p2pfleet.jobs.submit.request import SubmitRequest
 
 CONNECT_TIMEOUT_S = 20.0
@@ -28,8 +30,8 @@ VOLUNTEER_TIMEOUT_S = 60.0
 class Published(msgspec.Struct, frozen=True):
     """The job's last state and the publisher's reputation records. ``late``: it timed out."""
 
-    job: dict[str, Any]
-    records: list[dict[str, Any]]
+    job: JobView
+    records: list[RecordView]
     late: bool
 
 
@@ -81,22 +83,20 @@ async def wait_for_volunteers(
 
     wanted = {node.peer for node in network.nodes if not node.publisher}
     with trio.move_on_after(max(0.0, min(CONNECT_TIMEOUT_S, timeout_s))):
-        await poll(
-            link, lambda peers: wanted <= {p["peer"] for p in peers if p["software"]}, "peers"
-        )
+        await poll(link, lambda peers: wanted <= {p["peer"] for p in peers if p["software"]}, PEERS)
 
 
 async def submit(link: Link, output: Output, request: SubmitRequest) -> str:
     """Publish ``request`` and return the job's id."""
-    answer = await link.call("submit", **request.params())
+    answer = await SUBMIT.call(link, **request.params())
     for text in answer["warnings"]:
         output.note(f"warning: {text}")
     output.note(f"published job {answer['job'][:12]}")
-    return str(answer["job"])
+    return answer["job"]
 
 
 async def collect(link: Link, job: str, results: Path, late: bool) -> Published:
     """Write the job's results to ``results``."""
-    view = await link.call("job", job=job)
+    view = await JOB.call(link, job=job)
     await link.call("results", job=job, output=str(results))
-    return Published(view, await link.call("reputation"), late)
+    return Published(view, await REPUTATION.call(link), late)

@@ -216,7 +216,7 @@ def node(
 def node_row(network: LocalNetwork, record: NodeRecord) -> dict[str, Any]:
     """One node as JSON has it: what is written down, and what it answers now."""
     alive = record.process is not None and is_alive(record.process)
-    answer = network.ask(record.number, "status") if alive else None
+    answer = network.status(record.number) if alive else None
     return {
         "node": record.number,
         "alive": alive,

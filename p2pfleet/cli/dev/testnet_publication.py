@@ -7,7 +7,7 @@ import string
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from p2pfleet.adapters.sandbox.inside.admission.protobuf import varint
 from p2pfleet.cli.dev.local_publication import Published, collect, submit, wait_for_volunteers
@@ -16,11 +16,12 @@ from p2pfleet.cli.progress import JobProgress
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import parse_job
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
+from p2pfleet.ports.control import Link
+from p2pfleet.runtime.replies.jobs import JOB
 from p2pfleet.testnet.cluster import LocalNetwork
 from p2pfleet.testnet.scenarios.fault_schedule import FaultSchedule
 
 if TYPE_CHECKING:
-    from p2pfleet.api.link import Link
     from p2pfleet.cli.output import Output
     from p2pfleet.jobs.submit.request import SubmitRequest
 
@@ -59,8 +60,8 @@ def publish_there(
         while True:
             now_s = time.monotonic() - begin
             stage.advance(now_s)
-            view: dict[str, Any] | None = network.ask(publisher, "job", job=job)
-            if view is not None:
+            if (reply := network.ask(publisher, JOB.name, job=job)) is not None:
+                view = JOB.decode(reply)
                 progress.update(view)
                 if is_over(view) and not stage.waits:
                     break

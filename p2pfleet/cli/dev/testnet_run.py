@@ -24,6 +24,7 @@ from p2pfleet.core.model.record import MILLI, Record
 from p2pfleet.core.rules.reputation import score
 from p2pfleet.node.data_dir import join_network, make_folder
 from p2pfleet.node.signals import Interruptions
+from p2pfleet.runtime.replies.peers import RecordView
 from p2pfleet.system import require_linux
 from p2pfleet.testnet.cluster import HERE, PEERS_WANTED, LocalNetwork
 from p2pfleet.testnet.scenarios.condition import Condition
@@ -290,7 +291,9 @@ def _wrong_settled(plan: NetworkScenario, results: Path) -> list[int]:
 def _nodes(
     plan: NetworkScenario, network: LocalNetwork, published: Published
 ) -> list[dict[str, Any]]:
-    unheard = {"agreed": 0, "contradicted": 0, "score": score(Record()), "checks": {}}
+    unheard = RecordView(
+        peer="", agreed=0, contradicted=0, score=score(Record()), vote=True, checks={}, fault=None
+    )
     records = {record["peer"]: record for record in published.records}
     found = []
     for node in network.nodes:
@@ -319,7 +322,7 @@ def _conditions(
     nodes: list[dict[str, Any]],
 ) -> list[Condition]:
     job, expect = published.job, plan.expect
-    units = int(job["units"])
+    units = job["units"]
     most = expect.wrong_settled_max
     conditions = [
         Condition(
@@ -338,7 +341,7 @@ def _conditions(
         ),
         Condition(
             f"over within {expect.within_s:g} s",
-            not published.late and float(job["seconds"]) <= expect.within_s,
+            not published.late and job["seconds"] <= expect.within_s,
             "it was not over" if published.late else f"{job['seconds']:.1f} s",
         ),
     ]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 import click
 import msgspec
@@ -18,6 +17,9 @@ from p2pfleet.config.node_file import NODE_FILE, NodeConfig, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.projects import project_configs
+from p2pfleet.ports.sandbox import BackendView
+from p2pfleet.runtime.replies.node import STATUS, Status
+from p2pfleet.runtime.replies.sandbox import SandboxView
 
 ANSWER_S = 5.0
 
@@ -76,12 +78,12 @@ def _context(place: DataDir) -> tuple[CheckContext, list[Finding]]:
     return CheckContext(folder, config, status), [found, *silent]
 
 
-def _ask(folder: Path) -> tuple[dict[str, Any] | None, list[Finding]]:
+def _ask(folder: Path) -> tuple[Status | None, list[Finding]]:
     """What the node that runs there says of itself; or that it is there, and says nothing."""
     from p2pfleet.adapters.control.client import ControlClient
 
     try:
-        return ControlClient(folder, ANSWER_S).call("status"), []
+        return STATUS.call_sync(ControlClient(folder, ANSWER_S)), []
     except P2pfleetError as error:
         if isinstance(
             error.__cause__, FileNotFoundError | NotADirectoryError | ConnectionRefusedError
@@ -90,21 +92,14 @@ def _ask(folder: Path) -> tuple[dict[str, Any] | None, list[Finding]]:
         return None, [Finding("node", "problem", error.message, error.suggestion)]
 
 
-async def _examine(context: CheckContext, frozen: bool) -> tuple[dict[str, Any], list[Finding]]:
+async def _examine(context: CheckContext, frozen: bool) -> tuple[SandboxView, list[Finding]]:
     """Everything, in the order in which it is told; whatever waits, waits at the same time."""
     import trio
 
     from p2pfleet.cli.doctor import installation, machine, membership, network, sensors, tabs
 
-    sandbox: dict[str, Any] = {}
     answering: list[Finding] = []
     further: list[Finding] = []
-
-    async def try_sandbox() -> None:
-        # The running node's own word counts: a service may be denied what this shell is not.
-        sandbox.update(
-            await _look(context) if context.status is None else context.status["sandbox"]
-        )
 
     async def ask_bootstrap() -> None:
         answering.extend(await network.entry(context))
@@ -113,10 +108,11 @@ async def _examine(context: CheckContext, frozen: bool) -> tuple[dict[str, Any],
         further.extend(await _further_projects(context))
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(try_sandbox)
         nursery.start_soon(ask_bootstrap)
         if not frozen:
             nursery.start_soon(ask_further)
+        # The running node's own word counts: a service may be denied what this shell is not.
+        sandbox = await _look(context) if context.status is None else context.status["sandbox"]
     folder = installation.folder(context)
     obstacles = []
     if context.status is None and not frozen:
@@ -196,7 +192,7 @@ async def _further_project(config: NodeConfig, home_runs: bool) -> list[Finding]
     ]
 
 
-async def _look(context: CheckContext) -> dict[str, Any]:
+async def _look(context: CheckContext) -> SandboxView:
     from p2pfleet.adapters.sandbox import open_executors
     from p2pfleet.node.machine import report_for
     from p2pfleet.runtime.views import sandbox_view
@@ -205,7 +201,7 @@ async def _look(context: CheckContext) -> dict[str, Any]:
         return sandbox_view(report_for(context.config, executors.strangers))
 
 
-def _sandbox(sandbox: dict[str, Any], context: CheckContext) -> Finding:
+def _sandbox(sandbox: SandboxView, context: CheckContext) -> Finding:
     grade = sandbox["grade"]
     seen = f"grade {grade}{': ' if sandbox['reason'] else ''}{sandbox['reason']}"
     if grade == "A":
@@ -223,7 +219,7 @@ def _sandbox(sandbox: dict[str, Any], context: CheckContext) -> Finding:
     return Finding("sandbox", "warning" if grade == "B" else "problem", seen, sandbox["advice"])
 
 
-def _backend(backend: dict[str, Any], context: CheckContext) -> Finding:
+def _backend(backend: BackendView, context: CheckContext) -> Finding:
     seen = f"{backend['name']}: {backend['engine']}; confinement: {backend['confinement']}"
     if backend["skips"]:
         seen += f"; skips jobs that need {', '.join(backend['skips'])}"

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any, Literal
+from typing import Literal
 
 import msgspec
 
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.errors import Advice
+from p2pfleet.runtime.replies.node import Status
 
 Level = Literal["ok", "warning", "problem", "unknown"]
 
@@ -33,7 +34,7 @@ class CheckContext(msgspec.Struct, frozen=True):
 
     folder: Path
     config: NodeConfig | None = None
-    status: dict[str, Any] | None = None
+    status: Status | None = None
 
     @property
     def volunteers(self) -> bool:

@@ -19,14 +19,14 @@ _SET_CLOCK = "Run: timedatectl set-ntp true   (or install chrony)."
 
 def clock(context: CheckContext) -> Finding:
     """By what its peers say; without any, whether the system sets the clock by itself."""
-    told = {} if context.status is None else context.status.get("clock", {})
-    if told.get("warning"):
-        fault, _, advice = str(told["warning"]).partition(": ")
+    status = context.status
+    if status and status["clock"]["warning"]:
+        fault, _, advice = status["clock"]["warning"].partition(": ")
         # Without an estimate there are too few peers to tell whose clock is wrong.
-        sure = told.get("ahead_ms") is not None or not (context.status or {}).get("peers")
+        sure = status["clock"]["ahead_ms"] is not None or not status["peers"]
         advice = f"{advice[:1].upper()}{advice[1:]}."
         return Finding("clock", "problem" if sure else "warning", fault, advice)
-    if told.get("ahead_ms") is not None:
+    if status and status["clock"]["ahead_ms"] is not None:
         return Finding("clock", "ok", "agrees with the peers' clocks")
     in_step = synchronised()
     if in_step is None:
@@ -43,7 +43,7 @@ def disk(context: CheckContext) -> Finding:
     """Whether what the owner grants is there."""
     config, status = context.config, context.status
     granted_mb = DISK_MB if config is None else config.disk_mb
-    used_mb = 0.0 if status is None else status["limits"].get("disk_used_mb", 0.0)
+    used_mb = 0.0 if status is None else status["limits"]["disk_used_mb"]
     there = next(one for one in (context.folder, *context.folder.parents) if one.exists())
     free_mb = shutil.disk_usage(there).free // MIB
     seen = f"{free_mb} MiB free at {there}; the node may use {granted_mb} MiB"
@@ -96,14 +96,14 @@ def cores(context: CheckContext) -> Finding:
 
 def _pid(context: CheckContext) -> int:
     """The running node's process, whose limits may differ from this shell's; else 0."""
-    return 0 if context.status is None else int(context.status.get("pid", 0))
+    return 0 if context.status is None else context.status["pid"]
 
 
 def descriptors(context: CheckContext) -> Finding:
     """How many files and connections the node may hold open."""
     status = context.status
     most = open_files_limit(_pid(context))
-    seen = "" if status is None else f"; the node holds {status.get('open_files', 'some')}"
+    seen = "" if status is None else f"; the node holds {status['open_files']}"
     if most is None:
         return Finding("open files", "ok", "unlimited")
     seen = f"{most} at a time{seen}"
@@ -120,7 +120,7 @@ def meter(context: CheckContext) -> Finding:
     """By what the energy of units is known: the running node's method, else what there would be."""
     from p2pfleet.energy.usage import METHODS
 
-    told: Method | None = None if context.status is None else context.status.get("meter")
+    told = None if context.status is None else context.status["meter"]
     method, config = told or _method_here(), context.config
     if method != "calibrated":
         return Finding("meter", "ok", METHODS[method])

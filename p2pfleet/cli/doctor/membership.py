@@ -33,7 +33,7 @@ def project(context: CheckContext) -> list[Finding]:
 def identity(context: CheckContext) -> list[Finding]:
     """Report a copy of the identity, which only a running node can notice."""
     status = context.status
-    if status is None or not status.get("identity", {}).get("copied"):
+    if status is None or "identity" not in status or not status["identity"]["copied"]:
         return []
     advice = copy_remedy(context.folder, status["network"]["closed"])
     return [Finding("identity", "problem", COPIED, advice)]

@@ -132,9 +132,9 @@ def peers(context: CheckContext) -> Finding:
     if context.status is None:
         begin = suggest("Start one: {}", f"run{folder_option(home_of(context.folder))}")
         return Finding("peers", "unknown", "no node is running", begin)
-    if not context.status["peers"] and context.status.get("clock", {}).get("warning"):
+    if not context.status["peers"] and context.status["clock"]["warning"]:
         return Finding("peers", "warning", "none until the clocks agree", "See the 'clock' check.")
-    outside = context.status["network"].get("outside")
+    outside = context.status["network"]["outside"]
     if outside:
         advice = join_remedy(context.folder)
         return Finding("peers", "problem", str(outside).partition(". Ask ")[0], advice)
@@ -157,7 +157,7 @@ def reachability(context: CheckContext) -> Finding:
     if context.status is None:
         return Finding(name, "unknown", "can be tested only while a node is running")
     addresses = context.status["addresses"]
-    reachable = context.status.get("reachable")
+    reachable = context.status["reachable"]
     relayed = any("/p2p-circuit" in address for address in addresses)
     if reachable:
         return Finding(name, "ok", "peers can dial this node")

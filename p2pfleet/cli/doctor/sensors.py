@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from p2pfleet.cli.doctor.finding import CheckContext, Finding, Level
 from p2pfleet.cli.output import duration
 from p2pfleet.core.rules.energy.missing_sensors import lacking
+from p2pfleet.runtime.replies.node import Status
 
 JUST_S = 20.0
 
@@ -36,7 +35,7 @@ def _silent(context: CheckContext) -> list[Finding]:
     config, status = context.config, context.status
     if status is None or config is None:
         return []
-    if status.get("uptime_s", JUST_S) < JUST_S:
+    if status["uptime_s"] < JUST_S:
         return [Finding("sensors", "unknown", "the node has just started")]
     found = []
     heard = _heard(status)
@@ -52,16 +51,16 @@ def _silent(context: CheckContext) -> list[Finding]:
         found.append(Finding("sensors", "warning", seen, advice))
     # A source may lack what nobody asked for.
     return found + [
-        Finding("sensors", "warning", f"{source['name']}: {source['trouble']}", source["advice"])
-        for source in status.get("energy", {}).get("sources", ())
-        if source["trouble"] and (found or not source["connected"])
+        Finding("sensors", "warning", f"{source.name}: {source.trouble}", source.advice)
+        for source in status["energy"]["sources"]
+        if source.trouble and (found or not source.connected)
     ]
 
 
-def _heard(status: dict[str, Any]) -> dict[str, float]:
+def _heard(status: Status) -> dict[str, float]:
     """Return the age of each value. One from the tariff is always current."""
     tariff = {name: 0.0 for name, one in status.get("readings", {}).items() if one["age_s"] is None}
-    return {**status.get("heard_s", {}), **tariff}
+    return {**status["heard_s"], **tariff}
 
 
 def _ages(context: CheckContext) -> str:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from p2pfleet.cli.doctor.finding import CheckContext, Finding, Level
 from p2pfleet.cli.node.control import device_text
 from p2pfleet.config.node_file import NodeConfig
@@ -11,14 +9,19 @@ from p2pfleet.core.errors import P2pfleetError, suggest
 from p2pfleet.core.rules.consent import version_at_least
 from p2pfleet.node.projects import home_of
 from p2pfleet.node.tabs.pairing import devices_file
+from p2pfleet.runtime.replies.sandbox import BrowserView, TabsView
 
 
 def tabs(context: CheckContext) -> list[Finding]:
     """Return findings only for the kinds of tabs that the node has."""
-    running = (context.status or {}).get("devices") or {}
+    running = None if context.status is None else context.status.get("devices")
     devices = _devices(context, running)
     paired = any(one.level == "ok" for one in devices)
-    found = [*_browser(context, running, paired), *devices, *_gpu(context, running.get("gpu"))]
+    found = [
+        *_browser(context, running, paired),
+        *devices,
+        *_gpu(context, running["gpu"] if running else None),
+    ]
     return found and [*found, *_engine(context.config)]
 
 
@@ -39,14 +42,14 @@ def _engine(config: NodeConfig | None) -> list[Finding]:
     return [Finding("tabs", "problem" if only else "warning", seen, "Upgrade p2pfleet.")]
 
 
-def _browser(context: CheckContext, running: dict[str, Any], paired: bool) -> list[Finding]:
+def _browser(context: CheckContext, running: TabsView | None, paired: bool) -> list[Finding]:
     """Check the browser for strangers' jobs. A paired tab can stand in for it."""
     from p2pfleet.node.tabs.own_browser import browser_obstacle, missing_browser
     from p2pfleet.system.browsers import find_browser
 
     config = context.config
     level: Level = "warning" if paired else "problem"
-    if view := running.get("browser"):
+    if running and (view := running["browser"]):
         seen = view["problem"] or f"{device_text(view)}; tabs: {view['tabs']}"
         return [Finding("browser", level if view["problem"] else "ok", seen)]
     if context.status or not _in_browser(config):
@@ -56,13 +59,13 @@ def _browser(context: CheckContext, running: dict[str, Any], paired: bool) -> li
     return [Finding("browser", "unknown", f"{find_browser()} is installed; the node starts it")]
 
 
-def _devices(context: CheckContext, running: dict[str, Any]) -> list[Finding]:
+def _devices(context: CheckContext, running: TabsView | None) -> list[Finding]:
     try:
         count = len(devices_file(home_of(context.folder)).load().devices)
     except P2pfleetError as error:
         return [Finding("devices", "problem", error.message, error.suggestion)]
     config = context.config
-    if running.get("problem"):
+    if running and running["problem"]:
         return [Finding("devices", "warning", running["problem"])]
     if count:
         from p2pfleet.node.tabs.backend import BROWSER
@@ -72,14 +75,14 @@ def _devices(context: CheckContext, running: dict[str, Any]) -> list[Finding]:
     if (
         config is not None
         and config.devices.only
-        and not (config.devices.gpu or running.get("gpu"))
+        and not (config.devices.gpu or (running and running["gpu"]))
     ):
         seen = "devices_only is set and no device is paired, so nothing is computed"
         return [Finding("devices", "warning", seen, suggest("Pair one: {}", "devices pair"))]
     return []
 
 
-def _gpu(context: CheckContext, running: dict[str, Any] | None) -> list[Finding]:
+def _gpu(context: CheckContext, running: BrowserView | None) -> list[Finding]:
     config = context.config
     if running is None and not (config and config.devices.gpu and not _in_browser(config)):
         return []

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 import click
 
@@ -14,6 +13,7 @@ from p2pfleet.cli.output import Output, exit_codes, flop, table
 from p2pfleet.core.errors import ExitCode, usage_error
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.node.data_dir import DataDir
+from p2pfleet.runtime.replies.peers import CREDIT, CreditSum, CreditView
 
 FILE = click.Path(path_type=Path, dir_okay=False)
 COLUMNS = ("publisher", "kind", "job", "units", "work", "credit", "receipts", "issued_ms")
@@ -62,7 +62,7 @@ def credit(
     if export is not None:
         _export(output, place, export, publishers)
         return ExitCode.OK
-    found: dict[str, Any] = client_of(place).call("credit", publishers=list(publishers))
+    found = CREDIT.call_sync(client_of(place), publishers=list(publishers))
     if as_csv:
         rows = (
             {"publisher": one["publisher"], "kind": "owed" if one["own"] else "earned", **job}
@@ -75,7 +75,7 @@ def credit(
     return ExitCode.OK
 
 
-def _lines(found: dict[str, Any]) -> list[str]:
+def _lines(found: CreditView) -> list[str]:
     if not found["publishers"]:
         return ["no receipts yet: a publisher signs them during its job and when the job ends"]
     lines: list[str] = []
@@ -91,7 +91,7 @@ def _lines(found: dict[str, Any]) -> list[str]:
     return lines[1:]
 
 
-def _figures(row: dict[str, Any]) -> tuple[object, ...]:
+def _figures(row: CreditSum) -> tuple[object, ...]:
     return row["units"], flop(row["work"]), flop(row["credit"]), row["receipts"]
 
 
@@ -100,8 +100,8 @@ def _export(output: Output, place: DataDir, file: Path, publishers: tuple[str, .
     if file.exists():
         raise usage_error(f"{file} already exists.", "Choose another name, or remove it.")
     client = client_of(place)
-    found = client.call("credit", publishers=list(publishers), export=str(file))
-    count: int = found["exported"]
+    found = CREDIT.call_sync(client, publishers=list(publishers), export=str(file))
+    count = found["exported"]
     output.result(
         {"file": str(file), "receipts": count},
         [f"{count} receipt{'' if count == 1 else 's'} written to {file}"],

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
-from typing import Any
 
 from p2pfleet.cli.output import CommandFailed, Output, duration
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.jobs.results.throughput import Throughput
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
+from p2pfleet.runtime.replies.jobs import CustodyView, DelegateView, JobView
 
 CUSTODY_TIMEOUT_S = 60.0
 LINE_EVERY_S = 5.0
@@ -21,7 +20,7 @@ REFUSALS = {
 """Why a key delegate refuses the keys."""
 
 
-def custody_text(custody: Mapping[str, Any]) -> str:
+def custody_text(custody: CustodyView) -> str:
     """Describe in one line how many volunteers store the job's data."""
     if not custody["blobs"]:
         return "the list of its files has not been fetched yet"
@@ -48,12 +47,12 @@ class CustodyWait:
         self._line_at = 0.0
         self._line = ""
 
-    def done(self, job: Mapping[str, Any]) -> bool:
+    def done(self, job: JobView) -> bool:
         """Show progress and return whether the publisher can leave. Raises UNKEPT on a timeout."""
         if is_over(job):
             return True
-        custody = job["custody"]
-        delegate = job["key_delegate"]
+        custody, delegate = job["custody"], job["key_delegate"]
+        assert custody is not None, "an active job has one"
         if delegate is not None and (reason := REFUSALS.get(delegate["answer"])):
             raise CommandFailed(
                 f"the key delegate {delegate['peer']} refuses the keys: {reason}.",
@@ -81,14 +80,14 @@ class CustodyWait:
             )
         return False
 
-    def _delegate_missing(self, delegate: Mapping[str, str] | None) -> str:
+    def _delegate_missing(self, delegate: DelegateView | None) -> str:
         peer = "" if delegate is None else f" {delegate['peer']}"
         return (
             f"the key delegate{peer} did not accept the keys in {duration(self._timeout_s or 0)}: "
             "it is not connected, or does not take part in the job."
         )
 
-    def _missing(self, job: Mapping[str, Any], custody: Mapping[str, Any]) -> str:
+    def _missing(self, job: JobView, custody: CustodyView) -> str:
         volunteers, copies = job["volunteers"], custody["copies"]
         waited = duration(self._timeout_s or 0)
         if volunteers < copies:
@@ -102,7 +101,7 @@ class CustodyWait:
             f"volunteers, and nothing changed for {waited}: they may be out of disk space."
         )
 
-    def _show(self, custody: Mapping[str, Any], left: float | None, last: bool = False) -> None:
+    def _show(self, custody: CustodyView, left: float | None, last: bool = False) -> None:
         line = (
             f"{custody['kept']} of {custody['blobs']} files kept by {custody['copies']} volunteers"
         )

@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-from typing import Any
+from functools import partial
 
 from p2pfleet.cli.jobs.session import with_embedded_node, with_running_node
 from p2pfleet.cli.output import Output, duration
 from p2pfleet.core.errors import ExitCode
+from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.node.data_dir import DataDir
+from p2pfleet.runtime.replies.jobs import ESTIMATE, Figures, Forecast
 
 
-def show_estimate(output: Output, place: DataDir, request: dict[str, Any]) -> int:
+def show_estimate(output: Output, place: DataDir, request: SubmitRequest) -> int:
     """Print the estimated cost of the job in ``request``."""
-    from p2pfleet.api.link import Link, node_is_running
+    from p2pfleet.api.link import node_is_running
 
-    async def body(link: Link) -> dict[str, Any]:
-        return dict(await link.call("estimate", **request))
-
+    body = partial(ESTIMATE.call, **request.params())
     if node_is_running(place):
         found = with_running_node(place.folder, body)
     else:
@@ -30,7 +30,7 @@ def show_estimate(output: Output, place: DataDir, request: dict[str, Any]) -> in
     return ExitCode.OK
 
 
-def estimate_lines(found: dict[str, Any]) -> list[str]:
+def estimate_lines(found: Figures) -> list[str]:
     """Format each estimate with its basis."""
     moved = found["transfer_bytes"]
     hours, kwh = found["cpu_hours"], found["energy_kwh"]
@@ -55,7 +55,7 @@ def estimate_lines(found: dict[str, Any]) -> list[str]:
     ]
 
 
-def _audit_lines(found: dict[str, Any]) -> list[str]:
+def _audit_lines(found: Figures) -> list[str]:
     """Format the audits and the error bound, and compare quorum 2 with quorum 1."""
     reasons, audits = found["rests_on"], found["audits"]
     lines = [f"{'audits':<11}{audits}" + (f"  ({reasons['audits']})" if audits else "")]
@@ -71,11 +71,11 @@ def _audit_lines(found: dict[str, Any]) -> list[str]:
     return lines
 
 
-def _time(found: dict[str, Any]) -> str:
+def _time(found: Forecast) -> str:
     return "" if found["seconds"] is None else duration(max(1.0, found["seconds"]))
 
 
-def _bound(found: dict[str, Any]) -> str:
+def _bound(found: Forecast) -> str:
     share = found["wrong_share_max"]
     if share is None:
         return "no error bound"

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from p2pfleet.cli.output import Output
+from p2pfleet.runtime.replies.jobs import JobView
 from p2pfleet.system.console import read_line
 
 if TYPE_CHECKING:
@@ -39,8 +40,8 @@ class InterruptPrompt:
         return None if waiting is None else waiting.cancel
 
     async def wait(
-        self, wait: Callable[[], Awaitable[dict[str, Any]]], cancel: Callable[[], Awaitable[None]]
-    ) -> dict[str, Any] | None:
+        self, wait: Callable[[], Awaitable[JobView]], cancel: Callable[[], Awaitable[object]]
+    ) -> JobView | None:
         """Return the result of ``wait``, or ``None`` if the user detaches."""
         import trio
 

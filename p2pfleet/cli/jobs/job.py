@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -31,11 +30,11 @@ from p2pfleet.cli.options import common, located, parse_job_text
 from p2pfleet.cli.output import CommandFailed, Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.jobs.results.folder import FORMATS
+from p2pfleet.jobs.results.summary import ACCOUNT, Account
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S, is_over
 from p2pfleet.node.data_dir import DataDir
-
-if TYPE_CHECKING:
-    from p2pfleet.api.link import Link
+from p2pfleet.ports.control import Link
+from p2pfleet.runtime.replies.jobs import JOB, JobView, SpentView
 
 _EXIT_CODES = exit_codes(ExitCode.NO_NODE, ExitCode.NO_PEERS)
 _job_argument = click.argument("job_id", metavar="ID", type=parse_job_text)
@@ -69,7 +68,7 @@ def list_jobs(output: Output, place: DataDir, own: bool, refresh: bool) -> None:
     rows = [
         (
             one["id"][:12], one["name"], one["subject"], one["state"], one["own"], _done_text(one),
-            one["failed"] if one.get("counted", True) else None,
+            one["failed"] if one["counted"] else None,
             *((None, None) if _restored(one) else (one["volunteers"], duration(one["seconds"]))),
         )
         for one in found
@@ -78,14 +77,14 @@ def list_jobs(output: Output, place: DataDir, own: bool, refresh: bool) -> None:
     output.result(found, table(headings, rows) if rows else ["no jobs"])
 
 
-def _restored(job: dict[str, Any]) -> bool:
+def _restored(job: JobView) -> bool:
     """Return whether the job ended before the node started, which loses its live counters."""
     return is_over(job) and not (job["seconds"] or job["volunteers"])
 
 
-def _done_text(job: dict[str, Any]) -> str:
+def _done_text(job: JobView) -> str:
     """Format the units that need no more work; "-" if this node cannot know their number."""
-    done = job.get("done")
+    done = job["done"]
     return f"{'-' if done is None else done}/{job['units']}"
 
 
@@ -100,16 +99,16 @@ def show(output: Output, place: DataDir, job_id: str) -> None:
     The name, purpose, subject and licence come from the publisher and are not verified.
     """
 
-    async def body(link: Link) -> tuple[dict[str, Any], dict[str, Any] | None]:
+    async def body(link: Link) -> tuple[JobView, Account | None]:
         found = await reattach.current_job(link, output, job_id)
-        return found, await link.call("account", job=found["id"])
+        return found, await ACCOUNT.call(link, job=found["id"])
 
     found, account = with_job_node(output, place, body)
     hidden = [
         "failures", "reason", "custody", "energy", "priority", "deadline_ms", "budget", "basis",
         "counted", "done", "waiting", "auditing",
     ]  # fmt: skip
-    if not found.get("counted", True):
+    if not found["counted"]:
         hidden += ["open", "certified", "settled", "contested", "failed"]
     if _restored(found):
         hidden += ["running", "votes", "volunteers", "seconds"]
@@ -121,7 +120,7 @@ def show(output: Output, place: DataDir, job_id: str) -> None:
     output.result({**found, "account": account}, lines + outcome(found)[1:])
 
 
-def effort_text(job: dict[str, Any]) -> str:
+def effort_text(job: JobView) -> str:
     """Describe the job's priority, deadline and budget."""
     text = f"{job['priority']} priority among its publisher's jobs"
     if job["deadline_ms"] is not None:
@@ -130,7 +129,7 @@ def effort_text(job: dict[str, Any]) -> str:
     return text if job["budget"] is None else f"{text}, {job['budget']} executions at most"
 
 
-def energy_text(spent: dict[str, Any]) -> str:
+def energy_text(spent: SpentView) -> str:
     """Describe the job's energy use. Each volunteer reports a rounded figure."""
     if not spent["volunteers"]:
         return f"none of {spent['earned']} volunteers reported their energy use"
@@ -153,7 +152,7 @@ def watch(output: Output, place: DataDir, job_id: str, wait_for_peers: bool) -> 
     """Wait until a job ends. Interrupting this command does not stop the job."""
     kept = "The job is saved."
 
-    async def body(link: Link) -> dict[str, Any]:
+    async def body(link: Link) -> JobView:
         found = await reattach.find_job(link, output, job_id)
         timeout_s = VOLUNTEER_TIMEOUT_S if is_embedded(link) and not wait_for_peers else None
         return await wait_for_job(link, found["id"], output, timeout_s, kept)
@@ -232,14 +231,14 @@ def results(
 def cancel(output: Output, place: DataDir, job_id: str) -> None:
     """Cancel a job that this node published. Final results are kept."""
 
-    async def body(link: Link) -> dict[str, Any]:
+    async def body(link: Link) -> JobView:
         import trio
 
         before = await reattach.find_job(link, output, job_id)
         heard = True
         if is_embedded(link) and not is_over(before):
             heard = await reattach.connected(link, reattach.CONNECT_S)
-            before = await link.call("job", job=before["id"])
+            before = await JOB.call(link, job=before["id"])
         if is_over(before):
             raise CommandFailed(
                 f"the job has already ended ({before['state']}).",
@@ -253,7 +252,7 @@ def cancel(output: Output, place: DataDir, job_id: str) -> None:
             output.note(f"no other node answered; volunteers are told once a node runs here: {run}")
         elif is_embedded(link):
             await trio.sleep(reattach.SETTLE_S)  # let the cancellation spread before leaving
-        return dict(await link.call("job", job=before["id"]))
+        return await JOB.call(link, job=before["id"])
 
     found = with_job_node(output, place, body)
     output.result(found, row_summary(found) if counts_rows(found) else outcome(found))

@@ -10,7 +10,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
 
 import click
 from msgspec.structs import replace
@@ -30,13 +29,12 @@ from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.jobs.submit.request import VOLUNTEER_MEMORY_MB, SubmitRequest
 from p2pfleet.node.data_dir import DataDir, make_folder
 from p2pfleet.node.signals import Interruptions
+from p2pfleet.ports.control import Link
+from p2pfleet.runtime.replies.jobs import JOB, JOBS, SUBMIT, SubmitReply
 from p2pfleet.system import usable_cores, usable_memory
 from p2pfleet.system.signals import KILL
 from p2pfleet.testnet.cluster import LocalNetwork
 from p2pfleet.testnet.kept import KEPT_DAYS, KeptFolder, kept_folder
-
-if TYPE_CHECKING:
-    from p2pfleet.api.link import Link
 
 MAX_VOLUNTEERS = 4
 SLOTS_A_VOLUNTEER = 8
@@ -70,7 +68,7 @@ class LocalRun:
     folder: KeptFolder
     wait: Callable[[Output], None]
 
-    async def submit(self, link: Link, output: Output, request: SubmitRequest) -> Any:
+    async def submit(self, link: Link, output: Output, request: SubmitRequest) -> SubmitReply:
         """Publish the job, or resume that of the interrupted command; return the node's reply."""
         hours = (
             24.0 * KEPT_DAYS
@@ -78,14 +76,14 @@ class LocalRun:
             else request.expires_h
         )
         request = replace(request, expires_h=hours, resume_completed=True)
-        answer = await link.call("submit", **request.params())
+        answer = await SUBMIT.call(link, **request.params())
         if self.folder.is_kept and not answer["resumed"]:
             if request.resume:
                 output.note(
                     "starting anew: the model or the inputs have changed since the interruption, "
                     "or that job has expired"
                 )
-            for job in await link.call("jobs"):
+            for job in await JOBS.call(link):
                 if job["id"] != answer["job"] and not is_over(job):
                     await link.call("cancel", job=job["id"])
         self.folder.keep(answer["job"])
@@ -177,7 +175,7 @@ def rescue_results(
     """
 
     async def body(link: Link) -> list[Saved]:
-        found = await link.call("job", job=submission.job)
+        found = await JOB.call(link, job=submission.job)
         if not found["settled"] or (interrupted and is_over(found)):
             return []
         stem, parent = to.path.name if to.form is None else to.path.stem, to.path.parent
@@ -199,7 +197,7 @@ def rescue_results(
     with suppress(P2pfleetError):  # the error that brought us here is the one to report
         for saved in with_job_node(output, run.place, body):
             done, total, noun = saved.job["settled"], saved.job["units"], "unit"
-            if submission.noun and (rows := saved.job.get("rows")):
+            if submission.noun and (rows := saved.job["rows"]):
                 done, total, noun = rows["settled"], rows["total"], submission.noun
             output.note(f"saved the {done:,} of {counted(total, noun)} that were done")
             for line in saved_lines(saved, None):

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from p2pfleet.cli.hints import command
 from p2pfleet.cli.jobs.custody import CUSTODY_TIMEOUT_S, CustodyWait
@@ -31,9 +31,8 @@ from p2pfleet.jobs.results.row_text import ROW, counted, is_plain
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.own_publishers import remember_publisher
-
-if TYPE_CHECKING:
-    from p2pfleet.api.link import Link
+from p2pfleet.ports.control import Link
+from p2pfleet.runtime.replies.jobs import JOB, JobView, SubmitReply, TermsView
 
 
 @dataclass
@@ -56,7 +55,7 @@ class Submission:
     job: str = ""
     first: str = ""
     warnings: list[str] = field(default_factory=list)
-    terms: dict[str, Any] = field(default_factory=dict)
+    terms: TermsView = field(default_factory=TermsView)
     resumed: bool = False
     detached: bool = False
     local: bool = False
@@ -67,16 +66,15 @@ class Submission:
     plain: bool = False
     unfinished: set[Path] = field(default_factory=set)
 
-    def published(self, output: Output, answer: dict[str, Any]) -> None:
+    def published(self, output: Output, answer: SubmitReply) -> None:
         """Record the node's reply, and print the job's id and the findings of the checks."""
-        self.job, self.terms = answer["job"], answer.get("terms", {})
-        self.resumed = answer.get("resumed", False)
+        self.job, self.terms, self.resumed = answer["job"], answer["terms"], answer["resumed"]
         if self.detached or not self.plain:
             output.early(self.job)
         if self.resumed:
             output.note("resuming the identical job that was started earlier (--anew: a new one)")
-        notes = (note for note in answer.get("notes", []) if not self.plain or is_plain(note))
-        self.tell(output, answer.get("warnings", []), notes)
+        notes = (note for note in answer["notes"] if not self.plain or is_plain(note))
+        self.tell(output, answer["warnings"], notes)
 
     def tell(self, output: Output, warnings: Iterable[str], notes: Iterable[str]) -> None:
         """Print findings, and keep the warnings for the JSON document."""
@@ -104,13 +102,13 @@ class Submission:
 def publish(
     output: Output,
     place: DataDir,
-    start: Callable[[Link], Awaitable[Any]],
+    start: Callable[[Link], Awaitable[SubmitReply]],
     submission: Submission,
     *,
     to: Destination | None,
     timeout_s: float | None,
     wait: bool,
-) -> dict[str, Any]:
+) -> JobView:
     """Publish a job through the running node, or through one embedded in this command.
 
     Args:
@@ -143,14 +141,14 @@ def publish(
             return "The node keeps the job."
         return f"The job is saved. Resume it with: {stay()}  "
 
-    async def body(link: Link) -> dict[str, Any]:
+    async def body(link: Link) -> JobView:
         with output.while_busy(lambda: "checking the model and the inputs"):
             submission.published(output, await start(link))
         job = submission.job
 
-        async def until_stored() -> dict[str, Any]:
+        async def until_stored() -> JobView:
             custody = CustodyWait(output, None if timeout_s is None else CUSTODY_TIMEOUT_S, stay())
-            return dict(await poll(link, custody.done, "job", job=job, leaving=True))
+            return await poll(link, custody.done, JOB, job=job, leaving=True)
 
         found = None
         cancel = partial(link.call, "cancel", job=job)
@@ -172,7 +170,7 @@ def publish(
             found = await prompt.wait(until_over, cancel)
         if found is None:
             submission.detached |= embedded
-            found = await (until_stored() if embedded else link.call("job", job=job))
+            found = await (until_stored() if embedded else JOB.call(link, job=job))
         if to is not None and is_over(found) and (submission.first or _has_content(found, to)):
             await save(link, to)
             if submission.saved is not None and not submission.first:
@@ -219,12 +217,12 @@ def publish(
     raise CommandFailed(message, advice, code, {**told, "terms": submission.terms, **document})
 
 
-def _has_content(job: dict[str, Any], to: Destination) -> bool:
+def _has_content(job: JobView, to: Destination) -> bool:
     """Return whether there are results to write, or errors and a table to hold them."""
     return bool(to.form is None or job["settled"] or (job["failed"] and to.is_table))
 
 
-def finish(output: Output, found: dict[str, Any], submission: Submission, place: DataDir) -> int:
+def finish(output: Output, found: JobView, submission: Submission, place: DataDir) -> int:
     """Print the job's state and the next step, and return the command's exit code."""
     saved = submission.saved
     document = {
@@ -238,7 +236,8 @@ def finish(output: Output, found: dict[str, Any], submission: Submission, place:
     noun = submission.noun if counts_rows(found, saved) else None
     if not is_over(found):
         output.result(document, [])
-        size = counted(found["rows"]["total"], noun) if noun else f"{found['units']} units"
+        rows = found["rows"]
+        size = counted(rows["total"], noun) if noun and rows else f"{found['units']} units"
         watch = command(place, "job", "watch", found["id"][:12])
         output.note(
             f"This machine may go offline. Get the results: {submission.fetch_command(place)}"

@@ -7,9 +7,9 @@ signed job record and the volunteers that store them. With a running node nothin
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from p2pfleet.cli.jobs.session import is_embedded
 from p2pfleet.cli.jobs.waiting import poll
@@ -17,9 +17,12 @@ from p2pfleet.cli.output import Output
 from p2pfleet.cli.progress import JobProgress
 from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
+from p2pfleet.ports.control import Link
+from p2pfleet.runtime.replies.jobs import JOB, JOBS, JobView
+from p2pfleet.runtime.replies.peers import PEERS, PeerView
 
 if TYPE_CHECKING:
-    from p2pfleet.api.link import EmbeddedLink, Link
+    from p2pfleet.api.link import EmbeddedLink
 
 FIND_S = 45.0
 """Seconds to look for jobs that the data folder does not have."""
@@ -34,13 +37,13 @@ AGAIN_S = 5.0
 STALE = "no other node answered: this is the state stored in the data folder"
 
 
-async def known_jobs(link: Link, output: Output, refresh: bool) -> list[dict[str, Any]]:
+async def known_jobs(link: Link, output: Output, refresh: bool) -> list[JobView]:
     """Return a running node's jobs, or an embedded publisher's own.
 
     The network is asked only with ``refresh``, or if the data folder has no jobs or active ones.
     """
     if not is_embedded(link):
-        return list(await link.call("jobs"))
+        return await JOBS.call(link)
     stored, missing = link.node.job_service.own_jobs()
     if refresh or missing or not stored or not all(map(is_over, stored)):
         output.note("no node is running here: asking the network for the jobs of this identity")
@@ -49,11 +52,11 @@ async def known_jobs(link: Link, output: Output, refresh: bool) -> list[dict[str
     return link.node.job_service.own_jobs()[0]
 
 
-async def find_job(link: Link, output: Output, job_id: str) -> dict[str, Any]:
+async def find_job(link: Link, output: Output, job_id: str) -> JobView:
     """Return the state of a job. An embedded publisher asks the network for one that it lacks."""
     if is_embedded(link):
         with suppress(P2pfleetError):
-            return dict(await link.call("job", job=job_id))
+            return await JOB.call(link, job=job_id)
         jobs = link.node.job_service
 
         def known() -> bool:
@@ -72,10 +75,10 @@ async def find_job(link: Link, output: Output, job_id: str) -> dict[str, Any]:
                     ),
                     ExitCode.NO_PEERS,
                 )
-    return dict(await link.call("job", job=job_id))
+    return await JOB.call(link, job=job_id)
 
 
-async def current_job(link: Link, output: Output, job_id: str) -> dict[str, Any]:
+async def current_job(link: Link, output: Output, job_id: str) -> JobView:
     """Return the state of a job, after a few seconds on the network if it may be out of date."""
     import trio
 
@@ -86,8 +89,8 @@ async def current_job(link: Link, output: Output, job_id: str) -> dict[str, Any]
         output.note(STALE)
         return found
     with trio.move_on_after(SETTLE_S):
-        await poll(link, is_over, "job", job=found["id"])
-    return dict(await link.call("job", job=found["id"]))
+        await poll(link, is_over, JOB, job=found["id"])
+    return await JOB.call(link, job=found["id"])
 
 
 async def collectable_job(link: Link, output: Output, job_id: str) -> str:
@@ -95,7 +98,7 @@ async def collectable_job(link: Link, output: Output, job_id: str) -> str:
     found = await find_job(link, output, job_id)
     if is_embedded(link) and not is_over(found):
         await _catch_up(link, found["id"], output)
-    return str(found["id"])
+    return found["id"]
 
 
 async def connected(link: Link, timeout_s: float) -> bool:
@@ -103,7 +106,7 @@ async def connected(link: Link, timeout_s: float) -> bool:
     import trio
 
     with trio.move_on_after(timeout_s):
-        await poll(link, lambda peers: any(peer["software"] for peer in peers), "peers")
+        await poll(link, lambda peers: any(peer["software"] for peer in peers), PEERS)
         return True
     return False
 
@@ -122,7 +125,7 @@ async def _recall(
     began = time.monotonic()
     met: float | None = None
 
-    def done(peers: list[Any]) -> bool:
+    def done(peers: list[PeerView]) -> bool:
         nonlocal met
         now = time.monotonic()
         if met is None and peers:
@@ -135,7 +138,7 @@ async def _recall(
         return now - met >= (SETTLE_S if found and not missing else search_s)
 
     async with _recalling(link):
-        await poll(link, done, "peers")
+        await poll(link, done, PEERS)
     return met is not None
 
 
@@ -160,10 +163,10 @@ async def _catch_up(link: Link, job: str, output: Output) -> None:
     last: tuple[int, ...] = ()
     since = audited = time.monotonic()
 
-    def done(state: Mapping[str, Any]) -> bool:
+    def done(state: JobView) -> bool:
         nonlocal last, since, audited
         progress.update(state)
-        seen = tuple(state[key] for key in ("certified", "settled", "failed", "votes"))
+        seen = state["certified"], state["settled"], state["failed"], state["votes"]
         if seen != last:
             last, since = seen, time.monotonic()
         if state["auditing"]:
@@ -172,4 +175,4 @@ async def _catch_up(link: Link, job: str, output: Output) -> None:
         return is_over(state) or now - max(since, audited) >= QUIET_S or now - since >= AUDITING_S
 
     with JobProgress(output) as progress:
-        await poll(link, done, "job", job=job)
+        await poll(link, done, JOB, job=job)

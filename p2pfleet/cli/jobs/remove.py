@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from functools import partial
 
 import click
 
@@ -13,9 +13,7 @@ from p2pfleet.cli.options import common, located, parse_job_text
 from p2pfleet.cli.output import CommandFailed, Output, exit_codes
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.node.data_dir import DataDir
-
-if TYPE_CHECKING:
-    from p2pfleet.api.link import Link
+from p2pfleet.runtime.replies.jobs import REMOVE, Removal
 
 
 @click.command(epilog=exit_codes(ExitCode.NO_NODE))
@@ -50,10 +48,5 @@ def remove(output: Output, place: DataDir, job_ids: tuple[str, ...], yes: bool) 
     output.result(done, [f"removed {count} {'job' if count == 1 else 'jobs'}: {freed}"])
 
 
-def _remove(
-    output: Output, place: DataDir, job_ids: tuple[str, ...], unfetched: bool
-) -> dict[str, Any]:
-    async def body(link: Link) -> dict[str, Any]:
-        return dict(await link.call("remove", jobs=list(job_ids), unfetched=unfetched))
-
-    return with_job_node(output, place, body)
+def _remove(output: Output, place: DataDir, job_ids: tuple[str, ...], unfetched: bool) -> Removal:
+    return with_job_node(output, place, partial(REMOVE.call, jobs=job_ids, unfetched=unfetched))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 import msgspec
@@ -20,9 +20,8 @@ from p2pfleet.jobs.results.folder import check_results_folder
 from p2pfleet.jobs.submit.keywords import request_from
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from p2pfleet.node.data_dir import DataDir
-
-if TYPE_CHECKING:
-    from p2pfleet.api.link import Link
+from p2pfleet.ports.control import Link
+from p2pfleet.runtime.replies.jobs import JOB, RETRY, SubmitReply
 
 
 @click.command(epilog=exit_codes(ExitCode.NO_NODE, ExitCode.NO_PEERS))
@@ -73,11 +72,11 @@ def retry(
     check_used(place)
     submission = Submission(output=to)
 
-    async def start(link: Link) -> Any:
-        submission.first = _first_job(place.folder, (await link.call("job", job=job_id))["id"])
+    async def start(link: Link) -> SubmitReply:
+        submission.first = _first_job(place.folder, (await JOB.call(link, job=job_id))["id"])
         if target is not None and target.form is None:
             check_results_folder(target.path, submission.first)
-        return await link.call("retry", job=job_id, changes=changes)
+        return await RETRY.call(link, job=job_id, changes=changes)
 
     found = publish(
         output, place, start, submission, to=target,

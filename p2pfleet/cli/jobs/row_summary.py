@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
-
 from p2pfleet.cli.jobs.saving import Saved
 from p2pfleet.jobs.results.row_text import ROW, counted, plain_bound
+from p2pfleet.runtime.replies.jobs import JobView
 
 REASONS_SHOWN = 3
 
 
-def row_summary(job: Mapping[str, Any], saved: Saved | None = None, noun: str = ROW) -> list[str]:
+def row_summary(job: JobView, saved: Saved | None = None, noun: str = ROW) -> list[str]:
     """Say how many rows have a result, how far they can be trusted, and why others have none.
 
     Args:
@@ -28,24 +26,25 @@ def row_summary(job: Mapping[str, Any], saved: Saved | None = None, noun: str = 
         total, missing = saved.rows
         why = "; the column 'error' says why" if missing else ""
     else:
-        total, why = jobs[0]["rows"]["total"], ""
-        missing = total - sum(one["rows"]["settled"] for one in jobs)
+        rows = [one["rows"] for one in jobs if one["rows"]]
+        total, why = rows[0]["total"], ""
+        missing = total - sum(one["settled"] for one in rows)
     lines = [f"{total - missing:,} of {counted(total, noun)} done{state}"]
     if missing and last["state"] != "active":
         lines[0] += f", {missing:,} without a result{why}"
     if any(one["settled"] for one in jobs):
         bound = error_bound_of([JobPart.of(one) for one in jobs])
         lines.append(f"checks: {plain_bound(bound.sentence, noun)}")
-    reasons = [last.get("reason"), *(failure["reason"] for failure in last.get("failures", ()))]
+    reasons = [last["reason"], *(failure["reason"] for failure in last["failures"])]
     lines += [
         f"reason: {one}" for one in list(dict.fromkeys(filter(None, reasons)))[:REASONS_SHOWN]
     ]
-    if advice := (last.get("waiting") or {}).get("advice"):
+    if advice := last["waiting"] and last["waiting"]["advice"]:
         lines.append(f"to do: {advice}")
     return lines
 
 
-def counts_rows(job: Mapping[str, Any], saved: Saved | None = None) -> bool:
+def counts_rows(job: JobView, saved: Saved | None = None) -> bool:
     """Return whether :func:`row_summary` applies. Jobs that an older release began have no rows."""
     jobs = [job] if saved is None else [saved.job, *saved.retries]
-    return all(one.get("rows") for one in jobs)
+    return all(one["rows"] for one in jobs)

@@ -6,7 +6,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from p2pfleet.cli.hints import command
 from p2pfleet.cli.jobs.destination import Destination, results_folder
@@ -17,9 +17,8 @@ from p2pfleet.jobs.results.folder import check_results_folder
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.scratch import scratch_folder
-
-if TYPE_CHECKING:
-    from p2pfleet.api.link import Link
+from p2pfleet.ports.control import Link
+from p2pfleet.runtime.replies.jobs import JOB, RESULTS, JobView
 
 
 @dataclass(frozen=True)
@@ -35,8 +34,8 @@ class Saved:
     """
 
     path: Path
-    job: dict[str, Any]
-    retries: list[dict[str, Any]]
+    job: JobView
+    retries: list[JobView]
     units: int | None = None
     rows: tuple[int, int] | None = None
     evidence: Path | None = None
@@ -48,25 +47,25 @@ async def save_results(
     """Write the results of the job with the full id ``job``, then let the node evict them."""
     import trio
 
-    from p2pfleet.jobs.results.single_file import JobResults, from_thread
-    from p2pfleet.jobs.results.writer import RETRY
+    from p2pfleet.jobs.results.single_file import JobResults, ThreadLink
 
     units = rows = evidence = None
     with output.while_busy(lambda: f"writing {to.path}"):
         if to.form is None:
             folder, retries = check_results_folder(to.path, job), []
-            report = await link.call("results", job=job, output=str(folder), outputs=True)
-            while report := report.get(RETRY):
+            report = await RESULTS.call(link, job=job, output=str(folder), outputs=True)
+            while "retry" in report:
+                report = report["retry"]
                 retries.append(report["job"])
         else:
-            call = from_thread(link.call)
-            results = JobResults(call, data_dir, job, lambda text: output.note(f"note: {text}"))
+            here = ThreadLink(link)
+            results = JobResults(here, data_dir, job, lambda text: output.note(f"note: {text}"))
             scratch, check = partial(scratch_folder, data_dir), trio.from_thread.check_cancelled
             units, rows = await trio.to_thread.run_sync(
                 results.save, to.path, to.form, scratch, to.stack, check
             )
             retries, evidence = results.views[1:], results.evidence
-    found = await link.call("job", job=job)
+    found = await JOB.call(link, job=job)
     with suppress(P2pfleetError):  # the data then stays on disk, which is no reason to fail
         for one in filter(is_over, (found, *retries)):
             await link.call("fetched", job=one["id"])

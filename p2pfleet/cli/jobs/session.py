@@ -16,9 +16,10 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.node.data_dir import DataDir, folder_option
 from p2pfleet.node.logs import log_to_file
 from p2pfleet.node.signals import Interruptions
+from p2pfleet.ports.control import Link
 
 if TYPE_CHECKING:
-    from p2pfleet.api.link import EmbeddedLink, Link
+    from p2pfleet.api.link import EmbeddedLink
     from p2pfleet.cli.embedded import OnInterrupt
 
 Result = TypeVar("Result")

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -41,9 +41,8 @@ from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from p2pfleet.jobs.submit.request import TERMS, SubmitRequest
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.signals import Interruptions
-
-if TYPE_CHECKING:
-    from p2pfleet.api.link import Link
+from p2pfleet.ports.control import Link
+from p2pfleet.runtime.replies.jobs import SUBMIT, SubmitReply
 
 LOCAL_TIMEOUT_S = 120.0
 """Local volunteers are known to be there, but a busy machine may delay their first claim."""
@@ -190,12 +189,12 @@ def launch(
         if run is not None:
             run.wait(output)
         if dry_run:
-            return show_estimate(output, place, request.params())
+            return show_estimate(output, place, request)
         timeout_s = LOCAL_TIMEOUT_S if local else VOLUNTEER_TIMEOUT_S
 
-        def start(link: Link) -> Awaitable[Any]:
+        def start(link: Link) -> Awaitable[SubmitReply]:
             if run is None:
-                return link.call("submit", **request.params())
+                return SUBMIT.call(link, **request.params())
             return run.submit(link, output, request)
 
         try:

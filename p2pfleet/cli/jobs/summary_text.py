@@ -2,52 +2,50 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
-
 from p2pfleet.cli.output import table
 from p2pfleet.jobs.report.markup import moment, span
+from p2pfleet.jobs.results.summary import Account, Course
 
 SHOWN = 20
 
 
-def account_lines(account: Mapping[str, Any], units: int) -> list[str]:
+def account_lines(account: Account, units: int) -> list[str]:
     """Format the result of ``account_at`` for a job of ``units`` units."""
     return [
-        *_course_lines(account["course"]),
+        *_course_lines(account.course),
         *_replica_lines(account, units),
         *_share_lines(account),
         *_dispute_lines(account),
     ]
 
 
-def _course_lines(course: Mapping[str, Any]) -> list[str]:
+def _course_lines(course: Course) -> list[str]:
     published_ms = course["published_ms"]
     lines = [f"{'published':<14}{moment(published_ms)}"]
-    for name, key in (
-        ("first answer", "first_certified_ms"), ("last unit", "last_over_ms"),
-        ("closed", "closed_ms"),
+    for name, at_ms in (
+        ("first answer", course["first_certified_ms"]), ("last unit", course["last_over_ms"]),
+        ("closed", course["closed_ms"]),
     ):  # fmt: skip
-        if course[key] is not None:
-            lines.append(f"{name:<14}{span((course[key] - published_ms) / 1000)} later")
+        if at_ms is not None:
+            lines.append(f"{name:<14}{span((at_ms - published_ms) / 1000)} later")
     return lines
 
 
-def _replica_lines(account: Mapping[str, Any], units: int) -> list[str]:
+def _replica_lines(account: Account, units: int) -> list[str]:
     counted = ", ".join(
         f"{count} for {number} unit{'s' if number != 1 else ''}"
-        for count, number in account["replicas"].items()
+        for count, number in account.replicas.items()
     )
-    executions = account["course"]["executions"]
+    executions = account.course["executions"]
     lines = [f"{'answers':<14}{counted}"] if counted else []
     if executions:
         lines.append(f"{'executions':<14}{executions}, {executions / units:.3g} a unit")
     return lines
 
 
-def _share_lines(account: Mapping[str, Any]) -> list[str]:
-    executed = account["executed"]
-    votes = {share["peer"]: (share["votes"], share["against"]) for share in account["shares"]}
+def _share_lines(account: Account) -> list[str]:
+    executed = account.executed
+    votes = {share.peer: (share.votes, share.against) for share in account.shares}
     peers = [*votes, *(peer for peer in executed if peer not in votes)]
     if not peers:
         return []
@@ -57,21 +55,21 @@ def _share_lines(account: Mapping[str, Any]) -> list[str]:
     return ["", *table(headings, rows[:SHOWN]), *more, ""]
 
 
-def _dispute_lines(account: Mapping[str, Any]) -> list[str]:
+def _dispute_lines(account: Account) -> list[str]:
     lines, shown = [], 0
-    for dispute in account["disputes"][:SHOWN]:
-        against, first, units = dispute["against"], dispute["unit"], dispute.get("units", 1)
+    for dispute in account.disputes[:SHOWN]:
+        against, first, units = dispute.against, dispute.unit, dispute.units
         which = f"units {first} to {first + units - 1}" if units > 1 else f"unit {first}"
         shown += units
         decided = (
             "decided by the publisher's own execution"
-            if dispute["by_word"]
-            else f"{dispute['votes']} agreed on the one that is {dispute['state']}"
+            if dispute.by_word
+            else f"{dispute.votes} agreed on the one that is {dispute.state}"
         )
         lines.append(
-            f"{which}: {dispute['answers']} different answers; {decided}; "
+            f"{which}: {dispute.answers} different answers; {decided}; "
             f"dissenting: {', '.join(peer[-8:] for peer in against)}"
         )
-    if account["disputed"] > shown:
-        lines.append(f"and {account['disputed'] - shown} more units with different answers")
+    if account.disputed > shown:
+        lines.append(f"and {account.disputed - shown} more units with different answers")
     return lines

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator, Sequence
 
 import click
 
@@ -14,9 +13,8 @@ from p2pfleet.cli.options import common, located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.node.data_dir import DataDir
-
-if TYPE_CHECKING:
-    from p2pfleet.api.link import Link
+from p2pfleet.ports.control import Link
+from p2pfleet.runtime.replies.sandbox import RUN_UNIT, LimitView, TensorView, UnitRun
 
 _FAULTS = {
     "model": "the model failed",
@@ -56,9 +54,9 @@ def run(output: Output, place: DataDir, job_id: str, number: int) -> int:
     """
     from p2pfleet.ports.bulk import BlobNotFound
 
-    async def body(link: Link) -> dict[str, Any]:
+    async def body(link: Link) -> UnitRun:
         try:
-            return dict(await link.call("unit_run", job=job_id, unit=number))
+            return await RUN_UNIT.call(link, job=job_id, unit=number)
         except P2pfleetError as error:
             # A node that has just started has nobody to fetch from yet.
             if not (is_embedded(link) and isinstance(error.__cause__, BlobNotFound)):
@@ -70,7 +68,7 @@ def run(output: Output, place: DataDir, job_id: str, number: int) -> int:
                 "Try again when the publisher or a volunteer of the job is online.",
                 ExitCode.NO_NODE,
             )
-        return dict(await link.call("unit_run", job=job_id, unit=number))
+        return await RUN_UNIT.call(link, job=job_id, unit=number)
 
     found = with_job_node(output, place, body)
     output.result(found, lines_of(found))
@@ -78,7 +76,7 @@ def run(output: Output, place: DataDir, job_id: str, number: int) -> int:
     return ExitCode.OK if worked else ExitCode.FAILED
 
 
-def lines_of(found: dict[str, Any]) -> Iterator[str]:
+def lines_of(found: UnitRun) -> Iterator[str]:
     """Format the reply of ``unit_run`` for the terminal."""
     yield _line("job", f"{found['job'][:12]} ({found['name']}), unit {found['unit']}")
     yield _line("publisher", found["publisher"])
@@ -108,7 +106,7 @@ def _line(key: str, text: str) -> str:
     return f"{key:<11}{text}"
 
 
-def _limit(row: dict[str, float], unit_name: str) -> str:
+def _limit(row: LimitView, unit_name: str) -> str:
     by = "the job's limit" if row["job"] <= row["owner"] else "the owner's limit"
     return (
         f"{row['applied']:g} {unit_name}: {by} "
@@ -116,14 +114,14 @@ def _limit(row: dict[str, float], unit_name: str) -> str:
     )
 
 
-def _admission(found: dict[str, Any]) -> str:
+def _admission(found: UnitRun) -> str:
     admitted = found["model"]["admitted"]
     if admitted is None:
         return "not checked"
     return "admitted and loaded" if admitted else "not admitted"
 
 
-def _tensors(what: str, tensors: list[dict[str, Any]]) -> list[str]:
+def _tensors(what: str, tensors: list[TensorView]) -> list[str]:
     if not tensors:
         return []
     rows = [
@@ -136,12 +134,12 @@ def _tensors(what: str, tensors: list[dict[str, Any]]) -> list[str]:
     return ["", *table((what, "dtype", "shape", "bytes", "first values"), rows)]
 
 
-def _first(values: list[Any]) -> str:
+def _first(values: Sequence[object]) -> str:
     return " ".join(f"{value:.6g}" if isinstance(value, float) else str(value) for value in values)
 
 
-def _certified(found: dict[str, Any]) -> str:
-    if found["agrees"] is None and found.get("batch") is not None:
+def _certified(found: UnitRun) -> str:
+    if found["agrees"] is None and found["batch"] is not None:
         return f"no certified output on this node (the unit is {found['state']})"
     if found["agrees"] is None:
         return f"no certificate on this node (the unit is {found['state']})"

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from p2pfleet.cli.hints import command
 from p2pfleet.cli.output import CommandFailed, Output
@@ -14,21 +14,22 @@ from p2pfleet.jobs.results.failures import failure_text
 from p2pfleet.jobs.results.row_text import ROW
 from p2pfleet.jobs.submit.no_volunteer_timeout import NoVolunteerTimeout, is_over
 from p2pfleet.node.data_dir import DataDir
-
-if TYPE_CHECKING:
-    from p2pfleet.api.link import Link
+from p2pfleet.ports.control import ControlMethod, Link, Reply
+from p2pfleet.runtime.replies.jobs import JOB, JobView
 
 POLL_S = 0.25
 EARLY_POLLS = 100
 """A job's first polls are five times as frequent, so that a short job's end is seen at once."""
 
 
-async def poll(link: Link, done: Callable[[Any], bool], method: str, **params: Any) -> Any:
+async def poll(
+    link: Link, done: Callable[[Reply], bool], method: ControlMethod[Reply], **params: Any
+) -> Reply:
     """Call ``method`` until ``done`` accepts its result, and return that result."""
     import trio
 
     while True:
-        found = await link.call(method, **params)
+        found = await method.call(link, **params)
         if done(found):
             return found
         await trio.sleep(POLL_S)
@@ -43,7 +44,7 @@ async def wait_for_job(
     *,
     counts_tokens: bool = False,
     noun: str | None = ROW,
-) -> dict[str, Any]:
+) -> JobView:
     """Show progress until ``job`` ends, and return its last state.
 
     Raises :class:`CommandFailed` (NO_PEERS) with ``advice`` if no volunteer joins in ``timeout_s``.
@@ -55,11 +56,11 @@ async def wait_for_job(
     if counts_tokens:
         from p2pfleet.jobs.results.token_rate import TokenRate
 
-        tokens = TokenRate(link.call, job)
+        tokens = TokenRate(link, job)
     with JobProgress(output, noun) as progress:
         polls = 0
         while True:
-            state: dict[str, Any] = await link.call("job", job=job)
+            state = await JOB.call(link, job=job)
             if tokens is not None:
                 progress.rate = await tokens.text()
             progress.update(state)
@@ -75,28 +76,28 @@ async def wait_for_job(
             await trio.sleep(POLL_S / 5 if polls < EARLY_POLLS else POLL_S)
 
 
-def outcome(job: Mapping[str, Any]) -> list[str]:
+def outcome(job: JobView) -> list[str]:
     """Describe a job's outcome."""
     units = job["units"]
-    if not job.get("counted", True):  # another publisher's job: this node saw only some votes
+    if not job["counted"]:  # another publisher's job: this node saw only some votes
         lines = [f"{units} units ({job['state']})"]
     else:
-        words = {"certified": "awaiting checks", "failed": "failed"}
-        counts = "".join(f", {job[key]} {word}" for key, word in words.items() if job[key])
+        others = {"awaiting checks": job["certified"], "failed": job["failed"]}
+        counts = "".join(f", {count} {word}" for word, count in others.items() if count)
         lines = [f"{job['settled']} of {units} units done{counts} ({job['state']})"]
     lines += basis_lines(job)
-    if job.get("reason"):
+    if job["reason"]:
         lines.append(f"reason: {job['reason']}")
-    if advice := (job.get("waiting") or {}).get("advice"):
+    if advice := job["waiting"] and job["waiting"]["advice"]:
         lines.append(f"to do: {advice}")
-    for failure in job.get("failures", ()):
+    for failure in job["failures"]:
         lines.append(failure_text(failure["unit"], failure.get("name", ""), failure["reason"]))
     return lines
 
 
-def basis_lines(job: Mapping[str, Any]) -> list[str]:
+def basis_lines(job: JobView) -> list[str]:
     """Say what the settled results of an own job rest on."""
-    basis = job.get("basis")
+    basis = job["basis"]
     return [f"basis: {basis['sentence']}"] if basis and job["settled"] else []
 
 
@@ -108,8 +109,8 @@ def verify_command(results: Path, place: DataDir | None, publisher: str | None =
     return command(folder, "verify", results, *named)
 
 
-def succeeded(job: Mapping[str, Any]) -> bool:
+def succeeded(job: JobView) -> bool:
     """Return whether every unit has a certified or settled result."""
-    if not job.get("counted", True):
-        return bool(job["state"] == "completed")
-    return int(job["certified"]) + int(job["settled"]) == int(job["units"]) and not job["failed"]
+    if not job["counted"]:
+        return job["state"] == "completed"
+    return job["certified"] + job["settled"] == job["units"] and not job["failed"]

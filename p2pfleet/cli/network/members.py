@@ -23,13 +23,13 @@ from p2pfleet.core.errors import ExitCode, usage_error
 from p2pfleet.node.data_dir import remembered_network
 from p2pfleet.node.owner.members import (
     Change,
-    Row,
     add_members,
     issued_invitations,
     known_members,
     remove_members,
 )
 from p2pfleet.node.owner.records import Issued
+from p2pfleet.runtime.replies.peers import MEMBERS, Member
 
 _RELOADED = "the running node is sending the updated list to the other members"
 _TELL = "start a node with this file to send the updated list to the other members"
@@ -89,7 +89,7 @@ def list_(output: Output, file: Path | None, data_dir: Path | None) -> None:
     folder = folder_of(data_dir)
     network = remembered_network(folder) if file is None else load_network(file)
     if network is None:
-        _show(output, ControlClient(folder).call("members"), [])
+        _show(output, MEMBERS.call_sync(ControlClient(folder)), [])
     else:
         _show(output, known_members(network, folder), issued_invitations(network, folder))
 
@@ -112,7 +112,7 @@ def _report(output: Output, folder: Path, change: Change) -> None:
     _show(output, rows, invitations, changed=change.changed, told=change.told)
 
 
-def _show(output: Output, rows: list[Row], invitations: list[Issued], **more: Any) -> None:
+def _show(output: Output, rows: list[Member], invitations: list[Issued], **more: Any) -> None:
     now_ms = time.time_ns() // 10**6
     valid = [one for one in invitations if one.expires_ms > now_ms]
     lines = [

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
 from p2pfleet import __version__
 from p2pfleet.cli.options import common, located, parse_duration
 from p2pfleet.cli.output import Output, duration, exit_codes, table
-from p2pfleet.core.errors import ExitCode, Malformed, find_commands, suggest, usage_error
+from p2pfleet.core.errors import Advice, ExitCode, Malformed, find_commands, suggest, usage_error
 from p2pfleet.core.model.ids import PeerId, parse_peer
 from p2pfleet.node.data_dir import DataDir
+from p2pfleet.runtime.replies.energy import FINISH, PAUSE, RESUME
+from p2pfleet.runtime.replies.node import STATUS, ForeignJob, Grants
+from p2pfleet.runtime.replies.peers import BANS, PEERS, REPUTATION, RecordView
+from p2pfleet.runtime.replies.sandbox import BrowserView, DeviceView, SandboxView
 
 if TYPE_CHECKING:
     from p2pfleet.adapters.control.client import ControlClient
@@ -38,7 +42,8 @@ def status(output: Output, place: DataDir) -> None:
     from p2pfleet.node.owner.recovery_file import left_behind
     from p2pfleet.node.project.document import key_change_text
 
-    found: dict[str, Any] = client_of(place).call("status")
+    reply = client_of(place).call(STATUS.name)  # --json shows it as the node's release wrote it
+    found = STATUS.decode(reply)
     energy = found["energy"]
     if found["paused"]:
         state = found["reason"] or "paused"
@@ -76,7 +81,7 @@ def status(output: Output, place: DataDir) -> None:
     if heat := found.get("heat_warning"):
         lines.append(f"{'heat':<10}{heat}")
     if tabs := found.get("devices"):
-        own = {"GPU": tabs["gpu"], "this machine's browser": tabs.get("browser")}
+        own = {"GPU": tabs["gpu"], "this machine's browser": tabs["browser"]}
         named = [*own.items(), *((one["name"], one) for one in tabs["paired"])]
         lines += [
             f"{'device':<10}{name}: {device_text(one)}; {one['units']} units"
@@ -84,7 +89,7 @@ def status(output: Output, place: DataDir) -> None:
             if one
         ]
         lines += [f"{'device':<10}{tabs['problem']}"] if tabs["problem"] else []
-    helped = found.get("projects", ())  # a running node of an older release has none
+    helped = found.get("projects", [])  # a running node of an older release has none
     lines += [
         f"{'project':<10}{one['name']}: share {one['share']}, {one['peers']} peers, "
         f"{one['executed']} units since the start"
@@ -98,19 +103,19 @@ def status(output: Output, place: DataDir) -> None:
         lines.insert(2, f"{'upgrade':<10}{found['upgrade']}")
     if network["outside"]:
         lines.insert(2, f"{'member':<10}no: {network['outside']}")
-    if copied := found.get("identity", {}).get("warning"):  # an older node does not report it
+    if "identity" in found and (copied := found["identity"]["warning"]):
         lines.insert(2, f"{'identity':<10}{copied}")
-    if changed := key_change_text(found.get("project") or {}):
+    if (project := found.get("project")) and (changed := key_change_text(project)):
         lines.insert(2, f"{'key':<10}the project's key was {changed}")
     if left := left_behind(Path(found["data_dir"]), network["name"], bytes.fromhex(network["id"])):
         lines.insert(2, f"{'recovery':<10}the recovery key protects nothing here: move {left}")
     if found["clock"]["warning"]:
         lines.insert(2, f"{'clock':<10}{found['clock']['warning']}")
     lines += [f"{'address':<10}{address}" for address in found["addresses"]]
-    output.result(found, [find_commands(line, "resume", "doctor") for line in lines])
+    output.result(reply, [find_commands(line, "resume", "doctor") for line in lines])
 
 
-def works_on_text(jobs: list[dict[str, Any]]) -> str:
+def works_on_text(jobs: list[ForeignJob]) -> str:
     """Name the first three jobs being computed, as their publishers describe them."""
     named = [
         f"{job['name']} ({job['subject']}{': ' if job['purpose'] else ''}{job['purpose']})"
@@ -120,19 +125,19 @@ def works_on_text(jobs: list[dict[str, Any]]) -> str:
     return ", ".join([*named, *([f"{more} more"] if more else [])]) or "nothing"
 
 
-def device_text(device: dict[str, Any]) -> str:
+def device_text(device: DeviceView | BrowserView) -> str:
     """Say what a paired device or this machine's browser does."""
-    if device.get("problem"):
-        return f"not used: {device['problem']}"
+    if problem := device.get("problem"):
+        return f"not used: {problem}"
     if device["state"] == "computing":
         return f"computing {device['job']}{' on its GPU' * device['gpu']}"
-    if device["state"] == "away" and "seen_ms" in device:
-        return f"last seen {duration(time.time() - device['seen_ms'] / 1000)} ago"
+    if device["state"] == "away" and isinstance(seen_ms := device.get("seen_ms"), int):
+        return f"last seen {duration(time.time() - seen_ms / 1000)} ago"
     state = "starting" if device["state"] == "away" else device["state"]
-    return f"{state}, skips a job: {device['skips']}" if device["skips"] else str(state)
+    return f"{state}, skips a job: {device['skips']}" if device["skips"] else state
 
 
-def limits_text(limits: dict[str, Any]) -> str:
+def limits_text(limits: Grants) -> str:
     """Describe the resources that the owner grants."""
     total_mb = limits.get("total_memory_mb")  # a running node of an older release has none
     within = f" within {total_mb} MiB" if total_mb else ""
@@ -144,7 +149,7 @@ def limits_text(limits: dict[str, Any]) -> str:
     )
 
 
-def sandbox_text(sandbox: dict[str, Any]) -> str:
+def sandbox_text(sandbox: SandboxView) -> str:
     """Describe the sandbox: its grade, numeric class, and why the grade is not better."""
     text = f"grade {sandbox['grade']}"
     if sandbox["numeric_class"]:
@@ -162,7 +167,7 @@ def sandbox_text(sandbox: dict[str, Any]) -> str:
 @click.pass_obj
 def pause(output: Output, place: DataDir, for_ms: int | None) -> None:
     """Stop computing immediately; the node stays on the network. The pause survives a restart."""
-    decided = client_of(place).call("pause", for_ms=for_ms)
+    decided = PAUSE.call_sync(client_of(place), for_ms=for_ms)
     until = f"for {duration(for_ms / 1000)}" if for_ms else suggest("until '{}'", "resume")
     output.result({"paused": True, "for_ms": for_ms, "energy": decided}, ["paused " + until])
 
@@ -173,8 +178,8 @@ def pause(output: Output, place: DataDir, for_ms: int | None) -> None:
 @click.pass_obj
 def finish(output: Output, place: DataDir) -> None:
     """Finish the running units, then stop computing."""
-    decided = client_of(place).call("finish")
-    lines = [decided["sentence"], suggest("undo with '{}'", "resume")]
+    decided = FINISH.call_sync(client_of(place))
+    lines: list[str | Advice] = [decided["sentence"], suggest("undo with '{}'", "resume")]
     output.result({"finishing": True, "energy": decided}, lines)
 
 
@@ -184,7 +189,7 @@ def finish(output: Output, place: DataDir) -> None:
 @click.pass_obj
 def resume(output: Output, place: DataDir) -> None:
     """Resume computing, subject to the energy policy."""
-    decided = client_of(place).call("resume")
+    decided = RESUME.call_sync(client_of(place))
     going_on = decided["action"] != "pause"
     output.result(
         {"paused": not going_on, "energy": decided},
@@ -193,7 +198,7 @@ def resume(output: Output, place: DataDir) -> None:
 
 
 def _banned(output: Output, place: DataDir) -> None:
-    found: list[dict[str, Any]] = client_of(place).call("bans")
+    found = BANS.call_sync(client_of(place))
     rows = [
         (
             ban["peer"] or ban["address"],
@@ -228,11 +233,11 @@ def peers(output: Output, place: DataDir, banned: bool, unban: str | None) -> No
     if banned:
         _banned(output, place)
         return
-    found: list[dict[str, Any]] = client_of(place).call("peers")
+    found = PEERS.call_sync(client_of(place))
     rows = [
         (
             peer["peer"], ", ".join(peer["roles"]), peer["slots"], peer["agreed"],
-            peer["contradicted"], float(peer["score"]), peer["grade"],
+            peer["contradicted"], peer["score"], peer["grade"],
             peer["numeric_class"][:8], peer["software"], peer["address"],
         )
         for peer in found
@@ -258,9 +263,9 @@ def reputation(output: Output, place: DataDir, peer: str | None) -> None:
     """
     if peer is not None:
         check_peer(peer)
-    found: list[dict[str, Any]] = client_of(place).call("reputation", peer=peer)
+    found = REPUTATION.call_sync(client_of(place), peer=peer)
     rows = [
-        (one["peer"], one["agreed"], one["contradicted"], float(one["score"]), one["vote"])
+        (one["peer"], one["agreed"], one["contradicted"], one["score"], one["vote"])
         for one in found
     ]
     headings = ("peer", "agreed", "contradicted", "score", "vote weight")
@@ -270,7 +275,7 @@ def reputation(output: Output, place: DataDir, peer: str | None) -> None:
     output.result(found, lines)
 
 
-def story_lines(record: dict[str, Any]) -> list[str]:
+def story_lines(record: RecordView) -> list[str]:
     """Format a peer's passed checks, any proven fault, and the events behind its reputation."""
     lines = [
         f"checks passed in numeric class {name!r}: {checks}"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import io
 import sys
 import time
-from typing import Any
 
 import click
 
@@ -18,6 +17,7 @@ from p2pfleet.cli.output import Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.projects import home_of
+from p2pfleet.runtime.replies.sandbox import DEVICE_PAIR, DEVICE_REMOVE, DEVICES, PairedView
 
 
 @click.group(cls=Listing)
@@ -37,7 +37,7 @@ def list_(output: Output, place: DataDir) -> None:
     client = ControlClient(place.folder)
     running = client.alive()
     if running:
-        found: dict[str, Any] = client.call("devices")
+        found: PairedView = DEVICES.call_sync(client)
     else:
         from p2pfleet.node.tabs.pairing import devices_file
 
@@ -63,7 +63,7 @@ def pair(output: Output, place: DataDir, name: str) -> None:
 
     The code in the address works once, for ten minutes, and replaces any earlier one.
     """
-    made: dict[str, Any] = ControlClient(place.folder).call("device_pair", name=name)
+    made = DEVICE_PAIR.call_sync(ControlClient(place.folder), name=name)
     if made["warning"]:
         output.note(made["warning"])
     if not output.as_json and sys.stdout.isatty():
@@ -86,7 +86,7 @@ def remove(output: Output, place: DataDir, device: str) -> None:
     """Remove DEVICE, an id or a name. It stops at once, and needs a new code to come back."""
     client = ControlClient(place.folder)
     if client.alive():
-        removed = client.call("device_remove", device=device)
+        removed = DEVICE_REMOVE.call_sync(client, device=device)
     else:
         from p2pfleet.adapters.store import lock_data_dir
         from p2pfleet.node.tabs.pairing import devices_file

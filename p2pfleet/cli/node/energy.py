@@ -5,9 +5,9 @@ from __future__ import annotations
 import csv
 import sys
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing
-from typing import Any
+from typing import Literal
 
 import click
 
@@ -17,6 +17,7 @@ from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest, usage_error
 from p2pfleet.node.data_dir import DataDir
+from p2pfleet.runtime.replies.energy import ENERGY, LedgerRow, LedgerView
 
 # Copied from p2pfleet.energy.usage, which need not be imported if a node is running.
 DAYS_MAX = 1000
@@ -48,18 +49,18 @@ def energy(output: Output, place: DataDir, as_csv: bool, days: int, job: str | N
     if as_csv:
         from p2pfleet.energy.usage import CSV_COLUMNS
 
-        levels = ("day", "job", "unit")
-        print_csv(CSV_COLUMNS, ({"row": one, **row} for one in levels for row in found[f"{one}s"]))
+        levels = {"day": found["days"], "job": found["jobs"], "unit": found["units"]}
+        print_csv(CSV_COLUMNS, ({"row": one, **row} for one in levels for row in levels[one]))
     else:
         output.result(found, lines_of(found))
     return ExitCode.OK
 
 
-def read_energy(place: DataDir, days: int, job: str | None) -> dict[str, Any]:
+def read_energy(place: DataDir, days: int, job: str | None) -> LedgerView:
     """Return ``ledger_view`` from the running node, or from the data folder if none is running."""
     client, folder = client_of(place), place.folder
     if client.alive():
-        return dict(client.call("energy", days=days, job=job))
+        return ENERGY.call_sync(client, days=days, job=job)
     if not (folder / "node.sqlite").is_file():
         raise P2pfleetError(
             f"No node is running in {folder}, and no energy was ever metered there.",
@@ -81,7 +82,7 @@ def read_energy(place: DataDir, days: int, job: str | None) -> dict[str, Any]:
         return ledger_view(store.energy, meter, today, days=days, job=jobs[0] if jobs else None)
 
 
-def print_csv(columns: Sequence[str], rows: Iterable[dict[str, Any]]) -> None:
+def print_csv(columns: Sequence[str], rows: Iterable[Mapping[str, object]]) -> None:
     """Print a header and these ``columns`` of ``rows``. A missing value or ``None`` is empty."""
     writer = csv.DictWriter(sys.stdout, columns, extrasaction="ignore", lineterminator="\n")
     writer.writeheader()
@@ -89,7 +90,7 @@ def print_csv(columns: Sequence[str], rows: Iterable[dict[str, Any]]) -> None:
     sys.stdout.flush()
 
 
-def lines_of(found: dict[str, Any]) -> list[str]:
+def lines_of(found: LedgerView) -> list[str]:
     """Format the energy report as text."""
     if not found["days"]:
         return [
@@ -111,7 +112,7 @@ def lines_of(found: dict[str, Any]) -> list[str]:
     return lines + _foot(found)
 
 
-def _foot(found: dict[str, Any]) -> list[str]:
+def _foot(found: LedgerView) -> list[str]:
     lines = ["", "assumptions:", *(f"- {each}" for each in found["assumptions"])]
     if found["method"] is not None:
         lines += ["", f"current method: {found['method']}"]
@@ -119,7 +120,11 @@ def _foot(found: dict[str, Any]) -> list[str]:
     return lines
 
 
-def _table(found: dict[str, Any], level: str, *names: str) -> list[str]:
+def _table(
+    found: LedgerView,
+    level: Literal["totals", "days", "jobs", "units"],
+    *names: Literal["for", "day", "job", "unit"],
+) -> list[str]:
     money = found["currency"] or "cost"
     headings = (
         *names, "method", "figure", "energy", "units", "J/unit", money, "CO2 g", "solar %", "wear",
@@ -143,7 +148,7 @@ def _table(found: dict[str, Any], level: str, *names: str) -> list[str]:
     return table(headings, rows)
 
 
-def _energy(row: dict[str, Any]) -> str:
+def _energy(row: LedgerRow) -> str:
     """Format an amount in joules, or in kilowatt-hours once it is large enough."""
     return f"{row['joules']:.3f} J" if row["joules"] < 10_000 else f"{row['kwh']:.4f} kWh"
 

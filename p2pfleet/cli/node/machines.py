@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from typing import Any
 
 import click
 
@@ -13,6 +12,7 @@ from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output, duration, exit_codes, flop, table
 from p2pfleet.core.errors import Advice, ExitCode, suggest
 from p2pfleet.node.data_dir import DataDir
+from p2pfleet.runtime.replies.node import MACHINE_ADD, MACHINES, MachineView, ReportView
 
 JOULES_A_KWH = 3_600_000
 _CODES = exit_codes(ExitCode.DAMAGED)
@@ -47,7 +47,7 @@ def list_(output: Output, place: DataDir) -> None:
     """
     client = client_of(place)
     if client.alive():
-        found: list[dict[str, Any]] = client.call("machines")
+        found = MACHINES.call_sync(client)
     else:
         from p2pfleet.adapters.store import MachineFile
         from p2pfleet.node.own_machines import machine_view
@@ -72,7 +72,7 @@ def add(output: Output, place: DataDir, name: str, peer: str) -> None:
     """
     client = client_of(place)
     if client.alive():
-        me = client.call("machine_add", name=name, peer=peer)["me"]
+        me = MACHINE_ADD.call_sync(client, name=name, peer=peer)["me"]
     else:
         me = _changed(place, name, peer)
     output.note(f"If you have not done so yet, run on {name}:  p2pfleet machines add NAME {me}")
@@ -112,18 +112,19 @@ def _changed(place: DataDir, name: str, peer: str | None) -> str:
     return peer_text(me)
 
 
-def _totals(found: list[dict[str, Any]]) -> dict[str, Any]:
+def _totals(found: list[MachineView]) -> dict[str, int]:
     reports = [one["report"] for one in found if one["report"] is not None]
+    current = [one["report"] for one in found if one["state"] == "here" and one["report"]]
     return {
         "machines": len(found),
-        "computing": sum(
-            one["state"] == "here" and one["report"]["action"] != "pause" for one in found
-        ),
-        **{key: sum(one[key] for one in reports) for key in ("units", "credit", "energy_j")},
+        "computing": sum(one["action"] != "pause" for one in current),
+        "units": sum(one["units"] for one in reports),
+        "credit": sum(one["credit"] for one in reports),
+        "energy_j": sum(one["energy_j"] for one in reports),
     }
 
 
-def _lines(found: list[dict[str, Any]], totals: dict[str, Any]) -> Sequence[str | Advice]:
+def _lines(found: list[MachineView], totals: dict[str, int]) -> Sequence[str | Advice]:
     rows = [(one["name"], *_figures(one["report"]), _seen(one), _state(one)) for one in found]
     kwh = f"{totals['energy_j'] / JOULES_A_KWH:.2f}"
     rows.append(("all", totals["units"], flop(totals["credit"]), kwh, "", "", ""))
@@ -134,7 +135,7 @@ def _lines(found: list[dict[str, Any]], totals: dict[str, Any]) -> Sequence[str 
     return lines
 
 
-def _figures(report: dict[str, Any] | None) -> tuple[object, ...]:
+def _figures(report: ReportView | None) -> tuple[object, ...]:
     if report is None:
         return ("",) * 4
     kwh = f"{report['energy_j'] / JOULES_A_KWH:.2f}"
@@ -142,17 +143,16 @@ def _figures(report: dict[str, Any] | None) -> tuple[object, ...]:
     return report["units"], flop(report["credit"]), kwh, version
 
 
-def _state(one: dict[str, Any]) -> str:
+def _state(one: MachineView) -> str:
     if one["state"] == "silent":
         return "it has not added this machine: run 'p2pfleet machines add' there"
     if one["report"] is None:
         return "not seen yet"
-    report = one["report"]
-    said = str(report["sentence"] or "computing")
+    said = one["report"]["sentence"] or "computing"
     return said if one["state"] == "here" else f"away; last: {said}"
 
 
-def _seen(one: dict[str, Any]) -> str:
+def _seen(one: MachineView) -> str:
     if one["state"] == "here":
         return "now"
     if one["seen_ms"] is None:

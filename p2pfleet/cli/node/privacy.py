@@ -17,6 +17,7 @@ from p2pfleet.config.node_file import NODE_FILE, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError, find_commands
 from p2pfleet.core.wire.disclosures import AUDIENCES, DISCLOSURES, NEVER, Disclosure
 from p2pfleet.node.data_dir import DataDir
+from p2pfleet.runtime.replies.node import STATUS
 
 _WIDTH = 100
 _TABS = (
@@ -65,7 +66,7 @@ def privacy(output: Output, place: DataDir, publisher: bool) -> None:
 def _values(place: DataDir) -> dict[str, Any]:
     """Return the values that the running node sends, by disclosure; empty if none is running."""
     try:
-        status: dict[str, Any] = client_of(place).call("status")
+        status = STATUS.call_sync(client_of(place))
     except P2pfleetError as error:
         if error.code != ExitCode.NO_NODE:
             raise

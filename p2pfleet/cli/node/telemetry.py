@@ -8,9 +8,10 @@ import shutil
 import sys
 import textwrap
 import time
-from typing import Any
+from typing import TypedDict
 
 import click
+import msgspec
 
 from p2pfleet.adapters.control.client import RESTART
 from p2pfleet.cli.node.control import client_of
@@ -18,6 +19,9 @@ from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode, usage_error
 from p2pfleet.node.data_dir import DataDir
+from p2pfleet.ports.telemetry import SourceState
+from p2pfleet.runtime.replies.energy import PolicyLimit
+from p2pfleet.runtime.replies.node import STATUS
 
 EVERY_S = 1.0
 _USES = {
@@ -28,6 +32,16 @@ _USES = {
     "unconfirmed": "retained; waits for a heartbeat",
     "overridden": "another source is newer",
 }
+
+
+class Snapshot(TypedDict):
+    utc_ms: int
+    action: str
+    share_pct: int
+    code: str
+    sentence: str
+    limits: list[PolicyLimit]
+    sources: list[SourceState]
 
 
 @click.group()
@@ -64,37 +78,36 @@ def _follow(output: Output, place: DataDir) -> None:
         elif _content(view) != shown:
             shown = _content(view)
             if output.as_json:
-                click.echo(json.dumps(view))
+                click.echo(json.dumps(msgspec.to_builtins(view)))
             else:
                 output.result(view, [*lines_of(view), ""])
         time.sleep(EVERY_S)
 
 
-def _view(place: DataDir) -> dict[str, Any]:
+def _view(place: DataDir) -> Snapshot:
     """Ask the node for its decision, its limits and its sources."""
-    energy = client_of(place).call("status")["energy"]
+    energy = STATUS.call_sync(client_of(place))["energy"]
     if "limits" not in energy:
         raise usage_error("The running node is of release 0.1.0, which reports no values.", RESTART)
-    keys = ("action", "share_pct", "code", "sentence", "limits", "sources")
-    return {"utc_ms": time.time_ns() // 1_000_000, **{key: energy[key] for key in keys}}
+    return msgspec.convert({"utc_ms": time.time_ns() // 1_000_000, **energy}, Snapshot)
 
 
-def _content(view: dict[str, Any]) -> object:
+def _content(view: Snapshot) -> object:
     """Return a view without the ages, and without the sentences, which contain ages."""
     return (
         view["code"],
         view["share_pct"],
         [(limit["code"], limit["preference"]) for limit in view["limits"]],
-        [(source["connected"], bool(source["trouble"])) for source in view["sources"]],
+        [(source.connected, bool(source.trouble)) for source in view["sources"]],
         [
-            (one["sensor"], _value(one["value"]), one["use"])
+            (one.sensor, _value(one.value), one.use)
             for source in view["sources"]
-            for one in source["values"]
+            for one in source.values
         ],
     )
 
 
-def lines_of(view: dict[str, Any]) -> list[str]:
+def lines_of(view: Snapshot) -> list[str]:
     """Format a view: the decision, every limit that applies, and a table for each source."""
     clock = time.strftime("%H:%M:%S", time.localtime(view["utc_ms"] / 1000))
     lines = [f"{clock}  {view['sentence']}"]
@@ -103,18 +116,18 @@ def lines_of(view: dict[str, Any]) -> list[str]:
     ]
     width = shutil.get_terminal_size((100, 24)).columns
     for source in view["sources"]:
-        state = "connected" if source["connected"] else "not connected"
-        lines += ["", f"{source['name']}: {state}"]
-        trouble = f"{source['trouble']} {source['advice']}"
+        state = "connected" if source.connected else "not connected"
+        lines += ["", f"{source.name}: {state}"]
+        trouble = f"{source.trouble} {source.advice}"
         lines += textwrap.wrap(trouble, width, initial_indent="  ", subsequent_indent="  ")
         rows = [
             (
-                one["sensor"],
-                _value(one["value"]),
-                None if one["age_s"] is None else duration(one["age_s"]),
-                _USES.get(one["use"], f"pauses: {one['use']}"),
+                one.sensor,
+                _value(one.value),
+                None if one.age_s is None else duration(one.age_s),
+                _USES.get(one.use, f"pauses: {one.use}"),
             )
-            for one in source["values"]
+            for one in source.values
         ]
         if rows:
             lines += [f"  {line}" for line in table(("sensor", "value", "age", "policy"), rows)]

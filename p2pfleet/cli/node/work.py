@@ -12,6 +12,7 @@ from p2pfleet.cli.output import Output, duration, table
 from p2pfleet.core.model.choice import SHARE_MAX
 from p2pfleet.core.model.labels import SUBJECTS
 from p2pfleet.node.data_dir import DataDir
+from p2pfleet.runtime.replies.node import CHOOSE, WORK, WorkView
 
 
 def _peer(_: click.Context, __: click.Parameter, text: str | None) -> str | None:
@@ -35,7 +36,7 @@ def work(context: click.Context, place: DataDir) -> None:
     and are not verified.
     """
     if context.invoked_subcommand is None:
-        _show(context.obj, client_of(place).call("work"))
+        _show(context.obj, WORK.call_sync(client_of(place)))
     elif place != DataDir(None, None):
         raise click.UsageError("put --data-dir and --network after the subcommand.")
 
@@ -117,10 +118,10 @@ def reset(output: Output, place: DataDir, peer: str | None) -> None:
 
 
 def _change(output: Output, place: DataDir, **change: Any) -> None:
-    _show(output, client_of(place).call("choose", **change))
+    _show(output, CHOOSE.call_sync(client_of(place), **change))
 
 
-def _show(output: Output, found: dict[str, Any]) -> None:
+def _show(output: Output, found: WorkView) -> None:
     lines = [_everybody(found), ""]
     publishers = [
         (
@@ -147,7 +148,7 @@ def _show(output: Output, found: dict[str, Any]) -> None:
     output.result(found, lines)
 
 
-def _everybody(found: dict[str, Any]) -> str:
+def _everybody(found: WorkView) -> str:
     if not found["strangers"]:
         return "this node works only for publishers on the allow list"
     text = f"on {', '.join(found['subjects'])}" if found["subjects"] else "on all subjects"

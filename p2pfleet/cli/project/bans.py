@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -16,6 +16,15 @@ from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.core.errors import ExitCode, suggest, usage_error
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.node.data_dir import folder_option
+from p2pfleet.runtime.replies.peers import (
+    PROJECT_BAN,
+    PROJECT_UNBAN,
+    VOLUNTEERS,
+    Conduct,
+    ProjectBan,
+    VolunteersView,
+    VolunteerView,
+)
 
 if TYPE_CHECKING:
     from p2pfleet.node.owner.bans import Ban, Bans
@@ -32,8 +41,8 @@ def volunteers(output: Output, data_dir: Path | None) -> None:
     running, only the volunteers with a name are known.
     """
     folder, _ = _publisher(data_dir)
-    found = _listing(folder)
-    if not found["running"]:
+    running, found = _listing(folder)
+    if not running:
         output.note("No node is running here, so only the volunteers with a name are listed.")
     people = [
         (one["peer"], one["name"], one["connected"], *_record(one)) for one in found["volunteers"]
@@ -44,7 +53,8 @@ def volunteers(output: Output, data_dir: Path | None) -> None:
         lines = ["No volunteer is known."]
     if blocks:
         lines += ["", *table(("visitors from", "tabs", "agreed", "wrong", "banned"), blocks)]
-    output.result({key: found[key] for key in ("running", "volunteers", "blocks")}, lines)
+    listed = {"volunteers": found["volunteers"], "blocks": found["blocks"]}
+    output.result({"running": running, **listed}, lines)
 
 
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
@@ -68,7 +78,7 @@ def ban(output: Output, who: str, reason: str, data_dir: Path | None) -> None:
     (folder, me), now_ms = _publisher(data_dir), time.time_ns() // 10**6
     client = ControlClient(folder)
     if client.alive():
-        made = client.call("project_ban", who=who, reason=reason)
+        made = PROJECT_BAN.call_sync(client, who=who, reason=reason)
     else:
         made = _edit(folder, lambda old: with_ban(old, who, reason, _names(folder), me, now_ms))
     undo = f"p2pfleet project unban {made['peer'] or made['block']}{folder_option(folder)}"
@@ -87,7 +97,7 @@ def unban(output: Output, who: str, data_dir: Path | None) -> None:
     folder, _ = _publisher(data_dir)
     client = ControlClient(folder)
     if client.alive():
-        lifted = client.call("project_unban", who=who)
+        lifted = PROJECT_UNBAN.call_sync(client, who=who)
     else:
         lifted = _edit(folder, lambda old: without_ban(old, who))
     output.result({"unbanned": lifted}, [f"unbanned {_called(lifted)}"])
@@ -102,7 +112,7 @@ def bans(output: Output, data_dir: Path | None) -> None:
 
     'p2pfleet peers --banned' lists the temporary bans that the node imposes for invalid messages.
     """
-    found = _listing(_publisher(data_dir)[0])["bans"]
+    found = _listing(_publisher(data_dir)[0])[1]["bans"]
     rows = [
         (one["peer"] or one["block"], one["name"], _day(one["since_ms"]), one["reason"])
         for one in found
@@ -133,23 +143,24 @@ def _publisher(data_dir: Path | None) -> tuple[Path, str]:
     return folder, peer_text(me)
 
 
-def _listing(folder: Path) -> dict[str, Any]:
+def _listing(folder: Path) -> tuple[bool, VolunteersView]:
     from p2pfleet.node.owner.bans import bans_file
 
     client = ControlClient(folder)
     if client.alive():
-        return {"running": True, **client.call("volunteers")}
+        return True, VOLUNTEERS.call_sync(client)
     saved = bans_file(folder).load() or ()
-    banned, unknown = {one.who for one in saved}, {"agreed": None, "contradicted": None}
-    named = [
+    banned = {one.who for one in saved}
+    unknown: Conduct = {"agreed": None, "contradicted": None, "banned": False}
+    named: list[VolunteerView] = [
         {"peer": peer, "name": name, "connected": False, **unknown, "banned": peer in banned}
         for peer, name in sorted(_names(folder).items())
     ]
     listed = [one.view() for one in reversed(saved)]
-    return {"running": False, "volunteers": named, "blocks": [], "bans": listed}
+    return False, {"volunteers": named, "blocks": [], "bans": listed}
 
 
-def _edit(folder: Path, change: Callable[[Bans], tuple[Bans, Ban]]) -> dict[str, Any]:
+def _edit(folder: Path, change: Callable[[Bans], tuple[Bans, Ban]]) -> ProjectBan:
     """Change the saved bans of a node that is not running."""
     from p2pfleet.adapters.store import lock_data_dir
     from p2pfleet.node.owner.bans import bans_file
@@ -166,11 +177,11 @@ def _names(folder: Path) -> dict[str, str]:
     return names_file(folder).load()
 
 
-def _record(row: dict[str, Any]) -> tuple[Any, ...]:
+def _record(row: Conduct) -> tuple[object, ...]:
     return row["agreed"], row["contradicted"], row["banned"]
 
 
-def _called(ban: dict[str, Any]) -> str:
+def _called(ban: ProjectBan) -> str:
     if ban["block"]:
         return f"the visitors from {ban['block']}"
     return f"{ban['name']} ({ban['peer']})" if ban["name"] else f"{ban['peer']}"

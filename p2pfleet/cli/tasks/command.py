@@ -21,7 +21,6 @@ from p2pfleet.cli.jobs.terms import EXIT_CODES, PublishingCommand, job_options, 
 from p2pfleet.cli.options import common, located
 from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import P2pfleetError, usage_error
-from p2pfleet.jobs.submit.keywords import with_files
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.node.data_dir import DataDir, make_folder
 from p2pfleet.node.scratch import scratch_folder
@@ -109,9 +108,8 @@ def _run(
         held: ExitStack, data_dir: Path, request: SubmitRequest, submission: Submission
     ) -> SubmitRequest:
         # Imported only now, so that the nodes of --local start meanwhile.
-        from p2pfleet.jobs.convert import find_model
-        from p2pfleet.jobs.results.unfinished import first_unit_names
-        from p2pfleet.jobs.tasks import prepare_task, task_class
+        from p2pfleet.jobs.task_request import TaskSource, task_request
+        from p2pfleet.jobs.tasks import task_class
 
         task = task_class(kind)(**own)
         make_folder(data_dir)
@@ -123,12 +121,10 @@ def _run(
             read = rows
 
         output.note(f"loading the model {model}")
-        found = find_model(model, task, converter(output, yes))
+        source = TaskSource(model, inputs[0] if len(inputs) == 1 else list(inputs), sheet, yes)
         with output.while_busy(lambda: f"preparing: {read:,} rows read" if read else ""):
-            source = inputs[0] if len(inputs) == 1 else list(inputs)
-            unfinished = first_unit_names(data_dir)
-            prepared = prepare_task(
-                task, found, source, folder, count, unfinished=unfinished, sheet=sheet
+            prepared, request = task_request(
+                task, source, request, data_dir, folder, converter(output, yes), count
             )
         if request.strict and prepared.warnings:
             raise P2pfleetError(
@@ -139,8 +135,7 @@ def _run(
         submission.noun, submission.plain = None if verbose else prepared.noun, not verbose
         submission.tell(output, prepared.assumptions + prepared.warnings, prepared.notes)
         submission.counts_tokens = prepared.decoding is not None
-        fields = {"rows": str(prepared.rows.absolute()), "decoding": prepared.decoding}
-        return with_files(request, prepared.model, [prepared.inputs], prepared.name, **fields)
+        return request
 
     stem = inputs[0].absolute().stem if len(inputs) == 1 else ""
     unused = unused_path(f"{stem}-{default.stem}", default.suffix)

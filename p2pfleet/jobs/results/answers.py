@@ -100,9 +100,8 @@ class AnswerStream:
         """Return the parameters of the next call of the node's method ``changes``."""
         return {"cursor": self._cursor, "again": self.again()}
 
-    def receive(self, reply: object) -> Changes:
-        """Parse the reply to that call."""
-        found = msgspec.convert(reply, Changes)
+    def receive(self, found: Changes) -> Changes:
+        """Note where the reply to that call ends, and return it."""
         self._cursor = found.cursor
         return found
 

@@ -13,6 +13,7 @@ from p2pfleet.core.model.audit import COUNTS, AuditTally, RowTally
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.jobs.results.batches import Batching
 from p2pfleet.runtime.basis import basis_view
+from p2pfleet.runtime.replies.jobs import BasisView
 
 _EVENTS = ("wrong", "findings", "skipped")
 _EVENTS_ALLOWED = 1_000
@@ -31,7 +32,7 @@ def tally_of(basis: Mapping[str, Any] | None) -> AuditTally:
 
 def restated(
     basis: Mapping[str, Any] | None, manifest: Manifest, batching: Batching, settled: int
-) -> dict[str, Any]:
+) -> BasisView:
     """Return a ``basis_view`` again, for the ``settled`` items that have an output.
 
     The tally may cover more: malformed items settle, but are failures to a reader. They were among
@@ -90,7 +91,7 @@ def checked_basis(
     basis = restated(claimed, manifest, batching, settled)
     if claimed.get("wrong_share_max") != basis["wrong_share_max"]:
         raise Malformed("its error bound does not follow from its counts")
-    return basis
+    return dict(basis)
 
 
 def _check_rows(claimed: Any, settled: int, sampled: bool) -> None:

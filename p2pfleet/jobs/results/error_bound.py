@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from decimal import ROUND_CEILING, Context, Decimal
 from itertools import accumulate
-from typing import Any, NamedTuple
+from typing import NamedTuple, cast
 
 from msgspec.structs import asdict, replace
 
@@ -14,6 +14,7 @@ from p2pfleet.core.model.audit import COUNTS, AuditTally
 from p2pfleet.core.rules.error_bound import CONFIDENCE, escaped_limit
 from p2pfleet.jobs.results.basis import tally_of
 from p2pfleet.runtime.basis import bound_text, caveats_text, findings_text
+from p2pfleet.runtime.replies.jobs import BasisView, JobView
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,24 +58,24 @@ class JobPart(NamedTuple):
     ``settled`` and ``unsettled`` count items, and ``rows`` has the rows of both, if they are known.
     """
 
-    basis: Mapping[str, Any] | None
+    basis: BasisView | None
     settled: int
     unsettled: int = 0
     rows: tuple[int, int] | None = None
 
     @classmethod
-    def of(cls, view: Mapping[str, Any]) -> JobPart:
+    def of(cls, view: JobView) -> JobPart:
         """Return all settled results of the job that ``view`` describes."""
-        rows = (view.get("basis") or {}).get("rows")
-        return cls(view.get("basis"), view["settled"], 0, rows and (rows["settled"], 0))
+        rows = view["basis"] and view["basis"]["rows"]
+        return cls(view["basis"], view["settled"], 0, (rows["settled"], 0) if rows else None)
 
     def in_rows(self) -> JobPart | None:
         """Return the same part with all its counts in rows, if they are known."""
         basis = self.basis
-        if self.rows is None or basis is None or not basis.get("rows"):
+        if self.rows is None or basis is None or not basis["rows"]:
             return None
         counts = {**asdict(tally_of(basis).in_rows()), **basis["rows"], "rows": None}
-        return JobPart({**basis, **counts}, *self.rows)
+        return JobPart(cast("BasisView", {**basis, **counts}), *self.rows)
 
     @property
     def unchecked(self) -> int:
@@ -82,7 +83,7 @@ class JobPart(NamedTuple):
         if self.basis is None:
             return self.settled + self.unsettled
         late = max(0, self.settled - self.basis["settled"])
-        return int(min(self.settled, self.basis["unaudited"] + late)) + self.unsettled
+        return min(self.settled, self.basis["unaudited"] + late) + self.unsettled
 
 
 def error_bound_of(parts: Sequence[JobPart], noun: str = "unit") -> ErrorBound:
@@ -97,7 +98,7 @@ def error_bound_of(parts: Sequence[JobPart], noun: str = "unit") -> ErrorBound:
     counted = by_row if has_rows else parts
     results = sum(part.settled + part.unsettled for part in counted)
     first = counted[0].basis if len(counted) == 1 else None
-    whole = first and not first.get("rows") and results == counted[0].settled == first["settled"]
+    whole = first and not first["rows"] and results == counted[0].settled == first["settled"]
     share = first["wrong_share_max"] if first and whole else _share(counted, results)
     if first and whole and (has_rows or noun == "unit"):
         sentence = first["sentence"]
@@ -164,5 +165,5 @@ def _sentence(parts: Sequence[JobPart], results: int, share: float | None, noun:
     else:
         text += f"of these {results:,} results, " * (results != settled)
         text += bound_text(share, sum(part.unchecked for part in parts), noun)
-    token_gap = max((basis.get("token_gap", 0.0) for basis in bases), default=0.0)
+    token_gap = max((basis["token_gap"] for basis in bases), default=0.0)
     return text + caveats_text(tally, token_gap, noun)

@@ -17,7 +17,7 @@ from contextlib import suppress
 from functools import cache, partial
 from itertools import islice, starmap
 from pathlib import Path
-from typing import Any
+from typing import Final
 
 import msgspec
 
@@ -40,12 +40,13 @@ from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.store import Store
 from p2pfleet.runtime.executor.drafts import PUBLISHER_GAPS
 from p2pfleet.runtime.executor.unit_keys import SecretOf, own_lock
+from p2pfleet.runtime.replies.jobs import JobView
 
 log = logging.getLogger(__name__)
 
 LETTERS = {"open": "o", "certified": "c", "settled": "s", "contested": "x", "failed": "f"}
 JOBS_KEPT = 512
-_DECIDED = ("certified", "settled", "contested", "failed")
+_DECIDED: Final = ("certified", "settled", "contested", "failed")
 _Saved = tuple[dict[int, list[Failure]]] | dict[int, list[Failure]]
 """The failures by batch. Release 0.2.0 saved the bare dictionary, without malformed items."""
 
@@ -326,7 +327,7 @@ class JobItems:
         for kept in (self._batchings, self._token_gaps, self._outputs, self._ledgers, self._early):
             kept.pop(job, None)
 
-    def view(self, job: JobId, manifest: Manifest, view: dict[str, Any]) -> dict[str, Any]:
+    def view(self, job: JobId, manifest: Manifest, view: JobView) -> JobView:
         """Convert a job's ``view`` from units to items, and add ``batch``, the items in a unit.
 
         Another publisher's counts are estimates, because its outputs are not here. Without the
@@ -338,7 +339,7 @@ class JobItems:
         items, size, completed = batching.items, batching.size or 1, view["state"] == "completed"
         ledger = self.ledger(job, manifest) if view["own"] and batching.size else None
         if ledger is None:
-            counts = Counter({state: view[state] * items // manifest.units for state in _DECIDED})
+            counts = Counter[str]({one: view[one] * items // manifest.units for one in _DECIDED})
             first = [Failure(one["unit"] * size, one["reason"]) for one in view["failures"]]
             if malformed := self.malformed(job):
                 counts.update(settled=-len(malformed), failed=len(malformed))
@@ -357,7 +358,10 @@ class JobItems:
         done = items if completed else decided - counts["contested"]
         return {
             **view,
-            **{state: counts[state] for state in _DECIDED},
+            "certified": counts["certified"],
+            "settled": counts["settled"],
+            "contested": counts["contested"],
+            "failed": counts["failed"],
             "units": items,
             "done": None if view["done"] is None else done,
             "open": 0 if completed else items - decided,

@@ -11,7 +11,7 @@ import secrets
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import lru_cache
-from typing import Any
+from typing import TypedDict
 
 import msgspec
 import trio
@@ -29,10 +29,12 @@ from p2pfleet.jobs.results.items import LETTERS, ItemLedger, JobItems
 from p2pfleet.jobs.results.screening import Expected
 from p2pfleet.jobs.results.writer import UnitLine
 from p2pfleet.ports.bulk import Packs
+from p2pfleet.ports.control import ControlMethod
 from p2pfleet.ports.store import Store
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.unit_keys import SecretOf, own_lock
+from p2pfleet.runtime.replies.jobs import JobView
 
 ANSWERS_MAX = 1_000
 WAIT_MAX_S = 30.0
@@ -73,12 +75,23 @@ class Changes(msgspec.Struct, frozen=True):
         expected: The outputs that an item must have.
     """
 
-    job: dict[str, Any]
+    job: JobView
     batching: Batching
     answers: list[Answer] = []
     cursor: Cursor | None = None
     more: bool = False
     expected: Expected = ()
+
+
+class Followed(TypedDict):
+    job: JobView
+    batching: Batching
+    letters: str
+
+
+CHANGES = ControlMethod[Changes]("changes")
+FOLLOW = ControlMethod[Followed]("follow")
+ANSWERS = ControlMethod[list[Answer]]("answers")
 
 
 class _ChangeLog:
@@ -103,7 +116,7 @@ class Outcomes:
         store: Store,
         packs: Packs,
         items: JobItems,
-        view: Callable[[JobId], dict[str, Any]],
+        view: Callable[[JobId], JobView],
         manifest_of: Callable[[JobId], Manifest],
         secret_of: SecretOf,
         names_of: Callable[[JobId], Sequence[str]] = lambda job: (),
@@ -121,13 +134,14 @@ class Outcomes:
 
     # ---- a job as a whole --------------------------------------------------------------------
 
-    def view(self, job: JobId) -> dict[str, Any]:
+    def view(self, job: JobId) -> JobView:
         """Describe a job in items. It reads the outputs that ``refresh`` has not read yet."""
         self._items.trim(self._driver.node.book.knows)
         view = self._items.view(job, self._manifest_of(job), self._core_view(job))
         names = self._names_of(job) if view["failures"] else ()
-        failures = [{**one, "name": name_of(names, one["unit"])} for one in view["failures"]]
-        return {**view, "failures": failures}
+        for failure in view["failures"]:
+            failure["name"] = name_of(names, failure["unit"])
+        return view
 
     def batching(self, job: JobId) -> Batching:
         """Return how a job is batched; as plain units if its table is not here."""
@@ -193,7 +207,7 @@ class Outcomes:
         if saved.job in self._logs:
             self._logs[saved.job].units.extend(row.unit for row in saved.rows)
 
-    async def _own_view(self, job: JobId) -> dict[str, Any]:
+    async def _own_view(self, job: JobId) -> JobView:
         await self.refresh(job)
         view = self.view(job)
         if not view["own"]:
@@ -231,7 +245,7 @@ class Outcomes:
         answers, expected = await trio.to_thread.run_sync(read) if units else ([], ())
         return Changes(view, batching, answers, (log.name, end), more, expected)
 
-    async def ended(self, job: JobId, wait_s: float) -> dict[str, Any]:
+    async def ended(self, job: JobId, wait_s: float) -> JobView:
         """Return the job's view when it has ended, or after ``wait_s`` seconds."""
         await self._wait(job, wait_s, lambda: False)
         view = await self._own_view(job)
@@ -261,9 +275,9 @@ class Outcomes:
 
     # ---- states and certificates -------------------------------------------------------------
 
-    async def follow(self, job: JobId) -> dict[str, Any]:
+    async def follow(self, job: JobId) -> Followed:
         """Return the view of an own job, its ``batching``, and the ``letters`` of its items."""
-        view, batching = await self._own_view(job), msgspec.to_builtins(self.batching(job))
+        view, batching = await self._own_view(job), self.batching(job)
         return {"job": view, "batching": batching, "letters": await self.letters(job)}
 
     async def letters(self, job: JobId) -> str:

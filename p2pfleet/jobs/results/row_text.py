@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
-from typing import Any
+
+from p2pfleet.runtime.replies.jobs import JobView
 
 ROW = "row"
 
@@ -27,9 +27,9 @@ class RowCount:
         self.done = self.total = 0
         self._noun = noun
 
-    def update(self, job: Mapping[str, Any]) -> bool:
+    def update(self, job: JobView) -> bool:
         """Take in a job's view, and return whether it counts rows."""
-        if not (rows := job.get("rows")):
+        if not (rows := job["rows"]):
             return False
         self.total = rows["total"]
         self.done = min(self.total, max(self.done, rows["computed"]))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from functools import partial
 from pathlib import Path
@@ -21,8 +21,11 @@ from p2pfleet.jobs.results.answers import AnswerStream, JobNote, Value
 from p2pfleet.jobs.results.failures import failure_text, name_of
 from p2pfleet.jobs.results.file_evidence import SignedFile, write_evidence
 from p2pfleet.jobs.results.folder import evidence_path
+from p2pfleet.jobs.results.outcomes import CHANGES
 from p2pfleet.jobs.results.writer import evicted
 from p2pfleet.jobs.tasks import task_results
+from p2pfleet.ports.control import BlockingLink, Link
+from p2pfleet.runtime.replies.jobs import SCAN, JobView
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -31,9 +34,15 @@ _READS_MAX = 3
 """How often an output is located and read. The node may move it in between."""
 
 
-def from_thread(call: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
-    """Return a blocking version of a link's ``call``, for use in a trio worker thread."""
-    return lambda method, **params: trio.from_thread.run(partial(call, method, **params))
+class ThreadLink:
+    """A blocking version of a link, for use in a trio worker thread."""
+
+    def __init__(self, link: Link) -> None:
+        self._link = link
+
+    def call(self, method: str, /, **params: Any) -> object:
+        """See :meth:`Link.call`."""
+        return trio.from_thread.run(partial(self._link.call, method, **params))
 
 
 def task_of(index: Path) -> TaskResults | None:
@@ -49,7 +58,7 @@ class JobResults:
     :class:`P2pfleetError` if an output is missing or damaged, or a file cannot be written.
 
     Args:
-        call: Calls a control method of the node.
+        link: The link to the node.
         data_dir: The node's data folder, which has the outputs and the columns of input tables.
         job: The job's full id.
         note: Receives remarks for the user, such as a renamed column.
@@ -61,14 +70,14 @@ class JobResults:
 
     def __init__(
         self,
-        call: Callable[..., Any],
+        link: BlockingLink,
         data_dir: Path,
         job: str,
         note: Callable[[str], None] = lambda text: None,
     ) -> None:
-        self.views: list[dict[str, Any]] = []
+        self.views: list[JobView] = []
         self.evidence: Path | None = None
-        self._call, self._data_dir, self._job, self._note = call, data_dir, job, note
+        self._link, self._data_dir, self._job, self._note = link, data_dir, job, note
         self._noted = JobNote()
         self._names: Sequence[str] = ()
         self._reasons: dict[int, str] = {}
@@ -101,7 +110,7 @@ class JobResults:
         written = self.write(path, form, stack, check, inspect)
         for columns, found in hashed:
             signed = msgspec.to_builtins(SignedFile.of(form, written.items, columns, found))
-            sign = partial(self._call, "results", job=self._job, outputs=False, file=signed)
+            sign = partial(self._link.call, "results", job=self._job, outputs=False, file=signed)
             try:
                 with scratch() as folder:
                     sign(output=str(folder))
@@ -139,7 +148,7 @@ class JobResults:
         return table
 
     def _inputs(self) -> JobInputs:
-        self.views = [self._call("scan", job=self._job)]
+        self.views = [SCAN.call_sync(self._link, job=self._job)]
         noted = self._noted = JobNote.read(self._data_dir, self._job)
         self._names, items = noted.names(), self.views[0]["units"]
         index, task = row_index_path(self._data_dir, self._job), None
@@ -178,14 +187,14 @@ class JobResults:
             if noted.retry_of is None:  # the retry was removed
                 return
             numbers = [numbers[item] for item in noted.retry_of.items]
-            self.views.append(self._call("scan", job=job))
+            self.views.append(SCAN.call_sync(self._link, job=job))
 
     def _final_values(self, job: str) -> Iterator[tuple[int, Value]]:
         """Yield the items of ``job`` that are settled or failed now, one unit at a time."""
         stream, stalled = AnswerStream(final=True), 0
         while True:
             before = stream.delivered
-            found = stream.receive(self._call("changes", job=job, wait_s=0, **stream.request()))
+            found = stream.receive(CHANGES.call_sync(self._link, job=job, **stream.request()))
             for answer in stream.due(found.answers, over=False):
                 yield from stream.read(answer, found.batching, found.expected)
             if not found.more and not stream.owed:

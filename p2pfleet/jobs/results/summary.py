@@ -11,7 +11,7 @@ from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate
-from typing import Any
+from typing import TypedDict
 
 import msgspec
 
@@ -32,6 +32,7 @@ from p2pfleet.core.wire.messages import (
 )
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.jobs.results.batches import Batching
+from p2pfleet.ports.control import ControlMethod
 from p2pfleet.ports.store import Store, StoredJob
 
 DISPUTES_TOLD = 100
@@ -71,6 +72,25 @@ class JobSummary(msgspec.Struct, frozen=True):
     disputes: tuple[Dispute, ...]
 
 
+class Course(TypedDict):
+    """See :func:`course_of`."""
+
+    published_ms: int
+    first_certified_ms: int | None
+    last_over_ms: int | None
+    closed_ms: int | None
+    executions: int
+    progress: list[list[int]]
+
+
+class Account(JobSummary, frozen=True):
+    """A summary, with the items that each peer ``executed``."""
+
+    executed: dict[str, int]
+    course: Course
+
+
+ACCOUNT = ControlMethod[Account | None]("account")
 Decided = tuple[str, Certificate]
 """The state of a certified or settled unit, and its certificate."""
 
@@ -135,7 +155,7 @@ def course_of(
     times: Sequence[tuple[int | None, int | None]],
     executions: int,
     sizes: Sequence[int] | None = None,
-) -> dict[str, Any]:
+) -> Course:
     """Describe a job's progress over time, by its publisher's clock (UTC milliseconds).
 
     ``times`` are those of ``Store.unit_times``. ``progress`` has lines of (time, units certified by
@@ -184,7 +204,7 @@ def executed(frames: Iterable[Frame], batching: Batching = _PLAIN) -> Counter[Pe
 
 def course_at(
     store: Store, stored: StoredJob, frames: Iterable[Frame], batching: Batching = _PLAIN
-) -> dict[str, Any]:
+) -> Course:
     """Return ``course_of`` a job in ``store``, as far as this node saw it."""
     manifest: Manifest = decode(stored.manifest.body, Manifest, MAX_FRAME_BYTES)
     closed_ms = None
@@ -199,9 +219,8 @@ def course_at(
     return course_of(manifest.issued_ms, closed_ms, times, executions, sizes)
 
 
-def account_at(store: Store, job: JobId, batching: Batching = _PLAIN) -> dict[str, Any] | None:
-    """The account and the course of a job in ``store``, as plain values; ``None`` if it is not
-    there. Reads all of its frames: call it in a thread."""
+def account_at(store: Store, job: JobId, batching: Batching = _PLAIN) -> Account | None:
+    """Summarise a job in ``store``, if it is there. Reads all its frames: call it in a thread."""
     stored = store.job(job)
     if stored is None:
         return None  # a job that this node refused
@@ -214,10 +233,9 @@ def account_at(store: Store, job: JobId, batching: Batching = _PLAIN) -> dict[st
     )
     made = account_of(decided, frames, batching)
     by_peer = executed(frames.values(), batching)
-    found: dict[str, Any] = msgspec.to_builtins(made, str_keys=True)
-    found["executed"] = {peer_text(peer): by_peer[peer] for peer in sorted(by_peer)}
-    found["course"] = course_at(store, stored, frames.values(), batching)
-    return found
+    counts = {peer_text(peer): by_peer[peer] for peer in sorted(by_peer)}
+    course = course_at(store, stored, frames.values(), batching)
+    return Account(made.replicas, made.shares, made.disputed, made.disputes, counts, course)
 
 
 def opened(sealed: Sealed) -> Frame:

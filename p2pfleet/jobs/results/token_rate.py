@@ -2,29 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any
 
 import trio
 
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.results.answers import AnswerStream
-from p2pfleet.jobs.results.outcomes import Changes
+from p2pfleet.jobs.results.outcomes import CHANGES, Changes
+from p2pfleet.ports.control import Link
 
 
 class TokenRate:
-    """The rate of the own ``job``. ``call`` calls a method of its node."""
+    """The rate of the own ``job``, as the node behind ``link`` reports it."""
 
-    def __init__(self, call: Callable[..., Awaitable[Any]], job: str) -> None:
-        self._call, self._job = call, job
+    def __init__(self, link: Link, job: str) -> None:
+        self._link, self._job = link, job
         self._stream = AnswerStream(final=False)
         self._tokens: dict[int, int] = {}
 
     async def text(self) -> str:
         """Return the mean rate since publication; empty before the first answer."""
         with suppress(P2pfleetError):  # whoever waits for the job reports it
-            reply = await self._call("changes", job=self._job, wait_s=0, **self._stream.request())
+            reply = await CHANGES.call(self._link, job=self._job, **self._stream.request())
             found = self._stream.receive(reply)
             await trio.to_thread.run_sync(self._count, found)
             if self._tokens and found.job["seconds"]:

@@ -59,6 +59,7 @@ from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.store import Store, StoredJob
 from p2pfleet.runtime.crypto.private_jobs import KEY_BYTES, JobCipher
 from p2pfleet.runtime.crypto.signing import Signer
+from p2pfleet.runtime.replies.jobs import JobView
 
 MANIFEST = "manifest.json"
 SNAPSHOTS = "snapshots.jsonl"
@@ -274,7 +275,7 @@ def write_results(
     *,
     stored: StoredJob,
     names: Sequence[str],
-    view: Mapping[str, Any],
+    view: JobView,
     network: NetworkParameters,
     store: Store,
     packs: Packs,

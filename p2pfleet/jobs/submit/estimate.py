@@ -10,7 +10,6 @@ import os
 from collections.abc import Sequence
 from decimal import ROUND_CEILING, Context, Decimal
 from functools import partial
-from typing import Any
 
 import msgspec
 
@@ -27,6 +26,7 @@ from p2pfleet.core.state.node.survey import ABLE, JobNeeds, Survey, survey
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.jobs.submit.sizing import COST_MS
 from p2pfleet.ports.sandbox import Execution
+from p2pfleet.runtime.replies.jobs import Estimate, Figures, Findings, Forecast, QuorumForecast
 from p2pfleet.runtime.waiting import waiting_view
 from p2pfleet.system import memory_for_own_jobs, usable_cores
 
@@ -79,27 +79,22 @@ class NetworkCapacity(msgspec.Struct, frozen=True):
         return len(self.slots) >= (1 if self.survey is None else self.survey.needed)
 
 
-def shortfall(
-    manifest: Manifest, network: NetworkCapacity, weights_bytes: int = 0
-) -> dict[str, Any]:
-    """Report the connected volunteers that cannot take a job.
+def with_offers(
+    figures: Figures, told: Findings, manifest: Manifest, network: NetworkCapacity, weights: int = 0
+) -> Estimate:
+    """Complete an estimate with the connected volunteers that cannot take the job.
 
-    Returns:
-        ``offers`` (see ``runtime.waiting.waiting_view``), and ``warnings`` and ``notes``: a warning
-        if too few volunteers are left, a note if some are lost and enough remain.
+    It gains a warning if too few volunteers are left, a note if some are lost and enough remain.
     """
     assert network.survey is not None
-    view = waiting_view(
-        network.survey, manifest.limits, published=False, weights_bytes=weights_bytes
-    )
-    told = f"{view['summary']}. {view['advice']}"
-    warnings, notes = [], []
+    view = waiting_view(network.survey, manifest.limits, published=False, weights_bytes=weights)
+    why = f"{view['summary']}. {view['advice']}"
     if view["connected"] and not network.enough:
         who = "too few volunteers" if view["able"] else "no volunteer"
-        warnings.append(f"{who} can take the job now; {told}")
+        told["warnings"].append(f"{who} can take the job now; {why}")
     elif view["able"] < view["connected"]:
-        notes.append(f"not every volunteer can take the job now; {told}")
-    return {"offers": view, "warnings": warnings, "notes": notes}
+        told["notes"].append(f"not every volunteer can take the job now; {why}")
+    return {**figures, **told, "offers": view}
 
 
 def _replicas(manifest: Manifest, checks: int | None) -> int:
@@ -115,7 +110,7 @@ def estimate(
     options: RunOptions = PLAIN,
     ratchet: bool = False,
     layout: RowLayout = NO_ROWS,
-) -> dict[str, Any]:
+) -> Figures:
     """What the job would take, if every unit is like the ``first``, which has run here.
 
     ``executions`` by volunteers, ``replicas`` of them a unit, with ``cpu_hours`` in all;
@@ -135,7 +130,7 @@ def estimate(
     executions = own["executions"]
     moved = _moved(manifest, items * len(first.outputs), executions / items, volunteers)
     moved += max(1, volunteers) * options.weights_bytes
-    quorums = [{"quorum": quorum, **course(quorum)} for quorum in (2, 1)]
+    quorums: list[QuorumForecast] = [{"quorum": quorum, **course(quorum)} for quorum in (2, 1)]
     return {
         "units": items,
         "rows": sum(layout.counts) or None,
@@ -161,7 +156,7 @@ def _course(
     ratchet: bool,
     layout: RowLayout,
     replicas: int,
-) -> dict[str, Any]:
+) -> Forecast:
     """Return the executions, time, audits and bound of the job with ``replicas`` for each unit."""
     items, batch = options.items or manifest.units, options.batch or 1
     budget, executions = manifest.effort.budget, items * replicas

@@ -3,22 +3,21 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
-from typing import Any
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError, find_commands
+from p2pfleet.runtime.replies.jobs import JobView
 
 VOLUNTEER_TIMEOUT_S = 30.0
 
 
-def is_over(job: Mapping[str, Any]) -> bool:
+def is_over(job: JobView) -> bool:
     """Whether the job will not change any more."""
-    return str(job["state"]) != "active"
+    return job["state"] != "active"
 
 
-def done_units(job: Mapping[str, Any]) -> int:
+def done_units(job: JobView) -> int:
     """Units that need no more work: settled or failed."""
-    return int(job["settled"]) + int(job["failed"])
+    return job["settled"] + job["failed"]
 
 
 class NoVolunteerTimeout:
@@ -28,7 +27,7 @@ class NoVolunteerTimeout:
         self._timeout_s = timeout_s
         self._deadline = None if timeout_s is None else time.monotonic() + timeout_s
 
-    def check(self, job: Mapping[str, Any], advice: str) -> None:
+    def check(self, job: JobView, advice: str) -> None:
         """Check the view of an active job. The timeout ends for good once a volunteer has joined.
 
         Args:
@@ -44,12 +43,12 @@ class NoVolunteerTimeout:
             return
         from p2pfleet.runtime.waiting import NOBODY_ADVICE  # imports the core, which is slow
 
-        within, waiting = f"in {self._timeout_s or 0:.0f} s", job.get("waiting")
+        within, waiting = f"in {self._timeout_s or 0:.0f} s", job["waiting"]
         problem, remedy = f"no volunteer answered {within}.", NOBODY_ADVICE
         if waiting and waiting["connected"]:
             problem = f"no volunteer took the job {within}; {waiting['summary']}."
             remedy = waiting["advice"]
-        reason = job.get("reason")
+        reason = job["reason"]
         if reason and not (waiting and reason == waiting["summary"]):
             problem += f" The job waits: {reason}."
         suggestion = find_commands(remedy, "reputation", "identity show") + f" {advice}"

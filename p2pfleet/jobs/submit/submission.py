@@ -38,6 +38,7 @@ from p2pfleet.core.wire.tables import needs_of, options_of
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.ports.sandbox import ModelSignature
 from p2pfleet.runtime.executor.comparison import suggested
+from p2pfleet.runtime.replies.jobs import TermsView
 from p2pfleet.runtime.views import effort_view
 
 LEAST_LIMITS: Final[Mapping[str, float]] = {
@@ -243,7 +244,7 @@ def _peer(term: str, text: str) -> PeerId:
         ) from error
 
 
-def told(manifest: Manifest, ringers: int, table: UnitTable | None = None) -> dict[str, Any]:
+def told(manifest: Manifest, ringers: int, table: UnitTable | None = None) -> TermsView:
     """Return the ``terms`` that ``--json`` and the Python API show. All counts are of items."""
     options = PLAIN if table is None else options_of(table)
     batch, budget = options.batch or 1, manifest.effort.budget
@@ -251,7 +252,7 @@ def told(manifest: Manifest, ringers: int, table: UnitTable | None = None) -> di
     chosen = () if private is None else private.chosen
     delegate = None if private is None else private.delegate
     stop, comparison, trust = manifest.stop, manifest.comparison, manifest.trust
-    decided: Mapping[str, Any]
+    decided: TermsView
     if isinstance(stop, FixedQuorum):
         decided = {"stop": "quorum", "quorum": stop.quorum}
     else:

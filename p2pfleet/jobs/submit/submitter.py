@@ -41,6 +41,7 @@ from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.inputs import packs_known
 from p2pfleet.runtime.offers import refresh_offers
+from p2pfleet.runtime.replies.jobs import Findings, SubmitReply
 
 SUBMITTED = "submitted"
 DISCOVERY_S = 2.0
@@ -395,7 +396,7 @@ def _sized_before(request: SubmitRequest, notes: Iterable[Mapping[str, Any]]) ->
 
 
 def request_of(params: Mapping[str, Any]) -> SubmitRequest:
-    """A request that came over the control socket."""
+    """Make a request from its stored fields. Raises :class:`P2pfleetError`."""
     try:
         return msgspec.convert(params, SubmitRequest)
     except msgspec.ValidationError as error:
@@ -404,17 +405,13 @@ def request_of(params: Mapping[str, Any]) -> SubmitRequest:
         ) from error
 
 
-def answer(job: JobId, drafts: list[PreparedJob]) -> dict[str, Any]:
+def answer(job: JobId, drafts: list[PreparedJob]) -> SubmitReply:
     """What whoever asked for a job over the control socket hears of it; without a draft it was
     under way already."""
-    return {
-        "job": job.hex(),
-        "resumed": not drafts,
-        **told_of(drafts),
-    }
+    return {"job": job.hex(), "resumed": not drafts, **told_of(drafts)}
 
 
-def told_of(drafts: Sequence[PreparedJob]) -> dict[str, Any]:
+def told_of(drafts: Sequence[PreparedJob]) -> Findings:
     """What the checks of a job found, and its terms; of one or none."""
     return {
         "warnings": [text for draft in drafts for text in draft.warnings],

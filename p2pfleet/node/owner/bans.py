@@ -10,7 +10,7 @@ import ipaddress
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -18,6 +18,7 @@ from p2pfleet.adapters.store import JsonFile
 from p2pfleet.core.errors import Malformed, suggest, usage_error
 from p2pfleet.core.model.ids import parse_peer, peer_text
 from p2pfleet.core.rules.subnets import IPV4_BITS, IPV6_BITS, UNKNOWN, block_of
+from p2pfleet.runtime.replies.peers import ProjectBan
 
 BANS_FILE: Final = "project-bans.json"
 BANS_MAX: Final = 500
@@ -55,9 +56,15 @@ class Ban(msgspec.Struct, frozen=True, kw_only=True):
         """The peer id or the block."""
         return self.peer or self.block or ""
 
-    def view(self) -> dict[str, Any]:
+    def view(self) -> ProjectBan:
         """Describe it for JSON."""
-        return {key: getattr(self, key) for key in ("peer", "block", "name", "reason", "since_ms")}
+        return ProjectBan(
+            peer=self.peer,
+            block=self.block,
+            name=self.name,
+            reason=self.reason,
+            since_ms=self.since_ms,
+        )
 
 
 Bans = tuple[Ban, ...]

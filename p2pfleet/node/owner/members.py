@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
@@ -18,11 +18,10 @@ from p2pfleet.core.model.ids import parse_peer, peer_text
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.node.data_dir import is_on, join_network, remembered_network
 from p2pfleet.node.owner.records import Issued, folder_key, issued_file
+from p2pfleet.runtime.replies.peers import MEMBERS, Member
 
 if TYPE_CHECKING:
     from p2pfleet.core.wire.messages import MemberEntry
-
-Row = dict[str, Any]
 
 
 @dataclass(frozen=True)
@@ -30,7 +29,7 @@ class Change:
     """The ``network`` after a change, the ``changed`` rows, and whether a node was ``told``."""
 
     network: NetworkFile
-    changed: list[Row]
+    changed: list[dict[str, Any]]
     told: bool
 
 
@@ -57,17 +56,17 @@ def remove_members(file: Path, folder: Path, who: Sequence[str]) -> Change:
     return _change(file, folder, removals)
 
 
-def known_members(network: NetworkFile, folder: Path) -> list[Row]:
+def known_members(network: NetworkFile, folder: Path) -> list[Member]:
     """Return the owner, the listed keys, and the invited peers that the folder's node knows."""
-    from p2pfleet.runtime.crypto.membership import listed, member_rows
+    from p2pfleet.runtime.crypto.membership import listed
 
     owner = network.owner
     rows = [] if owner is None else [_row(peer_text(owner), "", True, "owner")]
-    rows += [{**row, "how": "listed"} for row in member_rows(listed(network).values())]
+    rows += map(_listed, listed(network).values())
     if not is_on(folder, network):
         return rows
     client = ControlClient(folder)
-    heard: list[Row] = client.call("members") if client.alive() else _stored_rows(network, folder)
+    heard = MEMBERS.call_sync(client) if client.alive() else _stored_rows(network, folder)
     merged = {row["peer"]: row for row in rows}
     for row in heard:
         # The file may be newer or older than what the node has heard; a removal in either shows.
@@ -77,12 +76,12 @@ def known_members(network: NetworkFile, folder: Path) -> list[Row]:
     return list(merged.values())
 
 
-def _stored_rows(network: NetworkFile, folder: Path) -> list[Row]:
+def _stored_rows(network: NetworkFile, folder: Path) -> list[Member]:
     """Return the members that a stopped node knew, with the list in ``network`` applied."""
     from p2pfleet.adapters.store import SqliteStore, lock_data_dir
     from p2pfleet.core.rules.closed import belongs, invited
     from p2pfleet.core.wire.verified import VerifiedAcceptance, VerifiedMembers
-    from p2pfleet.runtime.crypto.membership import member_rows, opened_pages
+    from p2pfleet.runtime.crypto.membership import opened_pages
     from p2pfleet.runtime.crypto.signing import open_sealed
 
     if not (folder / "node.sqlite").exists():
@@ -97,15 +96,21 @@ def _stored_rows(network: NetworkFile, folder: Path) -> list[Row]:
     newest = {page.page: page for page in pages}
     entries = {entry.peer: entry for page in newest.values() for entry in page.entries}
     named = invited([one for one in stored if isinstance(one, VerifiedAcceptance)], entries, owner)
-    return [{**row, "how": "listed"} for row in member_rows(entries.values())] + [
+    return list(map(_listed, entries.values())) + [
         _row(peer_text(peer), by.invitation.name, belongs(peer, entries, named, owner), "invited")
         for peer, by in named.items()
         if peer not in entries
     ]
 
 
-def _row(peer: str, name: str, admitted: bool, how: str) -> Row:
+def _row(
+    peer: str, name: str, admitted: bool, how: Literal["owner", "listed", "invited"]
+) -> Member:
     return {"peer": peer, "name": name, "admitted": admitted, "how": how}
+
+
+def _listed(entry: MemberEntry) -> Member:
+    return _row(peer_text(entry.peer), entry.name, entry.admitted, "listed")
 
 
 def issued_invitations(network: NetworkFile, folder: Path) -> list[Issued]:
@@ -117,7 +122,7 @@ def issued_invitations(network: NetworkFile, folder: Path) -> list[Issued]:
     return [one for one in issued if one.network == network.id.hex() and one.key not in withdrawn]
 
 
-def _removal(text: str, rows: list[Row], invitations: list[Issued]) -> MemberEntry:
+def _removal(text: str, rows: list[Member], invitations: list[Issued]) -> MemberEntry:
     """Return the entry that removes whom ``text`` names.
 
     A name that no known member has may be that of an invitation. Withdrawing it also removes a peer

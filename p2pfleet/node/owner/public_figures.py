@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import trio
 
@@ -28,6 +28,8 @@ from p2pfleet.node.receipts import stored_receipts
 from p2pfleet.ports.bulk import BlobNotFound, Packs
 from p2pfleet.ports.store import Store
 from p2pfleet.runtime.crypto.signing import stored_manifest
+from p2pfleet.runtime.replies.jobs import JobView
+from p2pfleet.runtime.replies.public import Progress, PublicView, Tabs
 
 REMOVED_PUBLIC: Final = "public-jobs"
 """The folder with an empty file for each removed job that was public."""
@@ -61,7 +63,7 @@ class PublicFigures:
         store: Store,
         packs: Packs,
         fetch: Fetch,
-        describe: Callable[[JobId], Awaitable[dict[str, Any]]],
+        describe: Callable[[JobId], Awaitable[JobView]],
     ) -> None:
         self._folder = folder
         self._node = node
@@ -73,7 +75,9 @@ class PublicFigures:
         self._work: dict[str, int] = {}
         self._work_until_s = -math.inf
 
-    async def view(self, publishers: Collection[PeerId]) -> dict[str, Any]:
+    async def view(
+        self, publishers: Collection[PeerId], visitors: Tabs | None = None
+    ) -> PublicView:
         """Describe the public jobs of ``publishers``.
 
         Returns:
@@ -92,8 +96,9 @@ class PublicFigures:
         views = [await self._describe(job) for job in chosen]
         return {
             "online": len(node.membership.candidates()),
-            "jobs": [_progress(one) for one in views if one["state"] in ("active", "completed")],
+            "jobs": tuple(_progress(v) for v in views if v["state"] in ("active", "completed")),
             "work": await self._recent_work() if node.me in publishers else None,
+            "visitors": visitors,
         }
 
     async def _classify(self, jobs: list[tuple[JobId, Manifest]]) -> None:
@@ -139,16 +144,9 @@ class PublicFigures:
         return (self._folder / REMOVED_PUBLIC / job.hex()).exists()
 
 
-def _progress(view: dict[str, Any]) -> dict[str, Any]:
+def _progress(view: JobView) -> Progress:
     """Cut a job's view down. Unless it is ``exact``, ``done`` is a lower bound."""
-    done = view["certified"] + view["settled"]
+    done, completed = view["certified"] + view["settled"], view["state"] == "completed"
     if not view["counted"]:  # the count of items assumes that the last batch is a full one
         done = max(0, done - ((view["batch"] or 1) - 1))
-    return {
-        "name": view["name"],
-        "purpose": view["purpose"],
-        "completed": view["state"] == "completed",
-        "items": view["units"],
-        "done": done,
-        "exact": view["counted"],
-    }
+    return Progress(view["name"], view["purpose"], completed, view["units"], done, view["counted"])

@@ -6,9 +6,8 @@ Format 1 holds a description by the project's first key. Format 2 adds key chang
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, cast
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -27,6 +26,7 @@ from p2pfleet.core.wire.verified import (
     VerifiedKeyChange,
     with_changes,
 )
+from p2pfleet.runtime.replies.node import DescriptionView, ProjectView
 
 PROJECT_FILE = "project.json"
 KEYS_FILE = "keys.json"
@@ -192,9 +192,10 @@ class Project:
         assert found is not None
         return Project(self.parameters, found)
 
-    def view(self) -> dict[str, Any]:
+    def view(self) -> ProjectView:
         """Return the project as ``status`` and ``--json`` show it."""
-        return _fields(self.description) | {
+        return {
+            **cast("DescriptionView", _fields(self.description)),
             "link": self.link,
             "fingerprint": self.fingerprint,
             "owner": peer_text(self.description.owner),
@@ -208,7 +209,7 @@ class Project:
         }
 
 
-def key_change_text(view: Mapping[str, Any]) -> str:
+def key_change_text(view: ProjectView) -> str:
     """Say how the key of a project, given as its view, last changed; empty if it never did."""
     changes = [one for one in view.get("key_changes", ()) if one["kind"] != "appoint"]
     if not changes:

@@ -21,8 +21,6 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.events import Event, PermissionChanged
 from p2pfleet.core.model.energy import (
     KINDS,
-    Action,
-    Code,
     Decision,
     Departure,
     Kept,
@@ -53,6 +51,7 @@ from p2pfleet.ports.telemetry import Listener, PolicyStateStore, SourceState, Te
 from p2pfleet.runtime.clock import local_clock
 from p2pfleet.runtime.power.source_report import Report, source_report
 from p2pfleet.runtime.power.traffic_budget import TrafficBudget
+from p2pfleet.runtime.replies.energy import DecisionRecord, PolicyLimit, ReadingView
 from p2pfleet.system.clocks import reload_time_zone
 
 log = logging.getLogger(__name__)
@@ -66,15 +65,6 @@ UNSEEN_S = 90.0
 RECENT = 64
 RESTART_S = 60.0
 """Seconds before a source that raised an unexpected exception is restarted."""
-
-
-class DecisionRecord(msgspec.Struct, frozen=True):
-    """A decision that holds from ``utc_ms`` on the policy's clock."""
-
-    utc_ms: int
-    action: Action
-    share_pct: int
-    code: Code
 
 
 class Actuator(Protocol):
@@ -181,7 +171,7 @@ class PowerController:
         ]
         return found if self.house is None else [*found, self.house.state]
 
-    def limits(self) -> list[dict[str, Any]]:
+    def limits(self) -> list[PolicyLimit]:
         """List every limit that is against computing now, the strongest first."""
         return [
             {
@@ -218,12 +208,12 @@ class PowerController:
         silent = {name: readings.silent_ms((name,)) for name in KINDS}
         return {name: each / 1000 for name, each in silent.items() if each is not None}
 
-    def readings(self) -> dict[str, dict[str, Any]]:
+    def readings(self) -> dict[str, ReadingView]:
         """Each known sensor's last value, its age, and whether it is too old to count.
 
         A price from a tariff has no age.
         """
-        found: dict[str, dict[str, Any]] = {}
+        found: dict[str, ReadingView] = {}
         for name, age_s in self.heard_s().items():
             stale = age_s >= self.preferences.stale_after_s
             found[name] = {
@@ -234,7 +224,7 @@ class PowerController:
         now = self.circumstances()
         for name in ("price_per_kwh", "carbon_g_per_kwh"):
             value = getattr(now, name)
-            if value is not None and found.get(name, {"stale": True})["stale"]:
+            if value is not None and (name not in found or found[name]["stale"]):
                 found[name] = {"value": value, "age_s": None, "stale": False}
         return found
 

@@ -29,6 +29,7 @@ from p2pfleet.core.rules.energy.messages import number
 from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.traffic import OverBudget, Progress, TrafficLimit
 from p2pfleet.runtime.power.metering import local_day
+from p2pfleet.runtime.replies.node import TrafficToday
 
 log = logging.getLogger(__name__)
 
@@ -134,7 +135,7 @@ class TrafficBudget:
             self._limits, self._metered = limits, metered is not False
             self._review()
 
-    def view(self) -> dict[str, Any]:
+    def view(self) -> TrafficToday:
         """Return ``traffic_today`` of the node's status."""
         with self._lock:
             self._review()

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 from p2pfleet.cli.dev.testnet_publication import publish_there
 from p2pfleet.cli.output import Output
 from p2pfleet.jobs.submit.submission import SubmitRequest
-from tests.cli.fake_node import DONE, JOB, OTHER, FakeNode, Refusal
+from tests.cli.fake_node import DONE, JOB, OTHER, SUBMITTED, FakeNode, Refusal
 
 
 def test_results_are_collected_once_a_restarted_publisher_answers(
@@ -20,7 +20,7 @@ def test_results_are_collected_once_a_restarted_publisher_answers(
             raise Refusal("starting.", "", 4)
         return DONE
 
-    node.answers |= {"submit": lambda _: {"job": JOB, "warnings": []}, "job": job}
+    node.answers |= {"submit": lambda _: SUBMITTED, "job": job}
     network = Mock(nodes=[Mock(peer=OTHER, publisher=False)])
     network.folder.return_value, network.ask.return_value = home, DONE
     request = SubmitRequest(model="model.onnx", inputs=("in.npz",), name="model")

@@ -16,7 +16,7 @@ from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.node.data_dir import join_network
 from tests.cli.conftest import Invoke, document
-from tests.cli.fake_node import DONE, ESTIMATE, JOB, NETWORK, OTHER, job
+from tests.cli.fake_node import DONE, ESTIMATE, JOB, NETWORK, FakeNode, job
 from tests.cli.jobs.test_submit import EmbeddedNode, FakeApp
 
 
@@ -29,7 +29,7 @@ def known() -> list[dict[str, Any]]:
 @pytest.fixture
 def peers(home: Path, monkeypatch: pytest.MonkeyPatch, known: list[Any]) -> list[dict[str, Any]]:
     """The peers of a fake embedded node, which learns of its job only by asking them."""
-    connected: list[dict[str, Any]] = [{"peer": OTHER, "software": "p2pfleet/0.1.0"}]
+    connected: list[dict[str, Any]] = FakeNode(home).answers["peers"]({})
     answers = {"estimate": ESTIMATE, "peers": connected, "jobs": known, "account": None}
     usual = EmbeddedNode.call
 

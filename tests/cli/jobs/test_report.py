@@ -12,7 +12,7 @@ from p2pfleet.core.errors import ExitCode
 from p2pfleet.core.model.ids import peer_text, sha256
 from p2pfleet.core.model.network import NetworkParameters
 from tests.cli.conftest import Invoke, document
-from tests.cli.fake_node import JOB, FakeNode, job
+from tests.cli.fake_node import JOB, SUBMITTED, FakeNode, job
 from tests.spec.folders import PUBLISHER, Folder, sign
 
 OWNER = peer_text(PUBLISHER)
@@ -129,7 +129,7 @@ def test_a_folder_that_is_its_own_retry_comes_to_an_end(invoke: Invoke, results:
 def test_what_failed_is_retried_with_the_limits_given_and_no_other_change(
     invoke: Invoke, node: FakeNode
 ) -> None:
-    node.answers["retry"] = lambda _: {"job": OTHER_JOB, "warnings": ["it wavers"], "terms": {}}
+    node.answers["retry"] = lambda _: {**SUBMITTED, "job": OTHER_JOB, "warnings": ["it wavers"]}
     node.answers["job"] = lambda params: job(id=params["job"], units=2)
     result = invoke("job", "retry", JOB, "--memory-mb", 2048, "--cpu-s", 90)
     assert result.exit_code == 0

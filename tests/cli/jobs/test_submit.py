@@ -27,7 +27,17 @@ from p2pfleet.core.model.comparison import OutputTolerance
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.jobs.submit.submitter import answer, request_of
 from tests.cli.conftest import Invoke, document
-from tests.cli.fake_node import DONE, ESTIMATE, JOB, KEPT, NETWORK, FakeNode, job, serving
+from tests.cli.fake_node import (
+    DONE,
+    ESTIMATE,
+    JOB,
+    KEPT,
+    NETWORK,
+    SUBMITTED,
+    FakeNode,
+    job,
+    serving,
+)
 
 CHOSEN = [peer_text(PeerId(bytes([number]) * 32)) for number in (1, 2)]
 TERMS = {"stop": "quorum", "quorum": 2, "work": 7}
@@ -300,7 +310,7 @@ def test_a_dry_run_tells_estimates_and_publishes_nothing(
 
 
 def test_a_bound_is_sent_only_if_it_is_asked_for(invoke: Invoke, files: Path, node: FakeNode):
-    node.answers["retry"] = lambda _: {"job": JOB}
+    node.answers["retry"] = lambda _: SUBMITTED
     assert invoke("submit", "model.onnx", "in").exit_code == 0
     assert invoke("submit", "model.onnx", "in", "--max-wrong", "0.1%").exit_code == 0
     assert [sent.get("max_wrong", "absent") for sent in node.of("submit")] == ["absent", 0.001]
@@ -331,7 +341,7 @@ def test_waiting_for_a_running_node_writes_the_results(
     invoke: Invoke, files: Path, node: FakeNode
 ) -> None:
     states = [job(), DONE]
-    node.answers["submit"] = lambda _: {"job": JOB, "terms": TERMS}
+    node.answers["submit"] = lambda _: {**SUBMITTED, "terms": TERMS}
     node.answers["job"] = lambda _: states.pop(0) if len(states) > 1 else states[0]
     result = invoke("submit", "model.onnx", "in", "--output", "out", "--json")
     assert result.exit_code == 0, result.output
@@ -346,7 +356,7 @@ def test_waiting_for_a_running_node_writes_the_results(
 def test_warnings_reach_the_person_and_the_document(
     invoke: Invoke, files: Path, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node.answers["submit"] = lambda _: {"job": JOB, "warnings": ["it wavers"], "notes": ["slow"]}
+    node.answers["submit"] = lambda _: {**SUBMITTED, "warnings": ["it wavers"], "notes": ["slow"]}
     result = invoke("submit", "model.onnx", "in")
     assert result.exit_code == 0, result.output
     assert result.stdout == f"{JOB}\n"
@@ -367,7 +377,7 @@ def test_warnings_reach_the_person_and_the_document(
 def test_a_job_that_is_under_way_is_gone_on_with_unless_a_new_one_is_asked_for(
     invoke: Invoke, files: Path, node: FakeNode
 ) -> None:
-    node.answers["submit"] = lambda params: {"job": JOB, "resumed": "resume" in params}
+    node.answers["submit"] = lambda params: {**SUBMITTED, "resumed": "resume" in params}
     result = invoke("submit", "model.onnx", "in")
     assert "resuming" in result.stderr
     new = invoke("submit", "model.onnx", "in", "--anew", "--json")
@@ -465,7 +475,7 @@ def test_outputs_get_tolerances_of_their_own(invoke: Invoke, files: Path, node: 
 def test_the_terms_reach_the_document(
     invoke: Invoke, files: Path, node: FakeNode, app: FakeApp
 ) -> None:
-    node.answers["submit"] = lambda _: {"job": JOB, "terms": TERMS}
+    node.answers["submit"] = lambda _: {**SUBMITTED, "terms": TERMS}
     assert document(invoke("submit", "model.onnx", "in", "--json"))["terms"] == TERMS
 
 

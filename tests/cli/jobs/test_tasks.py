@@ -22,7 +22,7 @@ from p2pfleet.jobs.tasks.generate import DEFAULT_ANSWER_TOKENS
 from p2pfleet.node.data_dir import join_network
 from p2pfleet.testnet.cluster import LocalNetwork
 from tests.cli.conftest import Invoke, document
-from tests.cli.fake_node import ESTIMATE, JOB, KEPT, NETWORK, PEER, FakeNode, job
+from tests.cli.fake_node import ESTIMATE, JOB, KEPT, NETWORK, PEER, SUBMITTED, FakeNode, job
 from tests.cli.jobs.test_submit import DONE, FakeApp, signal_once
 
 UNREADABLE = "1 of 3 rows cannot be read."
@@ -51,8 +51,8 @@ def prepared(home: Path, monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...
         model_file, units, rows = files
         return PreparedTask(model_file, units, rows, "mini", 3, (), (UNREADABLE,), 1, 1)
 
-    monkeypatch.setattr("p2pfleet.jobs.tasks.prepare_task", prepare)
-    monkeypatch.setattr("p2pfleet.jobs.convert.find_model", lambda model, *_: model)
+    monkeypatch.setattr("p2pfleet.jobs.task_request.prepare_task", prepare)
+    monkeypatch.setattr("p2pfleet.jobs.task_request.find_model", lambda model, *_: model)
     monkeypatch.setattr("p2pfleet.jobs.results.unfinished.first_unit_names", lambda _: {home})
     Path("texts.csv").write_text("text\na\n")
     return calls
@@ -127,7 +127,7 @@ def test_a_task_speaks_of_rows_unless_it_is_asked_for_more(
     failures = [{"unit": n, "name": f"call {n}", "reason": "out of memory"} for n in (3, 4)]
     rows = {"total": 500, "computed": 400, "settled": 400}
     over = job(state="completed", settled=8, failed=2, failures=failures, rows=rows)
-    node.answers["submit"] = lambda _: {"job": JOB, "notes": notes, "warnings": ["a unit fails"]}
+    node.answers["submit"] = lambda _: {**SUBMITTED, "notes": notes, "warnings": ["a unit fails"]}
     node.answers["job"] = lambda _: over
 
     plain = invoke("embed", "hf:a/b", "texts.csv", "--output", "out")

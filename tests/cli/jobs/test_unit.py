@@ -18,7 +18,7 @@ def report(**changes: Any) -> dict[str, Any]:
     """What the node says of a unit that went well."""
     limit = {"job": 60.0, "owner": 3600.0, "applied": 60.0}
     return {
-        "job": JOB, "name": "digits", "publisher": PEER, "unit": 3,
+        "job": JOB, "name": "digits", "publisher": PEER, "unit": 3, "batch": None,
         "sandbox": {
             "grade": "A", "reason": "", "advice": "", "numeric_class": "", "onnxruntime": "1.2.3",
             "properties": [],

@@ -91,7 +91,7 @@ def test_finish_says_what_happens_and_a_resume_that_changes_nothing_why(
     invoke: Invoke, node: FakeNode
 ) -> None:
     assert "finishing" in invoke("finish").stdout
-    node.answers["resume"] = lambda _: {"action": "pause", "sentence": "paused: battery 50 %"}
+    node.answers["resume"] = lambda _: {**PAUSED, "sentence": "paused: battery 50 %"}
     assert invoke("resume").stdout == "paused: battery 50 %\n"
     assert document(invoke("resume", "--json"))["paused"] is True
 

@@ -25,7 +25,7 @@ WORKING = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize("old", ["0.1.0", "0.2.0"], indirect=True)
+@pytest.mark.parametrize("old", ["0.1.0", "0.2.0", "0.3.0"], indirect=True)
 def test_the_owner_can_inspect_and_stop_it_but_job_commands_ask_for_a_restart(
     old: Path,  # noqa: F811
     invoke: Invoke,

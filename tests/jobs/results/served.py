@@ -11,6 +11,7 @@ from p2pfleet.core.model.ids import sha256
 from p2pfleet.core.wire.batches import encode_batch
 from p2pfleet.jobs.results.batches import Batching
 from p2pfleet.jobs.results.outcomes import Answer, Changes
+from tests.cli.fake_node import DONE
 from tests.jobs.results.stored_job import bundle
 
 PAGE = 2
@@ -26,7 +27,7 @@ class Served:
     """Reports units last to first and ``PAGE`` at a time, because a reader may rely on no order."""
 
     def __init__(self, data_dir, **view):
-        self.data_dir, self.view = data_dir, {"state": "cancelled", **view}
+        self.data_dir, self.view = data_dir, {**DONE, "state": "cancelled", **view}
         self.answers, self.batchings = {}, {}
         (data_dir / "submitted").mkdir(parents=True, exist_ok=True)
 
@@ -60,7 +61,7 @@ class Served:
     def scan(self, job):
         return {**self.view, "id": job, "units": self.batchings[job].items}
 
-    def changes(self, job, cursor, wait_s, again):
+    def changes(self, job, cursor, again):
         answers, start = self.answers[job], 0 if cursor is None else cursor[1]
         end = min(len(answers), start + PAGE)
         found = [answers[unit] for unit in [*sorted(answers, reverse=True)[start:end], *again]]

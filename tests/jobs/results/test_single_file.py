@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from datetime import date
 from decimal import Decimal
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -50,7 +51,7 @@ class Job:
         self.node.add(RETRY if retry_of else JOB, units, names, retried)
 
     def results(self) -> JobResults:
-        return JobResults(self.node.call, self.root, self.id, self.notes.append)
+        return JobResults(self.node, self.root, self.id, self.notes.append)
 
     def row_counts(self) -> tuple[int, int] | None:
         return self.results().write(self.root / "counted.npz", "npz").rows
@@ -224,7 +225,7 @@ def test_an_output_that_was_moved_is_located_again(job: Job) -> None:
             job.node.change(JOB, 1, path=path)
         return job.node.call(method, **params)
 
-    assert JobResults(call, job.root, JOB).table()["y"].to_pylist() == [0, 1]
+    assert JobResults(SimpleNamespace(call=call), job.root, JOB).table()["y"].to_pylist() == [0, 1]
 
 
 @TABLES

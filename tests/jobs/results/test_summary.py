@@ -5,6 +5,8 @@ from __future__ import annotations
 import itertools
 from typing import cast
 
+import msgspec
+
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import JobId, peer_text
 from p2pfleet.core.wire.tensors import digest_of
@@ -24,7 +26,7 @@ def account(made: Folder) -> dict[str, object]:
     found = account_at(cast("Store", _Store()), made.job)
     assert found is not None
     assert account_at(cast("Store", _Store()), JobId(bytes(32))) is None
-    return found
+    return msgspec.to_builtins(found, str_keys=True)
 
 
 def test_votes_count_for_who_gave_the_certified_answer_and_the_others_are_told() -> None:

@@ -12,7 +12,8 @@ from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.rules.audit import default_ppm
 from p2pfleet.core.state.node.survey import JobNeeds
 from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate, shortfall
+from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate, with_offers
+from p2pfleet.jobs.submit.submitter import told_of
 from p2pfleet.ports.sandbox import Execution
 from p2pfleet.system import Memory
 from tests.core.samples import ALICE, BOB, CAROL
@@ -152,8 +153,10 @@ def test_only_volunteers_that_can_take_the_job_count(
     bench, _ = publisher(dict(zip((ALICE, BOB, CAROL), offers, strict=True)))
     terms = JobNeeds(msgspec.structs.replace(MANIFEST, limits=Limits(2**32, 1_000, 1_000)))
     network = NetworkCapacity.of(bench.node, terms, MeterConfig(), bench.now)
-    found, lacking = estimate(terms.manifest, FIRST, network), shortfall(terms.manifest, network)
+    found = with_offers(
+        estimate(terms.manifest, FIRST, network), told_of([]), terms.manifest, network
+    )
     assert (found["seconds"], found["volunteers"]) == (seconds, large)
-    told = {key: lacking[key] for key in ("warnings", "notes") if lacking[key]}
+    told = {key: found[key] for key in ("warnings", "notes") if found[key]}
     assert list(told) == ([kind] if kind else [])
     assert all(words in text and "--memory-mb 2048" in text for (text,) in told.values())

@@ -1,0 +1,267 @@
+"""Replies that describe jobs."""
+
+from typing import NotRequired, TypedDict
+
+from p2pfleet.ports.control import ControlMethod
+
+
+class LabelView(TypedDict):
+    """A job's labels, which its publisher declares and nobody verifies."""
+
+    purpose: str
+    subject: str
+    licence: str
+
+
+class StopView(TypedDict):
+    """A stop rule: a quorum, or a confidence with the assumed share of faulty peers."""
+
+    quorum: int | None
+    confidence: float | None
+    assume_faulty: float | None
+
+
+class EffortView(TypedDict):
+    """A job's priority, budget and deadline (wall-clock milliseconds)."""
+
+    priority: str
+    deadline_ms: int | None
+    budget: int | None
+
+
+class CauseView(TypedDict):
+    cause: str
+    count: int
+    text: str
+
+
+class WaitingView(TypedDict):
+    """The ``connected`` volunteers: how many are ``able`` (no obstacle is known), and how many a
+    unit needs."""
+
+    connected: int
+    able: int
+    needed: int
+    causes: list[CauseView]
+    summary: str
+    advice: str
+
+
+class BasisView(TypedDict):
+    """What settled results rest on: the counts of an ``AuditTally``, and what follows from them.
+
+    Attributes:
+        unaudited: The settled units that neither an execution nor a sample covers.
+        block: How many results share one audit at the job's lowest rate.
+        wrong_share_max: A bound on the share of wrong settled results that holds with
+            ``confidence`` whatever the volunteers do; ``None`` if the sample is too small.
+        rows: The counts in rows, if the tally has them for exactly these results. The block, the
+            bound and the sentence then refer to rows.
+    """
+
+    settled: int
+    executed: int
+    checked: int
+    wrong: int
+    near: int
+    findings: int
+    skipped: int
+    ratchet: int
+    level: int
+    one_gateway: int
+    one_block: int
+    covered: int
+    unaudited: int
+    block: int
+    wrong_share_max: float | None
+    confidence: float | None
+    token_gap: float
+    rows: dict[str, int] | None
+    sentence: str
+
+
+class CustodyView(TypedDict):
+    """The replication of a job's blobs, as this node sees it.
+
+    ``blobs`` counts model, table and packs (0 until the table is known), and ``kept`` those with
+    all their ``copies``. ``outputs`` and ``outputs_kept`` count certified outputs likewise.
+    ``keepers`` have declared any blob. ``recorded`` says that the publisher's signed jobs record
+    lists the job.
+    """
+
+    copies: int
+    blobs: int
+    kept: int
+    signed: int
+    outputs: int
+    outputs_kept: int
+    keepers: int
+    mine: int
+    recorded: bool
+
+
+class DelegateView(TypedDict):
+    """At the publisher, ``answer`` is kept (it has the secret), stranger, full, unable or empty."""
+
+    peer: str
+    answer: str
+
+
+class FailureView(TypedDict):
+    unit: int
+    reason: str
+    name: NotRequired[str]
+
+
+class RowsView(TypedDict):
+    total: int
+    computed: int
+    settled: int
+
+
+class SpentView(TypedDict):
+    joules: float
+    volunteers: int
+    earned: int
+    measured: int
+
+
+class CoreView(LabelView, StopView, EffortView):
+    """A job's state in the core.
+
+    Only its publisher has ``counted`` all units; another node's counts cover the votes that it saw.
+    ``done`` is the number of units that need no more work, or ``None`` if this node cannot know.
+    """
+
+    id: str
+    name: str
+    state: str
+    own: bool
+    publisher: str
+    units: int
+    counted: bool
+    done: int | None
+    open: int
+    certified: int
+    settled: int
+    contested: int
+    failed: int
+    running: int
+    auditing: bool
+    votes: int
+    volunteers: int
+    replicas_max: int
+    seconds: float
+    reason: str
+    waiting: WaitingView | None
+    failures: list[FailureView]
+    basis: BasisView | None
+    rows: RowsView | None
+    custody: CustodyView | None
+    key_delegate: DelegateView | None
+    energy: SpentView | None
+
+
+class JobView(CoreView, total=False):
+    """An active job adds ``not_for_tabs``; ``Outcomes.view`` sets ``batch`` and failures' names."""
+
+    not_for_tabs: str
+    batch: int | None
+
+
+class WrittenResults(TypedDict):
+    job: JobView
+    retry: NotRequired["WrittenResults"]
+
+
+class Removal(TypedDict):
+    """If any job is ``unfetched``, none was removed."""
+
+    removed: list[str]
+    unfetched: list[str]
+    freed_bytes: int
+
+
+class TermsView(TypedDict, total=False):
+    """The terms in effect; none for a job that was resumed."""
+
+    stop: str
+    quorum: int
+    confidence: float
+    assume_faulty: float
+    replicas_max: int
+    comparison: str
+    tolerances: dict[str, list[float]]
+    audit: float
+    max_wrong: float | None
+    ringers: int
+    model_class: str
+    snapshot: str | None
+    crowd: int
+    window_s: float
+    work: int
+    memory_mb: int
+    cpu_s: float
+    output_mb: int
+    lease_s: float
+    priority: str
+    deadline_ms: int | None
+    budget: int | None
+    batch: int
+    full_optimization: bool
+    numeric_class: str | None
+    private: bool
+    volunteers: list[str] | None
+    key_delegate: str | None
+
+
+class Findings(TypedDict):
+    warnings: list[str]
+    notes: list[str]
+    terms: TermsView
+
+
+class SubmitReply(Findings):
+    job: str
+    resumed: bool
+
+
+class Forecast(TypedDict):
+    executions: int
+    seconds: float | None
+    audits: int
+    wrong_share_max: float | None
+
+
+class QuorumForecast(Forecast):
+    quorum: int
+
+
+class Figures(Forecast):
+    """See ``jobs.submit.estimate``."""
+
+    units: int
+    rows: int | None
+    unit_seconds: float
+    replicas: int
+    cpu_hours: float
+    transfer_bytes: int
+    energy_kwh: float
+    volunteers: int
+    quorums: list[QuorumForecast]
+    rests_on: dict[str, str]
+
+
+class Estimate(Figures, Findings):
+    offers: WaitingView
+
+
+SUBMIT = ControlMethod[SubmitReply]("submit")
+RETRY = ControlMethod[SubmitReply]("retry")
+ESTIMATE = ControlMethod[Estimate]("estimate")
+JOBS = ControlMethod[list[JobView]]("jobs")
+JOB = ControlMethod[JobView]("job")
+ENDED = ControlMethod[JobView]("ended")
+SCAN = ControlMethod[JobView]("scan")
+RESULTS = ControlMethod[WrittenResults]("results")
+REMOVE = ControlMethod[Removal]("remove")

@@ -1,0 +1,209 @@
+"""Replies that describe the node itself: its status, its owner's choices and other machines."""
+
+from typing import NotRequired, TypedDict
+
+from p2pfleet.core.model.metering import Method
+from p2pfleet.ports.control import ControlMethod
+from p2pfleet.runtime.replies.energy import DecisionView, ReadingView
+from p2pfleet.runtime.replies.jobs import LabelView
+from p2pfleet.runtime.replies.sandbox import SandboxView, TabsView
+from p2pfleet.runtime.traffic import Traffic
+
+
+class NetworkView(TypedDict):
+    name: str
+    id: str
+    closed: bool
+    member: bool
+    outside: str
+    refused: dict[str, int]
+
+
+class KeyChangeView(TypedDict):
+    kind: str
+    key: str
+    issued_ms: int
+
+
+class DescriptionView(TypedDict):
+    sequence: int
+    issued_ms: int
+    name: str
+    purpose: str
+    contact: str
+    publishers: list[str]
+    addresses: list[str]
+    page: str
+    download_mb: int
+    memory_mb: int
+
+
+class ProjectView(DescriptionView):
+    link: str
+    fingerprint: str
+    owner: str
+    closed: bool
+    recovery: NotRequired[str | None]
+    retired_keys: NotRequired[list[str]]
+    key_changes: NotRequired[list[KeyChangeView]]
+
+
+class ProjectUse(TypedDict):
+    """A project's use of this machine. ``used_s`` is its time on the cores since the start."""
+
+    name: str
+    network: str
+    folder: str
+    share: int
+    used_s: float
+    peers: int
+    executed: int
+
+
+class IdentityView(TypedDict):
+    copied: bool
+    warning: str
+
+
+class ClockView(TypedDict):
+    ahead_ms: int | None
+    warning: str
+
+
+class TrafficToday(TypedDict):
+    used_mb: float
+    limit_mb: int | float | None
+    offline: bool
+
+
+class Grants(TypedDict):
+    threads: int
+    memory_mb: int
+    total_memory_mb: NotRequired[int]
+    cpu_percent: int
+    disk_mb: int
+    custody_mb: int
+    custody_used_mb: float
+    unit_cpu_s: int
+    disk_used_mb: float
+
+
+class JobReason(TypedDict):
+    id: str
+    name: str
+    reason: str
+
+
+class ForeignJob(JobReason, LabelView):
+    publisher: str
+    works: bool
+    claimed: int
+
+
+class Status(TypedDict):
+    """What the node is doing, or why it is idle. Older releases lack the optional fields."""
+
+    peer: str
+    network: NetworkView
+    project: NotRequired[ProjectView | None]
+    display_name: NotRequired[str]
+    identity: NotRequired[IdentityView]
+    version: str
+    upgrade: str
+    clock: ClockView
+    addresses: list[str]
+    reachable: bool | None
+    told: list[str]
+    roles: list[str]
+    slots: int
+    paused: bool
+    reason: str
+    resumes_ms: int | None
+    energy: DecisionView
+    heard_s: dict[str, float]
+    readings: NotRequired[dict[str, ReadingView]]
+    heat_warning: NotRequired[str]
+    meter: Method
+    peers: int
+    works_on: list[ForeignJob]
+    jobs: dict[str, int]
+    executed: int
+    unwritten: int
+    traffic: Traffic
+    traffic_today: NotRequired[TrafficToday]
+    sandbox: SandboxView
+    accepts: NotRequired[list[str]]
+    limits: Grants
+    projects: NotRequired[list[ProjectUse]]
+    devices: NotRequired[TabsView]
+    uptime_s: float
+    memory_mb: float
+    open_files: int
+    tasks: int
+    data_dir: str
+    pid: int
+
+
+class PublisherView(TypedDict):
+    peer: str
+    allowed: bool | None
+    share: int
+    jobs: int
+    core_s: float
+
+
+class WorkView(TypedDict):
+    strangers: bool
+    subjects: list[str]
+    not_subjects: list[str]
+    publishers: list[PublisherView]
+    jobs: list[ForeignJob]
+    skipped: NotRequired[list[JobReason]]
+
+
+class SettingsView(TypedDict):
+    """``values`` has the editable keys of ``node.toml``, each as that file would have it."""
+
+    file: str
+    values: dict[str, bool | int | float | str | list[str | dict[str, int | str | list[str]]]]
+    machine: dict[str, int]
+    sensors: list[str]
+    subjects: list[str]
+    currency: str
+    warnings: list[str]
+
+
+class ReportView(TypedDict):
+    """The fields of a ``MachineReport``, which is an array on the wire."""
+
+    software: str
+    action: str
+    sentence: str
+    resumes_ms: int | None
+    peers: int
+    units: int
+    credit: int
+    energy_j: int
+    up_s: int
+
+
+class MachineView(TypedDict):
+    """One of the owner's machines. Its report is the last one received, and may be old.
+
+    ``state`` is ``here``, ``silent`` (it has not paired this node), ``away``, or ``unasked`` (no
+    node runs on this machine).
+    """
+
+    name: str
+    peer: str
+    state: str
+    seen_ms: int | None
+    report: ReportView | None
+
+
+STATUS = ControlMethod[Status]("status")
+WORK = ControlMethod[WorkView]("work")
+CHOOSE = ControlMethod[WorkView]("choose")
+SETTINGS = ControlMethod[SettingsView]("settings")
+MACHINES = ControlMethod[list[MachineView]]("machines")
+MACHINE_ADD = ControlMethod[dict[str, str]]("machine_add")

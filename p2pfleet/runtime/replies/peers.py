@@ -1,0 +1,133 @@
+"""Replies that describe peers: connections, reputation, membership, bans and credit."""
+
+from typing import Literal, NotRequired, TypedDict
+
+from p2pfleet.ports.control import ControlMethod
+
+
+class Score(TypedDict):
+    peer: str
+    agreed: int
+    contradicted: int
+    score: float
+
+
+class PeerView(Score):
+    address: str
+    roles: list[str]
+    slots: int
+    software: str
+    grade: str
+    numeric_class: str
+    onnxruntime: str
+
+
+class EventView(TypedDict):
+    job: str
+    unit: int
+    event: str
+    meaning: str
+
+
+class RecordView(Score):
+    """A peer's reputation over all model classes, and any proven fault.
+
+    ``vote`` says whether this node, as a publisher, counts its votes; ``checks`` is its weight in a
+    trust snapshot, by model class. ``events`` and ``history`` are there if they were asked for.
+    """
+
+    vote: bool
+    checks: dict[str, int]
+    fault: str | None
+    events: NotRequired[list[EventView]]
+    history: NotRequired[list[list[int | float]]]
+
+
+class BanView(TypedDict):
+    peer: str | None
+    address: str | None
+    reason: str
+    since_ms: int
+    until_ms: int
+    times: int
+
+
+class Member(TypedDict):
+    """A peer on the roster of a closed network; it is not ``admitted`` after its removal."""
+
+    peer: str
+    name: str
+    admitted: bool
+    how: Literal["owner", "listed", "invited"]
+
+
+class ProjectBan(TypedDict):
+    peer: str | None
+    block: str | None
+    name: str
+    reason: str
+    since_ms: int
+
+
+class Conduct(TypedDict):
+    """The counts are ``None`` while no node runs."""
+
+    agreed: int | None
+    contradicted: int | None
+    banned: bool
+
+
+class VolunteerView(Conduct):
+    peer: str
+    name: str
+    connected: bool
+
+
+class BlockView(Conduct):
+    block: str
+    tabs: int
+
+
+class VolunteersView(TypedDict):
+    volunteers: list[VolunteerView]
+    blocks: list[BlockView]
+    bans: list[ProjectBan]
+
+
+class CreditSum(TypedDict):
+    units: int
+    work: int
+    credit: int
+    receipts: int
+
+
+class JobCredit(CreditSum):
+    job: str
+    name: str
+    issued_ms: int
+
+
+class PublisherCredit(CreditSum):
+    publisher: str
+    own: bool
+    jobs: list[JobCredit]
+
+
+class CreditView(TypedDict, total=False):
+    """The sums, or else the number of receipts that were ``exported``."""
+
+    peer: str
+    publishers: list[PublisherCredit]
+    exported: int
+
+
+PEERS = ControlMethod[list[PeerView]]("peers")
+REPUTATION = ControlMethod[list[RecordView]]("reputation")
+REPUTATION_HISTORY = ControlMethod[list[RecordView]]("reputation_history")
+BANS = ControlMethod[list[BanView]]("bans")
+MEMBERS = ControlMethod[list[Member]]("members")
+NAMES = ControlMethod[dict[str, str]]("names")
+VOLUNTEERS = ControlMethod[VolunteersView]("volunteers")
+PROJECT_BAN = ControlMethod[ProjectBan]("project_ban")
+PROJECT_UNBAN = ControlMethod[ProjectBan]("project_unban")
+CREDIT = ControlMethod[CreditView]("credit")
