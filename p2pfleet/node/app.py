@@ -63,7 +63,7 @@ class RunningNode:
         services = (node_service, self.job_service, bans)
         self.methods = rpc_methods(services, self.job_service.find_job)
 
-    async def call(self, method: str, /, **params: Any) -> Any:
+    async def call(self, method: str, /, **params: Any) -> object:
         """Call a control method directly. Raises :class:`P2pfleetError`."""
         return await self.methods[method](params)
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
-from typing import Any
 
 import msgspec
 import trio
@@ -50,6 +49,8 @@ from p2pfleet.runtime.executor.worker_pool import WorkerPool
 from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.power.metering import Metering
 from p2pfleet.runtime.power.traffic_budget import TRAFFIC_FILE, DayCount, TrafficBudget
+from p2pfleet.runtime.replies.node import ProjectUse
+from p2pfleet.runtime.replies.sandbox import TabsView
 from p2pfleet.system import HAS_NAMESPACES
 
 
@@ -251,9 +252,9 @@ class Machine:
         self.shares.weights[PeerId(found[0].network.id)] = share
         await self.resize()
 
-    def projects(self) -> list[dict[str, Any]]:
-        """Describe each project for JSON. ``used_s`` is its time on the cores since the start."""
-        accounts, found = self.shares.accounts, []
+    def projects(self) -> list[ProjectUse]:
+        """Describe each project's use of this machine."""
+        accounts, found = self.shares.accounts, list[ProjectUse]()
         for one in self.nodes:
             key, node = PeerId(one.config.network.id), one.driver.node
             found.append(
@@ -269,12 +270,11 @@ class Machine:
             )
         return found
 
-    def tabs_view(self) -> dict[str, Any]:
+    def tabs_view(self) -> TabsView:
         """Describe the paired devices, this machine's browser and their back end for JSON."""
-        found = {**self.devices.view(), "gpu": None, "browser": None, "backend": BROWSER.describe()}
-        if self.browser is not None:
-            found["browser" if self.report.backend.in_browser else "gpu"] = self.browser.view()
-        return found
+        own, backend = None if self.browser is None else self.browser.view(), BROWSER.describe()
+        gpu, browser = (None, own) if self.report.backend.in_browser else (own, None)
+        return {**self.devices.view(), "gpu": gpu, "browser": browser, "backend": backend}
 
     def _size_workers(self) -> None:
         config = self.config

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import Any, Protocol
+from typing import Protocol, TypedDict
 
 import msgspec
 
@@ -81,6 +81,20 @@ class SandboxProperty(msgspec.Struct, frozen=True):
     detail: str
 
 
+class PropertyView(TypedDict):
+    name: str
+    held: bool
+    detail: str
+
+
+class BackendView(TypedDict):
+    name: str
+    engine: str
+    confinement: str
+    limits: list[PropertyView]
+    skips: list[str]
+
+
 class Backend(msgspec.Struct, frozen=True, kw_only=True):
     """One way to execute models (``docs/adding-a-back-end.md``).
 
@@ -108,14 +122,14 @@ class Backend(msgspec.Struct, frozen=True, kw_only=True):
     in_browser: bool = False
     open: Callable[..., AbstractAsyncContextManager[Sandbox]] | None = None
 
-    def describe(self) -> dict[str, Any]:
+    def describe(self) -> BackendView:
         """Return what it states, for ``status`` and ``doctor``."""
         skips = sorted(need.strip() for need in EVERY_NEED - self.accepts)
         return {
             "name": self.name,
             "engine": self.engine,
             "confinement": self.confinement,
-            "limits": [msgspec.structs.asdict(limit) for limit in self.limits],
+            "limits": msgspec.to_builtins(list(self.limits)),
             "skips": skips if self.exact else [*skips, "exact comparison"],
         }
 

@@ -30,6 +30,7 @@ from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.node.data_dir import DataDir, make_folder
 from p2pfleet.node.owner.records import folder_key
 from p2pfleet.node.signals import Interruptions
+from p2pfleet.runtime.replies.node import STATUS, Status
 from p2pfleet.system import usable_cores, usable_memory
 from p2pfleet.system.console import quote
 from p2pfleet.system.files import open_file, opened, try_lock
@@ -308,14 +309,14 @@ class LocalNetwork:
         seen = []
         for node in nodes:
             self._check_runs(node)
-            if (status := self.ask(node.number, "status")) is not None:
+            if (status := self.status(node.number)) is not None:
                 self._learn(node.number, status)
-                seen.append(int(status["peers"]))
+                seen.append(status["peers"])
         return seen
 
     def _is_ready(self, number: int, peers: int) -> bool:
-        status = self.ask(number, "status")
-        return status is not None and int(status["peers"]) >= peers
+        status = self.status(number)
+        return status is not None and status["peers"] >= peers
 
     def _check_runs(self, node: NodeRecord) -> None:
         child = self._children.get(node.number)
@@ -329,7 +330,7 @@ class LocalNetwork:
             f"The whole log: {self.log(node.number)}",
         )
 
-    def _learn(self, number: int, status: dict[str, Any]) -> None:
+    def _learn(self, number: int, status: Status) -> None:
         """Record a node's identity and address, once it has an address."""
         addresses = status["addresses"]
         updated = tuple(
@@ -386,7 +387,12 @@ class LocalNetwork:
 
     # ---- status and down -----------------------------------------------------------------
 
-    def ask(self, number: int, method: str, **params: Any) -> Any:
+    def status(self, number: int) -> Status | None:
+        """Return a node's status, or ``None`` if it does not answer."""
+        reply = self.ask(number, STATUS.name)
+        return None if reply is None else STATUS.decode(reply)
+
+    def ask(self, number: int, method: str, **params: Any) -> object:
         """Call a node's control method; return ``None`` on an error or without an answer."""
         try:
             return ControlClient(self.folder(number), _ASK_TIMEOUT_S).call(method, **params)

@@ -35,6 +35,7 @@ from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.sandbox import ExecutionFault, Sandbox
 from p2pfleet.runtime.basis import basis_view
 from p2pfleet.runtime.executor.batches import run_batch
+from tests.cli.fake_node import DONE, NOBODY
 
 CONFIG = SandboxConfig(idle=False, nice=0)
 
@@ -108,7 +109,7 @@ class LoneComputer:
         draft = await self._draft(params)
         assert draft.first is not None
         here = NetworkCapacity(slots=(1,), publishers=0, checks=None, cpu_w=10.0, told=True)
-        return {**estimate(draft.manifest, draft.first, here), **told_of([draft])}
+        return {**estimate(draft.manifest, draft.first, here), **told_of([draft]), "offers": NOBODY}
 
     async def _draft(self, params: dict[str, Any]) -> PreparedJob:
         request = request_of(params)
@@ -180,7 +181,7 @@ class LoneComputer:
         found = self.jobs[job]
         counts = {state: found.letters.count(letter) for state, letter in LETTERS.items()}
         return {
-            "id": job, "state": found.state, "units": len(found.letters), **counts, "running": 0,
+            **DONE, "id": job, "state": found.state, "units": len(found.letters), **counts,
             "volunteers": self.volunteers, "seconds": 1.0, "reason": "", "failures": [],
             "basis": basis_view(
                 found.draft.manifest, self.tally(counts["settled"]), counts["settled"],

@@ -25,7 +25,13 @@ NETWORK = NetworkFile(NetworkParameters("testnet-fake", testnet=True))
 PEER = "12D3KooWDpJ7As7BWAwRMfu1VU2WCqNjvq387JEYKDBj4kx6nXTN"
 OTHER = "12D3KooWL4ai7V77V2z6h8S3bAD41ZSL6oLXFuEHweryEvTcn4pw"
 JOB = "ab" * 32
-PAUSED = {"action": "pause", "sentence": "paused: you asked for it"}
+RUNNING: dict[str, Any] = {
+    "action": "run", "share_pct": 100, "code": "free", "preference": "", "sentence": "",
+    "takes_units": True, "resume_ms": None, "sure": "", "sources": [], "recent": [],
+}  # fmt: skip
+PAUSED = {**RUNNING, "action": "pause", "sentence": "paused: you asked for it"}
+SUBMITTED = {"job": JOB, "resumed": False, "warnings": [], "notes": [], "terms": {}}
+NOBODY = {"connected": 0, "able": 0, "needed": 2, "causes": [], "summary": "", "advice": ""}
 Answer = Callable[[dict[str, Any]], Any]
 
 
@@ -53,7 +59,8 @@ def job(**changes: Any) -> dict[str, Any]:
         "running": 0, "votes": 0, "volunteers": 3, "quorum": 2, "replicas_max": 7,
         "seconds": 1.5, "reason": "", "failures": [], "custody": CUSTODY,
         "key_delegate": None, "energy": None, "priority": "normal", "deadline_ms": None,
-        "budget": None, "auditing": False, **changes,
+        "budget": None, "auditing": False, "counted": True, "done": None, "confidence": None,
+        "assume_faulty": None, "waiting": None, "basis": None, "rows": None, "batch": 1, **changes,
     }  # fmt: skip
 
 
@@ -86,7 +93,7 @@ ESTIMATE: dict[str, Any] = {
         "audits": "a tenth", "wrong_share_max": "10 audits",
     },
     "audits": 10, "wrong_share_max": 0.25, "quorums": [],
-    "warnings": ["it wavers"], "notes": [], "terms": {"quorum": 2},
+    "warnings": ["it wavers"], "notes": [], "terms": {"quorum": 2}, "offers": NOBODY,
 }  # fmt: skip
 DONE = job(state="completed", open=0, settled=10)
 
@@ -124,13 +131,13 @@ class FakeNode:
             "account": lambda _: ACCOUNT,
             "pause": lambda _: PAUSED,
             "finish": lambda _: {**PAUSED, "sentence": "finishing"},
-            "resume": lambda _: {"action": "run", "sentence": ""},
+            "resume": lambda _: RUNNING,
             "cancel": lambda _: {},
             "remove": lambda _: {"removed": [JOB], "unfetched": [], "freed_bytes": 3 * 2**19},
             "fetched": lambda _: {},
-            "submit": lambda _: {"job": JOB},
+            "submit": lambda _: SUBMITTED,
             "estimate": lambda _: ESTIMATE,
-            "results": lambda _: {},
+            "results": lambda _: {"job": DONE},
             "reputation": lambda _: [
                 {"peer": OTHER, "agreed": 5, "contradicted": 1, "score": 0.8, "vote": True,
                  "checks": {"any": 3}, "fault": None, "events": [
@@ -141,7 +148,10 @@ class FakeNode:
     def status(self) -> dict[str, Any]:
         return {
             "peer": PEER,
-            "network": {"name": "testnet-fake", "id": NETWORK.id.hex(), "outside": ""},
+            "network": {
+                "name": "testnet-fake", "id": NETWORK.id.hex(), "closed": False, "member": True,
+                "outside": "", "refused": {},
+            },
             "version": __version__, "addresses": [f"/ip4/127.0.0.1/tcp/1/p2p/{PEER}"],
             "told": [f"/ip4/127.0.0.1/tcp/1/p2p/{PEER}"],
             "roles": ["volunteer"], "slots": 1, "paused": False, "reason": "", "resumes_ms": None,
@@ -151,8 +161,9 @@ class FakeNode:
                 "disk_mb": 10240, "disk_used_mb": 0, "custody_mb": 1024, "custody_used_mb": 0,
             },
             "works_on": [], "upgrade": "", "clock": {"ahead_ms": 0, "warning": ""},
-            "energy": {"action": "run", "code": "free", "sentence": "", "sources": []},
-            "uptime_s": 61.0, "memory_mb": 90.0,
+            "energy": RUNNING, "heard_s": {}, "meter": "calibrated", "reachable": None,
+            "unwritten": 0, "traffic": {}, "uptime_s": 61.0, "memory_mb": 90.0, "open_files": 30,
+            "tasks": 20,
             "data_dir": str(self.data_dir), "pid": 1,
         }  # fmt: skip
 

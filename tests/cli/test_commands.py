@@ -161,7 +161,7 @@ def test_no_command_at_all_shows_what_there_is(invoke: Invoke) -> None:
 def test_a_bug_is_one_line_that_asks_for_a_report(
     invoke: Invoke, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node.answers["status"] = lambda _: {"not": "a status"}
+    monkeypatch.setattr("p2pfleet.cli.node.control.works_on_text", lambda _: {}["a bug"])
     result = invoke("status", "--json")
     assert result.exit_code == ExitCode.FAILED
     assert "Traceback" not in result.stderr

@@ -30,10 +30,11 @@ from p2pfleet.core.model.network import SignedRequirement
 from p2pfleet.node.app import open_node
 from p2pfleet.node.telemetry_setup import read_sources
 from p2pfleet.node.work_filter import WORK_FILE
+from p2pfleet.runtime.replies.node import STATUS
 from p2pfleet.system import readings
 from p2pfleet.system.channel import short_path
 from tests.cli.conftest import Invoke, document
-from tests.cli.fake_node import FakeNode, serving
+from tests.cli.fake_node import RUNNING, FakeNode, serving
 
 NO_LIMITS = '[energy]\nbased_on = "none"\n'
 GREETING = b"\x13/multistream/1.0.0\n"
@@ -120,7 +121,8 @@ def patient(home: Path, text: str = NO_LIMITS, **status: Any) -> CheckContext:
     """A folder with this node.toml, and a node that says ``status`` if anything."""
     (home / "node.toml").write_text(text)
     config = load_config(None, data_dir=home, read_sections=read_sources)
-    return CheckContext(home, config, status or None)
+    told = STATUS.decode(FakeNode(home).status() | status) if status else None
+    return CheckContext(home, config, told)
 
 
 def test_a_file_of_somebody_else_in_the_folder_is_found(invoke: Invoke, home: Path) -> None:
@@ -194,16 +196,18 @@ def test_a_car_without_telemetry_and_a_source_that_fell_silent(invoke: Invoke, h
     assert found.level == "problem"
     assert "[[telemetry]]" in found.seen
     text = f"{NO_LIMITS}max_cpu_celsius = 80\nstale_after_s = 60"
-    fresh = patient(home, text, heard_s={"cpu_celsius": 5.0}, energy={})
+    fresh = patient(home, text, heard_s={"cpu_celsius": 5.0})
     assert [one.level for one in sensors.sensors(fresh)] == ["ok"]
     lost = {"name": "teslamate", "connected": False, "trouble": "The broker is gone.", "advice": ""}
     whole = {**lost, "connected": True, "trouble": "Nobody tells of the network."}
-    cut = patient(home, text, heard_s={"cpu_celsius": 5.0}, energy={"sources": [lost, whole]})
+    cut = patient(
+        home, text, heard_s={"cpu_celsius": 5.0}, energy={**RUNNING, "sources": [lost, whole]}
+    )
     assert [one.seen for one in sensors.sensors(cut)] == ["teslamate: The broker is gone."]
-    new = patient(home, text, heard_s={}, energy={}, uptime_s=1.0)
+    new = patient(home, text, heard_s={}, uptime_s=1.0)
     assert [one.level for one in sensors.sensors(new)] == ["unknown"]
     for heard, word in (({"cpu_celsius": 300.0}, "5 min 0 s ago"), ({}, "never reported")):
-        (old,) = sensors.sensors(patient(home, text, heard_s=heard, energy={}))
+        (old,) = sensors.sensors(patient(home, text, heard_s=heard))
         assert old.level == "warning"
         assert word in old.seen
         assert "energy.max_cpu_celsius = false" in old.advice
@@ -214,8 +218,8 @@ def test_a_price_from_the_tariff_is_not_missing(invoke: Invoke, home: Path) -> N
     text = f'{NO_LIMITS}power_source = "cheap"\nmax_price_per_kwh = 0.3'
     readings = {"price_per_kwh": {"value": 0.2, "age_s": None, "stale": False}}
 
-    assert sensors._silent(patient(home, text, heard_s={}, energy={}))
-    assert not sensors._silent(patient(home, text, heard_s={}, energy={}, readings=readings))
+    assert sensors._silent(patient(home, text, heard_s={}))
+    assert not sensors._silent(patient(home, text, heard_s={}, readings=readings))
 
 
 @contextmanager

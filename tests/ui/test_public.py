@@ -179,7 +179,7 @@ def test_visits_do_not_reach_the_node(tmp_path, monkeypatch):
     monkeypatch.setattr(app, "WAIT_S", 60)
     with fake_node.serving(tmp_path) as node, served(tmp_path) as client:
         work = {"a": 5, "b": 700, "c": 30}
-        node.answers["public"] = lambda _: {"online": 3, "jobs": [], "work": work}
+        node.answers["public"] = lambda _: {"online": 3, "jobs": [], "work": work, "visitors": None}
         node.answers["names"] = lambda _: {"a": "Ada", "c": "Cy", "d": "Idle"}
         pages = {client.get("/", params={"n": number}).text for number in range(5)}
     assert len(node.of("public")) == len(pages) == 1

@@ -28,6 +28,7 @@ from p2pfleet.core.rules.energy.limits import below_critical
 from p2pfleet.core.rules.energy.metering import cpu_w
 from p2pfleet.node.data_dir import DataDir, folder_option, make_folder
 from p2pfleet.node.projects import PROJECTS
+from p2pfleet.runtime.replies.node import STATUS
 from p2pfleet.system import HAS_NAMESPACES, usable_cores, usable_memory
 from p2pfleet.system.browsers import BROWSERS
 from p2pfleet.system.console import quote
@@ -330,7 +331,7 @@ def withdraw(output: Output, place: DataDir) -> None:
         share = _file(folder).load().share
     _save(folder, Agreement(VERSION, False, "terminal", _now_ms(), told=True, share=share))
     client = client_of(place)
-    stopped = client.alive() and client.call("status")["slots"] > 0
+    stopped = client.alive() and STATUS.call_sync(client)["slots"] > 0
     if stopped:
         client.call("stop")
     lines = ["withdrawn: this data folder no longer runs other people's jobs"]

@@ -41,6 +41,7 @@ from p2pfleet.node.owner.recovery_file import (
 )
 from p2pfleet.node.project import PROJECT_FILE, Project, check_owner, put_project, read_project
 from p2pfleet.node.project.links import Link, fetch_project, parse_link
+from p2pfleet.runtime.replies.node import STATUS
 
 if TYPE_CHECKING:
     from p2pfleet.runtime.crypto.signing import Signer
@@ -288,7 +289,7 @@ def _running(folder: Path) -> bool:
     from p2pfleet.adapters.control.client import RESTART, ControlClient
 
     client = ControlClient(folder)
-    if (alive := client.alive()) and client.call("status")["version"] != __version__:
+    if (alive := client.alive()) and STATUS.call_sync(client)["version"] != __version__:
         raise usage_error(f"The node in {folder} runs another release. {_UNCHANGED}", RESTART)
     return alive
 

@@ -254,7 +254,7 @@ class _Examiner:
         """Return what the ``settled`` units rest on. A tally counts only in a signed report."""
         job = self.manifest, self.batching, self.counts["settled"]
         if not signed:
-            return restated(None, *job)
+            return dict(restated(None, *job))
         audited = (unit for unit in settled if self.lines[unit].audit is not None)
         try:
             claimed = self.report.fields.get("basis")

@@ -15,7 +15,7 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 import trio
@@ -93,6 +93,7 @@ from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature, Sa
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.executor.unit_keys import SecretOf
 from p2pfleet.runtime.executor.worker_pool import WarmChild
+from p2pfleet.runtime.replies.jobs import TermsView
 
 __all__ = ["Pin", "PreparedJob", "SubmitRequest", "prepare", "read_signature"]
 
@@ -147,7 +148,7 @@ class PreparedJob(msgspec.Struct, frozen=True):
         """How its units are executed."""
         return PLAIN if self.table is None else options_of(self.table)
 
-    def terms(self) -> dict[str, Any]:
+    def terms(self) -> TermsView:
         """What the job asks for, in plain words and numbers."""
         ringers = sum(len(self.options.items_of(one.unit)) for one in self.ringers)
         return {**told(self.manifest, ringers, self.table), "max_wrong": self.max_wrong}

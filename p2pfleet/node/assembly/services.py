@@ -24,6 +24,7 @@ from p2pfleet.node.project_keeper import ProjectKeeper
 from p2pfleet.node.service import NodeService
 from p2pfleet.node.tabs.visitors import Visitors
 from p2pfleet.runtime.executor.unit_run import run_unit
+from p2pfleet.runtime.replies.sandbox import UnitRun
 
 
 class Services(NamedTuple):
@@ -106,7 +107,7 @@ async def _job_service(parts: Parts, visitors: Visitors, spare: SpareBench) -> J
 
 async def _run_unit(
     parts: Parts, job: JobId, manifest: Manifest, number: int, *, own: bool, **how: Any
-) -> dict[str, Any]:
+) -> UnitRun:
     """Call ``run_unit`` with the sandbox and the secret that suit the job's publisher."""
     machine = parts.machine
     return await run_unit(

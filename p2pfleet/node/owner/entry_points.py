@@ -18,6 +18,7 @@ from p2pfleet.config.node_file import NODE_FILE, load_config
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.node.data_dir import is_on
+from p2pfleet.runtime.replies.node import STATUS
 from p2pfleet.system.sockets import allow_restart
 
 if TYPE_CHECKING:
@@ -67,13 +68,13 @@ def running_addresses(folder: Path, network: NetworkFile) -> tuple[str, ...]:
     Raises:
         P2pfleetError: No node is running there, or it is on another network.
     """
-    status = ControlClient(folder).call("status")
+    status = STATUS.call_sync(ControlClient(folder))
     if status["network"]["id"] != network.id.hex():
         raise usage_error(
             f"The node in {folder} is on a different network from {network.parameters.name}.",
             "Use that node's network file, or select another node with --data-dir.",
         )
-    known = status["addresses" if network.parameters.closed else "told"]
+    known = status["addresses"] if network.parameters.closed else status["told"]
     found = tuple(one for one in known if check_bootstrap(one) is None)
     if all(map(on_loopback, status["addresses"])):  # a network on one machine
         return found

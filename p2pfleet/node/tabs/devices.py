@@ -8,7 +8,7 @@ import math
 import socket
 from dataclasses import dataclass, field
 from itertools import chain
-from typing import Any, Final
+from typing import Final
 
 import psutil
 import trio
@@ -25,6 +25,7 @@ from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.tabs import Tab, TabRefused
 from p2pfleet.ports.traffic import UNLIMITED, TrafficLimit
 from p2pfleet.runtime.executor.tab_slots import TabSlot
+from p2pfleet.runtime.replies.sandbox import DeviceName, PairedView, PairingCode
 from p2pfleet.system import listen
 
 log = logging.getLogger(__name__)
@@ -80,7 +81,7 @@ class Devices:
             loopback if all(map(on_loopback, config.listen)) else None
         )
 
-    async def pair(self, name: str = "") -> dict[str, Any]:
+    async def pair(self, name: str = "") -> PairingCode:
         """Open a code in place of any earlier one, and return the URL that holds it."""
         if not self._config.slots:
             raise usage_error(
@@ -112,7 +113,7 @@ class Devices:
         self._code = None
         self._notify()
 
-    async def remove(self, which: str) -> dict[str, str]:
+    async def remove(self, which: str) -> DeviceName:
         """Forget the device with this id or name, and dismiss its tab."""
         async with self._saving:
             rest, device = self._paired.without(which)
@@ -123,13 +124,13 @@ class Devices:
         self._notify()
         return {"id": device.id, "name": device.name}
 
-    def view(self) -> dict[str, Any]:
+    def view(self) -> PairedView:
         """Describe the devices and the listener for JSON. It holds no secret."""
         self._tally()
         code = self._open_code()
         return {
             "paired": [
-                one.view() | self._tabs.view(self._connections[one.id].slot)
+                {**one.view(), **self._tabs.view(self._connections[one.id].slot)}
                 if one.id in self._connections
                 else one.view()
                 for one in self._paired.devices

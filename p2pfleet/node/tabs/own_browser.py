@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import shutil
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 import trio
 
@@ -28,6 +28,7 @@ from p2pfleet.node.tabs.own_tabs import OwnTabs
 from p2pfleet.node.tabs.pairing import hashed, new_secret
 from p2pfleet.ports.tabs import Tab, TabRefused
 from p2pfleet.runtime.executor.tab_slots import TabSlot
+from p2pfleet.runtime.replies.sandbox import BrowserView, TabView
 from p2pfleet.system import listen
 from p2pfleet.system.browsers import BROWSERS, INSTALL_ADVICE
 from p2pfleet.system.processes import is_root
@@ -123,11 +124,11 @@ class OwnBrowser:
         self._units = 0
         self._running, self._count = trio.CancelScope(), 0
 
-    def view(self) -> dict[str, Any]:
+    def view(self) -> BrowserView:
         """Describe the browser for JSON, like a paired device: by its busiest tab."""
         views = [self._tabs.view(slot) for slot in self._slots.values()]
         views.sort(key=lambda one: (_STATES.index(one["state"]), not one["gpu"], not one["skips"]))
-        absent = {"state": "away", "job": None, "gpu": False, "skips": None}
+        absent: TabView = {"state": "away", "job": None, "gpu": False, "skips": None}
         return {
             **(views[0] if views else absent),
             "tabs": len(views),

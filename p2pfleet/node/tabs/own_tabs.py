@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from p2pfleet.runtime.executor.tab_slots import TabSlot, TabSlots
 from p2pfleet.runtime.power.controller import PowerController
+from p2pfleet.runtime.replies.sandbox import TabView
 
 
 class OwnTabs:
@@ -34,7 +33,7 @@ class OwnTabs:
                 await slot.tab.changed()
                 self._slots.notify()
 
-    def view(self, slot: TabSlot) -> dict[str, Any]:
+    def view(self, slot: TabSlot) -> TabView:
         """Describe a connected tab for JSON."""
         state = "ready" if slot.working_on is None else "computing"
         if self._slots.paused or not slot.tab.ready:

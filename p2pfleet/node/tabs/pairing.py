@@ -6,13 +6,14 @@ import hashlib
 import hmac
 import secrets
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
 
 from p2pfleet.adapters.store import JsonFile
 from p2pfleet.core.errors import suggest, usage_error
+from p2pfleet.runtime.replies.sandbox import DeviceView
 
 DEVICES_FILE: Final = "devices.json"
 DEVICES_MAX: Final = 16
@@ -74,12 +75,12 @@ class Device(msgspec.Struct):
     seen_ms: int
     units: int = 0
 
-    def view(self) -> dict[str, Any]:
+    def view(self) -> DeviceView:
         """Describe it for JSON, as it is while it has no connection."""
-        fields = {
-            key: getattr(self, key) for key in ("id", "name", "paired_ms", "seen_ms", "units")
-        }
-        return {**fields, "state": "away", "job": None, "gpu": False, "skips": None}
+        return DeviceView(
+            id=self.id, name=self.name, paired_ms=self.paired_ms, seen_ms=self.seen_ms,
+            units=self.units, state="away", job=None, gpu=False, skips=None,
+        )  # fmt: skip
 
 
 class Paired(msgspec.Struct):

@@ -26,6 +26,7 @@ from p2pfleet.ports.tabs import Tab, TabRefused
 from p2pfleet.runtime.crypto.visitor_keys import VisitorKey
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.visitors import VisitorRuns
+from p2pfleet.runtime.replies.public import Tabs
 from p2pfleet.system import channel
 
 log = logging.getLogger(__name__)
@@ -64,11 +65,11 @@ class Visitors:
         self._serving = False
         self.gate = BanGate(lambda: driver.visitor_keys)
 
-    def view(self) -> dict[str, Any] | None:
+    def view(self) -> Tabs | None:
         """Describe the gateway for JSON; ``None`` unless it serves visitors."""
         if not self._serving:
             return None
-        return {"online": len(self._driver.node.visits), "download_bytes": self._largest_model()}
+        return Tabs(len(self._driver.node.visits), self._largest_model())
 
     async def run(self, *, task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
         """Serve tabs on the data folder's socket until cancelled. A failure is only logged."""

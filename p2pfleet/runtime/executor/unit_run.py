@@ -33,6 +33,7 @@ from p2pfleet.runtime.executor.comparison import flat
 from p2pfleet.runtime.executor.executor import checked_table
 from p2pfleet.runtime.executor.inputs import Inputs
 from p2pfleet.runtime.executor.unit_keys import SecretOf
+from p2pfleet.runtime.replies.sandbox import LimitView, TensorView, UnitRun
 from p2pfleet.runtime.views import sandbox_view
 
 UNIT_RUN = JobId(b"unit run")
@@ -56,7 +57,7 @@ async def run_unit(
     own: bool,
     decided: Callable[[int], Awaitable[tuple[str, Digest | None]]],
     secret_of: SecretOf | None,
-) -> dict[str, Any]:
+) -> UnitRun:
     """Run item ``number`` of ``job``, and return a JSON-compatible report.
 
     A failed execution raises nothing: ``fault`` describes it, and ``volunteer`` says whether a
@@ -87,7 +88,7 @@ async def run_unit(
                 _certified_item, packs, certified, state, cipher, options, number
             )
         cipher = None  # only whole batches are encrypted
-    report: dict[str, Any] = {
+    report: UnitRun = {
         "job": job.hex(),
         "name": manifest.name,
         "publisher": peer_text(manifest.publisher),
@@ -188,10 +189,10 @@ def decided_unit(store: Store, job: JobId, number: int) -> tuple[str, Digest | N
     return "open", None
 
 
-def limits_view(asked: Limits, most: Limits) -> dict[str, dict[str, float]]:
+def limits_view(asked: Limits, most: Limits) -> dict[str, LimitView]:
     """List each limit as the job asks for it, as the owner grants it, and as it applies."""
 
-    def row(job: int, owner: int, unit: int) -> dict[str, float]:
+    def row(job: int, owner: int, unit: int) -> LimitView:
         return {"job": job / unit, "owner": owner / unit, "applied": min(job, owner) / unit}
 
     return {
@@ -265,7 +266,7 @@ async def _blobs(
         ) from error
 
 
-def _tensors(bundle: bytes) -> list[dict[str, Any]]:
+def _tensors(bundle: bytes) -> list[TensorView]:
     """Describe a bundle's tensors, with their first values.
 
     A malformed input gives an empty list; the child then reports what is wrong with it.

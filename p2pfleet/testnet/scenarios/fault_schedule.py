@@ -209,5 +209,5 @@ class FaultSchedule:
         self.conditions.append(Condition(what, met_s is not None, seen))
 
     def _peers(self, number: int) -> int:
-        status = self._network.ask(number, "status")
-        return -1 if status is None else int(status["peers"])
+        status = self._network.status(number)
+        return -1 if status is None else status["peers"]

@@ -7,8 +7,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-import msgspec
-
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import peer_text
@@ -19,6 +17,8 @@ from p2pfleet.node.project.document import (
     Project,
     parse_project,
 )
+from p2pfleet.runtime.replies.peers import NAMES
+from p2pfleet.runtime.replies.public import PUBLIC, Progress, Tabs
 
 log = logging.getLogger(__name__)
 
@@ -42,24 +42,6 @@ class Published:
         return {KEYS_FILE: self.document, PROJECT_FILE: older.document}
 
 
-class Progress(msgspec.Struct, frozen=True):
-    """A public job. ``done`` items have a result; unless ``exact``, at least that many do."""
-
-    name: str
-    purpose: str
-    completed: bool
-    items: int
-    done: int
-    exact: bool
-
-
-class Tabs(msgspec.Struct, frozen=True):
-    """The visitors' tabs that are connected, and the largest model that a new one would get."""
-
-    online: int
-    download_bytes: int
-
-
 @dataclass(frozen=True)
 class Figures:
     """What the node knows.
@@ -77,13 +59,6 @@ class Figures:
     work: int | None
     contributors: int
     leaders: tuple[tuple[str, int], ...]
-    visitors: Tabs | None = None
-
-
-class _Reply(msgspec.Struct, frozen=True):
-    online: int
-    jobs: tuple[Progress, ...]
-    work: dict[str, int] | None
     visitors: Tabs | None = None
 
 
@@ -118,13 +93,15 @@ def ask_node(folder: Path, project: Project) -> Figures | None:
     client = ControlClient(folder, NODE_TIMEOUT_S)
     publishers = [peer_text(one) for one in project.description.publishers]
     try:
-        reply = msgspec.convert(client.call("public", publishers=publishers), _Reply)
-        work = reply.work or {}
-        names = msgspec.convert(client.call("names"), dict[str, str]) if work else {}
-    except (P2pfleetError, msgspec.ValidationError) as error:
+        reply = PUBLIC.call_sync(client, publishers=publishers)
+        work = reply["work"] or {}
+        names = NAMES.call_sync(client) if work else {}
+    except P2pfleetError as error:
         log.debug("the node gave no figures: %s", error)
         return None
     named = [(names[peer], done) for peer, done in work.items() if names.get(peer)]
     leaders = sorted(named, key=lambda row: (-row[1], row[0]))[:LEADERS_MAX]
-    total = None if reply.work is None else sum(work.values())
-    return Figures(reply.online, reply.jobs, total, len(work), tuple(leaders), reply.visitors)
+    total = None if reply["work"] is None else sum(work.values())
+    return Figures(
+        reply["online"], reply["jobs"], total, len(work), tuple(leaders), reply["visitors"]
+    )

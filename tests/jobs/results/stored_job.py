@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 from contextlib import contextmanager
 
-from p2pfleet import Client, TrioClient
+from p2pfleet import Client
 from p2pfleet.adapters.inputs.row_index import row_index_path
 from p2pfleet.adapters.store import FilePacks, identity
 from p2pfleet.adapters.store.sqlite_store import SqliteStore
@@ -20,6 +20,7 @@ from p2pfleet.core.wire.tables import with_options
 from p2pfleet.core.wire.tensors import Tensor, encode_bundle
 from p2pfleet.node.data_dir import join_network
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
+from p2pfleet.runtime.replies.jobs import SUBMIT
 from tests.spec.folders import PARAMETERS, SIGNERS, UNITS, Folder
 
 
@@ -72,14 +73,14 @@ def resuming(data, job, monkeypatch):
     The node keeps a task's row index, as it does when it resumes a job.
     """
 
-    async def resume(self, method, *arguments, more=None):
-        if more and "rows" in more:
+    async def resume(link, **request):
+        if "rows" in request:
             index = row_index_path(data, job)
             index.parent.mkdir(exist_ok=True)
-            shutil.copy(more["rows"], index)
-        return {"job": job}
+            shutil.copy(request["rows"], index)
+        return {"job": job, "resumed": True, "warnings": [], "notes": [], "terms": {}}
 
     monkeypatch.setenv("P2PFLEET_DATA_DIR", str(data))
-    monkeypatch.setattr(TrioClient, "_ask_files", resume)
+    monkeypatch.setattr(SUBMIT, "call", resume)
     with Client() as client:
         yield client
