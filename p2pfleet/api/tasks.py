@@ -17,9 +17,9 @@ import numpy as np
 import trio
 
 from p2pfleet.adapters.inputs import Array
-from p2pfleet.adapters.inputs.output_spool import OutputSpools
 from p2pfleet.adapters.inputs.reading import Refused
-from p2pfleet.adapters.inputs.result_rows import FILE, NONE, JobInputs, Join
+from p2pfleet.adapters.outputs.output_spool import OutputSpools
+from p2pfleet.adapters.outputs.result_rows import FILE, NONE, JobInputs, Join
 from p2pfleet.api.errors import UnitFailed
 from p2pfleet.api.files import Files
 from p2pfleet.api.job import Progress, TrioJob, UnitResult

@@ -33,7 +33,7 @@ from samples import (
     seed_of,
 )
 
-from p2pfleet.adapters.inputs.outputs import outputs_path, write_outputs
+from p2pfleet.adapters.outputs.unit_file import outputs_path, write_outputs
 from p2pfleet.core.errors import Accept, Verdict
 from p2pfleet.core.model.ids import (
     PeerId,

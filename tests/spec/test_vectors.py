@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from p2pfleet.adapters.inputs.outputs import outputs_path, read_outputs_file, write_outputs
+from p2pfleet.adapters.outputs.unit_file import outputs_path, read_outputs_file, write_outputs
 from p2pfleet.core.effects import Effect, Report, SaveFrame, SaveRequirement, Send
 from p2pfleet.core.errors import Accept, Ignore, Malformed, Reject, Verdict
 from p2pfleet.core.events import (

@@ -19,7 +19,7 @@ from tempfile import TemporaryDirectory
 import msgspec
 
 from p2pfleet.adapters.inputs.reading import open_regular
-from p2pfleet.adapters.inputs.row_digests import TAG_BYTES, Columns, FileDigests
+from p2pfleet.adapters.outputs.row_digests import TAG_BYTES, Columns, FileDigests
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.jobs.results.writer import BATCH_HASHED, REPORT, RETRY, SIGNATURE

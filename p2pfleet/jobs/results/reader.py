@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from p2pfleet.adapters.inputs.misfits import MALFORMED
+from p2pfleet.adapters.outputs.misfits import MALFORMED
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, Reject, usage_error
 from p2pfleet.core.model.ids import Digest, FrameHash, JobId, PeerId, cid_of, sha256
 from p2pfleet.core.model.network import NetworkParameters, NetworkTerms, network_terms

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from math import prod
 from typing import cast
 
-from p2pfleet.adapters.inputs.misfits import MALFORMED
+from p2pfleet.adapters.outputs.misfits import MALFORMED
 from p2pfleet.adapters.sandbox.inside.bundle import BadBundle, BundleReader, Entry
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.wire.batches import Item, failure

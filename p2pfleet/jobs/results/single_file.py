@@ -12,10 +12,10 @@ import msgspec
 import trio
 
 from p2pfleet.adapters.inputs import Array
-from p2pfleet.adapters.inputs.joined import Written, joined_table, write_joined
-from p2pfleet.adapters.inputs.result_rows import JobInputs
-from p2pfleet.adapters.inputs.row_digests import Columns, FileDigests, digest_file
 from p2pfleet.adapters.inputs.row_index import TaskResults, read_row_index, row_index_path
+from p2pfleet.adapters.outputs.joined import Written, joined_table, write_joined
+from p2pfleet.adapters.outputs.result_rows import JobInputs
+from p2pfleet.adapters.outputs.row_digests import Columns, FileDigests, digest_file
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.results.answers import AnswerStream, JobNote, Value
 from p2pfleet.jobs.results.failures import failure_text, name_of

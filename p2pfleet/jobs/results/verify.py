@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from p2pfleet.adapters.inputs import outputs_path, read_outputs_file
+from p2pfleet.adapters.outputs.unit_file import outputs_path, read_outputs_file
 from p2pfleet.core.errors import Malformed, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import Digest, FrameHash, PeerId
 from p2pfleet.core.model.job import Exact, FixedQuorum

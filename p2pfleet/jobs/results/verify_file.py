@@ -10,7 +10,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfleet.adapters.inputs.row_digests import (
+from p2pfleet.adapters.outputs.row_digests import (
     JSON,
     TAG_BYTES,
     TEXT,

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from p2pfleet.adapters.inputs.outputs import outputs_path, write_many_outputs, write_outputs
+from p2pfleet.adapters.outputs.unit_file import outputs_path, write_many_outputs, write_outputs
 from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.model.ids import (
     Digest,

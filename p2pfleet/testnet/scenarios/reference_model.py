@@ -11,11 +11,10 @@ from p2pfleet.adapters.inputs import (
     Array,
     arrays_from_bundle,
     bundle_from_arrays,
-    outputs_path,
     parse_split,
-    read_outputs_file,
     units_from_files,
 )
+from p2pfleet.adapters.outputs.unit_file import outputs_path, read_outputs_file
 from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.model.job import Comparison
 from p2pfleet.jobs.submit.local_model import LocalModel

@@ -10,13 +10,8 @@ import onnx
 import onnxruntime
 import pytest
 
-from p2pfleet.adapters.inputs import (
-    arrays_from_bundle,
-    parse_split,
-    read_outputs_file,
-    units_from_files,
-    write_outputs,
-)
+from p2pfleet.adapters.inputs import arrays_from_bundle, parse_split, units_from_files
+from p2pfleet.adapters.outputs.unit_file import read_outputs_file, write_outputs
 from p2pfleet.core.wire.tensors import Tensor, encode_bundle
 from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
 from tests.adapters.inputs.whole_file import read_input_file

@@ -12,11 +12,8 @@ from hypothesis.extra import numpy as hnp
 from pyarrow import parquet
 from safetensors.numpy import load_file
 
-from p2pfleet.adapters.inputs import (
-    result_rows,
-    table_writers,
-    write_joined,
-)
+from p2pfleet.adapters.outputs import result_rows, table_writers
+from p2pfleet.adapters.outputs.joined import write_joined
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.wire.tensors import ITEM_BYTES
 from p2pfleet.jobs.results.folder import FORMATS

@@ -13,8 +13,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pfleet.adapters.inputs import arrays_from_bundle, read_outputs_file, write_outputs
-from p2pfleet.adapters.inputs import outputs as outputs_module
+from p2pfleet.adapters.inputs import arrays_from_bundle
+from p2pfleet.adapters.outputs import unit_file as outputs_module
+from p2pfleet.adapters.outputs.unit_file import read_outputs_file, write_outputs
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
 from p2pfleet.core.wire.tensors import ITEM_BYTES, Tensor, digest_of, encode_bundle
 

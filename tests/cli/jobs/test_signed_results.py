@@ -15,7 +15,7 @@ import pytest
 from nacl.signing import VerifyKey
 
 from p2pfleet import __version__
-from p2pfleet.adapters.inputs import write_outputs
+from p2pfleet.adapters.outputs.unit_file import write_outputs
 from p2pfleet.cli.jobs.publication import Submission, finish
 from p2pfleet.cli.jobs.saving import Saved
 from p2pfleet.cli.output import Output

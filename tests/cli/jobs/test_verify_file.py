@@ -18,8 +18,8 @@ from PIL import Image
 from safetensors.numpy import load_file, save_file
 
 from p2pfleet import Job
-from p2pfleet.adapters.inputs import saved_cells
 from p2pfleet.adapters.inputs.row_index import row_index_path
+from p2pfleet.adapters.outputs import saved_cells
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import peer_text

@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from p2pfleet.adapters.inputs import outputs_path, write_outputs
+from p2pfleet.adapters.outputs.unit_file import outputs_path, write_outputs
 from p2pfleet.core.model.audit import RowTally
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.core.model.job import RunOptions, UnitInput, UnitTable

@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from p2pfleet.adapters.inputs import outputs_path, read_outputs_file, write_outputs
+from p2pfleet.adapters.outputs.unit_file import outputs_path, read_outputs_file, write_outputs
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import PeerId, peer_text

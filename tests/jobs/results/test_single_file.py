@@ -19,8 +19,8 @@ import pyarrow.parquet as pq
 import pytest
 from safetensors.numpy import load_file
 
-from p2pfleet.adapters.inputs import result_rows
 from p2pfleet.adapters.inputs.row_index import RowIndexWriter, row_index_path
+from p2pfleet.adapters.outputs import result_rows
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.results.batches import Batching
 from p2pfleet.jobs.results.single_file import JobResults

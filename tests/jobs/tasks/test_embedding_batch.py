@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 from openai.types import CreateEmbeddingResponse
 
-from p2pfleet.adapters.inputs.joined import write_joined
-from p2pfleet.adapters.inputs.result_rows import JobInputs
+from p2pfleet.adapters.outputs.joined import write_joined
+from p2pfleet.adapters.outputs.result_rows import JobInputs
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.results.single_file import task_of
 from p2pfleet.jobs.submit.local_model import LocalModel

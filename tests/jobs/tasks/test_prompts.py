@@ -15,9 +15,9 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
 from p2pfleet.adapters.inputs import arrays_from_bundle
 from p2pfleet.adapters.inputs.bundle_file import read_bundles
-from p2pfleet.adapters.inputs.joined import joined_table, write_joined
-from p2pfleet.adapters.inputs.result_rows import JobInputs
 from p2pfleet.adapters.inputs.row_index import read_row_index
+from p2pfleet.adapters.outputs.joined import joined_table, write_joined
+from p2pfleet.adapters.outputs.result_rows import JobInputs
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.jobs.results.single_file import task_of

@@ -19,8 +19,8 @@ from typing import Any
 import numpy as np
 
 from p2pfleet.adapters.inputs import Array
-from p2pfleet.adapters.inputs.misfits import MALFORMED
 from p2pfleet.adapters.inputs.row_index import ROW_DATA, ResultColumns, WithData
+from p2pfleet.adapters.outputs.misfits import MALFORMED
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.extras import require
 from p2pfleet.jobs.tasks.openai_batch import CHAT, PROMPT_TOKENS, Row

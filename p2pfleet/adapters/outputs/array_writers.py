@@ -22,8 +22,10 @@ import numpy as np
 from numpy.lib import format as npy
 from numpy.typing import NDArray
 
-from p2pfleet.adapters.inputs.output_spool import Cells, Mask, Spool, SpooledOutput
-from p2pfleet.adapters.inputs.result_rows import (
+from p2pfleet.adapters.inputs.row_index import printable
+from p2pfleet.adapters.inputs.safetensors_file import write_safetensors
+from p2pfleet.adapters.outputs.output_spool import Cells, Mask, Spool, SpooledOutput
+from p2pfleet.adapters.outputs.result_rows import (
     ERROR,
     FILE,
     UNIT,
@@ -32,8 +34,6 @@ from p2pfleet.adapters.inputs.result_rows import (
     Rows,
     expand,
 )
-from p2pfleet.adapters.inputs.row_index import printable
-from p2pfleet.adapters.inputs.safetensors_file import write_safetensors
 
 ROW, FAILED = "row", "failed."
 
@@ -256,7 +256,7 @@ class _Arrays:
     def _add_inputs(self, rows: Rows, chosen: Mask, prefix: str) -> None:
         import pyarrow as pa
 
-        from p2pfleet.adapters.inputs.cell_text import plain_text
+        from p2pfleet.adapters.outputs.cell_text import plain_text
 
         if self._text and self._join.named:
             self._texts(self._own, prefix + FILE, compress(rows.files, chosen))

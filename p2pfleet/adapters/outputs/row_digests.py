@@ -20,7 +20,7 @@ import msgspec
 import numpy as np
 
 from p2pfleet.adapters.inputs.reading import explained, naming, open_regular
-from p2pfleet.adapters.inputs.saved_cells import SavedCells, has_repeated_keys
+from p2pfleet.adapters.outputs.saved_cells import SavedCells, has_repeated_keys
 
 TEXT, JSON = "text", "json"
 TAG_BYTES = 8

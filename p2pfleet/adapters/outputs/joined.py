@@ -13,13 +13,13 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
-from p2pfleet.adapters.inputs.array_writers import write_npz, write_tensors
 from p2pfleet.adapters.inputs.bundles import Array
-from p2pfleet.adapters.inputs.output_spool import OutputSpools
 from p2pfleet.adapters.inputs.reading import Refused
-from p2pfleet.adapters.inputs.result_rows import ERROR, UNIT, JobInputs, Join, Names
-from p2pfleet.adapters.inputs.row_digests import JSON, TEXT, Columns
-from p2pfleet.adapters.inputs.saved_cells import ARRAY_FORMATS
+from p2pfleet.adapters.outputs.array_writers import write_npz, write_tensors
+from p2pfleet.adapters.outputs.output_spool import OutputSpools
+from p2pfleet.adapters.outputs.result_rows import ERROR, UNIT, JobInputs, Join, Names
+from p2pfleet.adapters.outputs.row_digests import JSON, TEXT, Columns
+from p2pfleet.adapters.outputs.saved_cells import ARRAY_FORMATS
 from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
 from p2pfleet.extras import require
 from p2pfleet.system.files import replace, sync_file
@@ -120,7 +120,7 @@ def joined_table(
 ) -> pa.Table:
     """Return the table that :func:`write_joined` writes. Temporary files go to ``scratch``."""
     require("pyarrow", "a table of results")
-    from p2pfleet.adapters.inputs.table_writers import arrow_table
+    from p2pfleet.adapters.outputs.table_writers import arrow_table
 
     with _joining("The table of results", scratch, items, job, False, False, note) as join:
         return arrow_table(join)
@@ -155,7 +155,7 @@ def _write(stream: IO[bytes], form: str, join: Join, scratch: Path) -> None:
     if form in ARRAY_FORMATS:
         (write_npz if form == "npz" else write_tensors)(stream, join, scratch)
         return
-    from p2pfleet.adapters.inputs import table_writers
+    from p2pfleet.adapters.outputs import table_writers
 
     if form == "parquet":
         table_writers.write_parquet(stream, join)

@@ -18,8 +18,6 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from p2pfleet.adapters.inputs.bundles import Array
-from p2pfleet.adapters.inputs.misfits import row_misfits, task_misfits
-from p2pfleet.adapters.inputs.output_spool import Cells, Integers, Mask, SpooledOutput
 from p2pfleet.adapters.inputs.reading import Refused
 from p2pfleet.adapters.inputs.row_index import (
     IndexedRows,
@@ -28,6 +26,8 @@ from p2pfleet.adapters.inputs.row_index import (
     printable,
     read_row_index,
 )
+from p2pfleet.adapters.outputs.misfits import row_misfits, task_misfits
+from p2pfleet.adapters.outputs.output_spool import Cells, Integers, Mask, SpooledOutput
 from p2pfleet.core.errors import option
 
 if TYPE_CHECKING:

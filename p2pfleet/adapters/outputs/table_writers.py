@@ -14,9 +14,10 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from p2pfleet.adapters.inputs.cell_text import json_objects, plain_text, spreadsheet_text
-from p2pfleet.adapters.inputs.output_spool import Cells
-from p2pfleet.adapters.inputs.result_rows import (
+from p2pfleet.adapters.inputs.row_index import ROW_DATA, read_row_index
+from p2pfleet.adapters.outputs.cell_text import json_objects, plain_text, spreadsheet_text
+from p2pfleet.adapters.outputs.output_spool import Cells
+from p2pfleet.adapters.outputs.result_rows import (
     ERROR,
     FILE,
     NONE,
@@ -26,7 +27,6 @@ from p2pfleet.adapters.inputs.result_rows import (
     Names,
     ResultColumn,
 )
-from p2pfleet.adapters.inputs.row_index import ROW_DATA, read_row_index
 
 _GROUP_BYTES = 16 * 2**20
 _GROUP_BATCHES = 1024
