@@ -72,8 +72,10 @@ OVERRIDDEN = (
     # Validate, bound and score gossip. Tests: guard/test_scoring.py, test_hostile.py
     ("libp2p.pubsub.pubsub:Pubsub", "continuously_read_stream", "push_msg"),
     ("libp2p.pubsub.gossipsub:GossipSub", "handle_rpc", "publish", "add_peer", "remove_peer"),
-    ("libp2p.pubsub.gossipsub:GossipSub", "_maintain_mesh_quality", "_check_equivocation"),
     ("libp2p.pubsub.gossipsub:GossipSub", "heartbeat", "heartbeat_interval"),
+    ("libp2p.pubsub.gossipsub:GossipSub", "_maintain_mesh_quality"),
+    # Gossip ids are content hashes, not sequence numbers. Test: test_patches.py
+    ("libp2p.pubsub.gossipsub:GossipSub", "_check_equivocation"),
     ("libp2p.pubsub.mcache:MessageCache", "put"),
     # Bound what peers can make a node remember. Test: discovery/test_strangers_records.py
     ("libp2p.peer.peerstore:PeerStore", "add_addrs", "add_protocols", "set_protocols"),

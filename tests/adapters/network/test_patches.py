@@ -265,9 +265,9 @@ async def test_the_dht_has_our_limits_and_does_not_ping() -> None:
         assert dht._inbound_limiter.total_tokens == 256
         with pytest.raises(ValueError, match="too large"):
             resolve_name("libp2p.kad_dht.utils").consume_envelope(bytes(5000), "libp2p-peer-record")
-        # The bucket does not know this peer, so libp2p's own ping would raise.
-        bucket = type(dht.routing_table.buckets[0])(parts(first).libp2p)
-        assert await bucket._ping_peer(other)
+        # This host can open no stream, so libp2p's own ping would fail.
+        host = SimpleNamespace(get_network=parts(first).libp2p.get_network)
+        assert await type(dht.routing_table.buckets[0])(host)._ping_peer(other)
 
 
 @trio_test()
@@ -279,3 +279,4 @@ async def test_gossip_is_cached_by_content_and_numbered_in_nanoseconds() -> None
         await until(lambda: bool(router.mcache.msgs))
         message = router.mcache.get(hashlib.sha256(b"news").digest())
         assert int.from_bytes(message.seqno, "big") > before_ns
+        assert router.equivocation_detection == {}, "libp2p would keep every message there"

@@ -134,6 +134,7 @@ async def test_identify_and_signed_records_carry_no_private_address(
             told = [str(Multiaddr(one)) for one in answer.listen_addrs]
             _, record = consume_envelope(answer.signedPeerRecord, "libp2p-peer-record")
             signed = [str(one).partition("/p2p/")[0] for one in record.addrs]
+        assert record.seq % 10**9 < 10**5, "whole seconds, and a count of this process's records"
         assert told == signed == [f"/ip4/127.0.0.1/tcp/{port}"]
         assert "192.168.77.5" in str(shy.addresses), "its owner may know"
         assert "192.168.77.5" in str(host.told), "without a bootstrap nobody is out there"

@@ -18,7 +18,7 @@ from p2pfleet.config.addresses import check_bootstrap
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.testnet.netns import obstacle
-from tests.adapters.network.harness import QUICK, identity, meet, node, trio_test
+from tests.adapters.network.harness import QUICK, identity, meet, node, parts, trio_test
 
 PEER = peer_text(identity(1)[0])
 BOTH = msgspec.structs.replace(QUICK, listen=("/ip4/0.0.0.0/tcp/0", "/ip6/::/tcp/0"), mdns=False)
@@ -69,6 +69,9 @@ async def test_a_node_is_reached_over_both_ip_versions(loopback_only: None) -> N
         for number, address in enumerate(first.addresses, 2):
             async with node(number, (address,)) as other:
                 await meet(first, other)
+                connection = parts(first).swarm.get_connections(parts(other).libp2p.get_id())[0]
+                assert connection.muxed_conn.get_remote_address()[0] == address.split("/")[2]
+        assert len({one.split("/")[4] for one in first.addresses}) == 1, "both use one port"
 
 
 @trio_test()

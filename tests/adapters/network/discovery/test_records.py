@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from typing import Any
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -139,6 +140,9 @@ async def test_a_refresh_adds_unknown_nodes_with_one_search(
             return await search(key)
 
         monkeypatch.setattr(parts(one).rendezvous, "_search", counting)
+        monkeypatch.setattr(
+            kademlia(one).peer_routing, "refresh_routing_table", full := AsyncMock()
+        )
 
         async def knows() -> bool:
             searched.clear()
@@ -147,3 +151,4 @@ async def test_a_refresh_adds_unknown_nodes_with_one_search(
             return bool(table.peer_in_table(parts(three).libp2p.get_id()))
 
         await soon(knows)
+        full.assert_not_called()

@@ -309,6 +309,16 @@ async def test_no_muxer_is_negotiated_with_a_banned_peer_and_others_still_connec
         assert upgraded == []
         async with node(3, victim.addresses) as third:
             await meet(victim, third)
+            assert set(upgraded) == {parts(third).libp2p.get_id()}
+
+
+@trio_test()
+async def test_libp2p_itself_cannot_dial_a_banned_peer() -> None:
+    """The DHT calls the swarm's ``dial_peer`` directly, past our dial queue."""
+    async with node(1) as victim, node(2) as other:
+        victim.report(other.peer, Proven("two answers"))
+        with pytest.raises(Exception, match=r"^banned"):
+            await parts(victim).swarm.dial_peer(parts(other).libp2p.get_id())
 
 
 @trio_test(40)
