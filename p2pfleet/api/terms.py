@@ -15,8 +15,8 @@ class Terms(TypedDict, total=False):
             0.999.
         assume_faulty: With ``confidence``: the assumed fraction of faulty volunteers (default:
             0.1).
-        replicas_max: Fail a unit after this many executions (default: twice the votes needed, plus
-            3).
+        replicas_max: The most executions of a unit by volunteers (default: twice the votes needed,
+            plus 3).
         exact: Compare outputs byte for byte (default: floats within a tolerance, integers exactly).
             Floats then need volunteers of this machine's numeric class.
         tolerance: Tolerances by output, as in ``{"y": (absolute, relative)}``. ``True`` is the

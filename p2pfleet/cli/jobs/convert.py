@@ -62,7 +62,7 @@ def convert(output: Output, model: str, folder: Path, yes: bool) -> None:
 
     MODEL is hf:ORG/NAME, the address of its page on the hub, or a folder with model.safetensors.
     FOLDER must be new or empty, and can then be named as the model of any command. The tasks
-    convert by themselves; use this to prepare a model for another machine or for submit.
+    and submit convert by themselves; use this to prepare a model for another machine.
 
     \b
     p2pfleet convert hf:sentence-transformers/all-mpnet-base-v2 mpnet

@@ -12,6 +12,7 @@ from p2pfleet.cli.output import Output, duration, table
 from p2pfleet.core.model.choice import SHARE_MAX
 from p2pfleet.core.model.labels import SUBJECTS
 from p2pfleet.node.data_dir import DataDir
+from p2pfleet.node.project.document import PROJECT_FILE
 from p2pfleet.runtime.replies.node import CHOOSE, WORK, WorkView
 
 
@@ -122,7 +123,8 @@ def _change(output: Output, place: DataDir, **change: Any) -> None:
 
 
 def _show(output: Output, found: WorkView) -> None:
-    lines = [_everybody(found), ""]
+    in_project = output.place is not None and (output.place.folder / PROJECT_FILE).exists()
+    lines = [_everybody(found, in_project), ""]
     publishers = [
         (
             one["peer"], {True: "yes", False: "no", None: "unlisted"}[one["allowed"]],
@@ -148,10 +150,11 @@ def _show(output: Output, found: WorkView) -> None:
     output.result(found, lines)
 
 
-def _everybody(found: WorkView) -> str:
+def _everybody(found: WorkView, in_project: bool) -> str:
     if not found["strangers"]:
         return "this node works only for publishers on the allow list"
     text = f"on {', '.join(found['subjects'])}" if found["subjects"] else "on all subjects"
     if found["not_subjects"]:
         text += f" except {', '.join(found['not_subjects'])}"
-    return f"this node works for every publisher not on the deny list, {text}"
+    whom = "the project's and allowed publishers" if in_project else "every publisher"
+    return f"this node works for {whom} not on the deny list, {text}"

@@ -132,7 +132,7 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
         0, 0.5, "SHARE", above=True,
     )] = None
     replicas_max: Annotated[int | None, Term(
-        "Fail a unit after this many executions (default: twice the votes needed, plus 3).",
+        "The most executions of a unit by volunteers (default: twice the votes needed, plus 3).",
         1, REPLICAS_MAX,
     )] = None
     tolerance: Annotated[bool | None, Term(

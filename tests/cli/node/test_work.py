@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -37,6 +38,14 @@ def test_publishers_and_jobs_are_shown_with_why_not(invoke: Invoke) -> None:
     assert "no: its publisher is denied here" in shown
     assert "\x1b" not in shown
     assert document(invoke("work", "--json")) == WORK
+
+
+def test_a_projects_volunteer_is_not_said_to_work_for_every_publisher(
+    invoke: Invoke, home: Path
+) -> None:
+    assert "for every publisher" in invoke("work").stdout
+    (home / "project.json").touch()
+    assert "for the project's and allowed publishers" in invoke("work").stdout
 
 
 @pytest.mark.parametrize(
