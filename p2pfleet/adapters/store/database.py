@@ -112,17 +112,8 @@ class Database:
         Raises :class:`P2pfleetError` (disk full, read-only, damaged, closed), and AssertionError
         when a constraint is broken, which is our own mistake.
         """
-        with self._write_lock, _explained(self._path, self._kind):
-            self._writer.execute("BEGIN IMMEDIATE")
-            try:
-                yield self._writer
-                self._writer.execute("COMMIT")
-            except BaseException:
-                # SQLite has rolled back by itself after some errors; then there is nothing to do.
-                if self._writer.in_transaction:
-                    with suppress(sqlite3.Error):
-                        self._writer.execute("ROLLBACK")
-                raise
+        with self._write_lock, _explained(self._path, self._kind), _transaction(self._writer):
+            yield self._writer
 
     def rows(self, query: str, parameters: Sequence[Any] = ()) -> list[Any]:
         """All rows of a query, as tuples, of what is committed. Raises as ``transaction``."""
@@ -243,13 +234,10 @@ def _create(path: Path, kind: DatabaseKind) -> None:
     for suffix in ("", "-wal", "-shm", "-journal"):
         fresh.with_name(fresh.name + suffix).unlink(missing_ok=True)
     os.close(open_file(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL))
-    connection = _connect(fresh, kind)
-    try:
+    with closing(_connect(fresh, kind)) as connection:
         with _explained(fresh, kind):
             connection.execute(f"PRAGMA application_id = {kind.application_id}")
         _migrate(connection, fresh, kind)
-    finally:
-        connection.close()
     with opened(fresh, os.O_RDWR) as descriptor:
         sync_file(descriptor)
     replace(fresh, path)
@@ -296,17 +284,25 @@ def _migrate(connection: sqlite3.Connection, path: Path, kind: DatabaseKind) -> 
     with _explained(path, kind):
         version = connection.execute("PRAGMA user_version").fetchone()[0]
         for number, migration in enumerate(kind.migrations[version:], start=version + 1):
-            connection.execute("BEGIN IMMEDIATE")
-            try:
+            with _transaction(connection):
                 migration(connection)
                 connection.execute(f"PRAGMA user_version = {number}")
-                connection.execute("COMMIT")
-            except BaseException:
-                if connection.in_transaction:
-                    connection.execute("ROLLBACK")
-                raise
             if version:
                 _log.info("%s: brought to version %d", path, number)
+
+
+@contextmanager
+def _transaction(connection: sqlite3.Connection) -> Iterator[None]:
+    connection.execute("BEGIN IMMEDIATE")
+    try:
+        yield
+        connection.execute("COMMIT")
+    except BaseException:
+        # SQLite has rolled back by itself after some errors; then there is nothing to do.
+        if connection.in_transaction:
+            with suppress(sqlite3.Error):
+                connection.execute("ROLLBACK")
+        raise
 
 
 @contextmanager

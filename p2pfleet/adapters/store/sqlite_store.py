@@ -211,11 +211,7 @@ class SqliteStore:
         return [(JobId(job), self._sealed(sealed)) for job, sealed in rows]
 
     def job_frames(self, job: JobId) -> list[Sealed]:
-        return self._all_sealed(
-            "SELECT sealed FROM frames WHERE job = (SELECT number FROM jobs WHERE job = ?)"
-            " ORDER BY number",
-            (job,),
-        )
+        return self._sealed_of("frames", job, "number")
 
     def frame_range(
         self, job: JobId, author: PeerId, incarnation: int, first: int, end: int, shard: int = 0
@@ -229,11 +225,7 @@ class SqliteStore:
         )
 
     def units(self, job: JobId) -> list[tuple[int, str, bytes]]:
-        return self._database.rows(
-            "SELECT unit, state, detail FROM units"
-            " WHERE job = (SELECT number FROM jobs WHERE job = ?) ORDER BY unit",
-            (job,),
-        )
+        return self._rows_of("units", job, "unit, state, detail", "unit")
 
     def units_among(self, job: JobId, units: Sequence[int]) -> list[tuple[int, str, bytes]]:
         return self._database.rows(
@@ -244,11 +236,7 @@ class SqliteStore:
         )
 
     def unit_times(self, job: JobId) -> list[tuple[int | None, int | None]]:
-        return self._database.rows(
-            "SELECT certified_ms, over_ms FROM units"
-            " WHERE job = (SELECT number FROM jobs WHERE job = ?) ORDER BY unit",
-            (job,),
-        )
+        return self._rows_of("units", job, "certified_ms, over_ms", "unit")
 
     # ---- what trust rests on -----------------------------------------------------------------
 
@@ -265,30 +253,16 @@ class SqliteStore:
         ]
 
     def moves(self, job: JobId) -> list[ReputationUpdate]:
-        rows = self._database.rows(
-            "SELECT unit, peers.peer, kind FROM moves JOIN peers ON peers.number = moves.peer"
-            " WHERE job = (SELECT number FROM jobs WHERE job = ?) ORDER BY place",
-            (job,),
-        )
-        return list(
-            starmap(ReputationUpdate, self._checked(rows, tuple[UnitIndex, PeerIdField, Kind]))
-        )
+        rows = self._rows_of("moves", job, "unit, peers.peer, kind", "place")
+        checked = self._checked(rows, tuple[UnitIndex, PeerIdField, Kind])
+        return list(starmap(ReputationUpdate, checked))
 
     def keys_given(self, job: JobId) -> list[KeyGiven]:
-        rows = self._database.rows(
-            "SELECT unit, peers.peer FROM keys_given"
-            " JOIN peers ON peers.number = keys_given.peer"
-            " WHERE job = (SELECT number FROM jobs WHERE job = ?) ORDER BY unit, peers.peer",
-            (job,),
-        )
+        rows = self._rows_of("keys_given", job, "unit, peers.peer", "unit, peers.peer")
         return list(starmap(KeyGiven, self._checked(rows, tuple[UnitIndex, PeerIdField])))
 
     def delegation(self, job: JobId) -> SaveDelegation | None:
-        rows = self._database.rows(
-            "SELECT box, listed FROM delegations"
-            " WHERE job = (SELECT number FROM jobs WHERE job = ?)",
-            (job,),
-        )
+        rows = self._rows_of("delegations", job, "box, listed", "job")
         for box, listed in self._checked(rows, tuple[bytes, _Count]):
             return SaveDelegation(job, box, bool(listed))
         return None
@@ -322,36 +296,20 @@ class SqliteStore:
         ]
 
     def seeds(self, job: JobId) -> list[OwnSeed]:
-        rows = self._database.rows(
-            "SELECT seed_hash, data FROM seeds"
-            " WHERE job = (SELECT number FROM jobs WHERE job = ?) ORDER BY number",
-            (job,),
-        )
+        rows = self._rows_of("seeds", job, "seed_hash, data", "number")
         return [self._seed(seed_hash, data) for seed_hash, data in rows]
 
     def visitors(self, job: JobId) -> list[Sealed]:
-        return self._all_sealed(
-            "SELECT sealed FROM visitors"
-            " WHERE job = (SELECT number FROM jobs WHERE job = ?) ORDER BY peer",
-            (job,),
-        )
+        return self._sealed_of("visitors", job, "peer")
 
     def snapshots(self, job: JobId) -> list[Sealed]:
-        return self._all_sealed(
-            "SELECT sealed FROM snapshots"
-            " WHERE job = (SELECT number FROM jobs WHERE job = ?) ORDER BY number",
-            (job,),
-        )
+        return self._sealed_of("snapshots", job, "number")
 
     # ---- credit ------------------------------------------------------------------------------
 
     def earnings(self, job: JobId) -> list[Earning]:
-        rows = self._database.rows(
-            "SELECT unit, peers.peer, credit FROM earnings"
-            " JOIN peers ON peers.number = earnings.peer"
-            " WHERE job = (SELECT number FROM jobs WHERE job = ?) ORDER BY unit, peers.peer",
-            (job,),
-        )
+        columns = "unit, peers.peer, credit"
+        rows = self._rows_of("earnings", job, columns, "unit, peers.peer")
         return list(starmap(Earning, self._checked(rows, tuple[UnitIndex, PeerIdField, _Credit])))
 
     def receipts(self, job: JobId | None = None) -> list[Sealed]:
@@ -363,15 +321,8 @@ class SqliteStore:
         )
 
     def spent(self, job: JobId) -> tuple[list[tuple[int, bool]], int]:
-        told = self._database.rows(
-            "SELECT step, measured FROM spent WHERE job = (SELECT number FROM jobs WHERE job = ?)"
-            " ORDER BY step, measured",
-            (job,),
-        )
-        ((earned,),) = self._database.rows(
-            "SELECT count(*) FROM receipts WHERE job = (SELECT number FROM jobs WHERE job = ?)",
-            (job,),
-        )
+        told = self._rows_of("spent", job, "step, measured", "step, measured")
+        ((earned,),) = self._rows_of("receipts", job, "count(*)", "job")
         return [(step, bool(measured)) for step, measured in told], earned
 
     def receipts_for(self, peer: PeerId, most: int) -> list[Sealed]:
@@ -383,6 +334,18 @@ class SqliteStore:
         )
 
     # ---- checking what was read --------------------------------------------------------------
+
+    def _rows_of(self, table: str, job: JobId, columns: str, order: str) -> list[Any]:
+        """Select a job's rows; a column ``peers.peer`` is the id behind the table's peer number."""
+        peers = f" JOIN peers ON peers.number = {table}.peer" if "peers.peer" in columns else ""
+        return self._database.rows(
+            f"SELECT {columns} FROM {table}{peers}"  # noqa: S608
+            f" WHERE job = (SELECT number FROM jobs WHERE job = ?) ORDER BY {order}",
+            (job,),
+        )
+
+    def _sealed_of(self, table: str, job: JobId, order: str) -> list[Sealed]:
+        return [self._sealed(sealed) for (sealed,) in self._rows_of(table, job, "sealed", order)]
 
     def _all_sealed(self, query: str, parameters: Sequence[Any] = ()) -> list[Sealed]:
         return [self._sealed(sealed) for (sealed,) in self._database.rows(query, parameters)]

@@ -19,6 +19,7 @@ for a float16 input the relative bound therefore becomes ``100 * 2**-10 * max |r
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any, Literal
 
 import msgspec
@@ -143,7 +144,8 @@ def perturb(inputs: bytes) -> tuple[str, float, bytes] | None:
         tensor = tensors[index]
         data = _moved(_array(tensor)).tobytes()
         if data != tensor.data:
-            changed = (*tensors[:index], _with(tensor, data), *tensors[index + 1 :])
+            other = msgspec.structs.replace(tensor, data=data)
+            changed = (*tensors[:index], other, *tensors[index + 1 :])
             step = HALF_STEP if tensor.dtype == "float16" else STEP
             return tensor.name, step, encode_bundle(changed)
     return None
@@ -151,32 +153,29 @@ def perturb(inputs: bytes) -> tuple[str, float, bytes] | None:
 
 def compare(reference: bytes, other: bytes, step: float = STEP) -> tuple[OutputVerdict, ...]:
     """Each output of the bundle ``other`` against the same one of ``reference``, by the rule."""
-    before = decode_bundle(reference, len(reference))
-    after = decode_bundle(other, len(other))
     return tuple(
         OutputVerdict(one.name, not detail, detail)
-        for one, two in zip(before, after, strict=True)
+        for one, two in _paired(reference, other)
         for detail in [_difference(one, two, step)]
     )
 
 
+def _paired(reference: bytes, other: bytes) -> Iterator[tuple[Tensor, Tensor]]:
+    before, after = decode_bundle(reference, len(reference)), decode_bundle(other, len(other))
+    return zip(before, after, strict=True)
+
+
 def _compare_exactly(reference: bytes, other: bytes) -> tuple[OutputVerdict, ...]:
-    before = decode_bundle(reference, len(reference))
-    after = decode_bundle(other, len(other))
     return tuple(
         OutputVerdict(one.name, one == two, "" if one == two else "it differs")
-        for one, two in zip(before, after, strict=True)
+        for one, two in _paired(reference, other)
     )
 
 
 def _shifted(reference: bytes, other: bytes) -> tuple[str, ...]:
     """The floating outputs whose bytes are not the same."""
-    before = decode_bundle(reference, len(reference))
-    after = decode_bundle(other, len(other))
     return tuple(
-        one.name
-        for one, two in zip(before, after, strict=True)
-        if one.dtype in FLOATS and one != two
+        one.name for one, two in _paired(reference, other) if one.dtype in FLOATS and one != two
     )
 
 
@@ -242,7 +241,3 @@ def _array(tensor: Tensor) -> Array:
     return np.frombuffer(tensor.data, np.dtype(tensor.dtype).newbyteorder("<")).reshape(
         tensor.shape
     )
-
-
-def _with(tensor: Tensor, data: bytes) -> Tensor:
-    return msgspec.structs.replace(tensor, data=data)
