@@ -201,3 +201,14 @@ def test_doctor_and_the_agreement_name_the_browser(tmp_path: Path, leave_linux) 
     text = " ".join(" ".join(agreement.agreement_text(config(tmp_path))).split())
     assert "only in a browser's sandbox" in text
     assert "kernel" not in text
+
+
+def test_commands_learn_the_back_end_from_the_machine() -> None:
+    """Only the browser's share of the memory, and so its number of tabs, follows the setting."""
+    package = Path(machine.__file__).parents[1]
+    readers = {
+        file.relative_to(package).as_posix()
+        for file in package.rglob("*.py")
+        if "config.in_browser" in file.read_text(encoding="utf-8")
+    }
+    assert readers == {"node/machine.py", "node/tabs/own_browser.py"}

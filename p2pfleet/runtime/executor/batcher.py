@@ -21,8 +21,12 @@ IN_MEMORY_BYTES: Final = 2**20
 """Larger blobs are downloaded to a file, so that the transfer can be resumed."""
 
 T = TypeVar("T")
-Start = Callable[[JobId, Callable[[], Awaitable[None]], Callable[[str], Sequence[Event]]], object]
-"""Starts a task that ends with its job. The last argument makes the events for a crash."""
+Work = Callable[[], Awaitable[Sequence[Event] | None]]
+"""A task of a job. It may return events for the core."""
+Failed = Callable[[str], Sequence[Event]]
+"""Makes the events that report an unexpected exception to the core."""
+Start = Callable[[JobId, Work, Failed], object]
+"""Starts a task that ends with its job."""
 
 
 class Batcher(Generic[T]):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import traceback
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -53,7 +53,7 @@ from p2pfleet.ports.sandbox import Backend, Sandbox
 from p2pfleet.ports.traffic import UNLIMITED, OverBudget, TrafficLimit
 from p2pfleet.runtime.crypto.private_jobs import KeyBox
 from p2pfleet.runtime.disk import DiskWatch
-from p2pfleet.runtime.executor.batcher import IN_MEMORY_BYTES, Batcher, fetch_together
+from p2pfleet.runtime.executor.batcher import IN_MEMORY_BYTES, Batcher, Failed, Work, fetch_together
 from p2pfleet.runtime.executor.batches import WITHHELD
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.inputs import Inputs, packs_known
@@ -130,7 +130,7 @@ class Executor:
         own_memory_bytes: int = 0,
         disk: DiskWatch | None = None,
         traffic: TrafficLimit = UNLIMITED,
-        is_quantised: Callable[[bytes], bool] | None = None,
+        is_quantised: Callable[[bytes], bool] = lambda model: False,
         link_blob: Callable[[BlobRef], None] | None = None,
         outdated: Outdated = lambda publisher: "",
     ) -> None:
@@ -248,11 +248,8 @@ class Executor:
             case ef.Fetch():
                 self._begin_fetch(effect)
             case ef.OpenJob(job=job):
-                self._start(
-                    job,
-                    partial(self._open, effect),
-                    lambda why: [JobUnavailable(job, why, final=True)],
-                )
+                opening = partial(self._open, effect)
+                self._start(job, opening, lambda why: [JobUnavailable(job, why, final=True)])
             case ef.Withdraw(job=job):
                 if job in self._pipelines:
                     self._pipelines[job].queue.withdraw(effect.units, effect.kill)
@@ -265,9 +262,8 @@ class Executor:
                 if kill:
                     self._children.close(self._project)
             case ef.Challenge(job=job):
-                ask = partial(self._challenges.ask, effect)
                 lost = ChallengeAnswered(job, effect.digest, effect.peer, UNASKED)
-                self._start(job, partial(self._answer, ask), lambda why: [lost])
+                self._start(job, partial(self._challenges.ask, effect), lambda why: [lost])
             case ef.MakeCommitments() | ef.Compare():
                 self._vote(effect, None)
             case ef.ForVisitor(peer=peer, act=ef.Execute() as act):
@@ -278,7 +274,7 @@ class Executor:
                 self.visitors.admit(job)
             case ef.CheckItems(job=job):
                 check = partial(check_items, effect, self._checkers.get(job))
-                self._start(job, partial(self._answer, check), lambda why: [unable(effect)])
+                self._start(job, check, lambda why: [unable(effect)])
             case ef.Unlock(job=job):
                 self._start(
                     job,
@@ -303,18 +299,10 @@ class Executor:
             lost = (UnitUnavailable(act.job, item.unit, why) for item in act.items)
             return told([CommitmentsMade(act.job, bytes(SEED_BYTES), (), ()), *lost])
 
-        self._start(act.job, partial(self._answer, work), failed)
+        self._start(act.job, work, failed)
 
-    def _start(
-        self,
-        job: JobId,
-        work: Callable[[], Awaitable[None]],
-        failed: Callable[[str], Sequence[Event]],
-    ) -> None:
-        """Run ``work`` in a task that is cancelled when the job is shut.
-
-        ``failed`` makes the events that report an unexpected exception to the core.
-        """
+    def _start(self, job: JobId, work: Work, failed: Failed) -> None:
+        """Run ``work`` in a task that is cancelled when the job is shut."""
         assert self._nursery is not None
         scope = trio.CancelScope()
         scopes = self._scopes.setdefault(job, [])
@@ -324,7 +312,8 @@ class Executor:
         async def run() -> None:
             try:
                 with scope:
-                    await work()
+                    for event in await work() or ():
+                        await self._submit(event)
             except Exception as error:
                 for event in failed(log_unexpected(job, error, confidential)):
                     await self._submit(event)
@@ -340,7 +329,7 @@ class Executor:
 
     # ---- opening a job -----------------------------------------------------------------------
 
-    async def _open(self, effect: ef.OpenJob) -> None:
+    async def _open(self, effect: ef.OpenJob) -> list[Event]:
         manifest = effect.manifest
         own = manifest.publisher == self._me
         model = BlobRef(manifest.model, 0, manifest.model_bytes, cid_sha256(manifest.model))
@@ -356,8 +345,7 @@ class Executor:
             why = backend.refusal(needs, exact) or unaccepted(needs, accepts)
             why = why if may_read(units, self._me) else NOT_CHOSEN
             if why and not own:
-                await self._submit(JobUnavailable(effect.job, why, final=True))
-                return
+                return [JobUnavailable(effect.job, why, final=True)]
             weights = [blob.ref for blob in options_of(units).weights]
             if not own:
                 smallest = min(unit.length for unit in units.units)
@@ -372,18 +360,13 @@ class Executor:
                 place = await trio.to_thread.run_sync(self._packs.locate, ref.cid)
                 if place is not None and place[2] != ref.length:
                     why = f"the manifest gives {ref.length} bytes for a blob of {place[2]} bytes"
-                    await self._submit(JobUnavailable(effect.job, why, final=True))
-                    return
+                    return [JobUnavailable(effect.job, why, final=True)]
         except (BlobNotFound, P2pfleetError) as error:
-            await self._submit(JobUnavailable(effect.job, str(error)[:300], final=False))
-            return
+            return [JobUnavailable(effect.job, str(error)[:300], final=False)]
         except KeyError:
-            await self._submit(JobUnavailable(effect.job, GONE, final=False))
-            return
+            return [JobUnavailable(effect.job, GONE, final=False)]
         except Malformed as error:
-            why = f"the unit table is malformed: {error}"
-            await self._submit(JobUnavailable(effect.job, why, final=True))
-            return
+            return [JobUnavailable(effect.job, f"the unit table is malformed: {error}", final=True)]
         inputs = Inputs(effect.job, units, self._packs, self.fetch, self._bulk)
         context = self._own_context if own else self._context
         ciphers = None
@@ -402,6 +385,7 @@ class Executor:
         await self._submit(JobOpened(effect.job, pipeline.calls.slots))
         if tabs is not None:
             TabRunner(pipeline, tabs, self._outdated).start()
+        return []
 
     async def _check_room(self, job: JobId, refs: Sequence[BlobRef], input_bytes: int) -> None:
         """Raise :class:`P2pfleetError` unless the blobs and one unit fit the disk and the day."""
@@ -441,17 +425,16 @@ class Executor:
         fetch = partial(self._fetch, effect)
         self._start(effect.job, fetch, lambda why: [not_fetched(effect, why)])
 
-    async def _fetch(self, effect: ef.Fetch) -> None:
+    async def _fetch(self, effect: ef.Fetch) -> list[Event]:
         try:
             await self.fetch(effect.job, effect.ref, effect.sources)
         except (BlobNotFound, P2pfleetError) as error:
             log.debug("blob %s: %s", effect.ref.sha256.hex()[:16], error)
             if isinstance(error, P2pfleetError):
                 self.refused[effect.job] = str(error)
-            await self._submit(BlobFailed(effect.job, effect.ref, str(error)[:300]))
-        else:
-            self.refused.pop(effect.job, None)
-            await self._submit(BlobArrived(effect.job, effect.ref))
+            return [not_fetched(effect, str(error)[:300])]
+        self.refused.pop(effect.job, None)
+        return [BlobArrived(effect.job, effect.ref)]
 
     async def _fetch_together(self, job: JobId, effects: Sequence[ef.Fetch]) -> None:
         """Download several blobs from their common first source, and store them together.
@@ -485,10 +468,6 @@ class Executor:
                 self._fetch_alone(effect)
 
     # ---- stored outputs -----------------------------------------------------------------------
-
-    async def _answer(self, ask: Callable[[], Awaitable[list[Event]]]) -> None:
-        for event in await ask():
-            await self._submit(event)
 
     async def _check(self, job: JobId, effects: Sequence[ef.CheckCommitments]) -> None:
         for answer in await self._outputs.check(effects):

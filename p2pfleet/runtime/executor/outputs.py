@@ -10,7 +10,7 @@ import logging
 import secrets
 import threading
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Final
 
 import trio
@@ -61,12 +61,11 @@ class Outputs:
         me: PeerId,
         network: NetworkId,
         declared_outputs: ReadOutputs,
-        is_quantised: Callable[[bytes], bool] | None = None,
+        is_quantised: Callable[[bytes], bool],
     ) -> None:
         self._declared_outputs = declared_outputs
         self._declared: dict[Cid, Sequence[DeclaredOutput]] = {}
-        self._is_quantised = is_quantised
-        self._quantised: dict[Cid, bool] = {}
+        self._quantised = cache(lambda model: is_quantised(packs.read(model)))
         self._reading_model = threading.Lock()
         self._packs = packs
         self._bulk = bulk
@@ -208,9 +207,5 @@ class Outputs:
 
     def _model_is_quantised(self, model: Cid) -> bool:
         """Read each model once. Raises ``KeyError`` if it is not in the packs."""
-        if self._is_quantised is None:
-            return False
         with self._reading_model:
-            if model not in self._quantised:
-                self._quantised[model] = self._is_quantised(self._packs.read(model))
-            return self._quantised[model]
+            return self._quantised(model)

@@ -76,17 +76,12 @@ class StorageChallenges:
         return ABSENT
 
     def _read(self, effect: Challenge, offset: int, size: int) -> bytes | None:
-        place = self._packs.locate(cid_from_sha256(effect.digest))
+        cid = cid_from_sha256(effect.digest)
+        place = self._packs.locate(cid)
         if place is None or place[2] != effect.length:
             return None
-        path, start, _ = place
-        try:
-            with path.open("rb") as file:
-                file.seek(start + offset)
-                data = file.read(size)
-        except OSError:
-            return None
-        return data if len(data) == size else None
+        (piece,) = self._packs.ranges([(cid, offset, size)])
+        return piece
 
     def _whose_fault(self, effect: Challenge) -> str:
         try:

@@ -22,7 +22,7 @@ from p2pfleet.system.cpu_time import DELEGATED
 
 
 class TabSlot:
-    """One connected tab.
+    """One connected tab: the owner's, or a visitor's.
 
     Attributes:
         memory_bytes: For a browser on this machine, what the owner's memory limit leaves to a job

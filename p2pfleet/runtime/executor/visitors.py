@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager, nullcontext
+from collections.abc import Mapping
+from contextlib import nullcontext
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -12,16 +12,18 @@ from msgspec.structs import replace
 
 from p2pfleet.core.effects import Execute
 from p2pfleet.core.errors import Malformed, P2pfleetError
-from p2pfleet.core.events import FromVisitor, TabsAdmitted, UnitFaulted, UnitUnavailable
+from p2pfleet.core.events import Event, FromVisitor, TabsAdmitted, UnitFaulted, UnitUnavailable
 from p2pfleet.core.model.ids import JobId, PeerId
+from p2pfleet.core.state.volunteer.fair_share import FairShare
 from p2pfleet.ports.bulk import BlobNotFound
-from p2pfleet.ports.sandbox import ExecutionFault, SandboxJob
+from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.ports.tabs import Admit, Tab, TabWork, Unsuited
 from p2pfleet.runtime.executor.batches import run_units
 from p2pfleet.runtime.executor.output_writer import Finished
 from p2pfleet.runtime.executor.pipeline import JobPipeline
 from p2pfleet.runtime.executor.pipeline.job import PipelineContext
 from p2pfleet.runtime.executor.tab_runner import Outdated
+from p2pfleet.runtime.executor.tab_slots import TabSlot
 
 INPUT_BYTES_MAX: Final = 16 * 2**20
 INPUTS_BYTES: Final = 128 * 2**20
@@ -34,35 +36,6 @@ class _Job(NamedTuple):
     inputs: trio.Semaphore
     done: list[Finished]
     storing: trio.Lock
-
-
-class _Visitor:
-    """A tab, which runs one unit at a time, and its child."""
-
-    def __init__(self, tab: Tab) -> None:
-        self.tab = tab
-        self.turn = trio.StrictFIFOLock()
-        self.job: JobId | None = None
-        self._child: SandboxJob | None = None
-
-    @asynccontextmanager
-    async def child(self, job: JobId, work: TabWork) -> AsyncIterator[SandboxJob]:
-        async with self.turn:
-            try:
-                if self._child is None or self.job != job:
-                    if not self.tab.ready:
-                        raise ExecutionFault("killed", "the tab is not ready")
-                    self.job, self._child = job, self.tab.start(work)
-                    await self._child.load()
-                yield self._child
-            except BaseException:
-                self.end()
-                raise
-
-    def end(self) -> None:
-        if self._child is not None:
-            self._child.kill()
-        self.job = self._child = None
 
 
 class VisitorRuns:
@@ -78,11 +51,11 @@ class VisitorRuns:
         self.admission: Admit | None = None
         self._context, self._pipelines, self._outdated = context, pipelines, outdated
         self._jobs: dict[JobId, _Job] = {}
-        self._visitors: dict[PeerId, _Visitor] = {}
+        self._visitors: dict[PeerId, TabSlot] = {}
 
     def attach(self, peer: PeerId, tab: Tab) -> None:
         """Run the units of the visitor ``peer`` in ``tab`` from now on."""
-        self._visitors[peer] = _Visitor(tab)
+        self._visitors[peer] = TabSlot(tab, FairShare())
 
     def detach(self, peer: PeerId) -> None:
         """Forget a visitor's tab, and end its unit."""
@@ -92,36 +65,30 @@ class VisitorRuns:
         """End the job's children. The executor cancels its tasks."""
         if self._jobs.pop(job, None) is not None:
             for visitor in self._visitors.values():
-                if visitor.job == job:
-                    visitor.end()
+                visitor.end(job)
 
     def admit(self, job: JobId) -> None:
         """Start checking whether a job suits visitors."""
+        self._context.start(job, partial(self._admit, job), lambda why: [TabsAdmitted(job, why)])
 
-        async def work() -> None:
-            try:
-                await self._admit(job)
-                reason = ""
-            except Unsuited as error:
-                reason = str(error)
-            await self._context.submit(TabsAdmitted(job, reason))
-
-        self._context.start(job, work, lambda why: [TabsAdmitted(job, why)])
-
-    async def _admit(self, job: JobId) -> None:
+    async def _admit(self, job: JobId) -> list[Event]:
         opened = self._pipelines[job].job
         manifest, largest = opened.manifest, opened.inputs.largest
         if opened.ciphers is not None:
-            raise Unsuited("it is private")
+            return [TabsAdmitted(job, "it is private")]
         if largest > INPUT_BYTES_MAX:
-            raise Unsuited(f"a unit's input is over {INPUT_BYTES_MAX // 2**20} MiB")
+            return [TabsAdmitted(job, f"a unit's input is over {INPUT_BYTES_MAX // 2**20} MiB")]
         if why := self._outdated(None):
-            raise Unsuited(why)
+            return [TabsAdmitted(job, why)]
         assert self.admission is not None
         read = partial(self._context.packs.read, manifest.model)
-        work = await self.admission(manifest, opened.options, opened.inputs.needs, read)
+        try:
+            work = await self.admission(manifest, opened.options, opened.inputs.needs, read)
+        except Unsuited as error:
+            return [TabsAdmitted(job, str(error))]
         inputs = trio.Semaphore(INPUTS_BYTES // max(1, largest))
         self._jobs[job] = _Job(work, inputs, [], trio.Lock())
+        return [TabsAdmitted(job, "")]
 
     def execute(self, peer: PeerId, act: Execute) -> None:
         """Start running a unit in a visitor's tab. Exactly one event answers it."""
@@ -129,16 +96,17 @@ class VisitorRuns:
         def unavailable(why: str) -> list[FromVisitor]:
             return [FromVisitor(peer, UnitUnavailable(act.job, act.unit, why[:300]))]
 
-        async def work() -> None:
+        async def work() -> list[FromVisitor]:
             try:
                 await self._store(act.job, await self._run(peer, act))
             except ExecutionFault as fault:
                 if fault.kind == "input":  # a malformed batch is not the visitor's fault
-                    return await self._context.submit(*unavailable(fault.reason))
+                    return unavailable(fault.reason)
                 event = UnitFaulted(act.job, act.unit, fault.kind, fault.reason[:300])
-                await self._context.submit(FromVisitor(peer, event))
+                return [FromVisitor(peer, event)]
             except (BlobNotFound, P2pfleetError, Malformed, KeyError) as error:
-                await self._context.submit(*unavailable(str(error)))
+                return unavailable(str(error))
+            return []
 
         self._context.start(act.job, work, unavailable)
 
@@ -151,8 +119,9 @@ class VisitorRuns:
         limits = replace(limits, output_bytes=min(OUTPUT_BYTES_MAX, limits.output_bytes))
         async with job.inputs:
             inputs = {act.unit: await opened.input_of(act.unit, act.sources)}
-            async with visitor.child(act.job, job.work) as child:
-                began, lent = trio.current_time(), nullcontext(child)
+            async with visitor.turn(act.job, opened.manifest, self._context.project):
+                lent = nullcontext(await visitor.child(act.job, job.work))
+                began = trio.current_time()
                 done = await run_units(inputs, lambda _: lent, opened.options, limits, strict=True)
                 wall_ms = round(1000 * (trio.current_time() - began))
         return Finished(act.unit, done[act.unit].outputs, wall_ms, visitor=peer)

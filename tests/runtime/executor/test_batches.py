@@ -29,7 +29,7 @@ from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.tables import decode_table, with_options
 from p2pfleet.core.wire.tensors import Tensor, decode_bundle, encode_bundle
 from p2pfleet.ports.sandbox import ExecutionFault
-from p2pfleet.runtime.executor.batches import OVERFLOW, run_batch, run_items
+from p2pfleet.runtime.executor.batches import OVERFLOW, run_batch, run_items, run_units
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.worker_pool import KEEP_WARM_S, WorkerPool
 from tests.adapters.sandbox.guarded import guarded
@@ -218,3 +218,20 @@ def test_a_model_that_no_job_needs_is_frozen_and_then_unloaded(packs):
             assert child.dead
 
     trio.run(main, clock=clock)
+
+
+@pytest.mark.parametrize("strict", [False, True])
+@guarded()
+async def test_a_child_that_is_not_trusted_fails_no_item(strict):
+    items, limits = [bytes([n]) * 200 for n in range(10)], Limits(2**26, 1000, 1_000)
+    options, sandbox = RunOptions(batch=10, items=10), FakeSandbox()
+    run = partial(run_units, {0: encode_batch(items)}, lender(sandbox), options, strict=strict)
+    assert decode_batch((await run(LIMITS))[0].outputs) == items
+    if strict:
+        with pytest.raises(ExecutionFault, match=r"^unsuited: .*limit"):
+            await run(limits)
+    else:
+        assert OVERFLOW in decode_batch((await run(limits))[0].outputs)
+    sandbox.unit_fault = ExecutionFault("unsuited", "no")
+    with pytest.raises(ExecutionFault, match=r"^unsuited: no"):
+        await run(LIMITS)

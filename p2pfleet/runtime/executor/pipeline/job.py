@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import trio
 
-from p2pfleet.core.events import Event
 from p2pfleet.core.model.ids import JobId, PeerId
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.runtime.crypto.private_jobs import UnitCipher
-from p2pfleet.runtime.executor.batcher import Start
+from p2pfleet.runtime.executor.batcher import Failed, Start, Work
 from p2pfleet.runtime.executor.drafts import Drafts
 from p2pfleet.runtime.executor.inputs import Inputs
 from p2pfleet.runtime.executor.output_writer import OutputWriter, Submit
@@ -53,12 +52,8 @@ class OpenedJob:
         gap_ppm = 0 if self.options.decoding is None else self.options.decoding.gap_ppm
         self.drafts = Drafts(gap_ppm, context.own) if gap_ppm else None
 
-    def start(
-        self,
-        work: Callable[[], Awaitable[None]],
-        failed: Callable[[str], Sequence[Event]] = lambda why: (),
-    ) -> None:
-        """Run ``work`` in a task that ends with the job; see ``Start``."""
+    def start(self, work: Work, failed: Failed = lambda why: ()) -> None:
+        """Run ``work`` in a task that ends with the job."""
         self.context.start(self.id, work, failed)
 
     def cipher(self, unit: int) -> UnitCipher | None:

@@ -169,8 +169,12 @@ class UnitQueue:
     def release(self, step: Step | None, event: Callable[..., Event], *why: str) -> None:
         """Give a step's units, or else all ready ones, back to the core with ``event``."""
         events = self._drop(self._ready if step is None else step.units, event, *why)
+
+        async def report() -> list[Event]:
+            return events
+
         if events and not self._shut:
-            self._job.start(partial(self._submit, events))
+            self._job.start(report)
             self._schedule()
 
     def run(self, step: Step, work: Callable[[Step], Awaitable[None]]) -> None:
@@ -182,22 +186,22 @@ class UnitQueue:
             self.advance()
             return events
 
-        async def run() -> None:
+        async def run() -> list[Event]:
             try:
                 with step.scope:
                     await work(step)
             except ExecutionFault as fault:
                 reason = fault_reason(fault, job.manifest.limits, job.confidential)
-                await self._submit(ended(UnitFaulted, fault.kind, reason))
+                return ended(UnitFaulted, fault.kind, reason)
             except OverBudget as error:
                 events = ended(UnitUnavailable, str(error))
-                await self._submit([*events, job.context.writer.set_aside(job.id, error)])
+                return [*events, job.context.writer.set_aside(job.id, error)]
             except (BlobNotFound, P2pfleetError, Malformed) as error:
-                await self._submit(ended(UnitUnavailable, str(error)[:300]))
+                return ended(UnitUnavailable, str(error)[:300])
             except KeyError:
-                await self._submit(ended(UnitUnavailable, GONE))
-            else:
-                self.put_back(step)
+                return ended(UnitUnavailable, GONE)
+            self.put_back(step)
+            return []
 
         job.start(run, partial(ended, UnitUnavailable))
 
@@ -229,10 +233,6 @@ class UnitQueue:
             log.info("unit %d of job %s: %s", unit, self._job.id.hex()[:8], ": ".join(why))
             self._forget(unit)
         return [event(self._job.id, unit, *why) for unit in lost]
-
-    async def _submit(self, events: Sequence[Event]) -> None:
-        for event in events:
-            await self._job.context.submit(event)
 
     def _forget(self, unit: int) -> None:
         job = self._job
