@@ -21,7 +21,7 @@ class Answers(NodeReader):
         self._answers = answers
 
     def entry(self, method, every_s):
-        return Entry(self._answers.get(method))
+        return Entry(self._answers.get(method.name))
 
     def in_background(self, key, fetch, every_s):
         return Entry(self._answers.get(key[0]))
