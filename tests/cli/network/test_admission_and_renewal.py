@@ -118,7 +118,8 @@ def test_invitations_record_the_public_port_that_they_name(done: Run, home: Path
     with serving(home) as node:
         for public in ("11.0.0.1/tcp/4741", "11.0.0.2/tcp/4742", "11.0.0.3/tcp/4742"):
             ways = [f"/ip4/{one}/p2p/{made['peer']}" for one in ("192.168.1.7/tcp/9", public)]
-            told = node.status() | {"network": made["network"], "addresses": ways}
+            told = node.status() | {"addresses": ways}
+            told["network"]["id"] = made["network"]["id"]
             node.answers["status"] = lambda _, told=told: told
             done("invite")
     assert published_endpoints(home) == (("11.0.0.3", 4742), ("11.0.0.1", 4741))
@@ -218,8 +219,7 @@ def test_doctor_checks_every_project(invoke: Invoke, done: Run, home: Path) -> N
     done("new", "lab", "--agree", "--data-dir", "two")
     two = Path("two").absolute()
     with serving(two), serving(make_place(two, OPEN)) as node:
-        told = node.status() | {"identity": {"copied": True}}
-        told["network"]["closed"] = False
+        told = node.status() | {"identity": {"copied": True, "warning": ""}}
         node.answers["status"] = lambda _: told
         result = invoke("doctor", "--data-dir", two)
     assert result.exit_code == 1

@@ -130,7 +130,9 @@ def test_the_invitation_of_a_running_owner_has_its_addresses_without_add_bootstr
     assert "holds no address" in invoke("network", "invite", "lab.toml").stderr
     lan, own = (f"/ip4/{one}/tcp/9/p2p/{made['owner']}" for one in ("10.0.0.2", "127.0.0.1"))
     with serving(home) as node:
-        node.answers["status"] = lambda _: {"network": {"id": made["id"]}, "addresses": [lan, own]}
+        told = node.status() | {"addresses": [lan, own]}
+        told["network"]["id"] = made["id"]
+        node.answers["status"] = lambda _: told
         assert read_invitation(done("invite", "lab.toml")["invitation"]).network.bootstrap == (lan,)
 
 

@@ -75,9 +75,9 @@ def test_the_error_gives_the_jobs_own_reason() -> None:
     assert "The job waits: nobody has it." in error_of({**job, "reason": "nobody has it"})
 
 
-def test_the_view_of_an_older_node_still_times_out() -> None:
+def test_a_view_without_a_survey_still_times_out() -> None:
     job = view(*publisher({}))
-    del job["waiting"]
+    job["waiting"] = None
     assert "no volunteer answered" in error_of(job)
 
 
