@@ -10,6 +10,7 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 
 MOVED = {
+    "p2pfleet.adapters.inputs.outputs": "p2pfleet.adapters.outputs.unit_file",
     "p2pfleet.core.machines": "p2pfleet.core.state",
     "p2pfleet.core.machines.frames": "p2pfleet.core.state.job.frames",
     "p2pfleet.interruptions": "p2pfleet.node.signals",

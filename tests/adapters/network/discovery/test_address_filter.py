@@ -10,6 +10,8 @@ import psutil
 import pytest
 from libp2p.identity.identify.pb.identify_pb2 import Identify
 from libp2p.peer.envelope import consume_envelope
+from libp2p.transport.exceptions import OpenConnectionError
+from libp2p.transport.tcp.tcp import TCP
 from multiaddr import Multiaddr
 
 from p2pfleet.adapters.network.discovery.address_filter import AddressFilter, at_home
@@ -32,6 +34,19 @@ DEVICES = {
     name: [SimpleNamespace(family=socket.AF_INET, address=address, netmask="255.255.255.0")]
     for name, address in (("lo", "127.0.0.1"), ("eth0", "192.168.77.5"))
 }
+
+
+@pytest.fixture(autouse=True)
+def loopback_only(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The nodes here have a public bootstrap address, which they must not really dial."""
+    dial = TCP._dial_resolved
+
+    async def refuse(self: TCP, address: Multiaddr, **options: object) -> object:
+        if not str(address).startswith("/ip4/127."):
+            raise OpenConnectionError(f"{address} is not on loopback")
+        return await dial(self, address, **options)
+
+    monkeypatch.setattr(TCP, "_dial_resolved", refuse)
 
 
 @pytest.mark.parametrize(
