@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import subprocess
+from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -19,10 +20,12 @@ from p2pfleet.node.data_dir import DEFAULT_NETWORK, folder_option
 from p2pfleet.node.projects import has_project
 from p2pfleet.node.timeline import TIMELINE
 from p2pfleet.runtime.replies.energy import ENERGY
-from p2pfleet.runtime.replies.node import SETTINGS, STATUS, WORK, Status
+from p2pfleet.runtime.replies.node import MACHINES, SETTINGS, STATUS, WORK, MachineView, Status
 from p2pfleet.runtime.replies.peers import (
     BANS,
     CREDIT,
+    MEMBERS,
+    NAMES,
     PEERS,
     REPUTATION_HISTORY,
     VOLUNTEERS,
@@ -31,7 +34,7 @@ from p2pfleet.runtime.replies.peers import (
 from p2pfleet.testnet.fork_server import PROGRAM
 from p2pfleet.ui.fleet import Fleet, Member
 from p2pfleet.ui.members import roster
-from p2pfleet.ui.names import machines, peer_names
+from p2pfleet.ui.reader import NodeReader
 
 LIVE_S: Final = 0.8
 ENERGY_DAYS: Final = 56
@@ -190,4 +193,29 @@ def _node_row(member: Member, every_s: float) -> dict[str, Any]:
         "set_to_lie": record is not None and record.liar,
         "status": status and {key: status[key] for key in ("paused", "reason", "executed")},
         "peers": (member.reader.read(PEERS, every_s) if status else None) or [],
+    }
+
+
+def machines(reader: NodeReader) -> list[MachineView] | None:
+    """Return this machine and those that its owner has paired with it, once they have answered."""
+    return reader.in_background(("machines",), partial(MACHINES.call_sync, reader), 30).value
+
+
+def peer_names(reader: NodeReader, status: Status) -> dict[str, dict[str, Any]]:
+    """Return the ``name`` of each named peer of a running node's network.
+
+    A name is ``ambiguous`` if several peers have it, or if the peer chose it and so could pass for
+    another. The page then adds the end of the peer id.
+    """
+    network, project = status["network"], status.get("project")
+    rows = (reader.read(MEMBERS, 2) if network["closed"] else None) or []
+    title = project["name"] if project else network["name"]
+    given = {row["peer"]: f"the owner of {title}" for row in rows if row["how"] == "owner"}
+    given |= dict.fromkeys(project["publishers"], title) if project else {}
+    given |= {row["peer"]: row["name"] for row in rows if row["name"]}
+    given |= {one["peer"]: one["name"] for one in machines(reader) or ()}
+    counts, chosen = Counter(given.values()), reader.read(NAMES, 5)
+    return {
+        peer: {"name": name, "ambiguous": peer not in given or counts[name] > 1}
+        for peer, name in {**(chosen or {}), **given}.items()
     }

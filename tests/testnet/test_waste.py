@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from p2pfleet.core.model.ids import JobId, NetworkId, PeerId
 from p2pfleet.core.wire.messages import Claim, Commit, CommitItem, Entry, Failure, Frame, Release
-from p2pfleet.testnet.scenarios.waste import waste
+from p2pfleet.testnet.scenarios.ledger_checks import waste
 
 ALICE, BOB = PeerId(b"\1" * 32), PeerId(b"\2" * 32)
 

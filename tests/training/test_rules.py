@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 
 from p2pfleet import SGD, Adam, P2pfleetError
-from p2pfleet.training.aggregation import coordinate_median, weighted_mean
 from p2pfleet.training.optimizers import Optimizer
 from p2pfleet.training.order import Order
+from p2pfleet.training.rounds import coordinate_median, weighted_mean
 
 F32 = np.float32
 

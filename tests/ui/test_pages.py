@@ -10,8 +10,7 @@ from p2pfleet.node.data_dir import join_network
 from p2pfleet.node.owner.records import folder_key, issued_file
 from p2pfleet.ui import members
 from p2pfleet.ui.fleet import Member
-from p2pfleet.ui.names import peer_names
-from p2pfleet.ui.pages import machine_page
+from p2pfleet.ui.pages import machine_page, peer_names
 from p2pfleet.ui.reader import Entry, NodeReader
 
 

@@ -22,8 +22,7 @@ from p2pfleet.ui.public import app, limits, server
 from p2pfleet.ui.public.content import Figures, Progress
 from p2pfleet.ui.public.export import export_page
 from p2pfleet.ui.public.limits import Clients, Rate, RateLimit
-from p2pfleet.ui.public.markdown import to_html
-from p2pfleet.ui.public.render import POLICY, amount, render
+from p2pfleet.ui.public.render import POLICY, amount, render, to_html
 from tests.adapters.telemetry import certificates
 from tests.cli import fake_node
 from tests.e2e.local import wait_until

@@ -5,17 +5,42 @@ Every source is sampled every time, so a fallback has a baseline when a better s
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Callable
 from pathlib import Path
+from typing import NamedTuple
+
+import psutil
 
 from p2pfleet.adapters.meter.battery import BatteryPower
-from p2pfleet.adapters.meter.cpu_time import CpuSeconds, cpu_seconds, threads
 from p2pfleet.adapters.meter.rapl import POWERCAP, Rapl
 from p2pfleet.core.model.metering import Interval, Method
 from p2pfleet.ports.meter import MeterState
 from p2pfleet.system.batteries import POWER_SUPPLY
 from p2pfleet.system.clocks import awake_s, elapsed_ns
+from p2pfleet.system.cpu_time import own_cpu_s
+
+
+class CpuSeconds(NamedTuple):
+    """Since the machine and the node started: ``own`` of this process, its descendants, and those
+    of them that have ended; ``busy`` of everybody, over all threads of the processor."""
+
+    own: float
+    busy: float
+
+
+def cpu_seconds() -> CpuSeconds:
+    """Both, now."""
+    every = psutil.cpu_times()
+    # The time of guests stands in user and nice already; what a host took was not ours.
+    busy = sum(getattr(every, name, 0.0) for name in ("user", "nice", "system", "irq", "softirq"))
+    return CpuSeconds(own_cpu_s(), busy)
+
+
+def threads() -> int:
+    """How many threads the processor has."""
+    return os.cpu_count() or 1
 
 
 def clocks() -> tuple[float, float]:

@@ -13,7 +13,7 @@ import pytest
 
 from p2pfleet.adapters.meter import MachineMeter, open_meter
 from p2pfleet.adapters.meter.battery import BatteryPower
-from p2pfleet.adapters.meter.cpu_time import CpuSeconds, cpu_seconds
+from p2pfleet.adapters.meter.machine import CpuSeconds, cpu_seconds
 from p2pfleet.adapters.meter.rapl import Rapl
 from p2pfleet.adapters.telemetry import power_supplies
 from p2pfleet.system import cpu_time
