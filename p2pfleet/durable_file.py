@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -62,6 +63,22 @@ def replace_file(path: Path, data: bytes) -> None:
         fresh.unlink(missing_ok=True)
         raise
     sync_folder(path.parent)
+
+
+@contextmanager
+def replacing(path: Path) -> Iterator[Path]:
+    """Yield a hidden name for a new file, which is synced and renamed to ``path`` after the block.
+
+    An error leaves ``path`` as it was. The new name is the caller's to sync.
+    """
+    part = path.with_name(f".{path.name[:48]}.{secrets.token_hex(8)}.part")
+    try:
+        yield part
+        with opened(part, os.O_RDWR) as descriptor:
+            sync_file(descriptor)
+        replace(part, path)
+    finally:
+        part.unlink(missing_ok=True)
 
 
 def explain_os_error(error: OSError, path: Path) -> P2pfleetError:

@@ -7,7 +7,6 @@
 from __future__ import annotations
 
 import io
-import secrets
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -21,8 +20,8 @@ from p2pfleet.adapters.outputs.result_rows import ERROR, UNIT, JobInputs, Join, 
 from p2pfleet.adapters.outputs.row_digests import JSON, TEXT, Columns
 from p2pfleet.adapters.outputs.saved_cells import ARRAY_FORMATS
 from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
+from p2pfleet.durable_file import replacing
 from p2pfleet.extras import require
-from p2pfleet.system.files import replace, sync_file
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -68,22 +67,16 @@ def write_joined(
     """
     if form not in ARRAY_FORMATS:
         require("pyarrow", f"writing {path.name}")
-    part = path.with_name(f".{path.name[:48]}.{secrets.token_hex(8)}.part")
     with _joining(str(path), path.parent, items, job, stack, form == "parquet", note) as join:
         if not join.outputs and not join.by_input_row and (form in ARRAY_FORMATS or not join.count):
             raise P2pfleetError(
                 "No unit has a final answer, so there is nothing to write.",
                 suggest("Check the job's progress with: {}", "job list"),
             )
-        try:
+        with replacing(path) as part:
             with io.BufferedWriter(_CheckedFile(part, check)) as stream:
                 _write(stream, form, join, path.parent)
-                stream.flush()
-                sync_file(stream.fileno())
             inspect(part, _result_columns(form, join))
-            replace(part, path)
-        finally:
-            part.unlink(missing_ok=True)
         return Written(int(join.done.sum()), join.row_counts())
 
 

@@ -35,8 +35,8 @@ from p2pfleet.core.wire.tensors import (
     decode_bundle,
     encode_bundle,
 )
-from p2pfleet.durable_file import sync_folder
-from p2pfleet.system.files import replace, sync_file, sync_files
+from p2pfleet.durable_file import replacing, sync_folder
+from p2pfleet.system.files import replace, sync_files
 
 _DESCRIPTORS = {
     name: f"{'|' if size == 1 else '<'}{'b' if name == 'bool' else name[0]}{size}"
@@ -87,22 +87,13 @@ def write_outputs(directory: Path, unit: int, bundle: bytes) -> Path:
     assert 0 <= unit < MAX_UNITS
     tensors = decode_bundle(bundle, MAX_BLOB_BYTES)
     path = outputs_path(directory, unit)
-    part = path.with_name(f".{path.name}.{secrets.token_hex(8)}.part")
     try:
         if not path.parent.is_dir():
             path.parent.mkdir(parents=True, exist_ok=True)
             sync_folder(directory.absolute().parent)
             sync_folder(directory)
-        try:
-            with part.open("xb") as stream:
-                for piece in _file_pieces(tensors):
-                    stream.write(piece)
-                stream.flush()
-                sync_file(stream.fileno())
-            replace(part, path)
-        except BaseException:
-            part.unlink(missing_ok=True)
-            raise
+        with replacing(path) as part, part.open("xb") as stream:
+            stream.writelines(_file_pieces(tensors))
         sync_folder(path.parent)
     except OSError as error:
         raise _unwritable(path, error) from error
@@ -282,10 +273,7 @@ def _tensor(member_name: bytes, header: bytes) -> Tensor:
 
 def _take(stream: BinaryIO, size: int, count: int) -> bytes:
     # Against what is left of the file, not what it claims: no claim makes us take memory.
-    if count > size - stream.tell():
-        raise Malformed("it ends early")
-    data = stream.read(count)
-    if len(data) != count:
+    if count > size - stream.tell() or len(data := stream.read(count)) != count:
         raise Malformed("it ends early")
     return data
 

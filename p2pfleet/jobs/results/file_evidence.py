@@ -7,7 +7,6 @@ folder's signed report has the hashes of the file, in its field ``file``.
 from __future__ import annotations
 
 import re
-import secrets
 import shutil
 import zipfile
 import zlib
@@ -22,8 +21,8 @@ from p2pfleet.adapters.inputs.reading import open_regular
 from p2pfleet.adapters.outputs.row_digests import TAG_BYTES, Columns, FileDigests
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.ids import sha256
+from p2pfleet.durable_file import replacing
 from p2pfleet.jobs.results.writer import BATCH_HASHED, REPORT, RETRY, SIGNATURE
-from p2pfleet.system.files import replace, sync_file
 
 FORMAT = 1
 TAGS = "rows.bin"
@@ -64,21 +63,13 @@ class SignedFile(msgspec.Struct, frozen=True):
 def write_evidence(path: Path, folder: Path, tags: bytes) -> None:
     """Add ``tags`` to a results folder, and pack it into ``path`` atomically. Raises OSError."""
     (folder / TAGS).write_bytes(tags)
-    part = path.with_name(f".{path.name[:48]}.{secrets.token_hex(8)}.part")
-    try:
-        with part.open("xb") as stream:
-            with zipfile.ZipFile(stream, "w") as archive:
-                for file in sorted(one for one in folder.rglob("*") if one.is_file()):
-                    about = zipfile.ZipInfo(file.relative_to(folder).as_posix())
-                    about.compress_type, about.file_size = zipfile.ZIP_DEFLATED, file.stat().st_size
-                    about.external_attr = 0o100644 << 16
-                    with file.open("rb") as source, archive.open(about, "w") as target:
-                        shutil.copyfileobj(source, target)
-            stream.flush()
-            sync_file(stream.fileno())
-        replace(part, path)
-    finally:
-        part.unlink(missing_ok=True)
+    with replacing(path) as part, zipfile.ZipFile(part, "x") as archive:
+        for file in sorted(one for one in folder.rglob("*") if one.is_file()):
+            about = zipfile.ZipInfo(file.relative_to(folder).as_posix())
+            about.compress_type, about.file_size = zipfile.ZIP_DEFLATED, file.stat().st_size
+            about.external_attr = 0o100644 << 16
+            with file.open("rb") as source, archive.open(about, "w") as target:
+                shutil.copyfileobj(source, target)
 
 
 @contextmanager
