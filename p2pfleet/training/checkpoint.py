@@ -138,7 +138,7 @@ class Checkpoint:
         try:
             with open_regular(self.path) as stream, explained():
                 size = os.fstat(stream.fileno()).st_size
-                return read_rows(open_safetensors(stream, size, _any_names), None, size)
+                return read_rows(open_safetensors(stream, size), None, size)
         except Refused as refused:
             raise self._damaged(f"it {refused.clause}") from refused
 
@@ -154,10 +154,6 @@ class Checkpoint:
             f"the checkpoint {self.path} does not match this training run: {why}.",
             "Use another file, or delete this one to start over.",
         )
-
-
-def _any_names(names: Collection[str]) -> None:
-    """Which of them are wanted is seen when all is read."""
 
 
 def _little_endian(array: Array) -> bytes:

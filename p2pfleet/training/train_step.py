@@ -11,15 +11,14 @@ from collections.abc import Mapping
 import numpy as np
 
 from p2pfleet.adapters.inputs import Array, describe
-from p2pfleet.adapters.sandbox.inside.admission.protobuf import Wire
+from p2pfleet.adapters.models import editor
+from p2pfleet.adapters.models.protobuf import Document, Field
 from p2pfleet.adapters.sandbox.inside.onnx_writer import graph_field, initializer
 from p2pfleet.core.errors import usage_error
 from p2pfleet.ports.sandbox import ExecutionFault, TensorSpec
 
 LOSS, GRADIENT = "loss", "grad."
-
-# Fields of ONNX's messages, each as its number * 8 + 2.
-_GRAPH, _INITIALIZER, _INPUT, _NAME = 58, 42, 90, 10
+_NAME_FIELDS = {editor.GRAPH_INPUT: editor.NAME, editor.GRAPH_INITIALIZER: editor.TENSOR_NAME}
 
 
 class Step:
@@ -125,22 +124,12 @@ def _check_parameters(
 def _without(model: bytes, names: frozenset[str]) -> tuple[bytes, bytes, bytes]:
     """What stands before the graph of an admitted model, the graph without its inputs (and their
     default values) of these names, and what follows."""
-    wire, at = Wire(model), 0
-    for key, start, stop in wire.fields(0, len(model)):
-        if key == _GRAPH:
-            return model[:at], _graph_without(wire, start, stop, names), model[stop:]
-        at = stop
-    raise AssertionError("a model without a graph was admitted")
+    graph = next(Document(model).root().each(editor.MODEL_GRAPH))
 
+    def is_kept(field: Field) -> bool:
+        number = _NAME_FIELDS.get(field.number)
+        name = next(field.each(number), None) if number else None
+        return name is None or model[name.start : name.stop].decode() not in names
 
-def _graph_without(wire: Wire, start: int, stop: int, names: frozenset[str]) -> bytes:
-    kept, begin, at = [], start, start
-    for key, a, b in wire.fields(start, stop):
-        name_key = {_INPUT: _NAME, _INITIALIZER: 66}.get(key)
-        if name_key is not None:
-            name = next((wire.copy(c, d) for k, c, d in wire.fields(a, b) if k == name_key), b"")
-            if name.decode() in names:
-                kept.append(wire.copy(begin, at))
-                begin = b
-        at = b
-    return b"".join((*kept, wire.copy(begin, stop)))
+    kept = b"".join(field.whole() for field in graph.fields() if is_kept(field))
+    return model[: graph.head], kept, model[graph.stop :]

@@ -10,11 +10,9 @@ from p2pfleet.adapters.inputs.bundles import (
     bundle_from_arrays,
     describe,
 )
-from p2pfleet.adapters.inputs.files import MAX_INPUT_BYTES
 from p2pfleet.adapters.inputs.units import Split, parse_split, units_from_files
 
 __all__ = [
-    "MAX_INPUT_BYTES",
     "Array",
     "Split",
     "arrays_from_bundle",

@@ -11,18 +11,19 @@ import os
 import zipfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import IO, BinaryIO
 
 from numpy.lib import format as npy
 
-from p2pfleet.adapters.inputs.bundles import Array, check_names
+from p2pfleet.adapters.inputs.bundles import check_names
 from p2pfleet.adapters.inputs.reading import (
     Refused,
     StoredArray,
     check_shape,
     explained,
+    in_memory,
     naming,
     open_regular,
     stored_array,
@@ -73,7 +74,7 @@ def open_saved_arrays(path: Path) -> Iterator[dict[str, StoredArray]]:
         size, start = os.fstat(stream.fileno()).st_size, stream.read(_START_BYTES)
         stream.seek(0)
         if looks_like_safetensors(start):
-            yield open_safetensors(stream, size, lambda names: None)
+            yield open_safetensors(stream, size)
         else:
             yield _open_members(opened.enter_context(zipfile.ZipFile(stream)), size, None, opened)
 
@@ -177,14 +178,5 @@ def _open_array(stream: IO[bytes], size: int, any_type: bool = False) -> StoredA
 
 def _transposed(stored: StoredArray) -> StoredArray:
     """Transpose an array. Its rows are scattered in the file, so it is read at once."""
-    whole: list[Array] = []
-    done = 0
-
-    def read(count: int) -> Array:
-        nonlocal done
-        if not whole:
-            whole.append(stored.read(stored.rows).T)
-        done += count
-        return whole[0][done - count : done]
-
-    return StoredArray(stored.dtype, stored.shape[::-1], read, at_once=True)
+    whole = cache(lambda: in_memory(stored.read(stored.rows).T))
+    return StoredArray(stored.dtype, stored.shape[::-1], lambda n: whole().read(n), at_once=True)

@@ -48,7 +48,7 @@ def looks_like_safetensors(start: bytes) -> bool:
 
 
 def open_safetensors(
-    stream: BinaryIO, size: int, check: Callable[[Collection[str]], None]
+    stream: BinaryIO, size: int, check: Callable[[Collection[str]], None] = lambda names: None
 ) -> dict[str, StoredArray]:
     """Open a file's arrays by name, once ``check`` accepts the names. Raises :class:`Refused`."""
     entries, start = _header(stream, size)
@@ -119,5 +119,4 @@ def write_safetensors(
     text += b" " * (-len(text) % _ALIGN)
     stream.write(_LENGTH.pack(len(text)) + text)
     for name in order:
-        for piece in arrays[name][2]:
-            stream.write(piece)
+        stream.writelines(arrays[name][2])

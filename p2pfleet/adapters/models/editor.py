@@ -92,6 +92,15 @@ class GraphEditor:
         found = self._containing(text(NODE_OUTPUT, name))
         return next((node for node in found if name in node.outputs), None)
 
+    def replace_attributes(self, node: Node, old: Callable[[str], bool], new: list[Piece]) -> None:
+        """Replace the attributes of ``node`` whose names are ``old``."""
+        kept = [
+            field.whole()
+            for field in node.field.fields()
+            if field.number != NODE_ATTRIBUTE or not old(field.text(NAME))
+        ]
+        self.changes[node.field.head] = nested(GRAPH_NODE, *kept, *new)
+
     def pieces(self) -> list[Piece]:
         """Return the model with the changes applied."""
         graph = [p for field in self._fields for p in self.changes.get(field.head, [field.whole()])]

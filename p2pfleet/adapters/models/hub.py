@@ -152,11 +152,8 @@ def _parse(spec: str) -> _Reference:
     match = _SPEC.fullmatch(spec)
     if match is not None:
         repository, revision, file = match[1], unquote(match[2] or "main"), match[3] or ""
-        try:
+        with suppress(errors.HFValidationError):
             validate_repo_id(repository)
-        except errors.HFValidationError:
-            pass
-        else:
             if is_inside(revision) and (not file or is_inside(file)):
                 short = f"hf:{repository}" + (f"@{match[2]}" if match[2] else "")
                 return _Reference(short, repository, revision, file)

@@ -11,7 +11,6 @@ from itertools import islice
 from p2pfleet.adapters.models.editor import (
     ATTRIBUTE_INTS,
     ATTRIBUTE_STRINGS,
-    GRAPH_NODE,
     GRAPH_OUTPUT,
     GRAPH_VALUE_INFO,
     NAME,
@@ -50,7 +49,7 @@ class _Rewrite:
 
     def __init__(self, editor: GraphEditor) -> None:
         self.notes: list[str] = []
-        self._changes = editor.changes
+        self._editor, self._changes = editor, editor.changes
         self._outputs = {value.text(NAME) for value in editor.each(GRAPH_OUTPUT)}
         self._types: dict[str, list[Piece]] = {}
         self._readers: dict[str, list[Node]] = {}
@@ -83,13 +82,8 @@ class _Rewrite:
         output = self._retype(node, _tensor_type(_INT64))
         if not output:
             return
-        kept = [
-            field.whole()
-            for field in node.field.fields()
-            if field.number != NODE_ATTRIBUTE or not _holds_labels(field)
-        ]
         positions = attribute(_CLASSIFIERS[node.op], range(len(labels)))
-        self._changes[node.field.head] = nested(GRAPH_NODE, *kept, *positions)
+        self._editor.replace_attributes(node, _holds_labels, positions)
         self.notes.append(
             f"the class labels are text, so the output {output!r} holds their numbers: "
             + _listed([f"{position} = {label!r}" for position, label in enumerate(labels)])
@@ -113,13 +107,13 @@ class _Rewrite:
         return output
 
 
-def _holds_labels(given: Field) -> bool:
-    return given.text(NAME).startswith("classlabels_")
+def _holds_labels(name: str) -> bool:
+    return name.startswith("classlabels_")
 
 
 def _labels(node: Field) -> list[str | int]:
     labels: list[str | int] = []
-    for given in filter(_holds_labels, node.each(NODE_ATTRIBUTE)):
+    for given in (one for one in node.each(NODE_ATTRIBUTE) if _holds_labels(one.text(NAME))):
         labels += (field.as_text() for field in given.each(ATTRIBUTE_STRINGS))
         labels += islice(given.integers(ATTRIBUTE_INTS), max(0, _MAX_CLASSES - len(labels)))
     return labels

@@ -66,8 +66,7 @@ def write_npz(stream: IO[bytes], join: Join, scratch: Path) -> None:
                     "shape": array.shape,
                 }  # fmt: skip
                 npy.write_array_header_1_0(member, header)
-                for piece in array.pieces:
-                    member.write(piece)
+                member.writelines(array.pieces)
 
 
 def write_tensors(stream: IO[bytes], join: Join, scratch: Path) -> None:

@@ -214,17 +214,15 @@ def _arrow_cells(array: pa.Array) -> Any:
     import pyarrow as pa
 
     kind = array.type
-    cells: Any
     if isinstance(kind, pa.FixedShapeTensorType) and not array.null_count:
         elements = array.storage.flatten().to_numpy(zero_copy_only=False)
         cells = elements.reshape(len(array), *kind.shape)
         if kind.permutation:
             cells = cells.transpose(0, *(axis + 1 for axis in kind.permutation))
-    elif pa.types.is_floating(getattr(kind, "value_type", kind)) and pa.types.is_nested(kind):
-        cells = array.to_numpy(zero_copy_only=False)
-    else:
-        cells = array.to_pylist()
-    return cells
+        return cells
+    if pa.types.is_floating(getattr(kind, "value_type", kind)) and pa.types.is_nested(kind):
+        return array.to_numpy(zero_copy_only=False)
+    return array.to_pylist()
 
 
 def _flat_texts(data: StoredArray, offsets: StoredArray) -> StoredArray:

@@ -24,7 +24,7 @@ ROW: Final = 17
 DAYS_MAX: Final = 31
 OUTSIDE_MAX: Final = 24
 
-COLOURS: Final = {"run": "#0072B2", "throttle": "#56B4E9", "pause": "#F7D9A4", "off": "#FFFFFF"}
+COLOURS: Final = {"run": "#0072B2", "throttle": "#56B4E9", "pause": "#F7D9A4", "off": "url(#off)"}
 CHARGE, PRICE, INK, FAINT = "#222222", "#C2410C", "#222222", "#C9CDD2"
 
 WORDS: Final = {
@@ -128,18 +128,18 @@ def _panel(
     parts = [svg_text(LEFT, y + 14, day.title, bold=True)]
     for share in (0, 50, 100):
         line = lower - graph * share / 100
-        parts.append(_line((LEFT, line), (LEFT + INNER, line), FAINT, 1))
+        parts.append(_path([(LEFT, line), (LEFT + INNER, line)], FAINT, 1))
         parts.append(svg_text(LEFT - 8, line + 4, f"{share} %", anchor="end"))
         if top is not None:
             price = f"{top * share / 100:.2f}"
             parts.append(svg_text(LEFT + INNER + 8, line + 4, price, colour=PRICE))
     for hour, utc_ms in day.hours:
         if hour % 3 == 0:
-            parts.append(_line((day.x(utc_ms), upper), (day.x(utc_ms), lower + 5), FAINT, 1))
+            parts.append(_path([(day.x(utc_ms), upper), (day.x(utc_ms), lower + 5)], FAINT, 1))
             parts.append(svg_text(day.x(utc_ms), lower + 18, f"{hour:02}:00", anchor="middle"))
     parts.append(svg_text(LEFT + INNER, lower + 18, "24:00", anchor="middle"))
     charge = _steps(day, found.charge, lambda value: lower - graph * min(100, value) / 100)
-    parts += [_path(line, CHARGE, 2.4, "") for line in charge]
+    parts += [_path(line, CHARGE, 2.4) for line in charge]
     if top is not None:
         costs = _steps(day, found.price, lambda value: lower - graph * max(0.0, value) / top)
         parts += [_path(line, PRICE, 2, "7 4") for line in costs]
@@ -154,22 +154,19 @@ def _steps(
     day: _Day, points: Sequence[Point], height: Callable[[float], float]
 ) -> list[list[tuple[float, float]]]:
     """What is known of a value on that day, as lines that go on until it changes."""
-    lines: list[list[tuple[float, float]]] = []
-    line: list[tuple[float, float]] = []
+    lines: list[list[tuple[float, float]]] = [[]]
     for point, after in itertools.pairwise([*points, Point(day.end_ms, None)]):
         if after.utc_ms <= day.start_ms or point.utc_ms >= day.end_ms or point.value is None:
-            if line:
-                lines.append(line)
-            line = []
-            continue
-        y = height(point.value)
-        line += [(day.x(point.utc_ms), y), (day.x(after.utc_ms), y)]
-    return [*lines, line] if line else lines
+            lines.append([])
+        else:
+            y = height(point.value)
+            lines[-1] += [(day.x(point.utc_ms), y), (day.x(after.utc_ms), y)]
+    return [line for line in lines if line]
 
 
 def _block(day: _Day, span: Span, band: int) -> str:
     x, end = day.x(span.start_ms), day.x(span.end_ms)
-    fill = "url(#off)" if span.action == "off" else COLOURS[span.action]
+    fill = COLOURS[span.action]
     times = f"{_local(span.start_ms):%H:%M} to {_local(span.end_ms):%H:%M}"
     return (
         f'<rect x="{x:.1f}" y="{band}" width="{max(end - x, 0.8):.1f}" height="{BAND}" '
@@ -220,7 +217,7 @@ def _labels(day: _Day, spans: Sequence[Span], band: int, rows_max: int) -> tuple
             placed = more
     for label in placed:
         base = band + BAND + (label.row + 1) * ROW
-        parts.append(_line((label.x, band + BAND), (label.x, base - 11), "#8A9098", 1))
+        parts.append(_path([(label.x, band + BAND), (label.x, base - 11)], "#8A9098", 1))
         parts.append(svg_text(label.left, base, label.word))
     return parts, max((label.row + 1 for label in placed), default=0)
 
@@ -257,15 +254,12 @@ def _legend(found: Preview, price: str) -> Iterator[str]:
     }  # fmt: skip
     for action, name in names.items():
         if action in actions:
-            fill = "url(#off)" if action == "off" else COLOURS[action]
+            fill = COLOURS[action]
             yield f'<rect x="{x:.0f}" y="{y - 11}" width="22" height="13" fill="{fill}"/>'
             yield svg_text(x + 28, y, name)
             x += 28 + _width(name) + 22
-    lines = (
-        [("battery (%)", CHARGE, "")]
-        if any(each.value is not None for each in found.charge)
-        else []
-    )
+    has_charge = any(each.value is not None for each in found.charge)
+    lines = [("battery (%)", CHARGE, "")] if has_charge else []
     lines += [(price, PRICE, "7 4")] if price else []
     for name, colour, dashes in lines:
         yield _path([(x, y - 4), (x + 26, y - 4)], colour, 2.4, dashes)
@@ -287,11 +281,9 @@ def _round_up(value: float) -> float:
     return next(step * scale for step in steps if value <= step * scale)
 
 
-def _line(one: tuple[float, float], other: tuple[float, float], colour: str, width: float) -> str:
-    return _path([one, other], colour, width, "")
-
-
-def _path(points: Iterable[tuple[float, float]], colour: str, width: float, dashes: str) -> str:
+def _path(
+    points: Iterable[tuple[float, float]], colour: str, width: float, dashes: str = ""
+) -> str:
     way = " L".join(f"{x:.1f} {y:.1f}" for x, y in points)
     dashed = f' stroke-dasharray="{dashes}"' if dashes else ""
     return f'<path d="M{way}" fill="none" stroke="{colour}" stroke-width="{width}"{dashed}/>'

@@ -7,7 +7,7 @@ with ours. ``conversion`` joins these steps and caches the result.
 
 from __future__ import annotations
 
-from p2pfleet.jobs.convert.conversion import convert, find_model
+from p2pfleet.jobs.convert.conversion import find_model
 from p2pfleet.jobs.convert.environment import Converter
 
-__all__ = ["Converter", "convert", "find_model"]
+__all__ = ["Converter", "find_model"]

@@ -21,6 +21,7 @@ STEPS_S: Final = (
     *(10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10_800, 21_600, 43_200, 86_400),
 )
 
+Bar = tuple[str, int, str]
 Point = tuple[int, int, int]
 """A time (milliseconds since the job was published), units certified and units over by then."""
 
@@ -73,7 +74,7 @@ def progress(points: Sequence[Point], end_ms: int, units: int) -> str:
     return _svg(HEIGHT, label, parts)
 
 
-def bars(rows: Sequence[tuple[str, int, str]], label: str) -> str:
+def bars(rows: Sequence[Bar], label: str) -> str:
     """A bar for each (name, value, text behind it)."""
     most = max((value for _, value, _ in rows), default=0) or 1
     room = WIDTH - LABEL - 92

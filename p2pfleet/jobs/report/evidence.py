@@ -7,7 +7,6 @@ contains the hashes of the other files.
 from __future__ import annotations
 
 import base64
-import binascii
 import io
 import re
 import shutil
@@ -85,7 +84,7 @@ def _archive(value: str) -> tuple[str, bytes]:
         raise Malformed("its evidence is too large")
     try:
         archive = base64.b64decode(value, validate=True)
-    except (binascii.Error, ValueError) as error:
+    except ValueError as error:
         raise Malformed("its evidence is damaged") from error
     return carrying(archive), archive
 

@@ -52,14 +52,7 @@ def span(seconds: float) -> str:
 
 def size(octets: int) -> str:
     """An amount of data: ``812 bytes``, ``3.4 MiB``."""
-    value = float(octets)
-    for unit in ("bytes", "KiB", "MiB", "GiB"):
-        if value < 1024 or unit == "GiB":
-            return f"{octets} bytes" if unit == "bytes" else f"{value:.3g} {unit}"
-        value /= 1024
-    raise AssertionError
-
-
-def count(number: int, noun: str) -> str:
-    """``1 unit``, ``1,797 units``."""
-    return f"{number:,} {noun}{'' if number == 1 else 's'}"
+    for unit, scale in (("GiB", 2**30), ("MiB", 2**20), ("KiB", 2**10)):
+        if octets >= scale:
+            return f"{octets / scale:.3g} {unit}"
+    return f"{octets} bytes"

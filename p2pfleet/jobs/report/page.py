@@ -5,7 +5,7 @@ The page has no scripts and makes no requests. Untrusted text goes through :func
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import merge
 from itertools import islice
 from typing import Final
@@ -16,10 +16,11 @@ from p2pfleet.core.model.job import Confidence
 from p2pfleet.core.rules.certificate import passed
 from p2pfleet.core.rules.credibility import credibility
 from p2pfleet.jobs.report import format_1, format_2
-from p2pfleet.jobs.report.charts import bars, progress
+from p2pfleet.jobs.report.charts import Bar, bars, progress
 from p2pfleet.jobs.report.facts import Facts
-from p2pfleet.jobs.report.markup import count, moment, shown, size, span
+from p2pfleet.jobs.report.markup import moment, shown, size, span
 from p2pfleet.jobs.report.style import STYLE
+from p2pfleet.jobs.results.row_text import counted
 from p2pfleet.jobs.results.writer import REPORT, UnitLine
 
 GENERATOR: Final = '<meta name="generator" content="p2pfleet '
@@ -88,7 +89,7 @@ def _head(facts: Facts, form: int) -> Iterator[str]:
     yield f"<h1><bdi>{shown(manifest.name)}</bdi></h1>"
     if manifest.labels.purpose:
         yield f"<p><bdi>{shown(manifest.labels.purpose)}</bdi></p>"
-    told = f"{found.certified:,} of {count(found.units, 'unit')} certified"
+    told = f"{found.certified:,} of {counted(found.units, 'unit')} certified"
     if first:
         told += ": enough of them gave the same answer, independently of each other"
     yield (
@@ -151,30 +152,28 @@ def _charts(facts: Facts) -> Iterator[str]:
     yield "<div>"
     if account.replicas:
         rows = [
-            (count(replicas, "answer"), units, count(units, "unit"))
+            (counted(replicas, "answer"), units, counted(units, "unit"))
             for replicas, units in account.replicas.items()
         ]
-        drawn = bars(_merged(rows, "unit"), "Answers per certified unit")
-        yield _figure("Answers per certified unit", drawn)
+        rows = _merged(rows, "more", lambda units: counted(units, "unit"))
+        yield _figure("Answers per certified unit", bars(rows, "Answers per certified unit"))
     if account.shares:
         votes = sum(share.votes for share in account.shares) or 1
         rows = [
             (f"\N{HORIZONTAL ELLIPSIS}{share.peer[-8:]}", share.votes, _part(share.votes, votes))
             for share in account.shares
         ]
-        if len(rows) > BARS_MAX:
-            rest = sum(value for _, value, _ in rows[BARS_MAX - 1 :])
-            name = f"{len(rows) - BARS_MAX + 1:,} others"
-            rows = [*rows[: BARS_MAX - 1], (name, rest, _part(rest, votes))]
+        rows = _merged(rows, f"{len(rows) - BARS_MAX + 1:,} others", lambda n: _part(n, votes))
         yield _figure("Share of the votes, by node", bars(rows, "Share of the votes, by node"))
     yield "</div></div>"
 
 
-def _merged(rows: list[tuple[str, int, str]], noun: str) -> list[tuple[str, int, str]]:
+def _merged(rows: list[Bar], name: str, text: Callable[[int], str]) -> list[Bar]:
+    """Sum up the rows that do not fit into one bar called ``name``."""
     if len(rows) <= BARS_MAX:
         return rows
     rest = sum(value for _, value, _ in rows[BARS_MAX - 1 :])
-    return [*rows[: BARS_MAX - 1], ("more", rest, count(rest, noun))]
+    return [*rows[: BARS_MAX - 1], (name, rest, text(rest))]
 
 
 def _part(value: int, whole: int) -> str:
@@ -201,7 +200,7 @@ def _terms(facts: Facts) -> Iterator[str]:
         ("by", f"<code>{shown(peer_text(manifest.publisher))}</code>"),
         ("job", f"<code>{sealed.job.hex()}</code>"),
         ("model", f"{size(manifest.model_bytes)}, {model}"),
-        ("inputs", f"{count(batching.items, 'unit')}{batches}, {size(manifest.total_bytes)}"),
+        ("inputs", f"{counted(batching.items, 'unit')}{batches}, {size(manifest.total_bytes)}"),
         (
             "limits per unit",
             f"{size(limits.memory_bytes)} of memory, {span(limits.cpu_ms / 1000)} of processor "
@@ -210,7 +209,7 @@ def _terms(facts: Facts) -> Iterator[str]:
     ]
     again = facts.noted.retry_of
     if again is not None:
-        told = f"{count(len(again.units), 'unit')} that it left without an answer"
+        told = f"{counted(len(again.units), 'unit')} that it left without an answer"
         rows.insert(4, ("retry of", f"<code>{again.job}</code>: {told}"))
     labels = manifest.labels
     if labels.licence:
@@ -223,13 +222,11 @@ def _terms(facts: Facts) -> Iterator[str]:
     if course is not None and course.closed_ms is not None:
         rows.append(("closed", shown(moment(course.closed_ms))))
     if energy is not None and energy.volunteers:
-        rows.append(
-            (
-                "energy",
-                f"about {joules(energy.joules)}, as {energy.volunteers:,} of "
-                f"{count(energy.earned, 'volunteer')} say; {energy.measured:,} of them measured it",
-            )
+        told = (
+            f"about {joules(energy.joules)}, as {energy.volunteers:,} of "
+            f"{counted(energy.earned, 'volunteer')} say; {energy.measured:,} of them measured it"
         )
+        rows.append(("energy", told))
     yield "<h2>Job terms</h2>"
     yield '<table class="terms"><tbody>'
     yield from (f'<tr><th scope="row">{name}</th><td>{value}</td></tr>' for name, value in rows)
@@ -247,7 +244,7 @@ def _rests_on(facts: Facts) -> Iterator[str]:
         ),
         (found.endorsed, "answers that differ in the last digits and were compared"),
     ]
-    told = [f"<li>{count(units, 'unit')}: {why}</li>" for units, why in facts_told if units]
+    told = [f"<li>{counted(units, 'unit')}: {why}</li>" for units, why in facts_told if units]
     if not found.certified:
         return
     yield "<h2>How results were certified</h2>"
@@ -261,8 +258,8 @@ def _rests_on(facts: Facts) -> Iterator[str]:
         yield "</ul>"
     if found.ringers:
         yield (
-            f"<p>The publisher knew {count(found.ringers, 'answer')} beforehand, hidden among the "
-            "others; every certified one of them is right.</p>"
+            f"<p>The publisher knew {counted(found.ringers, 'answer')} beforehand, hidden among "
+            "the others; every certified one of them is right.</p>"
         )
 
 
@@ -311,7 +308,7 @@ def _disputes(facts: Facts) -> Iterator[str]:
         yield "<p>None recorded: each certified unit has one answer.</p>"
         return
     yield (
-        f"<p>Nodes disagreed on {count(account.disputed, 'certified unit')}. Each dispute was "
+        f"<p>Nodes disagreed on {counted(account.disputed, 'certified unit')}. Each dispute was "
         "resolved as follows:</p>"
     )
     rows = [
@@ -320,7 +317,7 @@ def _disputes(facts: Facts) -> Iterator[str]:
             f"{dispute.answers:,}",
             "the publisher, which ran the unit itself"
             if dispute.by_word
-            else f"{count(dispute.votes, 'vote')} against {len(dispute.against):,}",
+            else f"{counted(dispute.votes, 'vote')} against {len(dispute.against):,}",
             " ".join(
                 f"<code>\N{HORIZONTAL ELLIPSIS}{shown(peer[-8:])}</code>"
                 for peer in dispute.against
@@ -364,7 +361,7 @@ def _units(facts: Facts) -> Iterator[str]:
     yield "<h2>Certificates</h2>"
     yield f"<details{' open' if len(lines) <= OPEN_ROWS else ''}>"
     batching = facts.examined.batching
-    units = count(sum(len(batching.span(line.unit)) for line in lines), "unit")
+    units = counted(sum(len(batching.span(line.unit)) for line in lines), "unit")
     each = f", one certificate for each batch of {batching.size:,}" if batching.size else ""
     yield f"<summary>{units}{each}</summary>"
     rows = (_unit_row(facts, line) for line in lines[:ROWS_MAX])

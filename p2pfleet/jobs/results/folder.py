@@ -70,15 +70,13 @@ def check_results_folder(folder: Path, job: str | None = None) -> Path:
     try:
         folder.mkdir(parents=True, exist_ok=True)
         names = sorted(entry.name for entry in folder.iterdir())
+        if not os.access(folder, os.W_OK | os.X_OK):
+            raise PermissionError("permission denied")
     except OSError as error:
         raise usage_error(
             f"results cannot be written to {folder}: {error.strerror or error}.",
             "Choose another --output.",
         ) from error
-    if not os.access(folder, os.W_OK | os.X_OK):
-        raise usage_error(
-            f"results cannot be written to {folder}: permission denied.", "Choose another --output."
-        )
     if names and (job is None or not _holds_nothing_else(folder, names, job)):
         raise usage_error(
             f"{folder} is not empty ({names[0]!r} is in it).",

@@ -7,6 +7,7 @@ would mix all shards, so inputs are repacked once the number of shards is known.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import Cid, Digest, cid_sha256, sha256
@@ -104,12 +105,9 @@ def read_input(packs: Packs, table: UnitTable, number: int) -> bytes:
     data = b""
     if located is not None:
         path, start, _ = located
-        try:
-            with path.open("rb") as file:
-                file.seek(start + unit.offset)
-                data = file.read(unit.length)
-        except OSError:
-            data = b""
+        with suppress(OSError), path.open("rb") as file:
+            file.seek(start + unit.offset)
+            data = file.read(unit.length)
     if sha256(data) != unit.sha256:
         raise P2pfleetError(
             "A stored input cannot be read back.",

@@ -192,8 +192,6 @@ def _size(value: Any, *, square: bool) -> Size | int:
         return int(value["width"]), int(value["height"])
     if isinstance(value, list):
         return int(value[1]), int(value[0])
-    if isinstance(value, tuple):
-        return value[0], value[1]
     return (int(value), int(value)) if square else int(value)
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from p2pfleet.adapters.inputs import MAX_INPUT_BYTES, Array
+from p2pfleet.adapters.inputs import Array
 from p2pfleet.adapters.inputs.casting import ignore
-from p2pfleet.adapters.inputs.files import holds_table, open_input_file
+from p2pfleet.adapters.inputs.files import MAX_INPUT_BYTES, holds_table, open_input_file
 from p2pfleet.adapters.inputs.reading import read_rows
 from p2pfleet.adapters.inputs.tables.grouping import Grouping
 from p2pfleet.ports.sandbox import ModelSignature

@@ -4,6 +4,6 @@ Importing this package does not import pyarrow; opening a table does.
 """
 
 from p2pfleet.adapters.inputs.tables.opening import is_table, open_table, write_table_input
-from p2pfleet.adapters.inputs.tables.table import Table, TableBatch
+from p2pfleet.adapters.inputs.tables.table import Table
 
-__all__ = ["Table", "TableBatch", "is_table", "open_table", "write_table_input"]
+__all__ = ["Table", "is_table", "open_table", "write_table_input"]

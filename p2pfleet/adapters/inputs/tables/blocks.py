@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from itertools import chain, pairwise
+from itertools import chain
 from math import prod
 from pathlib import Path
 
@@ -85,9 +85,8 @@ class _Converter:
         runs = []
         for rows in _runs(np.flatnonzero(good), list(chain(*inputs))):
             try:
-                runs.append(
-                    list(map(self._numbers, self._request.inputs, inputs, [rows] * len(inputs)))
-                )
+                pairs = zip(self._request.inputs, inputs, strict=True)
+                runs.append([self._numbers(spec, columns, rows) for spec, columns in pairs])
             except _WrongShape as fault:
                 errors |= {row: f"{place(row)}: {fault}" for row in rows.tolist()}
         carried = b""
@@ -128,15 +127,13 @@ class _WrongShape(Exception):
     """Rows whose shape the model does not take."""
 
 
-def _runs(rows: Array, columns: Sequence[cells.Cells]) -> Iterator[Array]:
+def _runs(rows: Array, columns: Sequence[cells.Cells]) -> list[Array]:
     """Cut ``rows`` wherever the shape of a column changes."""
     changes = np.zeros(max(0, len(rows) - 1), np.bool_)
     for column in columns:
         if len(column.shapes) > 1:
             changes |= np.diff(column.kinds[rows]) != 0
-    for start, stop in pairwise([0, *(np.flatnonzero(changes) + 1).tolist(), len(rows)]):
-        if stop > start:
-            yield rows[start:stop]
+    return np.split(rows, np.flatnonzero(changes) + 1) if len(rows) else []
 
 
 def _freed(spec: TensorSpec, axis: int) -> TensorSpec:

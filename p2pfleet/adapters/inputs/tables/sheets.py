@@ -23,7 +23,6 @@ from p2pfleet.adapters.inputs.tables.layout import (
 )
 from p2pfleet.adapters.inputs.tables.table import (
     Table,
-    TableBatch,
     add_note,
     listed,
     matching,
@@ -100,10 +99,7 @@ def open_sheet(path: Path, stream: IO[bytes], asked: str | None) -> Table:
             arrays.append(pa.array(values, kind))
         return pa.RecordBatch.from_arrays(arrays, schema=schema)
 
-    def batches() -> Iterator[TableBatch]:
-        return text_batches(rows(), {}, convert)
-
-    return Table(path.name, "excel", schema, batches, notes)
+    return Table(path.name, "excel", schema, lambda: text_batches(rows(), {}, convert), notes)
 
 
 def _check_text(path: Path, where: str, size: int) -> None:

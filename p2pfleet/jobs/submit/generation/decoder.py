@@ -16,7 +16,6 @@ from p2pfleet.adapters.models.editor import (
     GRAPH_NODE,
     MODEL_METADATA,
     NAME,
-    NODE_ATTRIBUTE,
     NODE_INPUT,
     GraphEditor,
     attribute,
@@ -73,21 +72,15 @@ def _in_float32(editor: GraphEditor) -> tuple[str, ...]:
     Products of 8-bit weights stay as they are, since in float32 they are over ten times slower.
     """
     nodes = [node for node in editor.nodes("MatMulNBits") if node.integers("accuracy_level") == [4]]
-    notes: tuple[str, ...] = ()
-    if nodes and all(node.integers("bits") in ([], [4]) for node in nodes):
-        level = attribute("accuracy_level", 1)
-        for node in nodes:
-            kept = [
-                field.whole()
-                for field in node.field.fields()
-                if field.number != NODE_ATTRIBUTE or field.text(NAME) != "accuracy_level"
-            ]
-            editor.changes[node.field.head] = nested(GRAPH_NODE, *kept, *level)
-        notes = (
-            "the 4-bit weights are multiplied in float32 (accuracy_level 1 instead of 4), so that "
-            f"one pass can check an answer; {option('exact', True)} keeps the model's level",
-        )
-    return notes
+    if not nodes or any(node.integers("bits") not in ([], [4]) for node in nodes):
+        return ()
+    level = attribute("accuracy_level", 1)
+    for node in nodes:
+        editor.replace_attributes(node, lambda name: name == "accuracy_level", level)
+    return (
+        "the 4-bit weights are multiplied in float32 (accuracy_level 1 instead of 4), so that "
+        f"one pass can check an answer; {option('exact', True)} keeps the model's level",
+    )
 
 
 def _slice_logits(editor: GraphEditor) -> None:
