@@ -54,15 +54,12 @@ class OutputVerdict(msgspec.Struct, frozen=True):
 class Conditioning(msgspec.Struct, frozen=True):
     """What became of one unit when it was run again.
 
-    ``moved`` is the input that was perturbed ("" if it did not come to that). ``sentence`` says
-    what was found, for the person who publishes. ``shifted`` are the floating outputs that moved
-    with the input, however little. ``warm_us`` is the CPU time of the second run. ``unsteady`` is
-    the result for the perturbed input, if it moved too far.
+    ``sentence`` says what was found, for the person who publishes. ``shifted`` are the floating
+    outputs that moved with the input, however little. ``warm_us`` is the CPU time of the second
+    run. ``unsteady`` is the result for the perturbed input, if it moved too far.
     """
 
     verdict: Verdict
-    moved: str
-    outputs: tuple[OutputVerdict, ...]
     sentence: str
     first: Execution
     shifted: tuple[str, ...] = ()
@@ -80,12 +77,11 @@ async def examine(child: SandboxJob, inputs: bytes) -> Conditioning:
     """
     first = await child.execute(inputs)
     if first.wall_ms > LONG_UNIT_MS:
-        return Conditioning(
-            "too long", "", (),
+        sentence = (
             f"it takes {first.wall_ms / 1000:.0f} s, so its sensitivity to rounding was not "
-            f"tested (the limit is {LONG_UNIT_MS // 1000} s)",
-            first,
-        )  # fmt: skip
+            f"tested (the limit is {LONG_UNIT_MS // 1000} s)"
+        )
+        return Conditioning("too long", sentence, first)
     again = await child.execute(inputs)
     found = await _perturbed(child, inputs, first, again)
     return msgspec.structs.replace(found, warm_us=again.cpu_us)
@@ -96,41 +92,29 @@ async def _perturbed(
 ) -> Conditioning:
     if again.outputs != first.outputs:
         verdicts = await trio.to_thread.run_sync(_compare_exactly, first.outputs, again.outputs)
-        return Conditioning(
-            "not deterministic", "", verdicts,
-            "the same unit, run twice here, gave different outputs: " + _named(verdicts), first,
-        )  # fmt: skip
+        sentence = f"the same unit, run twice here, gave different outputs: {_named(verdicts)}"
+        return Conditioning("not deterministic", sentence, first)
     perturbed = await trio.to_thread.run_sync(perturb, inputs)
     if perturbed is None:
-        return Conditioning(
-            "untested", "", (),
-            "its sensitivity to rounding was not tested, since no floating-point input is nonzero",
-            first,
-        )  # fmt: skip
+        why = "no floating-point input is nonzero"
+        sentence = f"its sensitivity to rounding was not tested, since {why}"
+        return Conditioning("untested", sentence, first)
     moved, step, bundle = perturbed
     try:
         third = await child.execute(bundle)
     except ExecutionFault as fault:
         if fault.kind in ("killed", "wall"):
             raise
-        return Conditioning(
-            "ill-conditioned", moved, (),
-            f"with the input {moved!r} perturbed by one millionth, the unit fails: {fault.reason}",
-            first,
-        )  # fmt: skip
+        sentence = f"with the input {moved!r} perturbed by one millionth, the unit fails"
+        return Conditioning("ill-conditioned", f"{sentence}: {fault.reason}", first)
     verdicts = await trio.to_thread.run_sync(compare, first.outputs, third.outputs, step)
     shifted = await trio.to_thread.run_sync(_shifted, first.outputs, third.outputs)
     if all(verdict.steady for verdict in verdicts):
-        return Conditioning(
-            "steady", moved, verdicts,
-            f"perturbing the input {moved!r} changed no output significantly", first, shifted,
-        )  # fmt: skip
+        sentence = f"perturbing the input {moved!r} changed no output significantly"
+        return Conditioning("steady", sentence, first, shifted)
     how = "by one millionth" if step == STEP else "by one half-precision step"
-    return Conditioning(
-        "ill-conditioned", moved, verdicts,
-        f"perturbing the input {moved!r} {how} changes outputs: {_named(verdicts)}", first, shifted,
-        unsteady=third.outputs,
-    )  # fmt: skip
+    sentence = f"perturbing the input {moved!r} {how} changes outputs: {_named(verdicts)}"
+    return Conditioning("ill-conditioned", sentence, first, shifted, unsteady=third.outputs)
 
 
 def perturb(inputs: bytes) -> tuple[str, float, bytes] | None:
