@@ -55,7 +55,7 @@ class BanService:
         for (_, peer), record in node.standing.current.items():
             agreed[peer] += record.agreed
             contradicted[peer] += record.contradicted
-        banned, here = {one.who for one in self._bans}, node.membership.here
+        banned = {one.who for one in self._bans}
 
         def row(who: str, keys: Iterable[PeerId]) -> Conduct:
             return {
@@ -72,7 +72,7 @@ class BanService:
             {
                 "peer": text,
                 "name": names.get(text, ""),
-                "connected": here(peer),
+                "connected": node.membership.here(peer),
                 **row(text, [peer]),
             }
             for peer in peers - {node.me}

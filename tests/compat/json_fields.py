@@ -314,6 +314,9 @@ def project(run: Session) -> None:
         run("project export site")
         for line in ("status", "devices list", "devices remove phone", "project share Birds 2"):
             run(f"{line} {member}")
+        run.names["member"] = run(f"identity show {member}")["peer"]
+        for line in ("volunteers", "ban {member} --reason wrong", "bans", "unban {member}"):
+            run(f"project {line}")
     for line in ("project list", "identity renew", "leave Birds"):
         run(f"{line} {member}")
 

@@ -24,13 +24,11 @@ from p2pfleet.cli.jobs.saving import (
     saved_lines,
 )
 from p2pfleet.cli.jobs.session import is_embedded, with_job_node
-from p2pfleet.cli.jobs.summary_text import account_lines
 from p2pfleet.cli.jobs.waiting import basis_lines, outcome, succeeded, wait_for_job
 from p2pfleet.cli.options import common, located, parse_job_text
 from p2pfleet.cli.output import CommandFailed, Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.jobs.results.folder import FORMATS
-from p2pfleet.jobs.results.summary import ACCOUNT, Account
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S, is_over
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.control import Link
@@ -98,6 +96,8 @@ def show(output: Output, place: DataDir, job_id: str) -> None:
 
     The name, purpose, subject and licence come from the publisher and are not verified.
     """
+    from p2pfleet.cli.jobs.summary_text import account_lines
+    from p2pfleet.jobs.results.summary import ACCOUNT, Account  # imports trio, which is slow
 
     async def body(link: Link) -> tuple[JobView, Account | None]:
         found = await reattach.current_job(link, output, job_id)

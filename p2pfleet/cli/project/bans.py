@@ -150,11 +150,12 @@ def _listing(folder: Path) -> tuple[bool, VolunteersView]:
     if client.alive():
         return True, VOLUNTEERS.call_sync(client)
     saved = bans_file(folder).load() or ()
-    banned = {one.who for one in saved}
-    unknown: Conduct = {"agreed": None, "contradicted": None, "banned": False}
-    named: list[VolunteerView] = [
-        {"peer": peer, "name": name, "connected": False, **unknown, "banned": peer in banned}
-        for peer, name in sorted(_names(folder).items())
+    out = {one.who for one in saved}
+    named = [
+        VolunteerView(
+            peer=who, name=name, connected=False, agreed=None, contradicted=None, banned=who in out
+        )
+        for who, name in sorted(_names(folder).items())
     ]
     listed = [one.view() for one in reversed(saved)]
     return False, {"volunteers": named, "blocks": [], "bans": listed}
