@@ -43,12 +43,12 @@ def _set_debug(context: click.Context, _: click.Parameter, value: bool) -> None:
         context.ensure_object(Output).debug = True
 
 
-def common(command: Command) -> Command:
-    """``--json`` and ``--debug``; they act on the :class:`Output` that ``pass_obj`` hands over."""
+def common(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add ``--json`` and ``--debug``. The command's first argument is the :class:`Output`."""
     command = click.option(
         "--debug", is_flag=True, is_eager=True, expose_value=False, callback=_set_debug,
         help="Show the traceback of an error.",
-    )(command)  # fmt: skip
+    )(click.pass_obj(command))  # fmt: skip
     return click.option(
         "--json", is_flag=True, is_eager=True, expose_value=False, callback=_set_json,
         help="Print one JSON document on standard output and everything else on standard error.",
@@ -77,7 +77,7 @@ def data_dir_option(help: str) -> Callable[[Command], Command]:
 
 
 def located(command: Callable[..., Any]) -> Callable[..., Any]:
-    """``--data-dir`` and ``--network``; the command gets a :class:`DataDir` as ``place``."""
+    """Add the :func:`common` options, and ``--data-dir`` and ``--network`` as ``place``."""
 
     @data_dir_option(f"The node's data folder {BY_DEFAULT}.")
     @click.option(
@@ -86,11 +86,11 @@ def located(command: Callable[..., Any]) -> Callable[..., Any]:
         help="The network file (default: network.toml in the data folder). Without --data-dir, a "
         "network other than the default folder's uses its subfolder networks/NAME-ID.",
     )  # fmt: skip
+    @common
     @functools.wraps(command)
-    def with_place(*args: Any, data_dir: Path | None, network: Path | None, **options: Any) -> Any:
-        place = DataDir(data_dir, network)
-        click.get_current_context().ensure_object(Output).place = place
-        return command(*args, place=place, **options)
+    def with_place(output: Output, data_dir: Path | None, network: Path | None, **rest: Any) -> Any:
+        output.place = DataDir(data_dir, network)
+        return command(output, place=output.place, **rest)
 
     return with_place
 

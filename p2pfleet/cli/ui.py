@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import click
 
 from p2pfleet.cli.hints import command
-from p2pfleet.cli.options import common, located
+from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.core.errors import usage_error
 from p2pfleet.node.data_dir import DataDir
@@ -44,8 +44,6 @@ if TYPE_CHECKING:
     "such as https://home.example.org/fleet/.",
 )  # fmt: skip
 @located
-@common
-@click.pass_obj
 def ui(
     output: Output,
     place: DataDir,

@@ -69,7 +69,6 @@ agree on it. To get such a page for your own research, run `p2pfleet project new
 )  # fmt: skip
 @click.option("--no-open", is_flag=True, help="With --ui: only print the pages' addresses.")
 @common
-@click.pass_obj
 def demo(
     output: Output, nodes: int, liars: int, timeout_s: int, keep: bool, ui: bool, no_open: bool
 ) -> int:

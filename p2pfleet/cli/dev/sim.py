@@ -109,7 +109,6 @@ ALL = "all"
     help="Write the scenario, seed and trace hash of each run to FILE, one per line.",
 )
 @common
-@click.pass_obj
 def sim(
     output: Output, scenario: str | None, table_name: str | None, quick: bool, check: bool,
     sizes: str | None, units: int | None, seconds: int | None, quorum: int | None,

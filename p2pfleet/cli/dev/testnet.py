@@ -59,7 +59,6 @@ testnet.add_command(run)
 )  # fmt: skip
 @_directory
 @common
-@click.pass_obj
 def up(
     output: Output,
     nodes: int,
@@ -106,7 +105,6 @@ def up(
 @testnet.command(epilog=exit_codes(ExitCode.NO_NODE, ExitCode.DAMAGED))
 @_directory
 @common
-@click.pass_obj
 def status(output: Output, directory: Path | None) -> int:
     """List the nodes. Exits with 4 unless all of them are running and responding."""
     network = LocalNetwork(_folder(directory), output.note)
@@ -132,7 +130,6 @@ def status(output: Output, directory: Path | None) -> int:
 @testnet.command(epilog=exit_codes(ExitCode.DAMAGED))
 @_directory
 @common
-@click.pass_obj
 def down(output: Output, directory: Path | None) -> None:
     """Stop all nodes. Their folders are kept, and 'testnet up' resumes them.
 
@@ -165,7 +162,6 @@ def down(output: Output, directory: Path | None) -> None:
 @click.option("--only-for", multiple=True)
 @click.option("--while-stdin", is_flag=True)
 @common
-@click.pass_obj
 def node(
     output: Output,
     data_dir: Path,

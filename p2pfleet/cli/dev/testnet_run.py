@@ -52,7 +52,6 @@ if TYPE_CHECKING:
 )  # fmt: skip
 @click.option("--keep", is_flag=True, help="Keep the temporary folder.")
 @common
-@click.pass_obj
 def run(output: Output, scenario: str, directory: Path | None, keep: bool) -> int:
     """Run SCENARIO on real processes: start them, publish the job, and check the outcome.
 

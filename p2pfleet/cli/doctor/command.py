@@ -10,7 +10,7 @@ import msgspec
 
 from p2pfleet.cli.doctor.finding import CheckContext, Finding
 from p2pfleet.cli.hints import rendered
-from p2pfleet.cli.options import common, located
+from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.config.node_file import NODE_FILE, NodeConfig, load_config
@@ -26,8 +26,6 @@ ANSWER_S = 5.0
 
 @click.command(epilog=exit_codes())
 @located
-@common
-@click.pass_obj
 def doctor(output: Output, place: DataDir) -> None:
     """Check that this machine can volunteer, and suggest a fix for each problem.
 

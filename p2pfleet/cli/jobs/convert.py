@@ -56,7 +56,6 @@ def converter(output: Output, yes: bool) -> Converter:
 @click.argument("folder", type=click.Path(path_type=Path))
 @yes_option
 @common
-@click.pass_obj
 def convert(output: Output, model: str, folder: Path, yes: bool) -> None:
     """Convert MODEL to ONNX, and check it against its own library.
 

@@ -8,7 +8,7 @@ import click
 
 from p2pfleet.cli.node.control import check_peer, client_of
 from p2pfleet.cli.node.energy import print_csv
-from p2pfleet.cli.options import common, located
+from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, exit_codes, flop, table
 from p2pfleet.core.errors import ExitCode, usage_error
 from p2pfleet.core.model.ids import PeerId, peer_text
@@ -34,8 +34,6 @@ COLUMNS = ("publisher", "kind", "job", "units", "work", "credit", "receipts", "i
     help="Verify the receipts in FILE offline; no running node is needed.",
 )  # fmt: skip
 @located
-@common
-@click.pass_obj
 def credit(
     output: Output,
     place: DataDir,

@@ -25,7 +25,7 @@ from p2pfleet.cli.jobs.saving import (
 )
 from p2pfleet.cli.jobs.session import is_embedded, with_job_node
 from p2pfleet.cli.jobs.waiting import basis_lines, outcome, succeeded, wait_for_job
-from p2pfleet.cli.options import common, located, parse_job_text
+from p2pfleet.cli.options import located, parse_job_text
 from p2pfleet.cli.output import CommandFailed, Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.jobs.results.folder import FORMATS
@@ -53,8 +53,6 @@ def job() -> None:
     help="Without a running node: ask the network even if all stored jobs have ended.",
 )  # fmt: skip
 @located
-@common
-@click.pass_obj
 def list_jobs(output: Output, place: DataDir, own: bool, refresh: bool) -> None:
     """List jobs.
 
@@ -89,8 +87,6 @@ def _done_text(job: JobView) -> str:
 @job.command(epilog=_EXIT_CODES)
 @_job_argument
 @located
-@common
-@click.pass_obj
 def show(output: Output, place: DataDir, job_id: str) -> None:
     """Show a job's progress, volunteers, disputed results and timeline.
 
@@ -146,8 +142,6 @@ def energy_text(spent: SpentView) -> str:
     help="Without a running node: wait for volunteers without a time limit.",
 )  # fmt: skip
 @located
-@common
-@click.pass_obj
 def watch(output: Output, place: DataDir, job_id: str, wait_for_peers: bool) -> int:
     """Wait until a job ends. Interrupting this command does not stop the job."""
     kept = "The job is saved."
@@ -174,8 +168,6 @@ def watch(output: Output, place: DataDir, job_id: str, wait_for_peers: bool) -> 
 )  # fmt: skip
 @click.option("--stack", is_flag=True, help="For a file: stack units along a new first axis.")
 @located
-@common
-@click.pass_obj
 def results(
     output: Output, place: DataDir, job_id: str, to: Path, asked: str | None, stack: bool
 ) -> int:
@@ -226,8 +218,6 @@ def results(
 @job.command(epilog=_EXIT_CODES)
 @_job_argument
 @located
-@common
-@click.pass_obj
 def cancel(output: Output, place: DataDir, job_id: str) -> None:
     """Cancel a job that this node published. Final results are kept."""
 

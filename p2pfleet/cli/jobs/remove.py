@@ -9,7 +9,7 @@ import click
 from p2pfleet.cli.jobs.interrupt_prompt import can_ask
 from p2pfleet.cli.jobs.saving import results_command
 from p2pfleet.cli.jobs.session import with_job_node
-from p2pfleet.cli.options import common, located, parse_job_text
+from p2pfleet.cli.options import located, parse_job_text
 from p2pfleet.cli.output import CommandFailed, Output, exit_codes
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.node.data_dir import DataDir
@@ -20,8 +20,6 @@ from p2pfleet.runtime.replies.jobs import REMOVE, Removal
 @click.argument("job_ids", metavar="ID...", type=parse_job_text, nargs=-1, required=True)
 @click.option("--yes", is_flag=True, help="Remove unfetched results without asking.")
 @located
-@common
-@click.pass_obj
 def remove(output: Output, place: DataDir, job_ids: tuple[str, ...], yes: bool) -> None:
     """Delete your finished jobs, with their inputs and results, from this disk.
 

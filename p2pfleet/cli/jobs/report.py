@@ -10,7 +10,7 @@ import click
 from p2pfleet.cli.jobs.reattach import collectable_job
 from p2pfleet.cli.jobs.session import with_job_node
 from p2pfleet.cli.jobs.waiting import verify_command
-from p2pfleet.cli.options import common, located, parse_job_text
+from p2pfleet.cli.options import located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest, usage_error
 from p2pfleet.node.data_dir import DataDir
@@ -29,8 +29,6 @@ from p2pfleet.ports.control import Link
     help="Report on this results folder; needs no node.",
 )  # fmt: skip
 @located
-@common
-@click.pass_obj
 def report(
     output: Output, place: DataDir, job_id: str | None, file: Path, results: Path | None
 ) -> None:

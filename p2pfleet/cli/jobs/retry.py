@@ -13,7 +13,7 @@ from p2pfleet.cli.jobs.destination import FORMAT_NAMES, checked_destination
 from p2pfleet.cli.jobs.publication import Submission, finish, publish
 from p2pfleet.cli.jobs.session import check_used
 from p2pfleet.cli.jobs.terms import term_option
-from p2pfleet.cli.options import common, located, parse_job_text
+from p2pfleet.cli.options import located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.jobs.results.folder import check_results_folder
@@ -43,8 +43,6 @@ from p2pfleet.runtime.replies.jobs import JOB, RETRY, SubmitReply
     f"{FORMAT_NAMES} file.",
 )  # fmt: skip
 @located
-@common
-@click.pass_obj
 def retry(
     output: Output,
     /,

@@ -29,7 +29,7 @@ from p2pfleet.cli.jobs.terms import (
     parse_volunteers,
     sheet_option,
 )
-from p2pfleet.cli.options import common, located
+from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output
 from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.config.node_file import NODE_FILE
@@ -91,8 +91,6 @@ class JobSource:
 @sheet_option
 @job_options()
 @located
-@common
-@click.pass_obj
 def submit(
     output: Output, /, place: DataDir, model: str, inputs: tuple[Path, ...], **options: Any
 ) -> int:

@@ -9,7 +9,7 @@ import click
 from p2pfleet.cli.jobs.reattach import FIND_S, connected
 from p2pfleet.cli.jobs.session import is_embedded, with_job_node
 from p2pfleet.cli.node.control import sandbox_text
-from p2pfleet.cli.options import common, located, parse_job_text
+from p2pfleet.cli.options import located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.node.data_dir import DataDir
@@ -41,8 +41,6 @@ def unit() -> None:
 @click.argument("job_id", metavar="JOB", type=parse_job_text)
 @click.argument("number", metavar="UNIT", type=click.IntRange(0, 999_999))
 @located
-@common
-@click.pass_obj
 def run(output: Output, place: DataDir, job_id: str, number: int) -> int:
     """Run unit UNIT of JOB in the local sandbox, as a volunteer would.
 

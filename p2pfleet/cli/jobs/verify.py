@@ -48,7 +48,6 @@ RETRIES_MAX = 16
 )  # fmt: skip
 @data_dir_option("Folder with your identity (default: the default data folder and those below it).")
 @common
-@click.pass_obj
 def verify(
     output: Output,
     results_dir: Path,

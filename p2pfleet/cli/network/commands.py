@@ -78,7 +78,6 @@ for command in (new, members, invite, join):
 )
 @owners_folder
 @common
-@click.pass_obj
 def create(
     output: Output,
     file: Path,
@@ -125,7 +124,6 @@ def create(
 @click.argument("file", type=FILE, required=False)
 @data_dir_option("Without FILE: the data folder.")
 @common
-@click.pass_obj
 def show(output: Output, file: Path | None, data_dir: Path | None) -> None:
     """Show the network in FILE (default: the data folder's) and verify its owner's signature."""
     file = network_file(file, data_dir)
@@ -140,7 +138,6 @@ def show(output: Output, file: Path | None, data_dir: Path | None) -> None:
 )  # fmt: skip
 @owners_folder
 @common
-@click.pass_obj
 def require(output: Output, file: Path | None, onnxruntime: str, data_dir: Path | None) -> None:
     """Add an owner-signed requirement for all nodes to the network in FILE.
 
@@ -161,7 +158,6 @@ def require(output: Output, file: Path | None, onnxruntime: str, data_dir: Path 
 @click.argument("addresses", metavar="[ADDR]...", nargs=-1)
 @data_dir_option(f"The running node's data folder {BY_DEFAULT}.")
 @common
-@click.pass_obj
 def add_bootstrap(
     output: Output, file: Path, addresses: tuple[str, ...], data_dir: Path | None
 ) -> None:

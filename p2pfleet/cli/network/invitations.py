@@ -85,7 +85,6 @@ def _uses(default: int) -> Callable[[Any], Any]:
 @_target
 @owners_folder
 @common
-@click.pass_obj
 def new(
     output: Output,
     name: str,
@@ -167,7 +166,6 @@ def _unfinished_network(folder: Path, name: str) -> NetworkFile | None:
 @_target
 @owners_folder
 @common
-@click.pass_obj
 def invite(
     output: Output,
     file: Path | None,
@@ -228,7 +226,6 @@ def _invite(
     "--bootstrap", multiple=True, metavar="ADDR", help="A bootstrap address; may be repeated."
 )
 @common
-@click.pass_obj
 def join(
     output: Output,
     invitation: str,

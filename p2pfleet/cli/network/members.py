@@ -46,7 +46,6 @@ def members() -> None:
 @click.option("--name", default="", help="A display name; only with a single PEER.")
 @owners_folder
 @common
-@click.pass_obj
 def add(output: Output, file: str, peer: tuple[str, ...], name: str, data_dir: Path | None) -> None:
     """Add each PEER to the members of the network in FILE (default: the data folder's)."""
     path, peers = _file_and_rest(file, peer, data_dir)
@@ -61,7 +60,6 @@ def add(output: Output, file: str, peer: tuple[str, ...], name: str, data_dir: P
 @click.argument("who", nargs=-1, metavar="WHO...")
 @owners_folder
 @common
-@click.pass_obj
 def remove(output: Output, file: str, who: tuple[str, ...], data_dir: Path | None) -> None:
     """Remove each WHO from the network in FILE (default: the data folder's).
 
@@ -80,7 +78,6 @@ def remove(output: Output, file: str, who: tuple[str, ...], data_dir: Path | Non
     f"The data folder of a member, whose node knows who joined by invitation {BY_DEFAULT}."
 )
 @common
-@click.pass_obj
 def list_(output: Output, file: Path | None, data_dir: Path | None) -> None:
     """List the members of the network in FILE (default: the data folder's).
 

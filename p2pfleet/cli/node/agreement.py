@@ -19,7 +19,7 @@ import msgspec
 
 from p2pfleet.adapters.telemetry.sensors.heat import cpu_heat
 from p2pfleet.cli.node.control import client_of
-from p2pfleet.cli.options import common, located
+from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.machine_share import AGREEMENT_FILE, MachineShare
 from p2pfleet.config.node_file import NodeConfig, load_config
@@ -278,15 +278,12 @@ def tell_address(output: Output, config: NodeConfig, upnp: bool = False) -> None
 
 @click.group(invoke_without_command=True, epilog=exit_codes())
 @located
-@common
-@click.pass_context
-def agreement(context: click.Context, place: DataDir) -> None:
+def agreement(output: Output, place: DataDir) -> None:
     """Show the volunteer agreement and whether it has been accepted."""
-    if context.invoked_subcommand is not None:
+    if click.get_current_context().invoked_subcommand is not None:
         if place != DataDir(None, None):
             raise click.UsageError("put --data-dir and --network after the subcommand.")
         return
-    output: Output = context.obj
     config = _config(place)
     known = _file(config.data_dir).load()
     output.result(_document(config, known), [*agreement_text(config), "", _state(known)])
@@ -295,8 +292,6 @@ def agreement(context: click.Context, place: DataDir) -> None:
 @agreement.command(epilog=exit_codes())
 @click.option("--yes", is_flag=True, help="Accept without a prompt, for scripts.")
 @located
-@common
-@click.pass_obj
 def accept(output: Output, place: DataDir, yes: bool) -> None:
     """Read and accept the volunteer agreement."""
     config = _config(place)
@@ -315,8 +310,6 @@ def accept(output: Output, place: DataDir, yes: bool) -> None:
 
 @agreement.command(epilog=exit_codes())
 @located
-@common
-@click.pass_obj
 def withdraw(output: Output, place: DataDir) -> None:
     """Withdraw the agreement; the node stops and does not volunteer until you accept again.
 

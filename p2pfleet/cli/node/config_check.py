@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 import msgspec
 
-from p2pfleet.cli.options import common, located
+from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.energy import energy_document
 from p2pfleet.config.node_file import NodeConfig, load_config
@@ -22,8 +22,6 @@ def config() -> None:
 @config.command(epilog=exit_codes())
 @click.option("--profile", metavar="FILE", help="Check this file instead of node.toml.")
 @located
-@common
-@click.pass_obj
 def check(output: Output, place: DataDir, profile: str | None) -> None:
     """Validate node.toml and network.toml and show the effective settings."""
     file = profile_file(profile) if profile else None

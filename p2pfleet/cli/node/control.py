@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from p2pfleet import __version__
-from p2pfleet.cli.options import common, located, parse_duration
+from p2pfleet.cli.options import located, parse_duration
 from p2pfleet.cli.output import Output, duration, exit_codes, table
 from p2pfleet.core.errors import Advice, ExitCode, Malformed, find_commands, suggest, usage_error
 from p2pfleet.core.model.ids import PeerId, parse_peer
@@ -34,8 +34,6 @@ def client_of(place: DataDir) -> ControlClient:
 
 @click.command(epilog=NEEDS_NODE)
 @located
-@common
-@click.pass_obj
 def status(output: Output, place: DataDir) -> None:
     """Show what the running node is doing, or why it is idle."""
     from p2pfleet.core.model.network import plain_name
@@ -163,8 +161,6 @@ def sandbox_text(sandbox: SandboxView) -> str:
     "--for", "for_ms", type=parse_duration, metavar="TIME", help="Resume after TIME: 2h, 90m."
 )
 @located
-@common
-@click.pass_obj
 def pause(output: Output, place: DataDir, for_ms: int | None) -> None:
     """Stop computing immediately; the node stays on the network. The pause survives a restart."""
     decided = PAUSE.call_sync(client_of(place), for_ms=for_ms)
@@ -174,8 +170,6 @@ def pause(output: Output, place: DataDir, for_ms: int | None) -> None:
 
 @click.command(epilog=NEEDS_NODE)
 @located
-@common
-@click.pass_obj
 def finish(output: Output, place: DataDir) -> None:
     """Finish the running units, then stop computing."""
     decided = FINISH.call_sync(client_of(place))
@@ -185,8 +179,6 @@ def finish(output: Output, place: DataDir) -> None:
 
 @click.command(epilog=NEEDS_NODE)
 @located
-@common
-@click.pass_obj
 def resume(output: Output, place: DataDir) -> None:
     """Resume computing, subject to the energy policy."""
     decided = RESUME.call_sync(client_of(place))
@@ -217,8 +209,6 @@ def _banned(output: Output, place: DataDir) -> None:
     "--unban", metavar="PEER", help="Lift the ban on a peer id or address (see --banned)."
 )
 @located
-@common
-@click.pass_obj
 def peers(output: Output, place: DataDir, banned: bool, unban: str | None) -> None:
     """List connected or banned peers.
 
@@ -252,8 +242,6 @@ def peers(output: Output, place: DataDir, banned: bool, unban: str | None) -> No
 @click.command(epilog=NEEDS_NODE)
 @click.argument("peer", required=False)
 @located
-@common
-@click.pass_obj
 def reputation(output: Output, place: DataDir, peer: str | None) -> None:
     """Show each peer's reputation from this node's own jobs, or the history of PEER.
 

@@ -12,7 +12,7 @@ from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.hints import command
 from p2pfleet.cli.node.control import device_text
 from p2pfleet.cli.node.machines import Listing
-from p2pfleet.cli.options import common, located
+from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.node.data_dir import DataDir
@@ -30,8 +30,6 @@ def devices() -> None:
 
 @devices.command("list", epilog=exit_codes(ExitCode.DAMAGED))
 @located
-@common
-@click.pass_obj
 def list_(output: Output, place: DataDir) -> None:
     """List the paired devices, with their state and the units that they have computed."""
     client = ControlClient(place.folder)
@@ -56,8 +54,6 @@ def list_(output: Output, place: DataDir) -> None:
 @devices.command(epilog=exit_codes(ExitCode.NO_NODE))
 @click.option("--name", default="", help="What to call the device (default: its browser's name).")
 @located
-@common
-@click.pass_obj
 def pair(output: Output, place: DataDir, name: str) -> None:
     """Show an address and its QR code; the first device that opens it and starts is paired.
 
@@ -80,8 +76,6 @@ def pair(output: Output, place: DataDir, name: str) -> None:
 @devices.command(epilog=exit_codes(ExitCode.DAMAGED))
 @click.argument("device")
 @located
-@common
-@click.pass_obj
 def remove(output: Output, place: DataDir, device: str) -> None:
     """Remove DEVICE, an id or a name. It stops at once, and needs a new code to come back."""
     client = ControlClient(place.folder)

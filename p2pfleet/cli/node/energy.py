@@ -12,7 +12,7 @@ from typing import Literal
 import click
 
 from p2pfleet.cli.node.control import client_of
-from p2pfleet.cli.options import common, located, parse_job_text
+from p2pfleet.cli.options import located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest, usage_error
@@ -34,8 +34,6 @@ WEEK = 7
     "--job", "job", metavar="ID", type=parse_job_text, help="Show only this job and its units."
 )
 @located
-@common
-@click.pass_obj
 def energy(output: Output, place: DataDir, as_csv: bool, days: int, job: str | None) -> int:
     """Show this node's energy use by day, job and unit.
 

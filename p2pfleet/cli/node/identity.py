@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from p2pfleet.cli.node.identity_renew import renew
-from p2pfleet.cli.options import common, located
+from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.network_file import NETWORK_FILE, load_network
 from p2pfleet.config.node_file import NODE_FILE
@@ -49,8 +49,6 @@ identity.add_command(renew)
 
 @identity.command(epilog=exit_codes(ExitCode.DAMAGED))
 @located
-@common
-@click.pass_obj
 def show(output: Output, place: DataDir) -> None:
     """Show the peer id, key file and network. The output contains no secrets."""
     from p2pfleet.adapters.store.identity import load_identity, peer_of
@@ -83,8 +81,6 @@ def show(output: Output, place: DataDir) -> None:
 )  # fmt: skip
 @_passphrase_file
 @located
-@common
-@click.pass_obj
 def export(
     output: Output, place: DataDir, file: Path, move: bool, passphrase_file: str | None
 ) -> None:
@@ -145,8 +141,6 @@ def _export_of(folder: Path) -> Export:
 @click.option("--replace", is_flag=True, help="Replace an existing identity and archive its files.")
 @_passphrase_file
 @located
-@common
-@click.pass_obj
 def import_(
     output: Output, place: DataDir, file: Path, replace: bool, passphrase_file: str | None
 ) -> None:

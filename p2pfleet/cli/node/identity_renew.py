@@ -15,7 +15,7 @@ from p2pfleet.cli.node.joining import (
     store_admission,
     with_known,
 )
-from p2pfleet.cli.options import common, located
+from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.network_file import NETWORK_FILE, load_network
 from p2pfleet.core.errors import ExitCode, usage_error
@@ -35,8 +35,6 @@ if TYPE_CHECKING:
     help="Confirm that this folder, which owns a network, is a copy and gives up that role.",
 )  # fmt: skip
 @located
-@common
-@click.pass_obj
 def renew(output: Output, place: DataDir, invitations: tuple[str, ...], owner: bool) -> None:
     """Give a copied data folder a new identity in each of its projects.
 

@@ -11,7 +11,7 @@ import click
 from p2pfleet.cli.node.agreement import offer_agreement
 from p2pfleet.cli.node.identity_setup import make_identity
 from p2pfleet.cli.node.unfinished import awaits_consent, resume_setup
-from p2pfleet.cli.options import common, located
+from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.network_file import load_network
 from p2pfleet.config.node_file import NO_PROJECT, NODE_FILE, default_data_dir
@@ -42,8 +42,6 @@ agree_option = click.option(
 @profile_option
 @agree_option
 @located
-@common
-@click.pass_obj
 def init(output: Output, place: DataDir, profile: str, agree: bool) -> None:
     """Set up a data folder: identity, network and configuration.
 

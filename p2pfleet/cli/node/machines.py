@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import click
 
 from p2pfleet.cli.node.control import client_of
-from p2pfleet.cli.options import common, located
+from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, duration, exit_codes, flop, table
 from p2pfleet.core.errors import Advice, ExitCode, suggest
 from p2pfleet.node.data_dir import DataDir
@@ -38,8 +38,6 @@ def machines() -> None:
 
 @machines.command("list", epilog=_CODES)
 @located
-@common
-@click.pass_obj
 def list_(output: Output, place: DataDir) -> None:
     """List this machine and the ones you added, and when each was last seen.
 
@@ -62,8 +60,6 @@ def list_(output: Output, place: DataDir) -> None:
 @click.argument("name")
 @click.argument("peer")
 @located
-@common
-@click.pass_obj
 def add(output: Output, place: DataDir, name: str, peer: str) -> None:
     """Add the machine with peer id PEER under the name NAME.
 
@@ -82,8 +78,6 @@ def add(output: Output, place: DataDir, name: str, peer: str) -> None:
 @machines.command(epilog=_CODES)
 @click.argument("name")
 @located
-@common
-@click.pass_obj
 def remove(output: Output, place: DataDir, name: str) -> None:
     """Remove NAME and stop reporting this machine's status to it."""
     client = client_of(place)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
-from p2pfleet.cli.options import common, located
+from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.node.data_dir import DataDir, is_volunteer_profile, profile_file
@@ -48,8 +48,6 @@ def policy() -> None:
     help="Also draw a chart: FILE.svg, or FILE.png if an SVG converter is installed.",
 )  # fmt: skip
 @located
-@common
-@click.pass_obj
 def preview(
     output: Output,
     place: DataDir,

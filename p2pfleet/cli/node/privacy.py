@@ -11,7 +11,7 @@ import click
 
 from p2pfleet.cli.hints import rendered
 from p2pfleet.cli.node.control import client_of
-from p2pfleet.cli.options import common, located
+from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.node_file import NODE_FILE, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError, find_commands
@@ -31,8 +31,6 @@ _TABS = (
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
 @click.option("--publisher", is_flag=True, help="Show what publishing a job discloses instead.")
 @located
-@common
-@click.pass_obj
 def privacy(output: Output, place: DataDir, publisher: bool) -> None:
     """Show what leaves this machine, to whom, why, and how to turn it off.
 

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from p2pfleet.cli.node.agreement import settle_agreement, with_upnp_consent
 from p2pfleet.cli.node.identity_setup import make_identity
 from p2pfleet.cli.node.init import agree_option
-from p2pfleet.cli.options import common, located
+from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.config.node_file import NO_PROJECT, NodeConfig, load_config
@@ -56,8 +56,6 @@ if TYPE_CHECKING:
 )  # fmt: skip
 @agree_option
 @located
-@common
-@click.pass_obj
 def run(
     output: Output,
     place: DataDir,

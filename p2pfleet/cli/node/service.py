@@ -48,8 +48,6 @@ def service() -> None:
 @click.option("--print", "only_print", is_flag=True, help="Print the unit and change nothing.")
 @agree_option
 @located
-@common
-@click.pass_obj
 def install(
     output: Output, place: DataDir, system: bool | None, only_print: bool, agree: bool
 ) -> None:
@@ -120,7 +118,6 @@ def install(
 @service.command(epilog=exit_codes())
 @_scope
 @common
-@click.pass_obj
 def uninstall(output: Output, system: bool | None) -> None:
     """Stop the service and remove it. The data folder is kept."""
     if login := login_service(system):
@@ -144,7 +141,6 @@ def uninstall(output: Output, system: bool | None) -> None:
 @service.command(epilog=exit_codes())
 @_scope
 @common
-@click.pass_obj
 def status(output: Output, system: bool | None) -> None:
     """Show whether the service is installed and running, and where its log is."""
     if login := login_service(system):

@@ -15,7 +15,7 @@ import msgspec
 
 from p2pfleet.adapters.control.client import RESTART
 from p2pfleet.cli.node.control import client_of
-from p2pfleet.cli.options import common, located
+from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode, usage_error
 from p2pfleet.node.data_dir import DataDir
@@ -52,8 +52,6 @@ def telemetry() -> None:
 @telemetry.command(epilog=exit_codes(ExitCode.NO_NODE))
 @click.option("--once", is_flag=True, help="Print the current state and exit.")
 @located
-@common
-@click.pass_obj
 def watch(output: Output, place: DataDir, once: bool) -> None:
     """Show each source's values, their age, and what the energy policy makes of them.
 

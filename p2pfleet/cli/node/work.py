@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from p2pfleet.cli.node.control import NEEDS_NODE, check_peer, client_of
-from p2pfleet.cli.options import common, located
+from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, duration, table
 from p2pfleet.core.model.choice import SHARE_MAX
 from p2pfleet.core.model.labels import SUBJECTS
@@ -27,17 +27,15 @@ _peer_argument = click.argument("peer", metavar="PEER", callback=_peer)
 
 @click.group(invoke_without_command=True, epilog=NEEDS_NODE)
 @located
-@common
-@click.pass_context
-def work(context: click.Context, place: DataDir) -> None:
+def work(output: Output, place: DataDir) -> None:
     """Show or change which publishers and subjects the running node works for.
 
     Changes apply immediately, survive a restart and override node.toml. Units of excluded jobs are
     handed back at no cost to reputation. A job's subject and purpose are stated by its publisher
     and are not verified.
     """
-    if context.invoked_subcommand is None:
-        _show(context.obj, WORK.call_sync(client_of(place)))
+    if click.get_current_context().invoked_subcommand is None:
+        _show(output, WORK.call_sync(client_of(place)))
     elif place != DataDir(None, None):
         raise click.UsageError("put --data-dir and --network after the subcommand.")
 
@@ -45,8 +43,6 @@ def work(context: click.Context, place: DataDir) -> None:
 @work.command(epilog=NEEDS_NODE)
 @_peer_argument
 @located
-@common
-@click.pass_obj
 def allow(output: Output, place: DataDir, peer: str) -> None:
     """Accept jobs from PEER, whatever their subject."""
     _change(output, place, peer=peer, allowed=True)
@@ -55,8 +51,6 @@ def allow(output: Output, place: DataDir, peer: str) -> None:
 @work.command(epilog=NEEDS_NODE)
 @_peer_argument
 @located
-@common
-@click.pass_obj
 def deny(output: Output, place: DataDir, peer: str) -> None:
     """Refuse all jobs from PEER."""
     _change(output, place, peer=peer, allowed=False)
@@ -66,8 +60,6 @@ def deny(output: Output, place: DataDir, peer: str) -> None:
 @_peer_argument
 @click.argument("weight", type=click.IntRange(1, SHARE_MAX))
 @located
-@common
-@click.pass_obj
 def share(output: Output, place: DataDir, peer: str, weight: int) -> None:
     """Set PEER's share of compute time to WEIGHT (default: 1).
 
@@ -79,8 +71,6 @@ def share(output: Output, place: DataDir, peer: str, weight: int) -> None:
 @work.command(epilog=NEEDS_NODE)
 @click.argument("answer", type=click.Choice(["yes", "no"]))
 @located
-@common
-@click.pass_obj
 def strangers(output: Output, place: DataDir, answer: str) -> None:
     """Choose whether to work for publishers that are not on the allow list."""
     _change(output, place, strangers=answer == "yes")
@@ -96,8 +86,6 @@ def strangers(output: Output, place: DataDir, answer: str) -> None:
     help="Exclude this subject; may be repeated.",
 )  # fmt: skip
 @located
-@common
-@click.pass_obj
 def subjects(output: Output, place: DataDir, only: tuple[str, ...], not_: tuple[str, ...]) -> None:
     """Choose the subjects to work on; with no options, accept all subjects.
 
@@ -111,8 +99,6 @@ def subjects(output: Output, place: DataDir, only: tuple[str, ...], not_: tuple[
 @work.command(epilog=NEEDS_NODE)
 @click.argument("peer", metavar="[PEER]", required=False, callback=_peer)
 @located
-@common
-@click.pass_obj
 def reset(output: Output, place: DataDir, peer: str | None) -> None:
     """Undo your changes for PEER, or all changes, and return to the settings in node.toml."""
     _change(output, place, peer=peer, reset=True)

@@ -33,7 +33,6 @@ if TYPE_CHECKING:
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
 @owners_folder
 @common
-@click.pass_obj
 def volunteers(output: Output, data_dir: Path | None) -> None:
     """List the project's volunteers, and the address blocks of its page's visitors.
 
@@ -62,7 +61,6 @@ def volunteers(output: Output, data_dir: Path | None) -> None:
 @click.option("--reason", default="", metavar="TEXT", help="A note that only you see.")
 @owners_folder
 @common
-@click.pass_obj
 def ban(output: Output, who: str, reason: str, data_dir: Path | None) -> None:
     """Ban WHO from this node's jobs, at once and until you unban it.
 
@@ -89,7 +87,6 @@ def ban(output: Output, who: str, reason: str, data_dir: Path | None) -> None:
 @click.argument("who")
 @owners_folder
 @common
-@click.pass_obj
 def unban(output: Output, who: str, data_dir: Path | None) -> None:
     """Lift the ban of WHO: a peer id, a name or an IP address."""
     from p2pfleet.node.owner.bans import without_ban
@@ -106,7 +103,6 @@ def unban(output: Output, who: str, data_dir: Path | None) -> None:
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
 @owners_folder
 @common
-@click.pass_obj
 def bans(output: Output, data_dir: Path | None) -> None:
     """List the volunteers and address blocks that you have banned, the newest first.
 

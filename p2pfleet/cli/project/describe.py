@@ -127,7 +127,6 @@ def described(first: bool) -> Callable[[Any], Any]:
 @agree_option
 @owners_folder
 @common
-@click.pass_obj
 def new(
     output: Output,
     /,
@@ -224,7 +223,6 @@ def new(
 @key_folder
 @owners_folder
 @common
-@click.pass_obj
 def update(
     output: Output,
     /,
@@ -301,7 +299,6 @@ def update(
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
 @data_dir_option(f"The project's folder {BY_DEFAULT}.")
 @common
-@click.pass_obj
 def show(output: Output, data_dir: Path | None) -> None:
     """Show the project's description and link, and verify its owner's signature."""
     folder = folder_of(data_dir)

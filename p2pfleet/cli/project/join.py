@@ -96,9 +96,8 @@ class _Offer:
 )  # fmt: skip
 @machines_folder
 @common
-@click.pass_context
 def join(
-    context: click.Context,
+    output: Output,
     link: str,
     agree: bool,
     name: str | None,
@@ -113,7 +112,7 @@ def join(
     file). The command checks the owner's signature, shows who asks for what, and changes nothing
     unless you agree. A machine can join several projects; 'p2pfleet leave' undoes it.
     """
-    output: Output = context.obj
+    context = click.get_current_context()
     home = folder_of(data_dir)
     name = None if name is None else one_line("--name", name, DISPLAY_NAME_MAX, empty=True)
     offer = _checked(output, home, _open(link, home))

@@ -56,7 +56,6 @@ _UNCHANGED = "Nothing was changed."
 @describe.key_folder
 @owners_folder
 @common
-@click.pass_obj
 def add_recovery(
     output: Output, recovery_file: Path | None, key_dir: Path | None, data_dir: Path | None
 ) -> None:
@@ -100,7 +99,6 @@ def add_recovery(
 @describe.key_folder
 @owners_folder
 @common
-@click.pass_obj
 def replace_key(
     output: Output, abandon_jobs: bool, key_dir: Path | None, data_dir: Path | None
 ) -> None:
@@ -154,7 +152,6 @@ def replace_key(
 @agree_option
 @owners_folder
 @common
-@click.pass_obj
 def recover(
     output: Output,
     /,

@@ -14,7 +14,7 @@ from typing import Any
 import click
 import msgspec
 
-from p2pfleet.cli.options import common, located
+from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.node_file import load_config
 from p2pfleet.config.page import DEFAULT_PAGE_PORT, PageConfig
@@ -60,8 +60,6 @@ def _networks(_: click.Context, __: click.Parameter, given: tuple[str, ...]) -> 
 )  # fmt: skip
 @click.option("--beside-node", hidden=True)
 @located
-@common
-@click.pass_obj
 def serve(output: Output, /, place: DataDir, beside_node: str | None, **given: Any) -> None:
     """Serve the project's public page until Ctrl-C.
 
@@ -115,8 +113,6 @@ def _settings(place: DataDir, given: dict[str, Any]) -> PageConfig:
     help="Where the files will be published, if not at the project's page.",
 )  # fmt: skip
 @located
-@common
-@click.pass_obj
 def export(output: Output, place: DataDir, target: Path, url: str | None) -> None:
     """Write the project's public page into DIR, as static files for any web host.
 

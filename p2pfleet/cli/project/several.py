@@ -20,7 +20,6 @@ from p2pfleet.node.data_dir import folder_option
 @click.command(name="list", epilog=exit_codes(ExitCode.DAMAGED))
 @machines_folder
 @common
-@click.pass_obj
 def list_projects(output: Output, data_dir: Path | None) -> None:
     """List the projects that this machine helps, with their shares.
 
@@ -35,7 +34,6 @@ def list_projects(output: Output, data_dir: Path | None) -> None:
 @click.argument("weight", metavar="SHARE", type=click.IntRange(1, SHARE_MAX))
 @machines_folder
 @common
-@click.pass_obj
 def share(output: Output, name: str, weight: int, data_dir: Path | None) -> None:
     """Set the SHARE of the project NAME, at once.
 
@@ -58,7 +56,6 @@ def share(output: Output, name: str, weight: int, data_dir: Path | None) -> None
 @click.argument("name", required=False)
 @machines_folder
 @common
-@click.pass_obj
 def leave(output: Output, name: str | None, data_dir: Path | None) -> None:
     """Stop helping the project NAME, and delete its models and data from this machine.
 

@@ -18,7 +18,7 @@ from p2pfleet.cli.jobs.destination import FORMAT_NAMES, unused_path
 from p2pfleet.cli.jobs.publication import Submission
 from p2pfleet.cli.jobs.submit import JobSource, launch
 from p2pfleet.cli.jobs.terms import EXIT_CODES, PublishingCommand, job_options, sheet_option
-from p2pfleet.cli.options import common, located
+from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.jobs.submit.request import SubmitRequest
@@ -67,8 +67,6 @@ def task_command(
     @sheet_option
     @job_options(brief=True)
     @located
-    @common
-    @click.pass_obj
     def run(
         output: Output, /, place: DataDir, model: str, inputs: tuple[Path, ...], **given: Any
     ) -> int:
