@@ -226,7 +226,7 @@ import sys
 from p2pfleet.cli.main import cli
 for args in (["--help"], ["submit", "--help"], ["status", "--data-dir", "/nonexistent"],
              ["testnet", "status", "--dir", "/nonexistent"], ["submit", "a", "b"],
-             ["embed", "--help"]):
+             ["embed", "--help"], ["job", "--help"]):
     try:
         cli.main(args)
     except SystemExit:
@@ -236,7 +236,7 @@ print("HEAVY", [name for name in {HEAVY!r} if name in sys.modules])
     cpu_s, out = run_measured(code)
     assert out.splitlines()[-1] == "HEAVY []"
     help_s, _ = run_measured("from p2pfleet.cli.main import cli\ncli.main(['--help'])")
-    print(f"\n--help: {help_s:.2f} s CPU; five commands in one process: {cpu_s:.2f} s CPU")
+    print(f"\n--help: {help_s:.2f} s CPU; these commands in one process: {cpu_s:.2f} s CPU")
     latency(help_s, 3)
 
 
