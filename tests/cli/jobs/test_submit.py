@@ -95,7 +95,8 @@ class EmbeddedNode:
 
     def __init__(self, app: FakeApp) -> None:
         self._app = app
-        self.machine = SimpleNamespace(restarting=False, projects=list)
+        report = SimpleNamespace(backend=SimpleNamespace(in_browser=False))
+        self.machine = SimpleNamespace(restarting=False, projects=list, report=report)
 
     async def call(self, method: str, **params: Any) -> Any:
         await trio.lowlevel.checkpoint()
