@@ -84,6 +84,20 @@ def output_of(digest: Digest) -> bytes:
     return b"output of " + digest
 
 
+class Conduct(Protocol):
+    """What the sandbox needs of a :class:`~p2pfleet.sim.machine.Behaviour`."""
+
+    def tokens(self, job: JobId, unit: int) -> bytes: ...
+
+    def effort(self, job: JobId, unit: int, draft: bytes) -> float: ...
+
+    def keeps(self, digest: Digest) -> bool: ...
+
+    def committed_bytes(self, digest: Digest) -> bytes | None: ...
+
+    def right(self, job: JobId, unit: int) -> Digest: ...
+
+
 class Host(Protocol):
     """What the sandbox needs of its :class:`~p2pfleet.sim.machine.Machine`."""
 
@@ -93,16 +107,21 @@ class Host(Protocol):
     disk: Disk
     life: int
 
+    @property
+    def behaviour(self) -> Conduct: ...
+
+    def later(self, delay: int, act: Callable[..., None], *what: object) -> None: ...
+
     def tell(self, event: ev.Event) -> None: ...
+
     def answer(self, job: JobId, unit: int) -> Answer | None: ...
+
     def unit_ms(self) -> int: ...
+
     def packs(self, job: JobId) -> Mapping[Digest, tuple[int, Sequence[int]]]: ...
-    def tokens(self, job: JobId, unit: int) -> bytes: ...
-    def effort(self, job: JobId, unit: int, draft: bytes) -> float: ...
-    def keeps(self, digest: Digest) -> bool: ...
-    def committed_bytes(self, digest: Digest) -> bytes | None: ...
-    def right(self, job: JobId, unit: int) -> Digest: ...
+
     def right_digests(self, job: JobId, unit: int) -> Collection[Digest]: ...
+
     def reach(self, sources: Sequence[PeerId], output: Digest | None = None) -> list[Disk]: ...
 
 
@@ -196,7 +215,7 @@ class Compute:
                 self.paused = paused
                 frozen, self._frozen = self._frozen, []
                 for task, token in frozen:
-                    self.kernel.later(0, self._alive, self.host.life, self._finish, (task, token))
+                    self.host.later(0, self._finish, task, token)
                 self._work()
 
     def vote(self, effect: ef.MakeCommitments | ef.Compare, visitor: PeerId | None) -> None:
@@ -211,23 +230,17 @@ class Compute:
     ) -> None:
         self.host.tell(event if visitor is None else ev.FromVisitor(visitor, event))
 
-    def _later(self, span: tuple[int, int], act: Callable[..., None], *what: object) -> None:
-        self.kernel.later(self.kernel.draw(span), self._alive, self.host.life, act, what)
-
     def for_job(
         self, job: JobId, span: tuple[int, int], act: Callable[..., None], *what: object
     ) -> None:
         """Schedule ``act`` after a delay from ``span``; closing the job cancels it."""
-        self._later(span, self._unless_shut, job, self._shuts.get(job, 0), act, what)
+        shuts = self._shuts.get(job, 0)
+        self.host.later(self.kernel.draw(span), self._unless_shut, job, shuts, act, what)
 
     def _unless_shut(
         self, job: JobId, shuts: int, act: Callable[..., None], what: tuple[object, ...]
     ) -> None:
         if shuts == self._shuts.get(job, 0):
-            act(*what)
-
-    def _alive(self, life: int, act: Callable[..., None], what: tuple[object, ...]) -> None:
-        if life == self.host.life:
             act(*what)
 
     # ---- blobs -------------------------------------------------------------------------------
@@ -255,7 +268,7 @@ class Compute:
     def _fetched(self, effect: ef.Fetch) -> None:
         job, ref = effect.job, effect.ref
         digest = Digest(ref.sha256)
-        if not self.host.keeps(digest):
+        if not self.host.behaviour.keeps(digest):
             self.host.tell(ev.BlobArrived(job, ref))
             return
         manifest = self._manifest(job)
@@ -316,7 +329,7 @@ class Compute:
         me = visitor or self.host.peer
         for item in effect.items:
             output = output_of(item.digest) if item.digest in kept else None
-            output = self.host.committed_bytes(item.digest) if output is None else output
+            output = self.host.behaviour.committed_bytes(item.digest) if output is None else output
             if output is not None:
                 items.append(item)
                 made.append(commitment(NETWORK, job, item.unit, item.attempt, me, seed, output))
@@ -353,7 +366,7 @@ class Compute:
 
     def verdict(self, job: JobId, unit: int, candidate: Digest, own: Digest | None = None) -> str:
         """Compare an output with ``own``, by default the right one of this machine's class."""
-        own = self.host.right(job, unit) if own is None else own
+        own = self.host.behaviour.right(job, unit) if own is None else own
         if candidate == own:
             return "same"
         if not {candidate, own} <= set(self.host.right_digests(job, unit)):
@@ -412,7 +425,8 @@ class Compute:
                 self._tokens += 1
                 self._under_way[task] = self._tokens
                 known = task[1] in self.host.disk.inputs.get(task[0], {})
-                self._later((0, 0) if known else FETCH_MS, self._begin, task, self._tokens, sources)
+                wait_ms = 0 if known else self.kernel.draw(FETCH_MS)
+                self.host.later(wait_ms, self._begin, task, self._tokens, sources)
 
     def _begin(self, task: Task, token: int, sources: tuple[PeerId, ...]) -> None:
         if self._under_way.get(task) != token:
@@ -422,10 +436,10 @@ class Compute:
             self.host.tell(ev.UnitUnavailable(*task, "nobody here has the input"))
             self._work()
             return
-        effort = self.host.effort(*task, self.drafts.get(task, b""))
+        effort = self.host.behaviour.effort(*task, self.drafts.get(task, b""))
         wall_ms = max(1, round(self.host.unit_ms() * effort)) * self.batches.size(*task)
         takes_ms = self._on_a_core(wall_ms) if self._is_own(task) else wall_ms
-        self._later((takes_ms, takes_ms), self._finish, task, token, wall_ms)
+        self.host.later(takes_ms, self._finish, task, token, wall_ms)
 
     def _finish(self, task: Task, token: int, wall_ms: int = 1) -> None:
         if self._under_way.get(task) != token:
@@ -447,6 +461,6 @@ class Compute:
                 digest, kept = answer
                 if kept:
                     self.host.disk.outputs.setdefault(task[0], {})[digest] = OUTPUT_BYTES
-                draft = self.host.tokens(*task)
+                draft = self.host.behaviour.tokens(*task)
                 self.host.tell(ev.UnitExecuted(*task, digest, OUTPUT_BYTES, wall_ms, draft))
         self._work()

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterator, Sequence
-from typing import assert_never
+from typing import Any, assert_never
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
@@ -18,7 +18,7 @@ from p2pfleet.core.model.job import PLAIN, RunOptions
 from p2pfleet.core.model.record import Record
 from p2pfleet.core.rules import commitment
 from p2pfleet.core.rules.closed import acceptance_order
-from p2pfleet.core.wire.messages import Ringer, Sealed
+from p2pfleet.core.wire.messages import Frame, Ringer, Sealed
 from p2pfleet.core.wire.verified import (
     VerifiedAcceptance,
     VerifiedAdmission,
@@ -41,6 +41,21 @@ from p2pfleet.sim.signatures import opened, unseal
 FrameKey = tuple[JobId, PeerId, int, int, int]
 
 
+def frame_key(of: Frame | ef.Prove) -> FrameKey:
+    """Return the key under which a frame is stored."""
+    return of.job, of.author, of.shard, of.incarnation, of.sequence
+
+
+def _copied(value: Any) -> Any:
+    """Copy a disk or a job with all nested tables; the rows are immutable, and are shared."""
+    if isinstance(value, dict):
+        return {key: _copied(each) for key, each in value.items()}
+    if isinstance(value, Disk | StoredJob):
+        value = copy.copy(value)
+        vars(value).update(_copied(vars(value)))
+    return value
+
+
 class StoredJob:
     """A job's rows in the store. Its tables keep the order of first insertion."""
 
@@ -57,14 +72,6 @@ class StoredJob:
         self.receipts: dict[PeerId, Sealed] = {}
         self.spent: dict[PeerId, tuple[int, bool]] = {}
         self.audits = AuditTally()
-
-    def backup(self) -> StoredJob:
-        """Copy the tables; their values are immutable, and are shared."""
-        kept = copy.copy(self)
-        for name, value in vars(self).items():
-            if isinstance(value, dict):
-                setattr(kept, name, dict(value))
-        return kept
 
 
 class Disk:
@@ -124,25 +131,8 @@ class Disk:
 
     def backup(self) -> Disk:
         """Return a copy of the durable state."""
-        kept = copy.copy(self)
+        kept: Disk = _copied(self)
         kept.unsynced = ()
-        kept.jobs = {job: stored.backup() for job, stored in self.jobs.items()}
-        for name in (
-            "frames",
-            "records",
-            "proofs",
-            "ringers",
-            "rows",
-            "models",
-            "pack_sizes",
-            "options",
-            "needs",
-            "jobs_records",
-        ):
-            setattr(kept, name, dict(getattr(self, name)))
-        kept.inputs = {job: dict(units) for job, units in self.inputs.items()}
-        kept.packs = {job: dict(packs) for job, packs in self.packs.items()}
-        kept.outputs = {job: dict(outputs) for job, outputs in self.outputs.items()}
         return kept
 
     def _apply(self, write: ef.Write) -> None:
@@ -150,8 +140,7 @@ class Disk:
             case ef.SaveFrame():
                 frame = opened(write.frame, VerifiedFrame).frame
                 assert frame.job == write.job, "a frame is saved under another job"
-                key = (frame.job, frame.author, frame.shard, frame.incarnation, frame.sequence)
-                self.frames.setdefault(key, write.frame)
+                self.frames.setdefault(frame_key(frame), write.frame)
             case ef.SaveUnits():
                 units = self.jobs[write.job].units
                 for row in write.rows:
@@ -179,13 +168,8 @@ class Disk:
             case ef.SaveReceipt(receipt=sealed):
                 receipt = opened(sealed, VerifiedReceipt).receipt
                 assert receipt.job == write.job, "a receipt is saved under another job"
-                receipts = self.jobs[write.job].receipts
-                earlier = receipts.get(receipt.peer)
-                if (
-                    earlier is None
-                    or opened(earlier, VerifiedReceipt).receipt.number < receipt.number
-                ):
-                    receipts[receipt.peer] = sealed
+                if not self.holds(sealed):
+                    self.jobs[write.job].receipts[receipt.peer] = sealed
             case ef.SaveSpent(peer=peer):
                 job = self.jobs[write.job]
                 if peer in job.receipts:
@@ -195,10 +179,7 @@ class Disk:
             case ef.SaveSnapshot(snapshot=snapshot):
                 self.jobs[write.job].snapshots.setdefault(Digest(snapshot.hash), snapshot)
             case ef.SaveProof(peer=peer, first=first, second=second):
-                authors = {
-                    opened(first, VerifiedFrame).author,
-                    opened(second, VerifiedFrame).author,
-                }
+                authors = {opened(one, VerifiedFrame).author for one in (first, second)}
                 assert authors == {peer}, "a proof is made of another's frames"
                 self.proofs.setdefault(peer, (first, second))
             case ef.SaveJob():
@@ -309,8 +290,7 @@ class Disk:
         """Whether a signed body is durable here. Bodies that need no storing count as durable."""
         match unseal(sealed):
             case VerifiedFrame(frame=frame):
-                key = (frame.job, frame.author, frame.shard, frame.incarnation, frame.sequence)
-                return self.frames.get(key) == sealed
+                return self.frames.get(frame_key(frame)) == sealed
             case VerifiedManifest(job=job):
                 return job in self.jobs
             case VerifiedClosure(closure=closure):

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import hashlib
 from collections import deque
-from collections.abc import Mapping, Sequence
-from typing import Any, Protocol, assert_never, get_args
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, assert_never, get_args
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
@@ -23,8 +23,16 @@ from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedFrame
 from p2pfleet.sim.batches import Batches, Lie, draft_effort, right_tokens
-from p2pfleet.sim.compute import NETWORK, Answer, Compute, packs_of, right_digest, right_digests
-from p2pfleet.sim.disk import Disk
+from p2pfleet.sim.compute import (
+    NETWORK,
+    Answer,
+    Compute,
+    Order,
+    packs_of,
+    right_digest,
+    right_digests,
+)
+from p2pfleet.sim.disk import Disk, frame_key
 from p2pfleet.sim.kernel import Clock, Kernel
 from p2pfleet.sim.network import Network
 from p2pfleet.sim.scenario import MachineKind
@@ -36,15 +44,26 @@ EVENTS_MAX = 256
 INBOX_MAX = 4096
 
 
-class Witness(Protocol):
-    """The observer of a run; see :class:`~p2pfleet.sim.checkers.checker.Checker`."""
+class Witness:
+    """The observer of a run. This base class ignores everything."""
 
-    def stepped(self, machine: Machine, event: ev.Event, effects: Sequence[ef.Effect]) -> None: ...
-    def synced(self, machine: Machine, writes: Sequence[ef.Write]) -> None: ...
-    def acting(self, machine: Machine, act: ef.Act) -> None: ...
-    def restored(self, machine: Machine) -> None: ...
-    def died(self, machine: Machine) -> None: ...
-    def recovered(self, job: JobId) -> None: ...
+    def stepped(self, machine: Machine, event: ev.Event, effects: Sequence[ef.Effect]) -> None:
+        """Called after a core has handled an event."""
+
+    def synced(self, machine: Machine, write: ef.Write) -> None:
+        """Called when a write has become durable."""
+
+    def acting(self, machine: Machine, act: ef.Act) -> None:
+        """Called before an effect other than a write is performed."""
+
+    def restored(self, machine: Machine) -> None:
+        """Called after a core has been restored from its disk."""
+
+    def died(self, machine: Machine) -> None:
+        """Called when a machine has failed permanently."""
+
+    def recovered(self, job: JobId) -> None:
+        """Called when a publisher restarts with an empty disk, and will settle ``job`` again."""
 
 
 class World:
@@ -57,7 +76,7 @@ class World:
 
     def __init__(self, kernel: Kernel, network: Network, trace: Trace) -> None:
         self.kernel, self.network, self.trace = kernel, network, trace
-        self.witness: Witness
+        self.witness = Witness()
         self.machines: list[Machine] = []
         self.by_peer: dict[PeerId, Machine] = {}
         self.divergent: dict[JobId, float] = {}
@@ -94,20 +113,17 @@ class Machine:
         self.behaviour: Behaviour = Behaviour(self)
         self.tabs = Tabs(name, self.compute, world.right_in_tabs, world.visitors)
         self.clock = Clock(0, skew, drift)
-        self.node: Node | None = None
         self.life = 0
         self.identities = 1
         self.crashes = 0
         self.gone = False
-        self.dies_at_write = False
-        self.dies_after: int | None = None
         self._off()
 
     def _off(self) -> None:
-        self.node = None
+        self.node: Node | None = None
         self.life += 1
         self.dies_at_write = False
-        self.dies_after = None
+        self.dies_after: int | None = None
         self._inbox: deque[ev.Event] = deque()
         self._busy = False
         self._tick_at: int | None = None
@@ -123,6 +139,14 @@ class Machine:
     def honest(self) -> bool:
         """Whether the machine follows the protocol."""
         return not self.kind.adversary
+
+    def later(self, delay: int, act: Callable[..., None], *what: object) -> None:
+        """Schedule ``act(*what)``, unless the machine starts or stops before then."""
+        self.world.kernel.later(delay, self._alive, self.life, act, what)
+
+    def _alive(self, life: int, act: Callable[..., None], what: tuple[object, ...]) -> None:
+        if life == self.life:
+            act(*what)
 
     # ---- power -------------------------------------------------------------------------------
 
@@ -180,11 +204,7 @@ class Machine:
         """Shut down gracefully, so that the core releases its claims first."""
         if self.on:
             self.tell(ev.StopRequested())
-            self.world.kernel.later(500, self._power_down, self.life)
-
-    def _power_down(self, life: int) -> None:
-        if life == self.life and self.on:
-            self.crash()
+            self.later(500, self.crash)
 
     # ---- events in ---------------------------------------------------------------------------
 
@@ -228,8 +248,7 @@ class Machine:
                 if self.dies_at_write:
                     self.crash()
                     return
-                delay = world.kernel.draw(world.sync_ms)
-                world.kernel.later(delay, self._synced, life, acts)
+                self.later(world.kernel.draw(world.sync_ms), self._synced, acts)
                 return
             if acts:
                 self._carry_out(acts)
@@ -238,12 +257,11 @@ class Machine:
         self._busy = False
         self._plan_tick()
 
-    def _synced(self, life: int, acts: list[ef.Act]) -> None:
-        if life != self.life:
-            return
-        writes = self.disk.unsynced
+    def _synced(self, acts: list[ef.Act]) -> None:
+        life, writes = self.life, self.disk.unsynced
         self.disk.sync()
-        self.world.witness.synced(self, writes)
+        for write in writes:
+            self.world.witness.synced(self, write)
         self._carry_out(acts)
         if life == self.life:
             self._drain()
@@ -308,11 +326,7 @@ class Machine:
                 self._tell_spent(act)
             case ef.Gossip(sealed=sealed):
                 self.world.network.gossip(self.number, sealed)
-            case (
-                ef.OpenJob() | ef.Execute() | ef.Withdraw() | ef.ShutJob() | ef.SetPaused()
-                | ef.Fetch() | ef.Challenge() | ef.MakeCommitments() | ef.CheckCommitments()
-                | ef.Compare() | ef.CheckItems()
-            ):  # fmt: skip
+            case _ if isinstance(act, Order):
                 self.compute.act(act)
             case ef.AdmitToTabs() | ef.ForVisitor():
                 self.tabs.act(act)
@@ -341,8 +355,7 @@ class Machine:
             self.send((act.peer,), ms.Spent(act.job, step, measured=False))
 
     def _prove(self, act: ef.Prove) -> None:
-        key = (act.job, act.author, act.shard, act.incarnation, act.sequence)
-        stored = self.disk.frames.get(key)
+        stored = self.disk.frames.get(frame_key(act))
         if stored is not None:
             first, second = opened(stored, VerifiedFrame), opened(act.other, VerifiedFrame)
             self.tell(ev.ProofReceived(self.peer, first, second))
@@ -382,35 +395,15 @@ class Machine:
             return {}
         return packs_of(manifest.salt, manifest.units, manifest.shards)
 
-    def tokens(self, job: JobId, unit: int) -> bytes:
-        """Return this machine's draft for a unit."""
-        return self.behaviour.tokens(job, unit)
-
-    def effort(self, job: JobId, unit: int, draft: bytes) -> float:
-        """The share of :meth:`unit_ms` that an execution with this draft takes."""
-        return self.behaviour.effort(job, unit, draft)
-
-    def keeps(self, digest: Digest) -> bool:
-        """Whether the machine really stores a blob that it fetches."""
-        return self.behaviour.keeps(digest)
-
     def die(self) -> None:
         """Fail permanently, together with the disk."""
         self.crash()
         self.gone = True
         self.world.witness.died(self)
 
-    def committed_bytes(self, digest: Digest) -> bytes | None:
-        """Return the bytes to commit to for an output that is not on the disk, if any."""
-        return self.behaviour.committed_bytes(digest)
-
     def unit_ms(self) -> int:
         """Draw the duration of the next execution."""
         return max(1, self.behaviour.unit_ms(self.world.kernel.draw(self.kind.unit_ms)))
-
-    def right(self, job: JobId, unit: int) -> Digest:
-        """Return the digest that an honest machine of this numeric class gets."""
-        return self.behaviour.right(job, unit)
 
     def right_digests(self, job: JobId, unit: int) -> frozenset[Digest]:
         """Return the honest digests of a unit, over all numeric classes in the simulation."""

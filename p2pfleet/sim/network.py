@@ -8,6 +8,7 @@ breaks; greetings are lost only in that case.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Protocol
 
 from p2pfleet.core import events as ev
@@ -39,18 +40,18 @@ class Station(Protocol):
     def announced(self, source: PeerId, sealed: Sealed) -> bool: ...
 
 
+@dataclass(slots=True, eq=False)
 class Link:
     """One direction of a connection. ``known`` is the epoch that its source believes to be up."""
 
-    __slots__ = ("base", "epoch", "known", "last", "pending", "source", "target", "up")
-
-    def __init__(self, source: Station, target: Station, base: int) -> None:
-        self.source, self.target, self.base = source, target, base
-        self.up = False
-        self.epoch = 0
-        self.last = 0
-        self.pending = 0
-        self.known: int | None = None
+    source: Station
+    target: Station
+    base: int
+    up: bool = False
+    epoch: int = 0
+    last: int = 0
+    pending: int = 0
+    known: int | None = None
 
 
 class Network:
@@ -94,13 +95,16 @@ class Network:
                     pairs[min(a, b), max(a, b)] = True
         self.neighbours = {number: [] for number in range(count)}
         for a, b in sorted(pairs):
-            base = self.kernel.draw(self.quality.latency_ms)
-            self.links[a, b] = Link(stations[a], stations[b], base)
-            self.links[b, a] = Link(stations[b], stations[a], base)
+            self._add_links(a, b)
             self.neighbours[a].append(b)
             self.neighbours[b].append(a)
 
     # ---- connections -------------------------------------------------------------------------
+
+    def _add_links(self, a: int, b: int) -> None:
+        base = self.kernel.draw(self.quality.latency_ms)
+        for one, other in ((a, b), (b, a)):
+            self.links[one, other] = Link(self.stations[one], self.stations[other], base)
 
     def _whole(self, a: int, b: int) -> bool:
         """Whether two machines can reach each other now."""
@@ -214,9 +218,7 @@ class Network:
                     self.neighbours[one].remove(other)
                     self.neighbours[other].remove(one)
         if (a, b) not in self.links:
-            base = self.kernel.draw(self.quality.latency_ms)
-            for one, other in ((a, b), (b, a)):
-                self.links[one, other] = Link(self.stations[one], self.stations[other], base)
+            self._add_links(a, b)
         if b not in self.neighbours[a]:
             self.neighbours[a].append(b)
             self.neighbours[b].append(a)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import traceback
 from collections.abc import Sequence
 
 import msgspec
 
 from p2pfleet.core import effects as ef
+from p2pfleet.core.events import Event
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.sim.checkers.bound import Bound, PrintedBound
 from p2pfleet.sim.checkers.checker import Checker, Violation
@@ -19,7 +21,7 @@ from p2pfleet.sim.checkers.liveness import Liveness
 from p2pfleet.sim.checkers.safety import Safety
 from p2pfleet.sim.cluster import Cluster
 from p2pfleet.sim.kernel import Kernel, uncollected
-from p2pfleet.sim.machine import Machine
+from p2pfleet.sim.machine import Machine, Witness
 from p2pfleet.sim.scenario import Scenario
 from p2pfleet.sim.story import Story
 from p2pfleet.sim.trace import Trace
@@ -63,14 +65,13 @@ class Outcome(msgspec.Struct, frozen=True):
         return not self.violations
 
 
-class Panel:
+class Panel(Witness):
     """Forwards the events of a run to the checkers."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.safety = Safety(cluster)
         self.durability = Durability(cluster)
         self.invariants = Invariants(cluster)
-        self.credit = Credit(cluster)
         self.evidence = Evidence(cluster)
         self.custody = Custody(cluster)
         self.bound = Bound(cluster)
@@ -79,28 +80,30 @@ class Panel:
             self.durability,
             Liveness(cluster),
             self.invariants,
-            self.credit,
+            Credit(cluster),
             self.evidence,
             self.custody,
             self.bound,
         )
-        self.stepped = self.invariants.stepped  # steps are many, and only it checks them
         self._looking: dict[type, list[Checker]] = {}
         for checker in self.all:
             for kind in checker.looks_at:
                 self._looking.setdefault(kind, []).append(checker)
 
-    def synced(self, machine: Machine, writes: Sequence[ef.Write]) -> None:
-        for write in writes:
-            for checker in self._looking.get(type(write), ()):
-                checker.synced(machine, write)
+    def stepped(self, machine: Machine, event: Event, effects: Sequence[ef.Effect]) -> None:
+        self.invariants.stepped(machine, event, effects)  # steps are many, and only it checks them
+
+    def synced(self, machine: Machine, write: ef.Write) -> None:
+        for checker in self._looking.get(type(write), ()):
+            checker.synced(machine, write)
 
     def acting(self, machine: Machine, act: ef.Act) -> None:
         self.durability.acting(machine, act)
         self.bound.acting(machine, act)
 
     def restored(self, machine: Machine) -> None:
-        self.durability.restored(machine)
+        for checker in self.all:
+            checker.restored(machine)
 
     def died(self, machine: Machine) -> None:
         self.custody.died(machine)
@@ -179,8 +182,5 @@ def simulate(scenario: Scenario, seed: int, story: Story | None = None) -> Outco
 
 def _place(error: AssertionError) -> str:
     """Return the function, line and message of a failed assertion."""
-    last = error.__traceback__
-    while last is not None and last.tb_next is not None:
-        last = last.tb_next
-    where = "" if last is None else f"{last.tb_frame.f_code.co_qualname}, line {last.tb_lineno}"
-    return f"{where} {error}".strip()
+    *_, (frame, line) = traceback.walk_tb(error.__traceback__)
+    return f"{frame.f_code.co_qualname}, line {line} {error}".strip()

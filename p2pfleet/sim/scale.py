@@ -31,9 +31,6 @@ from p2pfleet.sim.cluster import Cluster
 from p2pfleet.sim.kernel import Kernel, uncollected
 from p2pfleet.sim.machine import Machine
 from p2pfleet.sim.scenario import (
-    ClockQuality,
-    DiskQuality,
-    Expectation,
     JobPlan,
     MachineKind,
     NetworkQuality,
@@ -179,15 +176,6 @@ class _Unhashed(Trace):
         """Ignore the note."""
 
 
-class _Nobody:
-    """A witness without checkers."""
-
-    def stepped(self, *what: Any) -> None:
-        """Ignore the event."""
-
-    synced = acting = restored = died = recovered = stepped
-
-
 def plan(
     nodes: int, units_a_node: int = UNITS_A_NODE, quorum: int = QUORUM, unit_s: int = UNIT_S
 ) -> Scenario:
@@ -197,10 +185,7 @@ def plan(
     item_ms = (500 * unit_s // batch, 1_500 * unit_s // batch)
     return Scenario(
         name="scale",
-        about="",
         network=NetworkQuality(degree=min(NEIGHBOURS, nodes)),
-        disk=DiskQuality(),
-        clocks=ClockQuality(),
         machines=(
             MachineKind("paula", slots=0, unit_ms=item_ms, cores=PUBLISHER_CORES),
             MachineKind("v", count=nodes, unit_ms=item_ms),
@@ -217,8 +202,6 @@ def plan(
                 lasts_ms=END_MS,
             ),
         ),
-        faults=(),
-        expect=Expectation(),
     )
 
 
@@ -229,7 +212,6 @@ def measure(scenario: Scenario, seed: int, tell: Callable[[str], None], end_ms: 
     kernel = Kernel(seed)
     began = time.process_time()
     cluster = Cluster(scenario, kernel, _Unhashed(), partial(Measured, meter))
-    cluster.world.witness = _Nobody()
 
     def look() -> None:
         if cluster.over():

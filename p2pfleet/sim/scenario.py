@@ -7,7 +7,7 @@ are limited to bound a run's resources.
 from __future__ import annotations
 
 import tomllib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -287,18 +287,18 @@ class Expectation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return wrong <= self.wrong_settled_max
 
 
-class Scenario(msgspec.Struct, frozen=True):
+class Scenario(msgspec.Struct, frozen=True, kw_only=True):
     """A validated scenario."""
 
     name: str
-    about: str
-    network: NetworkQuality
-    disk: DiskQuality
-    clocks: ClockQuality
+    about: str = ""
+    network: NetworkQuality = NetworkQuality()
+    disk: DiskQuality = DiskQuality()
+    clocks: ClockQuality = ClockQuality()
     machines: tuple[MachineKind, ...]
     jobs: tuple[JobPlan, ...]
-    faults: tuple[Fault, ...]
-    expect: Expectation
+    faults: tuple[Fault, ...] = ()
+    expect: Expectation = Expectation()
 
     @property
     def calm_ms(self) -> int:
@@ -341,20 +341,22 @@ def _read(path: Path) -> bytes:
 
 def parse_scenario(table: Mapping[str, Any], name: str, what: str = "the scenario") -> Scenario:
     """Build a scenario from a decoded TOML table. Raises :class:`ScenarioError`."""
-    mistakes: list[str] = []
-    known = ("about", "network", "disk", "clocks", "machines", "jobs", "faults", "expect")
-    mistakes += [f"{key}: unknown key" for key in sorted(set(table) - set(known))]
-    about = _value(str, table.get("about", ""), "about", mistakes)
+    known = set(Scenario.__struct_fields__) - {"name"}
+    mistakes = [f"{key}: unknown key" for key in sorted(set(table) - known)]
+
+    def section(kind: type[Any], key: str) -> Any:
+        return convert_table(kind, table.get(key, {}), key, mistakes, _empty_range)
+
     scenario = Scenario(
         name=name,
-        about=about if isinstance(about, str) else "",
-        network=_section(NetworkQuality, table, "network", mistakes),
-        disk=_section(DiskQuality, table, "disk", mistakes),
-        clocks=_section(ClockQuality, table, "clocks", mistakes),
+        about=_value(str, table.get("about", ""), "about", mistakes),
+        network=section(NetworkQuality, "network"),
+        disk=section(DiskQuality, "disk"),
+        clocks=section(ClockQuality, "clocks"),
         machines=_sections(MachineKind, table, "machines", mistakes),
         jobs=_sections(JobPlan, table, "jobs", mistakes),
         faults=_sections(Fault, table, "faults", mistakes),
-        expect=_section(Expectation, table, "expect", mistakes),
+        expect=section(Expectation, "expect"),
     )
     if not mistakes:
         mistakes = _contradictions(scenario)
@@ -365,19 +367,15 @@ def parse_scenario(table: Mapping[str, Any], name: str, what: str = "the scenari
 
 def _value(kind: Any, value: Any, where: str, mistakes: list[str]) -> Any:
     try:
-        value = msgspec.convert(value, kind, strict=True)
+        return msgspec.convert(value, kind, strict=True)
     except msgspec.ValidationError as error:
         mistakes.append(f"{where}: {str(error)[:200]}")
         return None
-    low_high = value if isinstance(value, tuple) and len(value) == 2 else (0, 0)
-    if low_high[0] > low_high[1]:
-        mistakes.append(f"{where}: the range from {low_high[0]} to {low_high[1]} is empty")
-        return None
-    return value
 
 
-def _section(kind: type[Any], table: Mapping[str, Any], name: str, mistakes: list[str]) -> Any:
-    return _checked(kind, table.get(name, {}), name, mistakes)
+def _empty_range(key: str, value: Any) -> str:
+    empty = isinstance(value, tuple) and value[0] > value[1]
+    return f"the range from {value[0]} to {value[1]} is empty" if empty else ""
 
 
 def _sections(
@@ -387,26 +385,41 @@ def _sections(
     if not isinstance(listed, list) or len(listed) > MACHINES_MAX:
         mistakes.append(f"{name}: expected at most {MACHINES_MAX} [[{name}]] tables")
         return ()
-    made = [_checked(kind, t, f"{name}[{n}]", mistakes) for n, t in enumerate(listed)]
-    return tuple(item for item in made if item is not None)
+    return tuple(
+        convert_table(kind, each, f"{name}[{number}]", mistakes, _empty_range)
+        for number, each in enumerate(listed)
+    )
 
 
-def _checked(kind: type[Any], table: Any, where: str, mistakes: list[str]) -> Any:
-    """Convert a table to a struct key by key, so that one error hides no other."""
+def convert_table(
+    kind: type[Any],
+    table: Any,
+    where: str,
+    mistakes: list[str],
+    fault: Callable[[str, Any], str] = lambda key, value: "",
+    unknown: str = "unknown key",
+) -> Any:
+    """Convert a table to a struct key by key, so that one error hides no other.
+
+    Errors go into ``mistakes``, and the result is then ``None``. ``fault`` says what else is wrong
+    with a key's converted value, if anything.
+    """
     if not isinstance(table, dict):
-        mistakes.append(f"{where}: must be a table")
+        mistakes.append(f"{where}: {'is missing' if table is None else 'must be a table'}")
         return None
-    before = len(mistakes)
+    before, prefix = len(mistakes), f"{where}." if where else ""
     fields = {field.name: field for field in msgspec.structs.fields(kind)}
     values = {}
     for key, value in table.items():
-        if key in fields:
-            values[key] = _value(fields[key].type, value, f"{where}.{key}", mistakes)
-        else:
-            mistakes.append(f"{where}.{key}: unknown key")
+        if key not in fields:
+            mistakes.append(f"{prefix}{key[:100]}: {unknown}")
+            continue
+        values[key] = _value(fields[key].type, value, prefix + key, mistakes)
+        if why := fault(key, values[key]):
+            mistakes.append(f"{prefix}{key}: {why}")
     for name, field in fields.items():
         if field.required and name not in table:
-            mistakes.append(f"{where}.{name}: is missing")
+            mistakes.append(f"{prefix}{name}: is missing")
     return kind(**values) if len(mistakes) == before else None
 
 

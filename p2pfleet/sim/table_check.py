@@ -17,12 +17,9 @@ from p2pfleet.sim.rates import wrong_rate
 from p2pfleet.sim.run import simulate
 from p2pfleet.sim.scenario import (
     Adversary,
-    ClockQuality,
-    DiskQuality,
     Expectation,
     JobPlan,
     MachineKind,
-    NetworkQuality,
     Scenario,
 )
 from p2pfleet.sim.table import HISTORY, Share
@@ -158,12 +155,8 @@ def _scenario(fleet: Fleet, terms: TableTerms, seeds: int, chance: random.Random
     return Scenario(
         name="check",
         about="a cell of the credibility table",
-        network=NetworkQuality(),
-        disk=DiskQuality(),
-        clocks=ClockQuality(),
         machines=(MachineKind(name="publisher", slots=0), *volunteers),
         jobs=(job,),
-        faults=(),
         expect=Expectation(wrong_share_max=terms.error_ppb / 1e9, seeds_min=seeds),
     )
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -14,6 +15,7 @@ from p2pfleet.core.model.ids import Digest, JobId, PeerId, cid_from_sha256, cid_
 from p2pfleet.core.model.job import BlobRef, Exact, FixedQuorum, Limits
 from p2pfleet.core.rules.commitment import commitment
 from p2pfleet.core.wire.messages import Manifest, RevealItem, job_id
+from p2pfleet.sim import machine as simulated
 from p2pfleet.sim.compute import (
     NETWORK,
     OUTPUT_BYTES,
@@ -66,13 +68,14 @@ class Machine:
         self.kind = msgspec.convert(
             {"name": "v", "unit_ms": (UNIT_MS, UNIT_MS), **kind}, MachineKind
         )
-        self.disk, self.life = Disk(), 1
+        self.disk, self.life, self.behaviour = Disk(), 1, self
         self.near: dict[PeerId, Disk] = {}
         self.junk: bytes | None = None
         self.closed: set[PeerId] = set()
         self.told: list[ev.Event] = []
         self.told_at: list[int] = []
         self.kernel = Kernel(7)
+        self.world = SimpleNamespace(kernel=self.kernel)
         self.compute = Compute(self.kernel, self)
         self.manifest = manifest_of(publisher, comparison or Exact())
         sealed = seal(self.manifest)
@@ -92,6 +95,7 @@ class Machine:
         return self.junk
 
     numeric_class = b"a"
+    later, _alive = simulated.Machine.later, simulated.Machine._alive
 
     def right(self, job, unit):
         return right_digest(job, unit, self.kind.numeric_class, ALL_DIVERGE)

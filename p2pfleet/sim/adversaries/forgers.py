@@ -72,12 +72,11 @@ class Forger(Behaviour):
         self._targets: dict[JobId, dict[int, bool]] = {}
         for key in self._keys:
             machine.world.by_peer[key] = machine.world.network.by_peer[key] = machine
-        machine.world.kernel.later(STEP_MS, self._step, machine.life)
+        machine.later(STEP_MS, self._step)
 
-    def _step(self, life: int) -> None:
+    def _step(self) -> None:
         machine, world = self.machine, self.machine.world
-        if life != machine.life or machine.node is None:
-            return
+        assert machine.node is not None
         for job_id, manifest in world.manifests.items() if self.active else ():
             publisher = world.by_peer[manifest.publisher].node
             job = None if publisher is None else publisher.jobs.get(job_id)
@@ -89,7 +88,7 @@ class Forger(Behaviour):
             else:
                 self._targets[job_id] = {}
                 self._greet(manifest.publisher, machine.node.membership.own.record)
-        world.kernel.later(STEP_MS, self._step, life)
+        machine.later(STEP_MS, self._step)
 
     def _greet(self, publisher: PeerId, record: ms.PeerRecord) -> None:
         """Connect every key to the publisher, so that it can fetch their outputs."""
@@ -243,7 +242,7 @@ class Fuzzer(Forger):
         self._withheld: set[Digest] = set()
         self._met: dict[PeerId, int] = {}
         self._records = 0
-        self.machine.world.kernel.later(FUZZ_STEP_MS, self._step, self.machine.life)
+        self.machine.later(FUZZ_STEP_MS, self._step)
 
     def gives(self, output: Digest) -> bool:
         return output not in self._withheld
@@ -255,10 +254,9 @@ class Fuzzer(Forger):
         kernel = self.machine.world.kernel
         kernel.later(kernel.draw(WAIT_MS), act, *what)
 
-    def _step(self, life: int) -> None:
+    def _step(self) -> None:
         machine, world = self.machine, self.machine.world
-        if life != machine.life or machine.node is None:
-            return
+        assert machine.node is not None
         for job_id, manifest in world.manifests.items() if self.active else ():
             publisher = world.by_peer[manifest.publisher]
             if job_id not in machine.disk.inputs:  # any volunteer can fetch them
@@ -274,7 +272,7 @@ class Fuzzer(Forger):
                 self._withdraw(job, publisher)
                 if self._chance.random() < self._pace:
                     self._work(job, publisher)
-        world.kernel.later(FUZZ_STEP_MS, self._step, life)
+        machine.later(FUZZ_STEP_MS, self._step)
 
     # ---- keys --------------------------------------------------------------------------------
 

@@ -101,11 +101,10 @@ class Crook(Liar):
     """
 
     twists = True
-    _called_off: dict[PeerId, bool]
 
     def started(self) -> None:
-        self._called_off = {}
-        self.machine.world.kernel.later(WANTED_MS, self._ask, self.machine.life)
+        self._called_off: set[PeerId] = set()
+        self.machine.later(WANTED_MS, self._ask)
 
     @staticmethod
     def _kind(peer: PeerId) -> int:
@@ -135,10 +134,9 @@ class Crook(Liar):
         records = tuple(ms.PeerChecks(peer, LIED_CHECKS) for peer in others[::2])
         return msgspec.structs.replace(snapshot, records=records)
 
-    def _ask(self, life: int) -> None:
+    def _ask(self) -> None:
         machine = self.machine
-        if life != machine.life or machine.node is None:
-            return
+        assert machine.node is not None
         kernel, present = machine.world.kernel, machine.node.membership.present()
         for job, manifest in machine.world.manifests.items():
             if manifest.publisher != machine.peer or not present:
@@ -148,14 +146,14 @@ class Crook(Liar):
             machine.send(present, ms.Wanted(job, tuple(sorted(units))))
             if self.active:
                 self._call_off(job, manifest, present)
-        kernel.later(WANTED_MS, self._ask, life)
+        machine.later(WANTED_MS, self._ask)
 
     def _call_off(self, job: JobId, manifest: ms.Manifest, present: tuple[PeerId, ...]) -> None:
         wall_ms = self.machine.clock.wall(self.machine.world.kernel.now)
         closure = ms.Closure(manifest.network, job, self.machine.peer, False, wall_ms)
         fresh = tuple(p for p in present if self._kind(p) == 0 and p not in self._called_off)
         if fresh:
-            self._called_off.update((peer, True) for peer in fresh)
+            self._called_off.update(fresh)
             self.machine.send(fresh, ms.Deliver(seal(closure)))
 
 
@@ -166,8 +164,7 @@ class Spammer(Behaviour):
     """
 
     def started(self) -> None:
-        kernel = self.machine.world.kernel
-        kernel.later(self._pause(), self._flood, self.machine.life, 0)
+        self.machine.later(self._pause(), self._flood, 0)
 
     def _pause(self) -> int:
         return max(1, int(1000 / (FRAMES_A_SECOND * max(0.001, self.machine.kind.rate))))
@@ -175,10 +172,9 @@ class Spammer(Behaviour):
     def answer(self, job: JobId, unit: int) -> Answer | None:
         return None if self.active else super().answer(job, unit)
 
-    def _flood(self, life: int, number: int) -> None:
+    def _flood(self, number: int) -> None:
         machine = self.machine
-        if life != machine.life or machine.node is None:
-            return
+        assert machine.node is not None
         world = machine.world
         peers: tuple[PeerId, ...] = machine.node.membership.present()
         open_jobs = list(machine.node.jobs.values())
@@ -201,7 +197,7 @@ class Spammer(Behaviour):
                     (),
                 ),
             )
-            frame = ms.Frame(job.manifest.network, job.id, machine.peer, 1 + life, number, entries)
+            frame = ms.Frame(NETWORK, job.id, machine.peer, 1 + machine.life, number, entries)
             messages: tuple[ms.Message, ...] = (
                 ms.Deliver(seal(frame)),
                 ms.FramesSummary(job.id, ()),
@@ -210,7 +206,7 @@ class Spammer(Behaviour):
             for message in messages:
                 machine.send(peers, message)
             number += 1
-        world.kernel.later(self._pause(), self._flood, life, number)
+        machine.later(self._pause(), self._flood, number)
 
 
 class JobFlooder(Behaviour):
@@ -220,12 +216,11 @@ class JobFlooder(Behaviour):
     """
 
     def started(self) -> None:
-        self.machine.world.kernel.later(self.machine.kind.after_ms, self._flood, self.machine.life)
+        self.machine.later(self.machine.kind.after_ms, self._flood)
 
-    def _flood(self, life: int) -> None:
+    def _flood(self) -> None:
         machine = self.machine
-        if life != machine.life or machine.node is None:
-            return
+        assert machine.node is not None
         issued_ms = machine.clock.wall(machine.world.kernel.now)
         missing = cid_of(b"a blob that nobody has")
         for number in range(round(machine.kind.rate * JOBS_MAX)):
@@ -261,12 +256,11 @@ class FalseKeeper(Behaviour):
         return False
 
     def started(self) -> None:
-        self.machine.world.kernel.later(RENEW_MS, self._sign, self.machine.life)
+        self.machine.later(RENEW_MS, self._sign)
 
-    def _sign(self, life: int) -> None:
+    def _sign(self) -> None:
         machine = self.machine
-        if life != machine.life or machine.node is None:
-            return
+        assert machine.node is not None
         kernel, peers = machine.world.kernel, machine.node.membership.present()
         for job in machine.node.jobs.values() if self.active else ():
             digests = sorted({*job.custody.table.inputs, *job.custody.table.outputs})[
@@ -274,8 +268,6 @@ class FalseKeeper(Behaviour):
             ]
             for number in range(COPIES if digests else 0):
                 key = peer_of(f"{machine.name}, keeper {number} at {kernel.now}")
-                frame = ms.Frame(
-                    job.manifest.network, job.id, key, 1, 0, (ms.Keep(tuple(digests)),)
-                )
+                frame = ms.Frame(NETWORK, job.id, key, 1, 0, (ms.Keep(tuple(digests)),))
                 machine.send(peers, ms.Deliver(seal(frame)))
-        kernel.later(RENEW_MS, self._sign, life)
+        machine.later(RENEW_MS, self._sign)

@@ -90,22 +90,19 @@ class Sybil(Colluder):
         if self._leaving or self.machine.identities >= IDENTITIES_MAX:
             return
         self._leaving = True
-        self.machine.world.kernel.later(0, self._gone, self.machine.life)
+        self.machine.later(0, self._gone)
 
-    def _gone(self, life: int) -> None:
+    def _gone(self) -> None:
         machine = self.machine
-        if life != machine.life:
-            return
         kernel, network = machine.world.kernel, machine.world.network
         machine.crash()
         # By then every peer has noticed that the old identity is gone.
         noticed = network.quality.notice_ms[1] + 1
-        kernel.later(noticed + kernel.draw(AWAY_MS), self._return, machine.life)
+        machine.later(noticed + kernel.draw(AWAY_MS), self._return)
 
-    def _return(self, life: int) -> None:
-        if life == self.machine.life:
-            self.machine.rename()
-            self.machine.start()
+    def _return(self) -> None:
+        self.machine.rename()
+        self.machine.start()
 
 
 class Ambusher(Sybil):
@@ -163,8 +160,7 @@ class Copier(Behaviour):
                         event = ev.UnitExecuted(
                             effect.job, item.unit, item.digest, item.length, COPY_MS[1]
                         )
-                        delay = kernel.draw(COPY_MS)
-                        kernel.later(delay, self._pretend, machine.life, event)
+                        machine.later(kernel.draw(COPY_MS), machine.tell, event)
         return [
             self._early(each) if isinstance(each, ef.MakeCommitments) else each for each in effects
         ]
@@ -175,10 +171,6 @@ class Copier(Behaviour):
             for entry in verified.frame.entries:
                 if isinstance(entry, Reveal):
                     yield from entry.items
-
-    def _pretend(self, life: int, event: ev.Event) -> None:
-        if life == self.machine.life:
-            self.machine.tell(event)
 
     @staticmethod
     def _early(effect: ef.MakeCommitments) -> ef.MakeCommitments:

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import msgspec
 
-from p2pfleet.core import effects as ef
-from p2pfleet.core.events import Event
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.sim.cluster import Cluster
-from p2pfleet.sim.machine import Machine
+from p2pfleet.sim.machine import Witness
 
 VIOLATIONS_MAX = 20
 
@@ -26,7 +22,7 @@ class Violation(msgspec.Struct, frozen=True):
     unit: int | None = None
 
 
-class Checker:
+class Checker(Witness):
     """Observes a run and keeps its first violations. A subclass overrides the hooks it needs."""
 
     name = "checker"
@@ -44,24 +40,6 @@ class Checker:
         if len(self.found) < VIOLATIONS_MAX:
             now = self.cluster.kernel.now
             self.found.append(Violation(self.name, now, machine, text, job, unit))
-
-    def stepped(self, machine: Machine, event: Event, effects: Sequence[ef.Effect]) -> None:
-        """Called after a core has handled an event."""
-
-    def synced(self, machine: Machine, write: ef.Write) -> None:
-        """Called when a write has become durable."""
-
-    def acting(self, machine: Machine, act: ef.Act) -> None:
-        """Called before an effect other than a write is performed."""
-
-    def restored(self, machine: Machine) -> None:
-        """Called after a core has been restored from its disk."""
-
-    def died(self, machine: Machine) -> None:
-        """Called when a machine has failed permanently."""
-
-    def recovered(self, job: JobId) -> None:
-        """Called when a publisher restarts with an empty disk, and will settle ``job`` again."""
 
     def at_end(self) -> None:
         """Called when the run has ended."""

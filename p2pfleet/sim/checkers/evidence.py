@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 from p2pfleet.core import effects as ef
-from p2pfleet.core.model.ids import FrameHash, JobId, PeerId
+from p2pfleet.core.model.ids import FrameHash, PeerId
 from p2pfleet.core.rules.evidence import fault
 from p2pfleet.core.wire.verified import VerifiedFrame
 from p2pfleet.sim.checkers.checker import Checker
 from p2pfleet.sim.cluster import Cluster
+from p2pfleet.sim.disk import FrameKey, frame_key
 from p2pfleet.sim.machine import Machine
 from p2pfleet.sim.signatures import opened
 
 STORIES_UNSEEN_MAX = 8
 """Equivocations that may go unproved, since only a sample of the votes is forwarded."""
 SPREADING_MS = 10_000
-
-Number = tuple[JobId, PeerId, int, int, int]
 
 
 class Evidence(Checker):
@@ -26,7 +25,7 @@ class Evidence(Checker):
 
     def __init__(self, cluster: Cluster) -> None:
         super().__init__(cluster)
-        self.frames: dict[Number, dict[FrameHash, VerifiedFrame]] = {}
+        self.frames: dict[FrameKey, dict[FrameHash, VerifiedFrame]] = {}
         self.stories: dict[PeerId, list[int]] = {}
 
     def synced(self, machine: Machine, write: ef.Write) -> None:
@@ -34,12 +33,10 @@ class Evidence(Checker):
             return
         assert isinstance(write, ef.SaveFrame)
         verified = opened(write.frame, VerifiedFrame)
-        frame = verified.frame
-        number = (frame.job, frame.author, frame.shard, frame.incarnation, frame.sequence)
-        known = self.frames.setdefault(number, {})
+        known = self.frames.setdefault(frame_key(verified.frame), {})
         if verified.hash not in known:
             if any(fault(verified, other) for other in known.values()):
-                self._two(frame.author)
+                self._two(verified.author)
             known[verified.hash] = verified
 
     def _two(self, author: PeerId) -> None:

@@ -15,7 +15,7 @@ import msgspec
 from msgspec import Meta
 
 from p2pfleet.core.model.energy import VEHICLE, Preferences
-from p2pfleet.sim.scenario import ScenarioError, read_table
+from p2pfleet.sim.scenario import ScenarioError, convert_table, read_table
 
 KIND = "fleet"
 VEHICLES_MAX = 100_000_000
@@ -224,9 +224,8 @@ def load_fleet(path: Path) -> Assumptions:
 
 def parse_fleet(table: Mapping[str, Any], name: str, what: str = "the scenario") -> Assumptions:
     """Assumptions from a decoded TOML table. Raises :class:`ScenarioError`."""
-    mistakes: list[str] = []
     known = {"kind", "about", "currency", "zones", "regions", "policy", *SECTIONS}
-    mistakes += [f"{key}: unknown key" for key in sorted(set(table) - known)]
+    mistakes = [f"{key}: unknown key" for key in sorted(set(table) - known)]
     if table.get("kind") != KIND:
         mistakes.append(f'kind: must be "{KIND}"')
     texts = {}
@@ -293,38 +292,19 @@ def _zones(tables: Any, mistakes: list[str]) -> tuple[Zone, ...]:
 
 
 def _struct(kind: type[msgspec.Struct], table: Any, where: str, mistakes: list[str]) -> Any:
-    """Convert a table to a struct key by key, so that one error hides no other."""
-    if not isinstance(table, dict):
-        mistakes.append(f"{where}: {'is missing' if table is None else 'must be a table'}")
-        return None
-    before = len(mistakes)
-    fields = {field.name: field for field in msgspec.structs.fields(kind)}
-    values = {}
-    for key, value in table.items():
-        if key not in fields:
-            mistakes.append(f"{where}.{key}: unknown key")
-            continue
-        try:
-            values[key] = msgspec.convert(value, fields[key].type, strict=True)
-        except msgspec.ValidationError as error:
-            mistakes.append(f"{where}.{key}: {str(error)[:200]}")
-            continue
-        if isinstance(values[key], Figure):
-            mistakes += _judged(values[key], key, f"{where}.{key}")
-    for name, field in fields.items():
-        if field.required and name not in table:
-            mistakes.append(f"{where}.{name}: is missing")
-    return kind(**values) if len(mistakes) == before else None
+    return convert_table(kind, table, where, mistakes, _out_of_bounds)
 
 
-def _judged(figure: Figure, key: str, where: str) -> list[str]:
+def _out_of_bounds(key: str, figure: object) -> str:
+    if not isinstance(figure, Figure):
+        return ""
     least, most = _BOUNDS.get(key, (0.0, 1.0))
     low, value, high = figure.range
     if not all(least <= each <= most for each in (low, value, high)):  # NaN is in no bounds
-        return [f"{where}: must be {least:g} to {most:g}"]
+        return f"must be {least:g} to {most:g}"
     if not low <= value <= high:
-        return [f"{where}: {value:g} is not between its low {low:g} and its high {high:g}"]
-    return []
+        return f"{value:g} is not between its low {low:g} and its high {high:g}"
+    return ""
 
 
 # ---- ranges ----------------------------------------------------------------------------------

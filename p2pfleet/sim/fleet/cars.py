@@ -101,6 +101,11 @@ def together(parts: list[Cars]) -> Cars:
     return Cars(joining=joining, **{name: joined(name) for name in names})
 
 
+def generator(seed: int, *stream: int) -> np.random.Generator:
+    """Return one of the independent random streams of ``seed``."""
+    return np.random.Generator(np.random.SFC64(np.random.SeedSequence(seed, spawn_key=stream)))
+
+
 def draw(assumptions: Assumptions, region: Region, count: int, random: np.random.Generator) -> Cars:
     """Sample ``count`` cars of a region. The same generator state gives the same cars."""
     battery, computer, owners = assumptions.battery, assumptions.computer, assumptions.owners

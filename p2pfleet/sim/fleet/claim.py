@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
-from p2pfleet.sim.fleet.assumptions import Assumptions, Region
+from p2pfleet.sim.fleet.assumptions import Assumptions
 from p2pfleet.sim.fleet.whole import FleetWeek, from_wire, wear_a_kwh
 
 
@@ -138,8 +138,5 @@ def needs(assumptions: Assumptions, vehicles: float) -> Needs:
 
 def _mean(assumptions: Assumptions, name: str) -> float:
     """Return the mean of a regional figure, weighted by the zones' shares."""
-
-    def value(region: Region) -> float:
-        return float(getattr(region, name).value)
-
-    return sum(zone.share * value(assumptions.regions[zone.region]) for zone in assumptions.zones)
+    values = {key: getattr(region, name).value for key, region in assumptions.regions.items()}
+    return float(sum(zone.share * values[zone.region] for zone in assumptions.zones))

@@ -11,11 +11,10 @@ from __future__ import annotations
 
 import msgspec
 import numpy as np
-import numpy.typing as npt
 
 from p2pfleet.sim.fleet.assumptions import Assumptions, Figure, figures, with_values
 from p2pfleet.sim.fleet.calendar import calendar
-from p2pfleet.sim.fleet.cars import draw, together
+from p2pfleet.sim.fleet.cars import draw, generator, together
 from p2pfleet.sim.fleet.week import live
 from p2pfleet.sim.fleet.whole import (
     DAYS_COUNTED,
@@ -25,9 +24,10 @@ from p2pfleet.sim.fleet.whole import (
     from_wire,
     hourly,
     money,
+    utc_steps,
     wear_a_kwh,
 )
-from p2pfleet.sim.fleet.work import durations, unit_cost
+from p2pfleet.sim.fleet.work import Reals, durations, unit_cost
 
 DRAWS = 100
 CARS = 96
@@ -35,8 +35,6 @@ CARS = 96
 
 NOISE = 3.3
 """The threshold for a correlation, in standard deviations; chance exceeds it once in 1,000."""
-
-Reals = npt.NDArray[np.float64]
 
 
 class Range(msgspec.Struct, frozen=True):
@@ -100,7 +98,7 @@ def uncertainty(
     assumptions: Assumptions, vehicles: int, seed: int, draws: int = DRAWS, cars: int = CARS
 ) -> Uncertainty:
     """Ranges of the headlines for a fleet of ``vehicles``."""
-    random = np.random.Generator(np.random.SFC64(np.random.SeedSequence(seed, spawn_key=(998,))))
+    random = generator(seed, 998)
     ranged = [each for each in figures(assumptions) if each[1].range[0] < each[1].range[2]]
     values = {place: drawn(each, draws, random) for place, each in ranged}
     worlds = [
@@ -108,7 +106,8 @@ def uncertainty(
         for n in range(draws)
     ]
     joins = [world.fleet.joins_share.value for world in worlds]
-    weeks = _weeks([_all_join(world) for world in worlds], vehicles, joins, seed, cars)
+    all_join = [with_values(world, {"fleet.joins_share": 1.0}) for world in worlds]
+    weeks = _weeks(all_join, vehicles, joins, seed, cars)
     found = [headlines(world, week, seed) for world, week in zip(worlds, weeks, strict=True)]
     power = np.array([each["node_kwh_a_day"] for each in found], float)
     ranges = {name: _range([each[name] for each in found]) for name in found[0]}
@@ -131,10 +130,6 @@ def _by_hour(values: Reals) -> Reals:
     return np.asarray(values.reshape(DAYS_COUNTED, 24).mean(axis=0))
 
 
-def _all_join(world: Assumptions) -> Assumptions:
-    return with_values(world, {"fleet.joins_share": 1.0})
-
-
 def _weeks(
     worlds: list[Assumptions], vehicles: int, joins: list[float], seed: int, cars: int
 ) -> list[FleetWeek]:
@@ -146,8 +141,7 @@ def _weeks(
         for name in ("node_wh", "pack_wh", "sunny_wh", "capacity_wh", "cost", "carbon_g")
     }
     for number, zone in enumerate(base.zones):
-        sequence = np.random.SeedSequence(seed, spawn_key=(997, number))
-        random = np.random.Generator(np.random.SFC64(sequence))
+        random = generator(seed, 997, number)
         # All draws share a calendar, so each draw's temperature offset goes into its cars.
         mean = float(np.mean([w.regions[zone.region].mean_celsius.value for w in worlds]))
         parts = []
@@ -161,10 +155,7 @@ def _weeks(
         day_of = calendar(middle, middle.regions[zone.region])
         week = live(crowd, day_of, base.preferences, groups=draws)
         scale = zone.share * vehicles * np.array(joins) / cars
-        shift = -round(zone.utc_offset_h * 4)
-        names = {"node_w": "node_wh", "work_h": "work"}
-        for name in Hours.__struct_fields__:
-            local = np.roll(getattr(week, names.get(name, name)), shift, axis=1)
+        for name, local in utc_steps(week, zone).items():
             steps[name] = steps.get(name, 0.0) + local * scale[:, None]
         node = week.car_node_wh.reshape(draws, cars)
         tou = crowd.tou.reshape(draws, cars)
@@ -189,9 +180,6 @@ def _weeks(
                 vehicles=vehicles,
                 joined=round(vehicles * joins[n]),
                 computed=0,
-                charged_wh=0,
-                fast_charged_wh=0,
-                driven_wh=0,
                 cost=float(sums["cost"][n]),
                 carbon_g=float(sums["carbon_g"][n]),
                 **{

@@ -138,8 +138,8 @@ class _Run:
         self.bits = np.zeros(count, bool)
         self.charges = np.zeros(count, np.int32)
         self.whole = np.zeros(count, np.int32)
-        for name in ("low", "ran", "too_hot", "too_cold", "runs", "some", "more", "sunny"):
-            setattr(self, name, np.zeros(few, bool))
+        self.low, self.too_hot, self.too_cold, self.sunny = np.zeros((4, few), bool)
+        self.ran, self.runs, self.some, self.more = np.zeros((4, few), bool)
         self.mine = Mine(*(getattr(cars, name)[:few] for name in Mine._fields))
         self.stay_wh = self.mine.stay_cap_wh.copy()
         self.day_wh = self.mine.day_cap_wh.copy()
@@ -160,15 +160,6 @@ class _Run:
             f"car_{name}_wh": np.zeros(few, np.int32) for name in ("node", "cheap", "sunny", "pack")
         }
         self.week = Week(**sums, **each)
-
-    low: Bits
-    ran: Bits
-    too_hot: Bits
-    too_cold: Bits
-    runs: Bits
-    some: Bits
-    more: Bits
-    sunny: Bits
 
     def live(self, watch: Watch | None) -> Week:
         cars, week, few = self.cars, self.week, self.few

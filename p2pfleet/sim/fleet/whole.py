@@ -6,6 +6,7 @@ size or processing order.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
@@ -15,7 +16,7 @@ import numpy.typing as npt
 
 from p2pfleet.sim.fleet.assumptions import Assumptions, Region, Zone
 from p2pfleet.sim.fleet.calendar import calendar
-from p2pfleet.sim.fleet.cars import STEP_MINUTES, Cars, draw, together
+from p2pfleet.sim.fleet.cars import STEP_MINUTES, Cars, draw, generator, together
 from p2pfleet.sim.fleet.week import WEEK_STEPS, WORK, Week, live
 
 BLOCK = 4_096
@@ -61,9 +62,6 @@ class Sums(msgspec.Struct, frozen=True):
     cost: float
     """The cost of the mains electricity, in the scenario's currency."""
     carbon_g: float
-    charged_wh: int
-    fast_charged_wh: int
-    driven_wh: int
 
 
 class FleetWeek(msgspec.Struct, frozen=True):
@@ -98,13 +96,7 @@ def fleet_week(
     }
     nodes: list[npt.NDArray[np.int32]] = []
     packs: list[npt.NDArray[np.int32]] = []
-    counts = dict.fromkeys(
-        (
-            "joined", "node_wh", "pack_wh", "sunny_wh", "capacity_wh", "charged_wh",
-            "fast_charged_wh", "driven_wh",
-        ),
-        0,
-    )  # fmt: skip
+    counts: Counter[str] = Counter()
     cost = carbon_g = 0.0
     done = 0
     for number, (zone, count) in enumerate(
@@ -115,7 +107,8 @@ def fleet_week(
         zone_wh = tou_wh = cheap_tou_wh = 0
         for cars in _chunks(assumptions, region, count, seed, number, chunk):
             week = live(cars, day_of, assumptions.preferences)
-            _add_steps(steps, week, zone)
+            for name, values in utc_steps(week, zone).items():
+                steps[name] += values[0]
             node_wh = week.car_node_wh
             nodes.append(node_wh)
             packs.append(week.car_pack_wh)
@@ -127,8 +120,6 @@ def fleet_week(
             counts["pack_wh"] += int(week.car_pack_wh.sum(dtype=np.int64))
             counts["sunny_wh"] += int(week.car_sunny_wh.sum(dtype=np.int64))
             counts["capacity_wh"] += int(cars.capacity_wh[: cars.joining].sum(dtype=np.int64))
-            for name in ("charged_wh", "fast_charged_wh", "driven_wh"):
-                counts[name] += getattr(week, name)
             done += len(cars)
             if news is not None:
                 news(done, vehicles)
@@ -142,12 +133,7 @@ def fleet_week(
         vehicles=vehicles, computed=int(np.count_nonzero(node)), cost=cost, carbon_g=carbon_g,
         **counts,
     )  # fmt: skip
-    return FleetWeek(
-        hours=hourly(steps),
-        sums=sums,
-        node_wh=node,
-        pack_wh=pack,
-    )
+    return FleetWeek(hourly(steps), sums, node, pack)
 
 
 def _chunks(
@@ -158,18 +144,19 @@ def _chunks(
     for first in range(0, blocks, at_a_time):
         parts = []
         for block in range(first, min(first + at_a_time, blocks)):
-            sequence = np.random.SeedSequence(seed, spawn_key=(zone, block))
-            random = np.random.Generator(np.random.SFC64(sequence))
+            random = generator(seed, zone, block)
             parts.append(draw(assumptions, region, min(BLOCK, count - block * BLOCK), random))
         yield together(parts)
 
 
-def _add_steps(steps: dict[str, npt.NDArray[np.int64]], week: Week, zone: Zone) -> None:
-    """Add a zone's steps in UTC, wrapping around at the ends of the week."""
+def utc_steps(week: Week, zone: Zone) -> dict[str, npt.NDArray[np.int64]]:
+    """Return a zone's steps in UTC by field of :class:`Hours`, wrapping around the week."""
     shift = -round(zone.utc_offset_h * _A_HOUR)
     names = {"node_w": "node_wh", "work_h": "work"}
-    for name in steps:
-        steps[name] += np.roll(getattr(week, names.get(name, name))[0], shift)
+    return {
+        name: np.roll(getattr(week, names.get(name, name)), shift, axis=1)
+        for name in Hours.__struct_fields__
+    }
 
 
 def hourly(steps: Mapping[str, npt.NDArray[Any]]) -> Hours:

@@ -13,6 +13,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfleet.sim.fleet.assumptions import Assumptions
+from p2pfleet.sim.fleet.cars import generator
 from p2pfleet.sim.fleet.whole import FleetWeek, Hours, from_wire, wear_a_kwh
 
 SAMPLES = 20_000
@@ -99,7 +100,7 @@ def durations(assumptions: Assumptions, hours: Hours, seed: int) -> Durations:
 
 def _unit_h(rate: float, unit_h: float, quorum: int, seed: int) -> Reals:
     """Sample the time to complete ``quorum`` parallel executions; interrupted ones restart."""
-    random = np.random.Generator(np.random.SFC64(np.random.SeedSequence(seed, spawn_key=(999,))))
+    random = generator(seed, 999)
     total = np.zeros((SAMPLES, quorum))
     open_ = np.ones(total.shape, bool)
     for _ in range(TRIES_MAX):

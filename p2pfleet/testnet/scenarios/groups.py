@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Annotated, Literal
 
-import msgspec
 from msgspec import Meta
 
-from p2pfleet.testnet.netns.link_conditions import Bandwidth, Delay, LinkConditions, Loss
+from p2pfleet.sim.scenario import Name
+from p2pfleet.testnet.netns.link_conditions import LinkConditions
 
 PUBLISHER = "publisher"
 DAY_S = 86_400.0
@@ -29,7 +29,6 @@ Deed = Literal[
     "expect-peers",
     "expect-certified",
 ]
-Name = Annotated[str, Meta(pattern=r"^[a-z][a-z0-9-]{0,31}\Z")]
 LanName = Annotated[str, Meta(pattern=r"^([a-z][a-z0-9-]{0,31})?\Z")]
 Moment = Annotated[float, Meta(ge=0, le=DAY_S)]
 Span = Annotated[float, Meta(gt=0, le=DAY_S)]
@@ -46,19 +45,19 @@ OF_LINKS = ("cut", "heal", "weather")
 OF_SIDES = ("cut", "expect-certified")
 
 
-class Link(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """A host's link conditions, its kind of NAT, and its LAN (behind NAT, also its router)."""
-
-    latency_ms: Delay = 0.0
-    jitter_ms: Delay = 0.0
-    loss: Loss = 0.0
-    bandwidth_mbit: Bandwidth = 0.0
-    nat: Nat = "none"
-    lan: LanName = ""
+class _WithConditions(LinkConditions, frozen=True):
+    """A table that has the keys of the link conditions among its own."""
 
     @property
     def weather(self) -> LinkConditions:
         return LinkConditions(self.latency_ms, self.jitter_ms, self.loss, self.bandwidth_mbit)
+
+
+class Link(_WithConditions, frozen=True, kw_only=True):
+    """A host's link conditions, its kind of NAT, and its LAN (behind NAT, also its router)."""
+
+    nat: Nat = "none"
+    lan: LanName = ""
 
     @property
     def plain(self) -> bool:
@@ -73,7 +72,7 @@ class Group(Link, frozen=True, forbid_unknown_fields=True, kw_only=True):
     count: Annotated[int, Meta(ge=1, le=200)] = 1
 
 
-class Event(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class Event(_WithConditions, frozen=True, kw_only=True):
     """An event ``at_s`` after publication, for ``groups`` and ``nodes``, or a seeded ``pick``.
 
     * ``cut`` drops packets between sides. Each entry of ``groups`` (a group or a list) is a side,
@@ -98,18 +97,10 @@ class Event(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     for_s: Span | None = None
     every_s: tuple[Span, Span] | None = None
     until_s: Span | None = None
-    latency_ms: Delay = 0.0
-    jitter_ms: Delay = 0.0
-    loss: Loss = 0.0
-    bandwidth_mbit: Bandwidth = 0.0
     peers: Annotated[int, Meta(ge=1, le=200)] = 1
     within_s: Span = 30.0
     units: Annotated[int, Meta(ge=1, le=100_000)] = 1
     rivals: Annotated[int, Meta(ge=0, le=100_000)] = 0
-
-    @property
-    def weather(self) -> LinkConditions:
-        return LinkConditions(self.latency_ms, self.jitter_ms, self.loss, self.bandwidth_mbit)
 
     @property
     def sides(self) -> tuple[tuple[str, ...], ...]:

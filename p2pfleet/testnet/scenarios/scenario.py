@@ -6,10 +6,9 @@ reported together, and unknown keys are errors.
 
 from __future__ import annotations
 
-import tomllib
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 from msgspec import Meta
@@ -21,7 +20,13 @@ from p2pfleet.core.rules.credibility import CHECKS_MAX
 from p2pfleet.core.wire.messages import RINGERS_MAX
 from p2pfleet.resources import resource_path
 from p2pfleet.sim.fleet.assumptions import is_fleet
-from p2pfleet.sim.scenario import MAX_FILE_BYTES, ScenarioError, is_simulation
+from p2pfleet.sim.scenario import (
+    ScenarioError,
+    Share,
+    convert_table,
+    is_simulation,
+    read_table,
+)
 from p2pfleet.system.console import quote
 from p2pfleet.testnet.cluster import MAX_NODES
 from p2pfleet.testnet.scenarios.groups import (
@@ -41,9 +46,7 @@ if TYPE_CHECKING:
 UNITS_MAX = 100_000
 INPUTS_MAX = 10_000
 
-Share = Annotated[float, Meta(ge=0, le=1)]
 FilePath = Annotated[str, Meta(min_length=1, max_length=4_096)]
-Section = TypeVar("Section", bound=msgspec.Struct)
 
 
 class JobTerms(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -101,7 +104,7 @@ class _Nodes(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     slow_s: Annotated[float, Meta(ge=0, le=600)] = 0.0
 
 
-class NetworkScenario(msgspec.Struct, frozen=True):
+class NetworkScenario(_Nodes, frozen=True, kw_only=True):
     """A validated scenario. Paths in ``job`` are absolute.
 
     ``nodes`` processes run ``slots`` units at once, and hold each for ``slow_s`` more. The last
@@ -114,17 +117,9 @@ class NetworkScenario(msgspec.Struct, frozen=True):
     """
 
     name: str
-    about: str
     nodes: int
-    liars: int
-    slots: int
-    history: int
     job: JobTerms
     expect: Expectation
-    network: Network = "loopback"
-    seed: int = 0
-    model_mb: int = 0
-    slow_s: float = 0.0
     groups: tuple[Group, ...] = ()
     publisher: Link = Link()
     events: tuple[Event, ...] = ()
@@ -166,13 +161,7 @@ def load_network_scenario(path: Path) -> NetworkScenario:
             f"{path} describes a fleet on paper, for the simulator only.",
             f"Run it with: p2pfleet sim {quote(path)}",
         )
-    with path.open("rb") as file:
-        data = file.read(MAX_FILE_BYTES)
-    try:
-        table = tomllib.loads(data.decode())
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise ScenarioError(str(path), [f"it is not valid TOML: {error}"]) from error
-    return parse_network_scenario(table, path.stem, path.absolute().parent, str(path))
+    return parse_network_scenario(read_table(path), path.stem, path.absolute().parent, str(path))
 
 
 def parse_network_scenario(
@@ -200,25 +189,17 @@ def parse_network_scenario(
         mistakes.append("nodes: not allowed with groups, which set the number of nodes")
     if count > MAX_NODES:
         mistakes.append(f"groups: {count} nodes are more than {MAX_NODES}")
-    if nodes is None or job is None or expect is None or publisher is None or mistakes:
+    if job is None or mistakes:
         raise ScenarioError(what, mistakes)
     scenario = NetworkScenario(
+        **msgspec.structs.asdict(nodes) | {"nodes": nodes.nodes or count},
         name=name,
-        about=nodes.about,
-        nodes=nodes.nodes or count,
-        liars=nodes.liars,
-        slots=nodes.slots,
-        history=nodes.history,
         job=msgspec.structs.replace(
             job,
             model=str(folder / job.model),
             inputs=tuple(str(folder / one) for one in job.inputs),
         ),
         expect=expect,
-        network=nodes.network,
-        seed=nodes.seed,
-        model_mb=nodes.model_mb,
-        slow_s=nodes.slow_s,
         groups=groups or (Group(name="all", count=nodes.nodes or 1),),
         publisher=publisher,
         events=events,
@@ -230,8 +211,8 @@ def parse_network_scenario(
 
 
 def _sections(
-    kind: type[Section], tables: Any, where: str, most: int, mistakes: list[str]
-) -> tuple[Section, ...]:
+    kind: type[Any], tables: Any, where: str, most: int, mistakes: list[str]
+) -> tuple[Any, ...]:
     """Convert a list of tables to structs, leaving out those with errors."""
     if not isinstance(tables, list) or len(tables) > most:
         mistakes.append(f"{where}: expected at most {most} tables [[{where}]]")
@@ -242,27 +223,11 @@ def _sections(
     return tuple(one for one in read if one is not None)
 
 
-def _section(kind: type[Section], table: Any, where: str, mistakes: list[str]) -> Section | None:
-    """Convert a table to a struct key by key, so that one error hides no other."""
+def _section(kind: type[Any], table: Any, where: str, mistakes: list[str]) -> Any:
     if not isinstance(table, dict):
         mistakes.append(f"{where}: expected a table")
         return None
-    before = len(mistakes)
-    prefix = f"{where}." if where else ""
-    fields = {field.name: field for field in msgspec.structs.fields(kind)}
-    values = {}
-    for key, value in table.items():
-        if key not in fields:
-            mistakes.append(f"{prefix}{key[:100]}: there is no such key")
-            continue
-        try:
-            values[key] = msgspec.convert(value, fields[key].type, strict=True)
-        except msgspec.ValidationError as error:
-            mistakes.append(f"{prefix}{key}: {str(error)[:200]}")
-    for name, field in fields.items():
-        if field.required and name not in table:
-            mistakes.append(f"{prefix}{name}: is missing")
-    return kind(**values) if len(mistakes) == before else None
+    return convert_table(kind, table, where, mistakes, unknown="there is no such key")
 
 
 def _contradictions(scenario: NetworkScenario) -> list[str]:
