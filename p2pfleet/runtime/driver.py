@@ -409,15 +409,7 @@ class Driver:
 
     async def _prove(self, effect: ef.Prove) -> None:
         """Pass the core a stored frame and one that conflicts with it, as a possible proof."""
-        stored = await trio.to_thread.run_sync(
-            self._store.frame_range,
-            effect.job,
-            effect.author,
-            effect.incarnation,
-            effect.sequence,
-            effect.sequence + 1,
-            effect.shard,
-        )
+        stored = await self._stored_frames(effect, effect.sequence, effect.sequence + 1)
         if not stored:
             return
         try:
@@ -434,17 +426,15 @@ class Driver:
         if not await self._network.put_record(key, encode(sealed)):
             log.debug("the record %s could not be stored anywhere", key)
 
-    async def _send_frames(self, effect: ef.SendFrames) -> None:
-        frames = await trio.to_thread.run_sync(
-            self._store.frame_range,
-            effect.job,
-            effect.author,
-            effect.incarnation,
-            effect.first,
-            effect.end,
-            effect.shard,
+    async def _stored_frames(
+        self, of: ef.Prove | ef.SendFrames, first: int, end: int
+    ) -> list[Sealed]:
+        return await trio.to_thread.run_sync(
+            self._store.frame_range, of.job, of.author, of.incarnation, first, end, of.shard
         )
-        for sealed in frames:
+
+    async def _send_frames(self, effect: ef.SendFrames) -> None:
+        for sealed in await self._stored_frames(effect, effect.first, effect.end):
             self._send((effect.peer,), Deliver(sealed))
 
     async def _send_receipts(self, effect: ef.SendReceipts) -> None:

@@ -55,7 +55,6 @@ BEGIN_AT_ONCE = 6 * usable_cores()
 STOP_TIMEOUT_S = 10.0
 _LOOK_EVERY_S = 0.2
 _LOOK_S_A_NODE = 0.02
-_PUBLISHER = ["--slots", "0", "--while-stdin"]
 _ASK_TIMEOUT_S = 10.0
 _TAIL_LINES = 8
 _TAIL_BYTES = 8192
@@ -155,8 +154,7 @@ class LocalNetwork:
                     f"Stop it first: p2pfleet testnet down --dir {quote(self.directory)}",
                 )
             parameters, port = self._earlier()
-            network = NetworkFile(parameters)
-            save_network(self.network_file, network)
+            save_network(self.network_file, NetworkFile(parameters))
             self.nodes = self.nodes[:0]
             try:
                 first = seats[0] if seats[0].port else replace(seats[0], port=port)
@@ -172,19 +170,17 @@ class LocalNetwork:
                 for trusted in [self.folder(0)] if publisher else [one.folder for one in only_for]:
                     make_folder(trusted)
                     options += ["--only-for", peer_text(folder_key(trusted).peer)]
-                if publisher:
-                    self._start(0, False, interruptions, _PUBLISHER, first, "publisher")
-                else:
-                    self._start(0, liars >= nodes, interruptions, options, first)
+                records = [
+                    NodeRecord(number, number >= nodes - liars, options=tuple(options))
+                    for number in range(nodes)
+                ]
+                self._start(_publisher(0) if publisher else records[0], first, interruptions)
                 self._wait_until_up(1, 0, time.monotonic() + 120)
-                bootstrap = NetworkFile(
-                    network.parameters, tuple(node.address for node in self.nodes)
-                )
-                save_network(self.network_file, bootstrap)
+                bootstrap = tuple(node.address for node in self.nodes)
+                save_network(self.network_file, NetworkFile(parameters, bootstrap))
                 deadline = time.monotonic() + 120 + 15 * nodes
-                for number in range(1, nodes):
-                    liar = number >= nodes - liars
-                    self._start(number, liar, interruptions, options, seats[number])
+                for record in records[1:]:
+                    self._start(record, seats[record.number], interruptions)
                     self._wait_until_few_begin(deadline)
                 self._wait_until_up(nodes, 1 if publisher else min(nodes - 1, peers), deadline)
                 while publisher and time.monotonic() < deadline:
@@ -208,7 +204,7 @@ class LocalNetwork:
         """Start a publisher node that ends with this process, and return its number."""
         number = len(self.nodes)
         with self._locked():
-            self._start(number, False, interruptions, _PUBLISHER, seat, "publisher")
+            self._start(_publisher(number), seat, interruptions)
             self._wait_until_up(number + 1, 0, time.monotonic() + 120)
         return number
 
@@ -229,18 +225,9 @@ class LocalNetwork:
         # Publishers remember the bootstrap address, so it should stay if it can.
         return network.parameters, port if port and _is_free(port) else 0
 
-    def _start(
-        self,
-        number: int,
-        liar: bool,
-        interruptions: Interruptions,
-        options: list[str],
-        seat: Seat,
-        role: str = "volunteer",
-    ) -> None:
-        make_folder(self.folder(number))
-        record = NodeRecord(number, liar, publisher=role == "publisher", options=tuple(options))
-        self._commands[number] = seat.command(self._command(record))
+    def _start(self, record: NodeRecord, seat: Seat, interruptions: Interruptions) -> None:
+        make_folder(self.folder(record.number))
+        self._commands[record.number] = seat.command(self._command(record))
         self._spawn(record, f"/ip4/{seat.address}/tcp/{seat.port}", interruptions)
 
     def _command(self, record: NodeRecord) -> list[str]:
@@ -470,6 +457,10 @@ class LocalNetwork:
                     "Wait for it, or stop it.",
                 ) from error
             yield
+
+
+def _publisher(number: int) -> NodeRecord:
+    return NodeRecord(number, False, publisher=True, options=("--slots", "0", "--while-stdin"))
 
 
 def _is_free(port: int) -> bool:

@@ -261,3 +261,10 @@ def test_the_simulated_disk_keeps_credit_as_the_real_store_does(tmp_path: Path, 
         for most in (1, 2, 9):
             assert disk.receipts_for(peer, most) == store.receipts_for(peer, most)
     store.close()
+
+
+def test_a_volunteer_with_an_old_backup_may_get_its_receipt_again() -> None:
+    jobs = [{"publisher": "paula-0", "units": 10, "at_ms": at_ms} for at_ms in (1_000, 30_000)]
+    backups = {"kind": "backup", "machines": "v", "from_ms": 500, "until_ms": 2_000}
+    backups |= {"every_ms": [200, 300], "for_ms": [15_000, 15_000]}
+    assert simulate(world(jobs=jobs, faults=[backups]), 0).violations == ()

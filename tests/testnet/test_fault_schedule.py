@@ -174,8 +174,8 @@ class FakeNetwork:
     def restart(self, number: int, interruptions: Interruptions) -> None:
         self.done.append((self.now, "restart", number))
 
-    def ask(self, number: int, method: str, **params: Any) -> Any:
-        return {"peers": self.peers} if method == "status" else None
+    def status(self, number: int) -> Any:
+        return {"peers": self.peers}
 
 
 class FakeHosts:

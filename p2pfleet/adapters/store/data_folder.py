@@ -20,6 +20,7 @@ LAYOUT_VERSION = 1
 """Goes up when an older p2pfleet could no longer make sense of the folder."""
 
 _LABEL = "p2pfleet data folder "
+_VERSION_FILE = "VERSION"
 _MAX_VERSION_BYTES = 200
 
 
@@ -42,8 +43,8 @@ def lock_data_dir(path: Path) -> Iterator[Path]:
             _lock(path, descriptor)
             os.ftruncate(descriptor, 0)
             write_at(descriptor, f"{os.getpid()}\n".encode("ascii"), 0)
-            if not _version_file(path).exists():
-                replace_file(_version_file(path), f"{_LABEL}{LAYOUT_VERSION}\n".encode("ascii"))
+            if not (path / _VERSION_FILE).exists():
+                replace_file(path / _VERSION_FILE, f"{_LABEL}{LAYOUT_VERSION}\n".encode("ascii"))
         yield path
     finally:
         # The file stays: deleting it would let two nodes lock two files of one name.
@@ -65,12 +66,8 @@ def _lock(folder: Path, descriptor: int) -> None:
         raise _held(folder, read_at(descriptor, 32, 0)) from error
 
 
-def _version_file(folder: Path) -> Path:
-    return folder / "VERSION"
-
-
 def _check_version(folder: Path) -> None:
-    file = _version_file(folder)
+    file = folder / _VERSION_FILE
     try:
         with file.open("rb") as opened:
             text = opened.read(_MAX_VERSION_BYTES).decode("ascii", "replace").strip()

@@ -88,14 +88,14 @@ class SqliteEnergyLedger:
                 (since,),
             )
             return [
-                EnergyRow(day, kind, method, _amount(sums)) for day, kind, method, *sums in rows
+                EnergyRow(day, kind, method, Amount(*sums)) for day, kind, method, *sums in rows
             ]
         rows = self._database.rows(
             f"SELECT day, method, {_NAMES} FROM energy_jobs WHERE day >= ? AND job = {_JOB}"  # noqa: S608
             " ORDER BY day, method",
             (since, job),
         )
-        return [EnergyRow(day, "units", method, _amount(sums), job) for day, method, *sums in rows]
+        return [EnergyRow(day, "units", method, Amount(*sums), job) for day, method, *sums in rows]
 
     def jobs(self, since: int, job: JobId | None = None) -> list[EnergyRow]:
         named = "" if job is None else "AND jobs.job = ?"
@@ -106,7 +106,7 @@ class SqliteEnergyLedger:
             (since,) if job is None else (since, job),
         )
         return [
-            EnergyRow(None, "units", method, _amount(sums), JobId(found))
+            EnergyRow(None, "units", method, Amount(*sums), JobId(found))
             for found, method, *sums in rows
         ]
 
@@ -117,7 +117,7 @@ class SqliteEnergyLedger:
             (since, job, most),
         )
         return [
-            EnergyRow(None, "units", method, _amount(sums), job, unit)
+            EnergyRow(None, "units", method, Amount(*sums), job, unit)
             for unit, method, *sums in rows
         ]
 
@@ -143,7 +143,3 @@ def _forget_beyond(connection: sqlite3.Connection, table: str, key: str, most: i
 
 def _values(amounts: Sequence[Amount]) -> tuple[Any, ...]:
     return msgspec.structs.astuple(Amount.total(amounts))
-
-
-def _amount(values: Sequence[Any]) -> Amount:
-    return Amount(**dict(zip(_FIELDS, values, strict=True)))

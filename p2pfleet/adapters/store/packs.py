@@ -343,18 +343,13 @@ class FilePacks:
 
     def _keep_arrived(self, path: Path, cid: Cid, length: int) -> None:
         with self._lock:
-            self._publish(path, cid, length, ())
+            self._publish(path, cid, length, (), None)
             self._arriving.pop(path.name, None)
             self._live.pop(path.name, None)
             path.unlink(missing_ok=True)
 
     def _publish(
-        self,
-        file: Path,
-        cid: Cid,
-        length: int,
-        members: Sequence[Member],
-        owner: bytes | None = None,
+        self, file: Path, cid: Cid, length: int, members: Sequence[Member], owner: bytes | None
     ) -> None:
         self._use(cid)
         if self._is_here(cid):

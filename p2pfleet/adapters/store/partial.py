@@ -28,7 +28,7 @@ class FilePartial:
     """
 
     def __init__(self, ref: BlobRef, path: Path, present: int, resize: Resize, keep: Keep) -> None:
-        self._ref = ref
+        self.ref = ref
         self._cid = cid_from_sha256(ref.sha256)
         self._path = path
         self._present = present
@@ -42,11 +42,6 @@ class FilePartial:
             self._pieces = FilePieces(ref, path)
 
     @property
-    def ref(self) -> BlobRef:
-        """The range that is wanted."""
-        return self._ref
-
-    @property
     def present(self) -> int:
         return self._present if self._pieces is None else self._pieces.present()
 
@@ -56,9 +51,9 @@ class FilePartial:
         if self._kept:
             raise ValueError(f"{cid_text(self._cid)} is complete and kept")
         if self._pieces is None:
-            self._resize(self._path, size_in_pieces(self._ref.length))
+            self._resize(self._path, size_in_pieces(self.ref.length))
             try:
-                self._pieces = FilePieces.convert(self._ref, self._path, self._present)
+                self._pieces = FilePieces.convert(self.ref, self._path, self._present)
             except BaseException:
                 self._resize(self._path, self._present)
                 raise
@@ -70,9 +65,9 @@ class FilePartial:
         if self._pieces is not None:
             raise ValueError(f"{cid_text(self._cid)} arrives in pieces")
         end = self._present + len(data)
-        if self._kept or end > self._ref.length:
+        if self._kept or end > self.ref.length:
             raise ValueError(
-                f"{end} bytes for {cid_text(self._cid)}, which has {self._ref.length} and"
+                f"{end} bytes for {cid_text(self._cid)}, which has {self.ref.length} and"
                 f" {'is complete' if self._kept else 'no more'}"
             )
         if not data:
@@ -113,7 +108,7 @@ class FilePartial:
         """
         if self._kept:
             return True
-        if self.present < self._ref.length:
+        if self.present < self.ref.length:
             return False
         if self._pieces is not None:
             return self._finish_pieces(self._pieces)
@@ -121,10 +116,10 @@ class FilePartial:
         with os_errors_explained(self._path), opened(self._path, os.O_RDWR | create) as descriptor:
             sync_file(descriptor)
             digest = hash_file(descriptor) if self._hash is None else self._hash.digest()
-        if digest != self._ref.sha256:
+        if digest != self.ref.sha256:
             self.restart()
             return False
-        self._keep(self._path, self._cid, self._ref.length)
+        self._keep(self._path, self._cid, self.ref.length)
         self._kept = True
         return True
 
@@ -134,10 +129,10 @@ class FilePartial:
             return False
         pieces.end()
         with os_errors_explained(self._path), opened(self._path, os.O_RDWR) as descriptor:
-            os.ftruncate(descriptor, self._ref.length)
+            os.ftruncate(descriptor, self.ref.length)
             sync_file(descriptor)
         # Without its marks it is a file that has grown from the front to its end.
-        self._present, self._pieces, self._hash = self._ref.length, None, None
-        self._keep(self._path, self._cid, self._ref.length)
+        self._present, self._pieces, self._hash = self.ref.length, None, None
+        self._keep(self._path, self._cid, self.ref.length)
         self._kept = True
         return True

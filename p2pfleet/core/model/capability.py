@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-import msgspec
 from msgspec import Meta
+
+from p2pfleet.core.model.packed import Packed
 
 Grade = Literal["A", "B", "C", "none"]
 """How strongly untrusted models are confined (``protocol/volunteers.md``).
@@ -24,7 +25,7 @@ Version = Annotated[str, Meta(max_length=32, pattern=r"^[0-9]{1,6}(\.[0-9]{1,6})
 """A required version: one to four numbers, separated by dots."""
 
 
-class Capability(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class Capability(Packed, frozen=True):
     """A node's grade, its numeric class and its version of onnxruntime (like ``1.32.0``)."""
 
     grade: Grade

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from typing import Annotated
 
-import msgspec
 from msgspec import Meta
 
 from p2pfleet.core.model.ids import check_ascending
+from p2pfleet.core.model.packed import Packed
 
 ABSOLUTE_UNIT = 10**12
 """``absolute`` is in units of 1e-12."""
@@ -29,7 +29,7 @@ MAX_OUTPUTS = 64
 """Outputs with a tolerance of their own. Release 0.1.0 rejects a manifest that names more."""
 
 
-class OutputTolerance(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class OutputTolerance(Packed, frozen=True):
     """The tolerance of one floating-point output, instead of the default. Zeros mean equality."""
 
     name: Annotated[str, Meta(min_length=1, max_length=256)]
@@ -37,9 +37,7 @@ class OutputTolerance(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
     relative: Annotated[int, Meta(ge=0, le=MAX_RELATIVE)]
 
 
-class Tolerance(
-    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="tolerance"
-):
+class Tolerance(Packed, frozen=True, tag="tolerance"):
     """Floating-point outputs are compared within a tolerance, all others exactly.
 
     ``outputs`` overrides the dtypes' defaults. Its names must strictly ascend, so that a rule has

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Annotated
 
-import msgspec
 from msgspec import Meta
 
 from p2pfleet.core.model.capability import NumericClass
 from p2pfleet.core.model.needs import DRAFTS, GENERATION, class_need
+from p2pfleet.core.model.packed import Packed
 
 TOKENS_MAX = 32_768
 END_TOKENS_MAX = 16
@@ -23,7 +23,7 @@ GROUP_UNITS = 64
 TokenId = Annotated[int, Meta(ge=0, lt=2**31)]
 
 
-class Decoding(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class Decoding(Packed, frozen=True):
     """The fields that describe the decoding loop. Those in ``_ppm`` are in millionths.
 
     Attributes:

@@ -18,6 +18,7 @@ from p2pfleet.core.model.ids import (
     cid_from_sha256,
 )
 from p2pfleet.core.model.needs import BATCHES, FULL_OPTIMIZATION, NEEDS_MAX, WEIGHTS, Need
+from p2pfleet.core.model.packed import Packed
 
 MAX_UNITS = 1_000_000
 MAX_BATCH = 65_536
@@ -39,7 +40,7 @@ ShardIndex = Annotated[int, Meta(ge=0, lt=MAX_SHARDS)]
 Bytes = Annotated[int, Meta(ge=0, le=MAX_BLOB_BYTES)]
 
 
-class Limits(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class Limits(Packed, frozen=True):
     """The resource limits of one unit, as a job requests them or a machine owner allows them."""
 
     memory_bytes: Annotated[int, Meta(ge=2**20, le=2**40)]
@@ -47,25 +48,21 @@ class Limits(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     output_bytes: Annotated[int, Meta(ge=1, le=2**32)]
 
 
-class Exact(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="exact"):
+class Exact(Packed, frozen=True, tag="exact"):
     """Outputs are compared byte for byte."""
 
 
 Comparison = Exact | Tolerance
 
 
-class FixedQuorum(
-    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="quorum"
-):
+class FixedQuorum(Packed, frozen=True, tag="quorum"):
     """Stop when ``quorum`` peers voted for one digest; give up after ``replicas_max`` replicas."""
 
     quorum: Annotated[int, Meta(ge=1, le=32)]
     replicas_max: Annotated[int, Meta(ge=1, le=64)]
 
 
-class Confidence(
-    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="confidence"
-):
+class Confidence(Packed, frozen=True, tag="confidence"):
     """Stop when one digest is credible enough; give up after ``replicas_max`` replicas.
 
     ``error_ppb`` is the accepted error, 1 - theta. ``faulty_ppm`` is the assumed faulty share.
@@ -79,7 +76,7 @@ class Confidence(
 StopRule = FixedQuorum | Confidence
 
 
-class Trust(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class Trust(Packed, frozen=True):
     """A job's parameters for reputation, audits, sortition and commit-reveal.
 
     Reputations are kept per ``model_class``. ``snapshot`` is the hash of the initial trust
@@ -98,7 +95,7 @@ class Trust(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
     window_ms: Annotated[int, Meta(ge=WINDOW_MIN_MS, le=WINDOW_MAX_MS)] = 5_000
 
 
-class Effort(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class Effort(Packed, frozen=True):
     """A job's priority, deadline and budget.
 
     ``priority`` indexes ``PRIORITIES`` and orders only the jobs of one publisher. Answers are
@@ -110,7 +107,7 @@ class Effort(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     budget: Annotated[int, Meta(ge=1, le=BUDGET_MAX)] | None = None
 
 
-class UnitInput(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+class UnitInput(Packed, frozen=True, gc=False):
     """The location of a unit's input in a pack, and its SHA-256."""
 
     pack: Annotated[int, Meta(ge=0, lt=MAX_PACKS)]
@@ -119,16 +116,14 @@ class UnitInput(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     sha256: DigestField
 
 
-class UnitTable(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class UnitTable(Packed, frozen=True):
     """The blob that lists the inputs of all units, by unit number. The manifest names it."""
 
     packs: Annotated[tuple[CidField, ...], Meta(min_length=1, max_length=MAX_PACKS)]
     units: Annotated[tuple[UnitInput, ...], Meta(min_length=1, max_length=MAX_UNITS)]
 
 
-class PrivateTable(
-    UnitTable, frozen=True, array_like=True, forbid_unknown_fields=True, tag="private"
-):
+class PrivateTable(UnitTable, frozen=True, tag="private"):
     """The unit table of a private job, whose inputs are encrypted (``protocol/private-jobs.md``).
 
     Only ``chosen`` peers (ascending) get keys, or any claimant if that is empty. ``delegate`` hands
@@ -145,7 +140,7 @@ class PrivateTable(
 Needs = Annotated[tuple[Need, ...], Meta(min_length=1, max_length=NEEDS_MAX)]
 
 
-class NeedsTable(UnitTable, frozen=True, array_like=True, forbid_unknown_fields=True, tag="needs"):
+class NeedsTable(UnitTable, frozen=True, tag="needs"):
     """The unit table of a job that only volunteers who accept all its ``needs`` may run.
 
     Nodes before protocol 1.2 cannot decode it, so they skip the job before they claim a unit.
@@ -154,15 +149,13 @@ class NeedsTable(UnitTable, frozen=True, array_like=True, forbid_unknown_fields=
     needs: Needs
 
 
-class PrivateNeedsTable(
-    PrivateTable, frozen=True, array_like=True, forbid_unknown_fields=True, tag="private needs"
-):
+class PrivateNeedsTable(PrivateTable, frozen=True, tag="private needs"):
     """A :class:`PrivateTable` with the ``needs`` of a :class:`NeedsTable`."""
 
     needs: Needs = ()
 
 
-class WeightBlob(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class WeightBlob(Packed, frozen=True):
     """One part of a model's weights (``protocol/weights.md``)."""
 
     sha256: DigestField
@@ -177,7 +170,7 @@ class WeightBlob(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
         return BlobRef(self.cid, 0, self.length, self.sha256)
 
 
-class RunOptions(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class RunOptions(Packed, frozen=True):
     """How a job's units are executed, beyond one call of the model each (``protocol/batches.md``).
 
     Attributes:
@@ -224,21 +217,13 @@ class RunOptions(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 PLAIN = RunOptions()
 
 
-class OptionsTable(
-    NeedsTable, frozen=True, array_like=True, forbid_unknown_fields=True, tag="options"
-):
+class OptionsTable(NeedsTable, frozen=True, tag="options"):
     """A :class:`NeedsTable` with ``options``. Nodes before protocol 1.3 skip such a job."""
 
     options: RunOptions
 
 
-class PrivateOptionsTable(
-    PrivateNeedsTable,
-    frozen=True,
-    array_like=True,
-    forbid_unknown_fields=True,
-    tag="private options",
-):
+class PrivateOptionsTable(PrivateNeedsTable, frozen=True, tag="private options"):
     """A :class:`PrivateNeedsTable` with the ``options`` of an :class:`OptionsTable`."""
 
     options: RunOptions = PLAIN

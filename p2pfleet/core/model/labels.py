@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Annotated, Final
 
-import msgspec
 from msgspec import Meta
+
+from p2pfleet.core.model.packed import Packed
 
 OTHER: Final = "other"
 SUBJECTS: Final = (
@@ -28,7 +29,7 @@ LINE = r"^[^\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]*\Z"
 LINES = r"^[^\x00-\x09\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]*\Z"
 
 
-class Labels(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class Labels(Packed, frozen=True):
     """A short ``purpose``, one of ``SUBJECTS``, and the SPDX ``licence`` of model and results."""
 
     purpose: Annotated[str, Meta(max_length=PURPOSE_MAX, pattern=LINE)] = ""

@@ -11,6 +11,7 @@ from msgspec import Meta
 
 from p2pfleet.core.model.capability import Version
 from p2pfleet.core.model.ids import NetworkId, PeerId, PeerIdField, sha256
+from p2pfleet.core.model.packed import Packed
 
 MAX_PUZZLE_BITS = 40
 MAX_VOTES_A_SUBNET = 64
@@ -23,13 +24,7 @@ _RECOVERY_PREFIX = b"p2pfleet-recovery-1:"
 _PROMISE = re.compile(r"\.r([a-z2-7]{26})\Z")
 
 
-class NetworkParameters(
-    msgspec.Struct,
-    frozen=True,
-    array_like=True,
-    forbid_unknown_fields=True,
-    tag="p2pfleet/1/network",
-):
+class NetworkParameters(Packed, frozen=True, tag="p2pfleet/1/network"):
     """The normative part of a network file. Changing any field makes it another network.
 
     Only on a ``testnet`` may nodes be told to misbehave. ``owner`` may sign requirements.

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-import msgspec
 from msgspec import Meta
 
 from p2pfleet.core.model.capability import Capability, Version
@@ -43,6 +42,7 @@ from p2pfleet.core.model.job import (
 from p2pfleet.core.model.labels import LINE, LINES, Labels
 from p2pfleet.core.model.needs import NEEDS_MAX, Need
 from p2pfleet.core.model.network import MEMBER_PAGES, MEMBERS_A_PAGE
+from p2pfleet.core.model.packed import Packed
 from p2pfleet.core.wire.names import (
     MAX_FRAME_BYTES,
 )
@@ -91,11 +91,7 @@ READERS_MAX = 256
 WORK_MAX = 2**62 - 1
 
 
-class _Body(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    pass
-
-
-class Manifest(_Body, frozen=True, tag="p2pfleet/1/manifest"):
+class Manifest(Packed, frozen=True, tag="p2pfleet/1/manifest"):
     """A job as its publisher signed it. The job's id is the SHA-256 of this body's bytes.
 
     Timestamps are the publisher's wall clock, in milliseconds since 1970. ``total_bytes`` is the
@@ -126,7 +122,7 @@ class Manifest(_Body, frozen=True, tag="p2pfleet/1/manifest"):
     effort: Effort = Effort()
 
 
-class Closure(_Body, frozen=True, tag="p2pfleet/1/closure"):
+class Closure(Packed, frozen=True, tag="p2pfleet/1/closure"):
     """The publisher's statement that a job needs no more work: it is completed or cancelled."""
 
     network: NetworkIdField
@@ -136,7 +132,7 @@ class Closure(_Body, frozen=True, tag="p2pfleet/1/closure"):
     issued_ms: Clock
 
 
-class PeerRecord(_Body, frozen=True, tag="p2pfleet/1/peer"):
+class PeerRecord(Packed, frozen=True, tag="p2pfleet/1/peer"):
     """A node's self-description. A higher ``sequence`` replaces a lower one."""
 
     network: NetworkIdField
@@ -153,7 +149,7 @@ class PeerRecord(_Body, frozen=True, tag="p2pfleet/1/peer"):
     capability: Capability
 
 
-class Requirement(_Body, frozen=True, tag="p2pfleet/1/requirement"):
+class Requirement(Packed, frozen=True, tag="p2pfleet/1/requirement"):
     """The network owner's minimum ``onnxruntime`` for untrusted work. Higher ``sequence`` wins."""
 
     network: NetworkIdField
@@ -163,7 +159,7 @@ class Requirement(_Body, frozen=True, tag="p2pfleet/1/requirement"):
     onnxruntime: Version
 
 
-class Description(_Body, frozen=True, tag="p2pfleet/1/description"):
+class Description(Packed, frozen=True, tag="p2pfleet/1/description"):
     """The owner's description of a project. A higher ``sequence`` wins. Since version 1.4.
 
     Volunteers run the jobs of ``publishers``, and find the network at ``addresses``. ``page`` is
@@ -191,7 +187,7 @@ class Description(_Body, frozen=True, tag="p2pfleet/1/description"):
         check_ascending(self.publishers, "publishers")
 
 
-class KeyChange(_Body, frozen=True, tag="p2pfleet/1/key-change"):
+class KeyChange(Packed, frozen=True, tag="p2pfleet/1/key-change"):
     """A step from a project's first key to its current one. Since version 1.5.
 
     With ``replace`` the owner hands the project to ``key``, and with ``appoint`` it makes ``key``
@@ -213,7 +209,7 @@ class KeyChange(_Body, frozen=True, tag="p2pfleet/1/key-change"):
             raise ValueError("a recovery needs a sequence; no other change has one or revokes keys")
 
 
-class Visitor(_Body, frozen=True, tag="p2pfleet/1/visitor"):
+class Visitor(Packed, frozen=True, tag="p2pfleet/1/visitor"):
     """``peer`` is a browser tab for which ``gateway`` signs in ``job``. Since version 1.4."""
 
     network: NetworkIdField
@@ -228,14 +224,14 @@ class BlockVisitor(Visitor, frozen=True, tag="p2pfleet/1/block-visitor"):
     block: Annotated[bytes, Meta(min_length=8, max_length=8)]
 
 
-class PeerChecks(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class PeerChecks(Packed, frozen=True):
     """How many checks a peer has passed (k of the credibility rule)."""
 
     peer: PeerIdField
     checks: Annotated[int, Meta(ge=1, le=1_000_000)]
 
 
-class Snapshot(_Body, frozen=True, tag="p2pfleet/1/snapshot"):
+class Snapshot(Packed, frozen=True, tag="p2pfleet/1/snapshot"):
     """A publisher's table of passed checks for one model class, used to weigh votes.
 
     It is named by the SHA-256 of its bytes, and a higher ``number`` replaces a lower one. A peer
@@ -253,7 +249,7 @@ class Snapshot(_Body, frozen=True, tag="p2pfleet/1/snapshot"):
         check_ascending((each.peer for each in self.records), "records", by="key")
 
 
-class MemberEntry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class MemberEntry(Packed, frozen=True):
     """A closed network's member or, if not ``admitted``, a removed peer or revoked invitation."""
 
     peer: PeerIdField
@@ -261,7 +257,7 @@ class MemberEntry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     admitted: bool
 
 
-class Members(_Body, frozen=True, tag="p2pfleet/1/members"):
+class Members(Packed, frozen=True, tag="p2pfleet/1/members"):
     """One page of a closed network's membership list. A higher ``sequence`` replaces a lower one.
 
     A key's page is its highest four bits.
@@ -278,7 +274,7 @@ class Members(_Body, frozen=True, tag="p2pfleet/1/members"):
         check_ascending((each.peer for each in self.entries), "entries", by="key")
 
 
-class Invitation(_Body, frozen=True, tag="p2pfleet/1/invitation"):
+class Invitation(Packed, frozen=True, tag="p2pfleet/1/invitation"):
     """The owner's permission for the holder of ``key`` to admit up to ``uses`` peers."""
 
     network: NetworkIdField
@@ -290,7 +286,7 @@ class Invitation(_Body, frozen=True, tag="p2pfleet/1/invitation"):
     expires_ms: Clock
 
 
-class Admission(_Body, frozen=True, tag="p2pfleet/1/admission"):
+class Admission(Packed, frozen=True, tag="p2pfleet/1/admission"):
     """The admission of ``peer``, signed by the ``key`` of the enclosed :class:`Invitation`."""
 
     network: NetworkIdField
@@ -299,7 +295,7 @@ class Admission(_Body, frozen=True, tag="p2pfleet/1/admission"):
     invitation: Sealed
 
 
-class Acceptance(_Body, frozen=True, tag="p2pfleet/1/acceptance"):
+class Acceptance(Packed, frozen=True, tag="p2pfleet/1/acceptance"):
     """A member's timestamp on an :class:`Admission`. The earliest ones use up the invitation."""
 
     network: NetworkIdField
@@ -308,23 +304,19 @@ class Acceptance(_Body, frozen=True, tag="p2pfleet/1/acceptance"):
     admission: Sealed
 
 
-class _Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    pass
-
-
-class Claim(_Entry, frozen=True, tag=1):
+class Claim(Packed, frozen=True, tag=1):
     """The author will execute these units. The lease lapses after the job's ``lease_ms``."""
 
     units: Annotated[tuple[UnitIndex, ...], Meta(min_length=1, max_length=4096)]
 
 
-class Release(_Entry, frozen=True, tag=2):
+class Release(Packed, frozen=True, tag=2):
     """The author withdraws its claims, so that others may take these units at once."""
 
     units: Annotated[tuple[UnitIndex, ...], Meta(min_length=1, max_length=4096)]
 
 
-class VoteRef(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+class VoteRef(Packed, frozen=True, gc=False):
     """A pointer to one entry of a frame, and to one item of it (0 if the entry has no items)."""
 
     frame: FrameHashField
@@ -332,9 +324,7 @@ class VoteRef(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
     item: Annotated[int, Meta(ge=0, lt=COMMIT_ITEMS_MAX)] = 0
 
 
-class RevealItem(
-    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False
-):
+class RevealItem(Packed, frozen=True, gc=False):
     """One unit's output: its digest, and its size in bytes."""
 
     unit: UnitIndex
@@ -343,7 +333,7 @@ class RevealItem(
     length: Bytes
 
 
-class Reveal(_Entry, frozen=True, tag=3):
+class Reveal(Packed, frozen=True, tag=3):
     """Votes: opens the Commit in entry ``index`` of the author's frame ``commit``.
 
     ``seed`` yields the nonces, and ``items`` has the Commit's units and attempts in the same order.
@@ -361,7 +351,7 @@ class Reveal(_Entry, frozen=True, tag=3):
         check_ascending(self.seen, "frames seen")
 
 
-class Failure(_Entry, frozen=True, tag=4):
+class Failure(Packed, frozen=True, tag=4):
     """The author's report that ``unit`` cannot be executed within the job's limits."""
 
     unit: UnitIndex
@@ -369,9 +359,7 @@ class Failure(_Entry, frozen=True, tag=4):
     reason: ShortText
 
 
-class CommitItem(
-    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False
-):
+class CommitItem(Packed, frozen=True, gc=False):
     """A commitment to the output of one unit (``core/rules/commitment.py``)."""
 
     unit: UnitIndex
@@ -379,14 +367,14 @@ class CommitItem(
     commitment: Hash
 
 
-class Commit(_Entry, frozen=True, tag=5):
+class Commit(Packed, frozen=True, tag=5):
     """Commitments to outputs, one per (unit, attempt). One seed of this hash opens them all."""
 
     seed_hash: Hash
     items: Annotated[tuple[CommitItem, ...], Meta(min_length=1, max_length=COMMIT_ITEMS_MAX)]
 
 
-class Endorse(_Entry, frozen=True, tag=6):
+class Endorse(Packed, frozen=True, tag=6):
     """A vote for a peer's ``digest``, within tolerance of the author's reveal ``own``."""
 
     unit: UnitIndex
@@ -395,28 +383,28 @@ class Endorse(_Entry, frozen=True, tag=6):
     digest: DigestField
 
 
-class Audit(_Entry, frozen=True, tag=7):
+class Audit(Packed, frozen=True, tag=7):
     """The publisher's final statement, from its own execution, that ``digest`` is correct."""
 
     unit: UnitIndex
     digest: DigestField
 
 
-class Ringer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class Ringer(Packed, frozen=True):
     """A unit whose answer the publisher computed before publishing the job."""
 
     unit: UnitIndex
     digest: DigestField
 
 
-class OpenRingers(_Entry, frozen=True, tag=8):
+class OpenRingers(Packed, frozen=True, tag=8):
     """The publisher's disclosure, at the job's end, of the ringers behind the manifest's hash."""
 
     secret: Hash
     ringers: Annotated[tuple[Ringer, ...], Meta(min_length=1, max_length=RINGERS_MAX)]
 
 
-class _Blobs(_Entry, frozen=True):
+class _Blobs(Packed, frozen=True):
     digests: Annotated[tuple[DigestField, ...], Meta(min_length=1, max_length=CUSTODY_ITEMS_MAX)]
 
     def __post_init__(self) -> None:
@@ -431,7 +419,7 @@ class Drop(_Blobs, frozen=True, tag=10):
     """The author no longer stores these blobs."""
 
 
-class Draft(_Entry, frozen=True, tag=11):
+class Draft(Packed, frozen=True, tag=11):
     """The tokens of the author's answer to ``unit``, for others to check. Since version 1.3, and
     only in jobs that need ``drafts`` (``protocol/generation.md``)."""
 
@@ -455,7 +443,7 @@ Entry = (
 PUBLISHER_ENTRIES = Audit | OpenRingers
 
 
-class Frame(_Body, frozen=True, tag="p2pfleet/1/frame"):
+class Frame(Packed, frozen=True, tag="p2pfleet/1/frame"):
     """A signed, numbered batch of one author's entries; the unit of evidence.
 
     ``incarnation`` is the wall clock in ms near which the author's process started, and never
@@ -472,7 +460,7 @@ class Frame(_Body, frozen=True, tag="p2pfleet/1/frame"):
     shard: ShardIndex = 0
 
 
-class Receipt(_Body, frozen=True, tag="p2pfleet/1/receipt"):
+class Receipt(Packed, frozen=True, tag="p2pfleet/1/receipt"):
     """A publisher's statement of what ``peer`` has earned in one job so far (``rules/credit.py``).
 
     A higher ``number`` replaces a lower one. ``units`` counts settled units, ``work`` their
@@ -490,14 +478,14 @@ class Receipt(_Body, frozen=True, tag="p2pfleet/1/receipt"):
     issued_ms: Clock
 
 
-class OwnJob(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class OwnJob(Packed, frozen=True):
     """A job that its publisher has not closed yet, and when it expires."""
 
     job: JobIdField
     expires_ms: Clock
 
 
-class JobsRecord(_Body, frozen=True, tag="p2pfleet/1/jobs"):
+class JobsRecord(Packed, frozen=True, tag="p2pfleet/1/jobs"):
     """A publisher's open jobs, for recovery after data loss. A higher ``sequence`` wins."""
 
     network: NetworkIdField
@@ -550,7 +538,7 @@ def signer_of(body: SignedBody) -> PeerId:
             return body.author
 
 
-class Sealed(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class Sealed(Packed, frozen=True):
     """A signed body as sent and stored. ``signature`` is Ed25519 of ``SIGNATURE_PREFIX + body``."""
 
     body: Annotated[bytes, Meta(min_length=1, max_length=MAX_FRAME_BYTES)]
@@ -571,9 +559,7 @@ def frame_hash(frame: Sealed) -> FrameHash:
     return FrameHash(frame.hash)
 
 
-class Certificate(
-    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False
-):
+class Certificate(Packed, frozen=True, gc=False):
     """Pointers to a closed set of votes that satisfies the stop rule for one digest of one unit.
 
     ``against`` are the opposing votes that were counted, ``snapshot`` names the trust snapshot that
@@ -593,11 +579,7 @@ class Certificate(
 # ---- stream messages -------------------------------------------------------------------------
 
 
-class _Message(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    pass
-
-
-class Hello(_Message, frozen=True, tag="hello"):
+class Hello(Packed, frozen=True, tag="hello"):
     """The first message in each direction. Its fields up to ``minor`` are the same in all versions.
 
     The sender speaks the major versions ``oldest`` to ``newest``; ``minor`` belongs to the newest.
@@ -614,7 +596,7 @@ class Hello(_Message, frozen=True, tag="hello"):
             raise ValueError("the oldest version is above the newest")
 
 
-class Goodbye(_Message, frozen=True, tag="goodbye"):
+class Goodbye(Packed, frozen=True, tag="goodbye"):
     """The reply to a peer with no major version in common. All versions share its format."""
 
     oldest: VersionNumber
@@ -627,13 +609,13 @@ class Goodbye(_Message, frozen=True, tag="goodbye"):
             raise ValueError("the oldest version is above the newest")
 
 
-class Deliver(_Message, frozen=True, tag="deliver"):
+class Deliver(Packed, frozen=True, tag="deliver"):
     """Carries a signed body, the sender's own or a forwarded one."""
 
     sealed: Sealed
 
 
-class JobsSummary(_Message, frozen=True, tag="jobs"):
+class JobsSummary(Packed, frozen=True, tag="jobs"):
     """The jobs that the sender knows as open and as closed.
 
     The receiver delivers the manifests of open jobs in neither list, and closures for ``open``.
@@ -643,7 +625,7 @@ class JobsSummary(_Message, frozen=True, tag="jobs"):
     closed: Annotated[tuple[JobIdField, ...], Meta(max_length=512)]
 
 
-class AuthorPosition(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class AuthorPosition(Packed, frozen=True):
     """The sender holds every frame of this author and incarnation below ``next_sequence``."""
 
     author: PeerIdField
@@ -651,7 +633,7 @@ class AuthorPosition(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
     next_sequence: Counter
 
 
-class FramesSummary(_Message, frozen=True, tag="frames"):
+class FramesSummary(Packed, frozen=True, tag="frames"):
     """The sender's frames of one shard. It asks for all others (``whole``) or the receiver's own.
 
     It also asks for a trust snapshot newer than number ``snapshot`` (-1: it has none). A
@@ -668,7 +650,7 @@ class FramesSummary(_Message, frozen=True, tag="frames"):
     direct: Annotated[tuple[PeerIdField, ...], Meta(max_length=DIRECT_MAX)] = ()
 
 
-class Follow(_Message, frozen=True, tag="follow"):
+class Follow(Packed, frozen=True, tag="follow"):
     """Ask for these authors' frames to be relayed, replacing the last request for the shard. Since
     version 1.3.
     """
@@ -678,7 +660,7 @@ class Follow(_Message, frozen=True, tag="follow"):
     positions: Annotated[tuple[AuthorPosition, ...], Meta(max_length=DIRECT_MAX)]
 
 
-class Sync(_Message, frozen=True, tag="sync"):
+class Sync(Packed, frozen=True, tag="sync"):
     """Ask for a :class:`Synced`, to learn when all the receiver's earlier claims have arrived.
     Since version 1.3.
     """
@@ -688,7 +670,7 @@ class Sync(_Message, frozen=True, tag="sync"):
     number: Counter
 
 
-class Synced(_Message, frozen=True, tag="synced"):
+class Synced(Packed, frozen=True, tag="synced"):
     """The answer to :class:`Sync` ``number``: the sender's claims so far lie below ``written``.
     That is ``None`` if it does not volunteer in the shard. Since version 1.3.
     """
@@ -698,7 +680,7 @@ class Synced(_Message, frozen=True, tag="synced"):
     written: AuthorPosition | None
 
 
-class ShardRow(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class ShardRow(Packed, frozen=True):
     """A shard's volunteers and undecided units, as reported ``age_s`` seconds ago."""
 
     shard: ShardIndex
@@ -707,7 +689,7 @@ class ShardRow(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
     age_s: Annotated[int, Meta(ge=0, le=3_600)]
 
 
-class ShardsSummary(_Message, frozen=True, tag="shards"):
+class ShardsSummary(Packed, frozen=True, tag="shards"):
     """Unverified reports on some shards. They only guide where a volunteer looks for work."""
 
     job: JobIdField
@@ -717,7 +699,7 @@ class ShardsSummary(_Message, frozen=True, tag="shards"):
         check_ascending((each.shard for each in self.rows), "shards")
 
 
-class Wanted(_Message, frozen=True, tag="wanted"):
+class Wanted(Packed, frozen=True, tag="wanted"):
     """From a job's publisher: each of these units needs one more replica.
 
     The publisher may count other votes than a volunteer does, or an output may be lost.
@@ -727,7 +709,7 @@ class Wanted(_Message, frozen=True, tag="wanted"):
     units: Annotated[tuple[UnitIndex, ...], Meta(min_length=1, max_length=1024)]
 
 
-class Excluded(_Message, frozen=True, tag="excluded"):
+class Excluded(Packed, frozen=True, tag="excluded"):
     """From a job's publisher: its own executions contradicted these peers, so their claims, votes
     and failure reports do not count in this job. Since version 1.1.
 
@@ -741,7 +723,7 @@ class Excluded(_Message, frozen=True, tag="excluded"):
         check_ascending(self.peers, "peers")
 
 
-class Banned(_Message, frozen=True, tag="banned"):
+class Banned(Packed, frozen=True, tag="banned"):
     """From a job's publisher: all peers that its user has banned. They are excluded from the job
     until a later list omits them. Since version 1.5.
     """
@@ -753,17 +735,17 @@ class Banned(_Message, frozen=True, tag="banned"):
         check_ascending(self.peers, "peers")
 
 
-class Leaving(_Message, frozen=True, tag="leaving"):
+class Leaving(Packed, frozen=True, tag="leaving"):
     """From a job's publisher: copy its inputs now, so that it can go offline. Since version 1.3."""
 
     job: JobIdField
 
 
-class OfferWanted(_Message, frozen=True, tag="ask"):
+class OfferWanted(Packed, frozen=True, tag="ask"):
     """From a publisher: answer with an :class:`Offer`. Since version 1.2."""
 
 
-class Offer(_Message, frozen=True, tag="offer"):
+class Offer(Packed, frozen=True, tag="offer"):
     """What the sender runs: units up to ``limits``, of jobs whose needs it ``accepts``.
     ``available`` says whether it would start a unit of the receiver now, and never why not.
     Since version 1.2.
@@ -776,7 +758,7 @@ class Offer(_Message, frozen=True, tag="offer"):
     available: bool
 
 
-class Spent(_Message, frozen=True, tag="spent"):
+class Spent(Packed, frozen=True, tag="spent"):
     """To an ended job's publisher: the sender's rough energy use (``rules/spending.py``).
     ``measured`` is false if any part is an estimate.
     """
@@ -786,7 +768,7 @@ class Spent(_Message, frozen=True, tag="spent"):
     measured: bool
 
 
-class Named(_Message, frozen=True, tag="name"):
+class Named(Packed, frozen=True, tag="name"):
     """To a project's owner and publishers: the name that the sender wants shown in public. An
     empty one withdraws it. Since version 1.4.
     """
@@ -794,7 +776,7 @@ class Named(_Message, frozen=True, tag="name"):
     name: DisplayName
 
 
-class Succession(_Message, frozen=True, tag="succession"):
+class Succession(Packed, frozen=True, tag="succession"):
     """A project's key changes, and a description by the key that they end in. Since version 1.5.
 
     ``parting`` is the first key's last description, for nodes that know no key changes.
@@ -805,7 +787,7 @@ class Succession(_Message, frozen=True, tag="succession"):
     parting: Sealed | None
 
 
-class KeysWanted(_Message, frozen=True, tag="unlock"):
+class KeysWanted(Packed, frozen=True, tag="unlock"):
     """Ask for the keys of claimed private units, encrypted for the X25519 key ``recipient``."""
 
     job: JobIdField
@@ -813,7 +795,7 @@ class KeysWanted(_Message, frozen=True, tag="unlock"):
     units: Annotated[tuple[UnitIndex, ...], Meta(min_length=1, max_length=KEYS_MAX)]
 
 
-class UnitKeys(_Message, frozen=True, tag="keys"):
+class UnitKeys(Packed, frozen=True, tag="keys"):
     """The answer to KeysWanted: the keys in the order of ``units``, encrypted in ``box``."""
 
     job: JobIdField
@@ -821,7 +803,7 @@ class UnitKeys(_Message, frozen=True, tag="keys"):
     box: Annotated[bytes, Meta(min_length=80, max_length=48 + 32 * KEYS_MAX)]
 
 
-class Entrust(_Message, frozen=True, tag="entrust"):
+class Entrust(Packed, frozen=True, tag="entrust"):
     """To a delegate: the job's secret, encrypted for it. Asks for the readers after ``rows``."""
 
     job: JobIdField
@@ -829,14 +811,14 @@ class Entrust(_Message, frozen=True, tag="entrust"):
     rows: Counter
 
 
-class Reader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class Reader(Packed, frozen=True):
     """A peer that was given a unit's key."""
 
     unit: UnitIndex
     peer: PeerIdField
 
 
-class Entrusted(_Message, frozen=True, tag="entrusted"):
+class Entrusted(Packed, frozen=True, tag="entrusted"):
     """The answer to :class:`Entrust`, with the readers from number ``first`` on, out of ``total``.
 
     ``kept``: the secret is durably stored. Otherwise the delegate's owner has not allowed the
@@ -851,14 +833,14 @@ class Entrusted(_Message, frozen=True, tag="entrusted"):
     readers: Annotated[tuple[Reader, ...], Meta(max_length=READERS_MAX)]
 
 
-class Proof(_Message, frozen=True, tag="proof"):
+class Proof(Packed, frozen=True, tag="proof"):
     """Two frames of one author which prove that it broke the protocol (``rules/evidence.py``)."""
 
     first: Sealed
     second: Sealed
 
 
-class RosterSummary(_Message, frozen=True, tag="roster"):
+class RosterSummary(Packed, frozen=True, tag="roster"):
     """The membership pages and acceptances that the sender holds; it asks for the rest.
 
     Per page, ``pages`` is the lowest sequence that would be new (0: it has none), and ``accepted``

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-import msgspec
 from msgspec import Meta
 
+from p2pfleet.core.model.packed import Packed
 from p2pfleet.core.wire.messages import Clock, ShortText
 
 MAX_REPORT_BYTES = 1024
@@ -14,9 +14,7 @@ MAX_REPORT_BYTES = 1024
 Sum = Annotated[int, Meta(ge=0, lt=2**53)]
 
 
-class MachineReport(
-    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="machine"
-):
+class MachineReport(Packed, frozen=True, tag="machine"):
     """A machine's status.
 
     ``action`` is the energy policy's decision, ``sentence`` its reason, and ``resumes_ms`` the

@@ -10,11 +10,11 @@ from __future__ import annotations
 from math import prod
 from typing import Annotated, Literal
 
-import msgspec
 from msgspec import Meta
 
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.ids import Digest, sha256
+from p2pfleet.core.model.packed import Packed
 from p2pfleet.core.wire.codec import decode, encode
 
 DType = Literal[
@@ -29,7 +29,7 @@ MAX_TENSORS = 1024
 MAX_RANK = 16
 
 
-class Tensor(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class Tensor(Packed, frozen=True):
     """One named tensor; ``data`` holds ``prod(shape)`` elements in C order, little-endian."""
 
     name: Annotated[str, Meta(min_length=1, max_length=256)]

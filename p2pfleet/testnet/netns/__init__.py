@@ -4,7 +4,7 @@ Needs root, network namespaces, TUN devices and, for NAT, nftables, but no exter
 library. testnet/README.md explains the design.
 """
 
-from p2pfleet.testnet.netns.internet import Host, Internet, Router, Traffic, obstacle, sweep
+from p2pfleet.testnet.netns.internet import Host, Internet, Router, obstacle, sweep
 from p2pfleet.testnet.netns.link_conditions import CLEAR, LinkConditions
 
-__all__ = ["CLEAR", "Host", "Internet", "LinkConditions", "Router", "Traffic", "obstacle", "sweep"]
+__all__ = ["CLEAR", "Host", "Internet", "LinkConditions", "Router", "obstacle", "sweep"]

@@ -19,11 +19,9 @@ import subprocess
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass, field
 from pathlib import Path
-from types import TracebackType
 from typing import Any, Literal
-
-import msgspec
 
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.system import HAS_NAMESPACES
@@ -40,6 +38,7 @@ from p2pfleet.testnet.netns.requests import (
     Heal,
     Renumber,
     SetLinkConditions,
+    Traffic,
 )
 from p2pfleet.testnet.netns.supervisor_process import ADVICE, SupervisorProcess
 from p2pfleet.testnet.netns.switch import PUBLIC
@@ -77,46 +76,39 @@ def sweep() -> int:
     return end_orphans() if HAS_NAMESPACES else 0
 
 
-class Traffic(msgspec.Struct, frozen=True):
-    """A host's bytes with headers, and its packets ``lost`` at random or ``overflowed``."""
+@dataclass(eq=False)
+class _Namespace:
+    """A host or a router, whose address is ``ip``."""
 
-    sent_bytes: int
-    received_bytes: int
-    lost: int
-    overflowed: int
+    _internet: Internet
+    _built: Built
+    name: str
+    ip: str
 
-
-def _entering(internet: Internet, built: Built, arguments: Command) -> list[str]:
-    return [
-        sys.executable, "-I", "-S", enter.__file__,
-        f"/proc/{internet.supervisor.name.pid}/fd/{built.namespace}",
-        mark_of(internet.supervisor.name),
-        *(os.fspath(argument) for argument in arguments),
-    ]  # fmt: skip
-
-
-class Router:
-    """A router with NAT. Its hosts share a LAN, in which multicast works."""
-
-    def __init__(
-        self, internet: Internet, name: str, ip: str, nat: Nat, segment: int, built: Built
-    ) -> None:
-        self.name = name
-        self.ip = ip
-        self.nat = nat
-        self.segment = segment
-        self.network = ipaddress.IPv4Network(_PRIVATE_NETWORK.format(segment))
-        self.hosts: list[Host] = []
-        self.outside, self.inside = built.ports
-        self._internet = internet
-        self._built = built
+    @property
+    def _path(self) -> str:
+        return f"/proc/{self._internet.supervisor.name.pid}/fd/{self._built.namespace}"
 
     def command(self, arguments: Command) -> list[str]:
-        """Return the command line that runs ``arguments`` on this router.
+        """Return the command line that runs ``arguments`` here."""
+        mark = mark_of(self._internet.supervisor.name)
+        entering = [sys.executable, "-I", "-S", enter.__file__, self._path, mark]
+        return [*entering, *(os.fspath(argument) for argument in arguments)]
 
-        Its devices are ``wan`` and ``lan``.
-        """
-        return _entering(self._internet, self._built, arguments)
+
+@dataclass(eq=False)
+class Router(_Namespace):
+    """A router with NAT between the devices ``wan`` and ``lan``, and ports of the switch for each.
+
+    Its hosts share a LAN, in which multicast works.
+    """
+
+    nat: Nat
+    segment: int
+    network: ipaddress.IPv4Network
+    outside: int
+    inside: int
+    hosts: list[Host] = field(default_factory=list)
 
     def forward(self, host: Host, port: int, protocol: Literal["tcp", "udp"] = "tcp") -> None:
         """Forward ``port`` of the router's public address to the same port of ``host``."""
@@ -125,34 +117,18 @@ class Router:
         self._internet.supervisor.order(ForwardPort(self._built.namespace, protocol, port, host.ip))
 
 
-class Host:
-    """A machine with one network device, ``eth0``, whose address is ``ip``."""
+@dataclass(eq=False)
+class Host(_Namespace):
+    """A machine with one network device, ``eth0``, at a ``port`` of the switch."""
 
-    def __init__(
-        self,
-        internet: Internet,
-        name: str,
-        ip: str,
-        weather: LinkConditions,
-        router: Router | None,
-        built: Built,
-    ) -> None:
-        self.name = name
-        self.ip = ip
-        self.router = router
-        self.weather = weather
-        (self.port,) = built.ports
-        self._internet = internet
-        self._built = built
+    weather: LinkConditions
+    router: Router | None
+    port: int
 
     @property
     def public_ip(self) -> str:
         """The source address that public hosts see on this host's packets."""
         return self.ip if self.router is None else self.router.ip
-
-    def command(self, arguments: Command) -> list[str]:
-        """Return the command line that runs ``arguments`` on this host."""
-        return _entering(self._internet, self._built, arguments)
 
     def popen(self, arguments: Command, **options: Any) -> subprocess.Popen[Any]:
         """Start a process in this host; ``options`` are those of :class:`subprocess.Popen`."""
@@ -165,13 +141,8 @@ class Host:
     @contextmanager
     def inside(self) -> Iterator[None]:
         """Enter this host with the current thread, to open sockets there. Start no process."""
-        path = f"/proc/{self._internet.supervisor.name.pid}/fd/{self._built.namespace}"
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            with kernel.inside(descriptor):
-                yield
-        finally:
-            os.close(descriptor)
+        with open(self._path, "rb") as namespace, kernel.inside(namespace.fileno()):
+            yield
 
     def change(self, weather: LinkConditions) -> None:
         """Change the conditions of this host's link."""
@@ -187,8 +158,7 @@ class Host:
 
     def traffic(self) -> Traffic:
         """Return this host's traffic since its creation."""
-        answer = self._internet.supervisor.count(Count(self.port))
-        return Traffic(answer.sent_bytes, answer.received_bytes, answer.lost, answer.overflowed)
+        return self._internet.supervisor.ask(Count(self.port), Traffic)
 
 
 class Internet:
@@ -211,12 +181,7 @@ class Internet:
         self.open()
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def open(self) -> None:
@@ -251,18 +216,16 @@ class Internet:
             raise ValueError("hosts behind a router are on its LAN")
         ip = self.free_address(behind)
         network = self._network(behind)
-        built = self.supervisor.build(
-            AddHost(
-                address=ip,
-                prefix=network.prefixlen,
-                segment=PUBLIC if behind is None else behind.segment,
-                lan=f"lan {lan}" if lan else "" if behind is None else f"behind {behind.segment}",
-                next_hop="" if behind is None else str(behind.network[1]),
-                weather=weather,
-            )
+        order = AddHost(
+            address=ip,
+            prefix=network.prefixlen,
+            segment=PUBLIC if behind is None else behind.segment,
+            lan=f"lan {lan}" if lan else "" if behind is None else f"behind {behind.segment}",
+            next_hop="" if behind is None else str(behind.network[1]),
+            weather=weather,
         )
-        host = Host(self, name, ip, weather, behind, built)
-        self.hosts[name] = host
+        built = self.supervisor.ask(order, Built)
+        host = self.hosts[name] = Host(self, built, name, ip, weather, behind, built.ports[0])
         if behind is not None:
             behind.hosts.append(host)
         return host
@@ -275,20 +238,19 @@ class Internet:
             raise P2pfleetError(f"At most {ROUTERS_MAX} routers are supported.", "Build fewer.")
         network = ipaddress.IPv4Network(_PRIVATE_NETWORK.format(segment))
         ip = self.free_address(None)
-        built = self.supervisor.build(
-            AddRouter(
-                outside=ip,
-                outside_prefix=self._public.prefixlen,
-                inside=str(network[1]),
-                inside_prefix=network.prefixlen,
-                segment=segment,
-                nat=nat,
-                weather=weather,
-            )
+        order = AddRouter(
+            outside=ip,
+            outside_prefix=self._public.prefixlen,
+            inside=str(network[1]),
+            inside_prefix=network.prefixlen,
+            segment=segment,
+            nat=nat,
+            weather=weather,
         )
-        router = Router(self, name, ip, nat, segment, built)
-        self.routers[name] = router
-        return router
+        built = self.supervisor.ask(order, Built)
+        outside, inside = built.ports
+        self.routers[name] = Router(self, built, name, ip, nat, segment, network, outside, inside)
+        return self.routers[name]
 
     def free_address(self, behind: Router | None) -> str:
         """Return an address that has never been used.

@@ -50,21 +50,17 @@ def enter(descriptor: int) -> None:
 @contextmanager
 def inside(descriptor: int) -> Iterator[None]:
     """Move this thread into a namespace for the block; what it opens there stays there."""
-    home = os.open(_OWN, os.O_RDONLY | os.O_CLOEXEC)
-    try:
+    with open(_OWN, "rb") as home:
         enter(descriptor)
         try:
             yield
         finally:
-            enter(home)
-    finally:
-        os.close(home)
+            enter(home.fileno())
 
 
 def new_namespace() -> int:
     """Create a namespace with only an active loopback device, and return its descriptor."""
-    home = os.open(_OWN, os.O_RDONLY | os.O_CLOEXEC)
-    try:
+    with open(_OWN, "rb") as home:
         if _libc.unshare(_CLONE_NEWNET) != 0:
             raise _failure("unshare")
         try:
@@ -74,9 +70,7 @@ def new_namespace() -> int:
             set_up("lo")
             return os.open(_OWN, os.O_RDONLY | os.O_CLOEXEC)
         finally:
-            enter(home)
-    finally:
-        os.close(home)
+            enter(home.fileno())
 
 
 def open_tun(name: str) -> int:

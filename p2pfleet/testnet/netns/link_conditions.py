@@ -11,8 +11,6 @@ MTU_FAIR = 32_000
 MTU_FOUL = 1_500
 
 Delay = Annotated[float, Meta(ge=0, le=10_000)]
-Loss = Annotated[float, Meta(ge=0, le=1)]
-Bandwidth = Annotated[float, Meta(ge=0, le=100_000)]
 
 
 class LinkConditions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -25,8 +23,8 @@ class LinkConditions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     latency_ms: Delay = 0.0
     jitter_ms: Delay = 0.0
-    loss: Loss = 0.0
-    bandwidth_mbit: Bandwidth = 0.0
+    loss: Annotated[float, Meta(ge=0, le=1)] = 0.0
+    bandwidth_mbit: Annotated[float, Meta(ge=0, le=100_000)] = 0.0
 
     @property
     def mtu(self) -> int:

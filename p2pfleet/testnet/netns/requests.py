@@ -88,7 +88,9 @@ class Done(msgspec.Struct, frozen=True, tag=True):
     pass
 
 
-class Counted(msgspec.Struct, frozen=True, tag=True):
+class Traffic(msgspec.Struct, frozen=True, tag=True):
+    """A host's bytes with headers, and its packets ``lost`` at random or ``overflowed``."""
+
     sent_bytes: int
     received_bytes: int
     lost: int
@@ -102,7 +104,7 @@ class Failed(msgspec.Struct, frozen=True, tag=True):
     text: str
 
 
-Answer = Built | Done | Counted | Failed
+Answer = Built | Done | Traffic | Failed
 
 
 class Reply(msgspec.Struct, frozen=True):

@@ -14,8 +14,7 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from types import FrameType
-from typing import NoReturn, assert_never
+from typing import assert_never
 
 import msgspec
 
@@ -30,7 +29,6 @@ from p2pfleet.testnet.netns.requests import (
     Answer,
     Built,
     Count,
-    Counted,
     Cut,
     Done,
     Failed,
@@ -41,6 +39,7 @@ from p2pfleet.testnet.netns.requests import (
     Reply,
     Request,
     SetLinkConditions,
+    Traffic,
 )
 from p2pfleet.testnet.netns.switch import Switch
 
@@ -160,7 +159,7 @@ class Supervisor:
                 plug = self._plugs[order.port]
                 with kernel.inside(plug.namespace):
                     received, sent = kernel.counters(plug.device)
-                return Counted(sent, received, *self._switch.lost(order.port))
+                return Traffic(sent, received, *self._switch.lost(order.port))
             case _:
                 assert_never(order)
         return Done()
@@ -226,10 +225,7 @@ class Supervisor:
 def main(descriptor: str, seed: str) -> None:
     """Run the supervisor until its control socket closes or it is terminated."""
 
-    def terminated(number: int, frame: FrameType | None) -> NoReturn:
-        raise SystemExit(0)
-
-    signal.signal(signal.SIGTERM, terminated)
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     with socket.socket(fileno=int(descriptor)) as control:
         supervisor = Supervisor(control, int(seed))

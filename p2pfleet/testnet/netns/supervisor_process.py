@@ -8,7 +8,7 @@ import subprocess
 import sys
 import tempfile
 import threading
-from typing import IO
+from typing import IO, TypeVar
 
 import msgspec
 
@@ -18,8 +18,7 @@ from p2pfleet.testnet.netns.cleanup import end_all, mark_of
 from p2pfleet.testnet.netns.requests import (
     MAX_BYTES,
     Answer,
-    Built,
-    Counted,
+    Done,
     Failed,
     Heal,
     Order,
@@ -30,6 +29,7 @@ from p2pfleet.testnet.netns.requests import (
 ADVICE = "Run it as root on Linux (in a container: with --privileged)."
 
 _TIMEOUT_S = 30.0
+A = TypeVar("A", bound=Answer)
 
 
 class SupervisorProcess:
@@ -94,24 +94,17 @@ class SupervisorProcess:
             self._errors.close()
         self._control = self._process = self._errors = self._name = None
 
-    def build(self, order: Order) -> Built:
-        """Send a request that adds a host or a router. Raises :class:`P2pfleetError`."""
-        answer = self.order(order)
-        assert isinstance(answer, Built)
-        return answer
+    def order(self, order: Order) -> None:
+        """Send a request that has no result. Raises :class:`P2pfleetError`."""
+        self.ask(order, Done)
 
-    def count(self, order: Order) -> Counted:
-        """Send a request for traffic counters. Raises :class:`P2pfleetError`."""
-        answer = self.order(order)
-        assert isinstance(answer, Counted)
-        return answer
-
-    def order(self, order: Order) -> Answer:
-        """Send a request, and return its answer. Raises :class:`P2pfleetError`."""
+    def ask(self, order: Order, kind: type[A]) -> A:
+        """Send a request, and return its answer of this ``kind``. Raises :class:`P2pfleetError`."""
         with self._lock:
             answer = self._exchange(order)
         if isinstance(answer, Failed):
             raise P2pfleetError(f"this kernel cannot create hosts: {answer.text}.", ADVICE)
+        assert isinstance(answer, kind)
         return answer
 
     def _exchange(self, order: Order) -> Answer:

@@ -11,6 +11,8 @@ import heapq
 import random
 import struct
 from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass
+from itertools import permutations, product
 
 from p2pfleet.testnet.netns.link import Line
 from p2pfleet.testnet.netns.link_conditions import CLEAR, LinkConditions
@@ -28,25 +30,17 @@ _BROADCAST = bytes([255, 255, 255, 255])
 Deliver = Callable[[int, bytes], None]
 
 
+@dataclass
 class Port:
     """A host's switch port: ``up`` is the line from the host, and ``down`` the line to it."""
 
-    def __init__(
-        self,
-        number: int,
-        address: bytes,
-        segment: int,
-        lan: str,
-        weather: LinkConditions,
-        seed: str,
-    ) -> None:
-        self.number = number
-        self.address = address
-        self.segment = segment
-        self.lan = lan
-        self.mtu = weather.mtu
-        self.up = Line(weather, random.Random(f"{seed} up {number}"))  # noqa: S311
-        self.down = Line(weather, random.Random(f"{seed} down {number}"))  # noqa: S311
+    number: int
+    address: bytes
+    segment: int
+    lan: str
+    mtu: int
+    up: Line
+    down: Line
 
 
 class Switch:
@@ -80,7 +74,9 @@ class Switch:
         """Add a port with a 4-byte IPv4 address; ``router`` makes it the segment's default."""
         assert number not in self._ports
         assert (segment, address) not in self._addresses
-        port = Port(number, address, segment, lan, weather, self._seed)
+        up = Line(weather, random.Random(f"{self._seed} up {number}"))  # noqa: S311
+        down = Line(weather, random.Random(f"{self._seed} down {number}"))  # noqa: S311
+        port = Port(number, address, segment, lan, weather.mtu, up, down)
         self._ports[number] = port
         self._addresses[segment, address] = port
         if router:
@@ -105,11 +101,8 @@ class Switch:
 
     def cut(self, sides: Iterable[Collection[int]]) -> None:
         """Drop all packets between ports of different sides until :meth:`heal`."""
-        gathered = [tuple(side) for side in sides]
-        for one in gathered:
-            for other in gathered:
-                if one is not other:
-                    self._cuts.update((a, b) for a in one for b in other)
+        for one, other in permutations(sides, 2):
+            self._cuts.update(product(one, other))
 
     def heal(self) -> None:
         """Undo every cut."""

@@ -26,12 +26,10 @@ _SIGNALS = {
 
 @dataclass(frozen=True)
 class _Action:
-    """A scheduled action; ``again`` is false if it undoes ``event``, and true if it starts it."""
+    """A scheduled occurrence of ``event``, or its undoing for the nodes ``undone``."""
 
     event: Event
-    do: Deed
-    numbers: tuple[int, ...]
-    again: bool
+    undone: tuple[int, ...] | None = None
 
 
 @dataclass(frozen=True)
@@ -75,7 +73,7 @@ class FaultSchedule:
         self.apart: list[PartitionCheck] = []
         self.conditions: list[Condition] = []
         for event in plan.events:
-            self._add(event.at_s, event)
+            self._push(event.at_s, _Action(event))
 
     @property
     def waits(self) -> bool:
@@ -116,27 +114,24 @@ class FaultSchedule:
 
     # ---- events --------------------------------------------------------------------------
 
-    def _add(self, at_s: float, event: Event) -> None:
-        self._push(at_s, _Action(event, event.do, (), again=True))
-
     def _push(self, at_s: float, act: _Action) -> None:
         self._count += 1
         heapq.heappush(self._due, (at_s, self._count, act))
 
     def _happen(self, at_s: float, act: _Action, now_s: float) -> None:
         event = act.event
-        numbers = act.numbers
-        if act.again:
-            numbers = self._picked(event)
-            self._happened += at_s == event.at_s
-            if event.for_s is not None:
-                opposite = _Action(event, OPPOSITES[event.do], numbers, again=False)
-                self._push(at_s + event.for_s, opposite)
-            if event.every_s is not None:
-                next_s = at_s + self._luck.uniform(*event.every_s)
-                if event.until_s is None or next_s <= event.until_s:
-                    self._add(next_s, event)
-        self._do(act.do, event, numbers, now_s)
+        if act.undone is not None:
+            self._do(OPPOSITES[event.do], event, act.undone, now_s)
+            return
+        numbers = self._picked(event)
+        self._happened += at_s == event.at_s
+        if event.for_s is not None:
+            self._push(at_s + event.for_s, _Action(event, numbers))
+        if event.every_s is not None:
+            next_s = at_s + self._luck.uniform(*event.every_s)
+            if event.until_s is None or next_s <= event.until_s:
+                self._push(next_s, act)
+        self._do(event.do, event, numbers, now_s)
 
     def _picked(self, event: Event) -> tuple[int, ...]:
         """Choose the nodes that this occurrence of the event targets."""

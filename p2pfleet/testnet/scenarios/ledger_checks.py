@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import closing
 
 import msgspec
 
@@ -26,12 +27,9 @@ def judge_books(
 
     job = parse_job(job_text)
     publisher = next(node.number for node in network.nodes if node.publisher)
-    store = SqliteStore.open(network.folder(publisher) / "node.sqlite")
-    try:
+    with closing(SqliteStore.open(network.folder(publisher) / "node.sqlite")) as store:
         stored = store.job(job)
         opened = [open_sealed(sealed) for sealed in store.job_frames(job)]
-    finally:
-        store.close()
     assert stored is not None
     manifest = open_sealed(stored.manifest)
     assert isinstance(manifest, VerifiedManifest)

@@ -215,6 +215,4 @@ class PartitionCheck:
                     case Endorse(unit=unit, digest=digest):
                         if digest in self._digests.get(unit, ()):
                             voted.setdefault(unit, set()).add(side)
-                    case _:
-                        pass
         return {unit for unit, seen in voted.items() if len(seen) == len(self._sides)}

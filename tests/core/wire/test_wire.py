@@ -256,7 +256,7 @@ def test_an_unknown_tag_is_refused() -> None:
 
 
 def test_a_body_of_one_type_is_not_taken_for_another() -> None:
-    bodies = [value for value in SAMPLES if isinstance(value, ms._Body)]
+    bodies = [value for value in SAMPLES if isinstance(value, ms.SignedBody)]
     assert len(bodies) == 16
     for body in bodies:
         for other in bodies:

@@ -25,9 +25,8 @@ ESTIMATE_MAX_MS = 48 * 3600 * 1000
 HOUR_MS = 3600 * 1000
 
 
-def plugged(situation: Situation) -> Verdict | None:
-    """Pause unless the car is plugged in."""
-    return unless(situation, "only_plugged", "is_cable_connected", True, "unplugged")
+plugged = unless("only_plugged", "is_cable_connected", True, "unplugged")
+"""Pause unless the car is plugged in."""
 
 
 def mains(situation: Situation) -> Verdict | None:

@@ -73,19 +73,10 @@ def parked(situation: Situation) -> Verdict | None:
     return None if stands(readings) else situation.missing("only_parked", *DRIVE)
 
 
-def asleep(situation: Situation) -> Verdict | None:
-    """Pause while the car sleeps: keeping it awake costs more than computing."""
-    return unless(situation, "never_wake_vehicle", "is_awake", True, "asleep")
-
-
-def user_present(situation: Situation) -> Verdict | None:
-    return unless(situation, "pause_on_user_present", "is_user_present", False, "user_present")
-
-
-def updating(situation: Situation) -> Verdict | None:
-    return unless(situation, "pause_on_update", "is_updating", False, "updating")
-
-
+asleep = unless("never_wake_vehicle", "is_awake", True, "asleep")
+"""Pause while the car sleeps: keeping it awake costs more than computing."""
+user_present = unless("pause_on_user_present", "is_user_present", False, "user_present")
+updating = unless("pause_on_update", "is_updating", False, "updating")
 # ---- manual orders --------------------------------------------------------------------------
 
 
@@ -272,14 +263,7 @@ def others_cpu(situation: Situation) -> Verdict | None:
     return Verdict(reason, Way("reading", ("others_cpu_pct",), "at most", most))
 
 
-def climate(situation: Situation) -> Verdict | None:
-    return unless(situation, "pause_on_climate", "is_climate_on", False, "climate")
-
-
-def sentry(situation: Situation) -> Verdict | None:
-    return unless(situation, "pause_on_sentry", "is_sentry_on", False, "sentry")
-
-
-def network(situation: Situation) -> Verdict | None:
-    """Pause on a mobile network if ``wifi_only`` is set."""
-    return unless(situation, "wifi_only", "is_on_wifi", True, "wifi")
+climate = unless("pause_on_climate", "is_climate_on", False, "climate")
+sentry = unless("pause_on_sentry", "is_sentry_on", False, "sentry")
+network = unless("wifi_only", "is_on_wifi", True, "wifi")
+"""Pause on a mobile network if ``wifi_only`` is set."""

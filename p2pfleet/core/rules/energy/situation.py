@@ -61,34 +61,22 @@ class Verdict(msgspec.Struct, frozen=True):
     missing: bool = False
 
 
-class Situation:
+class Situation(msgspec.Struct):
     """All inputs of one decision. ``window_pct`` is the CPU share that the schedule allows now."""
 
-    __slots__ = (
-        "clock", "latches", "order", "past", "plan", "preferences", "readings", "tariff",
-        "window_pct",
-    )  # fmt: skip
+    readings: Readings
+    preferences: Preferences
+    clock: Clock
+    past: Past
+    plan: Plan | None
+    tariff: Tariff
+    order: Order
+    latches: list[Code] = []
+    window_pct: int = 100
 
-    def __init__(
-        self,
-        readings: Readings,
-        preferences: Preferences,
-        clock: Clock,
-        past: Past,
-        plan: Plan | None,
-        tariff: Tariff,
-        order: Order,
-    ) -> None:
-        self.preferences = preferences
-        self.clock = clock
-        self.past = past
-        self.plan = plan
-        self.tariff = tariff
-        self.order = order
-        self.readings = readings
-        self.latches: list[Code] = []
-        windows = preferences.windows
-        self.window_pct = share_at(windows, clock.utc_ms, clock) if windows else 100
+    def __post_init__(self) -> None:
+        if windows := self.preferences.windows:
+            self.window_pct = share_at(windows, self.clock.utc_ms, self.clock)
 
     def missing(self, preference: str, *names: str) -> Verdict:
         """Return the verdict for a preference whose sensors give no usable value."""
@@ -125,18 +113,16 @@ def is_so(name: str, value: bool) -> Way:
     return Way("reading", (name,), "is", float(value))
 
 
-def unless(
-    situation: Situation, preference: str, name: str, wanted: bool, code: Code
-) -> Verdict | None:
-    """If ``preference`` is on, pause unless the boolean sensor ``name`` is ``wanted``."""
-    if not getattr(situation.preferences, preference):
-        return None
-    value = situation.readings.flag(name)
-    if value is None:
-        return situation.missing(preference, name)
-    return None if value is wanted else _against(code, preference, name, wanted)
+def unless(preference: str, name: str, wanted: bool, code: Code) -> Limit:
+    """Return the limit that, if ``preference`` is on, pauses unless a sensor is ``wanted``."""
+    against = Verdict(Reason(code, preference), is_so(name, wanted))
 
+    def limit(situation: Situation) -> Verdict | None:
+        if not getattr(situation.preferences, preference):
+            return None
+        value = situation.readings.flag(name)
+        if value is None:
+            return situation.missing(preference, name)
+        return None if value is wanted else against
 
-@cache
-def _against(code: Code, preference: str, name: str, wanted: bool) -> Verdict:
-    return Verdict(Reason(code, preference), is_so(name, wanted))
+    return limit
