@@ -142,20 +142,20 @@ else:
 
     def idle_s() -> tuple[float | None, str]:
         """Return the seconds since the last keyboard or mouse input, or ``None`` and why not."""
-        seconds = mac_idle_s(_output("/usr/sbin/ioreg", "-r", "-d", "1", "-c", "IOHIDSystem"))
+        seconds = mac_idle_s(output_of("/usr/sbin/ioreg", "-r", "-d", "1", "-c", "IOHIDSystem"))
         return seconds, "The system does not report the last input." * (seconds is None)
 
     def connection() -> Connection | None:
         """Describe the default IPv4 route; ``None`` without one."""
-        route = _output("/sbin/route", "-n", "get", "default")
-        return mac_connection(route, _output("/usr/sbin/networksetup", "-listallhardwareports"))
+        route = output_of("/sbin/route", "-n", "get", "default")
+        return mac_connection(route, output_of("/usr/sbin/networksetup", "-listallhardwareports"))
 
 
-def _output(*command: str) -> str:
+def output_of(*command: str, timeout_s: float = _ASK_S) -> str:
     """Return what a program prints; nothing if it fails."""
     try:
         done = subprocess.run(
-            command, capture_output=True, timeout=_ASK_S, check=True, stdin=subprocess.DEVNULL
+            command, capture_output=True, timeout=timeout_s, check=True, stdin=subprocess.DEVNULL
         )
     except (OSError, subprocess.SubprocessError):
         return ""

@@ -114,13 +114,9 @@ class BrokerLink:
         self._handlers = handlers
         self._will = will
         self._client: Client | None = None
-        self._heard_at = 0.0
-        self.secret = Secret("")
-
-    @property
-    def heard_at(self) -> float:
+        self.heard_at = 0.0
         """When the broker last said anything at all (``time.monotonic``; 0: never)."""
-        return self._heard_at
+        self.secret = Secret("")
 
     def publish(self, message: Message) -> None:
         """Have the broker keep a message, if it is connected."""
@@ -145,7 +141,7 @@ class BrokerLink:
                 f"TLS for the broker cannot be set up: {error}.",
                 "Check ca_file, cert_file and key_file.",
             )
-        return await _Session(client, self, self._broker, self._handlers).run(connected)
+        return await _Session(client, self).run(connected)
 
     def _made(self) -> Client:
         from paho.mqtt.client import Client, MQTTv311
@@ -164,7 +160,7 @@ class BrokerLink:
                     raise ConnectionError("the broker sent a packet that is too large")
                 received = super()._sock_recv(bufsize)
                 if received:
-                    link._heard_at = time.monotonic()
+                    link.heard_at = time.monotonic()
                 return received
 
         client = Bounded(
@@ -192,13 +188,11 @@ class BrokerLink:
 class _Session:
     """One connection: what paho's thread says becomes calls in trio's."""
 
-    def __init__(
-        self, client: Client, link: BrokerLink, broker: Broker, handlers: dict[str, Handler]
-    ) -> None:
+    def __init__(self, client: Client, link: BrokerLink) -> None:
         self._client = client
         self._link = link
-        self._broker = broker
-        self._handlers = handlers
+        self._broker = broker = link._broker
+        self._handlers = link._handlers
         self._newest: dict[tuple[str, int], tuple[bytes, bool]] = {}
         self._slots = itertools.cycle(range(MAX_EVENTS))
         self._lock = threading.Lock()

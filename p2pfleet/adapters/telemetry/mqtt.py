@@ -9,7 +9,6 @@ from __future__ import annotations
 import functools
 import logging
 import time
-from collections.abc import Callable
 from typing import Annotated, Literal, NoReturn
 
 import msgspec
@@ -111,9 +110,7 @@ class Heartbeat(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
         payloads.check_pointer(self.pointer)
 
 
-class MqttSource(
-    Broker, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="kind", tag="mqtt"
-):
+class MqttSource(Broker, frozen=True, kw_only=True, tag_field="kind", tag="mqtt"):
     """``[[telemetry]]`` with ``kind = "mqtt"``; raises ValueError if it cannot be."""
 
     profile: Literal["teslamate", "fleet-telemetry", "ovms", "evcc", "openevse", "custom"]
@@ -134,7 +131,7 @@ def profile_of(source: MqttSource) -> Profile:
     if source.profile != "custom":
         if source.map or source.heartbeat is not None:
             raise ValueError('map and heartbeat are for profile = "custom" only')
-        return PROFILES[source.profile]((source.base, source.car, source.announce))
+        return PROFILES[source.profile](source.base, source.car, source.announce)
     if not source.map:
         raise ValueError('profile = "custom" needs at least one [[telemetry.map]]')
     if source.base or source.car or source.announce:
@@ -243,7 +240,7 @@ class _Hearing:
                 job.append(self._any)
         if presence is not None and presence.link_pointer:
             jobs[presence.topic] = [functools.partial(self._connectivity, presence)]
-        return {topic: _each(job) for topic, job in jobs.items()}
+        return {topic: functools.partial(_each, job) for topic, job in jobs.items()}
 
     def present(self) -> None:
         """Keep "asleep" as the reason for a pause while the source is expected to be silent."""
@@ -356,9 +353,6 @@ class _Hearing:
             self._listener.say(field.sensor, value)
 
 
-def _each(jobs: list[Handler]) -> Callable[[bytes, bool], None]:
-    def handle(payload: bytes, kept: bool) -> None:
-        for job in jobs:
-            job(payload, kept)
-
-    return handle
+def _each(jobs: list[Handler], payload: bytes, kept: bool) -> None:
+    for job in jobs:
+        job(payload, kept)

@@ -15,7 +15,7 @@ YES = ("true", "yes", "on", "1")
 NO = ("false", "no", "off", "0")
 
 
-class Field(msgspec.Struct, frozen=True, kw_only=True):
+class Field(msgspec.Struct, frozen=True):
     """One thing that a topic tells: which sensor, and how to read it.
 
     A number is multiplied with ``scale``, then ``offset`` is added. A flag is yes by ``yes`` and no

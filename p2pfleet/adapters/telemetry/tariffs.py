@@ -9,15 +9,14 @@ import random
 import re
 from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Annotated, ClassVar, NoReturn, TypeAlias
+from typing import Annotated, ClassVar, NoReturn, TypeAlias
 
-import msgspec
 import trio
 from msgspec import Meta
 
 from p2pfleet.adapters.telemetry import tariff_services
 from p2pfleet.adapters.telemetry.backoff import BackOff
-from p2pfleet.adapters.telemetry.broker import FilePath, Short
+from p2pfleet.adapters.telemetry.broker import FilePath, Short, SourceSection
 from p2pfleet.adapters.telemetry.http_client import NoAnswer, Url, check_url, client
 from p2pfleet.adapters.telemetry.secret_files import read_secret
 from p2pfleet.adapters.telemetry.tariff_week import WeekHours, week_tariff, zone_of
@@ -26,16 +25,13 @@ from p2pfleet.core.model.energy import Tariff
 from p2pfleet.ports.telemetry import Listener, SourceState
 from p2pfleet.system.clocks import reload_time_zone
 
-if TYPE_CHECKING:
-    import httpx
-
 WANTED_S = 30.0
 """Seconds between checks of the preferences, the clock and the time zone."""
 _PART = re.compile(r"[A-Za-z0-9._-]{1,64}")
 Every = Annotated[float, Meta(ge=0.05, le=86_400)]
 
 
-class _Service(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class _Service(SourceSection, frozen=True, kw_only=True):
     name: Short = ""
     refresh_s: Every = 3600.0
 
@@ -43,23 +39,21 @@ class _Service(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         check_url(getattr(self, "url", "http://none"))
 
 
-class EvccTariffSource(_Service, frozen=True, kw_only=True, tag_field="kind", tag="evcc"):
+class EvccTariffSource(_Service, frozen=True, kw_only=True, tag="evcc"):
     """``kind = "evcc"``: tariffs by REST, every ``now_s`` because it is in the same home."""
 
     url: Url
     now_s: Every = 60.0
 
 
-class UkCarbonSource(
-    _Service, frozen=True, kw_only=True, tag_field="kind", tag="uk-carbon-intensity"
-):
+class UkCarbonSource(_Service, frozen=True, kw_only=True, tag="uk-carbon-intensity"):
     """``kind = "uk-carbon-intensity"``: Great Britain, or one of its regions (1 to 17)."""
 
     url: Url = "https://api.carbonintensity.org.uk"
     region: Annotated[int, Meta(ge=1, le=17)] | None = None
 
 
-class OctopusSource(_Service, frozen=True, kw_only=True, tag_field="kind", tag="octopus"):
+class OctopusSource(_Service, frozen=True, kw_only=True, tag="octopus"):
     """``kind = "octopus"``: the codes of the product and of the tariff, as the bill names them."""
 
     url: Url = "https://api.octopus.energy"
@@ -72,7 +66,7 @@ class OctopusSource(_Service, frozen=True, kw_only=True, tag_field="kind", tag="
             raise ValueError("product and tariff may contain only letters, digits and -")
 
 
-class TibberSource(_Service, frozen=True, kw_only=True, tag_field="kind", tag="tibber"):
+class TibberSource(_Service, frozen=True, kw_only=True, tag="tibber"):
     """``kind = "tibber"``: the token from a file, and which of the homes (0: the first)."""
 
     url: Url = "https://api.tibber.com/v1-beta/gql"
@@ -80,7 +74,7 @@ class TibberSource(_Service, frozen=True, kw_only=True, tag_field="kind", tag="t
     home: Annotated[int, Meta(ge=0, le=20)] = 0
 
 
-class WeekSource(_Service, frozen=True, kw_only=True, tag_field="kind", tag="week"):
+class WeekSource(_Service, frozen=True, kw_only=True, tag="week"):
     """``kind = "week"``: the owner's table; ``zone`` as Europe/Berlin, empty: the machine's own."""
 
     hours: Annotated[tuple[WeekHours, ...], Meta(min_length=1, max_length=100)]
@@ -178,22 +172,15 @@ class TariffTelemetry:
         if isinstance(source, WeekSource):
             return week_tariff(source.hours, zone_of(source.zone), self._now())
         async with client() as asking:
-            return await self._answer(source, check_url(source.url), asking)
-
-    async def _answer(
-        self,
-        source: EvccTariffSource | UkCarbonSource | OctopusSource | TibberSource,
-        base: str,
-        asking: httpx.AsyncClient,
-    ) -> Tariff:
-        match source:
-            case EvccTariffSource():
-                return await tariff_services.evcc(asking, base)
-            case UkCarbonSource(region=region):
-                return await tariff_services.uk_carbon_intensity(asking, base, region)
-            case OctopusSource(product=product, tariff=tariff):
-                return await tariff_services.octopus(asking, base, product, tariff)
-            case TibberSource(token_file=path, home=home):
-                secret = await trio.to_thread.run_sync(read_secret, path, "Tibber's token")
-                self._trouble, self._advice = secret.warning, secret.advice
-                return await tariff_services.tibber(asking, base, secret.value, home)
+            base = check_url(source.url)
+            match source:
+                case EvccTariffSource():
+                    return await tariff_services.evcc(asking, base)
+                case UkCarbonSource(region=region):
+                    return await tariff_services.uk_carbon_intensity(asking, base, region)
+                case OctopusSource(product=product, tariff=tariff):
+                    return await tariff_services.octopus(asking, base, product, tariff)
+                case TibberSource(token_file=path, home=home):
+                    secret = await trio.to_thread.run_sync(read_secret, path, "Tibber's token")
+                    self._trouble, self._advice = secret.warning, secret.advice
+                    return await tariff_services.tibber(asking, base, secret.value, home)

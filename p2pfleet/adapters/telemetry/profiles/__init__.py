@@ -78,11 +78,8 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
         return tuple(dict.fromkeys(own))
 
 
-Place = tuple[str, str, str]
-"""Where in the broker the source is: the base topic, the car, and the announcements, as configured;
-empty: the profile's default."""
-
-Make = Callable[[Place], Profile]
+Make = Callable[[str, str, str], Profile]
+"""Takes the base topic, the car and the announcements as configured; empty for the default."""
 
 
 def under(base: str, *names: str) -> tuple[str, ...]:

@@ -10,7 +10,6 @@ from __future__ import annotations
 from p2pfleet.adapters.telemetry.payloads import Field
 from p2pfleet.adapters.telemetry.profiles import (
     Beat,
-    Place,
     Presence,
     Profile,
     base_of,
@@ -24,9 +23,8 @@ _ONLY_CHARGING = (
 )
 
 
-def profile(place: Place) -> Profile:
+def profile(base: str, car: str, announce: str) -> Profile:
     """``base`` is ``evcc``, ``car`` the number of the loadpoint at which it charges."""
-    base, car, _ = place
     loadpoint = part(car or "1", "the number of evcc's loadpoint, such as 1")
     root = base_of(base, "evcc")
 
@@ -38,26 +36,22 @@ def profile(place: Place) -> Profile:
 
     def polled(name: str, sensor: str) -> Field:
         return Field(
-            topic=at(name),
-            sensor=sensor,
-            zero_is_unknown=True,
-            while_yes="is_charging",
-            is_cached=True,
+            at(name), sensor, zero_is_unknown=True, while_yes="is_charging", is_cached=True
         )
 
     return Profile(
         fields=(
-            Field(topic=on("site/grid/power"), sensor="grid_power_w"),
-            Field(topic=on("site/battery/power"), sensor="home_battery_power_w"),
-            Field(topic=on("site/tariffGrid"), sensor="price_per_kwh"),
-            Field(topic=on("site/tariffCo2"), sensor="carbon_g_per_kwh"),
-            Field(topic=at("connected"), sensor="is_cable_connected"),
-            Field(topic=at("charging"), sensor="is_charging"),
-            Field(topic=at("chargePower"), sensor="charging_power_w"),
-            Field(topic=at("effectiveLimitSoc"), sensor="charge_limit_pct", zero_is_unknown=True),
+            Field(on("site/grid/power"), "grid_power_w"),
+            Field(on("site/battery/power"), "home_battery_power_w"),
+            Field(on("site/tariffGrid"), "price_per_kwh"),
+            Field(on("site/tariffCo2"), "carbon_g_per_kwh"),
+            Field(at("connected"), "is_cable_connected"),
+            Field(at("charging"), "is_charging"),
+            Field(at("chargePower"), "charging_power_w"),
+            Field(at("effectiveLimitSoc"), "charge_limit_pct", zero_is_unknown=True),
             polled("vehicleSoc", "state_of_charge_pct"),
             polled("vehicleRange", "range_km"),
-            Field(topic=at("effectivePlanTime"), sensor="plan"),
+            Field(at("effectivePlanTime"), "plan"),
         ),
         beats=(Beat(topic=at("connected")),),
         presence=Presence(topic=on("status"), words=("online",)),

@@ -8,7 +8,7 @@ connection and some events are lost, so any live value also means that the car i
 from __future__ import annotations
 
 from p2pfleet.adapters.telemetry.payloads import NO, YES, Field
-from p2pfleet.adapters.telemetry.profiles import Place, Presence, Profile, base_of, part, under
+from p2pfleet.adapters.telemetry.profiles import Presence, Profile, base_of, part, under
 
 KM_PER_MILE = 1.609344
 
@@ -18,9 +18,8 @@ def _named(enumeration: str, *words: str) -> tuple[str, ...]:
     return tuple(form for word in words for form in (word, enumeration + word))
 
 
-def profile(place: Place) -> Profile:
+def profile(base: str, car: str, announce: str) -> Profile:
     """``base`` is the ``topic_base`` of the server, ``car`` the VIN."""
-    base, car, _ = place
     vin = part(car, "the VIN of the car, which is part of Fleet Telemetry's topics")
     root = f"{base_of(base, 'telemetry')}/{vin}"
 
@@ -36,57 +35,47 @@ def profile(place: Place) -> Profile:
     return Profile(
         fields=(
             Field(
-                topic=on("Gear"),
-                sensor="is_in_park",
+                on("Gear"),
+                "is_in_park",
                 yes=_named("ShiftState", "P"),
                 no=_named("ShiftState", "D", "R", "N"),
             ),
-            Field(topic=on("DriverSeatOccupied"), sensor="is_user_present"),
+            Field(on("DriverSeatOccupied"), "is_user_present"),
             Field(
-                topic=on("HvacPower"),
-                sensor="is_climate_on",
+                on("HvacPower"),
+                "is_climate_on",
                 yes=(*YES, *_named("HvacPowerState", "On", "Precondition", "OverheatProtect")),
                 no=(*NO, *_named("HvacPowerState", "Off")),
             ),
             Field(
-                topic=on("SoftwareUpdateInstallationPercentComplete"),
-                sensor="is_updating",
+                on("SoftwareUpdateInstallationPercentComplete"),
+                "is_updating",
                 yes_from=11,  # 1 with no update, 10 while a downloaded one waits
                 yes_to=99,
             ),
             Field(
-                topic=on("SentryMode"),
-                sensor="is_sentry_on",
+                on("SentryMode"),
+                "is_sentry_on",
                 yes=(*YES, *_named("SentryModeState", "Idle", "Armed", "Aware", "Panic", "Quiet")),
                 no=(*NO, *_named("SentryModeState", "Off")),
             ),
+            Field(on("DetailedChargeState"), "is_cable_connected", yes=plugged, no=unplugged),
             Field(
-                topic=on("DetailedChargeState"),
-                sensor="is_cable_connected",
-                yes=plugged,
-                no=unplugged,
-            ),
-            Field(
-                topic=on("DetailedChargeState"),
-                sensor="is_charging",
+                on("DetailedChargeState"),
+                "is_charging",
                 yes=charging,
                 no=unplugged + tuple(word for word in plugged if word not in charging),
             ),
-            Field(topic=on("ACChargingPower"), sensor="charging_power_w", scale=1000),
-            Field(topic=on("ChargeLimitSoc"), sensor="charge_limit_pct"),
-            Field(topic=on("Soc"), sensor="state_of_charge_pct"),
-            Field(topic=on("EnergyRemaining"), sensor="battery_energy_kwh"),
-            Field(
-                topic=on("EstBatteryRange"),
-                sensor="range_km",
-                scale=KM_PER_MILE,
-                zero_is_unknown=True,
-            ),
-            Field(topic=on("RatedRange"), sensor="range_km", scale=KM_PER_MILE),
-            Field(topic=on("ModuleTempMax"), sensor="battery_celsius"),
-            Field(topic=on("InsideTemp"), sensor="cabin_celsius"),
-            Field(topic=on("OutsideTemp"), sensor="outside_celsius"),
-            Field(topic=connectivity, sensor="is_awake"),
+            Field(on("ACChargingPower"), "charging_power_w", scale=1000),
+            Field(on("ChargeLimitSoc"), "charge_limit_pct"),
+            Field(on("Soc"), "state_of_charge_pct"),
+            Field(on("EnergyRemaining"), "battery_energy_kwh"),
+            Field(on("EstBatteryRange"), "range_km", scale=KM_PER_MILE, zero_is_unknown=True),
+            Field(on("RatedRange"), "range_km", scale=KM_PER_MILE),
+            Field(on("ModuleTempMax"), "battery_celsius"),
+            Field(on("InsideTemp"), "cabin_celsius"),
+            Field(on("OutsideTemp"), "outside_celsius"),
+            Field(connectivity, "is_awake"),
         ),
         presence=Presence(
             topic=connectivity,

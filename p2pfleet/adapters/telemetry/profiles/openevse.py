@@ -7,15 +7,14 @@ The charger publishes every 30 s, by default without retaining. It cannot read t
 from __future__ import annotations
 
 from p2pfleet.adapters.telemetry.payloads import Field
-from p2pfleet.adapters.telemetry.profiles import Place, Presence, Profile, base_of, under
+from p2pfleet.adapters.telemetry.profiles import Presence, Profile, base_of, under
 from p2pfleet.adapters.telemetry.topics import check_topic
 
 _OTHER_STATES = ("1", "2", "4", "5", "6", "7", "8", "9", "10", "11", "254", "255")
 
 
-def profile(place: Place) -> Profile:
+def profile(base: str, car: str, announce: str) -> Profile:
     """``base`` is the charger's base topic, ``announce`` where it announces itself (exact)."""
-    base, _, announce = place
     if not announce:
         raise ValueError(
             "announce has to be the charger's announcement topic, such as openevse/announce/7a1b; "
@@ -29,10 +28,10 @@ def profile(place: Place) -> Profile:
     for root in (base_of(base, "openevse"),) if base else defaults:
         vehicle, state, power, level = under(root, "vehicle", "state", "power", "battery_level")
         fields += [
-            Field(topic=vehicle, sensor="is_cable_connected"),
-            Field(topic=state, sensor="is_charging", yes=("3",), no=_OTHER_STATES),
-            Field(topic=power, sensor="charging_power_w"),
-            Field(topic=level, sensor="state_of_charge_pct", while_yes="is_charging"),
+            Field(vehicle, "is_cable_connected"),
+            Field(state, "is_charging", yes=("3",), no=_OTHER_STATES),
+            Field(power, "charging_power_w"),
+            Field(level, "state_of_charge_pct", while_yes="is_charging"),
         ]
         signs += under(root, "amp", "temp")
     return Profile(

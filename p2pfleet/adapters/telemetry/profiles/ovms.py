@@ -8,12 +8,11 @@ Parking time changes every second, so every update has a live message. The last 
 from __future__ import annotations
 
 from p2pfleet.adapters.telemetry.payloads import Field
-from p2pfleet.adapters.telemetry.profiles import Place, Presence, Profile, base_of, part, under
+from p2pfleet.adapters.telemetry.profiles import Presence, Profile, base_of, part, under
 
 
-def profile(place: Place) -> Profile:
+def profile(base: str, car: str, announce: str) -> Profile:
     """``base`` is ``ovms``, ``car`` the user and the vehicle: ``<user>/<vehicle>``."""
-    base, car, _ = place
     named = part(car, "the broker's user and the vehicle's id, such as joe/EV1", parts=2)
     root = f"{base_of(base, 'ovms')}/{named}"
 
@@ -22,22 +21,22 @@ def profile(place: Place) -> Profile:
 
     return Profile(
         fields=(
-            Field(topic=on("v/e/on"), sensor="is_ignition_on"),
-            Field(topic=on("v/e/awake"), sensor="is_awake"),
-            Field(topic=on("v/e/on"), sensor="is_awake", no=()),
-            Field(topic=on("v/c/charging"), sensor="is_awake", no=()),
-            Field(topic=on("v/e/hvac"), sensor="is_climate_on"),
-            Field(topic=on("v/c/pilot"), sensor="is_cable_connected"),
-            Field(topic=on("v/c/charging"), sensor="is_cable_connected", no=()),
-            Field(topic=on("v/c/charging"), sensor="is_charging"),
-            Field(topic=on("v/c/power"), sensor="charging_power_w", scale=1000),
-            Field(topic=on("v/c/limit/soc"), sensor="charge_limit_pct", zero_is_unknown=True),
-            Field(topic=on("v/b/soc"), sensor="state_of_charge_pct"),
-            Field(topic=on("v/b/range/est"), sensor="range_km", zero_is_unknown=True),
-            Field(topic=on("v/b/range/ideal"), sensor="range_km", zero_is_unknown=True),
-            Field(topic=on("v/b/temp"), sensor="battery_celsius"),
-            Field(topic=on("v/e/cabintemp"), sensor="cabin_celsius"),
-            Field(topic=on("v/e/temp"), sensor="outside_celsius"),
+            Field(on("v/e/on"), "is_ignition_on"),
+            Field(on("v/e/awake"), "is_awake"),
+            Field(on("v/e/on"), "is_awake", no=()),
+            Field(on("v/c/charging"), "is_awake", no=()),
+            Field(on("v/e/hvac"), "is_climate_on"),
+            Field(on("v/c/pilot"), "is_cable_connected"),
+            Field(on("v/c/charging"), "is_cable_connected", no=()),
+            Field(on("v/c/charging"), "is_charging"),
+            Field(on("v/c/power"), "charging_power_w", scale=1000),
+            Field(on("v/c/limit/soc"), "charge_limit_pct", zero_is_unknown=True),
+            Field(on("v/b/soc"), "state_of_charge_pct"),
+            Field(on("v/b/range/est"), "range_km", zero_is_unknown=True),
+            Field(on("v/b/range/ideal"), "range_km", zero_is_unknown=True),
+            Field(on("v/b/temp"), "battery_celsius"),
+            Field(on("v/e/cabintemp"), "cabin_celsius"),
+            Field(on("v/e/temp"), "outside_celsius"),
         ),
         signs=(on("v/e/parktime"), on("v/b/12v/voltage")),
         presence=Presence(topic=on("s/v3/connected"), words=("yes",)),

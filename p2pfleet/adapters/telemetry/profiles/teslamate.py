@@ -10,7 +10,6 @@ from __future__ import annotations
 from p2pfleet.adapters.telemetry.payloads import Field
 from p2pfleet.adapters.telemetry.profiles import (
     Beat,
-    Place,
     Presence,
     Profile,
     base_of,
@@ -21,9 +20,8 @@ from p2pfleet.adapters.telemetry.profiles import (
 _RESTING = ("online", "asleep", "charging", "updating", "suspended")
 
 
-def profile(place: Place) -> Profile:
+def profile(base: str, car: str, announce: str) -> Profile:
     """``base`` is ``teslamate`` or ``teslamate/<namespace>``, ``car`` the number of the car."""
-    base, car, _ = place
     number = part(car or "1", "the car's number in TeslaMate, such as 1")
     (root,) = under(base_of(base, "teslamate"), f"cars/{number}")
 
@@ -33,36 +31,36 @@ def profile(place: Place) -> Profile:
     return Profile(
         fields=(
             Field(
-                topic=on("state"),
-                sensor="is_awake",
+                on("state"),
+                "is_awake",
                 yes=("online", "driving", "charging", "updating"),
                 no=("asleep", "suspended"),
             ),
-            Field(topic=on("state"), sensor="is_moving", yes=("driving",), no=_RESTING),
+            Field(on("state"), "is_moving", yes=("driving",), no=_RESTING),
             Field(
-                topic=on("state"),
-                sensor="is_updating",
+                on("state"),
+                "is_updating",
                 yes=("updating",),
                 no=("online", "driving", "charging", "asleep", "suspended"),
             ),
-            Field(topic=on("shift_state"), sensor="is_in_park", yes=("p",), no=("d", "r", "n")),
-            Field(topic=on("is_user_present"), sensor="is_user_present"),
-            Field(topic=on("is_climate_on"), sensor="is_climate_on"),
-            Field(topic=on("sentry_mode"), sensor="is_sentry_on"),
-            Field(topic=on("plugged_in"), sensor="is_cable_connected"),
+            Field(on("shift_state"), "is_in_park", yes=("p",), no=("d", "r", "n")),
+            Field(on("is_user_present"), "is_user_present"),
+            Field(on("is_climate_on"), "is_climate_on"),
+            Field(on("sentry_mode"), "is_sentry_on"),
+            Field(on("plugged_in"), "is_cable_connected"),
             Field(
-                topic=on("charging_state"),
-                sensor="is_charging",
+                on("charging_state"),
+                "is_charging",
                 yes=("charging",),
                 no=("disconnected", "stopped", "nopower", "complete", "starting"),
             ),
-            Field(topic=on("charger_power"), sensor="charging_power_w", scale=1000),
-            Field(topic=on("charge_limit_soc"), sensor="charge_limit_pct"),
-            Field(topic=on("battery_level"), sensor="state_of_charge_pct"),
-            Field(topic=on("est_battery_range_km"), sensor="range_km", zero_is_unknown=True),
-            Field(topic=on("rated_battery_range_km"), sensor="range_km"),
-            Field(topic=on("inside_temp"), sensor="cabin_celsius"),
-            Field(topic=on("outside_temp"), sensor="outside_celsius"),
+            Field(on("charger_power"), "charging_power_w", scale=1000),
+            Field(on("charge_limit_soc"), "charge_limit_pct"),
+            Field(on("battery_level"), "state_of_charge_pct"),
+            Field(on("est_battery_range_km"), "range_km", zero_is_unknown=True),
+            Field(on("rated_battery_range_km"), "range_km"),
+            Field(on("inside_temp"), "cabin_celsius"),
+            Field(on("outside_temp"), "outside_celsius"),
         ),
         beats=(Beat(topic=on("healthy"), words=("true",)),),
         presence=Presence(topic=on("state"), words=(*_RESTING, "driving")),

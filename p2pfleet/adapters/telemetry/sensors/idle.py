@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import re
 import shutil
-import subprocess
 import time
 from pathlib import Path
 
+from p2pfleet.system.readings import output_of
 from p2pfleet.system.sysfs import inside, text
 
 _ASK = ("show-session", "--property=IdleHint", "--property=IdleSinceHint")
@@ -69,17 +69,7 @@ class IdleTime:
         """When the desktops were left alone: now, if one of them is used; ``None``: not known."""
         if self._loginctl is None:
             return None
-        try:
-            asked = subprocess.run(
-                [self._loginctl, *_ASK],
-                capture_output=True,
-                timeout=ASK_S,
-                check=True,
-                stdin=subprocess.DEVNULL,
-            )
-        except (OSError, subprocess.SubprocessError):
-            return None
-        answer = asked.stdout[:4096].decode(errors="replace")
+        answer = output_of(self._loginctl, *_ASK, timeout_s=ASK_S)[:4096]
         hints = dict(line.split("=", 1) for line in answer.splitlines() if "=" in line)
         if hints.get("IdleHint") == "no":
             return time.time()

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import re
 import shutil
-import subprocess
 from pathlib import Path
 
-from p2pfleet.system.readings import Network
+from p2pfleet.system.readings import Network, output_of
 from p2pfleet.system.sysfs import inside, text
 
 _MOBILE = re.compile(r"(ppp|wwan|wwp|rmnet|ccmni)")
@@ -15,7 +14,6 @@ _PHONES = frozenset({"rndis_host", "ipheth", "cdc_mbim", "qmi_wwan"})
 """Drivers of what is plugged in and has a mobile network behind it."""
 _NAME = re.compile(r"[A-Za-z0-9_.:@-]{1,15}")
 _UP = 1
-ASK_S = 3.0
 
 
 def default_interface(proc: Path = Path("/proc")) -> str | None:
@@ -59,11 +57,6 @@ def metered(interface: str, kind: Network, nmcli: str | None = None) -> bool | N
     if program is None:
         return None
     ask = [program, "--terse", "--get-values", "GENERAL.METERED", "device", "show", interface]
-    try:
-        asked = subprocess.run(
-            ask, capture_output=True, timeout=ASK_S, check=True, stdin=subprocess.DEVNULL
-        )
-    except (OSError, subprocess.SubprocessError):
-        return None
+    answer = output_of(*ask)[:64]
     # With "(guessed)" behind it where NetworkManager guesses.
-    return {b"yes": True, b"no": False}.get(asked.stdout[:64].strip().split(b" ", maxsplit=1)[0])
+    return {"yes": True, "no": False}.get(answer.strip().partition(" ")[0])

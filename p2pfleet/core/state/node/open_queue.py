@@ -118,7 +118,3 @@ class OpenQueue(msgspec.Struct):
         """Forget the jobs that have ended."""
         self.active_at = {job: at for job, at in self.active_at.items() if job in open_jobs}
         self.rest_until = {job: at for job, at in self.rest_until.items() if job in open_jobs}
-
-    def deadlines(self) -> list[Millis]:
-        """When publishers have waited enough."""
-        return list(self.until.values())

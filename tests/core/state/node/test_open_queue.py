@@ -89,4 +89,4 @@ def test_of_publishers_that_failed_few_are_remembered() -> None:
         openings.fail(peer(f"publisher {number}"), Millis(1_000))
     assert len(openings.failures) == len(openings.until) == PUBLISHERS_MAX
     openings.passed(Millis(60_000))
-    assert openings.deadlines() == []
+    assert openings.until == {}
