@@ -102,7 +102,6 @@ class Disk:
         self.needs: dict[JobId, tuple[str, ...]] = {}
         self.outputs: dict[JobId, dict[Digest, int]] = {}
         self.unsynced: Sequence[ef.Write] = ()
-        self.syncs = 0
         self.lost = 0
 
     # ---- writing -----------------------------------------------------------------------------
@@ -122,7 +121,6 @@ class Disk:
         for write in self.unsynced:
             self._apply(write)
         self.unsynced = ()
-        self.syncs += 1
 
     def crash(self) -> None:
         """Discard the open transaction."""

@@ -6,6 +6,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from contextlib import AsyncExitStack
+from functools import partial
 from ipaddress import ip_address
 from typing import Any
 
@@ -38,6 +39,7 @@ from p2pfleet.adapters.network.guard.fault_isolation import (
     contain_tasks,
     describe,
     shielded,
+    suppressed,
 )
 from p2pfleet.adapters.network.guard.memory_budget import MemoryBudget
 from p2pfleet.adapters.network.guard.rate_limits import AddressGroups, Budget
@@ -110,7 +112,7 @@ class Assembly:
         self._started = False
         pair, exchange = create_new_key_pair(seed), create_new_exchange_pair()
         address_filter = AddressFilter(announced, config.bootstrap, self._filter_tightened)
-        yamux = muxer.bounded_yamux(config, self.memory, frames)
+        yamux = partial(muxer.Muxer, config, self.memory, frames)
         peerstore = BoundedPeerStore(address_filter.passes_on)
         self.libp2p = library_host(
             config, pair, exchange, self._listen, self.gater, yamux, peerstore
@@ -240,7 +242,7 @@ class Assembly:
         self.tasks.start_soon(self._introduce, peer, conn)
 
     async def _introduce(self, peer: PeerId, conn: Any) -> None:
-        try:
+        with suppressed(f"introducing {short_peer(peer)}"):
             dialled = None
             if conn.direction.name == "OUTBOUND":
                 remote = remote_endpoint(conn)
@@ -253,8 +255,6 @@ class Assembly:
             await self.sessions.settled(peer)
             if dialled is None and self.sessions.speaks_with(peer):
                 await self.dialler.told(peer, [text for one in listening if (text := usable(one))])
-        except Exception as error:
-            logger.debug("introducing %s: %s", short_peer(peer), describe(error))
 
     async def _listening(self, peer: PeerId, conn: Any, dialled: str | None) -> list[Any]:
         """Return the address that we dialled, or else wait for those that identify reports."""

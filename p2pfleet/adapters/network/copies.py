@@ -130,7 +130,7 @@ class CopyDetector:
                         await open_stream_on(self._host, one, COPIES_PROTOCOL, EXCHANGE_S)
                     )
                 for length in (CHALLENGE_BYTES, ANSWER_BYTES):
-                    said = [await _read(stream, length) for stream in streams]
+                    said = [await read_exactly(stream, length) for stream in streams]
                     for stream, data in zip(streams, reversed(said), strict=True):
                         await write_with_timeout(stream, data, EXCHANGE_S)
                 for stream in streams:
@@ -186,13 +186,7 @@ class CopyDetector:
                     await raw.close()
 
 
-async def _read(stream: Any, length: int) -> bytes:
-    data = await read_exactly(stream, length)
-    assert data is not None
-    return data
-
-
 async def _exchange(stream: Any, data: bytes) -> bytes:
     """Write ``data``, and read as many bytes."""
     await write_with_timeout(stream, data, EXCHANGE_S)
-    return await _read(stream, len(data))
+    return await read_exactly(stream, len(data))

@@ -18,7 +18,6 @@ import logging
 import math
 import random
 import struct
-from functools import partial
 from typing import Any
 
 import trio
@@ -565,12 +564,6 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
         self._pong = trio.Event()
         self.put(_PING, _SYN, 0, self._pings)
         await self._pong.wait()
-
-
-def bounded_yamux(config: NetworkConfig, memory: MemoryBudget, frames: Budget) -> Any:
-    """What makes a :class:`Muxer` of a secured connection and its peer's identity; what it buffers
-    is on the account of ``memory``, and what it is made to read is paid from ``frames``."""
-    return partial(Muxer, config, memory, frames)
 
 
 def use_own_muxer(swarm: Any) -> None:

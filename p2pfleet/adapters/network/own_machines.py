@@ -12,14 +12,14 @@ from typing import Any
 
 import trio
 
-from p2pfleet.adapters.network.guard.fault_isolation import refused, reset_quietly
+from p2pfleet.adapters.network.guard.fault_isolation import refused
 from p2pfleet.adapters.network.identity import library_id, peer_of
-from p2pfleet.adapters.network.nat.circuit import finish
+from p2pfleet.adapters.network.nat.circuit import finish, serving
 from p2pfleet.adapters.network.streams import (
     StreamFailed,
     TooLong,
     frame,
-    open_stream,
+    one_exchange,
     read_message,
     write_with_timeout,
 )
@@ -50,7 +50,7 @@ class OwnMachines:
     async def serve(self, stream: Any) -> None:
         """The stream handler."""
         identity = stream.muxed_conn.peer_id
-        try:
+        async with serving(stream, "telling an own machine"):
             if self._report is None or peer_of(identity) not in self.peers:
                 refused(
                     identity,
@@ -60,10 +60,6 @@ class OwnMachines:
             with trio.move_on_after(ANSWER_S):
                 await write_with_timeout(stream, frame(await self._report()), ANSWER_S)
                 await finish(stream)
-        except StreamFailed as error:
-            logger.debug("telling an own machine: %s", error)
-        finally:
-            await reset_quietly(stream)
 
     async def ask(self, peer: PeerId) -> bytes | None:
         """Return the status of ``peer``; ``None`` if it is connected but refuses.
@@ -72,17 +68,15 @@ class OwnMachines:
         """
         identity = library_id(peer)
         with trio.move_on_after(ANSWER_S):
-            stream = None
             try:
-                stream = await open_stream(self._host, identity, MACHINES_PROTOCOL, ANSWER_S)
-                return await read_message(stream, MAX_REPORT_BYTES)
+                async with one_exchange(
+                    self._host, identity, MACHINES_PROTOCOL, ANSWER_S
+                ) as stream:
+                    return await read_message(stream, MAX_REPORT_BYTES)
             except (StreamFailed, TooLong) as error:
                 logger.debug("asking an own machine: %s", error)
                 connections = self._host.get_network().get_connections(identity)
                 if all(one.is_closed for one in connections):
                     raise PeerGone(f"{short_peer(peer)} is not connected") from error
                 return None  # a reset may overtake the protocol negotiation's reply
-            finally:
-                if stream is not None:
-                    await reset_quietly(stream)
         raise PeerGone(f"{short_peer(peer)} does not answer")

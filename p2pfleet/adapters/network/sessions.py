@@ -18,7 +18,12 @@ import trio
 
 from p2pfleet.adapters.network.addresses import CIRCUIT, is_relayed, with_peer
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.guard.fault_isolation import Tasks, describe, refused, reset_quietly
+from p2pfleet.adapters.network.guard.fault_isolation import (
+    Tasks,
+    refused,
+    reset_quietly,
+    suppressed,
+)
 from p2pfleet.adapters.network.guard.memory_budget import MemoryBudget
 from p2pfleet.adapters.network.guard.rate_limits import AddressGroups, Budget
 from p2pfleet.adapters.network.identity import library_id, peer_of
@@ -207,7 +212,7 @@ class Sessions:
     async def _run(self, session: Session) -> None:
         key = session.identity.to_bytes()
         self._memory.watch(key, session, lambda: session.queue.size)
-        try:
+        with suppressed(f"session with {short_peer(session.peer)}"):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._write, session)
                 nursery.start_soon(self._watch, session, nursery.cancel_scope)
@@ -224,18 +229,14 @@ class Sessions:
                     session.open.set()
                     session.settled.set()
                     self._opened(session.peer)
-        except Exception as error:
-            logger.debug("session with %s: %s", short_peer(session.peer), describe(error))
         self._memory.forget(key, session)
         await self._end(session)
 
     async def _watch(self, session: Session, scope: trio.CancelScope) -> None:
         await session.gone.wait()
-        if session.event is None or session.open.is_set():
-            scope.cancel()
-            return
-        # Connected is on its way into a full channel; it has to come before Disconnected.
-        await session.open.wait()
+        if session.event is not None and not session.open.is_set():
+            # Connected is on its way into a full channel; it has to come before Disconnected.
+            await session.open.wait()
         scope.cancel()
 
     async def _end(self, session: Session) -> None:

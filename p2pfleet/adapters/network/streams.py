@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any
 
 import trio
@@ -38,25 +39,21 @@ class SendQueue:
         self._waiting: deque[bytes] = deque()
         self._max_messages = messages
         self._max_bytes = size
-        self._bytes = 0
+        self.size = 0
+        """The bytes in the queue."""
         self._filled = trio.Event()
         self._drained = trio.Event()
 
     @property
-    def size(self) -> int:
-        """The bytes in the queue."""
-        return self._bytes
-
-    @property
     def _full(self) -> bool:
-        return len(self._waiting) >= self._max_messages or self._bytes >= self._max_bytes
+        return len(self._waiting) >= self._max_messages or self.size >= self._max_bytes
 
     async def put(self, data: bytes) -> None:
         """Append one message; waits while the queue is full."""
         while self._full:
             await self._drained.wait()
         self._waiting.append(data)
-        self._bytes += len(data)
+        self.size += len(data)
         self._filled.set()
 
     async def batch(self) -> tuple[int, bytes]:
@@ -72,15 +69,14 @@ class SendQueue:
         for data in self._waiting:
             if count and len(framed) + len(data) > _BATCH_BYTES:
                 break
-            framed += len(data).to_bytes(PREFIX_BYTES, "big")
-            framed += data
+            framed += frame(data)
             count += 1
         return count, bytes(framed)
 
     def done(self, count: int) -> None:
         """Remove the first ``count`` messages, which have been written."""
         for _ in range(count):
-            self._bytes -= len(self._waiting.popleft())
+            self.size -= len(self._waiting.popleft())
         self._drained.set()
         self._drained = trio.Event()
 
@@ -94,6 +90,18 @@ async def open_stream(host: Any, identity: Any, protocol: str, seconds: float = 
     if not connections:
         raise StreamFailed("not connected")
     return await open_stream_on(host, connections[-1], protocol, seconds)
+
+
+@asynccontextmanager
+async def one_exchange(
+    host: Any, identity: Any, protocol: str, seconds: float = 20.0
+) -> AsyncIterator[Any]:
+    """:func:`open_stream` for the duration of the block; the stream is reset afterwards."""
+    stream = await open_stream(host, identity, protocol, seconds)
+    try:
+        yield stream
+    finally:
+        await reset_quietly(stream)
 
 
 async def open_stream_on(host: Any, connection: Any, protocol: str, seconds: float) -> Any:
@@ -146,23 +154,22 @@ async def read_message(stream: Any, limit: int) -> bytes | None:
 
     Reads no byte beyond it. Raises :class:`TooLong` and :class:`StreamFailed`.
     """
-    prefix = await read_exactly(stream, PREFIX_BYTES, end_ok=True)
-    if prefix is None:
+    prefix = await read_some(stream, PREFIX_BYTES)
+    if not prefix:
         return None
+    prefix += await read_exactly(stream, PREFIX_BYTES - len(prefix))
     length = int.from_bytes(prefix, "big")
     if not 0 < length <= limit:
         raise TooLong(f"a message of {length} bytes where at most {limit} are allowed")
     return await read_exactly(stream, length)
 
 
-async def read_exactly(stream: Any, length: int, end_ok: bool = False) -> bytes | None:
-    """Exactly ``length`` bytes; ``None`` at a clean end if that is allowed."""
+async def read_exactly(stream: Any, length: int) -> bytes:
+    """Exactly ``length`` bytes. Raises :class:`StreamFailed`."""
     data = bytearray()
     while len(data) < length:
         part = await read_some(stream, length - len(data))
         if not part:
-            if end_ok and not data:
-                return None
             raise StreamFailed("the stream ended in the middle of a message")
         data += part
     return bytes(data)

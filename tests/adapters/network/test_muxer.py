@@ -18,7 +18,7 @@ from libp2p.stream_muxer.yamux.yamux import Yamux
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.guard.memory_budget import MemoryBudget
 from p2pfleet.adapters.network.guard.rate_limits import AddressGroups, Budget
-from p2pfleet.adapters.network.muxer import FIRST_WINDOW_BYTES, bounded_yamux
+from p2pfleet.adapters.network.muxer import FIRST_WINDOW_BYTES, Muxer
 
 CONFIG = NetworkConfig()
 
@@ -72,9 +72,7 @@ class Secured:
 
 def own(secured: Any, identity: Any) -> Any:
     holding = MemoryBudget(CONFIG, lambda key: None)
-    return bounded_yamux(CONFIG, holding, Budget(AddressGroups(CONFIG), 1e9, 1e9))(
-        secured, identity
-    )
+    return Muxer(CONFIG, holding, Budget(AddressGroups(CONFIG), 1e9, 1e9), secured, identity)
 
 
 @asynccontextmanager

@@ -155,8 +155,7 @@ class BulkTransport:
             while True:
                 await trio.sleep(_IDLE_S / 2)
                 for source in list(self._idle):
-                    kept = self._idle.pop(source)
-                    for since, connection in kept:
+                    for since, connection in self._idle.pop(source):
                         if trio.current_time() - since < _IDLE_S:
                             self._idle.setdefault(source, []).append((since, connection))
                         else:

@@ -237,12 +237,7 @@ class BlobFetcher:
         left = ref.length - partial.present
         if left <= 0:
             return None
-        request = BlobRequest(
-            network=self._network,
-            cid=ref.cid,
-            offset=ref.offset + partial.present,
-            length=left,
-        )
+        request = BlobRequest(self._network, ref.cid, ref.offset + partial.present, left)
 
         def keep(block: memoryview) -> None:
             partial.write(bytes(block))

@@ -26,7 +26,7 @@ from p2pfleet.adapters.network.bulk.stream_transport import Report
 from p2pfleet.adapters.network.bulk.tickets import OPENING_BYTES, Tickets
 from p2pfleet.adapters.network.bulk.tls_socket import SLOWEST_BYTES_PER_S, SLOWEST_S, TlsSocket
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.guard.fault_isolation import describe, refused
+from p2pfleet.adapters.network.guard.fault_isolation import describe, refused, suppressed
 from p2pfleet.adapters.network.guard.rate_limits import counting
 from p2pfleet.adapters.network.guard.socket_meter import ATTEMPT_BYTES
 from p2pfleet.adapters.network.identity import library_id
@@ -92,12 +92,6 @@ class BulkServer:
             else:
                 self.port = self._listeners[0].socket.getsockname()[1]
 
-    async def _unlisten(self) -> None:
-        self.port = 0
-        for listener in self._listeners:
-            await listener.aclose()
-        self._listeners.clear()
-
     async def run(self) -> None:
         """Accept connections for ever."""
         if not self._listeners:
@@ -106,8 +100,11 @@ class BulkServer:
             async with trio.open_nursery() as nursery:
                 await trio.serve_listeners(self._accepted, self._listeners, handler_nursery=nursery)
         finally:
+            self.port = 0
             with trio.CancelScope(shield=True):
-                await self._unlisten()
+                for listener in self._listeners:
+                    await listener.aclose()
+            self._listeners.clear()
 
     def ticket(self, peer: PeerId) -> Ticket | NoTicket:
         """Issue a ticket to ``peer``, or say how long it should wait."""
@@ -156,11 +153,8 @@ class BulkServer:
             self._traffic.count(ATTEMPT_BYTES)
             await trio.aclose_forcefully(stream)
             return
-        try:
-            with counting(self._from, group):
-                await self._serve_stranger(stream, group)
-        except Exception as error:
-            logger.debug("bulk connection from %s: %s", group, describe(error))
+        with suppressed(f"bulk connection from {group}"), counting(self._from, group):
+            await self._serve_stranger(stream, group)
 
     async def _serve_stranger(self, stream: trio.SocketStream, group: str) -> None:
         # Threads drive the connection from here on, so it leaves trio.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import secrets
-from collections import Counter, OrderedDict
+from collections import OrderedDict
 from collections.abc import Callable
 
 import trio
@@ -46,29 +46,20 @@ class Tickets:
         self._now = now
         # Keyed by hash, so that the time of a look-up reveals nothing about a ticket.
         self._out: OrderedDict[bytes, tuple[PeerId, float]] = OrderedDict()
-        self._count: Counter[PeerId] = Counter()
 
     def __len__(self) -> int:
         return len(self._out)
-
-    def _forget(self, key: bytes) -> tuple[PeerId, float] | None:
-        found = self._out.pop(key, None)
-        if found is not None:
-            self._count[found[0]] -= 1
-            if not self._count[found[0]]:
-                del self._count[found[0]]
-        return found
 
     def issue(self, peer: PeerId) -> bytes | None:
         """Return a new ticket for ``peer``; ``None`` while too many are outstanding."""
         now = self._now()
         while self._out and next(iter(self._out.values()))[1] <= now:
-            self._forget(next(iter(self._out)))
-        if len(self._out) >= self._most or self._count[peer] >= self._most_per_peer:
+            self._out.popitem(last=False)
+        own = sum(owner == peer for owner, _ in self._out.values())
+        if len(self._out) >= self._most or own >= self._most_per_peer:
             return None
         ticket = secrets.token_bytes(TICKET_BYTES)
         self._out[hashlib.sha256(ticket).digest()] = peer, now + self._lifetime_s
-        self._count[peer] += 1
         return ticket
 
     def redeem(self, said: bytes) -> PeerId | None:
@@ -85,10 +76,10 @@ class Tickets:
             )
         except (InvalidSignature, ValueError):
             return None  # the ticket stays valid for its owner
-        self._forget(key)
+        del self._out[key]
         return peer if self._now() < until else None
 
     def withdraw(self, peer: PeerId) -> None:
         """Revoke all tickets of ``peer``."""
         for key in [key for key, (owner, _) in self._out.items() if owner == peer]:
-            self._forget(key)
+            del self._out[key]

@@ -60,7 +60,8 @@ class TlsSocket:
         self._meter = SocketMeter(plain, traffic)
         self._stall_s = stall_s
         self._working = False
-        self._over = False
+        self.over = False
+        """Whether :meth:`abort` was called."""
 
     # ---- from the event loop -----------------------------------------------------------------
 
@@ -93,7 +94,7 @@ class TlsSocket:
                             await done.wait()
                     self._working = False
                     self._meter.update()
-                    if self._over:
+                    if self.over:
                         self._plain.close()
         if not outcomes:
             raise StreamFailed(f"took longer than {seconds:.0f} s")
@@ -101,12 +102,12 @@ class TlsSocket:
 
     async def readable(self) -> None:
         """Wait until there is something to read, or the end."""
-        if not self._over and not self._unread():
+        if not self.over and not self._unread():
             await trio.lowlevel.wait_readable(self._plain)
 
     def quiet(self) -> bool:
         """Whether the connection is open and has no unread data."""
-        if self._over or self._unread():
+        if self.over or self._unread():
             return False
         return not select.select([self._plain], [], [], 0)[0]
 
@@ -115,9 +116,9 @@ class TlsSocket:
 
     def abort(self) -> None:
         """End the connection now, even while a thread uses it. Idempotent."""
-        if self._over:
+        if self.over:
             return
-        self._over = True
+        self.over = True
         if self._working:
             # run() closes the descriptor once the thread has ended.
             try:
@@ -128,11 +129,6 @@ class TlsSocket:
             self._meter.update()
             trio.lowlevel.notify_closing(self._plain)
             self._plain.close()
-
-    @property
-    def over(self) -> bool:
-        """Whether :meth:`abort` was called."""
-        return self._over
 
     # ---- in a thread -------------------------------------------------------------------------
 

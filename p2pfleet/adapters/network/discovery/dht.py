@@ -235,9 +235,7 @@ class Rendezvous:
         """Run ``act`` for the nodes nearest to a key, and for the nearest connected ones."""
         with trio.move_on_after(self._config.lookup_s):
             await self._joined.wait()
-            known = self._dht.routing_table.find_local_closest_peers(name, MAX_PROVIDERS)
-            nearest = [one for one in known if one in self._host.get_network().connections]
-            nearest = nearest[:_QUERIED]
+            nearest = self._nearest_connected(name)
             with trio.move_on_after(self._config.lookup_s / 2), suppressed("nearest nodes"):
                 nearest += await self._dht.peer_routing.find_closest_peers_network(name)
             chosen = list(dict.fromkeys(nearest))[: 2 * _QUERIED]
@@ -317,11 +315,9 @@ class Rendezvous:
         Each query costs both sides milliseconds, so it looks for eight and not libp2p's twenty.
         Providers renew their records long before all eight have left.
         """
-        try:
+        found: list[Any] = []
+        with suppressed("nearest nodes"):
             found = await self._dht.peer_routing.find_closest_peers_network(key, _QUERIED)
-        except Exception as error:
-            logger.debug("nearest nodes: %s", describe(error))
-            return []
         return [one for one in found if one != self._host.get_id()]
 
     def _some(self, mates: Sequence[PeerId], most: int) -> list[Any]:

@@ -21,7 +21,7 @@ from typing import Any
 
 import trio
 
-from p2pfleet.adapters.network.addresses import parse_dialable
+from p2pfleet.adapters.network.addresses import is_relayed, parse_dialable
 from p2pfleet.adapters.network.guard.fault_isolation import describe, shielded
 from p2pfleet.adapters.network.guard.rate_limits import remember
 from p2pfleet.adapters.network.interfaces import Interface, on_own_lan, own_interfaces
@@ -63,7 +63,7 @@ def announced(
         found = parse_dialable(value.decode("ascii", "replace"))
         if found is None or (peer is not None and found[0] != peer):
             continue
-        if not found[1].startswith(("/ip4/", "/ip6/")) or "p2p-circuit" in found[1]:
+        if not found[1].startswith(("/ip4/", "/ip6/")) or is_relayed(found[1]):
             continue
         if on_own_lan(found[1].split("/")[2], interfaces):
             peer = found[0]
@@ -110,12 +110,8 @@ class Lan:
 
     def _tells(self, address: str, interfaces: frozenset[Interface]) -> bool:
         """Whether one of this node's addresses is on a LAN."""
-        parsed = parse_dialable(address)
-        return (
-            parsed is not None
-            and "p2p-circuit" not in address
-            and on_own_lan(address.split("/")[2], interfaces)
-        )
+        direct = parse_dialable(address) is not None and not is_relayed(address)
+        return direct and on_own_lan(address.split("/")[2], interfaces)
 
     async def _serve(self, told: list[str], interfaces: frozenset[Interface]) -> None:
         """Announce and browse until this machine's addresses change."""

@@ -16,6 +16,7 @@ import ipaddress
 import logging
 from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable
+from typing import NamedTuple
 
 import trio
 
@@ -40,12 +41,11 @@ _OFFENCES_MS = 3_600_000
 _FORGED_WEIGHT = 2
 
 
-class _Entry:
+class _Entry(NamedTuple):
     """One ban, running or remembered."""
 
-    def __init__(self, ban: Ban, until: int) -> None:
-        self.ban = ban
-        self.until = until
+    ban: Ban
+    until: int
 
 
 class _Counted:
@@ -63,9 +63,7 @@ class _Counted:
         return len(times)
 
     def count(self, key: bytes | str, now: int) -> int:
-        times = self._times.get(key)
-        if times is None:
-            return 0
+        times = self._times.get(key, deque())
         self._expire(times, now)
         return len(times)
 

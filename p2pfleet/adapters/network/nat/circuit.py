@@ -79,7 +79,7 @@ async def read_message(
         with trio.fail_after(seconds):
             length = shift = 0
             while True:
-                byte = (await read_exactly(stream, 1) or b"\0")[0]
+                (byte,) = await read_exactly(stream, 1)
                 length |= (byte & 127) << shift
                 if byte < 128:
                     break
@@ -88,7 +88,7 @@ async def read_message(
                     raise TooLong("a length that is too long")
             if length > most:
                 raise TooLong(f"a message of {length} bytes where at most {most} are allowed")
-            data = await read_exactly(stream, length) or b""
+            data = await read_exactly(stream, length)
     except trio.TooSlowError as error:
         raise StreamFailed("no answer") from error
     try:

@@ -37,7 +37,7 @@ from p2pfleet.adapters.network.nat.circuit import (
     serving,
     write_message,
 )
-from p2pfleet.adapters.network.streams import StreamFailed, TooLong, open_stream
+from p2pfleet.adapters.network.streams import StreamFailed, TooLong, one_exchange, open_stream
 from p2pfleet.core.model.ids import PeerId
 
 logger = logging.getLogger(__name__)
@@ -125,17 +125,14 @@ class Circuits:
         remote = None if connection is None else remote_endpoint(connection)
         if remote is None:
             return False
-        stream = None
+        seconds = self._config.negotiate_s
         try:
-            stream = await open_stream(self._host, library_id(relay), HOP, self._config.negotiate_s)
-            await write_message(stream, HopMessage(type=HopMessage.RESERVE))
-            answer = await read_message(stream, HopMessage)
+            async with one_exchange(self._host, library_id(relay), HOP, seconds) as stream:
+                await write_message(stream, HopMessage(type=HopMessage.RESERVE))
+                answer = await read_message(stream, HopMessage)
         except (StreamFailed, TooLong, Refused) as error:
             logger.debug("asking for a place: %s", describe(error))
             return False
-        finally:
-            if stream is not None:
-                await reset_quietly(stream)
         if answer.type != HopMessage.STATUS or answer.status != Status.OK:
             return False
         # The expiry is by the relay's clock and is untrusted, so clamp it.

@@ -28,11 +28,9 @@ from p2pfleet.adapters.network.addresses import (
     parse_dialable,
     usable,
 )
-from p2pfleet.adapters.network.guard.admission import Admission
 from p2pfleet.adapters.network.guard.fault_isolation import (
     describe,
     refused,
-    reset_quietly,
     shielded,
 )
 from p2pfleet.adapters.network.guard.rate_limits import Buckets, remember
@@ -47,7 +45,7 @@ from p2pfleet.adapters.network.nat.circuit import (
     write_message,
 )
 from p2pfleet.adapters.network.nat.reachability import observed_by
-from p2pfleet.adapters.network.streams import StreamFailed, TooLong, open_stream
+from p2pfleet.adapters.network.streams import StreamFailed, TooLong, one_exchange
 from p2pfleet.core.model.ids import PeerId, short_peer
 from p2pfleet.system.sockets import share_port
 
@@ -69,14 +67,12 @@ class Punching:
     def __init__(
         self,
         host: Any,
-        admission: Admission,
         own: Callable[[], list[str]],
         protect: Callable[[Any], Any],
         passes_on: Callable[[Any], bool],
     ) -> None:
         self._host = host
         self._swarm = host.get_network()
-        self._admission = admission
         self._own = own
         self._protect = protect
         self._passes_on = passes_on
@@ -129,8 +125,7 @@ class Punching:
         if circuit is None:
             return
         local, told = await self._seen_at(circuit)
-        stream = await open_stream(self._host, library_id(peer), PUNCH)
-        try:
+        async with one_exchange(self._host, library_id(peer), PUNCH) as stream:
             began = trio.current_time()
             await write_message(stream, _connect(told))
             theirs = await read_message(stream, HolePunch)
@@ -141,8 +136,6 @@ class Punching:
             addresses = _addresses(theirs, circuit)
             await trio.sleep(delay)
             await self._dial_all(peer, addresses, local, server=True)
-        finally:
-            await reset_quietly(stream)
 
     async def _done(self, peer: PeerId) -> bool:
         """Whether there is a direct connection now; if so, end the relayed one."""

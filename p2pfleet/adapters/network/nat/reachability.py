@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import random
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable
 from typing import Any
 
@@ -22,8 +22,7 @@ from libp2p.peer.id import ID
 from multiaddr import Multiaddr
 
 from p2pfleet.adapters.network.addresses import endpoint, is_relayed, usable
-from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.guard.fault_isolation import describe, reset_quietly, shielded
+from p2pfleet.adapters.network.guard.fault_isolation import describe, shielded
 from p2pfleet.adapters.network.guard.rate_limits import Buckets, remember
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.adapters.network.interfaces import own_interfaces
@@ -37,7 +36,7 @@ from p2pfleet.adapters.network.nat.circuit import (
     serving,
     write_message,
 )
-from p2pfleet.adapters.network.streams import StreamFailed, TooLong, open_stream
+from p2pfleet.adapters.network.streams import StreamFailed, TooLong, one_exchange
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.rules.subnets import address_group, is_loopback
 from p2pfleet.core.rules.token_bucket import TokenBucket
@@ -63,14 +62,12 @@ async def observed_by(host: Any, peer: PeerId) -> tuple[str, int] | None:
 
     Raises :class:`StreamFailed`, :class:`TooLong` and :class:`Refused`.
     """
-    stream = await open_stream(host, library_id(peer), IDENTIFY)
-    try:
+    async with one_exchange(host, library_id(peer), IDENTIFY) as stream:
         told = await read_message(stream, Identify, most=_MAX_IDENTIFY_BYTES)
+    try:
         text = str(Multiaddr(told.observed_addr)) if told.observed_addr else ""
     except ValueError as error:
         raise Refused("a malformed address") from error
-    finally:
-        await reset_quietly(stream)
     parts = text.split("/")
     if usable(text) is None or is_relayed(text) or parts[1] not in ("ip4", "ip6"):
         return None
@@ -85,14 +82,12 @@ class Reachability:
 
     def __init__(
         self,
-        config: NetworkConfig,
         host: Any,
         peers: Callable[[], list[PeerId]],
         ports: Callable[[], list[int]],
         protect: Callable[[Any], Any],
         changed: Callable[[], None],
     ) -> None:
-        self._config = config
         self._host = host
         self._peers = peers
         self._ports = ports
@@ -134,7 +129,6 @@ class Reachability:
                 await self._again.wait()
 
     async def _ask(self, peer: PeerId) -> None:
-        stream = None
         try:
             seen = await observed_by(self._host, peer)
             if seen is None or is_loopback(address_group(seen[0])):
@@ -143,9 +137,9 @@ class Reachability:
             ask = Message(type=Message.DIAL)
             ask.dial.peer.id = self._host.get_id().to_bytes()
             ask.dial.peer.addrs.extend(Multiaddr(one).to_bytes() for one in candidates)
-            stream = await open_stream(self._host, library_id(peer), REACH)
-            await write_message(stream, ask)
-            answer = (await read_message(stream, Message, _ASK_S)).dialResponse
+            async with one_exchange(self._host, library_id(peer), REACH) as stream:
+                await write_message(stream, ask)
+                answer = (await read_message(stream, Message, _ASK_S)).dialResponse
             if answer.status not in (Message.OK, Message.E_DIAL_ERROR):
                 return
             dialled = str(Multiaddr(answer.addr)) if answer.status == Message.OK else None
@@ -154,9 +148,6 @@ class Reachability:
         except (StreamFailed, TooLong, Refused, ValueError) as error:
             logger.debug("asking whether this node can be dialled: %s", describe(error))
             return
-        finally:
-            if stream is not None:
-                await reset_quietly(stream)
         remember(self._answers, peer, (seen[0], dialled), _MAX_ANSWERS)
 
     def _conclude(self) -> None:
@@ -164,10 +155,7 @@ class Reachability:
         answers = list(self._answers.values())
         # A peer that observes one of our own addresses is not beyond a NAT, so prefer the others.
         outside = [one for one in answers if one[0] not in own] or answers
-        mapped: dict[str, int] = {}
-        for seen, dialled in outside:
-            if dialled is not None and seen not in own:
-                mapped[dialled] = mapped.get(dialled, 0) + 1
+        mapped = Counter(dialled for seen, dialled in outside if dialled and seen not in own)
         enough = min(2, len(outside))
         before = self.reachable, self.mapped
         self.mapped = tuple(sorted(one for one, count in mapped.items() if count >= enough))[:2]

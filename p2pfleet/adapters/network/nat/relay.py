@@ -49,13 +49,6 @@ _READ_BYTES = 32 * 1024
 _REQUESTS_PER_S = 2.0
 
 
-class _Budget:
-    """What one circuit may still carry, in both directions together."""
-
-    def __init__(self, size: int) -> None:
-        self.left = size
-
-
 class Relay:
     """Grants reservations and carries circuits, while ``serves`` returns true."""
 
@@ -221,26 +214,28 @@ class Relay:
         return None
 
     async def _carry(self, one: Any, other: Any) -> None:
-        budget = _Budget(self._config.relay_circuit_bytes)
+        left = self._config.relay_circuit_bytes  # for both directions together
+
+        async def pump(source: Any, target: Any) -> None:
+            nonlocal left
+            try:
+                while left > 0 and self._has_room(self.circuits):
+                    data = await read_some(source, _READ_BYTES)
+                    if not data:
+                        break
+                    left -= len(data)
+                    pause = self._bytes.owe(len(data))
+                    if pause > 0:
+                        await trio.sleep(pause)
+                    await write_with_timeout(target, data, self._config.stall_s)
+            except StreamFailed as error:
+                logger.debug("a circuit: %s", describe(error))
+            nursery.cancel_scope.cancel()
+
         with trio.move_on_after(self._config.relay_circuit_s):
             async with trio.open_nursery() as nursery:
-                for source, target in ((one, other), (other, one)):
-                    nursery.start_soon(self._pump, source, target, budget, nursery.cancel_scope)
-
-    async def _pump(self, source: Any, target: Any, budget: _Budget, end: trio.CancelScope) -> None:
-        try:
-            while budget.left > 0 and self._has_room(self.circuits):
-                data = await read_some(source, _READ_BYTES)
-                if not data:
-                    break
-                budget.left -= len(data)
-                pause = self._bytes.owe(len(data))
-                if pause > 0:
-                    await trio.sleep(pause)
-                await write_with_timeout(target, data, self._config.stall_s)
-        except StreamFailed as error:
-            logger.debug("a circuit: %s", describe(error))
-        end.cancel()
+                nursery.start_soon(pump, one, other)
+                nursery.start_soon(pump, other, one)
 
 
 async def _say(stream: Any, status: Any) -> None:

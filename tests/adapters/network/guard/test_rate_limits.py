@@ -19,7 +19,7 @@ from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.guard.memory_budget import MemoryBudget
 from p2pfleet.adapters.network.guard.rate_limits import PEERS_A_PLACE, AddressGroups, Budget
 from p2pfleet.adapters.network.identity import library_id
-from p2pfleet.adapters.network.muxer import bounded_yamux
+from p2pfleet.adapters.network.muxer import Muxer
 from p2pfleet.adapters.network.streams import frame, read_messages
 from p2pfleet.core.errors import Ignore
 from p2pfleet.core.model.ids import PeerId
@@ -307,7 +307,7 @@ def test_empty_frames_and_messages_are_rate_limited(flood: bytes) -> None:
         )
         frames = Budget(AddressGroups(CONFIG), 2_000, 4_000)
         holding = MemoryBudget(NetworkConfig(), lambda key: None)
-        muxer = bounded_yamux(CONFIG, holding, frames)(session, Identity(b"flooder"))
+        muxer = Muxer(CONFIG, holding, frames, session, Identity(b"flooder"))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(muxer.start)
             await reading.over.wait()
