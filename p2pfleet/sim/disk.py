@@ -166,8 +166,13 @@ class Disk:
             case ef.SaveReceipt(receipt=sealed):
                 receipt = opened(sealed, VerifiedReceipt).receipt
                 assert receipt.job == write.job, "a receipt is saved under another job"
-                if not self.holds(sealed):
-                    self.jobs[write.job].receipts[receipt.peer] = sealed
+                receipts = self.jobs[write.job].receipts
+                earlier = receipts.get(receipt.peer)
+                if (
+                    earlier is None
+                    or opened(earlier, VerifiedReceipt).receipt.number < receipt.number
+                ):
+                    receipts[receipt.peer] = sealed
             case ef.SaveSpent(peer=peer):
                 job = self.jobs[write.job]
                 if peer in job.receipts:
