@@ -14,6 +14,7 @@ from multiaddr import Multiaddr
 
 from p2pfleet.core.errors import Malformed, usage_error
 from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
+from p2pfleet.core.rules.subnets import parse_host
 
 MAX_ADDRESS_CHARS = 200
 _MAX_IPV4, _MAX_IPV6 = 8, 2
@@ -71,12 +72,8 @@ def at_home(address: Any) -> bool:
     """Whether a multiaddress is private or loopback. A relayed address counts as its relay's, and a
     host name as public."""
     kind, host = str(address).split("/", 3)[1:3]
-    if kind not in ("ip4", "ip6"):
-        return False
-    found = ipaddress.ip_address(host)
-    if isinstance(found, ipaddress.IPv6Address) and found.ipv4_mapped is not None:
-        found = found.ipv4_mapped
-    return found.is_loopback or any(found in one for one in _HOMES)
+    found = parse_host(host) if kind in ("ip4", "ip6") else None
+    return found is not None and (found.is_loopback or any(found in one for one in _HOMES))
 
 
 def is_relayed(address: Any) -> bool:

@@ -11,7 +11,7 @@ import trio
 from p2pfleet.adapters.network.addresses import parse_bootstrap, parse_listen
 from p2pfleet.adapters.network.assembly import CLOSE_S, Assembly
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.guard.fault_isolation import Tasks, describe, tame_library
+from p2pfleet.adapters.network.guard.fault_isolation import Tasks, describe, tame_library, unwrapped
 from p2pfleet.adapters.network.host import Host
 from p2pfleet.adapters.network.names import is_dnsaddr
 from p2pfleet.core.errors import P2pfleetError
@@ -41,19 +41,10 @@ async def open_host(config: NetworkConfig, build: Build) -> AsyncIterator[Host]:
             finally:
                 life.stop.set()
     except BaseExceptionGroup as group:
-        alone = _single(group)
-        if alone is None:
+        alone = unwrapped(group)
+        if isinstance(alone, BaseExceptionGroup):
             raise
         raise alone from alone.__cause__
-
-
-def _single(error: BaseException) -> BaseException | None:
-    """The one exception inside a group of groups, if there is exactly one."""
-    while isinstance(error, BaseExceptionGroup):
-        if len(error.exceptions) != 1:
-            return None
-        error = error.exceptions[0]
-    return error
 
 
 class _Lifecycle:
@@ -77,7 +68,7 @@ class _Lifecycle:
                     await parts.run(self.stop, self.started.set)
                     nursery.cancel_scope.cancel()
         except Exception as error:
-            alone = _single(error)
+            alone = unwrapped(error)
             if isinstance(alone, P2pfleetError):
                 raise alone from None
             logger.error("the network failed", exc_info=True)

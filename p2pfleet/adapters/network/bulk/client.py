@@ -20,7 +20,7 @@ from p2pfleet.adapters.network.addresses import usable
 from p2pfleet.adapters.network.bulk.certificate import Sign, check, dialling_context
 from p2pfleet.adapters.network.bulk.control import BulkControl
 from p2pfleet.adapters.network.bulk.responder import MAX_HEADER_BYTES, encoded
-from p2pfleet.adapters.network.bulk.stream_transport import BlobTransport, checked_header
+from p2pfleet.adapters.network.bulk.stream_transport import StreamTransport, checked_header
 from p2pfleet.adapters.network.bulk.tickets import opening
 from p2pfleet.adapters.network.bulk.tls_socket import (
     SLOWEST_BYTES_PER_S,
@@ -37,7 +37,7 @@ from p2pfleet.adapters.network.streams import StreamFailed
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.ids import NetworkId, PeerId, short_peer
 from p2pfleet.core.rules.subnets import is_loopback
-from p2pfleet.core.wire.blobs import BlobRequest, NoTicket, RangesRequest, Ticket, TicketRequest
+from p2pfleet.core.wire.blobs import BlobRequest, NoTicket, Ticket, TicketRequest
 from p2pfleet.ports.traffic import Progress, TrafficLimit
 
 logger = logging.getLogger(__name__)
@@ -52,7 +52,7 @@ PROGRESS: ContextVar[Progress] = ContextVar("progress", default=lambda moved: No
 
 
 class BulkTransport:
-    """The :class:`BlobTransport` over direct TLS connections, with another one to fall back on."""
+    """Downloads ranges of blobs over direct TLS connections, or else over ``streams``."""
 
     def __init__(
         self,
@@ -61,7 +61,7 @@ class BulkTransport:
         host: Any,
         control: BulkControl,
         sign: Sign,
-        fallback: BlobTransport,
+        streams: StreamTransport,
         traffic: TrafficLimit,
     ) -> None:
         self._traffic = traffic
@@ -70,7 +70,7 @@ class BulkTransport:
         self._host = host
         self._control = control
         self._sign = sign
-        self._fallback = fallback
+        self.streams = streams
         self._context = dialling_context()
         self._threads = trio.CapacityLimiter(config.fetches * config.piece_sources)
         self._idle: dict[PeerId, list[tuple[float, TlsSocket]]] = {}
@@ -79,7 +79,7 @@ class BulkTransport:
         self._turns: WeakValueDictionary[PeerId, trio.Semaphore] = WeakValueDictionary()
 
     async def receive(self, source: PeerId, request: BlobRequest, block: int, sink: Sink) -> bool:
-        """See :class:`BlobTransport`."""
+        """Like :meth:`StreamTransport.receive`."""
         return (await self.receive_each(source, [(request, sink)], block))[0]
 
     async def receive_each(self, source: PeerId, asked: Asked, block: int) -> list[bool]:
@@ -99,10 +99,6 @@ class BulkTransport:
         async with turn:
             return await self._receive_by_any(source, asked, block)
 
-    async def small(self, source: PeerId, request: RangesRequest) -> tuple[bytes, ...]:
-        """Fetch small ranges, always over libp2p."""
-        return await self._fallback.small(source, request)
-
     async def _receive_by_any(self, source: PeerId, asked: Asked, block: int) -> list[bool]:
         connection = self._kept(source)
         if connection is not None:
@@ -114,7 +110,7 @@ class BulkTransport:
             connection = await self._dial(source)
             if connection is not None:
                 return await self._receive(connection, source, asked, block)
-        return [await self._fallback.receive(source, each, block, sink) for each, sink in asked]
+        return [await self.streams.receive(source, each, block, sink) for each, sink in asked]
 
     async def _receive(
         self, connection: TlsSocket, source: PeerId, asked: Asked, block: int

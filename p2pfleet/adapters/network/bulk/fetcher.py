@@ -101,7 +101,7 @@ class BlobFetcher:
 
     async def _small(self, refs: Sequence[BlobRef], source: PeerId, keep: _Keep) -> None:
         ranges = tuple(BlobRange(ref.cid, ref.offset, ref.length) for ref in refs)
-        blobs = await self._transport.small(source, RangesRequest(self._network, ranges))
+        blobs = await self._transport.streams.small(source, RangesRequest(self._network, ranges))
         for ref, data in zip(refs, blobs, strict=True):
             if data:
                 keep(ref, data)

@@ -15,10 +15,11 @@ from typing import Final
 
 import trio
 
+from p2pfleet.adapters.network.bulk.client import BulkTransport
 from p2pfleet.adapters.network.bulk.control import BulkControl
 from p2pfleet.adapters.network.bulk.incoming import IncomingBlobs
 from p2pfleet.adapters.network.bulk.responder import packed, unpacked
-from p2pfleet.adapters.network.bulk.stream_transport import BlobTransport, Report
+from p2pfleet.adapters.network.bulk.stream_transport import Report
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.streams import StreamFailed, TooLong
 from p2pfleet.core.errors import Malformed, P2pfleetError, Reject
@@ -65,7 +66,7 @@ class PieceFetch:
         partial: PartialBlob,
         pieces: ArrivingPieces,
         sources: Sequence[PeerId],
-        transport: BlobTransport,
+        transport: BulkTransport,
         control: BulkControl,
         arriving: IncomingBlobs,
         report: Report,

@@ -11,7 +11,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
 import trio
 
@@ -49,26 +49,6 @@ _RANGES_A_REQUEST = 4
 
 T = TypeVar("T")
 Report = Callable[[PeerId, Verdict], None]
-
-
-class BlobTransport(Protocol):
-    """A way to download ranges of blobs."""
-
-    async def receive(self, source: PeerId, request: BlobRequest, block: int, sink: Sink) -> bool:
-        """Download a range into ``sink``, in blocks of ``block`` bytes; return whether ``source``
-        has it. The last block may be shorter, also when the transfer breaks.
-
-        Raises :class:`StreamFailed` (nobody's fault), :class:`Malformed` and :class:`TooLong` (the
-        source's fault), and what ``sink`` raises.
-        """
-        ...
-
-    async def small(self, source: PeerId, request: RangesRequest) -> tuple[bytes, ...]:
-        """Download several small ranges, unverified; empty for those that ``source`` lacks.
-
-        Raises :class:`StreamFailed`, :class:`Malformed` and :class:`TooLong` as above.
-        """
-        ...
 
 
 def checked_header(data: bytes, length: int) -> bool:
@@ -229,14 +209,19 @@ class StreamPool:
 
 
 class StreamTransport:
-    """The :class:`BlobTransport` over libp2p streams."""
+    """Downloads ranges of blobs over libp2p streams."""
 
     def __init__(self, config: NetworkConfig, host: Any) -> None:
         self._config = config
         self.pool = StreamPool(config, host, BLOB_PROTOCOL, _IDLE_STREAMS_PER_PEER)
 
     async def receive(self, source: PeerId, request: BlobRequest, block: int, sink: Sink) -> bool:
-        """See :class:`BlobTransport`."""
+        """Download a range into ``sink``, in blocks of ``block`` bytes; return whether ``source``
+        has it. The last block may be shorter, also when the transfer breaks.
+
+        Raises :class:`StreamFailed` (nobody's fault), :class:`Malformed` and :class:`TooLong` (the
+        source's fault), and what ``sink`` raises.
+        """
         parse, seconds = partial(checked_header, length=request.length), self._config.blob_answer_s
         stream, found = await self.pool.request(source, request, MAX_HEADER_BYTES, parse, seconds)
         try:
@@ -249,7 +234,10 @@ class StreamTransport:
         return found
 
     async def small(self, source: PeerId, request: RangesRequest) -> tuple[bytes, ...]:
-        """See :class:`BlobTransport`."""
+        """Download several small ranges, unverified; empty for those that ``source`` lacks.
+
+        Raises :class:`StreamFailed`, :class:`Malformed` and :class:`TooLong` as above.
+        """
 
         def parse(data: bytes) -> tuple[bytes, ...]:
             answer: Ranges = codec.decode(data, Ranges, MAX_RANGES_BYTES)

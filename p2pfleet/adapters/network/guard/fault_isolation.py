@@ -43,10 +43,16 @@ def shielded(seconds: float) -> trio.CancelScope:
     return trio.CancelScope(deadline=trio.current_time() + seconds, shield=True)
 
 
-def describe(error: BaseException) -> str:
-    """One line for a log: the kind of error, and what it says."""
+def unwrapped(error: BaseException) -> BaseException:
+    """The one exception inside a group of groups; a group of several is returned as it is."""
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
+    return error
+
+
+def describe(error: BaseException) -> str:
+    """One line for a log: the kind of error, and what it says."""
+    error = unwrapped(error)
     return f"{type(error).__name__}: {str(error)[:200]}"
 
 

@@ -113,7 +113,7 @@ async def test_a_large_blob_uses_the_bulk_channel_and_the_connection_is_reused(
     shelf = shelf_of(tmp_path, DATA)
     async with node(1, blobs=shelf) as a, node(2, a.addresses) as b:
         await meet(a, b)
-        b.bulk._transport._fallback = None
+        b.bulk._transport.streams = None
         for _ in range(3):
             partial = MemoryPartial(ref_of(DATA))
             assert await b.bulk.fetch(partial, [a.peer]) == a.peer
