@@ -12,33 +12,7 @@ import msgspec
 
 from p2pfleet.adapters.store.database import insert_rows
 from p2pfleet.adapters.store.job_history import delete_jobs
-from p2pfleet.core.effects import (
-    CloseJob,
-    DeleteJob,
-    DropAcceptance,
-    ForgetJob,
-    ForgetJobsRecord,
-    SaveAcceptance,
-    SaveAudits,
-    SaveDelegation,
-    SaveEarnings,
-    SaveFrame,
-    SaveJob,
-    SaveJobsRecord,
-    SaveKeysGiven,
-    SaveMembers,
-    SaveProof,
-    SaveReceipt,
-    SaveRecords,
-    SaveReputationUpdates,
-    SaveRequirement,
-    SaveSeed,
-    SaveSnapshot,
-    SaveSpent,
-    SaveUnits,
-    SaveVisitor,
-    Write,
-)
+from p2pfleet.core import effects as ef
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.rules import commitment
 from p2pfleet.core.wire import codec
@@ -70,7 +44,7 @@ _FORGOTTEN = ("frames", "units", "seeds", "snapshots", "keys_given", "delegation
 _head_decoder = msgspec.msgpack.Decoder(_FrameHead)
 
 
-def carry_out(connection: sqlite3.Connection, writes: Sequence[Write]) -> None:
+def carry_out(connection: sqlite3.Connection, writes: Sequence[ef.Write]) -> None:
     """Carry the writes out in their order, inside the caller's transaction.
 
     A write about a job that was never saved, and one that contradicts itself, is our own mistake:
@@ -81,7 +55,7 @@ def carry_out(connection: sqlite3.Connection, writes: Sequence[Write]) -> None:
         _WRITERS[kind](connection, list(run))
 
 
-def _save_jobs(connection: sqlite3.Connection, writes: Sequence[SaveJob]) -> None:
+def _save_jobs(connection: sqlite3.Connection, writes: Sequence[ef.SaveJob]) -> None:
     connection.executemany(
         "INSERT INTO jobs (job, manifest, own) VALUES (?, ?, ?)"
         " ON CONFLICT (job) DO UPDATE SET state = 'active', closure = NULL WHERE own = 0",
@@ -89,7 +63,7 @@ def _save_jobs(connection: sqlite3.Connection, writes: Sequence[SaveJob]) -> Non
     )
 
 
-def _close_jobs(connection: sqlite3.Connection, writes: Sequence[CloseJob]) -> None:
+def _close_jobs(connection: sqlite3.Connection, writes: Sequence[ef.CloseJob]) -> None:
     for write in writes:
         closure = None if write.closure is None else codec.encode(write.closure)
         changed = connection.execute(
@@ -100,7 +74,7 @@ def _close_jobs(connection: sqlite3.Connection, writes: Sequence[CloseJob]) -> N
             raise AssertionError(f"job {write.job.hex()} is closed but was never saved")
 
 
-def _save_frames(connection: sqlite3.Connection, writes: Sequence[SaveFrame]) -> None:
+def _save_frames(connection: sqlite3.Connection, writes: Sequence[ef.SaveFrame]) -> None:
     heads = [_head(write.frame) for write in writes]
     for head, write in zip(heads, writes, strict=True):
         if head.job != write.job:
@@ -129,7 +103,7 @@ def _head(frame: Sealed) -> _FrameHead:
         raise AssertionError(f"what is saved as a frame is none: {error}") from error
 
 
-def _save_units(connection: sqlite3.Connection, writes: Sequence[SaveUnits]) -> None:
+def _save_units(connection: sqlite3.Connection, writes: Sequence[ef.SaveUnits]) -> None:
     now_ms = time.time_ns() // 1_000_000
     jobs = _numbers(connection, "job", {write.job for write in writes})
     insert_rows(
@@ -154,7 +128,7 @@ def _save_units(connection: sqlite3.Connection, writes: Sequence[SaveUnits]) -> 
     )
 
 
-def _save_seeds(connection: sqlite3.Connection, writes: Sequence[SaveSeed]) -> None:
+def _save_seeds(connection: sqlite3.Connection, writes: Sequence[ef.SaveSeed]) -> None:
     for write in writes:
         if commitment.seed_hash(write.seed.seed) != write.seed.seed_hash:
             raise AssertionError("a seed is saved under another's hash")
@@ -174,7 +148,7 @@ def _save_seeds(connection: sqlite3.Connection, writes: Sequence[SaveSeed]) -> N
 
 
 def _save_reputation_updates(
-    connection: sqlite3.Connection, writes: Sequence[SaveReputationUpdates]
+    connection: sqlite3.Connection, writes: Sequence[ef.SaveReputationUpdates]
 ) -> None:
     rows = [(write.job, row) for write in writes for row in write.rows]
     for kept, run in itertools.groupby(rows, key=lambda each: bool(each[1].kind)):
@@ -193,14 +167,14 @@ def _save_reputation_updates(
             )
 
 
-def _save_audits(connection: sqlite3.Connection, writes: Sequence[SaveAudits]) -> None:
+def _save_audits(connection: sqlite3.Connection, writes: Sequence[ef.SaveAudits]) -> None:
     connection.executemany(
         "UPDATE jobs SET audits = ? WHERE job = ?",
         [(codec.encode(write.tally), write.job) for write in writes],
     )
 
 
-def _save_keys_given(connection: sqlite3.Connection, writes: Sequence[SaveKeysGiven]) -> None:
+def _save_keys_given(connection: sqlite3.Connection, writes: Sequence[ef.SaveKeysGiven]) -> None:
     _insert_by_peer(
         connection,
         "INSERT INTO keys_given (job, unit, peer) VALUES {}"
@@ -209,7 +183,7 @@ def _save_keys_given(connection: sqlite3.Connection, writes: Sequence[SaveKeysGi
     )
 
 
-def _save_delegations(connection: sqlite3.Connection, writes: Sequence[SaveDelegation]) -> None:
+def _save_delegations(connection: sqlite3.Connection, writes: Sequence[ef.SaveDelegation]) -> None:
     connection.executemany(
         "INSERT INTO delegations (job, box, listed)"
         " VALUES ((SELECT number FROM jobs WHERE job = ?), ?, ?)"
@@ -218,7 +192,7 @@ def _save_delegations(connection: sqlite3.Connection, writes: Sequence[SaveDeleg
     )
 
 
-def _save_records(connection: sqlite3.Connection, writes: Sequence[SaveRecords]) -> None:
+def _save_records(connection: sqlite3.Connection, writes: Sequence[ef.SaveRecords]) -> None:
     rows = [row for write in writes for row in write.rows]
     _number_peers(connection, (row.peer for row in rows))
     connection.executemany(
@@ -230,7 +204,7 @@ def _save_records(connection: sqlite3.Connection, writes: Sequence[SaveRecords])
     )
 
 
-def _save_earnings(connection: sqlite3.Connection, writes: Sequence[SaveEarnings]) -> None:
+def _save_earnings(connection: sqlite3.Connection, writes: Sequence[ef.SaveEarnings]) -> None:
     _insert_by_peer(
         connection,
         "INSERT INTO earnings (job, unit, peer, credit) VALUES {}",
@@ -238,7 +212,7 @@ def _save_earnings(connection: sqlite3.Connection, writes: Sequence[SaveEarnings
     )
 
 
-def _save_receipts(connection: sqlite3.Connection, writes: Sequence[SaveReceipt]) -> None:
+def _save_receipts(connection: sqlite3.Connection, writes: Sequence[ef.SaveReceipt]) -> None:
     receipts = [(_receipt(write.receipt), write) for write in writes]
     if any(receipt.job != write.job for receipt, write in receipts):
         raise AssertionError("a receipt of one job is saved under another")
@@ -256,7 +230,7 @@ def _save_receipts(connection: sqlite3.Connection, writes: Sequence[SaveReceipt]
     )
 
 
-def _save_spent(connection: sqlite3.Connection, writes: Sequence[SaveSpent]) -> None:
+def _save_spent(connection: sqlite3.Connection, writes: Sequence[ef.SaveSpent]) -> None:
     connection.executemany(
         "INSERT OR IGNORE INTO spent (job, peer, step, measured)"
         " SELECT receipts.job, receipts.peer, ?, ? FROM receipts"
@@ -274,7 +248,7 @@ def _receipt(sealed: Sealed) -> Receipt:
     return receipt
 
 
-def _save_snapshots(connection: sqlite3.Connection, writes: Sequence[SaveSnapshot]) -> None:
+def _save_snapshots(connection: sqlite3.Connection, writes: Sequence[ef.SaveSnapshot]) -> None:
     connection.executemany(
         "INSERT INTO snapshots (job, hash, sealed)"
         " VALUES ((SELECT number FROM jobs WHERE job = ?), ?, ?)"
@@ -283,7 +257,7 @@ def _save_snapshots(connection: sqlite3.Connection, writes: Sequence[SaveSnapsho
     )
 
 
-def _save_visitors(connection: sqlite3.Connection, writes: Sequence[SaveVisitor]) -> None:
+def _save_visitors(connection: sqlite3.Connection, writes: Sequence[ef.SaveVisitor]) -> None:
     connection.executemany(
         "INSERT INTO visitors (job, peer, sealed)"
         " VALUES ((SELECT number FROM jobs WHERE job = ?), ?, ?)"
@@ -292,7 +266,7 @@ def _save_visitors(connection: sqlite3.Connection, writes: Sequence[SaveVisitor]
     )
 
 
-def _save_proofs(connection: sqlite3.Connection, writes: Sequence[SaveProof]) -> None:
+def _save_proofs(connection: sqlite3.Connection, writes: Sequence[ef.SaveProof]) -> None:
     for write in writes:
         for frame in (write.first, write.second):
             if _head(frame).author != write.peer:
@@ -306,7 +280,7 @@ def _save_proofs(connection: sqlite3.Connection, writes: Sequence[SaveProof]) ->
     )
 
 
-def _save_jobs_records(connection: sqlite3.Connection, writes: Sequence[SaveJobsRecord]) -> None:
+def _save_jobs_records(connection: sqlite3.Connection, writes: Sequence[ef.SaveJobsRecord]) -> None:
     connection.executemany(
         "INSERT INTO jobs_records (publisher, sealed) VALUES (?, ?)"
         " ON CONFLICT (publisher) DO UPDATE SET sealed = excluded.sealed",
@@ -315,14 +289,16 @@ def _save_jobs_records(connection: sqlite3.Connection, writes: Sequence[SaveJobs
 
 
 def _forget_jobs_records(
-    connection: sqlite3.Connection, writes: Sequence[ForgetJobsRecord]
+    connection: sqlite3.Connection, writes: Sequence[ef.ForgetJobsRecord]
 ) -> None:
     connection.executemany(
         "DELETE FROM jobs_records WHERE publisher = ?", [(write.publisher,) for write in writes]
     )
 
 
-def _save_requirements(connection: sqlite3.Connection, writes: Sequence[SaveRequirement]) -> None:
+def _save_requirements(
+    connection: sqlite3.Connection, writes: Sequence[ef.SaveRequirement]
+) -> None:
     connection.execute(
         "INSERT INTO requirement (number, sealed) VALUES (1, ?)"
         " ON CONFLICT (number) DO UPDATE SET sealed = excluded.sealed",
@@ -330,7 +306,7 @@ def _save_requirements(connection: sqlite3.Connection, writes: Sequence[SaveRequ
     )
 
 
-def _save_members(connection: sqlite3.Connection, writes: Sequence[SaveMembers]) -> None:
+def _save_members(connection: sqlite3.Connection, writes: Sequence[ef.SaveMembers]) -> None:
     connection.executemany(
         "INSERT INTO members (page, sealed) VALUES (?, ?)"
         " ON CONFLICT (page) DO UPDATE SET sealed = excluded.sealed",
@@ -338,7 +314,7 @@ def _save_members(connection: sqlite3.Connection, writes: Sequence[SaveMembers])
     )
 
 
-def _save_acceptances(connection: sqlite3.Connection, writes: Sequence[SaveAcceptance]) -> None:
+def _save_acceptances(connection: sqlite3.Connection, writes: Sequence[ef.SaveAcceptance]) -> None:
     connection.executemany(
         "INSERT INTO acceptances (key, peer, sealed) VALUES (?, ?, ?)"
         " ON CONFLICT (key, peer) DO UPDATE SET sealed = excluded.sealed",
@@ -346,14 +322,14 @@ def _save_acceptances(connection: sqlite3.Connection, writes: Sequence[SaveAccep
     )
 
 
-def _drop_acceptances(connection: sqlite3.Connection, writes: Sequence[DropAcceptance]) -> None:
+def _drop_acceptances(connection: sqlite3.Connection, writes: Sequence[ef.DropAcceptance]) -> None:
     connection.executemany(
         "DELETE FROM acceptances WHERE (key, peer) = (?, ?)",
         [(write.key, write.peer) for write in writes],
     )
 
 
-def _forget_jobs(connection: sqlite3.Connection, writes: Sequence[ForgetJob]) -> None:
+def _forget_jobs(connection: sqlite3.Connection, writes: Sequence[ef.ForgetJob]) -> None:
     jobs = [(write.job,) for write in writes]
     for table in _FORGOTTEN:
         connection.executemany(
@@ -390,29 +366,29 @@ def _number_peers(connection: sqlite3.Connection, peers: Iterable[bytes]) -> Non
     )
 
 
-_WRITERS: dict[type[Write], Any] = {
-    SaveJob: _save_jobs,
-    CloseJob: _close_jobs,
-    SaveFrame: _save_frames,
-    SaveUnits: _save_units,
-    SaveSeed: _save_seeds,
-    SaveReputationUpdates: _save_reputation_updates,
-    SaveAudits: _save_audits,
-    SaveRecords: _save_records,
-    SaveEarnings: _save_earnings,
-    SaveReceipt: _save_receipts,
-    SaveSpent: _save_spent,
-    SaveSnapshot: _save_snapshots,
-    SaveVisitor: _save_visitors,
-    SaveProof: _save_proofs,
-    SaveRequirement: _save_requirements,
-    SaveMembers: _save_members,
-    SaveAcceptance: _save_acceptances,
-    DropAcceptance: _drop_acceptances,
-    SaveJobsRecord: _save_jobs_records,
-    ForgetJobsRecord: _forget_jobs_records,
-    SaveKeysGiven: _save_keys_given,
-    SaveDelegation: _save_delegations,
-    ForgetJob: _forget_jobs,
-    DeleteJob: delete_jobs,
+_WRITERS: dict[type[ef.Write], Any] = {
+    ef.SaveJob: _save_jobs,
+    ef.CloseJob: _close_jobs,
+    ef.SaveFrame: _save_frames,
+    ef.SaveUnits: _save_units,
+    ef.SaveSeed: _save_seeds,
+    ef.SaveReputationUpdates: _save_reputation_updates,
+    ef.SaveAudits: _save_audits,
+    ef.SaveRecords: _save_records,
+    ef.SaveEarnings: _save_earnings,
+    ef.SaveReceipt: _save_receipts,
+    ef.SaveSpent: _save_spent,
+    ef.SaveSnapshot: _save_snapshots,
+    ef.SaveVisitor: _save_visitors,
+    ef.SaveProof: _save_proofs,
+    ef.SaveRequirement: _save_requirements,
+    ef.SaveMembers: _save_members,
+    ef.SaveAcceptance: _save_acceptances,
+    ef.DropAcceptance: _drop_acceptances,
+    ef.SaveJobsRecord: _save_jobs_records,
+    ef.ForgetJobsRecord: _forget_jobs_records,
+    ef.SaveKeysGiven: _save_keys_given,
+    ef.SaveDelegation: _save_delegations,
+    ef.ForgetJob: _forget_jobs,
+    ef.DeleteJob: delete_jobs,
 }

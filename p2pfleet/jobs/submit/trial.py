@@ -16,7 +16,7 @@ import trio
 from p2pfleet.adapters.inputs import parse_split
 from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.core.model.ids import Cid
-from p2pfleet.core.model.job import Comparison, Exact, RunOptions, UnitTable
+from p2pfleet.core.model.job import Exact, RunOptions, UnitTable
 from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.rules.comparison import FLOATS
 from p2pfleet.core.rules.consent import STRANGERS_GRADES
@@ -35,26 +35,10 @@ from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.sandbox import (
     Execution,
     ExecutionFault,
-    ModelSignature,
     SandboxReport,
 )
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.executor.comparison import same_answer
-
-
-class TrialReport(msgspec.Struct, frozen=True):
-    """``warnings``: why volunteers may not agree; ``notes``: what the user may want to change."""
-
-    warnings: tuple[str, ...] = ()
-    notes: tuple[str, ...] = ()
-
-
-class FirstUnit(msgspec.Struct, frozen=True):
-    """The first unit, by ``name``: its ``work``, and how it took being run again."""
-
-    name: str
-    work: int
-    conditioning: Conditioning
 
 
 class Trial:
@@ -86,17 +70,16 @@ class Trial:
         """Test the first item, and measure the other samples so far."""
         bench, request, signature = self._bench, self._request, self._bench.child.signature
         sample = samples.chosen()[0]
-        tried = await run_first(bench, request, sample)
-        self._found, self.work, self.first = (
-            tried.conditioning,
-            tried.work,
-            tried.conditioning.first,
-        )
+        self.work, self._found = await run_first(bench, request, sample)
+        self.first = self._found.first
         self.comparison, misplaced = await trio.to_thread.run_sync(
             comparison_of, request, self.first.outputs, signature
         )
-        report = findings(tried, self.comparison, signature, strict=request.strict)
-        self.warnings, self.notes = (*misplaced, *report.warnings), report.notes
+        floats = any(spec.dtype in FLOATS for spec in signature.outputs)
+        self._floats_exact = floats and isinstance(self.comparison, Exact)
+        first = (sample.name, self._found, self._floats_exact, request.strict)
+        self.notes = _rounding_notes(*first)
+        self.warnings = (*misplaced, *_instability(*first))
         self.first_us = self.slowest_us = item_us(self._found)
         self._ran = [(sample, self.first)]
         await self.measure(samples)
@@ -151,8 +134,7 @@ class Trial:
         """Return why processors of two numeric classes may not give the same answer, or ""."""
         if quantised:
             return QUANTISED
-        floats = any(spec.dtype in FLOATS for spec in self._bench.child.signature.outputs)
-        if floats and isinstance(self.comparison, Exact):
+        if self._floats_exact:
             return EXACT
         if not self._found.unsteady:
             return ""
@@ -171,12 +153,45 @@ class Trial:
         keep: Callable[[bytes], Cid],
         lock: JobCipher | None,
     ) -> Ringers:
-        """Compute the ringers; ``request`` has the final limits."""
-        ringers, report = await ringers_of(
-            request, self._bench, packs, table, names, self._found, keep, lock
+        """Compute the job's ringers under the limits of ``request``, which are final.
+
+        Raises :class:`P2pfleetError` if no child can be had, a pack cannot be read back, or for
+        warnings with ``strict``.
+        """
+        bench, found, asked = self._bench, self._found, request.ringers
+        if asked == 0 or (asked is None and request.confidence is None):
+            return Ringers()
+        if found.verdict == "not deterministic":
+            return Ringers()
+        batch = options_of(table).batch
+        item_ms = item_us(found) / 1000 if batch else found.first.wall_ms
+        count = how_many(len(names), asked, item_ms, batch or 1)
+        if not count:
+            took = found.first.wall_ms / 1000
+            note = f"no ringers: a unit takes {took:.0f} s here ({option('ringers')} forces them)"
+            self.notes += (note,)
+            return Ringers()
+        try:
+            limits = limits_of(request)
+            await bench.fix(limits)
+            limit_ms = TIME_LIMIT_MS if asked is None else None
+            ringers = await compute(bench, packs, table, count, limit_ms, keep, lock, limits)
+        except ExecutionFault as fault:
+            raise P2pfleetError(
+                f"The ringers cannot be computed: {_plain(fault.reason)}",
+                _advice(fault, f"Try again, or disable them with {option('ringers', 0)}."),
+            ) from fault
+        warnings = tuple(
+            f"the unit {unit} ({names[unit]}) cannot be run: {_plain(reason)}. It will probably "
+            "fail on volunteers too."
+            for unit, reason in ringers.faults
         )
-        self.warnings += report.warnings
-        self.notes += report.notes
+        if warnings and request.strict:
+            raise P2pfleetError(
+                f"The job was not published: {warnings[0]}",
+                f"Correct the model or the input, or omit {option('strict')} to publish it anyway.",
+            )
+        self.warnings += warnings
         return ringers
 
 
@@ -224,8 +239,10 @@ def _plain(reason: str) -> str:
     return reason.removeprefix('the child says: "').removesuffix('"')
 
 
-async def run_first(bench: FittingBench, request: SubmitRequest, unit: Sample) -> FirstUnit:
-    """Count, run and measure the first unit in a child that has just loaded the model.
+async def run_first(
+    bench: FittingBench, request: SubmitRequest, unit: Sample
+) -> tuple[int, Conditioning]:
+    """Return the first unit's work and conditioning, from a child that has just loaded the model.
 
     Raises:
         P2pfleetError: It cannot be run, or not within the limits that were given.
@@ -239,7 +256,7 @@ async def run_first(bench: FittingBench, request: SubmitRequest, unit: Sample) -
     if bench.exceeded:
         problem, remedy = shortfall(bench.exceeded, limits_of(request), bench.usage)
         raise P2pfleetError(f"The first unit ({unit.name}) cannot be run: {problem}.", remedy)
-    return FirstUnit(unit.name, work, found)
+    return work, found
 
 
 def item_us(found: Conditioning) -> int:
@@ -329,17 +346,11 @@ def explained(fault: ExecutionFault, bench: FittingBench | None) -> tuple[str, s
     return found or (_plain(fault.reason).rstrip("."), _advice(fault, advice))
 
 
-def findings(
-    first: FirstUnit, comparison: Comparison, signature: ModelSignature, *, strict: bool
-) -> TrialReport:
-    """Return the warnings and notes from running the first unit again.
-
-    Raises:
-        P2pfleetError: There is a warning and ``strict`` is set.
-    """
-    floats = any(spec.dtype in FLOATS for spec in signature.outputs)
-    floats_exact = floats and isinstance(comparison, Exact)
-    found, where = first.conditioning, f"first unit ({first.name}): "
+def _rounding_notes(
+    name: str, found: Conditioning, floats_exact: bool, strict: bool
+) -> tuple[str, ...]:
+    """Return the notes from running the first unit again. If ``strict``, it must be testable."""
+    where = f"first unit ({name}): "
     notes = []
     if found.verdict == "too long" and strict:
         raise P2pfleetError(
@@ -359,12 +370,13 @@ def findings(
             "byte, so volunteers with different processors may disagree; use "
             f"{option('tolerance')} in place of {option('exact')}"
         )
-    warnings = _instability(first, floats_exact, strict)
-    return TrialReport(warnings, tuple(notes))
+    return tuple(notes)
 
 
-def _instability(first: FirstUnit, floats_exact: bool, strict: bool) -> tuple[str, ...]:
-    found, name = first.conditioning, first.name
+def _instability(
+    name: str, found: Conditioning, floats_exact: bool, strict: bool
+) -> tuple[str, ...]:
+    """Return the warning if volunteers may not agree on the first unit; ``strict`` raises it."""
     if found.verdict in ("steady", "too long", "untested"):
         return ()
     if found.verdict == "not deterministic":
@@ -391,53 +403,3 @@ def _instability(first: FirstUnit, floats_exact: bool, strict: bool) -> tuple[st
             f"{advice} Omit {option('strict')} to publish it anyway.",
         )
     return (f"{warning}{found.sentence}. {advice}",)
-
-
-async def ringers_of(
-    request: SubmitRequest,
-    bench: FittingBench,
-    packs: Packs,
-    table: UnitTable,
-    names: Sequence[str],
-    found: Conditioning,
-    keep: Callable[[bytes], Cid],
-    lock: JobCipher | None,
-) -> tuple[Ringers, TrialReport]:
-    """Compute the job's ringers under the limits of ``request``, which are final.
-
-    Raises :class:`P2pfleetError` if no child can be had, a pack cannot be read back, or for
-    warnings with ``strict``.
-    """
-    asked = request.ringers
-    if asked == 0 or (asked is None and request.confidence is None):
-        return Ringers(), TrialReport()
-    if found.verdict == "not deterministic":
-        return Ringers(), TrialReport()
-    batch = options_of(table).batch
-    item_ms = item_us(found) / 1000 if batch else found.first.wall_ms
-    count = how_many(len(names), asked, item_ms, batch or 1)
-    if not count:
-        took = found.first.wall_ms / 1000
-        note = f"no ringers: a unit takes {took:.0f} s here ({option('ringers')} forces them)"
-        return Ringers(), TrialReport(notes=(note,))
-    try:
-        limits = limits_of(request)
-        await bench.fix(limits)
-        limit_ms = TIME_LIMIT_MS if asked is None else None
-        ringers = await compute(bench, packs, table, count, limit_ms, keep, lock, limits)
-    except ExecutionFault as fault:
-        raise P2pfleetError(
-            f"The ringers cannot be computed: {_plain(fault.reason)}",
-            _advice(fault, f"Try again, or disable them with {option('ringers', 0)}."),
-        ) from fault
-    warnings = tuple(
-        f"the unit {unit} ({names[unit]}) cannot be run: {_plain(reason)}. It will probably fail "
-        "on volunteers too."
-        for unit, reason in ringers.faults
-    )
-    if warnings and request.strict:
-        raise P2pfleetError(
-            f"The job was not published: {warnings[0]}",
-            f"Correct the model or the input, or omit {option('strict')} to publish it anyway.",
-        )
-    return ringers, TrialReport(warnings)

@@ -17,19 +17,8 @@ from typing import Any
 import trio
 
 from p2pfleet.core import effects as ef
+from p2pfleet.core import events as ev
 from p2pfleet.core.errors import DiskTrouble, Malformed, P2pfleetError
-from p2pfleet.core.events import (
-    BlobArrived,
-    BlobFailed,
-    ChallengeAnswered,
-    CommitmentsMade,
-    Compared,
-    Event,
-    FromVisitor,
-    JobOpened,
-    JobUnavailable,
-    UnitUnavailable,
-)
 from p2pfleet.core.model.ids import (
     Cid,
     Digest,
@@ -249,7 +238,7 @@ class Executor:
                 self._begin_fetch(effect)
             case ef.OpenJob(job=job):
                 opening = partial(self._open, effect)
-                self._start(job, opening, lambda why: [JobUnavailable(job, why, final=True)])
+                self._start(job, opening, lambda why: [ev.JobUnavailable(job, why, final=True)])
             case ef.Withdraw(job=job):
                 if job in self._pipelines:
                     self._pipelines[job].queue.withdraw(effect.units, effect.kill)
@@ -262,7 +251,7 @@ class Executor:
                 if kill:
                     self._children.close(self._project)
             case ef.Challenge(job=job):
-                lost = ChallengeAnswered(job, effect.digest, effect.peer, UNASKED)
+                lost = ev.ChallengeAnswered(job, effect.digest, effect.peer, UNASKED)
                 self._start(job, partial(self._challenges.ask, effect), lambda why: [lost])
             case ef.MakeCommitments() | ef.Compare():
                 self._vote(effect, None)
@@ -279,25 +268,25 @@ class Executor:
                 self._start(
                     job,
                     partial(self._unlock, effect),
-                    lambda why: [UnitUnavailable(job, unit, why) for unit in effect.units],
+                    lambda why: [ev.UnitUnavailable(job, unit, why) for unit in effect.units],
                 )
 
     def _vote(self, act: ef.MakeCommitments | ef.Compare, visitor: PeerId | None) -> None:
         """Commit or compare, for this node or for one of its visitors."""
 
-        def told(events: Sequence[Any]) -> list[Event]:
-            return [one if visitor is None else FromVisitor(visitor, one) for one in events]
+        def told(events: Sequence[Any]) -> list[ev.Event]:
+            return [one if visitor is None else ev.FromVisitor(visitor, one) for one in events]
 
-        async def work() -> list[Event]:
+        async def work() -> list[ev.Event]:
             if isinstance(act, ef.Compare):
                 return told([await self._compare(act)])
             return told(await self._outputs.commit(act, visitor))
 
-        def failed(why: str) -> list[Event]:
+        def failed(why: str) -> list[ev.Event]:
             if isinstance(act, ef.Compare):
                 return told([compared(act, UNAVAILABLE)])
-            lost = (UnitUnavailable(act.job, item.unit, why) for item in act.items)
-            return told([CommitmentsMade(act.job, bytes(SEED_BYTES), (), ()), *lost])
+            lost = (ev.UnitUnavailable(act.job, item.unit, why) for item in act.items)
+            return told([ev.CommitmentsMade(act.job, bytes(SEED_BYTES), (), ()), *lost])
 
         self._start(act.job, work, failed)
 
@@ -329,7 +318,7 @@ class Executor:
 
     # ---- opening a job -----------------------------------------------------------------------
 
-    async def _open(self, effect: ef.OpenJob) -> list[Event]:
+    async def _open(self, effect: ef.OpenJob) -> list[ev.Event]:
         manifest = effect.manifest
         own = manifest.publisher == self._me
         model = BlobRef(manifest.model, 0, manifest.model_bytes, cid_sha256(manifest.model))
@@ -345,7 +334,7 @@ class Executor:
             why = backend.refusal(needs, exact) or unaccepted(needs, accepts)
             why = why if may_read(units, self._me) else NOT_CHOSEN
             if why and not own:
-                return [JobUnavailable(effect.job, why, final=True)]
+                return [ev.JobUnavailable(effect.job, why, final=True)]
             weights = [blob.ref for blob in options_of(units).weights]
             if not own:
                 smallest = min(unit.length for unit in units.units)
@@ -360,13 +349,15 @@ class Executor:
                 place = await trio.to_thread.run_sync(self._packs.locate, ref.cid)
                 if place is not None and place[2] != ref.length:
                     why = f"the manifest gives {ref.length} bytes for a blob of {place[2]} bytes"
-                    return [JobUnavailable(effect.job, why, final=True)]
+                    return [ev.JobUnavailable(effect.job, why, final=True)]
         except (BlobNotFound, P2pfleetError) as error:
-            return [JobUnavailable(effect.job, str(error)[:300], final=False)]
+            return [ev.JobUnavailable(effect.job, str(error)[:300], final=False)]
         except KeyError:
-            return [JobUnavailable(effect.job, GONE, final=False)]
+            return [ev.JobUnavailable(effect.job, GONE, final=False)]
         except Malformed as error:
-            return [JobUnavailable(effect.job, f"the unit table is malformed: {error}", final=True)]
+            return [
+                ev.JobUnavailable(effect.job, f"the unit table is malformed: {error}", final=True)
+            ]
         inputs = Inputs(effect.job, units, self._packs, self.fetch, self._bulk)
         context = self._own_context if own else self._context
         ciphers = None
@@ -382,7 +373,7 @@ class Executor:
             self._checkers[effect.job] = ItemChecker(pipeline, self._packs, self._outputs)
         packs = await trio.to_thread.run_sync(packs_known, effect.job, manifest, units)
         await self._submit(packs)
-        await self._submit(JobOpened(effect.job, pipeline.calls.slots))
+        await self._submit(ev.JobOpened(effect.job, pipeline.calls.slots))
         if tabs is not None:
             TabRunner(pipeline, tabs, self._outdated).start()
         return []
@@ -392,10 +383,10 @@ class Executor:
         lacking = await trio.to_thread.run_sync(self._packs.lacking_bytes, refs)
         self._traffic.check(lacking + max(input_bytes, self._unit_bytes.get(job, 0)))
 
-    def _set_aside(self, job: JobId, error: OverBudget) -> Event:
+    def _set_aside(self, job: JobId, error: OverBudget) -> ev.Event:
         """Return the event that closes a job here until the refused transfer fits."""
         self._unit_bytes[job] = error.length
-        return JobUnavailable(job, str(error), final=False)
+        return ev.JobUnavailable(job, str(error), final=False)
 
     async def fetch(self, job: JobId, ref: BlobRef, sources: Sequence[PeerId]) -> None:
         """Download a range to disk and pin it for the job. Raises BlobNotFound, P2pfleetError."""
@@ -425,7 +416,7 @@ class Executor:
         fetch = partial(self._fetch, effect)
         self._start(effect.job, fetch, lambda why: [not_fetched(effect, why)])
 
-    async def _fetch(self, effect: ef.Fetch) -> list[Event]:
+    async def _fetch(self, effect: ef.Fetch) -> list[ev.Event]:
         try:
             await self.fetch(effect.job, effect.ref, effect.sources)
         except (BlobNotFound, P2pfleetError) as error:
@@ -434,7 +425,7 @@ class Executor:
                 self.refused[effect.job] = str(error)
             return [not_fetched(effect, str(error)[:300])]
         self.refused.pop(effect.job, None)
-        return [BlobArrived(effect.job, effect.ref)]
+        return [ev.BlobArrived(effect.job, effect.ref)]
 
     async def _fetch_together(self, job: JobId, effects: Sequence[ef.Fetch]) -> None:
         """Download several blobs from their common first source, and store them together.
@@ -457,13 +448,13 @@ class Executor:
                 self._disk.report(error)
             self.refused[job] = str(error)
             for effect in effects:
-                await self._submit(BlobFailed(job, effect.ref, str(error)[:300]))
+                await self._submit(ev.BlobFailed(job, effect.ref, str(error)[:300]))
             return
         if here:
             self.refused.pop(job, None)
         for cid, effect in wanted.items():
             if cid in here:
-                await self._submit(BlobArrived(job, effect.ref))
+                await self._submit(ev.BlobArrived(job, effect.ref))
             else:
                 self._fetch_alone(effect)
 
@@ -473,7 +464,7 @@ class Executor:
         for answer in await self._outputs.check(effects):
             await self._submit(answer)
 
-    async def _compare(self, effect: ef.Compare) -> Compared:
+    async def _compare(self, effect: ef.Compare) -> ev.Compared:
         verdict = UNAVAILABLE
         if effect.job in self._pipelines:
             manifest: Manifest | None = self._pipelines[effect.job].job.manifest
@@ -517,7 +508,7 @@ class Executor:
         except Malformed as error:
             pipeline.queue.withdraw(effect.units, kill=True)
             for unit in effect.units:
-                await self._submit(UnitUnavailable(effect.job, unit, f"no key: {error}"))
+                await self._submit(ev.UnitUnavailable(effect.job, unit, f"no key: {error}"))
             return
         for unit, key in zip(effect.units, keys, strict=True):
             pipeline.queue.unlock(unit, key)
@@ -579,15 +570,15 @@ def log_unexpected(job: JobId, error: Exception, confidential: bool) -> str:
     return f"{kind}: {error}"[:300]
 
 
-def not_fetched(effect: ef.Fetch, why: str) -> BlobFailed:
+def not_fetched(effect: ef.Fetch, why: str) -> ev.BlobFailed:
     """Return the event for a failed ``Fetch``."""
-    return BlobFailed(effect.job, effect.ref, why)
+    return ev.BlobFailed(effect.job, effect.ref, why)
 
 
-def compared(effect: ef.Compare, verdict: str) -> Compared:
+def compared(effect: ef.Compare, verdict: str) -> ev.Compared:
     """Return the event that answers ``effect`` with ``verdict``."""
     digest = Digest(effect.candidate.sha256)
-    return Compared(effect.job, effect.unit, digest, effect.own, verdict)
+    return ev.Compared(effect.job, effect.unit, digest, effect.own, verdict)
 
 
 def checked_table(raw: bytes, manifest: Manifest) -> UnitTable:

@@ -12,19 +12,7 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from p2pfleet.core.effects import (
-    Earning,
-    Effect,
-    Report,
-    SaveEarnings,
-    SaveReceipt,
-    SaveUnits,
-    Send,
-    SendReceipts,
-    Sign,
-    TellSpent,
-    UnitRow,
-)
+from p2pfleet.core import effects as ef
 from p2pfleet.core.errors import Accept
 from p2pfleet.core.model.ids import JobId, Millis, PeerId
 from p2pfleet.core.model.network import NetworkTerms
@@ -104,10 +92,10 @@ class Dues(msgspec.Struct):
 
     # ---- earnings ---------------------------------------------------------------------------
 
-    def note(self, effects: Iterable[Effect]) -> None:
+    def note(self, effects: Iterable[ef.Effect]) -> None:
         """Note which units these effects settle."""
         for effect in effects:
-            if isinstance(effect, SaveUnits) and effect.job == self.job:
+            if isinstance(effect, ef.SaveUnits) and effect.job == self.job:
                 for row in effect.rows:
                     if row.state == "settled":
                         self.settled[row.unit] = True
@@ -116,10 +104,10 @@ class Dues(msgspec.Struct):
 
     def credit(
         self, settlement: Settlement, judge: Judge, kinds: Kinds, now: Millis, ending: bool = False
-    ) -> list[Effect]:
+    ) -> list[ef.Effect]:
         """Credit the settled units that are not being checked, or all if the job is ``ending``."""
         ready = [number for number in sorted(self.settled) if ending or not judge.tries(number)]
-        rows: list[Earning] = []
+        rows: list[ef.Earning] = []
         for number in ready:
             del self.settled[number]
             rows.extend(self._unit(number, settlement.units[number], kinds))
@@ -129,9 +117,9 @@ class Dues(msgspec.Struct):
         self._add(rows)
         if self.issue_at is None:
             self.issue_at = Millis(now + ISSUE_EVERY_MS)
-        return [SaveEarnings(self.job, tuple(rows))]
+        return [ef.SaveEarnings(self.job, tuple(rows))]
 
-    def _unit(self, number: int, unit: Unit, kinds: Kinds) -> list[Earning]:
+    def _unit(self, number: int, unit: Unit, kinds: Kinds) -> list[ef.Earning]:
         concerned = {**unit.commits, **unit.votes, **unit.endorsed, **unit.failures}
         by_peer = {peer: kinds.get(peer, {}) for peer in concerned}
         said = {peer: updates[number] for peer, updates in by_peer.items() if number in updates}
@@ -145,10 +133,10 @@ class Dues(msgspec.Struct):
         for peer in rule.earners(_voters(unit), right, wrong):
             took_ms = answers[peer].took_ms if peer in answers else None
             amount = rule.earned(body.work, body.units, body.lease_ms, took_ms)
-            rows.append(Earning(number, peer, amount))
+            rows.append(ef.Earning(number, peer, amount))
         return rows
 
-    def _add(self, rows: Iterable[Earning]) -> None:
+    def _add(self, rows: Iterable[ef.Earning]) -> None:
         for row in rows:
             account = self.accounts.setdefault(row.peer, Account())
             account.units += 1
@@ -156,8 +144,8 @@ class Dues(msgspec.Struct):
 
     def restore(
         self,
-        units: Sequence[UnitRow],
-        earnings: Sequence[Earning],
+        units: Sequence[ef.UnitRow],
+        earnings: Sequence[ef.Earning],
         receipts: Sequence[VerifiedReceipt],
         now: Millis,
     ) -> None:
@@ -177,12 +165,12 @@ class Dues(msgspec.Struct):
         issued = self.issued.get(peer)
         return issued is None or issued.units != self.accounts[peer].units
 
-    def issue(self, wall_ms: int) -> list[Effect]:
+    def issue(self, wall_ms: int) -> list[ef.Effect]:
         """Sign a receipt for each peer that has earned more since its last one."""
         self.issue_at = None
         body = self.manifest
         worth = rule.base(body.work, body.units)
-        effects: list[Effect] = []
+        effects: list[ef.Effect] = []
         for peer in sorted(self.accounts):
             if not self._changed(peer):
                 continue
@@ -198,7 +186,7 @@ class Dues(msgspec.Struct):
                 credit=account.credit,
                 issued_ms=wall_ms,
             )
-            effects.append(Sign(receipt))
+            effects.append(ef.Sign(receipt))
         return effects
 
 
@@ -236,7 +224,7 @@ class CreditAccounts(msgspec.Struct):
 
     # ---- as a publisher ----------------------------------------------------------------------
 
-    def greet(self, peer: PeerId, now: Millis) -> list[Effect]:
+    def greet(self, peer: PeerId, now: Millis) -> list[ef.Effect]:
         """Send a peer that said Hello its latest receipts."""
         if not self.publishes:
             return []
@@ -244,7 +232,7 @@ class CreditAccounts(msgspec.Struct):
         self.here_since[peer] = now
         if len(self.here_since) > PEERS_MAX:
             del self.here_since[next(iter(self.here_since))]
-        return [SendReceipts(peer, TOLD_AT_HELLO)]
+        return [ef.SendReceipts(peer, TOLD_AT_HELLO)]
 
     def seen(self, source: PeerId, settlement: Settlement, frame: Frame, now: Millis) -> None:
         """Time a frame's answers, unless it was forwarded or is the backlog of a new connection."""
@@ -260,10 +248,10 @@ class CreditAccounts(msgspec.Struct):
         settlement: Settlement,
         judge: Judge,
         kinds: Kinds,
-        effects: Sequence[Effect],
+        effects: Sequence[ef.Effect],
         now: Millis,
         wall_ms: int,
-    ) -> list[Effect]:
+    ) -> list[ef.Effect]:
         """Credit the units that ``effects`` settled, and sign receipts if they are due."""
         dues = self.open.get(settlement.job)
         if dues is None:
@@ -276,7 +264,7 @@ class CreditAccounts(msgspec.Struct):
 
     def end(
         self, settlement: Settlement, judge: Judge, kinds: Kinds, now: Millis, wall_ms: int
-    ) -> list[Effect]:
+    ) -> list[ef.Effect]:
         """Credit the rest of an own job that ends, and sign its final receipts."""
         dues = self.open.pop(settlement.job, None)
         if dues is None:
@@ -286,24 +274,24 @@ class CreditAccounts(msgspec.Struct):
             *dues.issue(wall_ms),
         ]
 
-    def issued(self, receipt: VerifiedReceipt, present: bool) -> list[Effect]:
+    def issued(self, receipt: VerifiedReceipt, present: bool) -> list[ef.Effect]:
         """Store a receipt signed here, then send it if its peer is ``present``."""
         body = receipt.receipt
-        effects: list[Effect] = [SaveReceipt(body.job, receipt.sealed)]
+        effects: list[ef.Effect] = [ef.SaveReceipt(body.job, receipt.sealed)]
         if present:
-            effects.append(Send((body.peer,), Deliver(receipt.sealed)))
+            effects.append(ef.Send((body.peer,), Deliver(receipt.sealed)))
         self.untold.pop(body.peer, None)
         self.untold[body.peer] = TELL_AGAIN_TIMES
         if len(self.untold) > PEERS_MAX:
             del self.untold[next(iter(self.untold))]
         return effects
 
-    def remind(self, peer: PeerId) -> list[Effect]:
+    def remind(self, peer: PeerId) -> list[ef.Effect]:
         """Resend a peer its latest receipts, a limited number of times."""
         left = self.untold.pop(peer, 0)
         if left > 1:
             self.untold[peer] = left - 1
-        return [SendReceipts(peer, TOLD_AGAIN)] if left else []
+        return [ef.SendReceipts(peer, TOLD_AGAIN)] if left else []
 
     def deadline(self) -> Millis | None:
         """Return when receipts are next due."""
@@ -318,11 +306,11 @@ class CreditAccounts(msgspec.Struct):
         """Hold a receipt while its job is known, to validate later ones against."""
         self.held[receipt.job] = receipt
 
-    def spent(self, job: JobId, manifest: Manifest) -> list[Effect]:
+    def spent(self, job: JobId, manifest: Manifest) -> list[ef.Effect]:
         """Report an ended job's energy to its publisher, if this node holds a receipt for it."""
         if job not in self.held:
             return []
-        return [TellSpent(manifest.publisher, job, bound_uj(manifest))]
+        return [ef.TellSpent(manifest.publisher, job, bound_uj(manifest))]
 
     def forget(self, jobs: Iterable[JobId]) -> None:
         """Drop the receipts of jobs that are no longer known."""
@@ -336,11 +324,11 @@ class CreditAccounts(msgspec.Struct):
         me: PeerId,
         manifest: Manifest | None,
         terms: NetworkTerms,
-    ) -> list[Effect]:
+    ) -> list[ef.Effect]:
         """Validate and store a receipt. ``manifest`` is ``None`` if its job is unknown."""
         body = receipt.receipt
         verdict = rule.judge_receipt(body, me, manifest, self.held.get(body.job), terms)
         if not isinstance(verdict, Accept):
-            return [Report(source, verdict)]
+            return [ef.Report(source, verdict)]
         self.keep(body)
-        return [SaveReceipt(body.job, receipt.sealed), Report(source, verdict)]
+        return [ef.SaveReceipt(body.job, receipt.sealed), ef.Report(source, verdict)]
