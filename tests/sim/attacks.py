@@ -19,12 +19,9 @@ from statistics import fmean
 
 from p2pfleet.sim.run import Outcome, simulate
 from p2pfleet.sim.scenario import (
-    ClockQuality,
-    DiskQuality,
     Expectation,
     JobPlan,
     MachineKind,
-    NetworkQuality,
     Scenario,
 )
 
@@ -76,11 +73,12 @@ def scenario(attack: Attack, rate: float, units: int, **terms) -> Scenario:
         *(MachineKind(**each) for each in faulty),
     )
     return Scenario(
-        "attack", "", NetworkQuality(), DiskQuality(), ClockQuality(), machines,
-        (JobPlan("publisher-0", units, **terms),), (),
+        name="attack",
+        machines=machines,
+        jobs=(JobPlan("publisher-0", units, **terms),),
         # Wrong results are judged as a rate over the seeds, by `Row.met`.
-        Expectation(wrong_settled_max=units, within_ms=3_600_000),
-    )  # fmt: skip
+        expect=Expectation(wrong_settled_max=units, within_ms=3_600_000),
+    )
 
 
 @dataclass(frozen=True)

@@ -28,12 +28,9 @@ from p2pfleet.core.state.publisher.settling import Settling
 from p2pfleet.sim.rates import bound_rate
 from p2pfleet.sim.run import simulate
 from p2pfleet.sim.scenario import (
-    ClockQuality,
-    DiskQuality,
     Expectation,
     JobPlan,
     MachineKind,
-    NetworkQuality,
     Scenario,
     TabPlan,
 )
@@ -80,10 +77,13 @@ def scenario(seed):
     )
     failed = terms["units"] if terms.get("evicted") else 0
     return Scenario(
-        f"{kind}, quorum {quorum}", "", NetworkQuality(), DiskQuality(), ClockQuality(), machines,
-        (JobPlan("publisher-0", quorum=quorum, **terms),), (),
-        Expectation(wrong_settled_max=terms["units"], failed_max=failed, within_ms=3_600_000),
-    )  # fmt: skip
+        name=f"{kind}, quorum {quorum}",
+        machines=machines,
+        jobs=(JobPlan("publisher-0", quorum=quorum, **terms),),
+        expect=Expectation(
+            wrong_settled_max=terms["units"], failed_max=failed, within_ms=3_600_000
+        ),
+    )
 
 
 def _withdrawn_draws_pass(judge=Settling.judge):

@@ -285,12 +285,14 @@ def test_nothing_is_left_when_the_block_ends(how: str) -> None:
         processes = [host.popen([sys.executable, "-c", script]) for host in hosts]
         inodes = namespaces_of(*processes)
         wait_until("everybody has forked", lambda: len(in_namespaces(inodes)) == 4)
+        # By process, because another test's namespace can get the inode of a deleted one.
+        inside = [psutil.Process(pid) for pid in in_namespaces(inodes)]
         guard = psutil.Process(internet.supervisor.name.pid)
         if how != "in order":
             raise RuntimeError
     for process in processes:
         assert process.wait(10) == -signal.SIGKILL
-    assert not in_namespaces(inodes)
+    wait_until("the daemons have ended too", lambda: all(map(gone, inside)), 10)
     assert not guard.is_running()
     assert (devices(), mounted_namespaces()) == before
 
