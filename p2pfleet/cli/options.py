@@ -43,16 +43,21 @@ def _set_debug(context: click.Context, _: click.Parameter, value: bool) -> None:
         context.ensure_object(Output).debug = True
 
 
-def common(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add ``--json`` and ``--debug``. The command's first argument is the :class:`Output`."""
+def common(command: Command) -> Command:
+    """Add ``--json`` and ``--debug``. The job scripts of release 0.1.0 import this."""
     command = click.option(
         "--debug", is_flag=True, is_eager=True, expose_value=False, callback=_set_debug,
         help="Show the traceback of an error.",
-    )(click.pass_obj(command))  # fmt: skip
+    )(command)  # fmt: skip
     return click.option(
         "--json", is_flag=True, is_eager=True, expose_value=False, callback=_set_json,
         help="Print one JSON document on standard output and everything else on standard error.",
     )(command)  # fmt: skip
+
+
+def with_output(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the :func:`common` options, and pass the :class:`Output` as the first argument."""
+    return common(click.pass_obj(command))
 
 
 def _not_a_link(_: click.Context, __: click.Parameter, file: Path | None) -> Path | None:
@@ -77,7 +82,7 @@ def data_dir_option(help: str) -> Callable[[Command], Command]:
 
 
 def located(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the :func:`common` options, and ``--data-dir`` and ``--network`` as ``place``."""
+    """Like :func:`with_output`, and pass ``--data-dir`` and ``--network`` as ``place``."""
 
     @data_dir_option(f"The node's data folder {BY_DEFAULT}.")
     @click.option(
@@ -86,7 +91,7 @@ def located(command: Callable[..., Any]) -> Callable[..., Any]:
         help="The network file (default: network.toml in the data folder). Without --data-dir, a "
         "network other than the default folder's uses its subfolder networks/NAME-ID.",
     )  # fmt: skip
-    @common
+    @with_output
     @functools.wraps(command)
     def with_place(output: Output, data_dir: Path | None, network: Path | None, **rest: Any) -> Any:
         output.place = DataDir(data_dir, network)

@@ -7,8 +7,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import click
 import pytest
 
+from p2pfleet.cli.options import common
+from p2pfleet.cli.output import Output
 from tests.compat import surface
 
 RELEASES = pytest.mark.parametrize(
@@ -42,3 +45,11 @@ assert p2pfleet.runtime.private_jobs.Purpose is private_jobs.Purpose
 assert private_jobs.__spec__.name == "p2pfleet.runtime.crypto.private_jobs"
 """
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+
+
+def test_the_common_options_pass_a_released_script_no_further_argument() -> None:
+    given = []
+    command = click.command()(common(click.pass_obj(lambda *arguments: given.extend(arguments))))
+    command.main(["--json"], standalone_mode=False, obj=(output := Output()))
+    assert given == [output]
+    assert output.as_json

@@ -14,7 +14,7 @@ import click
 
 from p2pfleet.cli.dev.local_publication import publish_here
 from p2pfleet.cli.jobs.waiting import outcome, succeeded
-from p2pfleet.cli.options import common
+from p2pfleet.cli.options import with_output
 from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.cli.ui import open_browser
 from p2pfleet.config.network_file import load_network
@@ -68,7 +68,7 @@ agree on it. To get such a page for your own research, run `p2pfleet project new
     "up until Ctrl-C.",
 )  # fmt: skip
 @click.option("--no-open", is_flag=True, help="With --ui: only print the pages' addresses.")
-@common
+@with_output
 def demo(
     output: Output, nodes: int, liars: int, timeout_s: int, keep: bool, ui: bool, no_open: bool
 ) -> int:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
-from p2pfleet.cli.options import common
+from p2pfleet.cli.options import with_output
 from p2pfleet.cli.output import Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.resources import resource_path
@@ -108,7 +108,7 @@ ALL = "all"
     metavar="FILE",
     help="Write the scenario, seed and trace hash of each run to FILE, one per line.",
 )
-@common
+@with_output
 def sim(
     output: Output, scenario: str | None, table_name: str | None, quick: bool, check: bool,
     sizes: str | None, units: int | None, seconds: int | None, quorum: int | None,

@@ -9,7 +9,7 @@ import click
 import msgspec
 
 from p2pfleet.cli.dev.testnet_run import run
-from p2pfleet.cli.options import common
+from p2pfleet.cli.options import with_output
 from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.config.node_file import default_data_dir
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
@@ -58,7 +58,7 @@ testnet.add_command(run)
     "run only trusted jobs, with no sandbox (default there: the folder that 'submit' uses).",
 )  # fmt: skip
 @_directory
-@common
+@with_output
 def up(
     output: Output,
     nodes: int,
@@ -104,7 +104,7 @@ def up(
 
 @testnet.command(epilog=exit_codes(ExitCode.NO_NODE, ExitCode.DAMAGED))
 @_directory
-@common
+@with_output
 def status(output: Output, directory: Path | None) -> int:
     """List the nodes. Exits with 4 unless all of them are running and responding."""
     network = LocalNetwork(_folder(directory), output.note)
@@ -129,7 +129,7 @@ def status(output: Output, directory: Path | None) -> int:
 
 @testnet.command(epilog=exit_codes(ExitCode.DAMAGED))
 @_directory
-@common
+@with_output
 def down(output: Output, directory: Path | None) -> None:
     """Stop all nodes. Their folders are kept, and 'testnet up' resumes them.
 
@@ -161,7 +161,7 @@ def down(output: Output, directory: Path | None) -> None:
 @click.option("--beside", type=click.Path(path_type=Path))
 @click.option("--only-for", multiple=True)
 @click.option("--while-stdin", is_flag=True)
-@common
+@with_output
 def node(
     output: Output,
     data_dir: Path,

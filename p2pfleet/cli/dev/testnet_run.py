@@ -14,7 +14,7 @@ import msgspec
 from p2pfleet.cli.dev.local_publication import Published, publish_here
 from p2pfleet.cli.dev.testnet_publication import enlarge_model, publish_there
 from p2pfleet.cli.jobs.waiting import outcome
-from p2pfleet.cli.options import common
+from p2pfleet.cli.options import with_output
 from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.config.network_file import load_network
 from p2pfleet.core.effects import RecordRow, SaveRecords
@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     help="Keep the network, logs and results in this folder (default: a temporary folder).",
 )  # fmt: skip
 @click.option("--keep", is_flag=True, help="Keep the temporary folder.")
-@common
+@with_output
 def run(output: Output, scenario: str, directory: Path | None, keep: bool) -> int:
     """Run SCENARIO on real processes: start them, publish the job, and check the outcome.
 

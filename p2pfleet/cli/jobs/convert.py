@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import click
 
 from p2pfleet.cli.jobs.interrupt_prompt import can_ask
-from p2pfleet.cli.options import common
+from p2pfleet.cli.options import with_output
 from p2pfleet.cli.output import Output, duration, exit_codes
 from p2pfleet.core.errors import usage_error
 from p2pfleet.durable_file import os_errors_explained
@@ -55,7 +55,7 @@ def converter(output: Output, yes: bool) -> Converter:
 @click.argument("model", metavar="MODEL")
 @click.argument("folder", type=click.Path(path_type=Path))
 @yes_option
-@common
+@with_output
 def convert(output: Output, model: str, folder: Path, yes: bool) -> None:
     """Convert MODEL to ONNX, and check it against its own library.
 

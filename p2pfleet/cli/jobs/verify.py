@@ -13,7 +13,7 @@ from p2pfleet.cli.jobs.destination import unused_path
 from p2pfleet.cli.jobs.saving import results_command
 from p2pfleet.cli.jobs.verified_file import file_document, file_lines
 from p2pfleet.cli.node.control import check_peer
-from p2pfleet.cli.options import common, data_dir_option
+from p2pfleet.cli.options import data_dir_option, with_output
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.node_file import NODE_FILE, default_data_dir, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
@@ -47,7 +47,7 @@ RETRIES_MAX = 16
     help="Also weigh the votes by this signed trust snapshot (default: only the publisher's).",
 )  # fmt: skip
 @data_dir_option("Folder with your identity (default: the default data folder and those below it).")
-@common
+@with_output
 def verify(
     output: Output,
     results_dir: Path,

@@ -12,7 +12,7 @@ import msgspec
 from p2pfleet.cli.network.invitations import invite, join, new
 from p2pfleet.cli.network.members import members
 from p2pfleet.cli.network.owner import FILE, network_file, owners_folder, signer_of
-from p2pfleet.cli.options import BY_DEFAULT, common, data_dir_option
+from p2pfleet.cli.options import BY_DEFAULT, data_dir_option, with_output
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.addresses import check_bootstrap
 from p2pfleet.config.network_file import MAX_BOOTSTRAP, load_network, save_network
@@ -77,7 +77,7 @@ for command in (new, members, invite, join):
     "--bootstrap", multiple=True, metavar="ADDR", help="A bootstrap address; may be repeated."
 )
 @owners_folder
-@common
+@with_output
 def create(
     output: Output,
     file: Path,
@@ -123,7 +123,7 @@ def create(
 @network.command(epilog=exit_codes())
 @click.argument("file", type=FILE, required=False)
 @data_dir_option("Without FILE: the data folder.")
-@common
+@with_output
 def show(output: Output, file: Path | None, data_dir: Path | None) -> None:
     """Show the network in FILE (default: the data folder's) and verify its owner's signature."""
     file = network_file(file, data_dir)
@@ -137,7 +137,7 @@ def show(output: Output, file: Path | None, data_dir: Path | None) -> None:
     help="The minimum onnxruntime version for running untrusted jobs.",
 )  # fmt: skip
 @owners_folder
-@common
+@with_output
 def require(output: Output, file: Path | None, onnxruntime: str, data_dir: Path | None) -> None:
     """Add an owner-signed requirement for all nodes to the network in FILE.
 
@@ -157,7 +157,7 @@ def require(output: Output, file: Path | None, onnxruntime: str, data_dir: Path 
 @click.argument("file", type=FILE)
 @click.argument("addresses", metavar="[ADDR]...", nargs=-1)
 @data_dir_option(f"The running node's data folder {BY_DEFAULT}.")
-@common
+@with_output
 def add_bootstrap(
     output: Output, file: Path, addresses: tuple[str, ...], data_dir: Path | None
 ) -> None:

@@ -34,7 +34,7 @@ from p2pfleet.cli.node.joining import (
     with_known,
 )
 from p2pfleet.cli.node.unfinished import awaits_consent, is_unused, resume_setup
-from p2pfleet.cli.options import common, data_dir_option
+from p2pfleet.cli.options import data_dir_option, with_output
 from p2pfleet.cli.output import Output, duration, exit_codes
 from p2pfleet.config.addresses import require_bootstrap
 from p2pfleet.config.network_file import (
@@ -84,7 +84,7 @@ def _uses(default: int) -> Callable[[Any], Any]:
 @_hours
 @_target
 @owners_folder
-@common
+@with_output
 def new(
     output: Output,
     name: str,
@@ -165,7 +165,7 @@ def _unfinished_network(folder: Path, name: str) -> NetworkFile | None:
 @_uses(1)
 @_target
 @owners_folder
-@common
+@with_output
 def invite(
     output: Output,
     file: Path | None,
@@ -225,7 +225,7 @@ def _invite(
 @click.option(
     "--bootstrap", multiple=True, metavar="ADDR", help="A bootstrap address; may be repeated."
 )
-@common
+@with_output
 def join(
     output: Output,
     invitation: str,

@@ -16,7 +16,7 @@ from p2pfleet.cli.network.owner import (
     network_file,
     owners_folder,
 )
-from p2pfleet.cli.options import BY_DEFAULT, common, data_dir_option
+from p2pfleet.cli.options import BY_DEFAULT, data_dir_option, with_output
 from p2pfleet.cli.output import Output, duration, exit_codes
 from p2pfleet.config.network_file import load_network
 from p2pfleet.core.errors import ExitCode, usage_error
@@ -45,7 +45,7 @@ def members() -> None:
 @click.argument("peer", nargs=-1, metavar="PEER...")
 @click.option("--name", default="", help="A display name; only with a single PEER.")
 @owners_folder
-@common
+@with_output
 def add(output: Output, file: str, peer: tuple[str, ...], name: str, data_dir: Path | None) -> None:
     """Add each PEER to the members of the network in FILE (default: the data folder's)."""
     path, peers = _file_and_rest(file, peer, data_dir)
@@ -59,7 +59,7 @@ def add(output: Output, file: str, peer: tuple[str, ...], name: str, data_dir: P
 @click.argument("file", metavar="[FILE]")
 @click.argument("who", nargs=-1, metavar="WHO...")
 @owners_folder
-@common
+@with_output
 def remove(output: Output, file: str, who: tuple[str, ...], data_dir: Path | None) -> None:
     """Remove each WHO from the network in FILE (default: the data folder's).
 
@@ -77,7 +77,7 @@ def remove(output: Output, file: str, who: tuple[str, ...], data_dir: Path | Non
 @data_dir_option(
     f"The data folder of a member, whose node knows who joined by invitation {BY_DEFAULT}."
 )
-@common
+@with_output
 def list_(output: Output, file: Path | None, data_dir: Path | None) -> None:
     """List the members of the network in FILE (default: the data folder's).
 

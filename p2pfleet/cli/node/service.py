@@ -17,7 +17,7 @@ from p2pfleet.cli.node.agreement import settle_agreement
 from p2pfleet.cli.node.init import agree_option
 from p2pfleet.cli.node.login_service import login_service
 from p2pfleet.cli.node.systemd_unit import HEADER, STATE_FOLDER, UNIT, folder_setting, unit_text
-from p2pfleet.cli.options import common, located
+from p2pfleet.cli.options import located, with_output
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.node_file import DATA_DIR_VARIABLE, load_config
 from p2pfleet.config.toml_file import write_file
@@ -117,7 +117,7 @@ def install(
 
 @service.command(epilog=exit_codes())
 @_scope
-@common
+@with_output
 def uninstall(output: Output, system: bool | None) -> None:
     """Stop the service and remove it. The data folder is kept."""
     if login := login_service(system):
@@ -140,7 +140,7 @@ def uninstall(output: Output, system: bool | None) -> None:
 
 @service.command(epilog=exit_codes())
 @_scope
-@common
+@with_output
 def status(output: Output, system: bool | None) -> None:
     """Show whether the service is installed and running, and where its log is."""
     if login := login_service(system):

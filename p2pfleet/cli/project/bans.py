@@ -11,7 +11,7 @@ import click
 
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.network.owner import folder_of, owners_folder
-from p2pfleet.cli.options import common
+from p2pfleet.cli.options import with_output
 from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.core.errors import ExitCode, suggest, usage_error
 from p2pfleet.core.model.ids import peer_text
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
 @owners_folder
-@common
+@with_output
 def volunteers(output: Output, data_dir: Path | None) -> None:
     """List the project's volunteers, and the address blocks of its page's visitors.
 
@@ -60,7 +60,7 @@ def volunteers(output: Output, data_dir: Path | None) -> None:
 @click.argument("who")
 @click.option("--reason", default="", metavar="TEXT", help="A note that only you see.")
 @owners_folder
-@common
+@with_output
 def ban(output: Output, who: str, reason: str, data_dir: Path | None) -> None:
     """Ban WHO from this node's jobs, at once and until you unban it.
 
@@ -86,7 +86,7 @@ def ban(output: Output, who: str, reason: str, data_dir: Path | None) -> None:
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
 @click.argument("who")
 @owners_folder
-@common
+@with_output
 def unban(output: Output, who: str, data_dir: Path | None) -> None:
     """Lift the ban of WHO: a peer id, a name or an IP address."""
     from p2pfleet.node.owner.bans import without_ban
@@ -102,7 +102,7 @@ def unban(output: Output, who: str, data_dir: Path | None) -> None:
 
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
 @owners_folder
-@common
+@with_output
 def bans(output: Output, data_dir: Path | None) -> None:
     """List the volunteers and address blocks that you have banned, the newest first.
 

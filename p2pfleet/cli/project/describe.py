@@ -17,7 +17,7 @@ import click
 
 from p2pfleet.cli.network.owner import folder_of, owners_folder, signer_of
 from p2pfleet.cli.node.init import agree_option, finish_setup, note_upnp
-from p2pfleet.cli.options import BY_DEFAULT, FOLDER, common, data_dir_option, stacked
+from p2pfleet.cli.options import BY_DEFAULT, FOLDER, data_dir_option, stacked, with_output
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.cli.project.texts import card, one_line, read_about, recovery_advice
 from p2pfleet.config.node_file import NO_PROJECT, NODE_FILE
@@ -126,7 +126,7 @@ def described(first: bool) -> Callable[[Any], Any]:
 @new_recovery_file
 @agree_option
 @owners_folder
-@common
+@with_output
 def new(
     output: Output,
     /,
@@ -222,7 +222,7 @@ def new(
 )
 @key_folder
 @owners_folder
-@common
+@with_output
 def update(
     output: Output,
     /,
@@ -298,7 +298,7 @@ def update(
 
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
 @data_dir_option(f"The project's folder {BY_DEFAULT}.")
-@common
+@with_output
 def show(output: Output, data_dir: Path | None) -> None:
     """Show the project's description and link, and verify its owner's signature."""
     folder = folder_of(data_dir)

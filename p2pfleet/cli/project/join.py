@@ -18,7 +18,7 @@ from p2pfleet.cli.node.agreement import agreement_text, may_start, record_consen
 from p2pfleet.cli.node.identity_setup import make_identity
 from p2pfleet.cli.node.init import finish_setup, next_command, profile_option
 from p2pfleet.cli.node.joining import open_invitation, start_by, store_admission, with_known
-from p2pfleet.cli.options import common
+from p2pfleet.cli.options import with_output
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.cli.project.texts import card, one_line
 from p2pfleet.config.addresses import on_loopback
@@ -95,7 +95,7 @@ class _Offer:
     help="Run the node afterwards (default: ask on a terminal, otherwise do not).",
 )  # fmt: skip
 @machines_folder
-@common
+@with_output
 def join(
     output: Output,
     link: str,

@@ -17,7 +17,7 @@ from p2pfleet.cli.network.owner import folder_of, owners_folder, signer_of
 from p2pfleet.cli.node.identity_setup import make_identity
 from p2pfleet.cli.node.init import agree_option, finish_setup, note_upnp
 from p2pfleet.cli.node.joining import restart_node
-from p2pfleet.cli.options import common
+from p2pfleet.cli.options import with_output
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.cli.project import describe
 from p2pfleet.cli.project.texts import recovery_advice
@@ -55,7 +55,7 @@ _UNCHANGED = "Nothing was changed."
 @describe.new_recovery_file
 @describe.key_folder
 @owners_folder
-@common
+@with_output
 def add_recovery(
     output: Output, recovery_file: Path | None, key_dir: Path | None, data_dir: Path | None
 ) -> None:
@@ -98,7 +98,7 @@ def add_recovery(
 )
 @describe.key_folder
 @owners_folder
-@common
+@with_output
 def replace_key(
     output: Output, abandon_jobs: bool, key_dir: Path | None, data_dir: Path | None
 ) -> None:
@@ -151,7 +151,7 @@ def replace_key(
 @describe.node_options
 @agree_option
 @owners_folder
-@common
+@with_output
 def recover(
     output: Output,
     /,

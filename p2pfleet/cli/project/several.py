@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from p2pfleet.cli.network.owner import folder_of, machines_folder
-from p2pfleet.cli.options import common
+from p2pfleet.cli.options import with_output
 from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.config.network_file import NETWORK_FILE, load_network
 from p2pfleet.core.errors import ExitCode, suggest, usage_error
@@ -19,7 +19,7 @@ from p2pfleet.node.data_dir import folder_option
 
 @click.command(name="list", epilog=exit_codes(ExitCode.DAMAGED))
 @machines_folder
-@common
+@with_output
 def list_projects(output: Output, data_dir: Path | None) -> None:
     """List the projects that this machine helps, with their shares.
 
@@ -33,7 +33,7 @@ def list_projects(output: Output, data_dir: Path | None) -> None:
 @click.argument("name")
 @click.argument("weight", metavar="SHARE", type=click.IntRange(1, SHARE_MAX))
 @machines_folder
-@common
+@with_output
 def share(output: Output, name: str, weight: int, data_dir: Path | None) -> None:
     """Set the SHARE of the project NAME, at once.
 
@@ -55,7 +55,7 @@ def share(output: Output, name: str, weight: int, data_dir: Path | None) -> None
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
 @click.argument("name", required=False)
 @machines_folder
-@common
+@with_output
 def leave(output: Output, name: str | None, data_dir: Path | None) -> None:
     """Stop helping the project NAME, and delete its models and data from this machine.
 
