@@ -35,7 +35,8 @@ def test_a_job_completes_on_others_when_a_volunteer_denies_its_publisher(tmp_pat
         assert [(one["works"], one["claimed"], one["reason"]) for one in found["jobs"]] == [
             (False, 0, "its publisher is denied here")
         ]
-        wait_until("what ran is ended", lambda: not leaves.children(), 5)
+        # A child that was between two units stays for a minute, frozen.
+        wait_until("nothing runs any more", lambda: not leaves.computing(0), 5)
         executed = leaves.status()["executed"]
         assert 0 < executed < 120
         over = finished(net.owner.client, job)
