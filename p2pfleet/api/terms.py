@@ -53,7 +53,7 @@ class Terms(TypedDict, total=False):
         deadline: Stop computing at this time and fail unfinished units: 6h, or 2027-03-01T18:00.
         budget: Allow at most this many unit executions in the whole job; the remaining units then
             fail.
-        strict: Treat warnings as errors, such as outputs that are sensitive to rounding.
+        strict: Treat the trial run's warnings as errors, such as sensitivity to rounding.
         private: Encrypt inputs and outputs (not the model) so that only a unit's volunteers can
             read them. This machine distributes the keys, so units wait while it is offline.
         volunteers: With ``private``: give keys only to these peer ids.

@@ -212,7 +212,7 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
         1, job.BUDGET_MAX, "N",
     )] = None
     strict: Annotated[bool, Term(
-        "Treat warnings as errors, such as outputs that are sensitive to rounding.",
+        "Treat the trial run's warnings as errors, such as sensitivity to rounding.",
     )] = False
     private: Annotated[bool, Term(
         "Encrypt inputs and outputs (not the model) so that only a unit's volunteers can read "
