@@ -35,6 +35,8 @@ HELPERS = 4
 """The volunteers first called to a starving shard, for each one that it lacks."""
 
 STAFF_MIN = 4
+UNSEEN_SHARDS = 32
+"""The most shards for volunteers that may come later: room for about 500."""
 SHARD_WORK_MS = CROWD * 300_000
 """The work per shard of a long job: ten minutes for its volunteers, at two replicas."""
 
@@ -52,15 +54,13 @@ def count_for(volunteers: int, units: int, unit_ms: int = 0) -> int:
     """Return the number of shards for a job.
 
     Args:
-        volunteers: How many the publisher sees. From ``MATES_MAX`` on it stops looking, so there
-            may be many more. A long job then gets room for them, as long as those that are seen
-            can staff every shard.
+        volunteers: How many the publisher sees. There may be many more, now or later, and a long
+            job gets room for them.
         units: The job's units. A shard has one for each of its volunteers at least.
         unit_ms: How long one execution takes; 0 if that is not known.
     """
-    shards = volunteers // CROWD
-    if volunteers >= MATES_MAX:
-        shards = max(shards, min(volunteers // STAFF_MIN, units * unit_ms // SHARD_WORK_MS))
+    room = min(max(UNSEEN_SHARDS, volunteers // STAFF_MIN), units * unit_ms // SHARD_WORK_MS)
+    shards = max(volunteers // CROWD, room)
     return max(1, min(shards, units // CROWD, MAX_SHARDS))
 
 

@@ -4,21 +4,130 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import lru_cache
-from math import sqrt
+from math import isqrt, sqrt
+from typing import NamedTuple
 
-from p2pfleet.core.model.job import Confidence, StopRule
+from p2pfleet.core.model.job import MAX_BATCH, Confidence, FixedQuorum, StopRule, Trust
 from p2pfleet.core.rules.credibility import reaches, replicas_missing
 
 QUORUM = 2
 ASSUME_FAULTY = 0.1
 TOLERANCE = True
 LEASE_MS = 30_000
+WINDOW_MS = Trust().window_ms
+OUTPUT_BYTES = 64 * 2**20
 CPU_MS = 60_000
 REPLICAS_MAX = 64
 RINGERS_PERCENT = 2
 """For a job with a confidence rule; one with a quorum has none."""
 TRUSTED_CHECKS_MAX = 64
 WARM_UP_PERCENT = 3
+
+BATCH_US = 2_000_000
+"""The CPU time of a full batch in a short job: well below the default window."""
+LONG_BATCH_US = 20_000_000
+"""The most in any job, since a volunteer that leaves loses up to one batch in each slot."""
+SHORT_BATCH_US = 500_000
+"""Below this, the overhead of further batches costs more than a shorter tail saves."""
+BUSY_UNIT_OVERHEAD_US = 25_000
+"""What a protocol unit costs the nodes when a model has displaced their caches."""
+ITEM_OVERHEAD_US = 50
+TAIL_BATCHES = 3
+"""The end of a job, in which volunteers fall idle, lasts about so many batch times."""
+LEASE_BATCHES = 6
+"""A claim can be renewed to four leases, so a machine that is 20 times slower still finishes."""
+BATCH_BYTES = 15 * 2**20
+MAX_BATCH_BYTES = 32 * 2**20
+"""The bound on a batch's input even if all its items were the largest."""
+OUTPUT_MARGIN = 16
+"""A batch's output must fit the output limit, and may depend on data that the trial did not see."""
+EQUAL_INPUTS_MARGIN = 4
+FIXED_OUTPUT_MARGIN = 2
+EXECUTIONS_PER_VOLUNTEER = 8
+MIN_BATCHES = 8
+
+
+class Load(NamedTuple):
+    """What is known of a job's items.
+
+    Attributes:
+        items: How many there are.
+        input_bytes: The size of all these.
+        largest_bytes: The size of the largest.
+        output_bytes: The largest output in the trial.
+        cpu_us: The longest time in the trial.
+        fixed_outputs: Whether the model declares every output's whole shape.
+    """
+
+    items: int
+    input_bytes: int
+    largest_bytes: int
+    output_bytes: int
+    cpu_us: int
+    fixed_outputs: bool = False
+
+    @property
+    def item_us(self) -> int:
+        """The time of one item inside a batch."""
+        return self.cpu_us + ITEM_OVERHEAD_US
+
+    @property
+    def batch_us(self) -> int:
+        """The time of a full batch: longer in a longer job, whoever computes it.
+
+        The publisher pays for each batch, and the tail grows with a batch's time. The sum of both
+        is least at the square root of the job's work.
+        """
+        best = isqrt(BUSY_UNIT_OVERHEAD_US * self.items * self.item_us // TAIL_BATCHES)
+        return max(BATCH_US, min(LONG_BATCH_US, best))
+
+
+def batch_for(
+    load: Load,
+    stop: StopRule,
+    volunteers: int = 0,
+    checks: Iterable[int] = (),
+    most_us: int = LONG_BATCH_US,
+) -> int:
+    """Return the preferred number of items in a batch; :func:`batch_that_fits` bounds it.
+
+    Args:
+        load: The job's items.
+        stop: The rule that decides a unit.
+        volunteers: How many are known to take part.
+        checks: Each one's checks in the trust snapshot.
+        most_us: The longest batch that a given lease and window allow.
+    """
+    item_us = load.item_us
+    item_bytes = max(1, load.input_bytes // load.items, load.output_bytes)
+    most = min(min(load.batch_us, most_us) // item_us, BATCH_BYTES // item_bytes, MAX_BATCH)
+    most = min(most, batch_for_records(stop, load.items, checks, BUSY_UNIT_OVERHEAD_US / item_us))
+    replicas = stop.quorum if isinstance(stop, FixedQuorum) else 1
+    volunteers = max(4, volunteers)
+    short_tail = load.items * replicas // (EXECUTIONS_PER_VOLUNTEER * volunteers)
+    spread = load.items // max(MIN_BATCHES, 2 * volunteers)
+    return max(1, min(most, spread, max(short_tail, SHORT_BATCH_US // item_us)))
+
+
+def batch_that_fits(
+    load: Load, memory_bytes: int = 4 * MAX_BATCH_BYTES, output_bytes: int = OUTPUT_BYTES
+) -> int:
+    """Return the most items whose input and output stay within a job's limits; at least one."""
+    equal = load.input_bytes == load.items * load.largest_bytes
+    margin = EQUAL_INPUTS_MARGIN if equal else OUTPUT_MARGIN
+    margin = FIXED_OUTPUT_MARGIN if load.fixed_outputs else margin
+    by_input = min(MAX_BATCH_BYTES, memory_bytes // 4) // max(1, load.largest_bytes)
+    return max(1, min(by_input, output_bytes // (margin * max(64, load.output_bytes))))
+
+
+def lease_for(batch_ms: int) -> int:
+    """Return the lease for batches that take ``batch_ms`` at the publisher, in whole seconds."""
+    return max(LEASE_MS, -(-LEASE_BATCHES * batch_ms // 1000) * 1000)
+
+
+def window_for(batch_ms: int) -> int:
+    """Return the window in which a voter of half the speed still commits, in whole seconds."""
+    return max(WINDOW_MS, -(-batch_ms // 1000) * 1000)
 
 
 def replicas_for_quorum(quorum: int) -> int:

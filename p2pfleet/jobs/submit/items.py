@@ -19,8 +19,8 @@ from p2pfleet.adapters.inputs.unit_names import UnitNames
 from p2pfleet.adapters.sandbox.inside.bundle import BadBundle, BundleReader, Entry
 from p2pfleet.core.errors import option, usage_error
 from p2pfleet.core.model.job import MAX_UNITS, UnitTable
+from p2pfleet.core.rules.terms import MAX_BATCH_BYTES
 from p2pfleet.core.wire.batches import decode_inputs, encode_batch
-from p2pfleet.jobs.submit.batching import MAX_BATCH_BYTES
 from p2pfleet.jobs.submit.fingerprint import Fingerprint
 from p2pfleet.jobs.submit.input_files import input_files
 from p2pfleet.jobs.submit.packing import Keep, pack, read_input
@@ -167,6 +167,14 @@ class Items:
             self._ahead.append(bundle)
             if self.total_bytes >= AHEAD_BYTES or len(self._ahead) >= AHEAD_ITEMS:
                 return
+
+    def times_more(self, request: SubmitRequest) -> int:
+        """Estimate from the size of the files how many times the job exceeds what was read."""
+        unread = self.total_bytes >= AHEAD_BYTES or len(self._ahead) >= AHEAD_ITEMS
+        if not unread or not request.inputs or request.units or request.columns:
+            return 1
+        size = sum(path.stat().st_size for path in input_files(map(Path, request.inputs)))
+        return max(1, size // self.total_bytes)
 
     def __iter__(self) -> Iterator[bytes]:
         """Yield every input, once."""

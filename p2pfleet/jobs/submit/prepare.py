@@ -40,16 +40,16 @@ from p2pfleet.core.model.labels import Labels
 from p2pfleet.core.model.needs import WEIGHTS
 from p2pfleet.core.model.rows import NO_ROWS, RowLayout
 from p2pfleet.core.rules.comparison import FLOATS
+from p2pfleet.core.rules.terms import ITEM_OVERHEAD_US, Load
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest, Ringer
 from p2pfleet.core.wire.names import MAX_TABLE_BYTES
 from p2pfleet.core.wire.tables import options_of, with_needs, with_options
 from p2pfleet.jobs.submit.batching import (
     FULL_OPTIMIZATION_GAIN,
-    ITEM_OVERHEAD_US,
     Audience,
-    Load,
     batch_size,
+    timed,
 )
 from p2pfleet.jobs.submit.effort import effort_of, too_little
 from p2pfleet.jobs.submit.fingerprint import SameJob
@@ -248,7 +248,7 @@ async def prepare(
         layout = await _find_rows(job, packed, table, rows, known_rows)
         if request.split or request.rows or files.were_cut:
             await trial.check_rows(loaded.quantised)
-        request = fitted(request, bench.usage)
+        request = fitted(timed(request, size, trial.slowest_us), bench.usage)
         notes = [*model.notes, *size_notes, *packed.notes, *table_notes, *files.notes]
         if size == 1 and request.decoding is None:
             notes += small_units(request, len(names), packed.first.cpu_ms)
@@ -446,12 +446,12 @@ async def _try_and_pack(
     await trio.to_thread.run_sync(items.read_ahead)
     await trial.begin(samples)
 
-    def choose() -> tuple[int, str]:
-        sizes = items.total_bytes, items.largest_bytes, bench.usage.output_bytes
-        load = Load(len(items.names), *sizes, trial.slowest_us, fixed)
+    def choose(times: int = 1) -> tuple[int, str]:
+        sizes = times * items.total_bytes, items.largest_bytes, bench.usage.output_bytes
+        load = Load(times * len(items.names), *sizes, trial.slowest_us, fixed)
         return batch_size(request, load, audience)
 
-    size, note = choose()
+    size, note = choose(await trio.to_thread.run_sync(items.times_more, request))
     table = await trio.to_thread.run_sync(pack_items, items, size, job.keep, job.lock)
     await trial.measure(samples)
     better, remark = choose()

@@ -4,7 +4,8 @@ import pytest
 
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.job import Confidence, FixedQuorum
-from p2pfleet.jobs.submit.batching import Audience, Load, batch_size
+from p2pfleet.core.rules.terms import Load
+from p2pfleet.jobs.submit.batching import Audience, batch_size, timed
 from p2pfleet.jobs.submit.ringers import how_many
 from p2pfleet.jobs.submit.submission import SubmitRequest
 
@@ -29,10 +30,13 @@ def chosen(items, cpu_us=50, size=1024, largest=0, output=1024, audience=(4, 0),
         (10_000, {"shards": 10}, 31),
         (400, {"cpu_us": 80_000}, 24),
         (200, {"cpu_us": 80_000}, 12),
-        (10**6, {"cpu_us": 79_950}, 25),
+        (6_000, {"cpu_us": 79_950}, 25),
+        (150_000, {"cpu_us": 79_950}, 125),
+        (10**6, {"cpu_us": 79_950}, 250),
         (10**6, {"cpu_us": 79_950, "window_s": 0.8}, 5),
         (10**6, {"cpu_us": 79_950, "lease_s": 1.0}, 3),
-        (10**6, {"cpu_us": 1_500_000}, 1),
+        (200, {"cpu_us": 1_500_000}, 1),
+        (10**6, {"cpu_us": 1_500_000}, 13),
         (10**6, {}, 15_360),
         (10**6, {"largest": 2048}, 4096),
         (10**6, {"size": MIB}, 15),
@@ -79,10 +83,26 @@ def test_older_volunteers_are_left_out_only_if_the_others_are_faster_without_the
 
 
 @pytest.mark.parametrize("audience", [(0, 0), (1, 0)])
-def test_on_an_unknown_network_only_large_jobs_of_short_items_are_batched(audience):
+def test_on_an_unknown_network_only_long_jobs_and_many_short_items_are_batched(audience):
     assert chosen(9_999, audience=audience) == (1, "")
     assert chosen(10_000, audience=audience) == (1250, "")
-    assert chosen(10_000, cpu_us=80_000, audience=audience) == (1, "")
+    assert chosen(5_000, cpu_us=80_000, audience=audience) == (1, "")
+    assert chosen(10_000, cpu_us=80_000, audience=audience) == (32, "")
+
+
+@pytest.mark.parametrize(
+    ("size", "given", "lease_s", "window_s"),
+    [
+        (25, {}, None, None),
+        (250, {}, 120, 20),
+        (250, {"lease_s": 90.0}, 90, 20),
+        (250, {"window_s": 50.0}, 120, 50),
+        (65_536, {}, 31_458, 3_600),
+    ],
+)
+def test_the_lease_and_the_window_follow_long_batches(size, given, lease_s, window_s):
+    request = timed(SubmitRequest("m", (), "job", **given), size, 80_000)
+    assert (request.lease_s, request.window_s) == (lease_s, window_s)
 
 
 def test_a_small_gain_needs_nearly_every_volunteer():

@@ -268,7 +268,8 @@ class HandOut:
         if peer not in self._workers:
             self._workers[peer] = Worker(Answers(peer), visit.block, visit.subnet)
         worker = self._workers[peer]
-        patience = FIRST_PATIENCE_MS if worker.mean_ms is None else PATIENCE_MS
+        first = max(FIRST_PATIENCE_MS, settlement.manifest.lease_ms // 2)
+        patience = first if worker.mean_ms is None else PATIENCE_MS
         usual = int(PATIENCE_TIMES * (visitors.usual_ms or 0) * (1 + len(worker.held)))
         longest = settlement.leases.hold_ms - FLUSH_MAX_MS  # it must not lapse
         worker.held[number] = Hold(
