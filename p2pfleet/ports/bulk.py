@@ -136,6 +136,10 @@ class Packs(BlobReader, Protocol):
         """
         ...
 
+    def add_member(self, ref: BlobRef) -> None:
+        """Make a range of a stored blob available under its own CID, if it has ``ref``'s hash."""
+        ...
+
     def lacking_bytes(self, refs: Sequence[BlobRef]) -> int:
         """Return the bytes still to download of these whole blobs.
 

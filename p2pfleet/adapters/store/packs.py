@@ -140,6 +140,17 @@ class FilePacks:
         self._keep_new(pack, data, rows, owner)
         return [(pack, row.offset, row.length) for row in rows]
 
+    def add_member(self, ref: BlobRef) -> None:
+        """Index a range of a stored blob under its own CID, after checking it; see the port."""
+        member = Member(cid_from_sha256(ref.sha256), ref.offset, ref.length)
+        (data,) = self.ranges([(ref.cid, ref.offset, ref.length)])
+        if data is None or cid_of(data) != member.cid:
+            return
+        with self._lock:
+            place = self._place(ref.cid)
+            if place is not None and place.blob == ref.cid:
+                self._index.add(ref.cid, place.length, [member], self._last_use)
+
     def partial(self, ref: BlobRef) -> FilePartial:
         """Begin or continue to fetch. The finished range is kept under the CID of its SHA-256.
 

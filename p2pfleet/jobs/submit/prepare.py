@@ -45,6 +45,7 @@ from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest, Ringer
 from p2pfleet.core.wire.names import MAX_TABLE_BYTES
 from p2pfleet.core.wire.tables import options_of, with_needs, with_options
+from p2pfleet.core.wire.weights_range import without_trailer
 from p2pfleet.jobs.submit.batching import (
     FULL_OPTIMIZATION_GAIN,
     Audience,
@@ -229,7 +230,7 @@ async def prepare(
         cid = storing.result()
         reading = partial(InputFiles, request, bench.child.signature, rows)
         if unfinished:
-            await trio.to_thread.run_sync(_find_same, reading(), request, cid, unfinished)
+            await trio.to_thread.run_sync(_find_same, reading(), request, model.data, unfinished)
         files = reading()
         source = files.read() if stored is None else stored.read(packs, secret_of)
         leading = 1 if stored is None else RETRY_SAMPLES
@@ -519,13 +520,14 @@ def _per_batch(effort: Effort, size: int) -> Effort:
 
 
 def _find_same(
-    files: InputFiles, request: SubmitRequest, model: Cid, unfinished: Mapping[str, JobId]
+    files: InputFiles, request: SubmitRequest, model: bytes, unfinished: Mapping[str, JobId]
 ) -> None:
     """Raise :class:`SameJob` before anything is packed: other batches would take room again."""
     deque(files.read(), maxlen=0)
-    for known in (files.marks.of(request, model), files.marks.legacy(request, model)):
-        if known in unfinished:
-            raise SameJob(unfinished[known])
+    for cid in map(cid_of, (model, without_trailer(model))):  # releases up to 0.3.0 wrote none
+        for known in (files.marks.of(request, cid), files.marks.legacy(request, cid)):
+            if known in unfinished:
+                raise SameJob(unfinished[known])
 
 
 def _recut(request: SubmitRequest, size: int, better: int) -> bool:

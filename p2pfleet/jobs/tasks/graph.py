@@ -12,6 +12,7 @@ import onnx
 from google.protobuf.message import DecodeError
 from onnx import TensorProto, helper, numpy_helper
 
+from p2pfleet.adapters.models import with_weights_range
 from p2pfleet.core.errors import usage_error
 from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
 
@@ -65,7 +66,7 @@ class Graph:
         except DecodeError as error:
             raise usage_error(f"{name} is not an ONNX model.", export) from error
         self._graph = self._model.graph
-        self._added = 0
+        self._added, self._published_tensors = 0, len(self._graph.initializer)
         self.name = name
         self.inputs = _values(self._declared_inputs())
         self.outputs = _values(self._graph.output)
@@ -198,7 +199,7 @@ class Graph:
         """Return the ONNX file, and free the graph with its weights."""
         data: bytes = self._model.SerializeToString(deterministic=True)
         del self._model, self._graph
-        return data
+        return with_weights_range(data, self._published_tensors)
 
     def _declared_inputs(self) -> list[Any]:
         constants = {tensor.name for tensor in self._graph.initializer}

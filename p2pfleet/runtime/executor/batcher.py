@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Hashable, Sequence
 from typing import Final, Generic, TypeVar
 
 from p2pfleet.core.events import Event
-from p2pfleet.core.model.ids import JobId, PeerId
+from p2pfleet.core.model.ids import Cid, JobId, PeerId
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.wire.names import RANGES_BYTES, RANGES_MAX, REQUESTS_AHEAD, SMALL_RANGE_BYTES
 from p2pfleet.ports.bulk import Bulk
@@ -115,6 +115,26 @@ class MemoryBlob:
             return True
         self.restart()
         return False
+
+
+class _UncheckedBlob(MemoryBlob):
+    def finish(self) -> bool:
+        """Accept any bytes, so that the transport blames nobody for them."""
+        return True
+
+
+async def fetch_unchecked(
+    bulk: Bulk, cid: Cid, offset: int, length: int, sources: Sequence[PeerId]
+) -> bytes:
+    """Fetch a range whose hash is unknown from the first source that has it.
+
+    Raises:
+        BlobNotFound: No source delivered it.
+    """
+    # A hash unlike the blob's makes the transport treat the range as a piece, not the blob.
+    blob = _UncheckedBlob(BlobRef(cid, offset, length, bytes(32)))
+    await bulk.fetch(blob, sources)
+    return blob.data
 
 
 async def fetch_together(

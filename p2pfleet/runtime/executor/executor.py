@@ -44,6 +44,7 @@ from p2pfleet.runtime.crypto.private_jobs import KeyBox
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.executor.batcher import IN_MEMORY_BYTES, Batcher, Failed, Work, fetch_together
 from p2pfleet.runtime.executor.batches import WITHHELD
+from p2pfleet.runtime.executor.cached_weights import fetch_model
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.inputs import Inputs, packs_known
 from p2pfleet.runtime.executor.item_checks import ItemChecker, check_items, judge_tie, unable
@@ -339,9 +340,13 @@ class Executor:
             if not own:
                 smallest = min(unit.length for unit in units.units)
                 await self._check_room(effect.job, (table, model, *weights), smallest)
-            for ref in (model, *weights):
-                if self._link_blob is not None:
+            if self._link_blob is not None:
+                for ref in (model, *weights):
                     await trio.to_thread.run_sync(self._link_blob, ref)
+            await fetch_model(
+                effect.job, model, effect.sources, self._packs, self._bulk, self.fetch
+            )
+            for ref in weights:
                 await self.fetch(effect.job, ref, effect.sources)
             # The core relies on the declared lengths, and no download checked those of cached
             # blobs.

@@ -16,26 +16,17 @@ from p2pfleet.core.effects import Challenge
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.events import ChallengeAnswered, Event
 from p2pfleet.core.model.ids import cid_from_sha256
-from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.rules.custody import SAMPLE_BYTES
 from p2pfleet.core.state.replication.challenges import ABSENT, GOOD, LOST, WRONG
 from p2pfleet.ports.bulk import BlobNotFound, Bulk, Packs
 from p2pfleet.ports.traffic import OverBudget
-from p2pfleet.runtime.executor.batcher import MemoryBlob
+from p2pfleet.runtime.executor.batcher import fetch_unchecked
 
 log = logging.getLogger(__name__)
 
 UNASKED: Final = "unasked"
 TIMEOUT_S: Final = 60.0
 AT_ONCE: Final = 2
-
-
-class _Sample(MemoryBlob):
-    """A piece that skips the hash check, so that the transport blames nobody for its bytes."""
-
-    def finish(self) -> bool:
-        """Accept any bytes; the caller compares them with the local copy."""
-        return True
 
 
 class StorageChallenges:
@@ -60,17 +51,15 @@ class StorageChallenges:
         own = await trio.to_thread.run_sync(self._read, effect, offset, size)
         if own is None:
             return LOST
-        # A hash unlike the blob's makes the transport treat the range as a piece, not the blob.
-        ref = BlobRef(cid_from_sha256(effect.digest), offset, size, bytes(32))
-        sample = _Sample(ref)
+        cid = cid_from_sha256(effect.digest)
         with trio.move_on_after(TIMEOUT_S):
             try:
-                await self._bulk.fetch(sample, (effect.peer,))
+                sample = await fetch_unchecked(self._bulk, cid, offset, size, (effect.peer,))
             except OverBudget:
                 return UNASKED
             except (BlobNotFound, P2pfleetError):
                 return ABSENT
-            if sample.data == own:
+            if sample == own:
                 return GOOD
             return await trio.to_thread.run_sync(self._whose_fault, effect)
         return ABSENT

@@ -35,6 +35,7 @@ from p2pfleet.core.rules.admission import ringers_hash
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import RINGERS_MAX, OpenRingers
 from p2pfleet.core.wire.tensors import decode_bundle, digest_of
+from p2pfleet.core.wire.weights_range import trailer
 from p2pfleet.jobs.submit import ringers as ringing
 from p2pfleet.jobs.submit.fingerprint import Fingerprint, SameJob
 from p2pfleet.jobs.submit.keywords import request_from
@@ -423,6 +424,15 @@ async def test_a_job_stored_while_exact_was_the_default_is_resumed(tmp_path: Pat
         old = await prepared(tmp_path / "old", *job, tolerance=False)
     with pytest.RaisesGroup(SameJob, allow_unwrapped=True, flatten_subgroups=True):
         await prepared(tmp_path / "again", *job, unfinished={old.fingerprint: b"old"})
+
+
+@guarded
+async def test_a_job_whose_model_had_no_trailer_is_resumed(tmp_path: Path) -> None:
+    model, given = models.matmul(16), {"x": ROWS[:2]}
+    old = await prepared(tmp_path / "old", model, given)
+    model += trailer(bytes(32), 1, 1)
+    with pytest.RaisesGroup(SameJob, allow_unwrapped=True, flatten_subgroups=True):
+        await prepared(tmp_path / "again", model, given, unfinished={old.fingerprint: b"old"})
 
 
 @guarded
