@@ -80,13 +80,15 @@ def lease_units(mean_ms: float | None, slots: int, remaining: int, volunteers: i
     return max(min(CLAIM_UNITS_MAX, slots), min(lease_units_most(mean_ms, slots), share))
 
 
-def group_units(slots: int, open_units: int, volunteers: int) -> int:
+def group_units(slots: int, open_units: int, volunteers: int, batch: int = 0) -> int:
     """Return how many units to execute at once in a job that decodes them in groups.
 
     The cap is a whole fair share, since a group takes much less time than its units in turn.
+    Where a unit is a ``batch`` of prompts, a spare one refills the group while the others end.
     """
     share = -(-open_units // max(1, volunteers))
-    return min(CLAIM_UNITS_MAX, max(slots, min(GROUP_UNITS * slots, share)))
+    each = -(-GROUP_UNITS // batch) + 1 if batch else GROUP_UNITS
+    return min(CLAIM_UNITS_MAX, max(slots, min(each * slots, share)))
 
 
 def group_claims(mean_ms: float | None, slots: int, lease_ms: int) -> int:

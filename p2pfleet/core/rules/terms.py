@@ -57,6 +57,7 @@ class Load(NamedTuple):
         output_bytes: The largest output in the trial.
         cpu_us: The longest time in the trial.
         fixed_outputs: Whether the model declares every output's whole shape.
+        most_items: A further bound on a batch.
     """
 
     items: int
@@ -65,6 +66,7 @@ class Load(NamedTuple):
     output_bytes: int
     cpu_us: int
     fixed_outputs: bool = False
+    most_items: int = MAX_BATCH
 
     @property
     def item_us(self) -> int:
@@ -117,7 +119,8 @@ def batch_that_fits(
     margin = EQUAL_INPUTS_MARGIN if equal else OUTPUT_MARGIN
     margin = FIXED_OUTPUT_MARGIN if load.fixed_outputs else margin
     by_input = min(MAX_BATCH_BYTES, memory_bytes // 4) // max(1, load.largest_bytes)
-    return max(1, min(by_input, output_bytes // (margin * max(64, load.output_bytes))))
+    by_output = output_bytes // (margin * max(64, load.output_bytes))
+    return max(1, min(by_input, by_output, load.most_items))
 
 
 def lease_for(batch_ms: int) -> int:

@@ -45,6 +45,7 @@ class Volunteer(msgspec.Struct):
         mean_ms: The moving average of an execution's time.
         caught_up: Whether the others have been asked what they claimed before this node joined.
         starts_early: Whether assigned units may start before the allowance lets it claim them.
+        batch: The items in a unit of the job; 0 if units are not batches.
         unannounced: The outputs of such units, as (digest, length), until they are claimed.
     """
 
@@ -66,6 +67,7 @@ class Volunteer(msgspec.Struct):
     mean_ms: float | None = None
     caught_up: bool = False
     starts_early: bool = False
+    batch: int = 0
     unannounced: dict[int, tuple[Digest, int]] = {}
 
     @classmethod
@@ -201,7 +203,7 @@ class Volunteer(msgspec.Struct):
         each_ms = None if self.mean_ms is None else self.mean_ms / share
         if settlement.drafting:
             undecided = self.selector.undecided(settlement) - len(self.unannounced)
-            target = rule.group_units(self.slots, undecided, context.volunteers())
+            target = rule.group_units(self.slots, undecided, context.volunteers(), self.batch)
             room = target - len(held)
             if room <= 0:
                 return [], []
