@@ -183,7 +183,8 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     )] = None
     window_s: Annotated[float | None, Term(
         "Seconds a volunteer waits for other commitments before revealing its result. Raise it if "
-        f"volunteers differ in speed (default: {job.Trust().window_ms / 1000:g}).",
+        f"volunteers differ in speed (default: {job.Trust().window_ms / 1000:g}, or the time of "
+        "a longer batch).",
         job.WINDOW_MIN_MS / 1000, job.WINDOW_MAX_MS // 1000, "SECONDS",
     )] = None
     shards: Annotated[int | None, Term(
@@ -193,7 +194,8 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     )] = None
     batch: Annotated[int | None, Term(
         "Number of units that are scheduled and sent together; each keeps its own result "
-        "(default: up to 2 s of work). 1 turns batches off.", 1, job.MAX_BATCH, "N",
+        "(default: up to 2 s of work, or 20 s in a long job). 1 turns batches off.",
+        1, job.MAX_BATCH, "N",
     )] = None
     expires_h: Annotated[float, Term(
         "Hours until volunteers may discard the job (at most 30 days).",
