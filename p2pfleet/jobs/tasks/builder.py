@@ -70,11 +70,12 @@ class PreparedTask:
 class Encoder(Protocol):
     """Turns the values of rows into a model's inputs, as ``TextEncoder`` does.
 
-    ``window`` is the number of rows that are sorted by length together, and ``notes`` are the
-    choices that were made for the user.
+    ``window`` is the number of rows that are sorted by length together, ``at_once`` the number
+    that keeps all cores busy, and ``notes`` are the choices that were made for the user.
     """
 
     window: int
+    at_once: int = 1
     notes: list[str]
 
     def encode(self, items: Sequence[object]) -> list[Array | BadItem]:
@@ -219,17 +220,19 @@ class JobBuilder:
             write_weights(self._weights, self._folder)
         window: list[Chunk] = []
         rows: list[Array | BadItem] = []
+        items: list[object] = []
         size = 0
         for chunk in chunks:
-            usable = [item for item in chunk.items if not isinstance(item, BadItem)]
-            encoded = iter(encoder.encode(usable))
-            rows += [item if isinstance(item, BadItem) else next(encoded) for item in chunk.items]
+            items += chunk.items
             window.append(replace(chunk, items=[]))
             size += chunk.columns.nbytes
-            if len(rows) >= encoder.window or size >= WINDOW_BYTES:
+            full = len(rows) + len(items) >= encoder.window or size >= WINDOW_BYTES
+            if full or len(items) >= encoder.at_once:
+                rows, items = rows + _encoded(encoder, items), []
+            if full:
                 self._write_window(graph, encoder, window, rows)
                 window, rows, size = [], [], 0
-        self._write_window(graph, encoder, window, rows)
+        self._write_window(graph, encoder, window, rows + _encoded(encoder, items))
         self.notes[:0] = encoder.notes
         self.warnings += encoder.warnings()
 
@@ -259,6 +262,12 @@ class JobBuilder:
         """Name the next unit. Messages show the name, and the job's fingerprint includes it."""
         name = f"{word} {self._units:06d}, row {self.count + min(group) + 1}"
         return f"{name} and {len(group) - 1} more" if len(group) > 1 else name
+
+
+def _encoded(encoder: Encoder, items: Sequence[object]) -> list[Array | BadItem]:
+    usable = [item for item in items if not isinstance(item, BadItem)]
+    encoded = iter(encoder.encode(usable) if usable else ())
+    return [item if isinstance(item, BadItem) else next(encoded) for item in items]
 
 
 def _groups(

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import io
 import os
+import threading
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import numpy as np
@@ -28,16 +30,49 @@ UNIT_PIXELS = 224**2
 """One picture of the usual size: the activations of more do not stay in the processor's cache."""
 LARGE_UNIT_PIXELS = 16 * 224**2
 """About two seconds and 300 MiB for ResNet-50."""
-THREADS = min(4, usable_cores())
+THREADS = usable_cores()
+DECODING_PIXELS = 160_000_000
+"""Decoded at one time by all threads: 13 photos of 12 megapixels, in about 1.2 GiB at most."""
+REDUCED_MARGIN = 2
+"""A reduced decode keeps at least this many pixels for each one of a side of the scaled picture."""
 # Not every format that Pillow knows: for EPS it would run Ghostscript on the file.
 FORMATS = ("JPEG", "PNG", "WEBP", "AVIF", "TIFF", "GIF", "BMP", "PPM", "JPEG2000")
 
 
-class PictureEncoder(Encoder):
-    """Turns pictures into the input of ``graph``, and prepends their normalisation to it."""
+class _PixelBudget:
+    """Limits the pixels that threads decode at the same time."""
 
-    def __init__(self, graph: Graph, source: ModelSource, assumptions: list[str]) -> None:
+    def __init__(self) -> None:
+        self._used = 0
+        self._changed = threading.Condition()
+
+    @contextmanager
+    def reserved(self, pixels: int) -> Iterator[None]:
+        with self._changed:
+            self._changed.wait_for(lambda: not self._used or self._used + pixels <= DECODING_PIXELS)
+            self._used += pixels
+        try:
+            yield
+        finally:
+            with self._changed:
+                self._used -= pixels
+                self._changed.notify_all()
+
+
+class PictureEncoder(Encoder):
+    """Turns pictures into the input of ``graph``, and prepends their normalisation to it.
+
+    With ``fast_decode``, large JPEG files are decoded at 1/2, 1/4 or 1/8 of their size. That moves
+    results by far more than a job's tolerance, so it is never the default.
+    """
+
+    at_once = 4 * THREADS
+
+    def __init__(
+        self, graph: Graph, source: ModelSource, assumptions: list[str], fast_decode: bool = False
+    ) -> None:
         self.notes: list[str] = []
+        self._fast_decode, self._budget = fast_decode, _PixelBudget()
         old = graph.inputs[0]
         channels_last = old.shape[1] not in (1, 3) and old.shape[3] in (1, 3)
         axes = (1, 2, 3) if channels_last else (2, 3, 1)
@@ -74,17 +109,26 @@ class PictureEncoder(Encoder):
 
     def encode(self, items: Sequence[object]) -> list[Array | BadItem]:
         """Return each item as uint8 [height, width, channels], or its fault."""
-        # A PIL image loads lazily and not thread-safely, and may be in the list twice.
-        threads = 1 if any(isinstance(item, Image.Image) for item in items) else THREADS
-        with warnings.catch_warnings(), ThreadPoolExecutor(threads) as pool:
+        # A PIL image loads lazily and not thread-safely; it, or its file, may be in the list twice.
+        files = [id(getattr(item, "fp", None) or item) for item in items]
+        locks = {file: threading.Lock() for file in files}
+        with warnings.catch_warnings(), ThreadPoolExecutor(THREADS) as pool:
             warnings.filterwarnings("ignore", module=r"PIL\.")
-            return list(pool.map(self._encode, items))
+            return list(pool.map(self._encode, items, map(locks.__getitem__, files)))
 
-    def _encode(self, item: object) -> Array | BadItem:
-        try:
-            return np.atleast_3d(np.asarray(fit(decode(item, self._mode), self._config)))
-        except BadItem as fault:
-            return BadItem(str(fault))  # without the traceback, which holds the pixels
+    def _encode(self, item: object, lock: threading.Lock) -> Array | BadItem:
+        least = REDUCED_MARGIN * int(np.max(self._config.resize)) if self._fast_decode else None
+        with lock, ExitStack() as held:
+
+            def reserve(pixels: int) -> None:
+                held.enter_context(self._budget.reserved(pixels))
+
+            try:
+                return np.atleast_3d(
+                    np.asarray(fit(decode(item, self._mode, least, reserve), self._config))
+                )
+            except BadItem as fault:
+                return BadItem(str(fault))  # without the traceback, which holds the pixels
 
     def rows_per_unit(self, longest: Array, large: bool) -> int:
         """Return how many pictures a unit may have."""
@@ -95,17 +139,28 @@ class PictureEncoder(Encoder):
         return {self._input: np.stack(rows)}
 
 
-def decode(item: object, mode: str = "RGB") -> Image.Image:
+def decode(
+    item: object,
+    mode: str = "RGB",
+    least_side: int | None = None,
+    reserve: Callable[[int], None] = lambda pixels: None,
+) -> Image.Image:
     """Return a path, a file's bytes, a PIL image or an array as an upright 8-bit image.
+
+    Args:
+        least_side: A JPEG file may be decoded at a reduced size, with sides of at least this.
+        reserve: Called with the number of pixels, before they take memory.
 
     Raises:
         BadItem: It is no picture, is damaged, or exceeds a limit.
     """
     try:
         if isinstance(item, np.ndarray):
+            reserve(int(np.prod(item.shape[:2])))
             return _flattened(_from_array(item), mode)
         if isinstance(item, Image.Image):
             _check_pixels(*item.size)
+            reserve(item.width * item.height)
             return _flattened(ImageOps.exif_transpose(item), mode)
         if isinstance(item, str | os.PathLike):
             file: Path | io.BytesIO = Path(item)
@@ -117,6 +172,9 @@ def decode(item: object, mode: str = "RGB") -> Image.Image:
         Image.init()
         with Image.open(file, formats=[name for name in FORMATS if name in Image.OPEN]) as image:
             _check_pixels(*image.size)
+            if least_side is not None:
+                image.draft(None, (least_side, least_side))
+            reserve(image.width * image.height)
             ImageOps.exif_transpose(image, in_place=True)
             return _flattened(image, mode)
     except BadItem:
