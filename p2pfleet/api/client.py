@@ -340,6 +340,7 @@ class Client:
         pooling: str | None = None,
         prefix: str = "",
         chunk: bool = False,
+        fast_decode: bool = False,
         sheet: str | None = None,
         install_converter: bool = False,
         progress: bool | None = None,
@@ -361,6 +362,7 @@ class Client:
             pooling: ``"mean"``, ``"cls"``, ``"max"`` or ``"last"``. The default follows the model.
             prefix: Text to put before each text, such as ``"query: "`` for E5 models.
             chunk: Embed each chunk of a long text instead of truncating it.
+            fast_decode: Decode large JPEG files at a reduced size, which changes results slightly.
             sheet: The sheet of an Excel workbook.
             install_converter: Agree to install the converter, if the model has no ONNX file.
             progress: Show progress on standard error. The default does in terminals and notebooks.
@@ -379,7 +381,7 @@ class Client:
                 read, or no volunteer joined in time.
         """
         with _in_python():
-            task = Embed(column, normalize, max_tokens, pooling, prefix, chunk)
+            task = Embed(column, normalize, max_tokens, pooling, prefix, chunk, fast_decode)
             source = TaskSource(model, texts, sheet, install_converter)
             return self._run_task(task, source, progress, on_bound, terms).embeddings(chunk)
 
@@ -396,6 +398,7 @@ class Client:
         multi_label: bool = False,
         pair: str | None = None,
         chunk: bool = False,
+        fast_decode: bool = False,
         sheet: str | None = None,
         install_converter: bool = False,
         progress: bool | None = None,
@@ -420,6 +423,7 @@ class Client:
             multi_label: Score each of ``labels`` independently of the others.
             pair: A table's column of second texts, for a model that takes pairs.
             chunk: Give a result for each chunk of a long text instead of truncating it.
+            fast_decode: Decode large JPEG files at a reduced size, which changes results slightly.
             sheet: The sheet of an Excel workbook.
             install_converter: Agree to install the converter, if the model has no ONNX file.
             progress: Show progress on standard error. The default does in terminals and notebooks.
@@ -436,7 +440,9 @@ class Client:
                 be read, or no volunteer joined in time.
         """
         with _in_python():
-            task = Classify(column, top, max_tokens, labels, template, multi_label, pair, chunk)
+            task = Classify(
+                column, top, max_tokens, labels, template, multi_label, pair, chunk, fast_decode
+            )
             source = TaskSource(model, items, sheet, install_converter)
             return self._run_task(task, source, progress, on_bound, terms).classifications(chunk)
 

@@ -253,6 +253,7 @@ class TrioClient:
         pooling: str | None = None,
         prefix: str = "",
         chunk: bool = False,
+        fast_decode: bool = False,
         sheet: str | None = None,
         install_converter: bool = False,
         progress: bool | None = None,
@@ -260,7 +261,7 @@ class TrioClient:
         **terms: Unpack[Terms],
     ) -> Array:
         """Compute one embedding per text or picture, exactly like :meth:`Client.embed`."""
-        task = Embed(column, normalize, max_tokens, pooling, prefix, chunk)
+        task = Embed(column, normalize, max_tokens, pooling, prefix, chunk, fast_decode)
         source = TaskSource(model, texts, sheet, install_converter)
         return (await self._run_task(task, source, progress, on_bound, terms)).embeddings(chunk)
 
@@ -277,6 +278,7 @@ class TrioClient:
         multi_label: bool = False,
         pair: str | None = None,
         chunk: bool = False,
+        fast_decode: bool = False,
         sheet: str | None = None,
         install_converter: bool = False,
         progress: bool | None = None,
@@ -284,7 +286,9 @@ class TrioClient:
         **terms: Unpack[Terms],
     ) -> list[Classification]:
         """Find the labels of each text or picture, exactly like :meth:`Client.classify`."""
-        task = Classify(column, top, max_tokens, labels, template, multi_label, pair, chunk)
+        task = Classify(
+            column, top, max_tokens, labels, template, multi_label, pair, chunk, fast_decode
+        )
         source = TaskSource(model, items, sheet, install_converter)
         return (await self._run_task(task, source, progress, on_bound, terms)).classifications(
             chunk

@@ -2,7 +2,12 @@
 
 import click
 
-from p2pfleet.cli.tasks.command import column_option, max_tokens_option, task_command
+from p2pfleet.cli.tasks.command import (
+    column_option,
+    fast_decode_option,
+    max_tokens_option,
+    task_command,
+)
 
 classify = task_command(
     "classify",
@@ -41,4 +46,5 @@ classify = task_command(
         "--chunk", is_flag=True,
         help="Give a row for each chunk of a long text, with its offsets, instead of truncating.",
     ),
+    fast_decode_option,
 )  # fmt: skip

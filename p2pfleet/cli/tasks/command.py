@@ -36,6 +36,10 @@ _OTHER_FORMATS = (".arrow", ".feather", ".h5", ".json", ".npy", ".pkl", ".txt", 
 column_option = click.option(
     "--column", metavar="NAME", help="The table's column to read, if there is a choice."
 )
+fast_decode_option = click.option(
+    "--fast-decode", is_flag=True,
+    help="Decode large JPEG photos at a reduced size. It is faster, but changes results slightly.",
+)  # fmt: skip
 max_tokens_option = click.option(
     "--max-tokens", metavar="N", type=click.IntRange(1),
     help="Truncate texts to N tokens (default: the model's limit).",

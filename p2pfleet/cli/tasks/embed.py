@@ -2,7 +2,12 @@
 
 import click
 
-from p2pfleet.cli.tasks.command import column_option, max_tokens_option, task_command
+from p2pfleet.cli.tasks.command import (
+    column_option,
+    fast_decode_option,
+    max_tokens_option,
+    task_command,
+)
 
 embed = task_command(
     "embed",
@@ -31,4 +36,5 @@ embed = task_command(
         "--chunk", is_flag=True,
         help="Give a row for each chunk of a long text, with its offsets, instead of truncating.",
     ),
+    fast_decode_option,
 )  # fmt: skip

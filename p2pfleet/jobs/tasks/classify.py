@@ -57,6 +57,7 @@ class Classify(Task):
         multi_label: Score each of ``labels`` independently of the others.
         pair: The table's column of second texts, for a model that takes pairs.
         chunk: Give a row for each chunk of a text instead of truncating it.
+        fast_decode: Decode large JPEG files at a reduced size, which changes results slightly.
     """
 
     kind = "classify"
@@ -70,6 +71,7 @@ class Classify(Task):
     multi_label: bool = False
     pair: str | None = None
     chunk: bool = False
+    fast_decode: bool = False
 
     def __post_init__(self) -> None:
         check_count("top", self.top)
@@ -104,7 +106,7 @@ class Classify(Task):
             from p2pfleet.jobs.tasks.pictures import PictureEncoder
 
             refuse_text_options(graph, self, "max_tokens", "labels", "pair", "chunk")
-            pictures = PictureEncoder(graph, job.model, job.assumptions)
+            pictures = PictureEncoder(graph, job.model, job.assumptions, self.fast_decode)
             self._store(job, _extend(graph, job))
             job.write_batches(graph, pictures, job.read({"column": self.column}, pictures=True))
             return

@@ -53,6 +53,7 @@ class Embed(Task):
         pooling: One of ``POOLINGS``. ``None`` follows the model.
         prefix: Text to put before each text, such as ``"query: "``.
         chunk: Give a row for each chunk of a text instead of truncating it.
+        fast_decode: Decode large JPEG files at a reduced size, which changes results slightly.
     """
 
     kind = "embed"
@@ -64,6 +65,7 @@ class Embed(Task):
     pooling: str | None = None
     prefix: str = ""
     chunk: bool = False
+    fast_decode: bool = False
 
     def __post_init__(self) -> None:
         if self.max_tokens is not None:
@@ -84,7 +86,7 @@ class Embed(Task):
             from p2pfleet.jobs.tasks.pictures import PictureEncoder
 
             refuse_text_options(graph, self, "max_tokens", "prefix", "chunk")
-            pictures = PictureEncoder(graph, job.model, job.assumptions)
+            pictures = PictureEncoder(graph, job.model, job.assumptions, self.fast_decode)
             _embed_pictures(graph, job, self)
             job.write_batches(graph, pictures, job.read({"column": self.column}, pictures=True))
             return

@@ -6,6 +6,7 @@ import io
 import struct
 import subprocess
 import sys
+import threading
 import zlib
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,7 @@ from sklearn.datasets import load_sample_image
 from p2pfleet import P2pfleetError
 from p2pfleet.adapters.models import ModelSource
 from p2pfleet.jobs.submit.local_model import LocalModel
+from p2pfleet.jobs.tasks import pictures
 from p2pfleet.jobs.tasks.classify import Classify
 from p2pfleet.jobs.tasks.picture_config import PictureConfig, read_picture_config
 from p2pfleet.jobs.tasks.pictures import MAX_FILE_BYTES, decode, fit
@@ -212,3 +214,38 @@ def test_unusable_preprocessing_is_refused(tmp_path: Path, steps: Any, words: st
     model = write(picture_model(tmp_path / "m"), {"preprocessor_config.json": steps})
     with pytest.raises(P2pfleetError, match=words):
         run(Classify(), model, [np.zeros((9, 9))])
+
+
+def test_a_large_photo_is_decoded_at_a_reduced_size_only_on_request(tmp_path: Path) -> None:
+    photo = saved(Image.fromarray(load_sample_image("china.jpg")), "JPEG")
+    assert decode(photo, least_side=100).size == (160, 107)
+    model = picture_model(tmp_path / "m")
+
+    def pixels(task: Classify, item: object) -> Any:
+        return run(task, model, [item]).units[0]["pictures"].astype(int)
+
+    exact = pixels(Classify(), np.asarray(Image.open(io.BytesIO(photo))))
+    assert (pixels(Classify(), photo) == exact).all()
+    assert 0 < np.abs(pixels(Classify(fast_decode=True), photo) - exact).mean() < 3
+
+
+@pytest.mark.parametrize(("budget", "together"), [(6 * 400, 6), (3 * 400, 3), (399, 1)])
+def test_all_cores_decode_within_a_budget_of_pixels(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, budget: int, together: int
+) -> None:
+    monkeypatch.setattr(pictures, "THREADS", 6)
+    monkeypatch.setattr(pictures, "DECODING_PIXELS", budget)
+    meeting, inside, counts = threading.Barrier(together, timeout=60), [], []
+
+    def scale(image: Image.Image, config: PictureConfig) -> Image.Image:
+        inside.append(None)
+        counts.append(len(inside))
+        meeting.wait()
+        threading.Event().wait(0.02)  # a thread that ignores the budget would enter now
+        inside.pop()
+        return fit(image, config)
+
+    monkeypatch.setattr(pictures, "fit", scale)
+    files = [io.BytesIO(saved(Image.new("RGB", (20, 20), ORANGE), "PNG")) for _ in range(6)]
+    run(Classify(), picture_model(tmp_path / "m"), [Image.open(file) for file in files])
+    assert max(counts) == together
