@@ -36,6 +36,7 @@ from p2pfleet.node.signals import Interruptions
 from p2pfleet.testnet.cluster import LocalNetwork, Seat
 from p2pfleet.testnet.fork_server import PROGRAM
 from p2pfleet.testnet.netns import Host, Internet, LinkConditions
+from tests.bench.line_network import bridged_hosts
 from tests.bench.loads import FEATURES, MINILM, Load
 from tests.e2e.local import STARTER, document, wait_until
 
@@ -75,31 +76,11 @@ def run_node(arm: str, arguments: list[str]) -> None:
 
 def connect(internet: Internet, link: str) -> list[tuple[Host, str]]:
     """Build a host for each node, joined by ``link``; return the hosts and their addresses."""
-    names = [f"node{number}" for number in range(VOLUNTEERS + 1)]
     if link == "20":
-        return [(host := internet.host(name, SLOW_LINK), host.ip) for name in names]
-
-    def on(host: Host, command: str) -> None:
-        host.run(command.split(), check=True)
-
-    switch = internet.host("switch")
-    on(switch, "ip link add name bridge0 up type bridge")
-    found = []
-    for number, name in enumerate(names, 1):
-        host, address = internet.host(name), f"198.19.{number}.1"
-        namespace = host.command([])[4]
-        on(switch, f"ip link add name {name} type veth peer name fast netns {namespace}")
-        on(switch, f"ip link set dev {name} master bridge0 up")
-        on(host, f"ip address add {address}/16 dev fast")
-        on(host, "ip link set dev fast up")
-        if link != "unshaped":
-            for end, device in ((host, "fast"), (switch, name)):
-                on(
-                    end,
-                    f"tc qdisc add dev {device} root tbf rate {link}mbit burst 1mb latency 50ms",
-                )
-        found.append((host, address))
-    return found
+        hosts = [internet.host(f"node{number}", SLOW_LINK) for number in range(VOLUNTEERS + 1)]
+        return [(host, host.ip) for host in hosts]
+    shape = "" if link == "unshaped" else f"rate {link}mbit burst 1mb latency 50ms"
+    return bridged_hosts(internet, VOLUNTEERS + 1, shape, shape)
 
 
 @contextmanager

@@ -292,6 +292,62 @@ def _network(nodes: int, seat: Seat = HERE) -> Iterator[LocalNetwork]:
             network.down(interruptions)
 
 
+# ---- on a home line ------------------------------------------------------------------------------
+
+
+def _rounds(setting: Setting, module: str, name: str) -> dict[str, tuple[float, ...]]:
+    found = _measured(setting, module, name, *["--quick"] * setting.quick)
+    return {key: tuple(each[key] for each in found) for key in found[0]}
+
+
+def line(setting: Setting) -> list[Row]:
+    """What a job costs its publisher on 20 Mbit/s up, when volunteers compute all of it."""
+    rows = []
+    for name, what, most in (
+        ("sentences", "one of 20,000 sentences", 250),
+        ("pictures", "a 224 x 224 picture", 140_000),
+        ("prompts", "a prompt", 0),
+    ):
+        found = _rounds(setting, "line", name)
+        sent = Series("bytes sent", found["sent"])
+        node = Series("node's ms", tuple(1000 * one for one in found["node_s"]))
+        received = Series("bytes received", found["received"])
+        if most:
+            title, target = f"home line: bytes sent for {what}", Target(most, False)
+            rows.append(Row(title, sent.rounds, target, peers=(received, node)))
+        else:
+            title, target = f"home line: node's ms for {what}", Target(1.5, False, CPU_NOISE)
+            rows.append(Row(title, node.rounds, target, peers=(sent, received)))
+    found = _rounds(setting, "line", "copies")
+    what = "home line: copies of the inputs sent, two shards, with custody"
+    rows.append(Row(what, found["copies"], Target(1.2, False)))
+    found = _rounds(setting, "line", "slow")
+    what = "home line: a job's time with a further volunteer that is 20 times slower"
+    over, without = ratios(found["with"], found["without"]), Series("without, s", found["without"])
+    return [*rows, Row(what, over, Target(1.1, False, WALL_NOISE), without)]
+
+
+def alone(setting: Setting) -> list[Row]:
+    """Whole commands with hardly any help, beside what a researcher would run instead."""
+    if not PEERS_PYTHON.exists():
+        raise P2pfleetError("fastembed is not installed (make peers)")
+    rows = []
+
+    def add(what: str, ours: str, theirs: str, target: Target) -> None:
+        over = ratios(found[ours], found[theirs])
+        rows.append(Row(what, over, target, Series("that, s", found[theirs])))
+
+    for name, job in (("photos", "1,000 photos"), ("sentences", "5,000 sentences")):
+        found = _rounds(setting, "alone", name)
+        for key, who in (("none", "no volunteer"), ("one", "one volunteer")):
+            what = f"{job}, {who}: wall time over plain onnxruntime"
+            add(what, key, f"plain_{key}", Target(1.3, False, WALL_NOISE))
+    what = "embed --local, 5,000 sentences: processor time over"
+    add(f"{what} the plain loop", "local_cpu", "plain_one_cpu", Target(1.3, False, CPU_NOISE))
+    add(f"{what} default fastembed", "local_cpu", "fastembed_cpu", Target(1, False, CPU_NOISE))
+    return rows
+
+
 # ---- nodes ---------------------------------------------------------------------------------------
 
 
@@ -376,6 +432,8 @@ PARTS: dict[str, Callable[[Setting], list[Row]]] = {
     "slots": slots,
     "million": million,
     "first": first,
+    "line": line,
+    "alone": alone,
     "idle": idle_node,
     "paused": partial(idle_node, paused=True),
     "commands": commands,

@@ -84,6 +84,13 @@ class _Graph:
             x = self.convolve(x, f"{name}.downsample.0", f"{name}.downsample.1", stride)
         return self.add("Relu", self.add("Add", inner, x))
 
+    def logits(self, x: str) -> str:
+        x = self.stem(x)
+        for stage in range(1, 5):
+            x = self.stage(x, stage)
+        x = self.add("Flatten", self.add("GlobalAveragePool", x))
+        return self.add("Gemm", x, self.learnt("fc.weight"), self.learnt("fc.bias"), transB=1)
+
     def model(
         self, name: str, given: onnx.ValueInfoProto, *told: onnx.ValueInfoProto
     ) -> onnx.ModelProto:
@@ -105,11 +112,7 @@ def classifier(name: str, side: int, enlarged: int) -> onnx.ModelProto:
     x = graph.add("Div", x, graph.constant("spread", half[1]))
     x = graph.add("Transpose", x, perm=[0, 3, 1, 2])
     sizes = graph.constant("sizes", np.array([1, 3, enlarged, enlarged], np.int64))
-    x = graph.stem(graph.add("Resize", x, "", "", sizes, mode="linear"))
-    for stage in range(1, 5):
-        x = graph.stage(x, stage)
-    x = graph.add("Flatten", graph.add("GlobalAveragePool", x))
-    x = graph.add("Gemm", x, graph.learnt("fc.weight"), graph.learnt("fc.bias"), transB=1)
+    x = graph.logits(graph.add("Resize", x, "", "", sizes, mode="linear"))
     x = graph.add("Softmax", x, axis=1)
     best = graph.add("ArgMax", x, axis=1, keepdims=0)
     sure = graph.add("ReduceMax", x, axes=[1], keepdims=0)
@@ -119,6 +122,17 @@ def classifier(name: str, side: int, enlarged: int) -> onnx.ModelProto:
         value("picture", TensorProto.UINT8, [1, side, side, 3]),
         value(best, TensorProto.INT64, [1]),
         value(sure, TensorProto.FLOAT, [1]),
+    )
+
+
+def logits(name: str) -> onnx.ModelProto:
+    """The network alone, with the input and output of a hub export."""
+    graph, value = _Graph(weights_of(name)), helper.make_tensor_value_info
+    graph.nodes.append(helper.make_node("Identity", [graph.logits("pixel_values")], ["logits"]))
+    return graph.model(
+        "resnet",
+        value("pixel_values", TensorProto.FLOAT, ["batch", 3, 224, 224]),
+        value("logits", TensorProto.FLOAT, ["batch", 1000]),
     )
 
 

@@ -1,0 +1,85 @@
+"""What a job costs its publisher on a home line, when volunteers compute all of it.
+
+    python -m tests.bench.line sentences|pictures|copies|prompts|slow|dozen [--quick]
+
+Prints the figures of one run as JSON. The models are light ones, so that two cores can stand for
+many machines. Costs for a row are those of a whole job, after a small one has brought the model.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import numpy as np
+
+from tests.bench import line_loads as loads
+from tests.bench.line_network import home_line
+from tests.generation.tiny_model import write_model
+
+Figures = dict[str, float]
+Write = Callable[[Path, int, int], Path]
+VOLUNTEERS = 4
+PICTURE_WORDS = 224 * 224 * 3 // 4
+SLOWER = 20
+
+
+def per_row(folder: Path, task: list[object], write: Write, rows: int) -> Figures:
+    """Return a task's costs divided by its rows."""
+    with home_line(folder / "nodes", [()] * VOLUNTEERS) as line:
+        for seed, count in enumerate((16, rows)):
+            inputs = write(folder / f"rows-{seed}.txt", count, seed)
+            took = line.by_volunteers(*task, inputs, "--output", folder / f"{seed}.parquet")
+    return {name: value / rows for name, value in took.items()}
+
+
+def sentences(folder: Path, quick: bool) -> Figures:
+    task = ["embed", loads.light_minilm(folder / "model")]
+    return per_row(folder, task, loads.write_sentences, 200 if quick else 20_000)
+
+
+def pictures(folder: Path, quick: bool) -> Figures:
+    task = ["classify", loads.light_resnet(folder / "model")]
+    return per_row(folder, task, loads.write_photos, 20 if quick else 1_000)
+
+
+def prompts(folder: Path, quick: bool) -> Figures:
+    write_model(folder / "model", ends=())
+    task = ["generate", "--max-tokens", 64, folder / "model"]
+    return per_row(folder, task, loads.write_prompts, 20 if quick else 4_000)
+
+
+def _arrays(folder: Path, count: int, width: int) -> list[object]:
+    """Write a model and inputs that do not compress; return the arguments of ``submit``."""
+    noise = np.random.default_rng(0).integers(-(2**31), 2**31, (count, width), np.int32)
+    np.save(folder / "x.npy", noise)
+    model = loads.largest(folder / "model.onnx", width)
+    return ["submit", model, folder / "x.npy", "--split", "0:1"]
+
+
+def copies(folder: Path, quick: bool) -> Figures:
+    """The job lasts over a minute, since some copies for custody begin only then."""
+    count = 40 if quick else 1_400
+    job = _arrays(folder, count, PICTURE_WORDS)
+    with home_line(folder / "nodes", [()] * 8) as line:
+        took = line.by_volunteers(*job, "--shards", 2, "--output", folder / "y.npz")
+    return {**took, "copies": took["sent"] / (4 * count * PICTURE_WORDS)}
+
+
+def slow(folder: Path, quick: bool) -> Figures:
+    """Units wait instead of computing: a second, or twenty on the further volunteer."""
+    job, figures = _arrays(folder, 8 if quick else 80, 1), {}
+    for name, further in (("without", []), ("with", [("--slow", SLOWER)])):
+        with home_line(folder / name, [("--slow", 1)] * VOLUNTEERS + further) as line:
+            figures[name] = line.by_volunteers(*job, "--output", folder / f"{name}.npz")["job_s"]
+    return figures
+
+
+MEASURES = {one.__name__: one for one in (sentences, pictures, prompts, copies, slow)}
+
+if __name__ == "__main__":
+    with TemporaryDirectory(prefix="p2pfleet-bench-") as temporary:
+        print(json.dumps(MEASURES[sys.argv[1]](Path(temporary), "--quick" in sys.argv)))
