@@ -11,7 +11,12 @@ from typing import TYPE_CHECKING
 from p2pfleet.cli.output import Output, duration
 from p2pfleet.jobs.results.row_text import ROW, RowCount, counted
 from p2pfleet.jobs.results.throughput import Throughput
-from p2pfleet.jobs.submit.no_volunteer_timeout import done_units, is_over
+from p2pfleet.jobs.submit.no_volunteer_timeout import (
+    done_units,
+    is_over,
+    is_summary,
+    upload_summary,
+)
 from p2pfleet.runtime.replies.jobs import JobView
 
 if TYPE_CHECKING:
@@ -95,7 +100,8 @@ class JobProgress:
         # The time before the first result goes into loading the model, so it is left out.
         left = self._pace.update(done, total, now) if done else None
         volunteers = job["volunteers"]
-        present = counted(volunteers, "volunteer") if volunteers else "waiting for volunteers"
+        nobody = "" if upload_summary(job) else "waiting for volunteers"
+        present = counted(volunteers, "volunteer") if volunteers else nobody
         return _joined(
             job,
             _blocked(job) or present,
@@ -129,8 +135,6 @@ def _blocked(job: JobView) -> str:
 
 
 def _joined(job: JobView, *facts: str) -> str:
-    """Join the facts that are not empty, and add why the job is stalled."""
-    reason = "" if is_over(job) else job["reason"]
-    if job["waiting"] and reason == job["waiting"]["summary"]:
-        reason = ""
-    return ", ".join(filter(None, facts)) + (reason and f": {reason}")
+    """Join the facts that are not empty, and add the model's upload and why the job is stalled."""
+    reason = "" if is_over(job) or is_summary(job) else job["reason"]
+    return ", ".join(filter(None, (*facts, upload_summary(job)))) + (reason and f": {reason}")

@@ -60,6 +60,7 @@ from p2pfleet.runtime.replies.jobs import (
 )
 from p2pfleet.runtime.replies.public import PublicView, Tabs
 from p2pfleet.runtime.replies.sandbox import UnitRun
+from p2pfleet.runtime.uploads import UploadMeter, with_upload
 from p2pfleet.runtime.views import custody_view, ended_view, job_view, spent_view
 
 SPENT_TIMEOUT_S, SPENT_POLL_S = 1.0, 0.05
@@ -83,6 +84,7 @@ class JobService:
     signer: Signer
     submitter: Submitter
     finished: FinishedJobs
+    uploads: UploadMeter
     read_signature: Callable[[str, Limits], Awaitable[ModelSignature]]
     run_unit: Callable[..., Awaitable[UnitRun]]
     visitors: Callable[[], Tabs | None] = lambda: None
@@ -225,6 +227,9 @@ class JobService:
         if job in node.jobs:
             view = job_view(node, node.jobs[job], self._now(), self._custody(job))
             view["reason"] = self.executor.refused.get(job) or view["reason"]
+            if (known := node.jobs[job]).own:
+                size = known.manifest.model_bytes + known.options.weights_bytes
+                view = with_upload(view, self.uploads.view(job, size))
         else:
             ended = self._ended(job)
             view = cast("JobView", ended_view(ended))

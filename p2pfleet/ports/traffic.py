@@ -41,6 +41,9 @@ class TrafficLimit:
     def count(self, wire_bytes: int) -> None:
         """Count bytes that have moved or are about to, including their headers."""
 
+    def sending(self, length: int) -> None:
+        """Note bytes that are about to be written to a socket. :meth:`count` includes them."""
+
     def check(self, length: int) -> None:
         """Raise :class:`OverBudget` unless a transfer could be reserved now."""
 

@@ -20,12 +20,26 @@ def done_units(job: JobView) -> int:
     return job["settled"] + job["failed"]
 
 
+def upload_summary(job: JobView) -> str:
+    """Say how much of the model has been sent; empty unless it is being sent now."""
+    return job["upload"]["summary"] if "upload" in job else ""
+
+
+def is_summary(job: JobView) -> bool:
+    """Whether the job's reason only repeats the summary of its volunteers or of its upload."""
+    return job["reason"] in (job["waiting"] and job["waiting"]["summary"], upload_summary(job))
+
+
 class NoVolunteerTimeout:
-    """Fail a job that no volunteer joins within ``timeout_s``; ``None`` waits forever."""
+    """Fail a job that no volunteer joins within ``timeout_s``; ``None`` waits forever.
+
+    The time starts again whenever more of the model has been sent.
+    """
 
     def __init__(self, timeout_s: float | None) -> None:
         self._timeout_s = timeout_s
         self._deadline = None if timeout_s is None else time.monotonic() + timeout_s
+        self._sent_bytes = 0
 
     def check(self, job: JobView, advice: str) -> None:
         """Check the view of an active job. The timeout ends for good once a volunteer has joined.
@@ -39,17 +53,24 @@ class NoVolunteerTimeout:
         """
         if job["volunteers"] or done_units(job) or job["certified"]:
             self._deadline = None
-        if self._deadline is None or time.monotonic() < self._deadline:
+        if self._deadline is None:
+            return
+        sent = job["upload"]["sent_bytes"] if "upload" in job else 0
+        if sent != self._sent_bytes:
+            self._sent_bytes, self._deadline = sent, time.monotonic() + (self._timeout_s or 0)
+        if time.monotonic() < self._deadline:
             return
         from p2pfleet.runtime.waiting import NOBODY_ADVICE  # imports the core, which is slow
 
         within, waiting = f"in {self._timeout_s or 0:.0f} s", job["waiting"]
+        if sent:
+            within += f" since the model's upload stopped, after {sent / 1e6:,.1f} MB"
         problem, remedy = f"no volunteer answered {within}.", NOBODY_ADVICE
         if waiting and waiting["connected"]:
             problem = f"no volunteer took the job {within}; {waiting['summary']}."
             remedy = waiting["advice"]
         reason = job["reason"]
-        if reason and not (waiting and reason == waiting["summary"]):
+        if reason and not is_summary(job):
             problem += f" The job waits: {reason}."
         suggestion = find_commands(remedy, "reputation", "identity show") + f" {advice}"
         raise P2pfleetError(problem, suggestion, ExitCode.NO_PEERS)

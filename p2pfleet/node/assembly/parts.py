@@ -12,7 +12,7 @@ from p2pfleet.adapters.browser.engine import VERSION as TAB_ENGINE
 from p2pfleet.adapters.network import NetworkConfig, OpenNetwork, open_network
 from p2pfleet.adapters.sandbox.declared_outputs import declared_outputs
 from p2pfleet.adapters.sandbox.quantisation import is_quantised
-from p2pfleet.adapters.store import BanFile, FilePacks, SqliteStore
+from p2pfleet.adapters.store import BanFile, FilePacks, JsonFile, SqliteStore
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.choice import Choice
@@ -37,6 +37,7 @@ from p2pfleet.runtime.executor.executor import Executor
 from p2pfleet.runtime.inbound import announcement_validator
 from p2pfleet.runtime.recording import Recorder
 from p2pfleet.runtime.unlisted import forwards
+from p2pfleet.runtime.uploads import LINE_FILE, LineRate, UploadMeter
 from p2pfleet.system import memory_for_own_jobs, usable_cores
 
 
@@ -66,6 +67,7 @@ class Parts:
     disk: DiskWatch
     work_filter: WorkFilter
     members: RosterGate | None
+    uploads: UploadMeter
 
 
 class _CoreLink:
@@ -111,7 +113,9 @@ async def open_parts(
     node = _core(machine, config, signer.peer, await work_filter.load())
     link = _CoreLink(node)
     members = RosterGate(clock, admission) if config.network.terms.closed else None
-    traffic = machine.traffic.for_node(lambda: any(job.own for job in list(node.jobs.values())))
+    limit = machine.traffic.for_node(lambda: any(job.own for job in list(node.jobs.values())))
+    line = JsonFile(config.data_dir / LINE_FILE, LineRate(), "The next job measures it again.")
+    traffic = UploadMeter(limit, partial(_own_models, node), line, clock)
     disk = machine.disk if folder.store is machine.store else DiskWatch(folder.packs.check_room)
     recorder = Recorder(config.data_dir / "recording") if config.recording else None
     async with _open_network(folder, clock, link, members, traffic) as network:
@@ -140,10 +144,19 @@ async def open_parts(
                 disk,
                 work_filter,
                 members,
+                traffic,
             )
         finally:
             if recorder is not None:
                 recorder.close()
+
+
+def _own_models(node: Node) -> dict[JobId, set[Cid]]:
+    return {
+        job.id: {job.manifest.model, *(blob.cid for blob in job.options.weights)}
+        for job in node.jobs.values()
+        if job.own
+    }
 
 
 def _core(machine: Machine, config: NodeConfig, me: PeerId, choice: Choice) -> Node:

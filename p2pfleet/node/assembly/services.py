@@ -38,7 +38,10 @@ class Services(NamedTuple):
 async def load_services(
     parts: Parts, admission: VerifiedAdmission | None, nursery: trio.Nursery
 ) -> Services:
-    """Build the services and read their files. ``nursery`` keeps a spare child for submissions."""
+    """Build the services and read their files.
+
+    ``nursery`` keeps a spare child for submissions, and measures the upload for estimates.
+    """
     config, _, store, packs = parts.folder
     machine, driver, network = parts.machine, parts.driver, parts.network
     clock = machine.clock
@@ -49,6 +52,7 @@ async def load_services(
     await own_machines.load()
     visitors = Visitors(config, driver, parts.executor.visitors, machine.executors.strangers)
     jobs = await _job_service(parts, visitors, SpareBench(nursery))
+    nursery.start_soon(parts.uploads.run)
     keeper = ProjectKeeper(config, driver, network, store, parts.signer, clock)
     await keeper.names.load()
     invitation = None if admission is None else admission.invitation
@@ -97,6 +101,7 @@ async def _job_service(parts: Parts, visitors: Visitors, spare: SpareBench) -> J
         signer=parts.signer,
         submitter=Submitter(config, parts.driver, packs, clock, prepare_job, finished.unfetched),
         finished=finished,
+        uploads=parts.uploads,
         read_signature=partial(
             read_signature, sandbox=sandbox, most=config.unit_limits, spare=spare, packs=packs
         ),

@@ -126,6 +126,15 @@ class SpentView(TypedDict):
     measured: int
 
 
+class UploadView(TypedDict):
+    """The upload of an own job's model: the size of one copy, and what all volunteers were sent
+    since the node started. ``summary`` is empty unless bytes are moving."""
+
+    model_bytes: int
+    sent_bytes: int
+    summary: str
+
+
 class CoreView(LabelView, StopView, EffortView):
     """A job's state in the core.
 
@@ -160,6 +169,7 @@ class CoreView(LabelView, StopView, EffortView):
     custody: CustodyView | None
     key_delegate: DelegateView | None
     energy: SpentView | None
+    upload: NotRequired[UploadView]
 
 
 class JobView(CoreView, total=False):

@@ -16,6 +16,7 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError, for_caller
 from p2pfleet.core.state.publisher.stalls import Stranded
 from p2pfleet.jobs.submit.no_volunteer_timeout import NoVolunteerTimeout
 from p2pfleet.node.data_dir import DataDir
+from p2pfleet.runtime.uploads import with_upload
 from tests.core.samples import ALICE, BOB
 from tests.core.state.node.test_offers import offer, publisher, view
 
@@ -91,3 +92,35 @@ def test_progress_shows_obstacles_but_not_volunteers_about_to_join(
     line = capsys.readouterr().err
     assert ("waiting (2 connected: 2 allow at most 2,048 MiB)" in line) == shown
     assert ("0 volunteers" in line) != shown
+
+
+def downloading(sent_mb: int, summary: str = "sending the model") -> Any:
+    job = view(*publisher({ALICE: offer(), BOB: offer()}))
+    return with_upload(
+        job, {"model_bytes": 10**8, "sent_bytes": sent_mb * 10**6, "summary": summary}
+    )
+
+
+def test_the_wait_goes_on_only_while_the_model_moves(monkeypatch: pytest.MonkeyPatch) -> None:
+    now = 0
+    monkeypatch.setattr("time.monotonic", lambda: now)
+    timeout = NoVolunteerTimeout(30)
+    for sent_mb in (1, 2, 3, 3):
+        now += 29
+        timeout.check(downloading(sent_mb), "")
+    now += 1
+    with pytest.raises(
+        P2pfleetError, match=r"30 s since the model's upload stopped, after 3\.0 MB"
+    ):
+        timeout.check(downloading(3, ""), "")
+
+
+@pytest.mark.parametrize("rows", [None, {"total": 9, "computed": 0, "settled": 0}])
+def test_a_download_is_shown_as_progress(rows: Any, capsys: pytest.CaptureFixture[str]) -> None:
+    job = {**downloading(3), "rows": rows}
+    with JobProgress(Output(as_json=False, debug=False)) as progress:
+        progress.update(job)
+    line = capsys.readouterr().err
+    assert line.count("sending the model") == 1
+    assert "waiting" not in line
+    assert Progress.of(job).reason == "sending the model"

@@ -40,6 +40,7 @@ class SocketMeter:
     def sending(self, length: int) -> None:
         """Count bytes that are about to be written."""
         self._stop_if_offline()
+        self._traffic.sending(length)
         self._sent += length
         self._calls += 1
         self.update(length)
