@@ -22,7 +22,7 @@ def done_units(job: JobView) -> int:
 
 def upload_summary(job: JobView) -> str:
     """Say how much of the model has been sent; empty unless it is being sent now."""
-    return job["upload"]["summary"] if "upload" in job else ""
+    return upload["summary"] if (upload := job.get("upload")) else ""
 
 
 def is_summary(job: JobView) -> bool:
@@ -55,7 +55,7 @@ class NoVolunteerTimeout:
             self._deadline = None
         if self._deadline is None:
             return
-        sent = job["upload"]["sent_bytes"] if "upload" in job else 0
+        sent = upload["sent_bytes"] if (upload := job.get("upload")) else 0
         if sent != self._sent_bytes:
             self._sent_bytes, self._deadline = sent, time.monotonic() + (self._timeout_s or 0)
         if time.monotonic() < self._deadline:

@@ -169,7 +169,6 @@ class CoreView(LabelView, StopView, EffortView):
     custody: CustodyView | None
     key_delegate: DelegateView | None
     energy: SpentView | None
-    upload: NotRequired[UploadView]
 
 
 class JobView(CoreView, total=False):
@@ -177,6 +176,7 @@ class JobView(CoreView, total=False):
 
     not_for_tabs: str
     batch: int | None
+    upload: UploadView | None
 
 
 class WrittenResults(TypedDict):
