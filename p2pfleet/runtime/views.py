@@ -79,6 +79,7 @@ def job_view(node: Node, job: Job, now: Millis, custody: CustodyView) -> JobView
         "custody": custody,
         "key_delegate": delegate_view(job),
         "batch": None,
+        "upload": None,
     }
 
 
