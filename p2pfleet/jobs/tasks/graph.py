@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from math import prod
 from typing import Any
@@ -68,6 +68,7 @@ class Graph:
         self._graph = self._model.graph
         self._added, self._published_tensors = 0, len(self._graph.initializer)
         self.name = name
+        self._old_nodes = len(self._graph.node)
         self.inputs = _values(self._declared_inputs())
         self.outputs = _values(self._graph.output)
         if not self.inputs or not self.outputs:
@@ -142,13 +143,35 @@ class Graph:
 
         ``new.name`` must not occur in the published graph; see ``free``.
         """
-        self.add("Identity", result)
-        self._graph.node[-1].output[0] = old.name
-        nodes = list(self._graph.node)
-        del self._graph.node[:]
-        self._graph.node.extend(nodes[-self._added :] + nodes[: -self._added])
+        self._prepend({old.name: result})
         declared = next(one for one in self._graph.input if one.name == old.name)
         declared.CopyFrom(_declared(new))
+
+    def replace_inputs(
+        self, results: Mapping[str, str], name: str, dtype: np.dtype[Any], like: str
+    ) -> None:
+        """Replace inputs of the finished graph by one input ``name`` with the shape of ``like``.
+
+        ``results`` has, for each old input, the node that was added since ``finish`` to compute it.
+        """
+        self._prepend(results)
+        for one in list(self._graph.input):
+            if one.name == like:
+                # The names of its axes stay, since ONNX Runtime fuses operators by them.
+                one.name = name
+                one.type.tensor_type.elem_type = helper.np_dtype_to_tensor_dtype(dtype)
+            elif one.name in results:
+                self._graph.input.remove(one)
+        self._sign()
+
+    def _prepend(self, results: Mapping[str, str]) -> None:
+        """Give each result the name of its old input, and move the new nodes to the front."""
+        for name, result in results.items():
+            self.add("Identity", result)
+            self._graph.node[-1].output[0] = name
+        nodes = list(self._graph.node)
+        del self._graph.node[:]
+        self._graph.node.extend(nodes[self._old_nodes :] + nodes[: self._old_nodes])
 
     def free(self, name: str) -> None:
         """Rename the published graph's tensor ``name``, if it has one, so that we can use it."""
@@ -191,6 +214,10 @@ class Graph:
         self._graph.node.append(helper.make_node("Identity", [result], [name]))
         del self._graph.output[:]
         self._graph.output.append(_declared(Value(name, dtype, (rows, width))))
+        self._old_nodes = len(self._graph.node)
+        self._sign()
+
+    def _sign(self) -> None:
         inputs = _values(self._declared_inputs())
         specs = tuple(TensorSpec(one.name, one.dtype.name, one.shape) for one in inputs)
         self.signature = ModelSignature(specs, ())

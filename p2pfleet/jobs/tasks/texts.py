@@ -19,6 +19,7 @@ from p2pfleet.jobs.tasks.builder import Encoder
 from p2pfleet.jobs.tasks.model_config import ADVICE, interpreting, read_json
 from p2pfleet.jobs.tasks.sources import BadItem, check_item_file
 from p2pfleet.jobs.tasks.text_config import GENERIC_TOKENIZERS, tokenizer_spec, transformer_config
+from p2pfleet.jobs.tasks.token_codes import TokenCodes
 
 if TYPE_CHECKING:
     from p2pfleet.jobs.tasks.graph import Graph, Value
@@ -122,6 +123,12 @@ class TextEncoder(Encoder):
                 "Give the original model's hub name, or export it with token_type_ids.",
             )
         self._special = len(empty.ids)
+        self._has_types &= "types" in self._inputs
+        with interpreting(source, "the tokenizer's vocabulary"):
+            self._codes = TokenCodes.of(
+                spec, empty.ids, pairs=bool(pairs), has_types=self._has_types
+            )
+        self._codes_input = ""
         if self.limit <= self._special:
             raise usage_error(
                 f"a limit of {self.limit} tokens leaves no room for text.",
@@ -199,6 +206,12 @@ class TextEncoder(Encoder):
     def _ends(self, row: Array) -> int:
         return 0 if self._end is None else int((row[:, 0] == self._end).sum())
 
+    def narrow(self, graph: Graph) -> None:
+        """Make the finished ``graph`` take token codes, and :meth:`batch` return them."""
+        self._codes_input, self._inputs = self._codes.decode(
+            graph, self._inputs, self._pad, self._first_position
+        )
+
     def batch(self, rows: Sequence[Array]) -> dict[str, Array]:
         """Pad ``rows`` on the right and return the model's inputs."""
         shape = len(rows), self._length or max(map(len, rows))
@@ -209,10 +222,13 @@ class TextEncoder(Encoder):
         types *= self._has_types
         positions = np.broadcast_to(np.arange(shape[1]) + self._first_position, shape)
         arrays = {"ids": ids, "types": types, "mask": mask, "positions": positions}
-        return {
+        found = {
             value.name: np.ascontiguousarray(arrays[role], value.dtype)
             for role, value in self._inputs.items()
         }
+        if self._codes_input:
+            found[self._codes_input] = self._codes.encode(ids, types, mask)
+        return found
 
     def warnings(self) -> list[str]:
         """Say how many texts were truncated."""
