@@ -63,7 +63,7 @@ def test_embed_returns_vectors_in_input_order_and_warns_of_gaps(
     np.testing.assert_allclose(found, [*VECTORS, [np.nan] * 4], atol=1e-5)
     job = computers[0].new_jobs[-1]
     assert (job.draft.manifest.name, job.draft.terms()["quorum"]) == ("embed tiny", 3)
-    assert job.draft.names[0] == "call 000000, row 2"
+    assert job.draft.names[0] == "item 000000, row 2"
     assert job.fetched, "or its disk space would never be reclaimed"
     told = capsys.readouterr().err
     assert "5 rows read" in told

@@ -94,6 +94,10 @@ class Encoder(Protocol):
         """Whether ``row`` may share a unit with ``longest``."""
         return True
 
+    def narrow(self, graph: Graph) -> None:
+        """Give the finished ``graph`` smaller inputs. Not called for a job of a release."""
+        return
+
     def batch(self, rows: Sequence[Array]) -> dict[str, Array]:
         """Return the model's inputs for ``rows``."""
         ...
@@ -137,7 +141,7 @@ class JobBuilder:
         self.count = self._read = self._failed = self._units = 0
         self._source, self._folder, self._progress = source, folder, progress
         self._onnx, self._sheet = model.onnx, sheet
-        self._unfinished, self._as_0_2_0 = unfinished, False
+        self._unfinished, self._word = unfinished, "item"
         self._first_fault, self._takes = "", "texts"
         self._open = ExitStack()
 
@@ -214,10 +218,6 @@ class JobBuilder:
 
     def write_batches(self, graph: Graph, encoder: Encoder, chunks: Iterable[Chunk]) -> None:
         """Write the finished ``graph`` as the job's model, and the rows in batches by length."""
-        self._onnx = self._folder / "model.onnx"
-        with os_errors_explained(self._onnx):
-            self._onnx.write_bytes(graph.release())
-            write_weights(self._weights, self._folder)
         window: list[Chunk] = []
         rows: list[Array | BadItem] = []
         items: list[object] = []
@@ -242,14 +242,12 @@ class JobBuilder:
         usable = {at: row for at, row in enumerate(rows) if not isinstance(row, BadItem)}
         places: list[Place] = [row if isinstance(row, BadItem) else (0, 0) for row in rows]
         if usable and not self._units:
-            # Only equal units resume a job, and release 0.2.0 made large ones, called "batch".
-            first = next(_groups(usable, graph, encoder, large=True))
-            self._as_0_2_0 = self._name("batch", first) in self._unfinished
-        large = self._as_0_2_0 or self._units >= SMALL_UNITS_MAX
+            self._write_model(graph, encoder, usable)
+        large = self._word == "batch" or self._units >= SMALL_UNITS_MAX
         for group in _groups(usable, graph, encoder, large):
             filler = group[-1:] * (-len(group) % (graph.batch or 1))
             arrays = encoder.batch([usable[at] for at in group + filler])
-            name = self._name("batch" if self._as_0_2_0 else "call", group)
+            name = self._name(self._word, group)
             unit = self.add_unit(bundle_from_arrays(arrays, graph.signature), name)
             for offset, at in enumerate(group):
                 places[at] = unit, offset
@@ -257,6 +255,22 @@ class JobBuilder:
         for chunk in chunks:
             self.add_rows(chunk, places[start : start + chunk.columns.num_rows])
             start += chunk.columns.num_rows
+
+    def _write_model(self, graph: Graph, encoder: Encoder, rows: Mapping[int, Array]) -> None:
+        """Write the model, in the form of a release if that began the job with these ``rows``."""
+        # Only an equal model and equal units resume a job. The releases narrowed no inputs. 0.2.0
+        # made large units and named them "batch"; 0.3.0 named its units "call".
+        for word in ("batch", "call"):
+            first = next(_groups(rows, graph, encoder, large=word == "batch"))
+            if self._name(word, first) in self._unfinished:
+                self._word = word
+                break
+        else:
+            encoder.narrow(graph)
+        self._onnx = self._folder / "model.onnx"
+        with os_errors_explained(self._onnx):
+            self._onnx.write_bytes(graph.release())
+            write_weights(self._weights, self._folder)
 
     def _name(self, word: str, group: Sequence[int]) -> str:
         """Name the next unit. Messages show the name, and the job's fingerprint includes it."""

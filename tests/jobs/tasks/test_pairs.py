@@ -14,7 +14,16 @@ from p2pfleet.jobs.tasks import Task
 from p2pfleet.jobs.tasks.classify import Classify
 from p2pfleet.jobs.tasks.rerank import Rerank
 from tests.jobs.tasks.test_texts import close, modules
-from tests.jobs.tasks.tiny import pair_logits, pair_model, run, sigmoid, softmax, text_model, write
+from tests.jobs.tasks.tiny import (
+    WORDS,
+    pair_logits,
+    pair_model,
+    run,
+    sigmoid,
+    softmax,
+    text_model,
+    write,
+)
 
 PAIRS = [("red", "cat dog"), ("blue green", "cat dog"), ("cat dog", "red")] * 6
 NLI = ["contradiction", "neutral", "ENTAILMENT"]
@@ -101,8 +110,10 @@ def test_a_long_hypothesis_is_not_truncated(tmp_path: Path) -> None:
 def test_rows_of_a_bart_unit_have_equally_many_end_tokens(tmp_path: Path, task: Task) -> None:
     model = pair_model(tmp_path / "m", NLI, eos_token_id=9, **BART)  # the end token is "dog"
     found = run(task, model, ["cat red", "cat dog", "blue red", "red red"] * 8)
-    assert all(len(set((one["input_ids"] == 9).sum(1))) == 1 for one in found.units)
-    assert max(len(one["input_ids"]) for one in found.units) > 2
+    ids = [(one["tokens"] - 1) % len(WORDS) * (one["tokens"] > 0) for one in found.units]
+    assert any((one == 9).any() for one in ids)
+    assert all(len(set((one == 9).sum(1))) == 1 for one in ids)
+    assert max(len(one["tokens"]) for one in found.units) > 2
 
 
 def test_an_end_token_that_only_some_pairs_keep_fails_its_row(tmp_path: Path) -> None:
@@ -114,7 +125,7 @@ def test_an_end_token_that_only_some_pairs_keep_fails_its_row(tmp_path: Path) ->
 def test_a_classifier_that_reads_the_last_position_gets_no_padding(tmp_path: Path) -> None:
     config = {"architectures": ["GPT2ForSequenceClassification"], "model_type": "gpt2"}
     found = run(Classify(), pair_model(tmp_path / "m", ["a", "b"], **config), ["red", "é é"] * 13)
-    assert all(one["attention_mask"].all() for one in found.units)
+    assert all(one["tokens"].all() for one in found.units)
 
 
 @pytest.mark.parametrize(

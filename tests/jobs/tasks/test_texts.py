@@ -151,15 +151,15 @@ def test_windows_are_sorted_by_length(model: Path, monkeypatch: pytest.MonkeyPat
     found = run(Embed(), model, texts)
     assert found.rows.pop(256) == "the text is empty"
     close(found.rows, [unit(tokens_of(text).mean(0)) for text in texts if text])
-    lengths = [one["input_ids"].shape[1] for one in found.units]
+    lengths = [one["tokens"].shape[1] for one in found.units]
     assert lengths == [4] * 4 + [3] * 4 + [11] * 4 + [3] * 4
-    assert sum((one["attention_mask"] == 0).any() for one in found.units) <= 1
+    assert sum((one["tokens"] == 0).any() for one in found.units) <= 1
 
 
 def test_units_stay_within_the_attention_budget(model: Path) -> None:
     write(model, {"config.json": {"max_position_embeddings": 8192}})
     found = run(Embed(), model, ["cat " * 3000] + ["dog " * 510] * 63)
-    assert {one["input_ids"].shape for one in found.units} == {(1, 2048), (4, 512), (3, 512)}
+    assert {one["tokens"].shape for one in found.units} == {(1, 2048), (4, 512), (3, 512)}
     assert "up to 8,192" in found.files.warnings[0]
 
 

@@ -43,7 +43,7 @@ def rows_of_units(model: Path, rows: list[Any], *unfinished: str) -> list[int]:
 def test_calls_hold_512_tokens_and_results_keep_their_order(model: Path) -> None:
     texts = [" ".join(["red", "cat", "dog", "blue"][: 1 + at % 4]) for at in range(1600)]
     found = run(Embed(), model, texts)
-    assert max(one["input_ids"].size for one in found.units) in range(508, 513)
+    assert max(one["tokens"].size for one in found.units) in range(508, 513)
     expected = [unit(tokens_of(text).mean(0)) for text in texts]
     np.testing.assert_allclose(found.rows, expected, atol=1e-5)
 
