@@ -389,12 +389,16 @@ class Compute:
                     verdict, count = "unavailable", 0
         self.executed += count
         self.audited += count
+        if count and self.kernel.chance(self.host.kind.fails):
+            verdict = "unable"
+        self._audit(ev.ItemsChecked(job, unit, digest, verdict, failed), count, wait_ms)
+
+    def _audit(self, answer: ev.ItemsChecked, count: int, wait_ms: int) -> None:
+        """Give the answer of a check after ``wait_ms`` and the execution of ``count`` rows."""
+        job, unit = answer.job, answer.unit
         if count:
-            if self.kernel.chance(self.host.kind.fails):
-                verdict = "unable"
             items, rows = self.batches.size(job, unit), self.batches.rows(job, unit)
             wait_ms += self._on_a_core(-(-count * self.host.unit_ms() * items // rows))
-        answer = ev.ItemsChecked(job, unit, digest, verdict, failed)
         self.for_job(job, (wait_ms, wait_ms), self.host.tell, answer)
 
     def _on_a_core(self, work_ms: int) -> int:
@@ -414,13 +418,16 @@ class Compute:
     def _is_own(self, task: Task) -> bool:
         return self._own.get(task[0], False)
 
+    def _at_once(self, task: Task) -> int:
+        """Return how many units like this one run together."""
+        return self.host.kind.cores if self._is_own(task) else self.host.kind.slots
+
     def _work(self) -> None:
         for own, queue in self._queues.items():
-            slots = self.host.kind.cores if own else self.host.kind.slots
             while queue and (own or not self.paused):
-                if sum(self._is_own(task) is own for task in self._under_way) >= slots:
-                    break
                 task = next(iter(queue))
+                if sum(self._is_own(one) is own for one in self._under_way) >= self._at_once(task):
+                    break
                 sources = queue.pop(task)
                 self._tokens += 1
                 self._under_way[task] = self._tokens
@@ -436,6 +443,10 @@ class Compute:
             self.host.tell(ev.UnitUnavailable(*task, "nobody here has the input"))
             self._work()
             return
+        self._run(task, token)
+
+    def _run(self, task: Task, token: int) -> None:
+        """Execute a unit whose input is here."""
         effort = self.host.behaviour.effort(*task, self.drafts.get(task, b""))
         wall_ms = max(1, round(self.host.unit_ms() * effort)) * self.batches.size(*task)
         takes_ms = self._on_a_core(wall_ms) if self._is_own(task) else wall_ms

@@ -21,6 +21,7 @@ from p2pfleet.core.rules.spending import told_step
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire import messages as ms
+from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.verified import VerifiedFrame
 from p2pfleet.sim.batches import Batches, Lie, draft_effort, right_tokens
 from p2pfleet.sim.compute import (
@@ -109,7 +110,7 @@ class Machine:
         self.numeric_class = hashlib.sha256(kind.numeric_class.encode()).digest()
         self.skew, self.drift = skew, drift
         self.disk = Disk()
-        self.compute = Compute(world.kernel, self, world.batches)
+        self.compute = self._sandbox()
         self.behaviour: Behaviour = Behaviour(self)
         self.tabs = Tabs(name, self.compute, world.right_in_tabs, world.visitors)
         self.clock = Clock(0, skew, drift)
@@ -118,6 +119,9 @@ class Machine:
         self.crashes = 0
         self.gone = False
         self._off()
+
+    def _sandbox(self) -> Compute:
+        return Compute(self.world.kernel, self, self.world.batches)
 
     def _off(self) -> None:
         self.node: Node | None = None
@@ -248,7 +252,10 @@ class Machine:
                 if self.dies_at_write:
                     self.crash()
                     return
-                self.later(world.kernel.draw(world.sync_ms), self._synced, acts)
+            busy_ms = self._busy_ms()
+            if writes or busy_ms:
+                sync_ms = world.kernel.draw(world.sync_ms) if writes else 0
+                self.later(busy_ms + sync_ms, self._synced, acts)
                 return
             if acts:
                 self._carry_out(acts)
@@ -256,6 +263,10 @@ class Machine:
                     return
         self._busy = False
         self._plan_tick()
+
+    def _busy_ms(self) -> int:
+        """Return how long the node's thread took for the last batch."""
+        return 0
 
     def _synced(self, acts: list[ef.Act]) -> None:
         life, writes = self.life, self.disk.unsynced
@@ -371,8 +382,9 @@ class Machine:
         event = heard(self.peer, message)
         if event is not None:
             first = isinstance(message, ms.Hello)
+            size = len(encode(message)) if network.lines else 0
             for peer in peers:
-                network.send(self.number, peer, event, first)
+                network.send(self.number, peer, event, first, size)
 
     def _send_one(self, peer: PeerId, message: ms.Message) -> None:
         try:

@@ -2,19 +2,21 @@
 
 A link delivers in order, like a stream. To model reconnections, a share ``reorder`` of the messages
 is exempt from that order and a share ``loss`` is dropped. Messages in flight are lost when a link
-breaks; greetings are lost only in that case.
+breaks; greetings are lost only in that case. Bandwidth is unlimited unless machines have ``lines``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from typing import Protocol
 
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import PeerTarget
 from p2pfleet.core.model.ids import PeerId
+from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Sealed
+from p2pfleet.sim.bandwidth import Line
 from p2pfleet.sim.kernel import Kernel
 from p2pfleet.sim.scenario import NetworkQuality
 
@@ -26,6 +28,8 @@ CALLED_KEEPS = 8
 GOSSIP_DEGREE = 8
 LOOKUP_MS = (1_000, 3_000)
 LOOKUP_AGAIN_MS = 20_000
+HANDSHAKE_BYTES = 2_000
+"""What each side sends to open a connection, before its greeting."""
 
 
 class Station(Protocol):
@@ -42,7 +46,10 @@ class Station(Protocol):
 
 @dataclass(slots=True, eq=False)
 class Link:
-    """One direction of a connection. ``known`` is the epoch that its source believes to be up."""
+    """One direction of a connection. ``known`` is the epoch that its source believes to be up.
+
+    ``transfers`` has the function that aborts each transfer, since they end with the connection.
+    """
 
     source: Station
     target: Station
@@ -52,6 +59,7 @@ class Link:
     last: int = 0
     pending: int = 0
     known: int | None = None
+    transfers: dict[object, Callable[[], None]] = field(default_factory=dict)
 
 
 class Network:
@@ -60,6 +68,7 @@ class Network:
     def __init__(self, kernel: Kernel, quality: NetworkQuality) -> None:
         self.kernel, self.quality = kernel, quality
         self.stations: list[Station] = []
+        self.lines: list[Line] = []
         self.by_peer: dict[PeerId, Station] = {}
         self.links: dict[tuple[int, int], Link] = {}
         self.neighbours: dict[int, list[int]] = {}
@@ -132,6 +141,8 @@ class Network:
             link.epoch += 1
             link.pending = 0
             link.last = self.kernel.now
+            if self.lines:
+                link.last += self._carry(link, HANDSHAKE_BYTES, "connections")
         for link in pair:
             self._notice(link)
 
@@ -141,6 +152,8 @@ class Network:
                 link.up = False
                 link.epoch += 1
                 self.kernel.later(self.kernel.draw(self.quality.notice_ms), self._notice, link)
+                for abort in link.transfers.values():
+                    self.kernel.later(0, abort)
 
     def _notice(self, link: Link) -> None:
         """Tell the source of a link that it has connected or disconnected."""
@@ -244,8 +257,14 @@ class Network:
 
     # ---- messages ----------------------------------------------------------------------------
 
-    def send(self, number: int, peer: PeerId, event: ev.Event, first: bool = False) -> None:
-        """Send a message that arrives as ``event``; ``first`` marks a greeting."""
+    def _carry(self, link: Link, size: int, kind: str = "messages") -> int:
+        """Put a message on the lines of a link; return how long it waits for them."""
+        return self.lines[link.source.number].message(self.lines[link.target.number], size, kind)
+
+    def send(
+        self, number: int, peer: PeerId, event: ev.Event, first: bool = False, size: int = 0
+    ) -> None:
+        """Send ``size`` bytes that arrive as ``event``; ``first`` marks a greeting."""
         other = self.by_peer.get(peer)
         link = None if other is None else self.links.get((number, other.number))
         if link is None or not link.up or link.pending >= QUEUE_MAX:
@@ -259,6 +278,8 @@ class Network:
         twice = quality.duplicate and kernel.chance(quality.duplicate)
         for _ in (1, 2) if twice else (1,):
             arrival = kernel.now + link.base + int(chance() * self._jitter)
+            if size:
+                arrival += self._carry(link, size)
             if first or not quality.reorder or not kernel.chance(quality.reorder):
                 link.last = arrival = max(arrival, link.last)
             link.pending += 1
@@ -299,6 +320,8 @@ class Network:
                 self.lost += 1
                 continue
             delay = link.base + int(self.kernel.random.random() * self._jitter)
+            if self.lines:
+                delay += self._carry(link, len(encode(sealed)))
             self.kernel.later(delay, self._gossiped, link, link.epoch, sealed)
 
     def _gossiped(self, link: Link, epoch: int, sealed: Sealed) -> None:

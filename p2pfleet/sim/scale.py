@@ -36,7 +36,7 @@ from p2pfleet.sim.scenario import (
     NetworkQuality,
     Scenario,
 )
-from p2pfleet.sim.trace import Trace
+from p2pfleet.sim.trace import Unhashed
 
 UNITS_A_NODE = 2
 NEIGHBOURS = 16
@@ -166,16 +166,6 @@ class Measured(Machine):
         self.meter.octets[number] += size
 
 
-class _Unhashed(Trace):
-    """A trace that records nothing; hashing would cost as much as running the cores."""
-
-    def step(self, *what: Any) -> None:
-        """Ignore the step."""
-
-    def note(self, *what: Any) -> None:
-        """Ignore the note."""
-
-
 def plan(
     nodes: int, units_a_node: int = UNITS_A_NODE, quorum: int = QUORUM, unit_s: int = UNIT_S
 ) -> Scenario:
@@ -211,7 +201,7 @@ def measure(scenario: Scenario, seed: int, tell: Callable[[str], None], end_ms: 
     meter = Meter(nodes + 1)
     kernel = Kernel(seed)
     began = time.process_time()
-    cluster = Cluster(scenario, kernel, _Unhashed(), partial(Measured, meter))
+    cluster = Cluster(scenario, kernel, Unhashed(), partial(Measured, meter))
 
     def look() -> None:
         if cluster.over():

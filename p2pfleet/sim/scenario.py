@@ -345,7 +345,7 @@ def parse_scenario(table: Mapping[str, Any], name: str, what: str = "the scenari
     mistakes = [f"{key}: unknown key" for key in sorted(set(table) - known)]
 
     def section(kind: type[Any], key: str) -> Any:
-        return convert_table(kind, table.get(key, {}), key, mistakes, _empty_range)
+        return convert_table(kind, table.get(key, {}), key, mistakes, empty_range)
 
     scenario = Scenario(
         name=name,
@@ -373,7 +373,7 @@ def _value(kind: Any, value: Any, where: str, mistakes: list[str]) -> Any:
         return None
 
 
-def _empty_range(key: str, value: Any) -> str:
+def empty_range(key: str, value: Any) -> str:
     empty = isinstance(value, tuple) and value[0] > value[1]
     return f"the range from {value[0]} to {value[1]} is empty" if empty else ""
 
@@ -386,7 +386,7 @@ def _sections(
         mistakes.append(f"{name}: expected at most {MACHINES_MAX} [[{name}]] tables")
         return ()
     return tuple(
-        convert_table(kind, each, f"{name}[{number}]", mistakes, _empty_range)
+        convert_table(kind, each, f"{name}[{number}]", mistakes, empty_range)
         for number, each in enumerate(listed)
     )
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence
+from typing import Any
 
 import msgspec
 
@@ -47,3 +48,13 @@ class Trace:
     def digest(self) -> str:
         """The hash so far, as hexadecimal digits."""
         return self._hash.hexdigest()
+
+
+class Unhashed(Trace):
+    """A trace that records nothing; hashing would cost as much as running the cores."""
+
+    def step(self, *what: Any) -> None:
+        """Ignore the step."""
+
+    def note(self, *what: Any) -> None:
+        """Ignore the note."""

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
+from p2pfleet.cli.dev.sim_home import run_home
 from p2pfleet.cli.options import with_output
 from p2pfleet.cli.output import Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode, P2pfleetError
@@ -68,6 +69,23 @@ ALL = "all"
     help="The mean time of a unit in a --scale run (default: 4).",
 )
 @click.option(
+    "--home",
+    metavar="JOB,...",
+    help="Measure the speed-up over a laptop on a home line: minilm, resnet, smollm2, 'all', or a "
+    "file with another job and network.",
+)
+@click.option(
+    "--volunteers",
+    metavar="N,...",
+    help="Numbers of volunteers with --home, such as 5,50,500 (default: 50, or the file's).",
+)
+@click.option(
+    "--hours",
+    type=click.FloatRange(0, 100, min_open=True),
+    metavar="H",
+    help="The time that a --home job takes the laptop alone (default: 6, or the file's rows).",
+)
+@click.option(
     "--seed",
     type=click.IntRange(0, 2**63 - 1),
     default=0,
@@ -112,8 +130,8 @@ ALL = "all"
 def sim(
     output: Output, scenario: str | None, table_name: str | None, quick: bool, check: bool,
     sizes: str | None, units: int | None, seconds: int | None, quorum: int | None,
-    unit_seconds: int | None, seed: int, seeds: int, vehicles: int | None,
-    story: int | None, job: int, traces: Path | None,
+    unit_seconds: int | None, home: str | None, volunteers: str | None, hours: float | None,
+    seed: int, seeds: int, vehicles: int | None, story: int | None, job: int, traces: Path | None,
 ) -> None:  # fmt: skip
     """Run a scenario in the deterministic simulator.
 
@@ -129,6 +147,14 @@ def sim(
         raise click.UsageError("--check needs --table.")
     if vehicles is not None and (table_name is not None or sizes is not None):
         raise click.UsageError("--vehicles needs a fleet model, such as: sim fleet.")
+    if home is not None:
+        others = (scenario, table_name, sizes, units, seconds, quorum, unit_seconds, vehicles)
+        if seeds != 1 or any(one is not None for one in (*others, story, traces)):
+            raise click.UsageError("--home takes only --volunteers, --hours and --seed.")
+        run_home(output, home, volunteers, hours, seed)
+        return
+    if volunteers is not None or hours is not None:
+        raise click.UsageError("--volunteers and --hours need --home.")
     if table_name is not None:
         (_cross_check if check else _credibility)(output, seed, quick)
         return
@@ -138,7 +164,7 @@ def sim(
     if units or seconds or quorum or unit_seconds:
         raise click.UsageError("--units, --seconds, --quorum and --unit-seconds need --scale.")
     if scenario is None:
-        raise click.UsageError("name a SCENARIO, 'all', --table credibility, or --scale.")
+        raise click.UsageError("name a SCENARIO, 'all', --table credibility, --scale, or --home.")
     fleet = _fleet_path(scenario)
     if fleet is not None:
         if seeds != 1 or story is not None or traces is not None:

@@ -1,0 +1,188 @@
+"""Cut a workload into jobs with the product's default terms, and into blobs of the real sizes."""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass
+from functools import cached_property
+
+from p2pfleet.core.events import KnownPacks
+from p2pfleet.core.model.decoding import Decoding
+from p2pfleet.core.model.ids import Digest
+from p2pfleet.core.model.job import (
+    MAX_PACKS,
+    MAX_UNITS,
+    MAX_WEIGHT_BLOB_BYTES,
+    FixedQuorum,
+    RunOptions,
+    WeightBlob,
+)
+from p2pfleet.core.model.rows import RowLayout
+from p2pfleet.core.rules import shards, terms
+from p2pfleet.sim.batches import ANSWER_TOKENS
+from p2pfleet.sim.home.setting import Setting, Workload
+from p2pfleet.sim.home.transfers import Blob
+
+# A test compares these with the packer's and the executor's, which the simulator cannot import.
+PACK_BYTES = 32 * 2**20
+PACK_MEMBERS = 4_096
+SMALL_PACK_BYTES = 2**20
+
+GRAPH_BYTES = 200_000
+TABLE_BYTES_A_UNIT = 48
+STOP = FixedQuorum(terms.QUORUM, terms.replicas_for_quorum(terms.QUORUM))
+
+
+def job_rows(workload: Workload) -> list[int]:
+    """Return the rows of each job: as many as a unit table can list."""
+    most = min(MAX_UNITS * workload.item_rows, MAX_PACKS * PACK_BYTES // 2 // workload.input_bytes)
+    whole, rest = divmod(workload.rows, most)
+    return [most] * whole + [rest] * bool(rest)
+
+
+def _digest(*parts: object) -> Digest:
+    return Digest(hashlib.sha256(repr(parts).encode()).digest())
+
+
+@dataclass(frozen=True)
+class HomeJob:
+    """One job of ``rows`` rows, published while ``seen`` volunteers are connected."""
+
+    workload: Workload
+    setting: Setting
+    rows: int
+    seen: int
+    salt: bytes
+
+    @cached_property
+    def items(self) -> int:
+        """The calls of the model."""
+        return -(-self.rows // self.workload.item_rows)
+
+    @cached_property
+    def batch(self) -> int:
+        """The items of a unit."""
+        costs = self.workload
+        size, output = (costs.item_rows * one for one in (costs.input_bytes, costs.output_bytes))
+        load = terms.Load(self.items, self.items * size, size, output, self._item_us, True)
+        wanted = self.setting.batch or terms.batch_for(load, STOP, self.seen)
+        return min(wanted, self.items, terms.batch_that_fits(load))
+
+    @property
+    def _item_us(self) -> int:
+        return self.workload.item_rows * self.workload.row_us
+
+    @property
+    def unit_ms(self) -> int:
+        """The time of a full unit on one of the publisher's cores."""
+        return self.batch * self._item_us // 1000
+
+    @cached_property
+    def units(self) -> int:
+        """The units in the manifest."""
+        return -(-self.items // self.batch)
+
+    @cached_property
+    def shards(self) -> int:
+        """The shards in the manifest."""
+        wanted = self.setting.shards or shards.count_for(self.seen, self.units, self.unit_ms)
+        return min(wanted, self.units)
+
+    @cached_property
+    def options(self) -> RunOptions:
+        """The run options in the unit table."""
+        batched = (self.batch, self.items) if self.batch > 1 else (0, 0)
+        decoding = None if self.workload.check_share is None else Decoding(ANSWER_TOKENS)
+        weights = tuple(WeightBlob(blob.digest, blob.length) for blob in self.weights)
+        return RunOptions(*batched, decoding=decoding, weights=weights)
+
+    @cached_property
+    def layout(self) -> RowLayout:
+        """The rows of each item."""
+        whole, rest = divmod(self.rows, self.workload.item_rows)
+        counts = (self.workload.item_rows,) * whole + (rest,) * bool(rest)
+        return RowLayout(counts, counts, step=1, task=True)
+
+    def rows_of(self, unit: int) -> int:
+        """Return how many rows a unit has."""
+        full = self.batch * self.workload.item_rows
+        return min(full, self.rows - unit * full)
+
+    # ---- blobs -------------------------------------------------------------------------------
+
+    @cached_property
+    def graph(self) -> Blob:
+        """The model without its weights."""
+        length = min(GRAPH_BYTES, self.workload.model_bytes)
+        return Blob(_digest("graph"), "model", length, length)
+
+    @cached_property
+    def weights(self) -> list[Blob]:
+        """The rest of the model."""
+        total = self.workload.model_bytes - self.graph.length
+        lengths = (
+            min(MAX_WEIGHT_BLOB_BYTES, total - at) for at in range(0, total, MAX_WEIGHT_BLOB_BYTES)
+        )
+        return [Blob(_digest("weights", n), "model", one, one) for n, one in enumerate(lengths)]
+
+    @cached_property
+    def table(self) -> Blob:
+        """The unit table."""
+        length = TABLE_BYTES_A_UNIT * self.units
+        return Blob(_digest("table", self.salt), "table", length, length)
+
+    @cached_property
+    def packs(self) -> dict[Digest, tuple[tuple[int, ...], list[int]]]:
+        """The shards and the units of each pack."""
+        size = self.workload.input_bytes
+        smallest = max(SMALL_PACK_BYTES, 2 * self.rows * size // MAX_PACKS)
+        packs: list[tuple[dict[int, bool], list[int]]] = []
+        filled = PACK_BYTES
+        for shard in range(self.shards):
+            for unit in shards.units_of(self.salt, self.units, self.shards, shard):
+                length = self.rows_of(unit) * size
+                if filled + length > PACK_BYTES or len(packs[-1][1]) == PACK_MEMBERS:
+                    packs.append(({}, []))
+                    filled = 0
+                packs[-1][0][shard] = True
+                packs[-1][1].append(unit)
+                filled += length
+            filled = PACK_BYTES if filled >= smallest else filled
+        return {_digest("pack", self.salt, units[0]): (tuple(of), units) for of, units in packs}
+
+    @cached_property
+    def blobs(self) -> dict[Digest, Blob]:
+        """What custodians keep: the model, the table and the packs."""
+        packs = (
+            self._inputs(digest, sum(map(self.rows_of, units)))
+            for digest, (_, units) in self.packs.items()
+        )
+        return {blob.digest: blob for blob in (self.table, self.graph, *self.weights, *packs)}
+
+    @cached_property
+    def known_packs(self) -> KnownPacks:
+        """The packs and the weights, as the core learns them from the unit table."""
+        everywhere = tuple(range(self.shards))
+        of = {blob.digest: everywhere for blob in self.weights}
+        of |= {digest: concerned for digest, (concerned, _) in self.packs.items()}
+        return tuple((digest, self.blobs[digest].length, of[digest]) for digest in sorted(of))
+
+    @cached_property
+    def _pack_of(self) -> dict[int, Digest]:
+        return {unit: digest for digest, (_, units) in self.packs.items() for unit in units}
+
+    def input_of(self, unit: int) -> Blob:
+        """Return what a volunteer fetches to execute a unit: its range, or a small pack whole."""
+        pack = self.blobs[self._pack_of[unit]]
+        if pack.length <= SMALL_PACK_BYTES:
+            return pack
+        return self._inputs(_digest("input", self.salt, unit), self.rows_of(unit), pack.digest)
+
+    def output(self, digest: Digest, length: int) -> Blob:
+        """Return the output that has this digest and length."""
+        costs = self.workload
+        return Blob(digest, "outputs", length, length * costs.received_bytes // costs.output_bytes)
+
+    def _inputs(self, digest: Digest, rows: int, pack: Digest | None = None) -> Blob:
+        costs = self.workload
+        return Blob(digest, "inputs", rows * costs.input_bytes, rows * costs.sent_bytes, pack)

@@ -1,0 +1,328 @@
+"""Run a workload from the command to its last settled row, and measure it."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from functools import partial
+
+import msgspec
+
+from p2pfleet.core import effects as ef
+from p2pfleet.core import events as ev
+from p2pfleet.core.model.comparison import Tolerance
+from p2pfleet.core.model.ids import JobId, cid_from_sha256
+from p2pfleet.core.model.job import MAX_EXPIRY_MS, Limits, Trust
+from p2pfleet.core.rules import audit, terms
+from p2pfleet.core.wire.messages import Manifest
+from p2pfleet.core.wire.verified import VerifiedManifest
+from p2pfleet.sim import signatures
+from p2pfleet.sim.bandwidth import BYTES_A_MS, Line
+from p2pfleet.sim.cluster import MEMORY_BYTES, Cluster
+from p2pfleet.sim.compute import NETWORK
+from p2pfleet.sim.home.computer import Common, Computer
+from p2pfleet.sim.home.jobs import STOP, HomeJob, job_rows
+from p2pfleet.sim.home.setting import Setting, Workload
+from p2pfleet.sim.kernel import Kernel, uncollected
+from p2pfleet.sim.machine import Machine, Witness
+from p2pfleet.sim.scenario import MachineKind, NetworkQuality, Scenario
+from p2pfleet.sim.trace import Unhashed
+
+NEIGHBOURS = 24
+COMMAND_AT_MS = 5_000
+"""By then the nodes that are there before the command have met."""
+JOBS_OPEN = 2
+TELL_MS = 60_000
+STALLED_MS = 3_600_000
+FULL = 0.75
+"""A resource that is busy for this share of a run has limited it."""
+
+
+class Result(msgspec.Struct, frozen=True):
+    """One run. Bytes are the publisher's, by kind.
+
+    Attributes:
+        seconds: From the command to the last settled row, or to the end of a run that stalled.
+        speed_up: Over the publisher's cores alone; ``None`` unless all rows settled.
+        line_limit: The speed-up if the line carried nothing but each input and output once, and
+            the publisher's own cores did nothing but compute.
+        own_rows: The rows that the publisher executed, with audits; ``volunteer_rows`` counts each
+            execution by a volunteer.
+        busy: The share of the run for which each resource was in use.
+        tenths_s: When each further tenth of the rows had settled.
+        unit_s: The longest time of a unit on the publisher's core, and ``shards`` the most, of any
+            of the ``jobs``.
+        process_s: The processor time of the simulation.
+    """
+
+    name: str
+    volunteers: int
+    rows: int
+    settled: int
+    seconds: float
+    alone_s: float
+    speed_up: float | None
+    line_limit: float
+    limited_by: str
+    busy: dict[str, float]
+    sent_bytes: int
+    received_bytes: int
+    sent: dict[str, int]
+    received: dict[str, int]
+    own_rows: int
+    volunteer_rows: int
+    tenths_s: list[float]
+    jobs: int
+    units: int
+    unit_s: float
+    shards: int
+    process_s: float
+
+
+class Home(Cluster, Witness):
+    """The machines of a run, with the command that publishes its jobs."""
+
+    def __init__(self, workload: Workload, setting: Setting, seed: int) -> None:
+        self.workload, self.setting, self.common = workload, setting, Common(workload, setting)
+        self.computers: list[Computer] = []
+        super().__init__(_scenario(setting), Kernel(seed), Unhashed(), self._computer)
+        self.world.witness = self
+        self.laptop, *self.volunteers = self.computers
+        self.network.lines = [self._line(computer) for computer in self.computers]
+        self.settled = self.settled_at = 0
+        self.tenths_s: list[float] = []
+        self.offered_ms = 0.0
+        self._online: dict[Computer, int] = {}
+        self._parts = job_rows(workload)[::-1]
+        self._unsettled: dict[JobId, set[int]] = {}
+        self._preparing = False
+
+    def _computer(self, *what: object) -> Computer:
+        self.computers.append(Computer(self.common, *what))
+        return self.computers[-1]
+
+    def _line(self, computer: Computer) -> Line:
+        setting = self.setting
+        if computer is self.laptop:
+            return Line(self.kernel, setting.up_mbit, setting.down_mbit, setting.headers)
+        rates = setting.volunteer_up_mbit, setting.volunteer_down_mbit
+        return Line(self.kernel, *rates, setting.headers)
+
+    def begin(self) -> None:
+        """Start the publisher, and schedule the command and the volunteers' arrivals."""
+        kernel, setting = self.kernel, self.setting
+        self.world.publishers[self.laptop.peer] = True
+        self.laptop.start()
+        model = HomeJob(self.workload, setting, 1, 0, b"")
+        for volunteer in self.volunteers:
+            volunteer.speed = math.exp(kernel.random.uniform(*map(math.log, setting.speeds)))
+            if setting.warm:
+                volunteer.bulk.stored.update(blob.digest for blob in (model.graph, *model.weights))
+            late_ms = COMMAND_AT_MS + kernel.draw((0, round(1000 * setting.arrive_s)))
+            kernel.at(late_ms if setting.arrive_s else 0, self._arrive, volunteer)
+        kernel.at(COMMAND_AT_MS + self.workload.start_ms, self._prepare)
+
+    # ---- volunteers --------------------------------------------------------------------------
+
+    def _arrive(self, volunteer: Computer) -> None:
+        volunteer.start()
+        self._online[volunteer] = max(self.kernel.now, COMMAND_AT_MS)
+        if self.setting.stay_s:
+            self.kernel.later(self._draw_ms(self.setting.stay_s), self._leave, volunteer)
+
+    def _leave(self, volunteer: Computer) -> None:
+        self.count_offered()
+        del self._online[volunteer]
+        (volunteer.stop if self.kernel.chance(0.5) else volunteer.crash)()
+        self.kernel.later(self._draw_ms(self.setting.away_s), self._arrive, volunteer)
+
+    def _draw_ms(self, mean_s: float) -> int:
+        return 1_000 + round(1000 * mean_s * self.kernel.random.expovariate(1))
+
+    def count_offered(self) -> None:
+        """Bring ``offered_ms``, the core time that volunteers were online for, up to date."""
+        now = max(self.kernel.now, COMMAND_AT_MS)
+        self.offered_ms += self.setting.slots * sum(now - since for since in self._online.values())
+        self._online = dict.fromkeys(self._online, now)
+
+    # ---- the command -------------------------------------------------------------------------
+
+    def _prepare(self) -> None:
+        """Prepare the next job on all cores, unless enough jobs are open."""
+        if self._preparing or not self._parts or len(self._unsettled) >= JOBS_OPEN:
+            return
+        self._preparing, rows, cores = True, self._parts.pop(), self.setting.cores
+        ms = rows * self.workload.prepare_us / 1000 / cores
+        for core in range(1, cores + 1):
+            self.laptop.cores.add(ms, partial(self._submit, rows) if core == cores else None)
+
+    def _submit(self, rows: int) -> None:
+        laptop, world = self.laptop, self.world
+        assert laptop.node is not None
+        seen, salt = len(laptop.node.membership.volunteers()), self.kernel.random.randbytes(16)
+        plan = HomeJob(self.workload, self.setting, rows, seen, salt)
+        verified = signatures.opened(signatures.seal(self._manifest(plan)), VerifiedManifest)
+        job, options = verified.job, plan.options
+        self.common.jobs[job], self.published[job] = plan, verified.manifest
+        world.batches.add(job, options, 0.0, plan.layout)
+        world.salts[job], world.divergent[job] = salt, float(options.decoding is None)
+        laptop.bulk.stored.update(plan.blobs)
+        laptop.disk.inputs[job] = dict.fromkeys(range(plan.units), True)
+        self._unsettled[job] = set(range(plan.units))
+        laptop.tell(ev.ManifestReceived(laptop.peer, verified))
+        laptop.tell(ev.RowsKnown(job, plan.layout, options.batch))
+        laptop.tell(ev.InputsKnown(job, plan.known_packs, needs=options.needs, options=options))
+        if self.setting.computing_cores and hasattr(ev, "OwnCoresSet"):
+            laptop.tell(ev.OwnCoresSet(job, self.setting.computing_cores, plan.unit_ms))
+        self._preparing = False
+        self._prepare()
+
+    def _manifest(self, plan: HomeJob) -> Manifest:
+        issued, batch_ms = self.laptop.clock.wall(self.kernel.now), plan.unit_ms * (plan.batch > 1)
+        return Manifest(
+            network=NETWORK,
+            publisher=self.laptop.peer,
+            name=self.workload.name,
+            model=cid_from_sha256(plan.graph.digest),
+            model_bytes=plan.graph.length,
+            table=cid_from_sha256(plan.table.digest),
+            table_bytes=plan.table.length,
+            units=plan.units,
+            total_bytes=plan.rows * self.workload.input_bytes,
+            limits=Limits(MEMORY_BYTES, terms.CPU_MS, terms.OUTPUT_BYTES),
+            comparison=Tolerance(),
+            stop=STOP,
+            shards=plan.shards,
+            lease_ms=terms.lease_for(batch_ms),
+            issued_ms=issued,
+            expires_ms=issued + MAX_EXPIRY_MS,
+            salt=plan.salt,
+            trust=Trust(
+                audit_ppm=audit.default_ppm(self.workload.rows),
+                crowd=max(1, plan.seen),
+                window_ms=terms.window_for(batch_ms),
+            ),
+            work=1,
+        )
+
+    def synced(self, machine: Machine, write: ef.Write) -> None:
+        """Count the rows that the publisher settles, and end the run with the last one."""
+        if machine is not self.laptop or type(write) is not ef.SaveUnits:
+            return
+        unsettled, now = self._unsettled.get(write.job, set()), self.kernel.now
+        for row in write.rows:
+            if row.state == "settled" and row.unit in unsettled:
+                unsettled.remove(row.unit)
+                self.settled += self.common.jobs[write.job].rows_of(row.unit)
+                self.settled_at = now
+        while len(self.tenths_s) < 10 * self.settled // self.workload.rows:
+            self.tenths_s.append((now - COMMAND_AT_MS) / 1000)
+        if self.settled == self.workload.rows:
+            self.kernel.halt()
+        elif not unsettled and self._unsettled.pop(write.job, None) is not None:
+            self._prepare()
+
+
+def _scenario(setting: Setting) -> Scenario:
+    classes, slots = range(min(setting.classes, setting.volunteers)), setting.slots
+    counts = [len(range(n, setting.volunteers, setting.classes)) for n in classes]
+    volunteers = (
+        MachineKind(f"v{n}", count, slots, numeric_class=str(n), cores=slots)
+        for n, count in enumerate(counts)
+    )
+    laptop = MachineKind("laptop", slots=0, numeric_class="0", cores=setting.cores)
+    low, high = setting.latency_ms
+    network = NetworkQuality((low, high), jitter_ms=(high - low) // 10, degree=NEIGHBOURS)
+    return Scenario(name="home", network=network, machines=(laptop, *volunteers), jobs=())
+
+
+def line_limit(workload: Workload, setting: Setting) -> float:
+    """Return the highest speed-up over the publisher's cores that its line allows."""
+    up = setting.up_mbit / workload.sent_bytes
+    rows_a_ms = BYTES_A_MS * min(up, setting.down_mbit / workload.received_bytes)
+    return (setting.computing_cores + rows_a_ms * workload.row_us / 1000) / setting.cores
+
+
+def run(
+    workload: Workload,
+    setting: Setting,
+    seed: int = 0,
+    tell: Callable[[str], None] = lambda text: None,
+) -> Result:
+    """Run a workload to its end, or until it stalls.
+
+    It stalls if no row settles for an hour longer than the whole job takes alone.
+    Equal arguments give an equal result, apart from ``process_s``. ``tell`` gets the progress.
+    """
+    began = time.process_time()
+    home = Home(workload, setting, seed)
+    kernel = home.kernel
+
+    def look() -> None:
+        if kernel.now - home.settled_at > STALLED_MS + _alone_ms(workload, setting):
+            kernel.halt()
+        tell(
+            f"{workload.name}, {setting.volunteers} volunteers: {home.settled:,} of "
+            f"{workload.rows:,} rows settled after {kernel.now // 60_000} simulated minutes and "
+            f"{time.process_time() - began:.0f} s of CPU time"
+        )
+        kernel.later(TELL_MS, look)
+
+    home.begin()
+    kernel.later(TELL_MS, look)
+    with uncollected():
+        kernel.run(MAX_EXPIRY_MS)
+        signatures.unseal.cache_clear()
+    return result_of(home, time.process_time() - began)
+
+
+def _alone_ms(workload: Workload, setting: Setting) -> float:
+    return workload.rows * workload.row_us / 1000 / setting.cores
+
+
+def result_of(home: Home, process_s: float) -> Result:
+    """Return the figures of a run so far."""
+    workload, setting, laptop = home.workload, home.setting, home.laptop
+    ms, line, plans = (
+        home.kernel.now - COMMAND_AT_MS,
+        home.network.lines[0],
+        home.common.jobs.values(),
+    )
+    home.count_offered()
+    busy = {
+        "upload": line.up.served / line.up.rate / ms,
+        "download": line.down.served / line.down.rate / ms,
+        "node's thread": laptop.thread_ms / ms,
+        "volunteers' cores": sum(one.compute.worked_ms for one in home.volunteers)
+        / max(1, home.offered_ms),
+    }
+    most = max(busy, key=busy.__getitem__)
+    if not setting.volunteers:
+        most = "publisher's cores"
+    busy["publisher's cores"] = laptop.cores.served / setting.cores / ms
+    alone_ms = _alone_ms(workload, setting)
+    return Result(
+        name=workload.name,
+        volunteers=setting.volunteers,
+        rows=workload.rows,
+        settled=home.settled,
+        seconds=ms / 1000,
+        alone_s=round(alone_ms / 1000, 1),
+        speed_up=round(alone_ms / ms, 2) if home.settled == workload.rows else None,
+        line_limit=round(line_limit(workload, setting), 2),
+        limited_by=most if busy[most] >= FULL else "waiting",
+        busy={name: round(share, 3) for name, share in busy.items()},
+        sent_bytes=line.sent.total(),
+        received_bytes=line.received.total(),
+        sent=dict(sorted(line.sent.items())),
+        received=dict(sorted(line.received.items())),
+        own_rows=laptop.compute.executed,
+        volunteer_rows=sum(one.compute.executed for one in home.volunteers),
+        tenths_s=home.tenths_s,
+        jobs=len(plans),
+        units=sum(plan.units for plan in plans),
+        unit_s=max((plan.unit_ms for plan in plans), default=0) / 1000,
+        shards=max((plan.shards for plan in plans), default=0),
+        process_s=round(process_s, 1),
+    )

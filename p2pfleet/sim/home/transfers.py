@@ -1,0 +1,335 @@
+"""Blob downloads over the lines, by the rules of the runtime's bulk channel.
+
+A small blob comes from the first source that has it. A large one comes in pieces from several, also
+from those that are still downloading it, and a source offers each piece once before it repeats any
+(super-seeding). A source serves a limited number of transfers, and each ends with its connection.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from p2pfleet.core.model.ids import Digest, PeerId
+from p2pfleet.core.wire.names import PIECE_BYTES
+from p2pfleet.sim.bandwidth import Transfer
+from p2pfleet.sim.network import Link, Network
+
+# A test compares these with the network adapter's defaults, which the simulator cannot import.
+SERVES = 16
+SERVES_PER_PEER = 2
+FETCHES = 8
+PIECES_FROM_BYTES = 4 * 2**20
+PIECE_SOURCES = 6
+PIECE_TIMEOUT_MS = 45_000
+WAIT_PER_COPY_MS = 1_000
+FORGET_MS = 60_000
+ANSWER_MS = 105_000
+SLOWEST_BYTES_A_MS = 16.384
+
+REQUEST_BYTES = 120
+POLL_MS = 500
+PIECES_MAX = 64
+"""A longer blob has longer pieces than the real ones, which keeps a run short."""
+
+
+class Blob(NamedTuple):
+    """A blob of ``length`` bytes, of which ``wire`` cross a line. It may be a range of ``pack``."""
+
+    digest: Digest
+    kind: str
+    length: int
+    wire: int
+    pack: Digest | None = None
+
+
+@dataclass(slots=True, eq=False)
+class Request:
+    """One range that a machine has asked of a source. ``done`` is told whether it arrived."""
+
+    source: Bulk
+    link: Link
+    blob: Blob
+    wire: int
+    done: Callable[[bool], None]
+    transfer: Transfer | None = None
+    ended: bool = False
+
+    def end(self, arrived: bool = False, tell: bool = True) -> None:
+        """Free the source's slot, and report the outcome. Idempotent."""
+        if not self.ended:
+            self.ended = True
+            del self.link.transfers[self]
+            self.source.finished(self)
+            if tell:
+                self.done(arrived)
+
+
+@dataclass(slots=True)
+class _Given:
+    """The pieces of a blob that a source has sent. ``levels[n]`` marks those sent over n times."""
+
+    at: int
+    levels: list[int] = field(default_factory=list)
+
+
+class Bulk:
+    """One machine's side of all transfers. ``stored`` survives a restart.
+
+    Args:
+        peers: That of every machine, by its key.
+        gives: Whether a peer may have an output that is here.
+    """
+
+    def __init__(
+        self,
+        network: Network,
+        number: int,
+        peers: dict[PeerId, Bulk],
+        gives: Callable[[PeerId, Digest], bool],
+    ) -> None:
+        self.network, self.kernel, self.number = network, network.kernel, number
+        self.peers, self._gives = peers, gives
+        self.stored: set[Digest] = set()
+        self.pieces: dict[Digest, int] = {}
+        self.given: dict[Digest, _Given] = {}
+        self.downloads: dict[Digest, Download] = {}
+        self.serving = 0
+        self._served: Counter[int] = Counter()
+        self._waiting: list[Request] = []
+        self._fetching = 0
+        self._queued: deque[Download] = deque()
+
+    def has(self, blob: Blob, peer: PeerId) -> bool:
+        """Whether this machine would serve a whole blob to ``peer``."""
+        if blob.kind == "outputs":
+            return blob.digest in self.stored and self._gives(peer, blob.digest)
+        return blob.digest in self.stored or blob.pack in self.stored
+
+    def link_from(self, peer: PeerId) -> Link | None:
+        """Return the link on which a connected peer sends to this machine."""
+        other = self.peers.get(peer)
+        link = None if other is None else self.network.links.get((other.number, self.number))
+        return link if link is not None and link.up else None
+
+    # ---- fetching ----------------------------------------------------------------------------
+
+    def fetch(
+        self, blob: Blob, sources: Sequence[PeerId], done: Callable[[bool], None], keep: bool = True
+    ) -> None:
+        """Download a blob, and tell ``done`` whether it came. Only one to ``keep`` is stored."""
+        if blob.digest in self.stored or blob.pack in self.stored:
+            self.kernel.later(1, done, True)
+        elif blob.digest in self.downloads:
+            self.downloads[blob.digest].waiting.append(done)
+            self.downloads[blob.digest].keep |= keep
+        else:
+            kind = Swarm if keep and blob.length >= PIECES_FROM_BYTES else Download
+            self.downloads[blob.digest] = kind(self, blob, sources, [done], keep)
+            self._queued.append(self.downloads[blob.digest])
+            self._start()
+
+    def cancel(self, digest: Digest) -> None:
+        """Stop a download without telling those who wait for it."""
+        if digest in self.downloads:
+            self.downloads[digest].waiting.clear()
+            self.downloads[digest].end(False)
+
+    def clear(self) -> None:
+        """Stop all downloads, as a power loss does."""
+        self._queued.clear()
+        for digest in list(self.downloads):
+            self.cancel(digest)
+
+    def _start(self) -> None:
+        while self._queued and self._fetching < FETCHES:
+            download = self._queued.popleft()
+            if not download.ended:
+                self._fetching += 1
+                download.begun = True
+                self.kernel.later(0, download.advance)
+
+    def ended(self, download: Download) -> None:
+        """Give a download's slot to the next one."""
+        del self.downloads[download.blob.digest]
+        self._fetching -= download.begun
+        self._start()
+
+    def ask(self, link: Link) -> int:
+        """Send a request to the source of a link; return the time to the answer's first byte."""
+        mine, theirs = (self.network.lines[end.number] for end in (link.target, link.source))
+        waits = mine.message(theirs, REQUEST_BYTES, "requests") + theirs.message(
+            mine, 0, "requests"
+        )
+        return 2 * link.base + waits
+
+    def request(
+        self, link: Link, blob: Blob, wire: int, done: Callable[[bool], None], after_ms: int = 0
+    ) -> Request:
+        """Ask the source of a link for ``wire`` bytes of a blob that it has."""
+        request = Request(self.peers[link.source.peer], link, blob, wire, done)
+        link.transfers[request] = request.end
+        self.kernel.later(after_ms + self.ask(link), request.source.serve, request)
+        self.kernel.later(after_ms + ANSWER_MS + int(wire / SLOWEST_BYTES_A_MS), request.end)
+        return request
+
+    # ---- serving -----------------------------------------------------------------------------
+
+    def serve(self, request: Request) -> None:
+        """Answer a request as soon as a slot is free for its peer."""
+        asker, lines = request.link.target.number, self.network.lines
+        if request.ended:
+            return
+        if self.serving >= SERVES or self._served[asker] >= SERVES_PER_PEER:
+            self._waiting.append(request)
+            return
+        self.serving += 1
+        self._served[asker] += 1
+        request.transfer = Transfer(
+            lines[self.number],
+            lines[asker],
+            request.wire,
+            request.blob.kind,
+            lambda: request.end(True),
+        )
+
+    def finished(self, request: Request) -> None:
+        """Give a request's slot to a waiting one."""
+        if request.transfer is not None:
+            request.transfer.stop()
+            self.serving -= 1
+            self._served[request.link.target.number] -= 1
+            waiting, self._waiting = self._waiting, []
+            for other in waiting:
+                self.serve(other)
+
+    def offer(self, digest: Digest, wanted: int, waited_ms: int) -> int:
+        """Return the bit of the least sent of the ``wanted`` pieces; 0 if the asker has to wait."""
+        now, given = self.kernel.now, self.given.get(digest)
+        if given is None or now - given.at > FORGET_MS:
+            given = self.given[digest] = _Given(now)
+        levels = given.levels
+        copies = next((n for n, level in enumerate(levels) if wanted & ~level), len(levels))
+        if self.serving >= SERVES or waited_ms < copies * WAIT_PER_COPY_MS:
+            return 0
+        if copies == len(levels):
+            levels.append(0)
+        wanted &= ~levels[copies]
+        piece = wanted & -wanted
+        levels[copies] |= piece
+        given.at = now
+        return piece
+
+
+class Download:
+    """A blob that is fetched whole from the first source that delivers it."""
+
+    def __init__(
+        self,
+        bulk: Bulk,
+        blob: Blob,
+        sources: Sequence[PeerId],
+        waiting: list[Callable[[bool], None]],
+        keep: bool,
+    ) -> None:
+        self.bulk, self.blob, self.waiting, self.keep = bulk, blob, waiting, keep
+        self.sources = deque(dict.fromkeys(sources))
+        self.requests: dict[PeerId, Request] = {}
+        self.begun = self.ended = False
+
+    def advance(self) -> None:
+        """Ask the remaining sources in turn."""
+        bulk, asking_ms = self.bulk, 0
+        while self.sources and not self.ended:
+            peer = self.sources.popleft()
+            if (link := bulk.link_from(peer)) is None:
+                continue
+            if bulk.peers[peer].has(self.blob, link.target.peer):
+                wire = self.blob.wire
+                self.requests = {peer: bulk.request(link, self.blob, wire, self._came, asking_ms)}
+                return
+            asking_ms += bulk.ask(link)
+        bulk.kernel.later(asking_ms, self.end, False)
+
+    def _came(self, arrived: bool) -> None:
+        if arrived:
+            self.end(True)
+        else:
+            self.advance()
+
+    def end(self, arrived: bool) -> None:
+        """Stop asking, and tell those who wait. Idempotent."""
+        if self.ended:
+            return
+        self.ended = True
+        for request in self.requests.values():
+            request.end(tell=False)
+        if arrived and self.keep:
+            self.bulk.stored.add(self.blob.digest)
+            self.bulk.pieces.pop(self.blob.digest, None)
+        self.bulk.ended(self)
+        for done in self.waiting:
+            done(arrived)
+
+
+class Swarm(Download):
+    """A blob that is fetched in pieces, which are the bits of an integer."""
+
+    _flying = 0
+    _moved_at: int | None = None
+    _polls = False
+
+    def advance(self) -> None:
+        """Take a piece from each of the first sources that have a missing one."""
+        if self.ended:
+            return
+        bulk, blob, now = self.bulk, self.blob, self.bulk.kernel.now
+        if self._moved_at is None:
+            self._moved_at, others = now, list(self.sources)[1:]
+            bulk.kernel.random.shuffle(others)
+            self.sources = deque([*list(self.sources)[:1], *others])
+        count = min(PIECES_MAX, -(-blob.length // PIECE_BYTES))
+        missing = (1 << count) - 1 & ~bulk.pieces.get(blob.digest, 0)
+        if not missing:
+            self.end(True)
+            return
+        asked, anybody = len(self.requests), False
+        for peer in self.sources:
+            if asked >= PIECE_SOURCES:
+                break
+            if peer in self.requests or (link := bulk.link_from(peer)) is None:
+                continue
+            source = bulk.peers[peer]
+            held = source.pieces.get(blob.digest, 0) if blob.digest in source.downloads else 0
+            held = missing if source.has(blob, link.target.peer) else held
+            anybody |= bool(held)
+            if wanted := held & missing & ~self._flying:
+                asked += 1
+                if piece := source.offer(blob.digest, wanted, now - self._moved_at):
+                    self._take(link, piece, -(-blob.wire // count))
+        if not self.requests and (not anybody or now - self._moved_at > PIECE_TIMEOUT_MS):
+            bulk.kernel.later(POLL_MS, self.end, False)
+        elif not self._polls:
+            self._polls = True
+            bulk.kernel.later(POLL_MS, self._poll)
+
+    def _poll(self) -> None:
+        self._polls = False
+        self.advance()
+
+    def _take(self, link: Link, piece: int, wire: int) -> None:
+        bulk, digest, peer = self.bulk, self.blob.digest, link.source.peer
+
+        def came(arrived: bool) -> None:
+            del self.requests[peer]
+            self._flying &= ~piece
+            if arrived:
+                bulk.pieces[digest] = bulk.pieces.get(digest, 0) | piece
+                self._moved_at = bulk.kernel.now
+            self.advance()
+
+        self._flying |= piece
+        self._moved_at = bulk.kernel.now
+        self.requests[peer] = bulk.request(link, self.blob, wire, came, bulk.ask(link))
