@@ -35,6 +35,9 @@ class Terms(TypedDict, total=False):
         subject: The job's field of research. One of astronomy, biology, chemistry, climate,
             machine-learning, mathematics, medicine, physics, other. Default: ``'other'``.
         licence: SPDX licence of the model and the results, e.g. CC-BY-4.0.
+        own_cores: Cores of this machine that compute the job beside the volunteers (default: all; 0
+            on a testnet, and for a job that is detached or has a ``budget``). 0 leaves it to
+            volunteers.
         memory_mb: Memory limit per unit, in MiB (default: fitted from a trial run, at least 512).
         cpu_s: CPU time limit per unit, in seconds (default: fitted, at least 60).
         output_mb: Output size limit per unit, in MiB (default: fitted, at least 64).
@@ -75,6 +78,7 @@ class Terms(TypedDict, total=False):
     purpose: str
     subject: str
     licence: str
+    own_cores: int
     memory_mb: int
     cpu_s: float
     output_mb: int

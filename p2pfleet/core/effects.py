@@ -400,12 +400,17 @@ class Execute(_Effect, frozen=True, tag="Execute"):
     """Fetch a unit's input and execute it. ``draft`` is a peer's answer to check, not regenerate.
 
     Exactly one UnitExecuted, UnitFaulted or UnitUnavailable follows, unless the unit is withdrawn.
+
+    With ``cores``, the unit belongs to the publisher's own share of a job that has ``left_ms`` of
+    work left. Such units take that many cores at most, and other executions go first.
     """
 
     job: JobId
     unit: int
     sources: tuple[PeerId, ...]
     draft: bytes = b""
+    cores: int = 0
+    left_ms: int = 0
 
 
 class Withdraw(_Effect, frozen=True, tag="Withdraw"):

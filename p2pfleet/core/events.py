@@ -496,6 +496,14 @@ class RowsKnown(_Event, frozen=True, tag="RowsKnown"):
     batch: int
 
 
+class OwnCoresSet(_Event, frozen=True, tag="OwnCoresSet"):
+    """The publisher computes an own job on ``cores`` cores. A unit takes one about ``unit_ms``."""
+
+    job: JobId
+    cores: int
+    unit_ms: int = 1_000
+
+
 class SeriesContinued(_Event, frozen=True, tag="SeriesContinued"):
     """An own job is sampled after the job ``follows``, at its rate, halved if it ``relaxes``."""
 
@@ -799,6 +807,7 @@ Event = (
     | RingersKnown
     | BoundRequested
     | RowsKnown
+    | OwnCoresSet
     | SeriesContinued
     | CancelRequested
     | RemovalRequested

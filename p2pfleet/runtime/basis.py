@@ -39,6 +39,7 @@ def basis_view(
     return {
         "settled": settled,
         "executed": tally.executed,
+        "own": tally.own,
         "checked": tally.checked,
         "wrong": tally.wrong,
         "near": tally.near,
@@ -71,15 +72,30 @@ def _sentence(
         return "no result is settled yet"
     if share is None and not (tally.executed or tally.wrong or tally.skipped or tally.near):
         return f"no audit is recorded: the results rest on {_votes(stop)}"
-    text = f"{tally.executed:,} of {settled:,} {noun}s re-executed here{findings_text(tally)}"
-    if share == 0:
+    text = executed_text(tally, settled, f"{noun}s")
+    if tally.own >= settled:
+        text += ": every result is the publisher's own"
+    elif share == 0:
         text += ": every result is the publisher's own or was checked against it"
     elif share is None or share >= 1:
         rest = "the others" if tally.executed else "the results"
         text += f": too few to bound the error, so {rest} rest on {_votes(stop)}"
     else:
-        text += f": {bound_text(share, error_bound.unaudited(tally, settled), noun)}"
+        text += ": of all, " if tally.own else ": "
+        text += f"{bound_text(share, error_bound.unaudited(tally, settled), noun)}"
     return text + caveats_text(tally, token_gap, noun)
+
+
+def executed_text(tally: AuditTally, settled: int, nouns: str) -> str:
+    """Say who computed the ``settled`` results, and what the publisher's audits found."""
+    if not tally.own:
+        return f"{tally.executed:,} of {settled:,} {nouns} re-executed here{findings_text(tally)}"
+    text = f"{tally.own:,} of {settled:,} {nouns} computed here"
+    audits = replace(tally, executed=tally.executed - tally.own)
+    if tally.own < settled:
+        text += f" and {settled - tally.own:,} by volunteers"
+        text += f"; {audits.executed:,} of theirs re-executed here"
+    return text + findings_text(audits)
 
 
 def findings_text(tally: AuditTally) -> str:

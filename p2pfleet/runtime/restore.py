@@ -10,7 +10,7 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
+from typing import Annotated, TypeVar
 
 import msgspec
 import trio
@@ -82,6 +82,8 @@ async def restore(
                 note = notes / f"{stored.job.hex()}.json"
                 for event in await trio.to_thread.run_sync(_rows, note, stored.job):
                     await submit(event)
+                for share in await trio.to_thread.run_sync(_own_cores, note, stored.job):
+                    await submit(share)
     frames = [frame for of, frame in await trio.to_thread.run_sync(store.frames) if of in jobs]
     for start in range(0, len(frames), FRAMES_AT_ONCE):
         chunk = frames[start : start + FRAMES_AT_ONCE]
@@ -208,6 +210,22 @@ def _rows(note: Path, job: JobId) -> list[ev.RowsKnown]:
         return []
     layout = stored.layout()
     return [] if layout == NO_ROWS else [ev.RowsKnown(job, layout, stored.batch)]
+
+
+class _ShareNote(msgspec.Struct):
+    """The part of a publisher's note on a job that says how much of it is computed here."""
+
+    own_cores: Annotated[int, msgspec.Meta(ge=1)]
+    unit_ms: Annotated[int, msgspec.Meta(ge=0, lt=2**40)] = 1_000
+
+
+def _own_cores(note: Path, job: JobId) -> list[ev.OwnCoresSet]:
+    """Read a job's own share from its note. A job that a release stored has none."""
+    try:
+        share = msgspec.json.decode(note.read_bytes(), type=_ShareNote)
+    except (OSError, msgspec.MsgspecError):
+        return []
+    return [ev.OwnCoresSet(job, share.own_cores, share.unit_ms)]
 
 
 class _RingerNote(msgspec.Struct):

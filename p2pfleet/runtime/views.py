@@ -76,6 +76,7 @@ def job_view(node: Node, job: Job, now: Millis, custody: CustodyView) -> JobView
         "reason": job.reason or _stranded_reason(job) or reason,
         "waiting": waiting,
         "not_for_tabs": not_for_tabs,
+        "own_cores": 0 if job.publisher is None else job.publisher.judge.cores,
         "custody": custody,
         "key_delegate": delegate_view(job),
         "batch": None,
@@ -219,7 +220,8 @@ def _auditing(job: Job) -> bool:
         return False
     judge = job.publisher.judge
     sampling = judge.settling.drawn or (judge.settling.follows and judge.settling.listed)
-    return bool(sampling) or (judge.busy and not judge.stalls.stranded)
+    checking = judge.auditing if judge.share.taken else judge.busy
+    return bool(sampling) or (checking and not judge.stalls.stranded)
 
 
 def _stranded_reason(job: Job) -> str:

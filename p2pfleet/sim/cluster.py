@@ -140,6 +140,9 @@ class Cluster:
         self.world.batches.add(job, plan.options, plan.failing, plan.layout)
         if plan.rows is not None:
             machine.disk.rows[job] = ev.RowsKnown(job, plan.layout, plan.batch)
+        if plan.own_cores:
+            unit_ms = sum(machine.kind.unit_ms) // 2 * (plan.batch or 1)
+            machine.disk.own_cores[job] = ev.OwnCoresSet(job, plan.own_cores, unit_ms)
         self.world.divergent[job] = plan.divergent
         self.world.salts[job] = salt
         if ringers is not None:
@@ -202,6 +205,8 @@ class Cluster:
         known = machine.disk.ringers.get(verified.job)
         if known is not None:
             machine.tell(ev.RingersKnown(verified.job, *known))
+        if verified.job in machine.disk.own_cores:
+            machine.tell(machine.disk.own_cores[verified.job])
 
     def _republish(self, job: JobId, verified: VerifiedManifest, plan: JobPlan) -> None:
         """Submit the job again if a crash lost it before it was durable."""

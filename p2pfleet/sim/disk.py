@@ -94,6 +94,7 @@ class Disk:
         self.proofs: dict[PeerId, tuple[Sealed, Sealed]] = {}
         self.ringers: dict[JobId, tuple[bytes, tuple[Ringer, ...]]] = {}
         self.rows: dict[JobId, ev.RowsKnown] = {}
+        self.own_cores: dict[JobId, ev.OwnCoresSet] = {}
         self.models: dict[JobId, bool] = {}
         self.inputs: dict[JobId, dict[int, bool]] = {}
         self.packs: dict[JobId, dict[Digest, bool]] = {}
@@ -267,6 +268,8 @@ class Disk:
             if known in self.jobs and self.jobs[known].state == "active":
                 if known in self.rows:
                     yield self.rows[known]
+                if known in self.own_cores:
+                    yield self.own_cores[known]
                 yield self.inputs_known(known)
         for known, (secret, ringers) in self.ringers.items():
             if known in self.jobs and self.jobs[known].state == "active":

@@ -21,6 +21,7 @@ class RowTally(msgspec.Struct, frozen=True, array_like=True):
     covered: int = 0
     one_gateway: int = 0
     one_block: int = 0
+    own: int = 0
 
 
 class AuditTally(msgspec.Struct, frozen=True, array_like=True):
@@ -43,6 +44,8 @@ class AuditTally(msgspec.Struct, frozen=True, array_like=True):
         one_gateway: Settled results whose whole quorum came through a single gateway.
         one_block: Those whose quorum needed several visitors from one address block.
         rows: The same in rows, if the job counts them.
+        own: Those of ``executed`` that the publisher computed in place of volunteers. No votes
+            decided them.
     """
 
     executed: int = 0
@@ -57,6 +60,7 @@ class AuditTally(msgspec.Struct, frozen=True, array_like=True):
     one_gateway: int = 0
     one_block: int = 0
     rows: RowTally | None = None
+    own: int = 0
 
     def in_rows(self) -> AuditTally:
         """Return the tally whose results are rows."""
@@ -69,6 +73,7 @@ class AuditTally(msgspec.Struct, frozen=True, array_like=True):
             covered=rows.covered,
             one_gateway=rows.one_gateway,
             one_block=rows.one_block,
+            own=rows.own,
         )
 
 

@@ -40,9 +40,10 @@ def wrong_share_max(tally: AuditTally, block: int, settled: int) -> float | None
     if not tally.covered:
         return None
     limit = escaped_limit(tally, block)
-    if limit > tally.covered:
+    if limit > tally.covered and not tally.own:
         return None
-    wrong = limit + unaudited(tally, settled)
+    # The publisher's own results are right, so even a small sample leaves a bound.
+    wrong = min(limit, tally.covered) + unaudited(tally, settled)
     return float(Context(2, ROUND_CEILING).divide(Decimal(wrong), Decimal(settled)))
 
 

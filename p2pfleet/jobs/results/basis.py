@@ -26,8 +26,14 @@ def tally_of(basis: Mapping[str, Any] | None) -> AuditTally:
     rows = counts.get("rows")
     return AuditTally(
         **{name: counts[name] for name in COUNTS if name in counts},
-        rows=rows and RowTally(**{name: rows[name] for name in RowTally.__struct_fields__}),
+        rows=rows and _rows_of(rows),
     )
+
+
+def _rows_of(counts: Mapping[str, int]) -> RowTally:
+    """Return the tally of these counts. Raises ``KeyError`` if one is missing."""
+    known = {"own": 0, **counts}
+    return RowTally(**{name: known[name] for name in RowTally.__struct_fields__})
 
 
 def restated(
@@ -84,6 +90,8 @@ def checked_basis(
             f"it claims {tally.executed - tally.checked} executions by the publisher, but "
             f"{audited} settled units have a certificate with an audit"
         )
+    if tally.own > tally.executed - tally.checked:
+        raise Malformed(f"it claims {tally.own} own results, more than the publisher executed")
     if tally.executed + tally.covered > settled:
         raise Malformed(f"it covers more than the {settled} settled units")
     if tally.covered and not manifest.trust.audit_ppm:
@@ -98,10 +106,12 @@ def _check_rows(claimed: Any, settled: int, sampled: bool) -> None:
     """Raise :class:`Malformed` unless the counts in rows fit each other and the settled items."""
     try:
         counts = msgspec.convert(claimed, dict[str, Annotated[int, msgspec.Meta(ge=0, lt=2**53)]])
-        rows = RowTally(**{name: counts[name] for name in RowTally.__struct_fields__})
+        rows = _rows_of(counts)
     except (msgspec.ValidationError, KeyError):
         raise Malformed("'rows' is not a set of counts") from None
     if rows.items != settled or not settled <= rows.settled <= rows.total:
         raise Malformed(f"its rows are not those of the {settled} settled units")
+    if rows.own > rows.executed:
+        raise Malformed(f"it claims {rows.own} own rows, more than the publisher executed")
     if rows.executed + rows.covered > rows.settled or (rows.covered and not sampled):
         raise Malformed(f"it covers more than the sample can of {rows.settled} settled rows")

@@ -20,6 +20,7 @@ from p2pfleet.core.rules.terms import QUORUM, REPLICAS_MAX
 from p2pfleet.core.wire.messages import RINGERS_MAX
 
 MAX_NAME_CHARS = 64
+OWN_CORES_MAX = 4_096
 VOLUNTEER_MEMORY_MB, VOLUNTEER_CPU_S = 2048, 3600
 """What a volunteer with the default configuration gives one unit."""
 
@@ -168,6 +169,11 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     licence: Annotated[str, Term(
         "SPDX licence of the model and the results, e.g. CC-BY-4.0.", metavar="SPDX",
     )] = ""
+    own_cores: Annotated[int | None, Term(
+        "Cores of this machine that compute the job beside the volunteers (default: all; 0 on a "
+        "testnet, and for a job that is detached or has a {budget}). 0 leaves it to volunteers.",
+        0, OWN_CORES_MAX, "N",
+    )] = None
     memory_mb: Annotated[int | None, Term(
         "Memory limit per unit, in MiB (default: fitted from a trial run, at least 512).", 1, 2**20,
     )] = None
@@ -274,6 +280,13 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     def least_votes(self) -> int:
         """The fewest votes that can decide a unit."""
         return 1 if self.confidence is not None else self.quorum or QUORUM
+
+    def cores_here(self, usable: int, testnet: bool) -> int:
+        """Return on how many of its ``usable`` cores the publisher computes the job."""
+        if self.own_cores is not None:
+            return min(self.own_cores, usable)
+        # Volunteers cannot count the publisher's executions, so they would overdraw a budget.
+        return 0 if testnet or self.budget is not None else usable
 
     def params(self) -> dict[str, Any]:
         """Return the parameters of the control methods ``submit`` and ``estimate``."""

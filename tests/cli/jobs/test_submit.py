@@ -78,6 +78,7 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     purpose: str = ""
     subject: str = "other"
     licence: str = ""
+    own_cores: int | None = None
 
 
 class PreparedJob(msgspec.Struct, frozen=True):
@@ -552,7 +553,7 @@ def test_a_private_job_is_left_when_its_delegate_has_the_keys(
     result = invoke(*DELEGATED)
     assert result.exit_code == ExitCode.OK, result.output
     assert len(node.of("job")) == 3
-    assert asked(node).key_delegate == CHOSEN[0]
+    assert (asked(node).key_delegate, asked(node).own_cores) == (CHOSEN[0], 0)
 
 
 @pytest.mark.parametrize(("answer", "why"), [("stranger", "work allow"), ("", "not connected")])

@@ -645,7 +645,9 @@ async def test_ringers_are_noted_before_the_job_is_published_and_told_to_the_cor
 
     driver = FakeDriver(tmp_path / "submitted")
     config = SimpleNamespace(
-        network=SimpleNamespace(id=NetworkId(bytes(32))), data_dir=tmp_path, unit_limits=None
+        network=SimpleNamespace(id=NetworkId(bytes(32)), parameters=SimpleNamespace(testnet=True)),
+        data_dir=tmp_path,
+        unit_limits=None,
     )
     node = Submitter(
         cast("Any", config),

@@ -44,7 +44,9 @@ class Desk:
             book=SimpleNamespace(knows=lambda _: True), consent=SimpleNamespace(description=None),
         )  # fmt: skip
         config = SimpleNamespace(
-            network=SimpleNamespace(id=bytes(32)), data_dir=folder, unit_limits=DEFAULT_NODE
+            network=SimpleNamespace(id=bytes(32), parameters=SimpleNamespace(testnet=True)),
+            data_dir=folder,
+            unit_limits=DEFAULT_NODE,
         )
         self.submitter = Submitter(
             cast("Any", config),

@@ -81,7 +81,9 @@ class Publisher:
             consent=SimpleNamespace(description=None),
         )  # fmt: skip
         config = SimpleNamespace(
-            network=SimpleNamespace(id=bytes(32)), data_dir=self.data_dir, unit_limits=most
+            network=SimpleNamespace(id=bytes(32), parameters=SimpleNamespace(testnet=True)),
+            data_dir=self.data_dir,
+            unit_limits=most,
         )
         driver = SimpleNamespace(
             node=self.node, publish=self._publish, submit=self._ignore, carry_out=self._carry_out

@@ -346,6 +346,7 @@ _HANDLERS: dict[type, Callable[[Node, Any, Millis], list[Effect]]] = {
     ev.RingersKnown: audits.on_ringers_known,
     ev.BoundRequested: audits.on_bound_requested,
     ev.RowsKnown: audits.on_rows_known,
+    ev.OwnCoresSet: audits.on_own_cores_set,
     ev.SeriesContinued: audits.on_series_continued,
     ev.ChallengeAnswered: blobs.on_challenge_answered,
     ev.BlobFailed: blobs.on_blob_failed,

@@ -84,7 +84,7 @@ def publisher_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]
     counting = context.counts
     effects = rows(job, decision.due(settlement, now, counting))
     deserted = partial(job.participants.deserted, settlement)
-    judge.stalls.look(settlement, now, counting, publisher.lost_units, deserted)
+    judge.stalls.look(settlement, now, counting, publisher.lost_units, deserted, judge.left_over)
     effects.extend(rows(job, _ended_early(job, around, now, counting)))
     for _ in range(ROUNDS_MAX):
         touched = sorted(settlement.touched)
@@ -132,7 +132,13 @@ def _context(job: Job, around: RoundContext, now: Millis) -> Context:
         return not all(map(around.present, filter(counting, job.custody.table.custodians)))
 
     me, present, class_of = job.manifest.publisher, around.present, around.numeric_class
-    return Context(me, now, counting, present, class_of, around.sources, checks, keeper_away)
+    assert job.publisher is not None
+    overdue = partial(job.publisher.undelivered, job.settlement, now)
+    late = around.deadline_at is not None and now >= around.deadline_at
+    sources, crowd = around.sources, len(around.willing)
+    return Context(
+        me, now, counting, present, class_of, sources, checks, keeper_away, overdue, late, crowd
+    )
 
 
 def _ended_early(job: Job, around: RoundContext, now: Millis, counting: Counts) -> Outcome:

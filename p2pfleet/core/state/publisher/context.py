@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 import msgspec
 
@@ -18,6 +18,9 @@ class Context(msgspec.Struct, frozen=True):
         sources: Returns the peers that may have the job's inputs.
         checks: A peer's current record, which the trust snapshot follows only after a while.
         keeper_away: Returns whether a peer that keeps blobs of the job is not connected.
+        undelivered: Returns the certified units whose output is overdue.
+        late: Whether the job's deadline has passed.
+        volunteers: How many volunteers are connected.
     """
 
     me: PeerId
@@ -28,6 +31,9 @@ class Context(msgspec.Struct, frozen=True):
     sources: Callable[[], tuple[PeerId, ...]]
     checks: Callable[[PeerId], int]
     keeper_away: Callable[[], bool]
+    undelivered: Callable[[], Iterable[int]] = tuple
+    late: bool = False
+    volunteers: int = 0
 
     def is_foreign(self, peer: PeerId) -> bool:
         """Whether a peer declares another numeric class than this node's."""

@@ -72,7 +72,7 @@ class Executions(msgspec.Struct):
             self.running[number] = fetch
             self.unstarted.append(number)
 
-    def send(self, settlement: Settlement, sources: tuple[PeerId, ...]) -> list[Effect]:
+    def send(self, settlement: Settlement, sources: tuple[PeerId, ...]) -> list[Execute]:
         """Return the executions that were queued, now that the job is open."""
         numbers, self.unstarted = self.unstarted, []
         return [Execute(settlement.job, n, sources if self.running[n] else ()) for n in numbers]

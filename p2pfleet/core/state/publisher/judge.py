@@ -3,7 +3,8 @@
 A certified unit is provisional. Its output is fetched, its commitments are opened (``outputs``) and
 it is screened (``items``). A disputed unit (``disputes``) is then executed here (``executions``);
 any other waits in a lot until the lot's sample has passed (``settling``). Only a local execution
-counts against a volunteer (``verdicts``) or fails a unit (``protocol/audits.md``).
+counts against a volunteer (``verdicts``) or fails a unit (``protocol/audits.md``). Idle cores
+compute further units, which need no votes (``own_share``).
 
 The review of a unit does not depend on whether it was drawn, so peers cannot tell that from what
 the publisher asks of them.
@@ -16,9 +17,9 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from p2pfleet.core.effects import CheckItems, Effect, ReputationUpdate, SaveUnits
+from p2pfleet.core.effects import CheckItems, Effect, Execute, ReputationUpdate, SaveUnits
 from p2pfleet.core.events import CommitmentsChecked
-from p2pfleet.core.model.ids import Digest
+from p2pfleet.core.model.ids import Digest, Millis
 from p2pfleet.core.model.job import RunOptions
 from p2pfleet.core.rules.reputation import DIFFERED
 from p2pfleet.core.state.publisher import verdicts
@@ -31,9 +32,11 @@ from p2pfleet.core.state.publisher.executions import (
     Fault,
 )
 from p2pfleet.core.state.publisher.lots import Lots
+from p2pfleet.core.state.publisher.own_share import REOPEN_MS
 from p2pfleet.core.state.publisher.settling import Settling
 from p2pfleet.core.state.publisher.state import JudgeState, Ringers
 from p2pfleet.core.state.publisher.trials import OutputComparison
+from p2pfleet.core.state.voting import budget
 from p2pfleet.core.state.voting.settlement import Outcome, Settlement
 from p2pfleet.core.wire.messages import Entry, Manifest, Ringer
 
@@ -80,16 +83,26 @@ class Judge(JudgeState):
         waited = self.executions.not_opened()
         return [effect for number in waited for effect in self.faulted(settlement, number, fault)]
 
-    def executed(self, number: int, digest: Digest, length: int) -> None:
+    def compute(self, settlement: Settlement, cores: int, unit_ms: int) -> None:
+        """Let the own share take ``cores`` from now on."""
+        self.share.cores, self.share.unit_ms = cores, max(1, unit_ms)
+        if cores:
+            self.share.charge(settlement)
+
+    def executed(self, number: int, digest: Digest, length: int, wall_ms: int = 0) -> None:
         """Note an execution's answer, whose bytes are durably here."""
         if self.executions.executed(number, digest):
             self.outputs.here[digest] = length
+            if number in self.share.taken:
+                self.share.timed(wall_ms)
 
     def faulted(self, settlement: Settlement, number: int, fault: Fault) -> list[Effect]:
         """Note that an execution failed. Unless this machine may be the cause, the unit fails."""
         if not self.executions.faulted(number, fault):
             return []
         self.disputes.checking.pop(number, None)
+        if self.share.taken.pop(number, False) and fault.kind in LOCAL_FAULTS:
+            self.share.unable[number] = True
         settlement.touched[number] = True
         unit, invented = settlement.unit(number), fault.kind in ON_EVERY_MACHINE
         if number in self.settling.drawn and not self.settling.lots.in_parts:
@@ -118,6 +131,7 @@ class Judge(JudgeState):
             self.settling.remove(number)
         if unit.final or digest in self.outputs.here:
             self.stalls.stranded.pop(number, None)
+            self.share.unable.pop(number, None)
         if unit.final or not self.conduct.admits(settlement, unit.votes, context.numeric_class):
             return []
         stuck, audited = number in settlement.stuck, number in self.audited
@@ -230,6 +244,8 @@ class Judge(JudgeState):
             effects += self._sample(settlement, context)
         if self.stalls.queue and not disputes.doubted:
             effects += self._take_over(settlement, context)
+        if self.share.cores:
+            effects += self._take_own_share(settlement, context)
         if not (self.executions.unstarted or self.items.unsent):
             return effects
         sources = context.sources()
@@ -239,7 +255,58 @@ class Judge(JudgeState):
             replace(check, layout=self.settling.layout_of(check.unit))
             for check in self.items.send(sources)
         ]
-        return [*effects, *self.executions.send(settlement, sources), *checks]
+        executions = [
+            self._shared(each, settlement) for each in self.executions.send(settlement, sources)
+        ]
+        return [*effects, *executions, *checks]
+
+    def _shared(self, execution: Execute, settlement: Settlement) -> Execute:
+        """Tell the runtime if an execution belongs to the own share, so that audits go first."""
+        if execution.unit not in self.share.taken:
+            return execution
+        left_ms = round(settlement.count("open") * self.share.unit_ms)
+        return replace(execution, cores=self.share.cores, left_ms=left_ms)
+
+    def _take_own_share(self, settlement: Settlement, context: Context) -> list[Effect]:
+        """Fill the idle cores with units that no certificate has decided yet."""
+        share, executions = self.share, self.executions
+        share.wake_at = None
+        if context.late:
+            return []
+        if not executions.opened:
+            if context.now < share.open_at:
+                return []
+            share.open_at = Millis(context.now + REOPEN_MS)
+            return executions.open_job(settlement, context.sources())
+        batch = self.settling.lots.options.batch or 1
+        depth = share.depth(settlement, executions.slots, batch, context.volunteers)
+        room = depth - sum(map(executions.running.__contains__, share.taken))
+        effects: list[Effect] = []
+        candidates = share.candidates(settlement, context, self.ringers.answers)
+        for number in islice((n for n in candidates if self._free(settlement, n)), max(0, room)):
+            room -= 1
+            share.taken[number] = True
+            if number in self.ringers.answers:
+                trial = OutputComparison(self.ringers.answers[number], "ringer")
+                effects += verdicts.begin(self, settlement, number, trial, context)
+                settlement.touched[number] = True
+            else:
+                budget.executed(settlement, context.me, number)
+                executions.start(number)
+        if room > 0 and (settlement.begun or settlement.count("certified")):
+            share.wake_at = max(share.look_at, Millis(context.now + 1))
+        return effects
+
+    def _free(self, settlement: Settlement, number: int) -> bool:
+        """Whether the own share may take a unit. An output that is here belongs to the sample."""
+        unit = settlement.units.get(number)
+        if unit is not None:
+            arrived = unit.certificate is not None and unit.certificate.digest in self.outputs.here
+            if arrived or unit.final or unit.audit is not None:
+                return False
+        return not (
+            self.tries(number) or number in self.audited or number in self.executions.unable
+        )
 
     def _execute_doubted(self, settlement: Settlement, context: Context) -> None:
         """Execute one at a time: each may exclude a peer, and so remove the reason for others."""
@@ -322,7 +389,8 @@ class Judge(JudgeState):
         batched = self.settling.lots.options.batch
         if batched and not self._screened(settlement, number, digest, context):
             return []
-        self.settling.count_executed(number, self.items.outputs[number] if batched else None)
+        own = bool(self.share.cores) and not self.settling.was_certified(settlement, number)
+        self.settling.count_executed(number, self.items.outputs[number] if batched else None, own)
         return [self._settle(settlement, [number])]
 
     def _settle(self, settlement: Settlement, numbers: list[int]) -> Effect:

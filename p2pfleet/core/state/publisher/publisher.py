@@ -28,6 +28,7 @@ REACH_MS = 180_000
 REACH_AGAIN_MS = 5_000
 UNREACHED_A_LOOK = 1_024
 WAITS_MS = 3_000
+UNDELIVERED_MS = 3_000
 PATIENCE_MS = 30_000
 """How long to wait for what is probably on its way: a further vote where all so far count, and a
 connection to a voter whose frames are relayed."""
@@ -91,8 +92,8 @@ class Publisher(msgspec.Struct):
         if self.retry_at and self.look_at <= now:
             self._again([digest for digest, at in self.retry_at.items() if at <= now])
             self.look_at = min(self.retry_at.values(), default=now)
-        audited = len(self.judge.audited)
-        if self.ready and (not self.judge.executions.running or self.checked != audited):
+        audited = len(self.judge.audited) - self.judge.share.written
+        if self.ready and (not self.judge.auditing or self.checked != audited):
             self.unchecked_bytes, self.checked = sum(self.lengths.values()), audited
         for digest in list(self.ready):
             if len(self.fetching) >= FETCHES_MAX or self.unchecked_bytes >= UNCHECKED_BYTES:
@@ -236,6 +237,17 @@ class Publisher(msgspec.Struct):
         doubtful = unit.failures or unit.unclaimed or len(unit.votes) > agreeing
         return WAITS_MS if doubtful else max(PATIENCE_MS, self.reach_ms)
 
+    def undelivered(self, settlement: Settlement, now: Millis) -> list[int]:
+        """Return the units that have been certified for a while, and whose output is not here."""
+        return [
+            number
+            for numbers in self.wanted.values()
+            for number in numbers
+            if (unit := settlement.units[number]).state == "certified"
+            and unit.audit is None
+            and now - unit.latest_vote >= UNDELIVERED_MS
+        ]
+
     def lost_units(self) -> list[int]:
         """Return the units whose output repeatedly could not be fetched."""
         if not self.failures:
@@ -263,5 +275,6 @@ class Publisher(msgspec.Struct):
 
     def deadline(self) -> Millis | None:
         if len(self.fetching) >= FETCHES_MAX:
-            return None  # only a finished fetch makes room
-        return self.look_at if self.retry_at else None
+            return self.judge.share.wake_at  # only a finished fetch makes room
+        times = (self.look_at if self.retry_at else None, self.judge.share.wake_at)
+        return min([at for at in times if at is not None], default=None)

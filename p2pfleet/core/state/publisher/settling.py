@@ -228,11 +228,23 @@ class Settling(msgspec.Struct):
         self.count(executed=checked, checked=checked, covered=covered * others)
         self._count_rows(spans, sum(passed), covered)
 
-    def count_executed(self, number: int, output: Output | None) -> None:
-        """Count a unit that was executed here. ``output`` is needed of a batch only."""
-        self.count(executed=self._answered(number, output))
-        spans = self._rows_of(number, output)
-        self._count_rows(spans, sum(map(len, spans)), covered=False)
+    def was_certified(self, settlement: Settlement, number: int) -> bool:
+        """Whether votes alone have decided a unit, rightly or wrongly."""
+        unit, stop = settlement.units[number], settlement.manifest.stop
+        voted = rule.holds(stop, unit.votes_for, unit.votes_against, settlement.trusting)
+        return number in self.overturned or (bool(unit.votes_for) and voted)
+
+    def count_executed(self, number: int, output: Output | None, own: bool = False) -> None:
+        """Count a unit that was executed here; as ``own`` if it was not merely checked.
+
+        ``output`` is needed of a batch only.
+        """
+        answered, spans = self._answered(number, output), self._rows_of(number, output)
+        self.count(executed=answered, own=own * answered)
+        rows = sum(map(len, spans))
+        self._count_rows(spans, rows, covered=False)
+        if spans:
+            self._add_rows(own=own * rows)
 
     def _count_rows(self, spans: list[range], executed: int, covered: bool) -> None:
         if spans:

@@ -46,6 +46,7 @@ class Stalls(msgspec.Struct):
         counts: Counts,
         lost: Callable[[], Iterable[int]],
         deserted: Callable[[], bool],
+        left_over: Callable[[], Iterable[int]] = tuple,
     ) -> None:
         """Find the stalled units, at most once a second.
 
@@ -55,6 +56,7 @@ class Stalls(msgspec.Struct):
             counts: Whose answers count.
             lost: Returns the certified units whose output nobody delivers.
             deserted: Returns whether volunteers are connected and all of them are excluded.
+            left_over: Returns the units that the publisher's own share could not execute.
         """
         if now < self.look_at:
             return
@@ -68,7 +70,7 @@ class Stalls(msgspec.Struct):
         # A late claim also marks a certified unit as begun.
         units = settlement.units
         begun = [n for n in settlement.begun if n not in units or units[n].state != "certified"]
-        found = {*lost(), *(n for n in begun if _hopeless(settlement, n))}
+        found = {*lost(), *left_over(), *(n for n in begun if _hopeless(settlement, n))}
         found.update(n for n in begun if _given_up(settlement, n, now, counts))
         if not found and deserted():
             found = set(settlement.open_units(QUEUE_MAX))

@@ -10,6 +10,7 @@ from p2pfleet.core.state.publisher.disputes import Disputes
 from p2pfleet.core.state.publisher.executions import Executions
 from p2pfleet.core.state.publisher.items import ItemChecks
 from p2pfleet.core.state.publisher.outputs import LocalOutputs
+from p2pfleet.core.state.publisher.own_share import OwnShare
 from p2pfleet.core.state.publisher.settling import Settling
 from p2pfleet.core.state.publisher.stalls import Stalls
 from p2pfleet.core.state.publisher.trials import OutputComparison
@@ -48,6 +49,7 @@ class JudgeState(msgspec.Struct):
     disputes: Disputes = msgspec.field(default_factory=Disputes)
     conduct: Conduct = msgspec.field(default_factory=Conduct)
     stalls: Stalls = msgspec.field(default_factory=Stalls)
+    share: OwnShare = msgspec.field(default_factory=OwnShare)
     ringers: Ringers = msgspec.field(default_factory=Ringers)
     draws: dict[int, OutputComparison] = {}
     trials: dict[int, OutputComparison] = {}
@@ -78,4 +80,21 @@ class JudgeState(msgspec.Struct):
 
     def under_way(self, number: int) -> bool:
         """Whether a unit is executed outside the sample, or its answers are being compared."""
-        return number in self.disputes.checking or number in self.trials
+        taken = number in self.share.taken
+        return taken or number in self.disputes.checking or number in self.trials
+
+    @property
+    def auditing(self) -> bool:
+        """Whether an execution runs that may expose a voter: any but those of the own share."""
+        running = self.executions.running
+        return len(running) > len(self.share.taken) or not all(map(self.share.taken.get, running))
+
+    @property
+    def cores(self) -> int:
+        """On how many cores the own share is computed: fewer than asked if memory is short."""
+        share, executions = self.share, self.executions
+        return min(share.cores, executions.slots) if executions.opened else share.cores
+
+    def left_over(self) -> list[int]:
+        """Return the units that the own share has left because they cannot be executed here."""
+        return list(self.share.unable)

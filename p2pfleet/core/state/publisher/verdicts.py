@@ -44,7 +44,16 @@ def begin(
     judge.trials[number] = trial
     judge.settling.remove(number)
     others = {votes[0].digest for peer, votes in unit.votes.items() if context.counts(peer)}
+    if number in judge.share.taken:  # an own result does not wait for a machine that has vanished
+        others = {d for d in others if _can_be_had(judge, settlement, number, d, context)}
     return _compare(judge, settlement, number, trial, others - {trial.digest, *trial.verdicts})
+
+
+def _can_be_had(
+    judge: JudgeState, settlement: Settlement, number: int, digest: Digest, context: Context
+) -> bool:
+    holders = settlement.nodes_of(peer for peer, _ in settlement.units[number].holders(digest))
+    return digest in judge.outputs.here or any(map(context.present, holders))
 
 
 def dissent(
@@ -118,6 +127,7 @@ def _audit(
 ) -> Audit:
     unit, settling = settlement.unit(number), judge.settling
     judge.audited[number] = True
+    judge.share.written += judge.share.taken.pop(number, False)
     judge.disputes.checking.pop(number, None)
     for peer, kind in trial.outcomes(unit, context, any_class=not settling.lots.audit_ppm):
         _update(judge, number, peer, kind)

@@ -1,4 +1,4 @@
-"""Handle what only the publisher knows of how an own job is audited."""
+"""Handle what only the publisher knows of how an own job is audited and computed."""
 
 from __future__ import annotations
 
@@ -31,6 +31,14 @@ def on_rows_known(node: NodeState, event: ev.RowsKnown, now: Millis) -> list[Eff
     if job is None or job.publisher is None:
         return []
     job.publisher.judge.settling.learn_rows(job.settlement, event.layout, event.batch)
+    return advance(node, job, now)
+
+
+def on_own_cores_set(node: NodeState, event: ev.OwnCoresSet, now: Millis) -> list[Effect]:
+    job = node.jobs.get(event.job)
+    if job is None or job.publisher is None:
+        return []
+    job.publisher.judge.compute(job.settlement, event.cores, event.unit_ms)
     return advance(node, job, now)
 
 

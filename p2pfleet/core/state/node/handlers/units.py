@@ -36,7 +36,7 @@ def on_news(node: NodeState, event: ev.EventBatch | ev.UnitNews, now: Millis) ->
 
 def _executed(node: NodeState, job: Job, event: ev.UnitExecuted, now: Millis) -> None:
     if job.publisher is not None:
-        job.publisher.judge.executed(event.unit, event.digest, event.length)
+        job.publisher.judge.executed(event.unit, event.digest, event.length, event.wall_ms)
     elif job.volunteer is not None:
         job.volunteer.executed_unit(
             job.settlement, event.unit, event.digest, event.length, event.wall_ms
