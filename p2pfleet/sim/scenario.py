@@ -192,6 +192,7 @@ class JobPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     whose classes disagree. ``max_wrong`` asks for that bound instead of an audit rate. With
     ``collected_ms`` the job is detached: its publisher soon leaves, and returns after that time
     with only its key. By then honest volunteers have lost the share ``evicted`` of the inputs.
+    The publisher computes units itself on ``own_cores`` of its machine's ``cores``.
     """
 
     publisher: Annotated[str, Meta(max_length=40)]
@@ -222,6 +223,7 @@ class JobPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     evicted: Share = 0.0
     rows: tuple[RowCount, RowCount] | None = None
     rows_alone: bool = True
+    own_cores: Annotated[int, Meta(ge=0, le=1_024)] = 0
 
     @property
     def layout(self) -> RowLayout:

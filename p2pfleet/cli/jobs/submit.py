@@ -158,6 +158,8 @@ def launch(
     terms["tolerance"] = parse_tolerances(terms["tolerance"])
     if terms["volunteers"] is not None:
         terms["volunteers"] = parse_volunteers(terms["volunteers"])
+    if detach and terms["own_cores"] is None:
+        terms["own_cores"] = 0  # results computed here would be lost with this machine
     request = request_from(terms, **options)
     _check_detach(request, detach, wait or to is not None)
     check_complete(request)

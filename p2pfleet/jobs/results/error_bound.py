@@ -13,7 +13,7 @@ from msgspec.structs import asdict, replace
 from p2pfleet.core.model.audit import COUNTS, AuditTally
 from p2pfleet.core.rules.error_bound import CONFIDENCE, escaped_limit
 from p2pfleet.jobs.results.basis import tally_of
-from p2pfleet.runtime.basis import bound_text, caveats_text, findings_text
+from p2pfleet.runtime.basis import bound_text, caveats_text, executed_text
 from p2pfleet.runtime.replies.jobs import BasisView, JobView
 
 
@@ -32,10 +32,11 @@ class ErrorBound:
         units: Units with a result. A unit of a task holds one row or several.
         unchecked: Those of them that no audit covers. The bound counts them as wrong.
         jobs: The number of jobs that computed them.
-        executed: Units of these jobs that the publisher executed again, whole.
+        executed: Units of these jobs that the publisher executed, whole.
         wrong: Results of these jobs that it found wrong and replaced.
         sentence: All this for people. Its wording may change.
         rows: Rows with a result; ``None`` if the bound counts units.
+        own: Those of ``executed`` that it computed in place of volunteers, without votes.
     """
 
     wrong_share_max: float | None
@@ -47,6 +48,7 @@ class ErrorBound:
     wrong: int
     sentence: str
     rows: int | None = None
+    own: int = 0
 
     def __str__(self) -> str:
         return self.sentence
@@ -117,6 +119,7 @@ def error_bound_of(parts: Sequence[JobPart], noun: str = "unit") -> ErrorBound:
         wrong=tally.wrong,
         sentence=sentence,
         rows=results if has_rows else None,
+        own=tally.own,
     )
 
 
@@ -154,8 +157,7 @@ def _sentence(parts: Sequence[JobPart], results: int, share: float | None, noun:
         return "no result is settled yet"
     bases, tally = [part.basis for part in parts if part.basis is not None], _pooled(parts)
     settled, jobs = sum(basis["settled"] for basis in bases), len(parts)
-    text = f"{tally.executed:,} of {settled:,} {noun}s{f' in {jobs:,} jobs' * (jobs > 1)}"
-    text += f" re-executed here{findings_text(tally)}: "
+    text = executed_text(tally, settled, f"{noun}s{f' in {jobs:,} jobs' * (jobs > 1)}") + ": "
     if not bases:
         text = "no audit is recorded, so nothing bounds the error"
     elif share == 0:
@@ -163,7 +165,7 @@ def _sentence(parts: Sequence[JobPart], results: int, share: float | None, noun:
     elif share is None or share >= 1:
         text += f"too few to bound the error of these {results:,} results"
     else:
-        text += f"of these {results:,} results, " * (results != settled)
+        text += f"of these {results:,} results, " * (results != settled or bool(tally.own))
         text += bound_text(share, sum(part.unchecked for part in parts), noun)
     token_gap = max((basis["token_gap"] for basis in bases), default=0.0)
     return text + caveats_text(tally, token_gap, noun)

@@ -42,6 +42,7 @@ from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.inputs import packs_known
 from p2pfleet.runtime.offers import refresh_offers
 from p2pfleet.runtime.replies.jobs import Findings, SubmitReply
+from p2pfleet.system import usable_cores
 
 SUBMITTED = "submitted"
 DISCOVERY_S = 2.0
@@ -69,6 +70,7 @@ class Submitter:
         self.prepare = prepare
         self._unfetched = unfetched
         self._network = config.network.id
+        self._testnet = config.network.parameters.testnet
         self._most = config.unit_limits
         self._data_dir = config.data_dir
         self._notes = config.data_dir / SUBMITTED
@@ -108,6 +110,7 @@ class Submitter:
             except SameJob as same:
                 # The units are the same, but the inputs' other columns may have changed.
                 await trio.to_thread.run_sync(rows.keep, self._rows_of(same.job))
+                await self._resume_share(same.job, request, notes[same.job])
                 return same.job
             if drafted is not None:
                 drafted(draft)
@@ -136,7 +139,22 @@ class Submitter:
                 await self._driver.submit(
                     ev.RingersKnown(sealed_id, draft.ringers_secret, draft.ringers)
                 )
+            if cores := self.own_cores(request):
+                await self._driver.carry_out(ev.OwnCoresSet(sealed_id, cores, _unit_ms(draft)))
             return sealed_id
+
+    def own_cores(self, request: SubmitRequest) -> int:
+        """Return on how many cores this node computes the job of a request."""
+        return request.cores_here(usable_cores(), self._testnet)
+
+    async def _resume_share(self, job: JobId, request: SubmitRequest, note: dict[str, Any]) -> None:
+        """Apply ``own_cores`` to a resumed job. One that a release stored keeps 0 by default."""
+        cores = self.own_cores(request)
+        given = "own_cores" in note or request.own_cores is not None
+        if given and cores != note.get("own_cores", 0):
+            note = await trio.to_thread.run_sync(self._read, job) | {"own_cores": cores}
+            await trio.to_thread.run_sync(replace_file, self._place(job), msgspec.json.encode(note))
+            await self._driver.carry_out(ev.OwnCoresSet(job, cores, note.get("unit_ms", 1_000)))
 
     async def draft(self, request: SubmitRequest) -> PreparedJob:
         """Read and check a job as :meth:`submit` does, and publish nothing. What was written down
@@ -274,6 +292,7 @@ class Submitter:
                 "shards": None,
                 "deadline": None,
                 "budget": None,
+                "own_cores": note.get("own_cores_asked"),
             }
             # An item may have failed only because of its batch.
             over["batch"] = 1 if len(units) < LARGE_JOB else None
@@ -319,6 +338,9 @@ class Submitter:
             "ringers": [[ringer.unit, ringer.digest.hex()] for ringer in draft.ringers],
             "ringers_secret": draft.ringers_secret.hex(),
             "layout": StoredLayout.of(draft.layout, draft.options.batch),
+            "own_cores": self.own_cores(request),
+            "own_cores_asked": request.own_cores,
+            "unit_ms": _unit_ms(draft),
         }
         replace_file(self._place(job), msgspec.json.encode(note))
 
@@ -363,6 +385,12 @@ def _audit_plan(job: JobId, request: SubmitRequest, draft: PreparedJob) -> Itera
         yield ev.BoundRequested(job)
     if draft.layout != NO_ROWS:
         yield ev.RowsKnown(job, draft.layout, draft.options.batch)
+
+
+def _unit_ms(draft: PreparedJob) -> int:
+    """Return about how long a unit takes on one core here."""
+    item_us = 1_000_000 if draft.first is None else draft.first.cpu_us
+    return item_us * (draft.options.batch or 1) // 1000
 
 
 def _rows_of(note: Mapping[str, Any], items: Sequence[int]) -> RowLayout:

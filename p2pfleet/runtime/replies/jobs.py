@@ -61,6 +61,7 @@ class BasisView(TypedDict):
 
     settled: int
     executed: int
+    own: NotRequired[int]
     checked: int
     wrong: int
     near: int
@@ -172,8 +173,12 @@ class CoreView(LabelView, StopView, EffortView):
 
 
 class JobView(CoreView, total=False):
-    """An active job adds ``not_for_tabs``; ``Outcomes.view`` sets ``batch`` and failures' names."""
+    """An active job adds ``not_for_tabs``, and the ``own_cores`` on which its publisher computes.
 
+    ``Outcomes.view`` sets ``batch`` and failures' names.
+    """
+
+    own_cores: int
     not_for_tabs: str
     batch: int | None
     upload: UploadView | None
