@@ -82,8 +82,11 @@ def usable_memory(pid: int = 0) -> Memory:
 
 
 def memory_for_own_jobs() -> int:
-    """Return the bytes that a node may give to executions of its own jobs."""
-    return usable_memory().total // 2
+    """Return the bytes that a node may give to executions of its own jobs.
+
+    That is the sum of their limits, which have a margin and count shared weights in each.
+    """
+    return usable_memory().total * 2 // 3
 
 
 def memory_limits_ignored() -> bool:

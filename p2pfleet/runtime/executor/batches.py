@@ -30,6 +30,8 @@ After a fault other than ``input`` and ``output`` has left the context, that chi
 CALL_ITEMS: Final = 256
 OVERFLOW: Final = failure("output", "its batch exceeds the output limit; retry it")
 WITHHELD: Final = "details are withheld, because the job is private"
+OWN_HOLD_MS: Final = 100
+"""After so long a publisher's batch lets its audits have the child."""
 WALL_TRIES: Final = 3
 """How often an item exceeds the wall limit alone in a new child before its publisher fails it."""
 
@@ -165,6 +167,7 @@ class _Run:
         self._bundles = bundles
         self._limits = limits
         self._room = room
+        self._hold_ms = min(limits.cpu_ms, OWN_HOLD_MS) if own else limits.cpu_ms
         self._fatal = ("killed", "unsuited") if own else ("killed", "unsuited", "wall")
         self._timeouts: Counter[int] = Counter()
         self._alone_until = 0
@@ -195,8 +198,8 @@ class _Run:
                 new = False
 
     async def _run_in(self, child: SandboxJob) -> None:
-        """Hold the child, and so a slot, for about as long as one item may take."""
-        until_us = self.cpu_us + 1000 * self._limits.cpu_ms
+        """Hold the child, and so a slot, for about as long as one item may take at most."""
+        until_us = self.cpu_us + 1000 * self._hold_ms
         while (start := len(self.items)) < len(self._bundles) and self.cpu_us < until_us:
             asked = self._bundles[start : start + (1 if start < self._alone_until else CALL_ITEMS)]
             self._asked = len(asked)

@@ -232,7 +232,7 @@ class Executor:
         match effect:
             case ef.Execute():
                 if effect.job in self._pipelines:
-                    self._pipelines[effect.job].queue.add(effect.unit, effect.sources, effect.draft)
+                    self._pipelines[effect.job].add(effect)
             case ef.CheckCommitments():
                 self._checks.add(effect.job, effect)
             case ef.Fetch():

@@ -148,6 +148,7 @@ class Ramp:
 
     The limit doubles whenever calls have waited, in total, for as long as a load takes. Time in
     which no call runs is subtracted, so short bursts of audits do not load the model again.
+    Work that is known in advance raises the limit at once.
     """
 
     def __init__(self, most: int) -> None:
@@ -155,7 +156,7 @@ class Ramp:
         self._width = 1
         self._running = 0
         self._load_s = math.inf
-        self._waited_s = 0.0
+        self._waited_s = self._work_s = 0.0
         self._ended_at = 0.0
         self._queue = trio.StrictFIFOLock()
         self._changed = trio.Event()
@@ -186,6 +187,12 @@ class Ramp:
         """Record that a call has its child, the load time, and how many children are loaded."""
         self._load_s = max(LEAST_LOAD_S, load_s)
         self._width = min(self._most, max(self._width, children))
+        self.expect(self._work_s)
+
+    def expect(self, work_s: float) -> None:
+        """Allow as many children as can each compute for two loads' time, of ``work_s`` in all."""
+        self._work_s = work_s
+        self._width = min(self._most, max(self._width, int(work_s / (2 * self._load_s))))
         self._changed.set()
 
     async def _wait(self) -> None:

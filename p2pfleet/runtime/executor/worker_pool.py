@@ -104,6 +104,7 @@ class WorkerPool:
         self._go = trio.Event()
         self._go.set()
         self._next = 0
+        self._shares: dict[int, trio.CapacityLimiter] = {}
 
     def resize(self, slots: int, memory_bytes: int | None, unit_bytes: int) -> None:
         """Adopt new limits, and end the idle children. The caller ends the running units."""
@@ -132,7 +133,11 @@ class WorkerPool:
     @property
     def contended(self) -> bool:
         """Whether a call waits for a slot."""
-        return self._slots.contended
+        shares = self._shares.values()
+        return self._slots.contended or any(one.statistics().tasks_waiting for one in shares)
+
+    def _share(self, cores: int) -> trio.CapacityLimiter:
+        return self._shares.setdefault(cores, trio.CapacityLimiter(cores))
 
     @asynccontextmanager
     async def child(
@@ -148,6 +153,7 @@ class WorkerPool:
         ramp: Ramp | None = None,
         project: bytes = b"",
         charged: Limits | None = None,
+        cores: int = 0,
     ) -> AsyncIterator[SandboxJob]:
         """Lend a child with the job's model loaded, for one call. Raises ExecutionFault.
 
@@ -159,10 +165,13 @@ class WorkerPool:
             shared: The model's id, if the publisher's other jobs may use the same child.
             ramp: A further limit on the job's concurrent calls.
             charged: What the child counts as in the pool, if that is more than ``limits``.
+            cores: Only so many calls that give this number get or await a slot at once. So other
+                calls do not queue behind them.
         """
         charged = charged or limits
         loaded = None if shared is None else Loaded.of(publisher, shared, limits, options)
         async with (
+            self._share(cores) if cores else nullcontext(),
             nullcontext() if ramp is None else ramp.admit(),
             self.room(PeerId(project + publisher), job, charged) as slot,
         ):

@@ -272,6 +272,8 @@ class Judge(JudgeState):
         share, executions = self.share, self.executions
         share.wake_at = None
         if context.late:
+            share.cursor = settlement.manifest.units
+        if context.late or share.waits:
             return []
         if not executions.opened:
             if context.now < share.open_at:

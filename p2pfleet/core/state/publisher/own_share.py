@@ -31,6 +31,7 @@ class OwnShare(msgspec.Struct):
 
     Attributes:
         cores: How many cores it may take; 0 leaves the job to volunteers.
+        waits: Whether another own job has the cores.
         unit_ms: The mean time of a unit on one core.
         taken: The units that it executes or compares with votes.
         unable: Those that it could not execute, and that are left to volunteers.
@@ -43,6 +44,7 @@ class OwnShare(msgspec.Struct):
     """
 
     cores: int = 0
+    waits: bool = False
     unit_ms: float = 1.0
     taken: dict[int, bool] = {}
     unable: dict[int, bool] = {}
@@ -53,6 +55,10 @@ class OwnShare(msgspec.Struct):
     look_at: Millis = Millis(0)
     wake_at: Millis | None = None
     open_at: Millis = Millis(0)
+
+    def fills_cores(self, settlement: Settlement) -> bool:
+        """Whether it has untouched units left."""
+        return bool(self.cores) and self.cursor < settlement.manifest.units
 
     def timed(self, wall_ms: int) -> None:
         """Note how long a unit took."""

@@ -9,6 +9,7 @@ ones (``buffer``). The core commits to each reported batch in one frame.
 
 from __future__ import annotations
 
+from p2pfleet.core.effects import Execute
 from p2pfleet.runtime.executor.pipeline.calls import NativeCalls
 from p2pfleet.runtime.executor.pipeline.job import OpenedJob
 from p2pfleet.runtime.executor.pipeline.queue import UnitQueue
@@ -22,3 +23,9 @@ class JobPipeline:
         self.queue = UnitQueue(job)
         self.calls = NativeCalls(job, self.queue, native)
         self.queue.consumers.append(self.calls)
+
+    def add(self, order: Execute) -> None:
+        """Queue a unit that the core asks for."""
+        if order.cores:
+            self.calls.share(order.cores, order.left_ms)
+        self.queue.add(order.unit, order.sources, order.draft, background=bool(order.cores))

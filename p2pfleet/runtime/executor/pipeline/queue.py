@@ -6,7 +6,7 @@ import logging
 from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 from functools import partial
 from itertools import islice
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeVar
 
 import trio
 
@@ -23,6 +23,8 @@ from p2pfleet.runtime.executor.pipeline.job import OpenedJob
 from p2pfleet.runtime.executor.unit_keys import encrypted_within
 
 log = logging.getLogger(__name__)
+
+V = TypeVar("V")
 
 AHEAD_BYTES: Final = 16 * 2**20
 """Inputs in memory, beyond one for each call."""
@@ -63,6 +65,7 @@ class UnitQueue:
         suspects: Units of a call that failed. Each runs alone, to find the culprit.
         need_new_child: Units that ran out of memory in a used child.
         native_only: Units that failed at another consumer than the native calls.
+        background: Units of a publisher's own share. All others go before them.
     """
 
     def __init__(self, job: OpenedJob) -> None:
@@ -72,6 +75,7 @@ class UnitQueue:
         self.suspects: set[int] = set()
         self.need_new_child: set[int] = set()
         self.native_only: set[int] = set()
+        self.background: set[int] = set()
         self._job = job
         self._wanted: dict[int, tuple[PeerId, ...]] = {}
         self._ahead_bytes = 0
@@ -85,7 +89,9 @@ class UnitQueue:
 
     # ---- orders of the core ------------------------------------------------------------------
 
-    def add(self, unit: int, sources: tuple[PeerId, ...], draft: bytes = b"") -> None:
+    def add(
+        self, unit: int, sources: tuple[PeerId, ...], draft: bytes = b"", background: bool = False
+    ) -> None:
         """Queue a unit, unless it is already in the pipeline."""
         if self._job.drafts is not None:
             self._job.drafts.put(unit, draft)
@@ -93,6 +99,9 @@ class UnitQueue:
             self._steps[unit].units[unit] = True
         elif unit not in self:
             self._wanted[unit] = sources
+            if background:
+                self.background.add(unit)
+            self._wanted = self._ahead_of_background(self._wanted, unit)
             self._schedule()
 
     def unlock(self, unit: int, key: bytes) -> None:
@@ -241,6 +250,7 @@ class UnitQueue:
         if self.ahead.pop(unit, None) is not None:
             self._ahead_bytes -= job.inputs.length(unit)
         self._ready.pop(unit, None)
+        self.background.discard(unit)
         for marked in (self._locked, self.suspects, self.need_new_child, self.native_only):
             marked.discard(unit)
         if job.ciphers is not None:
@@ -287,5 +297,11 @@ class UnitQueue:
         self.ahead[unit] = data
         if self._job.ciphers is None or self._job.cipher(unit) is not None:
             self._ready[unit] = True
+            self._ready = self._ahead_of_background(self._ready, unit)
         else:
             self._locked.add(unit)
+
+    def _ahead_of_background(self, units: dict[int, V], added: int) -> dict[int, V]:
+        if not self.background or added in self.background:
+            return units
+        return dict(sorted(units.items(), key=lambda each: each[0] in self.background))
