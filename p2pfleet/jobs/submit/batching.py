@@ -34,17 +34,19 @@ class Audience(NamedTuple):
     """The connected volunteers that accept run options, and those that do not.
 
     ``checks`` has each one's number of checks in the publisher's trust snapshot, and ``classes``
-    the need of each one's numeric class, where it has offered one.
+    the need of each one's numeric class, where it has offered one. ``own`` is true if the
+    publisher computes the job too.
     """
 
     current: int = 0
     older: int = 0
     checks: tuple[int, ...] = ()
     classes: tuple[str, ...] = ()
+    own: bool = False
 
     def known(self, stop: StopRule) -> bool:
         """Whether enough volunteers are connected to judge the network by them."""
-        return bool(self.older) or self.current >= min(2, first_replicas(stop))
+        return self.own or bool(self.older) or self.current >= min(2, first_replicas(stop))
 
     def gains(self, factor: float, stop: StopRule) -> bool:
         """Whether an option that makes work ``factor`` times cheaper pays on this network."""

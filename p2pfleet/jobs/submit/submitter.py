@@ -227,7 +227,7 @@ class Submitter:
             rows=rows.path,
             stored=stored,
             known_rows=known_rows,
-            survey=partial(self._survey, request.model_class),
+            survey=partial(self._survey, request.model_class, bool(self.own_cores(request))),
         )
         await self._check_listed()  # a description may have arrived meanwhile
         if (project := node.consent.description) is None:
@@ -241,15 +241,20 @@ class Submitter:
                 self._driver, max(1.0, self._discovered + LISTED_S - time.monotonic())
             )
 
-    async def _survey(self, model_class: str, stop: StopRule, chosen: Sequence[PeerId]) -> Audience:
-        """Count the connected volunteers by whether their offers accept run options."""
+    async def _survey(
+        self, model_class: str, own: bool, stop: StopRule, chosen: Sequence[PeerId]
+    ) -> Audience:
+        """Count the connected volunteers by whether their offers accept run options.
+
+        A publisher that computes its ``own`` share does not wait for any to connect.
+        """
         members = self._driver.node.membership
 
         def connected() -> set[PeerId]:
             return {peer for peer in members.candidates() if not chosen or peer in chosen}
 
         with trio.move_on_after(max(0.0, self._discovered - time.monotonic())):
-            while len(connected()) < first_replicas(stop):
+            while not own and len(connected()) < first_replicas(stop):
                 await self._driver.changed()
         # A volunteer that does not answer delays one job, not each.
         silent = {
@@ -266,7 +271,7 @@ class Submitter:
         checks = {record.peer: record.checks for record in records}
         counts = tuple(checks.get(peer, 0) for peer in sorted(connected()))
         classes = [need for offer in offers for need in offer.accepts if need.startswith(CLASS)]
-        return Audience(current, older, counts, tuple(sorted(classes)))
+        return Audience(current, older, counts, tuple(sorted(classes)), own)
 
     async def retry(
         self,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Container, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from typing import Final
@@ -56,41 +56,62 @@ class NativeCalls:
         self.unit_ms: float | None = None
         self._ramp = Ramp(self.slots) if own else None
         self._calls = 0
+        self._cores = self._background_calls = 0
 
     @property
     def idle(self) -> bool:
         """Whether a slot has nothing to do."""
         return self._calls < self.slots and not self._pool.contended
 
+    def share(self, cores: int, left_ms: int) -> None:
+        """Run background units on ``cores`` cores, in a job that has ``left_ms`` of work left."""
+        self._cores = min(cores, self.slots)
+        if self._ramp is not None:
+            self._ramp.expect(left_ms / 1000)
+
     def advance(self) -> None:
         """Start calls for the ready units."""
-        job, queue = self._job, self._queue
+        queue, drafts = self._queue, self._job.drafts is not None
         # A group that waited for a slot would hold its first unit until another group ends.
         calls = self.slots if self._groups or not self.slots else self.width
-        while self._calls < calls and queue.offers():
-            most = 1
-            alone = queue.suspects or job.ciphers is not None or job.options.batch or self._groups
-            if self.unit_ms is not None and not alone:
-                most = max(1, min(CALL_UNITS, int(CALL_MS / self.unit_ms)))
-            step = Step(group=self._groups and not queue.suspects)
-            queue.take(step, most)
+        # Where a publisher's groups hold every slot, its audits join them.
+        joins = drafts and self._background_calls >= self.slots and not queue.suspects
+        while self._calls < calls and not joins and queue.offers(queue.background):
             self._calls += 1
-            queue.run(step, self._call)
+            self._start(self._groups, 0, queue.background)
+        while self._cores and self._background_calls < self._cores + (not drafts):
+            if not (queue.background and queue.offers()):
+                break
+            self._background_calls += 1
+            self._start(drafts, self._cores)
 
-    def child(self, new: bool = False) -> AbstractAsyncContextManager[SandboxJob]:
+    def _start(self, groups: bool, cores: int, skip: Container[int] = ()) -> None:
+        job, queue, most = self._job, self._queue, 1
+        alone = queue.suspects or job.ciphers is not None or job.options.batch or groups
+        if self.unit_ms is not None and not alone:
+            most = max(1, min(CALL_UNITS, int(CALL_MS / self.unit_ms)))
+        step = Step(group=groups and not queue.suspects)
+        queue.take(step, most, skip)
+        queue.run(step, partial(self._call, cores))
+
+    def child(self, new: bool = False, cores: int = 0) -> AbstractAsyncContextManager[SandboxJob]:
         """Lend a child with the job's model; see :meth:`WorkerPool.child`."""
         job, manifest = self._job, self._job.manifest
+        limits, charged = self._limits, self._charged
+        if cores and job.drafts is not None:  # a group grows with its memory
+            limits = charged = self._pool.with_spare_memory(limits)
         return self._pool.child(
             job.id,
             partial(job.context.packs.read, manifest.model),
-            self._limits,
+            limits,
             manifest.publisher,
             new=new,
             options=job.options,
             # A private job's inputs must not stay in memory after it has ended.
             shared=manifest.model if job.ciphers is None else None,
             ramp=self._ramp,
-            charged=self._charged,
+            charged=charged,
+            cores=cores,
             project=job.context.project,
         )
 
@@ -109,14 +130,14 @@ class NativeCalls:
         finally:
             metering.ended(run, cpu_us)
 
-    async def _call(self, step: Step) -> None:
+    async def _call(self, cores: int, step: Step) -> None:
         try:
             await trio.lowlevel.checkpoint_if_cancelled()
             if step.group:
-                async with self.child() as child:
-                    await run_group(self._job, self._queue, step, child, self.slots)
+                async with self.child(cores=cores) as child:
+                    await run_group(self._job, self._queue, step, child, cores or self.slots)
             else:
-                await self._execute(step)
+                await self._execute(step, cores)
         except ExecutionFault as fault:
             alone = len(step.units) == 1 and not (step.group and step.executing)
             if alone and not step.scope.cancel_called:
@@ -125,9 +146,12 @@ class NativeCalls:
                 self._queue.need_new_child.update(step.units)
             self._queue.suspects.update(step.units)
         finally:
-            self._calls -= 1
+            if cores:
+                self._background_calls -= 1
+            else:
+                self._calls -= 1
 
-    async def _execute(self, step: Step) -> None:
+    async def _execute(self, step: Step, cores: int) -> None:
         job, queue, metering = self._job, self._queue, self._job.context.metering
         inputs = {unit: queue.ahead[unit] for unit in step.units}
         first = next(iter(inputs))
@@ -137,7 +161,7 @@ class NativeCalls:
         @asynccontextmanager
         async def lend(new: bool) -> AsyncIterator[SandboxJob]:
             nonlocal run
-            async with self.child(new or first in queue.need_new_child) as child:
+            async with self.child(new or first in queue.need_new_child, cores) as child:
                 step.executing = True
                 for unit in inputs.keys() - step.units.keys():  # withdrawn during the wait
                     del inputs[unit]
@@ -148,7 +172,7 @@ class NativeCalls:
                 yield child
 
         try:
-            own_slots = self.slots if job.context.own else 0
+            own_slots = (cores or self.slots) if job.context.own else 0
             done = await run_units(inputs, lend, job.options, job.manifest.limits, own_slots)
         finally:
             # The call's time is metered for its first unit.

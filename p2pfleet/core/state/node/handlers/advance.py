@@ -42,7 +42,14 @@ def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     """Run the publisher's or the volunteer's round of a job, or start opening the job."""
     around = node.round_context(job)
     if job.publisher is not None:
+        share = job.publisher.judge.share
+        share.waits = bool(share.cores) and any(_goes_first(o, job) for o in node.jobs.values())
+        filled = share.fills_cores(job.settlement)
         effects = enforce_bans(node, job, now) + publisher_round(job, around, now)
+        if filled and not share.fills_cores(job.settlement):  # the next job takes the cores
+            for other in node.jobs_of(node.me):
+                if other.publisher is not None and other.publisher.judge.share.waits:
+                    effects.extend(advance(node, other, now))
         if job.settlement.gateways:
             _exclude_liars_elsewhere(node, job, effects)
         judge, kinds = job.publisher.judge, node.standing.updates[job.id]
@@ -86,6 +93,16 @@ def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
             node.openings.end(publisher, job.id)
         return begun
     return volunteer_round(job, around, now)
+
+
+def _goes_first(other: Job, job: Job) -> bool:
+    """Whether an own job has the publisher's cores: by its priority, or its place in a series."""
+    assert job.publisher is not None
+    if other.publisher is None or not other.publisher.judge.share.fills_cores(other.settlement):
+        return False
+    higher = other.manifest.effort.priority > job.manifest.effort.priority
+    lower = other.manifest.effort.priority < job.manifest.effort.priority
+    return higher or (not lower and other.id == job.publisher.judge.settling.follows)
 
 
 def _exclude_liars_elsewhere(node: NodeState, job: Job, effects: list[Effect]) -> None:
