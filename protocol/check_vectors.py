@@ -168,6 +168,8 @@ def generation(case: dict[str, Any]) -> Iterator[Any]:
     if "noise" in case:
         place = case["seed"], case["stream"], case["position"]
         yield [round(decoding.noise(*place, token), 9) for token in case["tokens"]], case["noise"]
+    elif "drafts" in case:
+        yield decoding.batch_drafts(bytes.fromhex(case["draft"]), case["count"]), case["drafts"]
     elif "table" in case:
         yield decoding.answer(case["table"].__getitem__, case["prompt"][-1], case), case["answer"]
     else:
@@ -191,7 +193,7 @@ def weights(case: dict[str, Any]) -> Iterator[Any]:
 def offers(case: dict[str, Any]) -> Iterator[Any]:
     operators = {False: [], None: ["contrib_ops"], True: ["all_contrib_ops", "contrib_ops"]}
     always = ["batches", "drafts", "full_optimization", "generation", "many_tensors", "weights"]
-    accepts = sorted([*operators[case["contrib_ops"]], *always, "unit_decoding"])
+    accepts = sorted([*operators[case["contrib_ops"]], *always, "prompt_batches", "unit_decoding"])
     yield accepts, case["accepts"]
     yield any(need not in accepts for need in case["needs"]), case["skips"]
 

@@ -77,3 +77,18 @@ def answer(
         if any(tokens[-len(stop) :] == stop for stop in fields.get("stops", ())):
             break
     return tokens
+
+
+def batch_drafts(data: bytes, count: int) -> list[list[int]] | None:
+    """The tokens of each prompt in the draft of a batch; ``None`` if it is malformed."""
+    if not data or data[0] not in (1, 2, 3, 4):
+        return None
+    width, rest, drafts = data[0], data[1:], []
+    while rest:
+        length = int.from_bytes(rest[:4], "big")
+        if len(rest) < 4 + length or length % width:
+            return None
+        record, rest = rest[4 : 4 + length], rest[4 + length :]
+        tokens = (record[at : at + width].ljust(4, b"\0") for at in range(0, length, width))
+        drafts.append([int.from_bytes(token, "little", signed=True) for token in tokens])
+    return drafts if len(drafts) == count else None

@@ -1,4 +1,4 @@
-"""Vectors for ``generation.md``: noise, the choice of a token, the gap rule, and whole answers."""
+"""Vectors for ``generation.md``: noise, the choice of a token, the gap rule, answers and drafts."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ from p2pfleet.adapters.sandbox.inside.generation.layout import Layout
 from p2pfleet.adapters.sandbox.inside.generation.loop import Answer, Reader
 from p2pfleet.adapters.sandbox.inside.generation.sampling import Sampling, noise, sketch
 from p2pfleet.adapters.sandbox.inside.model import Spec
+from p2pfleet.core.errors import Malformed
+from p2pfleet.core.wire.generation import decode_drafts, encode_drafts
 
 GAP = 2**-9
 ROWS = {
@@ -72,6 +74,33 @@ def generation() -> Iterable[dict[str, Any]]:
                 **{"stops": stops, "draft": draft, "gap": GAP},
                 "answer": _answer(sampling, draft, [], stops),
             }
+    yield from _batch_drafts()
+
+
+def _batch_drafts() -> Iterable[dict[str, Any]]:
+    def draft(*answers: list[int]) -> bytes:
+        return encode_drafts([np.array(tokens, "<i4").tobytes() for tokens in answers])
+
+    for about, data, count in (
+        ("tokens of one byte", draft([0, 255], [7]), 2),
+        ("tokens of two bytes, and a prompt without a draft", draft([49_151, 1], [], [256]), 3),
+        ("tokens of three bytes", draft([151_643, 2]), 1),
+        ("tokens of four bytes", draft([2**31 - 1, -1]), 1),
+        ("a record too many", draft([1], [2]), 1),
+        ("a record too few", draft([1]), 2),
+        ("a width of 0", b"\0\0\0\0\0", 1),
+        ("a width of 5", b"\5\0\0\0\5abcde", 1),
+        ("half a token", b"\2\0\0\0\3abc", 1),
+        ("a failure", b"\1\x80\0\0\1a", 1),
+    ):
+        try:
+            drafts = [np.frombuffer(one, "<i4").tolist() for one in decode_drafts(data, count)]
+        except Malformed:
+            drafts = None
+        yield {
+            "about": f"the draft of a batch: {about}",
+            **{"draft": data.hex(), "count": count, "drafts": drafts},
+        }
 
 
 def _answer(

@@ -8,6 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from p2pfleet.core.wire.batches import decode_batch
 from p2pfleet.runtime.crypto.private_jobs import UnitCipher
 from tests.e2e import small_network as small
 from tests.e2e.local import COMMAND
@@ -45,12 +46,12 @@ def publish(net, model, prompts, decoding, **terms):
 
 
 def answers(net, job, count):
-    """Return the tokens of each unit's settled answer."""
-    found = []
-    for row in net.owner.client.call("answers", job=job, units=list(range(count))):
+    """Return the tokens of each prompt's settled answer."""
+    found, batch = [], net.owner.client.call("job", job=job)["batch"]
+    for row in net.owner.client.call("answers", job=job, units=[*range(-(-count // batch))]):
         data = (net.owner.data_dir / row["path"]).read_bytes()[row["offset"] :][: row["length"]]
         if row["key"]:
             key, salt = bytes.fromhex(row["key"]), bytes.fromhex(row["salt"])
             data = UnitCipher(key, salt, row["unit"]).decrypt("output", data)
-        found.append(tokens_of(data))
+        found += map(tokens_of, decode_batch(data) if batch > 1 else [data])
     return found

@@ -70,7 +70,12 @@ def plain(model):
 
 @pytest.mark.parametrize(
     ("how", "terms"),
-    [({"layout": "genai"}, {"private": True, "audit": 1.0}), ({"dynamic": True}, {})],
+    [
+        ({"layout": "genai"}, {"private": True, "audit": 1.0}),
+        ({"layout": "genai"}, {"private": True, "audit": 1.0, "batch": 4}),
+        ({"dynamic": True}, {}),
+        ({"dynamic": True}, {"batch": 4}),
+    ],
 )
 def test_answers_equal_plain_onnxruntime_and_verify(net, tmp_path, how, terms):
     model, before = decoder(**how), net.records()
@@ -85,29 +90,32 @@ def test_answers_equal_plain_onnxruntime_and_verify(net, tmp_path, how, terms):
 
 
 @pytest.mark.parametrize("cheat", ["changed-token", "early-stop", "quantised-copy", "no-check"])
-def test_a_cheat_is_caught(net, cheat):
+@pytest.mark.parametrize("batch", [1, 3])
+def test_a_cheat_is_caught(net, cheat, batch):
     """The cheat writes every draft, or, to vote without checking, waits for an encrypted one."""
     (one, _, crook), before = net.volunteers, net.records()
     order = (one, crook) if cheat == "no-check" else (crook, one)
-    found = staged(net, decoder(), *order, name=cheat, private=cheat == "no-check")
+    found = staged(net, decoder(), *order, name=cheat, private=cheat == "no-check", batch=batch)
     assert found == plain(decoder())
     assert penalised(net, before) == [crook]
 
 
-def test_a_token_within_the_gap_passes_the_audit(net):
+@pytest.mark.parametrize("batch", [1, 3])
+def test_a_token_within_the_gap_passes_the_audit(net, batch):
     """What a cheat can still do: choose between tied tokens."""
     model, before = decoder(twins=GAP / 2), net.records()
     terms = {"name": "changed-token", "model_class": "ties", "quorum": 1, "audit": 1.0}
     with paused(*net.volunteers[:2]):
-        job = publish(net, model, PROMPTS, DECODING, **terms)
+        job = publish(net, model, PROMPTS, DECODING, batch=batch, **terms)
         assert finished(net.owner.client, job)["basis"]["executed"] == 6
     assert answers(net, job, 6) == [[*tokens[:-1], tokens[-1] + 1] for tokens in plain(model)]
     assert penalised(net, before) == []
 
 
 @pytest.mark.parametrize(("gaps", "caught"), [(1.5, False), (2.5, True)])
-def test_the_publisher_penalises_only_beyond_twice_the_gap(net, gaps, caught):
+@pytest.mark.parametrize("batch", [1, 3])
+def test_the_publisher_penalises_only_beyond_twice_the_gap(net, gaps, caught, batch):
     """Checkers reject the changed token in both cases, so the publisher sees two answers."""
     (one, _, crook), before = net.volunteers, net.records()
-    staged(net, decoder(twins=gaps * GAP), crook, one, name="changed-token", audit=1.0)
+    staged(net, decoder(twins=gaps * GAP), crook, one, name="changed-token", audit=1.0, batch=batch)
     assert penalised(net, before) == [crook] * caught

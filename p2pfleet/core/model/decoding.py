@@ -17,10 +17,18 @@ DRAFT_TOKENS_MAX = 4_096
 """A draft has to fit a frame. A checker generates what follows this many tokens."""
 DRAFT_BYTES_MAX = 20 * 1024
 """Four bytes a token, and room for a private job's padding and encryption."""
+BATCH_DRAFT_BYTES = 19 * 1024
+"""The draft of a batch, before a private job's padding and encryption."""
 GROUP_UNITS = 64
-"""The most units that one slot decodes together. Larger groups gain under a tenth."""
+"""The most prompts that one slot decodes together. Larger groups gain under a tenth."""
+PROMPT_BATCH_MAX = 64
 
 TokenId = Annotated[int, Meta(ge=0, lt=2**31)]
+
+
+def prompts_that_fit(answer_tokens: int) -> int:
+    """Return how many answers of this length a batch's draft holds, at three bytes a token."""
+    return max(1, min(PROMPT_BATCH_MAX, (BATCH_DRAFT_BYTES - 1) // (4 + 3 * answer_tokens)))
 
 
 class Decoding(Packed, frozen=True):

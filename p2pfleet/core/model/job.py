@@ -17,7 +17,14 @@ from p2pfleet.core.model.ids import (
     check_ascending,
     cid_from_sha256,
 )
-from p2pfleet.core.model.needs import BATCHES, FULL_OPTIMIZATION, NEEDS_MAX, WEIGHTS, Need
+from p2pfleet.core.model.needs import (
+    BATCHES,
+    FULL_OPTIMIZATION,
+    NEEDS_MAX,
+    PROMPT_BATCHES,
+    WEIGHTS,
+    Need,
+)
 from p2pfleet.core.model.packed import Packed
 
 MAX_UNITS = 1_000_000
@@ -177,7 +184,7 @@ class RunOptions(Packed, frozen=True):
         batch: The items in each unit but the last; 0 if units are not batches.
         items: The items of the whole job; 0 if units are not batches.
         full_optimization: Use onnxruntime's highest optimisation level instead of *extended*.
-        decoding: How answers are decoded, if units are prompts (``protocol/generation.md``).
+        decoding: How answers are decoded, if items are prompts (``protocol/generation.md``).
         weights: The weights that the model does not hold itself, in order.
     """
 
@@ -197,6 +204,7 @@ class RunOptions(Packed, frozen=True):
         """The needs that a volunteer must accept to run such a job."""
         used = {
             BATCHES: self.batch,
+            PROMPT_BATCHES: self.batch and self.decoding is not None,
             FULL_OPTIMIZATION: self.full_optimization,
             WEIGHTS: self.weights,
         }

@@ -18,7 +18,9 @@ BATCHES = "batches"
 FULL_OPTIMIZATION = "full_optimization"
 """The model runs at onnxruntime's highest optimisation level."""
 GENERATION = "generation"
-"""Each unit is a prompt for the decoding loop."""
+"""Each item is a prompt for the decoding loop."""
+PROMPT_BATCHES = "prompt_batches"
+"""Each unit is a batch of prompts, and has one draft for all of them."""
 DRAFTS = "drafts"
 """One volunteer generates an answer, and the others check it."""
 UNIT_DECODING = "unit_decoding"
@@ -31,7 +33,7 @@ CLASS = "class "
 NEEDS_MAX = 16
 EVERY_NEED = frozenset(
     {ALL_CONTRIB_OPS, CLASS, CONTRIB_OPS, MANY_TENSORS}
-    | {BATCHES, DRAFTS, FULL_OPTIMIZATION, GENERATION, UNIT_DECODING, WEIGHTS}
+    | {BATCHES, DRAFTS, FULL_OPTIMIZATION, GENERATION, PROMPT_BATCHES, UNIT_DECODING, WEIGHTS}
 )
 """The needs that this version knows. ``CLASS`` stands for the need of a node's own class."""
 DEFAULT_ACCEPTS = tuple(sorted(EVERY_NEED - {ALL_CONTRIB_OPS, CLASS}))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import get_args
 
 from p2pfleet.core.errors import ACCEPT, Ignore, Malformed, Reject, Verdict
+from p2pfleet.core.model.decoding import PROMPT_BATCH_MAX
 from p2pfleet.core.model.ids import PeerId, cid_sha256, sha256
 from p2pfleet.core.model.job import (
     MAX_EXPIRY_MS,
@@ -225,8 +226,8 @@ def table_fault(table: UnitTable, manifest: Manifest) -> str | None:
         return "the model with its weights is larger than the memory that a unit may take"
     if len({blob.sha256 for blob in options.weights}) != len(set(options.weights)):
         return "it gives two lengths for one blob of the weights"
-    if options.batch and options.decoding is not None:
-        return "the units of a generation job cannot be batches"
+    if options.decoding is not None and options.batch > PROMPT_BATCH_MAX:
+        return f"a batch has {options.batch} prompts, more than {PROMPT_BATCH_MAX}"
     if (-(-options.items // options.batch) != manifest.units) if options.batch else options.items:
         return f"{options.items} items in batches of {options.batch} are not {manifest.units} units"
     for number, unit in enumerate(table.units):

@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from p2pfleet.core.errors import Malformed
-from p2pfleet.core.model.decoding import TOKENS_MAX
+from p2pfleet.core.model.decoding import BATCH_DRAFT_BYTES, TOKENS_MAX
+from p2pfleet.core.wire.batches import HEAD_BYTES, Item, decode_inputs, encode_batch
 from p2pfleet.core.wire.tensors import Tensor, decode_bundle, encode_bundle
 
 TOKEN_BYTES = 4
@@ -67,11 +68,44 @@ def with_draft(inputs: bytes, draft: bytes, gap_ppm: int) -> bytes:
     ))  # fmt: skip
 
 
-def draft_of(output: bytes) -> bytes:
+def draft_of(output: Item) -> bytes:
     """Return the tokens of an output as a draft; empty if it is not an answer."""
+    if isinstance(output, str):
+        return b""
     try:
         tensors = decode_bundle(output, len(output))
     except Malformed:
         return b""
     found = [one.data for one in tensors if (one.name, one.dtype) == ("tokens", "int32")]
     return found[0] if found else b""
+
+
+def encode_drafts(drafts: Sequence[bytes]) -> bytes:
+    """Return the draft of a batch: a token's width in bytes, and a record for each of ``drafts``.
+
+    Tokens lose the leading bytes that are zero in all of them. Tokens beyond ``BATCH_DRAFT_BYTES``
+    are left out, and checkers generate them.
+    """
+    joined = b"".join(drafts)
+    width = max([at + 1 for at in range(TOKEN_BYTES) if any(joined[at::TOKEN_BYTES])], default=1)
+    room, records = (BATCH_DRAFT_BYTES - 1 - HEAD_BYTES * len(drafts)) // width, []
+    for draft in drafts:
+        records.append(_resized(draft[: room * TOKEN_BYTES], TOKEN_BYTES, width))
+        room -= len(records[-1]) // width
+    return bytes([width]) + encode_batch(records)
+
+
+def decode_drafts(data: bytes, count: int) -> list[bytes]:
+    """Return the draft of each of a batch's ``count`` prompts. Raises :class:`Malformed`."""
+    records = decode_inputs(data[1:], count)
+    width = data[0]
+    if not 1 <= width <= TOKEN_BYTES or any(len(record) % width for record in records):
+        raise Malformed("the draft is not a whole number of tokens")
+    return [_resized(record, width, TOKEN_BYTES) for record in records]
+
+
+def _resized(tokens: bytes, width: int, new_width: int) -> bytes:
+    resized = bytearray(len(tokens) // width * new_width)
+    for at in range(min(width, new_width)):
+        resized[at::new_width] = tokens[at::width]
+    return bytes(resized)

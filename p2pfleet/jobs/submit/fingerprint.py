@@ -52,6 +52,8 @@ class Fingerprint:
         terms = {**comparable(request), "tolerance": tolerance}
         if isinstance(request.columns, tuple):  # 0.2.0 stored a list as its text
             terms["columns"] = ",".join(request.columns)
+        if request.decoding is not None:  # releases never batched prompts, and stored that
+            terms.setdefault("batch", 1)
         for name in _NO_TERMS:
             del terms[name]
         told = msgspec.json.encode(terms, order="sorted")

@@ -21,7 +21,7 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.errors import P2pfleetError, option, suggest, usage_error
 from p2pfleet.core.model.ids import JobId, PeerId, sha256
 from p2pfleet.core.model.job import StopRule
-from p2pfleet.core.model.needs import BATCHES, CLASS
+from p2pfleet.core.model.needs import BATCHES, CLASS, GENERATION, PROMPT_BATCHES
 from p2pfleet.core.model.rows import NO_ROWS, RowLayout, StoredLayout
 from p2pfleet.core.rules import audit
 from p2pfleet.core.wire.codec import encode
@@ -227,7 +227,7 @@ class Submitter:
             rows=rows.path,
             stored=stored,
             known_rows=known_rows,
-            survey=partial(self._survey, request.model_class, bool(self.own_cores(request))),
+            survey=partial(self._survey, request),
         )
         await self._check_listed()  # a description may have arrived meanwhile
         if (project := node.consent.description) is None:
@@ -242,12 +242,13 @@ class Submitter:
             )
 
     async def _survey(
-        self, model_class: str, own: bool, stop: StopRule, chosen: Sequence[PeerId]
+        self, request: SubmitRequest, stop: StopRule, chosen: Sequence[PeerId]
     ) -> Audience:
-        """Count the connected volunteers by whether their offers accept run options.
+        """Count the connected volunteers that could run the job by whether they accept batches.
 
-        A publisher that computes its ``own`` share does not wait for any to connect.
+        A publisher that computes its own share does not wait for any to connect.
         """
+        own = bool(self.own_cores(request))
         members = self._driver.node.membership
 
         def connected() -> set[PeerId]:
@@ -266,7 +267,10 @@ class Submitter:
         offers = [members.offers[peer][1] for peer in connected() if peer in members.offers]
         current = sum(BATCHES in offer.accepts for offer in offers)
         older = len(offers) - current + sum(peer in members.older for peer in connected())
-        snapshot = self._driver.node.snapshot_for(model_class)
+        if request.decoding is not None:  # tabs and release 0.1.0 generate no text in any form
+            current = sum(PROMPT_BATCHES in offer.accepts for offer in offers)
+            older = sum(GENERATION in offer.accepts for offer in offers) - current
+        snapshot = self._driver.node.snapshot_for(request.model_class)
         records = () if snapshot is None else snapshot.snapshot.records
         checks = {record.peer: record.checks for record in records}
         counts = tuple(checks.get(peer, 0) for peer in sorted(connected()))

@@ -2,12 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.decoding import DRAFT_TOKENS_MAX
 from p2pfleet.core.model.ids import Digest
-from p2pfleet.core.wire.generation import TOKEN_BYTES, draft_of, with_draft
+from p2pfleet.core.model.job import RunOptions
+from p2pfleet.core.wire.batches import Item, decode_batch, decode_inputs, encode_batch
+from p2pfleet.core.wire.generation import (
+    TOKEN_BYTES,
+    decode_drafts,
+    draft_of,
+    encode_drafts,
+    with_draft,
+)
 from p2pfleet.core.wire.tensors import digest_of
 from p2pfleet.runtime.crypto.private_jobs import UnitCipher
 
@@ -17,41 +27,65 @@ have the honest checker that accepted it penalised."""
 
 
 class Drafts:
-    """The drafts of one job's units in progress. ``own`` is true at the job's publisher."""
+    """The drafts of one job's units in progress. ``own`` is true at the job's publisher.
 
-    def __init__(self, gap_ppm: int, own: bool) -> None:
-        self.gap_ppm = gap_ppm * (PUBLISHER_GAPS if own else 1)
-        self._own = own
+    Attributes:
+        executed: The outputs that the publisher computed itself.
+    """
+
+    def __init__(self, options: RunOptions, own: bool) -> None:
+        assert options.decoding is not None
+        self.gap_ppm = options.decoding.gap_ppm * (PUBLISHER_GAPS if own else 1)
+        self.executed: set[Digest] = set()
+        self._options, self._own = options, own
         self._given: dict[int, bytes] = {}
-        self._executed: dict[Digest, bytes] = {}
+        self._answered: dict[int, list[bytes]] = {}
 
     def put(self, unit: int, draft: bytes) -> None:
         """Keep a draft, as it was in its frame, for the unit's next execution."""
         self._given[unit] = draft
 
+    def keep(self, unit: int, outputs: Sequence[Item]) -> None:
+        """Keep the answers that a group found for a batch, so that running it again is cheap."""
+        self._answered[unit] = [draft_of(output) for output in outputs]
+
     def drop(self, unit: int) -> None:
         """Forget a unit that is no longer in progress."""
         self._given.pop(unit, None)
+        self._answered.pop(unit, None)
+
+    def prompts(self, unit: int, inputs: bytes, cipher: UnitCipher | None) -> list[bytes]:
+        """Return each prompt of a unit with its draft, if that can be read.
+
+        Raises:
+            Malformed: ``inputs`` is not the unit's batch.
+        """
+        batched, count = self._options.batch, len(self._options.items_of(unit))
+        bundles = decode_inputs(inputs, count) if batched else [inputs]
+        drafts = [b""] * count
+        if given := self._given.get(unit):
+            with suppress(Malformed):
+                given = given if cipher is None else cipher.decrypt("draft", given)
+                drafts = decode_drafts(given, count) if batched else [given]
+        if unit in self._answered:
+            drafts = [own or other for own, other in zip(self._answered[unit], drafts, strict=True)]
+        return [with_draft(*pair, self.gap_ppm) for pair in zip(bundles, drafts, strict=True)]
 
     def attach(self, unit: int, inputs: bytes, cipher: UnitCipher | None) -> bytes:
-        """Return a unit's input with its draft, if it has one that can be read."""
-        draft = self._given.get(unit, b"")
-        if draft and cipher is not None:
-            try:
-                draft = cipher.decrypt("draft", draft)
-            except Malformed:
-                return inputs
-        return with_draft(inputs, draft, self.gap_ppm)
+        """Return a unit's input with its drafts; ``inputs`` itself if it is malformed."""
+        try:
+            bundles = self.prompts(unit, inputs, cipher)
+        except Malformed:
+            return inputs
+        return encode_batch(bundles) if self._options.batch else bundles[0]
 
     def extract(self, output: bytes, stored: bytes, cipher: UnitCipher | None) -> bytes:
         """Return the draft to offer for ``output``, which is ``stored`` when it is encrypted."""
-        tokens = draft_of(output)
         if self._own:
-            self._executed[digest_of(stored)] = tokens
+            self.executed.add(digest_of(stored))
             return b""
-        tokens = tokens[: DRAFT_TOKENS_MAX * TOKEN_BYTES]
-        return tokens if cipher is None else cipher.encrypt("draft", tokens)
-
-    def executed(self, digest: Digest) -> bytes | None:
-        """Return the tokens of an output that the publisher computed itself."""
-        return self._executed.get(digest)
+        if self._options.batch:
+            draft = encode_drafts([draft_of(item) for item in decode_batch(output)])
+        else:
+            draft = draft_of(output)[: DRAFT_TOKENS_MAX * TOKEN_BYTES]
+        return draft if cipher is None else cipher.encrypt("draft", draft)

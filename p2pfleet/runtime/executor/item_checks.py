@@ -18,7 +18,7 @@ from p2pfleet.core.wire.generation import draft_of, with_draft
 from p2pfleet.ports.bulk import BlobNotFound, Bulk, Packs
 from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.runtime.executor.batcher import fetch_into_memory
-from p2pfleet.runtime.executor.comparison import verdict
+from p2pfleet.runtime.executor.comparison import batch_verdict
 from p2pfleet.runtime.executor.outputs import TIMEOUT_S, UNAVAILABLE, Outputs
 from p2pfleet.runtime.executor.pipeline import JobPipeline
 from p2pfleet.runtime.executor.rows import cut_rows
@@ -63,7 +63,8 @@ class ItemChecker:
         bundles = [item for item in claimed.values() if isinstance(item, bytes)]
         decoding = self.job.options.decoding
         if decoding is not None:  # a model can have more tokens than its tokenizer
-            return places if check_answer(bundles[0], decoding) >= layout.vocabulary > 0 else []
+            answers = zip(places, bundles, strict=True)
+            return [n for n, one in answers if check_answer(one, decoding) >= layout.vocabulary > 0]
         if self._signature is None:
             declared = self.outputs.declared(self.job.manifest.model)
             self._signature = self._signature or Signature(declared, layout)
@@ -177,28 +178,26 @@ class _Check:
             self._note(error)
             raise _Concluded(UNAVAILABLE) from None
 
-    async def _inputs(self, claimed: Sequence[Item]) -> list[bytes]:
+    async def _inputs(self) -> list[bytes]:
         try:
             data = await self._job.input_of(self._effect.unit, self._effect.sources)
         except (BlobNotFound, P2pfleetError, KeyError) as error:
             self._note(error)
             raise _Concluded(UNAVAILABLE) from None
-        if self._job.options.batch:
-            return decode_inputs(data, self._count)
-        drafts = self._job.drafts
-        if drafts is not None and isinstance(claimed[0], bytes):  # a tie may go either way
-            return [with_draft(data, draft_of(claimed[0]), drafts.gap_ppm)]
-        return [data]
+        return decode_inputs(data, self._count) if self._job.options.batch else [data]
 
     async def _execute(self, doubted: list[int]) -> None:
         checker, layout = self._checker, self._effect.layout
         claimed = await trio.to_thread.run_sync(self._claimed)
-        bundles = await self._inputs(claimed)
+        bundles = await self._inputs()
 
         async def compare(group: Sequence[int]) -> None:
-            own = await self._checker.calls.run_items(
-                self._effect.unit, [bundles[n] for n in group]
-            )
+            inputs = [bundles[n] for n in group]
+            if (drafts := self._job.drafts) is not None:  # a tie may go either way
+                inputs = [
+                    with_draft(bundles[n], draft_of(claimed[n]), drafts.gap_ppm) for n in group
+                ]
+            own = await checker.calls.run_items(self._effect.unit, inputs)
             theirs = {n: claimed[n] for n in group}
             found = await trio.to_thread.run_sync(checker.compare, theirs, own, layout)
             if found == "unable":  # it must not hide a later item that differs
@@ -259,15 +258,20 @@ async def judge_tie(effect: Compare, pipeline: JobPipeline, packs: Packs, bulk: 
     """Return the final verdict on a candidate that compared as different.
 
     After a tie between tokens, two generated answers are both right. So if the other side is the
-    publisher's own answer, the model checks the candidate's tokens as a draft, and the candidate is
-    compared with that result. In any other case it stays different.
+    publisher's own output, the model checks each answer with other tokens as a draft, and the
+    candidate is compared with that result. In any other case it stays different.
     """
     job, drafts, ref = pipeline.job, pipeline.job.drafts, effect.candidate
-    own = None if drafts is None else drafts.executed(effect.own)
-    if drafts is None or own is None:
+    if drafts is None or effect.own not in drafts.executed:
         return "different"
-    cipher = job.cipher(effect.unit)
+    cipher, count = job.cipher(effect.unit), len(job.options.items_of(effect.unit))
+
+    def items_of(output: bytes) -> list[Item]:
+        output = output if cipher is None else cipher.decrypt("output", output)
+        return decode_batch(output, count) if job.options.batch else [output]
+
     try:
+        own = await trio.to_thread.run_sync(packs.read, cid_from_sha256(effect.own))
         with trio.fail_after(TIMEOUT_S):
             if await trio.to_thread.run_sync(packs.has, ref.cid):
                 candidate = await trio.to_thread.run_sync(packs.read, ref.cid)
@@ -276,14 +280,18 @@ async def judge_tie(effect: Compare, pipeline: JobPipeline, packs: Packs, bulk: 
     except (BlobNotFound, P2pfleetError, KeyError, trio.TooSlowError):
         return UNAVAILABLE
     try:
-        candidate = candidate if cipher is None else cipher.decrypt("output", candidate)
-        tokens = draft_of(candidate)
-        if tokens in (b"", own):
-            return "different"
-        inputs = await job.input_of(effect.unit, effect.sources)
-        async with pipeline.calls.child() as child:
-            checked = await child.execute(with_draft(inputs, tokens, drafts.gap_ppm))
+        theirs, mine = items_of(candidate), items_of(own)
+        tokens = {n: draft_of(theirs[n]) for n in range(count) if isinstance(mine[n], bytes)}
+        ties = [n for n in tokens if tokens[n] not in (b"", draft_of(mine[n]))]
+        data = await job.input_of(effect.unit, effect.sources) if ties else b""
+        bundles = decode_inputs(data, count) if ties and job.options.batch else [data]
+        for n in ties:  # one at a time, so that a false batch costs about one pass
+            async with pipeline.calls.child() as child:
+                checked = await child.execute(with_draft(bundles[n], tokens[n], drafts.gap_ppm))
+            mine[n] = checked.outputs
+            if draft_of(checked.outputs) != tokens[n]:
+                return "different"
     except (ExecutionFault, Malformed, BlobNotFound, P2pfleetError, KeyError) as error:
         log.info("output %s got no pass of its own: %s", ref.sha256.hex()[:16], error)
         return "different"
-    return verdict(candidate, checked.outputs, job.manifest.comparison)
+    return batch_verdict(encode_batch(theirs), encode_batch(mine), job.manifest.comparison)

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import numpy as np
 import pytest
 import trio
 
 from p2pfleet.core.effects import Execute, Withdraw
 from p2pfleet.core.events import UnitExecuted, UnitFaulted
 from p2pfleet.core.model.decoding import Decoding
-from p2pfleet.core.model.ids import JobId
+from p2pfleet.core.model.ids import JobId, sha256
 from p2pfleet.core.model.job import RunOptions
+from p2pfleet.core.wire.batches import encode_batch
+from p2pfleet.core.wire.generation import decode_drafts, encode_drafts, prompt_bundle, with_draft
 from p2pfleet.ports.sandbox import Execution, ExecutionFault
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.worker_pool import WorkerPool
 from tests.adapters.sandbox.guarded import guarded
 from tests.runtime.executor.test_batches import batched
+from tests.runtime.executor.test_screening import answer
 from tests.runtime.fake_sandbox import LIMITS, FakeChild, FakeSandbox
 from tests.runtime.workbench import JOB, bench, job_of
 
@@ -29,7 +33,7 @@ class Script:
         self.groups, self.ends, self.fault = {}, {}, None
 
     async def advance(self, child, inputs):
-        self.groups[child] = set(inputs)
+        self.groups[child], self.inputs = set(inputs), inputs
         await trio.sleep(0.002)
         if self.fault is not None:
             fault, self.fault = self.fault, None
@@ -109,6 +113,64 @@ async def test_only_an_execution_alone_fails_a_unit(packs, script, whole):
         else:
             script.ends[0] = None
         assert (await there.next(UnitFaulted)).reason == "it fails alone"
+
+
+PROMPTS = [prompt_bundle([number]) for number in range(120)]
+
+
+async def start_batches(there, script, size, count, draft=b""):
+    batches = [encode_batch(PROMPTS[at : at + size]) for at in range(0, size * count, size)]
+    options = RunOptions(size, size * count, decoding=Decoding(8))
+    await there.open(batched(there.packs, options, *batches, lease_ms=40))
+    for unit in range(count):
+        there.act(Execute(JOB, unit, (), draft))
+    await script.until(range(min(64, size * count)))
+
+
+def tokens(*values):
+    return np.int32(values).tobytes()
+
+
+@guarded()
+async def test_prompts_of_the_next_batch_replace_those_that_end(packs, script):
+    async with bench(packs) as there:
+        await start_batches(there, script, 30, 4)
+        script.ends.update({item: Execution(answer([item]), 1, 2) for item in range(1, 31)})
+        await script.until([0, *range(31, 94)])
+        there.act(Withdraw(JOB, (1,), kill=True))
+        await script.until([0, *range(60, 120)])
+        script.ends[0] = Execution(answer([0]), 1, 2)
+        done = await there.next(UnitExecuted)
+        assert (done.unit, done.wall_ms) == (0, 60)
+        assert done.digest == sha256(encode_batch([answer([item]) for item in range(30)]))
+        assert decode_drafts(done.draft, 30) == [tokens(item) for item in range(30)]
+
+
+@pytest.mark.parametrize("readable", [True, False])
+@guarded()
+async def test_each_prompt_gets_its_part_of_a_draft(packs, script, readable):
+    draft = encode_drafts([tokens(300, 4), b"", tokens(5)])
+    async with bench(packs) as there:
+        await start_batches(there, script, 3, 1, draft if readable else draft[:-1])
+        drafted = [with_draft(PROMPTS[0], tokens(300, 4), 2000), PROMPTS[1]]
+        drafted.append(with_draft(PROMPTS[2], tokens(5), 2000))
+        assert list(script.inputs.values()) == (drafted if readable else PROMPTS[:3])
+
+
+@guarded()
+async def test_a_prompt_that_fails_alone_leaves_the_other_answers(packs, script, monkeypatch):
+    async def alone(child, inputs):
+        for item in (0, 2):
+            if inputs[0] == with_draft(PROMPTS[item], tokens(item), 2000):
+                return [Execution(answer([item]), 1, 1)]
+        raise ExecutionFault("input", "it fails alone")
+
+    monkeypatch.setattr(FakeChild, "execute_some", alone)
+    async with bench(packs) as there:
+        await start_batches(there, script, 3, 1)
+        script.ends.update({item: Execution(answer([item]), 1, 1) for item in (0, 2)} | {1: None})
+        output = encode_batch([answer([0]), "input: it fails alone", answer([2])])
+        assert (await there.next(UnitExecuted)).digest == sha256(output)
 
 
 @guarded()

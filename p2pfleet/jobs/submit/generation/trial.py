@@ -15,12 +15,15 @@ from p2pfleet.adapters.inputs import arrays_from_bundle
 from p2pfleet.adapters.sandbox.inside.generation.sampling import SKETCH_COLUMNS
 from p2pfleet.core.errors import Malformed, P2pfleetError, option, usage_error
 from p2pfleet.core.model.comparison import OutputTolerance, Tolerance
-from p2pfleet.core.model.decoding import DRAFT_TOKENS_MAX, Decoding
+from p2pfleet.core.model.decoding import DRAFT_TOKENS_MAX, Decoding, prompts_that_fit
 from p2pfleet.core.model.job import Exact, RunOptions
 from p2pfleet.core.model.needs import UNIT_DECODING
 from p2pfleet.core.model.rows import RowLayout
+from p2pfleet.core.rules.terms import LEASE_BATCHES, Load
 from p2pfleet.core.wire.generation import TOKEN_BYTES, draft_of, prompt_bundle, with_draft
+from p2pfleet.jobs.submit.batching import Audience
 from p2pfleet.jobs.submit.fitting_bench import FittingBench
+from p2pfleet.jobs.submit.generation.batching import prompts_per_batch
 from p2pfleet.jobs.submit.items import Sample, Samples
 from p2pfleet.jobs.submit.limits import CPU, Usage, shortfall
 from p2pfleet.jobs.submit.pinning import same_class
@@ -34,6 +37,10 @@ TRIAL_TOKENS: Final = 32
 GROUP_TOKENS: Final = 3
 GAP_MARGIN: Final = 4
 """A model's own check must be this many times more exact than the gap, for other processors."""
+GROUP_GAIN: Final = 8
+"""A token takes about so many times less in a group than alone."""
+WORST_TIMES: Final = 2 * LEASE_BATCHES
+"""A batch of the longest texts, run one by one, must end within two leases."""
 DOUBLING_TOKENS: Final = 1024
 """A step takes about twice as long at this position as at the start."""
 SKETCH_TOLERANCE: Final = Tolerance((OutputTolerance("sketch", 10**9, 100_000),))
@@ -80,7 +87,7 @@ class Prompts(Samples):
 
 
 def checked(request: SubmitRequest) -> SubmitRequest:
-    """Return a generation request without batches and ringers, and any other one as it is.
+    """Return a generation request without ringers, and any other one as it is.
 
     Raises:
         P2pfleetError: It has a term that does not apply to generation, or one out of bounds.
@@ -89,7 +96,6 @@ def checked(request: SubmitRequest) -> SubmitRequest:
         return request
     check_bounds(request.decoding)
     foreign = {
-        "batch": (request.batch or 1) > 1,
         "ringers": request.ringers,
         "split": request.split,
         "tolerance": request.tolerances,
@@ -98,7 +104,7 @@ def checked(request: SubmitRequest) -> SubmitRequest:
     for term, value in foreign.items():
         if value:
             raise usage_error(f"{option(term)} does not apply to text generation.", "Leave it out.")
-    return replace(request, batch=1, ringers=0)
+    return replace(request, ringers=0)
 
 
 def drafts(request: SubmitRequest) -> bool:
@@ -116,6 +122,8 @@ def trial_options(request: SubmitRequest) -> RunOptions | None:
 class GenerationTrial(Trial):
     """The trial of a job with ``decoding``. ``work`` and ``first`` describe a mean prompt.
 
+    ``slowest_us`` is a prompt's time inside a batch, which sizes batches and their lease.
+
     Args:
         quantised: Whether the model rounds its activations.
         own_class: This node's numeric class.
@@ -132,6 +140,7 @@ class GenerationTrial(Trial):
         self.prompts = Prompts(request.decoding)
         self.comparison = Exact() if request.exact else SKETCH_TOLERANCE
         self.first_us = self.slowest_us = 0
+        self._pass_us = self._worst_us = 0
         self._decoding = request.decoding
         self._quantised = quantised
         self._own_class = own_class
@@ -145,7 +154,7 @@ class GenerationTrial(Trial):
         """Do nothing: the longest prompt is not known yet."""
 
     async def check_rows(self, quantised: bool) -> None:
-        """Do nothing: a unit is one prompt."""
+        """Do nothing: an item is one prompt."""
 
     async def row_layout(self, known: RowLayout, *_: object) -> RowLayout:
         """Return ``known``: an answer has no rows."""
@@ -193,6 +202,13 @@ class GenerationTrial(Trial):
             self.notes = (_regenerating(why, bool(pinned)),)
         elif prompts.longest_answer > DRAFT_TOKENS_MAX:
             self.notes = (f"tokens after the first {DRAFT_TOKENS_MAX:,} are generated twice",)
+        steps_us = self.first_us // (GROUP_GAIN if self._decoding.gap_ppm else 1)
+        self.slowest_us = max(self._pass_us + steps_us, self._worst_us // WORST_TIMES)
+
+    def batch_size(self, load: Load, audience: Audience) -> tuple[int, str]:
+        """Return the number of prompts in a unit, and a note or an empty string."""
+        load = load._replace(most_items=prompts_that_fit(self.prompts.longest_answer))
+        return prompts_per_batch(self._request, load, audience)
 
     async def _together(self, bundles: list[bytes]) -> dict[int, bytes]:
         """Return the outputs of a group, by position, without those that volunteers run alone."""
@@ -214,9 +230,10 @@ class GenerationTrial(Trial):
         steps_us = prompts.longest_answer * step_us * (1 + prompts.longest_text / DOUBLING_TOKENS)
         self.first_us = prompts.total_answers // prompts.count * step_us
         # At worst a checker makes the pass in vain, reads the prompt again and generates it all.
-        self.slowest_us = round(2 * pass_us + steps_us)
+        self._worst_us = round(2 * pass_us + steps_us)
+        self._pass_us = pass_us * (prompts.total // prompts.count) // prompts.longest_text
         output_bytes = 128 + prompts.longest_answer * TOKEN_BYTES * (1 + SKETCH_COLUMNS)
-        bench.usage |= Usage(0, self.slowest_us // 1000, output_bytes)
+        bench.usage |= Usage(0, self._worst_us // 1000, output_bytes)
         late = CPU.given(self._request) and bench.usage.cpu_ms > limits.cpu_ms
         if bench.exceeded or late:
             raise self._error(*shortfall(bench.exceeded or [CPU], limits, bench.usage))

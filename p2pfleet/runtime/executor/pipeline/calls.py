@@ -156,6 +156,8 @@ class NativeCalls:
         inputs = {unit: queue.ahead[unit] for unit in step.units}
         first = next(iter(inputs))
         inputs[first] = await job.decrypted(first, inputs[first])  # a private unit is alone
+        if job.options.batch:  # it is split before a child is lent
+            inputs[first] = job.with_draft(first, inputs[first])
         run, done = None, dict[int, Execution]()
 
         @asynccontextmanager
@@ -165,7 +167,7 @@ class NativeCalls:
                 step.executing = True
                 for unit in inputs.keys() - step.units.keys():  # withdrawn during the wait
                     del inputs[unit]
-                if job.drafts is not None:
+                if job.drafts is not None and not job.options.batch:
                     inputs.update({unit: job.with_draft(unit, inputs[unit]) for unit in inputs})
                 if run is None and inputs:
                     run = metering.began(job.id, job.options.items_of(next(iter(inputs))).start)

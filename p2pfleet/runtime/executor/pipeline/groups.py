@@ -1,13 +1,17 @@
-"""Decode several units of a generation job with drafts together, in one child of a volunteer.
+"""Decode the prompts of several units of a job with drafts together, in one child.
 
-Such a call is a *group*: it keeps its child while finished units leave and ready ones join.
+Such a call is a *group*: it keeps its child while finished prompts leave and ready ones join. The
+child knows prompts by their item numbers, so one batch can begin while another ends.
 """
 
 from __future__ import annotations
 
+from itertools import islice
+
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.decoding import GROUP_UNITS
-from p2pfleet.ports.sandbox import SandboxJob
+from p2pfleet.core.wire.batches import encode_batch
+from p2pfleet.ports.sandbox import Execution, SandboxJob
 from p2pfleet.runtime.executor.pipeline.job import OpenedJob
 from p2pfleet.runtime.executor.pipeline.queue import Step, UnitQueue
 
@@ -16,45 +20,76 @@ async def run_group(
     job: OpenedJob, queue: UnitQueue, step: Step, child: SandboxJob, slots: int
 ) -> None:
     """Run ``step`` until it is empty. Ready units join until others need the slot."""
-    metering, bundles = job.context.metering, dict[int, bytes]()
-
-    def join() -> None:
-        """Take ready units, up to an equal share for each slot."""
-        share = min(GROUP_UNITS, -(-len(queue.ahead) // slots))
-        if not queue.outputs.full:
-            queue.take(step, max(0, share - len(step.units)), skip=queue.suspects)
-
+    metering, group = job.context.metering, _Group(job, queue, step)
     step.executing = True
-    join()
+    group.join(slots)
     while step.units:
-        bundles = await _inputs(job, queue, step, bundles)
         ended = {}
-        if bundles:
-            run = metering.began(job.id, next(iter(bundles)))  # the oldest unit pays for the call
+        if bundles := await group.prompts():
+            run = metering.began(job.id, next(iter(bundles)))  # the oldest prompt pays for the call
             try:
                 ended = await child.advance(bundles)
             finally:
                 metering.ended(run, None)
-        for unit, execution in ended.items():
-            del bundles[unit]
-            if execution is None:
-                queue.suspect(step, unit)
-            else:
-                metering.ended(metering.began(job.id, unit), 0)
-                await queue.finish(step, unit, execution)
+        for item, execution in ended.items():
+            if execution is not None:
+                metering.ended(metering.began(job.id, item), 0)
+            await group.ended(item, execution)
         if not queue.suspects and not job.context.children.contended:
-            join()
+            group.join(slots)
         queue.advance()
 
 
-async def _inputs(
-    job: OpenedJob, queue: UnitQueue, step: Step, known: dict[int, bytes]
-) -> dict[int, bytes]:
-    bundles = {unit: known[unit] for unit in step.units if unit in known}
-    for unit in [unit for unit in step.units if unit not in known]:
-        try:
-            if unit in step.units:  # it may be withdrawn while another is decrypted
-                bundles[unit] = job.with_draft(unit, await job.decrypted(unit, queue.ahead[unit]))
-        except Malformed:
-            queue.suspect(step, unit)
-    return bundles
+class _Group:
+    """The prompts of a step's units: by item those that have not ended, by unit the others."""
+
+    def __init__(self, job: OpenedJob, queue: UnitQueue, step: Step) -> None:
+        assert job.drafts is not None
+        self._job, self._queue, self._step, self._drafts = job, queue, step, job.drafts
+        self._open: dict[int, bytes] = {}
+        self._ended: dict[int, dict[int, Execution | None]] = {}
+
+    def join(self, slots: int) -> None:
+        """Take ready units until the group is full, up to an equal share for each slot."""
+        queue, units, size = self._queue, self._step.units, self._job.options.batch or 1
+        prompts = sum([size - len(self._ended.get(unit, ())) for unit in units])
+        most = min(-((prompts - GROUP_UNITS) // size), -(-len(queue.ahead) // slots) - len(units))
+        if not queue.outputs.full:
+            queue.take(self._step, max(0, most), skip=queue.suspects)
+
+    async def prompts(self) -> dict[int, bytes]:
+        """Return the oldest prompts that have not ended, with their drafts."""
+        job, units = self._job, self._step.units
+        for unit in [unit for unit in self._ended if unit not in units]:  # withdrawn
+            del self._ended[unit]
+            for item in job.options.items_of(unit):
+                self._open.pop(item, None)
+        for unit in [unit for unit in units if unit not in self._ended]:
+            try:
+                if unit in units:  # it may be withdrawn while another is decrypted
+                    data = await job.decrypted(unit, self._queue.ahead[unit])
+                    bundles = self._drafts.prompts(unit, data, job.cipher(unit))
+                    self._open.update(zip(job.options.items_of(unit), bundles, strict=True))
+                    self._ended[unit] = {}
+            except Malformed:
+                self._queue.suspect(self._step, unit)
+        return dict(islice(self._open.items(), GROUP_UNITS))
+
+    async def ended(self, item: int, execution: Execution | None) -> None:
+        """Finish the unit with its last prompt, or have it executed alone if one was set aside."""
+        job, unit = self._job, self._job.options.unit_of(item)
+        del self._open[item]
+        self._ended[unit][item] = execution
+        if len(self._ended[unit]) < len(job.options.items_of(unit)):
+            return
+        found = [one for _, one in sorted(self._ended.pop(unit).items())]
+        done = [one for one in found if one is not None]
+        outputs = [b"" if one is None else one.outputs for one in found]
+        output = encode_batch(outputs) if job.options.batch else outputs[0]
+        if len(done) == len(found) and len(output) <= job.manifest.limits.output_bytes:
+            cpu_us, wall_ms = sum(one.cpu_us for one in done), sum(one.wall_ms for one in done)
+            await self._queue.finish(self._step, unit, Execution(output, cpu_us, wall_ms))
+        elif unit in self._step.units:
+            if done:
+                self._drafts.keep(unit, outputs)
+            self._queue.suspect(self._step, unit)

@@ -49,8 +49,8 @@ class OpenedJob:
         self.inputs, self.options, self.ciphers = inputs, inputs.options, ciphers
         self.confidential = ciphers is not None and not context.own
         """Whether error texts, which may quote an input, must stay out of events and logs."""
-        gap_ppm = 0 if self.options.decoding is None else self.options.decoding.gap_ppm
-        self.drafts = Drafts(gap_ppm, context.own) if gap_ppm else None
+        checked = self.options.decoding is not None and self.options.decoding.gap_ppm > 0
+        self.drafts = Drafts(self.options, context.own) if checked else None
 
     def start(self, work: Work, failed: Failed = lambda why: ()) -> None:
         """Run ``work`` in a task that ends with the job."""
@@ -66,10 +66,9 @@ class OpenedJob:
             return data
         return await trio.to_thread.run_sync(cipher.decrypt, "input", data)
 
-    def with_draft(self, unit: int, bundle: bytes) -> bytes:
-        """Return a unit's input with its draft, in a job that has drafts."""
-        assert self.drafts is not None
-        return self.drafts.attach(unit, bundle, self.cipher(unit))
+    def with_draft(self, unit: int, data: bytes) -> bytes:
+        """Return a unit's input with its draft, if the job has drafts."""
+        return data if self.drafts is None else self.drafts.attach(unit, data, self.cipher(unit))
 
     async def input_of(self, unit: int, sources: Sequence[PeerId]) -> bytes:
         """Fetch and decrypt an input outside the queue. Raises as :meth:`Inputs.fetch`."""

@@ -86,6 +86,7 @@ def test_a_volunteer_offers_its_limits_and_what_it_accepts() -> None:
         "full_optimization",
         "generation",
         "many_tensors",
+        "prompt_batches",
         "unit_decoding",
         "weights",
     )

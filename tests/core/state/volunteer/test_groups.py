@@ -6,19 +6,19 @@ import pytest
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
-from p2pfleet.core.model.job import Effort
+from p2pfleet.core.model.job import PLAIN, Effort, RunOptions
 from p2pfleet.core.rules.claims import group_claims, group_units
 from p2pfleet.core.wire import messages as ms
 from tests.core.bench import Bench, commits, entries, execute, executed_units, only
 from tests.core.samples import BOB, PAULA, Voter, manifest, seal, unseal
 
 
-def opened(units=100, chosen=None, **terms):
+def opened(units=100, chosen=None, options=PLAIN, **terms):
     bench = Bench()
     bench.meet(PAULA)
     job = unseal(seal(manifest(units=units, **terms)))
     bench.tell(ev.ManifestReceived(PAULA, job))
-    bench.tell(ev.InputsKnown(job.job, (), chosen, needs=("drafts", "generation")))
+    bench.tell(ev.InputsKnown(job.job, (), chosen, needs=("drafts", "generation"), options=options))
     bench.tell(ev.JobOpened(job.job))
     bench.wait(1_000)
     return bench, job
@@ -39,6 +39,11 @@ def test_a_new_volunteer_starts_a_whole_group_and_claims_only_its_allowance():
     assert said(bench, ms.Claim) == sorted(executed_units(bench.effects)[:4])
     bench.wait(bench.settlement().manifest.lease_ms)
     assert len(set(said(bench, ms.Claim))) == 4, "renewals name only the claimed units"
+
+
+def test_a_slot_holds_a_group_of_batches_and_one_more():
+    bench, _ = opened(options=RunOptions(15, 1_500))
+    assert len(executed_units(bench.effects)) == 6
 
 
 @pytest.mark.parametrize("terms", [{"chosen": ()}, {"effort": Effort(budget=500)}])
