@@ -450,6 +450,8 @@ async def _try_and_pack(
     def choose(times: int = 1) -> tuple[int, str]:
         sizes = times * items.total_bytes, items.largest_bytes, bench.usage.output_bytes
         load = Load(times * len(items.names), *sizes, trial.slowest_us, fixed)
+        if isinstance(trial, generation.GenerationTrial):
+            return trial.batch_size(load, audience)
         return batch_size(request, load, audience)
 
     size, note = choose(await trio.to_thread.run_sync(items.times_more, request))
@@ -532,7 +534,7 @@ def _find_same(
 
 def _recut(request: SubmitRequest, size: int, better: int) -> bool:
     """Whether the items after the first ones call for packing everything a second time."""
-    if request.budget is not None or request.batch is not None:
+    if (request.budget, request.batch, request.decoding) != (None, None, None):
         return better != size
     return not size / 2 < better < size * 8
 

@@ -83,7 +83,7 @@ def on_inputs_known(node: NodeState, event: ev.InputsKnown, now: Millis) -> list
         # Keys and budgets follow claims, and a job with shards is long enough to earn allowance.
         terms = job.manifest
         plain = event.chosen is None and terms.effort.budget is None and terms.shards == 1
-        job.volunteer.starts_early = plain
+        job.volunteer.starts_early, job.volunteer.batch = plain, event.options.batch
     if job.publisher is not None:
         job.publisher.judge.learn(job.settlement, event.options, event.needs)
     if event.chosen is not None:
