@@ -16,6 +16,7 @@ from p2pfleet.jobs.submit.no_volunteer_timeout import (
     is_over,
     is_summary,
     upload_summary,
+    works_alone,
 )
 from p2pfleet.runtime.replies.jobs import JobView
 
@@ -100,10 +101,11 @@ class JobProgress:
         # The time before the first result goes into loading the model, so it is left out.
         left = self._pace.update(done, total, now) if done else None
         volunteers = job["volunteers"]
-        nobody = "" if upload_summary(job) else "waiting for volunteers"
+        nobody = "" if upload_summary(job) or _here(job) else "waiting for volunteers"
         present = counted(volunteers, "volunteer") if volunteers else nobody
         return _joined(
             job,
+            _here(job),
             _blocked(job) or present,
             self.rate,
             "some have failed" if job["failed"] else "",
@@ -112,7 +114,8 @@ class JobProgress:
         )
 
     def _unit_facts(self, job: JobView, done: int, now: float) -> str:
-        units, blocked = job["units"], _blocked(job)
+        units, blocked, here = job["units"], _blocked(job), _here(job)
+        running, volunteers = job["running"], job["volunteers"]
         left = self._pace.update(done, units, now)
         audits = ", plus checks" if job["certified"] else ""
         return _joined(
@@ -120,8 +123,9 @@ class JobProgress:
             f"{job['certified']} awaiting checks" if job["certified"] else "",
             f"{job['contested']} disputed" if job["contested"] else "",
             f"{job['failed']} failed" if job["failed"] else "",
-            f"{job['running']} executions running" if job["running"] or not blocked else "",
-            blocked or f"{job['volunteers']} volunteers",
+            f"{running} executions running" if running or not (blocked or here) else "",
+            here,
+            blocked or (f"{volunteers} volunteers" if volunteers or not here else ""),
             self.rate,
             f"about {duration(left)} left{audits}" if left is not None and done < units else "",
             "checking" if done == units and job["auditing"] else "",
@@ -131,7 +135,14 @@ class JobProgress:
 def _blocked(job: JobView) -> str:
     """Say why too few volunteers can take the job. Those that are about to join do not count."""
     found = job["waiting"]
-    return f"waiting ({found['summary']})" if found and found["able"] < found["needed"] else ""
+    if not found or found["able"] >= found["needed"] or works_alone(job):
+        return ""
+    return f"{'too few volunteers' if _here(job) else 'waiting'} ({found['summary']})"
+
+
+def _here(job: JobView) -> str:
+    cores = job.get("own_cores")
+    return f"{counted(cores, 'core')} here" if cores else ""
 
 
 def _joined(job: JobView, *facts: str) -> str:

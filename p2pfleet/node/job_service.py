@@ -31,12 +31,16 @@ from p2pfleet.jobs.results.reader import signed_retry
 from p2pfleet.jobs.results.summary import Account, account_at
 from p2pfleet.jobs.results.writer import RETRY, write_results
 from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate, with_offers
+from p2pfleet.jobs.submit.estimate.line import Line, Shrinking
+from p2pfleet.jobs.submit.estimate.request import EstimateRequest
+from p2pfleet.jobs.submit.no_volunteer_timeout import alone_text, is_summary, works_alone
 from p2pfleet.jobs.submit.prepare import PreparedJob
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.submit.submission import limits_of
 from p2pfleet.jobs.submit.submitter import SUBMITTED, Submitter, answer, told_of
 from p2pfleet.node.job_cleanup import FinishedJobs
 from p2pfleet.node.owner.public_figures import PublicFigures
+from p2pfleet.node.projects import name_and_link
 from p2pfleet.node.rpc import rpc
 from p2pfleet.ports.bulk import BlobNotFound
 from p2pfleet.ports.sandbox import ModelSignature
@@ -99,6 +103,7 @@ class JobService:
         self._node = self.driver.node
         self._unit_runs = trio.Lock()
         self._started = time.monotonic()
+        self._link: tuple[JobId, str | None] | None = None
         self._energy_awaited: set[JobId] = set()
         self._custody_cache: dict[JobId, tuple[float, CustodyView]] = {}
         self._public = PublicFigures(
@@ -125,22 +130,33 @@ class JobService:
         return answer(new, prepared)
 
     @rpc
-    async def estimate(self, request: SubmitRequest, /) -> Estimate:
+    async def estimate(self, request: EstimateRequest, /) -> Estimate:
         """Check a job as ``submit`` does and estimate its cost, without publishing it."""
+        began = time.monotonic()
         draft = await self.submitter.draft(request)
+        prepared_s = request.prepared_s + time.monotonic() - began
         assert draft.first is not None
         chosen = draft.table.chosen if isinstance(draft.table, PrivateTable) else ()
-        network = await self._capacity(JobNeeds(draft.manifest, draft.needs, chosen))
+        needs = JobNeeds(draft.manifest, draft.needs, chosen)
+        remembered = await trio.to_thread.run_sync(self.uploads.rate)
+        network = msgspec.structs.replace(
+            await self._capacity(needs, 0 if request.local else DISCOVERY_S),
+            own_cores=self.submitter.own_cores(request),
+            line=Line() if request.local else Line.of(request.upload_mbit, remembered),
+        )
+        shrinking = await trio.to_thread.run_sync(Shrinking.of, draft, self.packs)
         manifest, options, ratchet = draft.manifest, draft.options, request.max_wrong is not None
-        figures = estimate(manifest, draft.first, network, options, ratchet, draft.layout)
+        figures = estimate(
+            manifest, draft.first, network, options, ratchet, draft.layout, shrinking, prepared_s
+        )
         return with_offers(figures, told_of([draft]), manifest, network, options.weights_bytes)
 
-    async def _capacity(self, needs: JobNeeds) -> NetworkCapacity:
+    async def _capacity(self, needs: JobNeeds, discovery_s: float) -> NetworkCapacity:
         """Ask which volunteers can take a job. A node that has just started waits for more."""
         while True:
             await refresh_offers(self.driver, self.clock)
             network = NetworkCapacity.of(self._node, needs, self.config.meter, self._now())
-            if network.enough or time.monotonic() >= self._started + DISCOVERY_S:
+            if network.enough or time.monotonic() >= self._started + discovery_s:
                 return network
             await trio.sleep(DISCOVERY_POLL_S)
 
@@ -230,11 +246,19 @@ class JobService:
             if (known := node.jobs[job]).own:
                 size = known.manifest.model_bytes + known.options.weights_bytes
                 view = with_upload(view, self.uploads.view(job, size))
+                if works_alone(view) and is_summary(view):
+                    view["reason"] = alone_text(view, self._project_link(job))
         else:
             ended = self._ended(job)
             view = cast("JobView", ended_view(ended))
             view["energy"] = spent_view(*self.store.spent(job)) if ended.own else None
         return view
+
+    def _project_link(self, job: JobId) -> str | None:
+        """Return the link for new volunteers. Its file is read once for each job."""
+        if self._link is None or self._link[0] != job:
+            self._link = job, name_and_link(self.config.data_dir, self.config.network)[1]
+        return self._link[1]
 
     def _custody(self, job: JobId) -> CustodyView:
         """Return the custody view, cached for 200 times as long as it took to compute.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from typing import Any
 
 from p2pfleet.cli.jobs.session import with_embedded_node, with_running_node
 from p2pfleet.cli.output import Output, duration
@@ -12,11 +13,11 @@ from p2pfleet.node.data_dir import DataDir
 from p2pfleet.runtime.replies.jobs import ESTIMATE, Figures, Forecast
 
 
-def show_estimate(output: Output, place: DataDir, request: SubmitRequest) -> int:
-    """Print the estimated cost of the job in ``request``."""
+def show_estimate(output: Output, place: DataDir, request: SubmitRequest, **known: Any) -> int:
+    """Print a job's estimated cost. ``known`` are further fields of ``EstimateRequest``."""
     from p2pfleet.api.link import node_is_running
 
-    body = partial(ESTIMATE.call, **request.params())
+    body = partial(ESTIMATE.call, **request.params(), **known)
     if node_is_running(place):
         found = with_running_node(place.folder, body)
     else:
@@ -35,12 +36,13 @@ def estimate_lines(found: Figures) -> list[str]:
     moved = found["transfer_bytes"]
     hours, kwh = found["cpu_hours"], found["energy_kwh"]
     rows = {
-        "unit_seconds": ("a unit", f"{found['unit_seconds']:.2g} s"),
+        "unit_seconds": ("a unit", f"{_figure(found['unit_seconds'])} s"),
         "replicas": ("replicas", f"{found['replicas']} a unit, {found['executions']} in all"),
-        "cpu_hours": ("processor", f"{hours:g} hours" if hours >= 0.1 else f"{hours * 3600:.2g} s"),
-        "transfer_bytes": ("transfer", f"{moved / 1e6:.2g} MB" if moved < 1e9 else
-                           f"{moved / 1e9:.2g} GB"),
-        "energy_kwh": ("energy", f"{kwh:g} kWh" if kwh >= 0.01 else f"{kwh * 3.6e6:.2g} J"),
+        "cpu_hours": ("processor", f"{hours:g} hours" if hours >= 0.1 else
+                      f"{_figure(hours * 3600)} s"),
+        "transfer_bytes": ("transfer", f"{_figure(moved / 1e6)} MB" if moved < 1e9 else
+                           f"{_figure(moved / 1e9)} GB"),
+        "energy_kwh": ("energy", f"{kwh:g} kWh" if kwh >= 0.01 else f"{_figure(kwh * 3.6e6)} J"),
         "seconds": ("time", _time(found)),
     }  # fmt: skip
     reasons = found["rests_on"]
@@ -51,8 +53,41 @@ def estimate_lines(found: Figures) -> list[str]:
             f"{name:<11}{f'about {text}' if text else 'unknown'}  ({reasons[key]})"
             for key, (name, text) in rows.items()
         ),
+        *_duration_lines(found),
         *_audit_lines(found),
     ]
+
+
+def _duration_lines(found: Figures) -> list[str]:
+    """Format the time without volunteers, what limits the job, and the parts of its time."""
+    if "seconds_alone" not in found:
+        return []
+    reasons, line, share = found["rests_on"], found["line"], found["own_share"]
+    rows = {
+        "alone": f"about {_span(found['seconds_alone'])}  ({reasons['seconds_alone']})",
+        "limited by": reasons["limited_by"],
+        "own share": f"about {100 * share:.0f} % of the job is computed here" if share else "",
+        "preparing": f"about {_span(found['preparation_seconds'])}  "
+        f"({reasons['preparation_seconds']})",
+    }
+    if line is not None:
+        remedy = "; give yours with --upload-mbit" if line["source"] == "assumed" else ""
+        rows["line"] = f"{line['upload_mbit']:g} Mbit/s up  ({reasons['line']}{remedy})"
+        rows["its time"] = (
+            f"{_span(line['model_seconds'])} for the model, unless volunteers have it; "
+            f"{_span(line['input_seconds'])} for all inputs; "
+            f"{_span(line['output_seconds'])} for all outputs"
+        )
+    return [f"{name:<11}{text}" for name, text in rows.items() if text]
+
+
+def _figure(value: float) -> str:
+    """Round to two digits, and write 340 rather than 3.4e+02."""
+    return f"{float(f'{value:.2g}'):,g}"
+
+
+def _span(seconds: float) -> str:
+    return duration(max(1.0, seconds))
 
 
 def _audit_lines(found: Figures) -> list[str]:
@@ -61,7 +96,7 @@ def _audit_lines(found: Figures) -> list[str]:
     lines = [f"{'audits':<11}{audits}" + (f"  ({reasons['audits']})" if audits else "")]
     basis = f"  ({reasons['wrong_share_max']})" if found["wrong_share_max"] else ""
     lines.append(f"{'bound':<11}{_bound(found)}{basis}")
-    for one in found["quorums"]:
+    for one in found["quorums"] if found["volunteers"] or not found.get("own_cores") else ():
         time = f"about {_time(one)}" if _time(one) else "too few volunteers"
         line = f"quorum {one['quorum']:<4}{time}, {one['executions']} executions, {_bound(one)}"
         if one["quorum"] == 1 and one["wrong_share_max"] != 0:
@@ -72,7 +107,7 @@ def _audit_lines(found: Figures) -> list[str]:
 
 
 def _time(found: Forecast) -> str:
-    return "" if found["seconds"] is None else duration(max(1.0, found["seconds"]))
+    return "" if found["seconds"] is None else _span(found["seconds"])
 
 
 def _bound(found: Forecast) -> str:

@@ -12,7 +12,7 @@ from p2pfleet.cli.progress import JobProgress
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.results.failures import failure_text
 from p2pfleet.jobs.results.row_text import ROW
-from p2pfleet.jobs.submit.no_volunteer_timeout import NoVolunteerTimeout, is_over
+from p2pfleet.jobs.submit.no_volunteer_timeout import ALONE, NoVolunteerTimeout, is_over
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.control import ControlMethod, Link, Reply
 from p2pfleet.runtime.replies.jobs import JOB, JobView
@@ -44,10 +44,12 @@ async def wait_for_job(
     *,
     counts_tokens: bool = False,
     noun: str | None = ROW,
+    local: bool = False,
 ) -> JobView:
     """Show progress until ``job`` ends, and return its last state.
 
     Raises :class:`CommandFailed` (NO_PEERS) with ``advice`` if no volunteer joins in ``timeout_s``.
+    Unless the job is ``local``, it says once that no volunteer is connected.
     """
     import trio
 
@@ -58,11 +60,14 @@ async def wait_for_job(
 
         tokens = TokenRate(link, job)
     with JobProgress(output, noun) as progress:
-        polls = 0
+        polls, told = 0, local
         while True:
             state = await JOB.call(link, job=job)
             if tokens is not None:
                 progress.rate = await tokens.text()
+            if not told and state["reason"].startswith(ALONE):
+                output.note(state["reason"])
+                told = True
             progress.update(state)
             if is_over(state):
                 return state

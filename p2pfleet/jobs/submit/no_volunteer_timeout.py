@@ -1,13 +1,15 @@
-"""Time out when no volunteer joins a job."""
+"""Say what a job waits for, and time out when nobody computes it."""
 
 from __future__ import annotations
 
 import time
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError, find_commands
+from p2pfleet.jobs.results.row_text import counted
 from p2pfleet.runtime.replies.jobs import JobView
 
 VOLUNTEER_TIMEOUT_S = 30.0
+ALONE = "no volunteer is connected, so this machine computes the job"
 
 
 def is_over(job: JobView) -> bool:
@@ -25,15 +27,29 @@ def upload_summary(job: JobView) -> str:
     return upload["summary"] if (upload := job.get("upload")) else ""
 
 
+def works_alone(job: JobView) -> bool:
+    """Whether the publisher computes the job while no volunteer is connected."""
+    return bool(job.get("own_cores") and job["waiting"] and not job["waiting"]["connected"])
+
+
+def alone_text(job: JobView, link: str | None) -> str:
+    """Say that the publisher :func:`works_alone`, and give the project's link if there is one."""
+    invitation = f"; volunteers can join at {link}" if link else ""
+    return f"{ALONE} on {counted(job['own_cores'], 'core')}{invitation}"
+
+
 def is_summary(job: JobView) -> bool:
-    """Whether the job's reason only repeats the summary of its volunteers or of its upload."""
+    """Whether the job's reason only describes its volunteers or its upload."""
+    if job["reason"].startswith(ALONE):
+        return True
     return job["reason"] in (job["waiting"] and job["waiting"]["summary"], upload_summary(job))
 
 
 class NoVolunteerTimeout:
     """Fail a job that no volunteer joins within ``timeout_s``; ``None`` waits forever.
 
-    The time starts again whenever more of the model has been sent.
+    The time starts again whenever more of the model has been sent. A job that its publisher
+    computes too has no limit.
     """
 
     def __init__(self, timeout_s: float | None) -> None:
@@ -53,7 +69,7 @@ class NoVolunteerTimeout:
         """
         if job["volunteers"] or done_units(job) or job["certified"]:
             self._deadline = None
-        if self._deadline is None:
+        if self._deadline is None or job.get("own_cores"):
             return
         sent = upload["sent_bytes"] if (upload := job.get("upload")) else 0
         if sent != self._sent_bytes:

@@ -252,6 +252,20 @@ class QuorumForecast(Forecast):
     quorum: int
 
 
+class LineView(TypedDict):
+    """The publisher's line, and how long it takes for the model, all inputs and all outputs.
+
+    ``source`` says whether the upload was given, measured or assumed.
+    """
+
+    upload_mbit: float
+    source: str
+    download_mbit: float
+    model_seconds: float
+    input_seconds: float
+    output_seconds: float
+
+
 class Figures(Forecast):
     """See ``jobs.submit.estimate``."""
 
@@ -264,6 +278,12 @@ class Figures(Forecast):
     energy_kwh: float
     volunteers: int
     quorums: list[QuorumForecast]
+    seconds_alone: NotRequired[float]
+    preparation_seconds: NotRequired[float]
+    own_cores: NotRequired[int]
+    own_share: NotRequired[float]
+    limited_by: NotRequired[str | None]
+    line: NotRequired[LineView | None]
     rests_on: dict[str, str]
 
 

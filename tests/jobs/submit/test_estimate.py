@@ -13,8 +13,10 @@ from p2pfleet.core.rules.audit import default_ppm
 from p2pfleet.core.state.node.survey import JobNeeds
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate, with_offers
+from p2pfleet.jobs.submit.estimate.line import Line
 from p2pfleet.jobs.submit.submitter import told_of
 from p2pfleet.ports.sandbox import Execution
+from p2pfleet.runtime.uploads import LineRate
 from p2pfleet.system import Memory
 from tests.core.samples import ALICE, BOB, CAROL
 from tests.core.state.node.test_offers import offer, publisher
@@ -39,6 +41,7 @@ def test_an_estimate_multiplies_the_first_unit() -> None:
     # Twice the inputs, the model to four, the outputs once, and three copies of both.
     assert found["transfer_bytes"] == 33_000_000
     unexplained = {"units", "rows", "executions", "volunteers", "quorums", "rests_on"}
+    unexplained |= {"own_cores", "own_share"}
     assert set(found["rests_on"]) == set(found) - unexplained
 
 
@@ -81,9 +84,9 @@ def test_no_job_is_faster_than_its_audits(auditors: int, seconds: int) -> None:
     assert [one["seconds"] for one in (found, *found["quorums"])] == [seconds] * 3
 
 
-@pytest.mark.parametrize(("memory_gib", "auditors"), [(1, 1), (6, 3), (64, 8)])
+@pytest.mark.parametrize(("memory_gib", "auditors"), [(1, 1), (6, 4), (64, 8)])
 def test_audits_use_the_cores_that_memory_allows(monkeypatch, memory_gib, auditors):
-    module = "p2pfleet.jobs.submit.estimate"
+    module = "p2pfleet.jobs.submit.estimate.figures"
     monkeypatch.setattr(f"{module}.usable_cores", lambda: 8)
     monkeypatch.setattr("p2pfleet.system.usable_memory", lambda: Memory(memory_gib * 2**30, 0))
     bench, _ = publisher({})
@@ -160,3 +163,73 @@ def test_only_volunteers_that_can_take_the_job_count(
     told = {key: found[key] for key in ("warnings", "notes") if found[key]}
     assert list(told) == ([kind] if kind else [])
     assert all(words in text and "--memory-mb 2048" in text for (text,) in told.values())
+
+
+HOME = Line(20, "measured")
+LAPTOP = msgspec.structs.replace(FOUR, slots=(4,) * 50, auditors=8, line=HOME)
+
+
+@pytest.mark.parametrize(
+    ("job", "network", "outputs", "seconds", "limit"),
+    [
+        ({}, {"slots": (4, 4)}, 0, 460, "volunteers"),
+        ({}, {}, 0, 34, "publisher"),
+        ({"total_bytes": 10**9}, {}, 0, 440, "upload"),  # 1.1 GB at 2.5 MB/s
+        ({"total_bytes": 10**9}, {"older": 50}, 0, 800, "upload"),  # a copy for each voter
+        ({"total_bytes": 10**9}, {"line": Line()}, 0, 33, "publisher"),
+        ({"model_bytes": 10**9}, {}, 0, 470, "model"),
+        ({}, {}, 10**6, 84, "download"),
+        ({"trust": Trust(audit_ppm=500_000)}, {}, 0, 120, "audits"),
+    ],
+)
+def test_the_slowest_resource_sets_the_time_and_is_named(job, network, outputs, seconds, limit):
+    first = msgspec.structs.replace(FIRST, outputs=bytes(outputs))
+    found = estimate(
+        msgspec.structs.replace(MANIFEST, **job), first, msgspec.structs.replace(LAPTOP, **network)
+    )
+    assert (found["seconds"], found["limited_by"]) == (seconds, limit)
+    assert (found["seconds_alone"], found["own_share"]) == (220, 0)
+    assert f"limited by {found['rests_on']['limited_by']}" in estimate_lines(found)
+
+
+@pytest.mark.parametrize(
+    ("job", "slots", "seconds", "own_share", "limit"),
+    [
+        ({}, (), 220, 1, "own_cores"),
+        ({}, (4,), 220, 1, "own_cores"),  # no quorum
+        ({}, (8, 8), 110, 0.51, "volunteers"),
+        ({"total_bytes": 10**9}, (4,) * 50, 150, 0.66, "upload"),
+        ({"model_bytes": 10**9}, (4,) * 50, 220, 1, "model"),
+    ],
+)
+def test_with_its_own_cores_a_job_is_never_slower_than_alone(job, slots, seconds, own_share, limit):
+    network = msgspec.structs.replace(LAPTOP, slots=slots, own_cores=8)
+    found = estimate(msgspec.structs.replace(MANIFEST, **job), FIRST, network)
+    assert (found["seconds"], found["limited_by"]) == (seconds, limit)
+    assert found["own_share"] == own_share
+    assert found["executions"] == pytest.approx(1_000 * (2 - own_share), abs=5)
+    assert (found["wrong_share_max"] == 0) == (own_share == 1)
+
+
+def test_preparation_counts_and_can_be_the_limit() -> None:
+    found = estimate(MANIFEST, FIRST, LAPTOP, prepared_s=500)
+    assert (found["seconds"], found["seconds_alone"]) == (530, 720)
+    assert found["limited_by"] == "preparation"
+
+
+@pytest.mark.parametrize(
+    ("given", "remembered", "words"),
+    [
+        (5, 40, "5 Mbit/s up  (upload as you gave it"),
+        (None, 40, "40 Mbit/s up  (upload measured in an earlier job, on 2027-01-1"),
+        (None, 0, "20 Mbit/s up  (upload assumed"),
+    ],
+)
+def test_the_estimate_says_where_its_upload_rate_comes_from(given, remembered, words) -> None:
+    line = Line.of(given, LineRate(remembered, 1_800_010_000_000))
+    text = "\n".join(
+        estimate_lines(estimate(MANIFEST, FIRST, msgspec.structs.replace(FOUR, line=line)))
+    )
+    assert words in text
+    assert ("--upload-mbit" in text) == (line.source == "assumed")
+    assert "e+0" not in text

@@ -124,3 +124,15 @@ def test_a_download_is_shown_as_progress(rows: Any, capsys: pytest.CaptureFixtur
     assert line.count("sending the model") == 1
     assert "waiting" not in line
     assert Progress.of(job).reason == "sending the model"
+
+
+@pytest.mark.parametrize("offers", [{}, {ALICE: offer(False)}])
+def test_a_job_that_its_publisher_computes_does_not_wait(offers: Any, capsys) -> None:
+    job = {**view(*publisher(offers)), "own_cores": 3}
+    NoVolunteerTimeout(0).check(job, "")
+    with JobProgress(Output(as_json=False, debug=False)) as progress:
+        progress.update(job)
+    line = capsys.readouterr().err
+    assert "3 cores here" in line
+    assert "waiting" not in line
+    assert ("1 is not available" in line) == bool(offers)
