@@ -27,7 +27,7 @@ from p2pfleet.config.toml_file import write_file
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
-from p2pfleet.node.data_dir import DataDir, make_folder
+from p2pfleet.node.data_dir import DataDir, join_network, make_folder
 from p2pfleet.node.owner.records import folder_key
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.runtime.replies.node import STATUS, Status
@@ -191,6 +191,12 @@ class LocalNetwork:
                 with interruptions.held():
                     self._stop()
                 raise
+
+    def set_up_alone(self) -> None:
+        """Make node 0's folder that of a network without other nodes, and start nothing."""
+        network = NetworkFile(self._earlier()[0])
+        save_network(self.network_file, network)
+        join_network(self.folder(0), network)
 
     def abandon(self) -> None:
         """Make an :meth:`up` in another thread fail soon."""

@@ -34,6 +34,7 @@ def _busy_s() -> float:
 def _run(code: Path, rows: Path) -> tuple[float, str]:
     """Return the processor time and the bound's sentence, with the package in ``code``."""
     command = [*PROGRAM, "embed", MODEL, str(rows), "--local", "--output", "out.parquet", "--json"]
+    command += ["--quorum", "2"]  # or there would be no volunteers
     before = _busy_s()
     with TemporaryDirectory(prefix="p2pfleet-bench-") as folder:
         environment = {**os.environ, "PYTHONPATH": str(code)}

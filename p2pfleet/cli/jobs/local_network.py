@@ -1,4 +1,8 @@
-"""``--local``: a temporary network of volunteers on this machine, for one job."""
+"""``--local``: a temporary network on this machine, for one job.
+
+Its only node is a publisher inside the command, which computes each row once. Volunteers are
+started only for options that concern them.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +31,7 @@ from p2pfleet.core.model.ids import sha256
 from p2pfleet.jobs.results.row_text import counted
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.jobs.submit.request import VOLUNTEER_MEMORY_MB, SubmitRequest
+from p2pfleet.jobs.submit.submission import LEAST_LIMITS
 from p2pfleet.node.data_dir import DataDir, make_folder
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.ports.control import Link
@@ -43,11 +48,38 @@ CONFIDENCE_VOLUNTEERS = 6
 """With ``--confidence``, unknown volunteers need several votes for each unit."""
 DISK_MB = 2**20
 """No quota in effect: the nodes hold one job, and notice a full disk themselves."""
-_NOT_THE_JOB = ("to", "anew", "yes", "verbose", "wait", "wait_for_peers")
+ALONE = 'listen = ["/ip4/127.0.0.1/tcp/0"]\nupnp = false\nrelay = "off"\nheard_days = 0\n'
+"""The further settings of a publisher without volunteers."""
+_NOT_THE_JOB = (
+    "to",
+    "anew",
+    "yes",
+    "verbose",
+    "wait",
+    "wait_for_peers",
+    "own_cores",
+    "upload_mbit",
+)
+_NEWER = ("fast_decode",)
+"""Options that 0.3.0 lacks. Without them, a command finds the folder that it left."""
+
+
+def wants_volunteers(request: SubmitRequest) -> bool:
+    """Return whether a request has an option that means nothing without volunteers."""
+    asked = (request.quorum, request.confidence, request.replicas_max, request.shards)
+    return any(asked) or bool(request.ringers) or request.own_cores == 0
 
 
 def network_size(request: SubmitRequest, cores: int, memory_mb: int) -> tuple[int, int]:
-    """Return the number of volunteers, and of slots for each, that suit a job and a machine."""
+    """Return the number of nodes that compute a job, and the slots of each.
+
+    Without volunteers, that is the publisher. It gets the cores that the smallest job could use,
+    and its worker pool leaves out those for which the fitted memory does not suffice. Volunteers
+    have no pool in common, so each slot of theirs counts as the largest usual unit.
+    """
+    if not wants_volunteers(request):
+        fit = memory_mb // (request.memory_mb or int(LEAST_LIMITS["memory_mb"]))
+        return 1, max(1, min(request.own_cores or cores, cores, fit))
     votes = CONFIDENCE_VOLUNTEERS if request.confidence else request.least_votes
     fit = memory_mb // (request.memory_mb or VOLUNTEER_MEMORY_MB)
     volunteers = max(votes, min(math.ceil(min(cores, fit) / SLOTS_A_VOLUNTEER), MAX_VOLUNTEERS))
@@ -62,11 +94,13 @@ class LocalRun:
         place: The publisher's data folder.
         folder: The folder of all nodes.
         wait: Waits until the nodes are connected.
+        own_cores: How many cores the publisher gives the job.
     """
 
     place: DataDir
     folder: KeptFolder
     wait: Callable[[Output], None]
+    own_cores: int
 
     async def submit(self, link: Link, output: Output, request: SubmitRequest) -> SubmitReply:
         """Publish the job, or resume that of the interrupted command; return the node's reply."""
@@ -92,15 +126,28 @@ class LocalRun:
 
 @contextmanager
 def local_run(interruptions: Interruptions, request: SubmitRequest) -> Iterator[LocalRun]:
-    """Start a publisher and volunteers that suit ``request``, while the block prepares the job.
+    """Set up the nodes that suit ``request``. Volunteers start while the block prepares the job.
 
     The nodes of an interrupted command are started again with their data. Errors in the block say
     how to resume a job, and suggest no command that needs the network.
     """
+    memory_mb = usable_memory().total // 2**20
+    nodes, slots = network_size(request, usable_cores(), memory_mb)
+    # The user owns these nodes, so they accept any job that the machine can hold.
+    unit_mb = min(2**20, max(memory_mb, VOLUNTEER_MEMORY_MB, request.memory_mb or 0))
+    limits = f"memory_mb = {unit_mb}\nunit_cpu_s = 86400\ndisk_mb = {DISK_MB}\nmdns = false\n"
     with kept_folder(_command_key(), interruptions) as folder:
         try:
-            with _running(folder.path, interruptions, request) as (place, wait):
-                yield LocalRun(place, folder, wait)
+            network = LocalNetwork(folder.path, lambda _: None)
+            network.down(interruptions)  # the nodes of a killed command may still be ending
+            place = DataDir(network.folder(0), None)
+            if wants_volunteers(request):
+                with _running(network, interruptions, nodes, slots, limits) as wait:
+                    yield LocalRun(place, folder, wait, request.own_cores or 0)
+            else:
+                network.set_up_alone()
+                write_file(place.folder / NODE_FILE, limits + ALONE)
+                yield LocalRun(place, folder, lambda _: None, slots)
         except (P2pfleetError, KeyboardInterrupt) as caught:
             stop = P2pfleetError("interrupted.", code=ExitCode.INTERRUPTED)
             error = caught if isinstance(caught, P2pfleetError) else stop
@@ -120,21 +167,18 @@ def local_run(interruptions: Interruptions, request: SubmitRequest) -> Iterator[
 def _command_key() -> str:
     """Name what the user typed. The nodes start before the inputs are read and fingerprinted."""
     context = click.get_current_context()
-    given = sorted(one for one in context.params.items() if one[0] not in _NOT_THE_JOB)
+    given = sorted(
+        (name, value)
+        for name, value in context.params.items()
+        if name not in _NOT_THE_JOB and (value or name not in _NEWER)
+    )
     return sha256(ascii((os.getcwd(), context.command.name, given)).encode()).hex()[:12]
 
 
 @contextmanager
 def _running(
-    folder: Path, interruptions: Interruptions, request: SubmitRequest
-) -> Iterator[tuple[DataDir, Callable[[Output], None]]]:
-    memory_mb = usable_memory().total // 2**20
-    volunteers, slots = network_size(request, usable_cores(), memory_mb)
-    # The user owns these volunteers, so they accept any job that the machine can hold.
-    unit_mb = min(2**20, max(memory_mb, VOLUNTEER_MEMORY_MB, request.memory_mb or 0))
-    limits = f"memory_mb = {unit_mb}\nunit_cpu_s = 86400\ndisk_mb = {DISK_MB}\nmdns = false\n"
-    network = LocalNetwork(folder, lambda _: None)
-    network.down(interruptions)  # the nodes of a killed command may still be ending
+    network: LocalNetwork, interruptions: Interruptions, volunteers: int, slots: int, limits: str
+) -> Iterator[Callable[[Output], None]]:
     for node_folder in map(network.folder, range(volunteers + 1)):
         make_folder(node_folder)
         write_file(node_folder / NODE_FILE, limits)
@@ -155,7 +199,7 @@ def _running(
                 network.up, volunteers + 1, 0, Interruptions(),
                 slots=slots, while_we_live=True, foreground=True, publisher=True,
             )  # fmt: skip
-        yield DataDir(network.folder(0), None), wait
+        yield wait
     finally:
         with interruptions.held():
             network.abandon()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
@@ -10,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import click
+from msgspec.structs import replace
 
 from p2pfleet.adapters.control.socket_path import SOCKET_NAME
 from p2pfleet.cli.jobs.convert import converter, yes_option
@@ -121,8 +123,9 @@ def submit(
     With --detach the publisher can go offline. Volunteers finish the job and store the results
     until it returns ('p2pfleet job results' or 'p2pfleet run') or the job expires.
 
-    With --local the job runs on a temporary network, which is deleted when the job ends. After
-    Ctrl-C, the same command resumes it. The results go to --output or to the folder MODEL-results.
+    With --local this machine computes each unit once. It starts temporary volunteers only with
+    --quorum, --confidence, --replicas-max, --ringers, --shards or --own-cores 0. After Ctrl-C, the
+    same command resumes the job. The results go to --output or to the folder MODEL-results.
     """
 
     yes = options.pop("yes")
@@ -149,11 +152,14 @@ def launch(
     wait: bool,
     detach: bool,
     wait_for_peers: bool,
+    upload_mbit: float | None = None,
     **options: Any,
 ) -> int:
     """Check the options, prepare and publish a job, save its results, and return the exit code."""
     if local:
         _check_local(place, options, detach)
+    if upload_mbit is not None and not dry_run:
+        output.note("note: --upload-mbit only affects the estimate of --dry-run; it sets no limit")
     terms = {word: options.pop(word, None) for word in TERMS} | {"resume": not anew}
     terms["tolerance"] = parse_tolerances(terms["tolerance"])
     if terms["volunteers"] is not None:
@@ -184,12 +190,15 @@ def launch(
 
             held.callback(_remove_unfinished, submission, target)  # once the nodes have ended
             run = held.enter_context(local_run(interruptions, request))
-            place = run.place
+            place, request = run.place, replace(request, own_cores=run.own_cores)
+        began = time.monotonic()
         request = source.prepare(held, place.folder, request, submission)
+        prepared_s = time.monotonic() - began
         if run is not None:
             run.wait(output)
         if dry_run:
-            return show_estimate(output, place, request)
+            known = {"upload_mbit": upload_mbit, "prepared_s": prepared_s, "local": local}
+            return show_estimate(output, place, request, **known)
         timeout_s = LOCAL_TIMEOUT_S if local else VOLUNTEER_TIMEOUT_S
 
         def start(link: Link) -> Awaitable[SubmitReply]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 import sys
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +12,7 @@ import pytest
 import trio
 
 from p2pfleet.cli.jobs import publication
-from p2pfleet.cli.jobs.local_network import network_size
+from p2pfleet.cli.jobs.local_network import _command_key, network_size
 from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest
 from p2pfleet.jobs.results.single_file import JobResults
 from p2pfleet.jobs.submit.request import SubmitRequest
@@ -197,6 +198,54 @@ def test_local_results_have_a_default_folder_and_a_command_that_verifies_them(
     assert not home.exists()
 
 
+@pytest.mark.parametrize(
+    ("options", "volunteers", "own_cores"),
+    [
+        ((), 0, 2),
+        (("--own-cores", 1), 0, 1),
+        (("--quorum", 3), 3, 0),
+        (("--quorum", 3, "--own-cores", 1), 3, 1),
+    ],
+)
+def test_local_starts_volunteers_only_on_request_and_then_leaves_the_job_to_them(
+    invoke: Invoke, local: FakeApp, monkeypatch: pytest.MonkeyPatch, options, volunteers, own_cores
+) -> None:
+    def up(network, nodes, *_, **__):
+        started.append(nodes - 1)
+        join_network(network.folder(0), NETWORK)
+
+    started: list[int] = []
+    monkeypatch.setattr(LocalNetwork, "up", up)
+    monkeypatch.setattr("p2pfleet.cli.jobs.local_network.usable_cores", lambda: 2)
+    result = invoke("submit", "model.onnx", "in.npz", "--local", *options)
+    assert result.exit_code == ExitCode.OK, result.output
+    assert (sum(started), local.requests[-1].own_cores) == (volunteers, own_cores)
+    if not volunteers:
+        config = local.configs[0]
+        assert (config.listen, config.mdns) == (("/ip4/127.0.0.1/tcp/0",), False)
+
+
+@pytest.mark.parametrize(
+    ("command", "key"),
+    [
+        ("submit", "209a55dced60"),
+        ("embed", "da3b691880e0"),
+        ("classify", "bc94a774645d"),
+        ("rerank", "3cbf5644f068"),
+        ("generate", "34b00d4b819a"),
+    ],
+)
+def test_a_local_command_finds_the_folder_that_release_0_3_0_left(
+    command: str, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The keys are that release's. After adding an option, name it in ``_NEWER``."""
+    module = "jobs.submit" if command == "submit" else f"tasks.{command}"
+    found = getattr(import_module(f"p2pfleet.cli.{module}"), command)
+    with found.make_context(command, ["m", "i", "--local"]), monkeypatch.context() as patch:
+        patch.setattr("os.getcwd", lambda: "/work")
+        assert _command_key() == key
+
+
 def test_a_job_that_cannot_be_prepared_does_not_wait_for_the_local_network(
     invoke: Invoke, local: FakeApp, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -205,7 +254,8 @@ def test_a_job_that_cannot_be_prepared_does_not_wait_for_the_local_network(
 
     abandoned: list[bool] = []
     monkeypatch.setattr(LocalNetwork, "up", up)
-    assert invoke("submit", "missing.onnx", "in.npz", "--local").exit_code == ExitCode.USAGE
+    result = invoke("submit", "missing.onnx", "in.npz", "--local", "--quorum", 2)
+    assert result.exit_code == ExitCode.USAGE
     assert abandoned == [True]
 
 
@@ -274,13 +324,17 @@ def test_ctrl_c_while_saving_keeps_the_local_job_and_no_half_written_folder(
 @pytest.mark.parametrize(
     ("terms", "cores", "memory_gb", "size"),
     [
-        ({}, 1, 2, (2, 1)),
-        ({}, 3, 64, (2, 2)),
-        ({}, 16, 64, (2, 8)),
-        ({}, 64, 256, (4, 16)),
-        ({}, 16, 6, (2, 1)),
+        ({}, 8, 8, (1, 8)),
+        ({}, 16, 6, (1, 12)),
+        ({"own_cores": 3}, 8, 8, (1, 3)),
+        ({"memory_mb": 16384}, 16, 32, (1, 2)),
+        ({"private": True, "max_wrong": 0.01}, 2, 8, (1, 2)),
+        ({"own_cores": 0}, 1, 2, (2, 1)),
+        ({"ringers": 2}, 3, 64, (2, 2)),
+        ({"shards": 2}, 16, 64, (2, 8)),
+        ({"replicas_max": 4}, 64, 256, (4, 16)),
+        ({"quorum": 2}, 16, 6, (2, 1)),
         ({"quorum": 1}, 4, 64, (1, 4)),
-        ({"memory_mb": 16384}, 16, 32, (2, 1)),
         ({"quorum": 5}, 2, 8, (5, 1)),
         ({"confidence": 0.999}, 2, 8, (6, 1)),
     ],

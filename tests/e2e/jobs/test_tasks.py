@@ -155,7 +155,18 @@ def test_local_needs_no_set_up_survives_ctrl_c_and_leaves_only_the_results(
     succeed("verify", "vectors.parquet")
     assert [path.name for path in (tmp_path / "my data").iterdir()] == ["own-publishers"]
     assert "resuming the identical job" in done.stderr
+    assert "2 of 2 rows computed here" in done.stderr
+    assert "volunteer" not in first.stderr + done.stderr
     assert list(temporary.glob("p2pfleet/local/*")) == []
     for process in psutil.process_iter():
         with suppress(psutil.Error):
             assert str(temporary) not in " ".join(process.cmdline())
+
+
+def test_local_with_a_quorum_is_computed_by_volunteers(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    options = ("--no-normalize", "--local", "--quorum", "2", "--output", "v.parquet", "--json")
+    job = json.loads(succeed(*EMBED, *options).stdout)["job"]
+    check_table("v.parquet")
+    assert (job["volunteers"], job["basis"]["own"]) == (2, 0)
+    assert job["votes"] >= 2
