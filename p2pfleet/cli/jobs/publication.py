@@ -161,6 +161,7 @@ def publish(
             kept(),
             counts_tokens=submission.counts_tokens,
             noun=submission.noun,
+            local=submission.local,
         )
         if submission.local:  # there is nobody to detach to
             found = await until_over()

@@ -21,8 +21,8 @@ EXIT_CODES = exit_codes(ExitCode.NO_PEERS, ExitCode.DAMAGED, ExitCode.UNKEPT)
 _TOLERANCE_TEXT = re.compile(rf"(.+)={NUMBER},{NUMBER}", re.ASCII)
 _PEER_TEXT = re.compile(r"12D3Koo[1-9A-HJ-NP-Za-km-z]{45}")
 _MODES = {
-    "--local": "Run on a temporary network of volunteers on this machine. Needs no set-up.",
-    "--dry-run": "Run all checks and estimate the cost without publishing.",
+    "--local": "Compute the job on this machine's cores. Needs no set-up.",
+    "--dry-run": "Run all checks and estimate cost and time without publishing.",
     "--detach": "Return once three volunteers store the model and every input. This machine can "
     "then go offline and fetch the results later.",
 }
@@ -119,8 +119,10 @@ sheet_option = click.option(
 def job_options(brief: bool = False) -> Callable[[Command], Command]:
     """Add the shared options to a command. With ``brief``, ``--help`` leaves out the terms."""
     name = "Display name of the job (default: the model's file name)."
+    line = "For --dry-run: your upload in Mbit/s (default: measured in earlier jobs, or else 20)."
     options = [
         *(click.option(flag, is_flag=True, help=text) for flag, text in _MODES.items()),
+        click.option("--upload-mbit", type=click.FloatRange(0.001, 10**6), metavar="N", help=line),
         click.option("--name", help=name, hidden=brief),
         *(term_option(word, hidden=brief) for word in TERMS if word != "resume"),
         *(click.option(f, is_flag=True, help=text, hidden=brief) for f, text in _FLAGS.items()),
