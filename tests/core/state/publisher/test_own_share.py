@@ -1,0 +1,233 @@
+"""The publisher computes its own job on idle cores, beside the sample of volunteers' results."""
+
+from __future__ import annotations
+
+import pytest
+
+from p2pfleet.core import effects as ef
+from p2pfleet.core import events as ev
+from p2pfleet.core.model.audit import AuditTally
+from p2pfleet.core.model.job import Effort, Trust
+from p2pfleet.core.rules.error_bound import wrong_share_max
+from p2pfleet.core.state.publisher import publisher as downloads
+from p2pfleet.core.wire import messages as ms
+from tests.core.bench import Bench, arrive, executed_units, only, publishing, restarted
+from tests.core.judge_bench import attend, kinds, with_ringers
+from tests.core.samples import (
+    ALICE,
+    BAD,
+    BOB,
+    CAROL,
+    GOOD,
+    OUTPUT_BYTES,
+    PAULA,
+    WALL_MS,
+    digest,
+    unseal,
+)
+
+TENTH = Trust(audit_ppm=100_000)
+
+
+def computes(bench, job, cores=1):
+    """Give the job own cores; return the effects up to its first executions."""
+    told = bench.tell(ev.OwnCoresSet(job, cores))
+    return told + bench.tell(ev.JobOpened(job, 8)) if only(ef.OpenJob, told) else told
+
+
+def done(bench, job, *units, answer=GOOD):
+    events = (ev.UnitExecuted(job, unit, answer, OUTPUT_BYTES, 1_000) for unit in units)
+    return [effect for event in events for effect in bench.tell(event)] + bench.wait(60)
+
+
+def voted(bench, poll, units, voters=(ALICE, BOB), answer=GOOD):
+    return bench.hear(*poll.closed({who: dict.fromkeys(units, answer) for who in voters}))
+
+
+@pytest.mark.parametrize("shards", [1, 3])
+def test_a_job_ends_without_volunteers_and_each_unit_runs_once(shards):
+    bench = Bench(PAULA, slots=0)
+    job = bench.publish(units=30, trust=TENTH, shards=shards)
+    told = attend(bench, computes(bench, job))
+    assert executed_units(told) == list(range(30))
+    assert bench.node.ended[job].counts == {"settled": 30}
+    assert bench.node.ended[job].audits == AuditTally(executed=30, own=30)
+
+
+def test_without_own_cores_nothing_is_computed():
+    bench, job, _ = publishing(votes=())
+    assert executed_units(computes(bench, job, 0) + bench.wait(60_000)) == []
+
+
+@pytest.mark.parametrize(("cores", "queued"), [(1, 2), (3, 6), (20, 16)])
+def test_two_units_wait_for_each_core_that_the_memory_allows(cores, queued):
+    bench, job, _ = publishing(votes=(), units=100)
+    orders = only(ef.Execute, computes(bench, job, cores))
+    assert [(each.unit, each.cores) for each in orders] == [(n, cores) for n in range(queued)]
+
+
+def test_claimed_units_are_left_to_volunteers_until_no_other_is_left():
+    bench, job, poll = publishing(votes=(), units=6)
+    bench.hear(
+        poll[ALICE].says(
+            ms.Claim(
+                (
+                    0,
+                    1,
+                )
+            )
+        ),
+        poll[BOB].says(ms.Claim((0,))),
+    )
+    assert executed_units(attend(bench, computes(bench, job))) == [2, 3, 4, 5, 1, 0]
+    assert bench.node.ended[job].counts == {"settled": 6}
+
+
+def test_a_lone_volunteers_answers_are_compared_and_never_settle_alone():
+    bench, job, poll = publishing(votes=(), units=4)
+    bench.hear(*poll.closed({ALICE: {0: GOOD, 1: BAD}}))
+    told = attend(bench, computes(bench, job))
+    assert sorted(executed_units(told)) == [0, 1, 2, 3]
+    assert kinds(told) == {(0, ALICE): "audited", (1, ALICE): "failed audit"}
+    earned = [row for each in only(ef.SaveEarnings, told) for row in each.rows]
+    assert [(row.unit, row.peer) for row in earned] == [(0, ALICE)]
+    assert bench.node.ended[job].audits == AuditTally(executed=4, own=4)
+
+
+def test_an_own_result_does_not_wait_for_the_answer_of_a_machine_that_has_gone():
+    bench, job, poll = publishing(votes=(), units=1)
+    voted(bench, poll, [0], [ALICE], BAD)
+    bench.tell(ev.PeerDisconnected(ALICE))
+    told = attend(bench, computes(bench, job))
+    assert (only(ef.Compare, told), kinds(told)) == ([], {})
+    assert bench.node.ended[job].counts == {"settled": 1}
+
+
+def test_a_certified_output_that_does_not_arrive_is_computed_here():
+    bench, job, _ = publishing(units=1)
+    assert executed_units(computes(bench, job) + bench.wait(2_000)) == []
+    assert executed_units(bench.wait(2_000)) == [0]
+    done(bench, job, 0)
+    assert bench.node.ended[job].audits == AuditTally(executed=1)
+
+
+def test_own_results_neither_fill_a_block_nor_replace_its_audit():
+    bench, job, poll = publishing(votes=(), units=40, trust=TENTH)
+    bench.seasoned(ALICE, BOB)
+    told = computes(bench, job)
+    voted(bench, poll, range(33, 40))
+    arrive(bench, job)
+    for unit in range(32):
+        told += done(bench, job, unit)
+    assert executed_units(told + bench.wait(5_000)) == list(range(33))
+    assert {bench.state(unit) for unit in range(33, 40)} == {"certified"}
+    (audit,) = only(ef.Execute, done(bench, job, 32))
+    assert (audit.unit >= 33, audit.cores) == (True, 0)
+    done(bench, job, audit.unit)
+    assert bench.node.ended[job].audits == AuditTally(executed=34, covered=6, own=33)
+
+
+@pytest.mark.parametrize(("covered", "share"), [(6, 0.006), (500, 0.029)])
+def test_the_bound_counts_only_volunteers_results_as_possibly_wrong(covered, share):
+    tally = AuditTally(executed=1_000 - covered, covered=covered, own=400)
+    assert wrong_share_max(tally, 10, 1_000) == share
+
+
+def test_own_executions_do_not_throttle_downloads(monkeypatch):
+    monkeypatch.setattr(downloads, "UNCHECKED_BYTES", OUTPUT_BYTES)
+    bench, job, poll = publishing(votes=(), units=40)
+    computes(bench, job)
+    answers = {n: digest(f"answer {n}") for n in (30, 31, 32)}
+    told = bench.hear(*poll.closed(dict.fromkeys((ALICE, BOB), answers)))
+    for _ in answers:
+        (fetch,) = only(ef.Fetch, told)
+        told = bench.tell(ev.BlobArrived(job, fetch.ref))
+    assert {bench.state(unit) for unit in answers} == {"settled"}
+
+
+def test_own_results_do_not_lift_the_limit_on_downloads_during_an_audit(monkeypatch):
+    monkeypatch.setattr(downloads, "UNCHECKED_BYTES", OUTPUT_BYTES)
+    bench, job, poll = publishing(votes=(), units=40, trust=Trust(audit_ppm=1_000_000))
+    computes(bench, job)
+    voted(bench, poll, [39])
+    assert executed_units(arrive(bench, job)) == [39]
+    answers = {n: digest(f"answer {n}") for n in (30, 31, 32)}
+    told = bench.hear(*poll.closed(dict.fromkeys((ALICE, BOB), answers)))
+    told += arrive(bench, job) + done(bench, job, 0, 1) + bench.wait(1_000)
+    assert len(only(ef.Fetch, told)) <= 1
+
+
+def test_ringers_stay_for_volunteers_and_are_not_executed_again():
+    bench, job, _ = with_ringers({0: GOOD}, units=5)
+    told = computes(bench, job) + done(bench, job, 1)
+    assert bench.state(0) == "open"
+    attend(bench, [each for each in told if isinstance(each, ef.Execute) and each.unit != 1])
+    assert executed_units(bench.effects) == [1, 2, 3, 4]
+    assert bench.node.ended[job].counts == {"settled": 5}
+
+
+def test_the_budget_counts_own_executions_also_after_a_restart():
+    bench = Bench(PAULA, slots=0)
+    job = bench.publish(units=10, effort=Effort(budget=5))
+    computes(bench, job)
+    done(bench, job, 0, 1)
+    bench = restarted(bench)
+    told = attend(bench, computes(bench, job)) + bench.wait(120_000)
+    assert executed_units(told) == [2, 3, 4]
+    assert bench.node.ended[job].counts == {"settled": 5, "failed": 5}
+
+
+def test_no_unit_is_taken_after_the_deadline():
+    bench = Bench(PAULA, slots=0)
+    job = bench.publish(units=10, effort=Effort(deadline_ms=WALL_MS + 10_000))
+    computes(bench, job)
+    bench.wait(10_500)
+    assert executed_units(done(bench, job, 0, 1) + bench.wait(60_000)) == []
+    assert bench.node.ended[job].counts == {"settled": 2, "failed": 8}
+
+
+@pytest.mark.parametrize(("kind", "tries"), [("input", 1), ("memory", 1), ("crash", 3)])
+def test_a_unit_that_fails_here_fails_and_the_job_ends(kind, tries):
+    bench = Bench(PAULA, slots=0)
+    job = bench.publish(units=2)
+    computes(bench, job)
+    done(bench, job, 1)
+    for _ in range(tries):
+        bench.tell(ev.UnitFaulted(job, 0, kind, "no"))
+    bench.wait(20_000)
+    assert executed_units(bench.effects).count(0) == tries
+    assert bench.node.ended[job].failures == ((0, f"{kind}: no"),)
+
+
+def test_a_model_that_cannot_be_opened_is_requested_again_only_after_a_while():
+    bench = Bench(PAULA, slots=0)
+    job = bench.publish()
+    bench.tell(ev.OwnCoresSet(job, 1))
+    told = bench.tell(ev.JobUnavailable(job, "gone", final=False)) + bench.wait(25_000)
+    assert only(ef.OpenJob, told) == []
+    assert len(only(ef.OpenJob, bench.wait(10_000))) == 1
+
+
+@pytest.mark.parametrize("order", ["priority", "series"])
+def test_a_job_waits_for_the_cores_until_an_earlier_one_has_no_untouched_unit(order):
+    bench = Bench(PAULA, slots=0)
+    first = bench.publish(units=3)
+    second = bench.publish(name="next", effort=Effort(priority=int(order == "series")))
+    if order == "series":
+        bench.tell(ev.SeriesContinued(second, first, False))
+    computes(bench, first)
+    bench.tell(ev.JobOpened(second, 8))
+    assert executed_units(computes(bench, second)) == []
+    orders = only(ef.Execute, bench.tell(ev.UnitExecuted(first, 0, GOOD, 1, 1_000)))
+    assert [(each.job, each.unit) for each in orders] == [(first, 2), (second, 0), (second, 1)]
+
+
+def test_volunteers_hear_of_own_results_as_audit_entries():
+    bench, job, poll = publishing(votes=(), units=9)
+    bench.hear(poll[CAROL].says(ms.Claim((8,))))
+    computes(bench, job)
+    (sent,) = [
+        each for each in only(ef.Send, done(bench, job, 0)) if type(each.message) is ms.Deliver
+    ]
+    assert CAROL in sent.peers
+    assert unseal(sent.message.sealed).frame.entries == (ms.Audit(0, GOOD),)
