@@ -286,12 +286,17 @@ MESSAGE = tagged(
         job=HASH, answer=text(4, 8, "kept|stranger|full|unable"), first=COUNT, total=COUNT,
         readers=many(record(unit=UNIT, peer=HASH), 0, 256))),
 )  # fmt: skip
-BLOB_MESSAGE = tagged(
+BLOB_REQUESTS = (
     ("want", "BlobRequest", record(network=HASH, cid=CID, offset=SIZE, length=SIZE)),
-    ("have", "BlobHeader", record(found=boolean, length=SIZE)),
     ("some", "RangesRequest", record(network=HASH, ranges=many(
         record(cid=CID, offset=SIZE, length=whole(1, 16_384)), 1, 256))),
+)  # fmt: skip
+BLOB_MESSAGE = tagged(
+    *BLOB_REQUESTS,
+    ("have", "BlobHeader", record(found=boolean, length=SIZE)),
     ("these", "Ranges", record(ranges=many(octets(0, 16_384), 1, 256))),
+    ("deflate", "CompressedRequest", record(request=tagged(*BLOB_REQUESTS))),
+    ("block", "Block", record(lags=many(whole(1, 65_535), 0, 3), data=octets(1, 262_144))),
 )  # fmt: skip
 BULK_MESSAGE = tagged(
     ("ticket", "TicketRequest", record(network=HASH)),

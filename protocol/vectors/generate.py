@@ -14,6 +14,7 @@ from pathlib import Path
 
 import canonical
 import closing
+import compressing
 import crediting
 import decoding
 import encrypting
@@ -65,6 +66,7 @@ def main(arguments: list[str]) -> None:
         ("spending", "credit.md", crediting.spending()),
         ("closed", "closed-networks.md", closing.closing()),
         ("speaking", "transport.md", speaking.speaking()),
+        ("compression", "compression.md", compressing.compression()),
         ("swarm_keys", "closed-networks.md", closing.swarm_keys()),
         ("custody", "custody.md", keeping.custody()),
         ("shards", "shards.md", parting.shards()),

@@ -140,6 +140,8 @@ MESSAGES: tuple[Any, ...] = (
     blobs.BlobHeader,
     blobs.RangesRequest,
     blobs.Ranges,
+    blobs.CompressedRequest,
+    blobs.Block,
     NetworkParameters,
     UnitTable,
     UnitInput,

@@ -10,7 +10,13 @@ from msgspec import Meta
 from p2pfleet.core.model.ids import CidField, NetworkIdField
 from p2pfleet.core.model.job import MAX_BLOB_BYTES, Bytes
 from p2pfleet.core.wire.messages import Hash
-from p2pfleet.core.wire.names import MAX_PIECES, PIECES_A_GRANT, RANGES_MAX, SMALL_RANGE_BYTES
+from p2pfleet.core.wire.names import (
+    BLOCK_BYTES,
+    MAX_PIECES,
+    PIECES_A_GRANT,
+    RANGES_MAX,
+    SMALL_RANGE_BYTES,
+)
 
 
 class _Message(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -57,7 +63,23 @@ class Ranges(_Message, frozen=True, tag="these"):
     ]
 
 
-BlobMessage = BlobRequest | BlobHeader | RangesRequest | Ranges
+class CompressedRequest(_Message, frozen=True, tag="deflate"):
+    """Ask for the answer to ``request`` as a BlobHeader and Blocks."""
+
+    request: BlobRequest | RangesRequest
+
+
+class Block(_Message, frozen=True, tag="block"):
+    """The next ``BLOCK_BYTES`` of an answer, or its rest.
+
+    If ``data`` is shorter than that, it is DEFLATE of the differences at each of the ``lags``.
+    """
+
+    lags: Annotated[tuple[Annotated[int, Meta(ge=1, le=65_535)], ...], Meta(max_length=3)]
+    data: Annotated[bytes, Meta(min_length=1, max_length=BLOCK_BYTES)]
+
+
+BlobMessage = BlobRequest | BlobHeader | RangesRequest | Ranges | CompressedRequest | Block
 
 
 # ---- bulk channel ----------------------------------------------------------------------------

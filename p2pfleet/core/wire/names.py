@@ -11,6 +11,7 @@ PROTOCOL_MINOR = 5
 
 FRAME_PROTOCOL = "/p2pfleet/frames/1.0.0"
 BLOB_PROTOCOL = "/p2pfleet/blobs/1.0.0"
+COMPRESSED_PROTOCOL = "/p2pfleet/compressed-blobs/1.0.0"
 BULK_PROTOCOL = "/p2pfleet/bulk/1.0.0"
 MACHINES_PROTOCOL = "/p2pfleet/own-machines/1.0.0"
 COPIES_PROTOCOL = "/p2pfleet/copies/1.0.0"
@@ -23,6 +24,7 @@ BLOB_CHUNK_BYTES = 64 * 1024
 SMALL_RANGE_BYTES = 16 * 1024  # the largest range in a RangesRequest
 RANGES_MAX = 256
 RANGES_BYTES = 256 * 1024
+BLOCK_BYTES = 256 * 1024  # of a compressed transfer, when unpacked
 PIECE_BYTES = 2**20
 MAX_PIECES = 16 * 1024
 PIECES_A_GRANT = 16

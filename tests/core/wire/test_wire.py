@@ -138,6 +138,8 @@ SAMPLES: tuple[Any, ...] = (
     blobs.BlobRange(CID, 5, 10),
     blobs.RangesRequest(NETWORK, (blobs.BlobRange(CID, 5, 10),)),
     blobs.Ranges((b"", b"0123456789")),
+    blobs.CompressedRequest(blobs.BlobRequest(NETWORK, CID, 0, 10)),
+    blobs.Block((1, 3), b"0123456789"),
     blobs.TicketRequest(NETWORK),
     blobs.Ticket(4002, bytes(32), bytes(32), 20_000),
     blobs.NoTicket(5_000),

@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.ids import PeerId
+from p2pfleet.core.wire.names import COMPRESSED_PROTOCOL
 from p2pfleet.system.files import secret_file
 
 EXTENSION = x509.ObjectIdentifier("1.3.6.1.4.1.53594.1.1")
@@ -65,6 +66,7 @@ class OwnCertificate:
         self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self.context.minimum_version = ssl.TLSVersion.TLSv1_3
         self.context.num_tickets = 0
+        self.context.set_alpn_protocols([COMPRESSED_PROTOCOL])
         pem = certificate.public_bytes(serialization.Encoding.PEM) + key.private_bytes(
             serialization.Encoding.PEM,
             serialization.PrivateFormat.PKCS8,
@@ -80,6 +82,7 @@ def dialling_context() -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
+    context.set_alpn_protocols([COMPRESSED_PROTOCOL])
     return context
 
 

@@ -37,7 +37,7 @@ from p2pfleet.adapters.network.streams import StreamFailed
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.ids import NetworkId, PeerId, short_peer
 from p2pfleet.core.rules.subnets import is_loopback
-from p2pfleet.core.wire.blobs import BlobRequest, NoTicket, Ticket, TicketRequest
+from p2pfleet.core.wire.blobs import BlobRequest, CompressedRequest, NoTicket, Ticket, TicketRequest
 from p2pfleet.ports.traffic import Progress, TrafficLimit
 
 logger = logging.getLogger(__name__)
@@ -70,7 +70,7 @@ class BulkTransport:
         self._host = host
         self._control = control
         self._sign = sign
-        self.streams = streams
+        self.streams, self._compression = streams, streams.compression
         self._context = dialling_context()
         self._threads = trio.CapacityLimiter(config.fetches * config.piece_sources)
         self._idle: dict[PeerId, list[tuple[float, TlsSocket]]] = {}
@@ -116,14 +116,17 @@ class BulkTransport:
         self, connection: TlsSocket, source: PeerId, asked: Asked, block: int
     ) -> list[bool]:
         seconds = self._config.blob_answer_s + SLOWEST_S + _length(asked) / SLOWEST_BYTES_PER_S
+        policy, began = self._compression, trio.current_time()
+        compressed = connection.can_compress and policy.wanted(source)
         try:
             with counting(self._used, source):
-                found = await connection.run(
-                    self._threads, seconds, _receive, connection, asked, block
+                found, wire_bytes = await connection.run(
+                    self._threads, seconds, _receive, connection, asked, block, compressed
                 )
         except BaseException:
             connection.abort()
             raise
+        policy.received(source, wire_bytes, trio.current_time() - began)
         self._keep(source, connection)
         return found
 
@@ -241,20 +244,28 @@ def _length(asked: Asked) -> int:
     return sum(request.length for request, _ in asked)
 
 
-def _receive(connection: TlsSocket, asked: Asked, block: int) -> list[bool]:
+def _receive(
+    connection: TlsSocket, asked: Asked, block: int, compressed: bool
+) -> tuple[list[bool], int]:
+    """Return which ranges the peer has, and their size on the wire."""
+    requests = (CompressedRequest(request) if compressed else request for request, _ in asked)
     try:
-        connection.send(b"".join(encoded(request) for request, _ in asked))
+        connection.send(b"".join(map(encoded, requests)))
         header = connection.receive_message(MAX_HEADER_BYTES)
     except StreamFailed as error:
         raise _RequestNotSent(str(error)) from error
     found: list[bool] = []
+    wire_bytes = 0
     for request, sink in asked:
         if found:
             header = connection.receive_message(MAX_HEADER_BYTES)
         found.append(checked_header(header, request.length))
-        if found[-1]:
+        if found[-1] and compressed:
+            wire_bytes += connection.receive_compressed(request.length, block, sink)
+        elif found[-1]:
             connection.receive_blocks(request.length, block, sink)
-    return found
+            wire_bytes += request.length
+    return found, wire_bytes
 
 
 async def _connect(host: str, port: int) -> socket.socket:

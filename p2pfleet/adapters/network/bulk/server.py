@@ -35,7 +35,7 @@ from p2pfleet.core.errors import Malformed, Reject
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.rules.subnets import address_group, is_loopback
 from p2pfleet.core.wire import codec
-from p2pfleet.core.wire.blobs import BlobHeader, BlobRequest, NoTicket, Ticket
+from p2pfleet.core.wire.blobs import BlobHeader, BlobRequest, CompressedRequest, NoTicket, Ticket
 from p2pfleet.core.wire.names import REQUESTS_AHEAD
 from p2pfleet.ports.traffic import TrafficLimit
 
@@ -195,31 +195,42 @@ class BulkServer:
                 if waiting.cancelled_caught:
                     return
                 receive = partial(connection.receive_messages, MAX_REQUEST_BYTES, REQUESTS_AHEAD)
-                requests = [
-                    codec.decode(data, BlobRequest, MAX_REQUEST_BYTES)
-                    for data in await connection.run(self._threads, _MESSAGE_S, receive)
-                ]
+                messages = await connection.run(self._threads, _MESSAGE_S, receive)
+                requests, compressed = zip(*map(_request, messages), strict=True)
                 await self._answers.pace(peer, len(requests))
                 async with self._answers.turn(peer), self._answers.opened(peer, requests) as places:
                     length = sum(each.length for each in compress(requests, places))
                     seconds = SLOWEST_S + length / SLOWEST_BYTES_PER_S if length else _MESSAGE_S
                     await connection.run(
-                        self._threads, seconds, _give, connection, requests, places
+                        self._threads, seconds, _give, connection, requests, compressed, places
                     )
         except (Malformed, TooLong) as error:
             refused(library_id(peer), f"bulk request: {error}")
             self._report(peer, Reject(f"bulk request: {error}"))
 
 
+def _request(data: bytes) -> tuple[BlobRequest, bool]:
+    """Return a request, and whether to compress its answer. Raises :class:`Malformed`."""
+    asked = codec.decode(data, BlobRequest | CompressedRequest, MAX_REQUEST_BYTES)
+    if isinstance(asked, BlobRequest):
+        return asked, False
+    if not isinstance(asked.request, BlobRequest):
+        raise Malformed("small ranges are not served on the bulk channel")
+    return asked.request, True
+
+
 def _give(
-    connection: TlsSocket, requests: Sequence[BlobRequest], places: Sequence[Place | None]
+    connection: TlsSocket,
+    requests: Sequence[BlobRequest],
+    compressed: Sequence[bool],
+    places: Sequence[Place | None],
 ) -> None:
-    for request, place in zip(requests, places, strict=True):
+    for request, in_blocks, place in zip(requests, compressed, places, strict=True):
         if place is None:
             connection.send(encoded(BlobHeader(found=False, length=0)))
         else:
             head = encoded(BlobHeader(found=True, length=request.length))
-            connection.send_file(head, *place, request.length)
+            connection.send_file(head, *place, request.length, in_blocks)
 
 
 def _opened(connection: TlsSocket) -> bytes:

@@ -20,9 +20,10 @@ from typing import Any, TypeVar
 
 import trio
 
+from p2pfleet.adapters.network.bulk.compression import BlockReader, blocks
 from p2pfleet.adapters.network.guard.socket_meter import SocketMeter
 from p2pfleet.adapters.network.streams import PREFIX_BYTES, StreamFailed, TooLong
-from p2pfleet.core.wire.names import BLOB_CHUNK_BYTES
+from p2pfleet.core.wire.names import BLOB_CHUNK_BYTES, BLOCK_BYTES, COMPRESSED_PROTOCOL
 from p2pfleet.ports.traffic import UNLIMITED, TrafficLimit
 from p2pfleet.system.files import read_into
 
@@ -110,6 +111,11 @@ class TlsSocket:
         if self.over or self._unread():
             return False
         return not select.select([self._plain], [], [], 0)[0]
+
+    @property
+    def can_compress(self) -> bool:
+        """Whether the handshake showed that the peer knows compressed transfers."""
+        return self._tls.selected_alpn_protocol() == COMPRESSED_PROTOCOL
 
     def _unread(self) -> bool:
         return bool(self._tls.pending() or self._incoming.pending)
@@ -244,16 +250,35 @@ class TlsSocket:
             sink(view[:size])
             length -= size
 
-    def send_file(self, head: bytes, descriptor: int, position: int, length: int) -> None:
+    def receive_compressed(self, length: int, block: int, sink: Sink) -> int:
+        """:meth:`receive_blocks` for a compressed transfer; return its size on the wire.
+
+        Raises :class:`Malformed` and :class:`TooLong` as well.
+        """
+        reader = BlockReader(length, block, sink)
+        until = time.monotonic() + SLOWEST_S + length / SLOWEST_BYTES_PER_S
+        try:
+            while reader.left:
+                if time.monotonic() > until:
+                    raise StreamFailed("sends too slowly")
+                reader.add(self.receive_message(reader.limit))
+        except StreamFailed:
+            reader.flush()
+            raise
+        return reader.received
+
+    def send_file(
+        self, head: bytes, descriptor: int, position: int, length: int, compressed: bool = False
+    ) -> None:
         """``head``, then ``length`` bytes of a file from ``position``."""
-        view = memoryview(bytearray(min(_AT_ONCE_BYTES, length)))
+        view = memoryview(bytearray(min(BLOCK_BYTES, length)))
         until = time.monotonic() + SLOWEST_S + length / SLOWEST_BYTES_PER_S
         self.send(head)
         while length:
             size = min(len(view), length)
             if read_into(descriptor, view[:size], position) != size:
                 raise StreamFailed("the file was truncated")
-            self.send(view[:size])
+            self.send(b"".join(blocks(bytes(view[:size]))) if compressed else view[:size])
             if time.monotonic() > until:
                 raise StreamFailed("read a blob too slowly")
             position += size

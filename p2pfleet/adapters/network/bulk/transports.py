@@ -17,7 +17,7 @@ from p2pfleet.adapters.network.guard.fault_isolation import Tasks
 from p2pfleet.adapters.network.guard.rate_limits import AddressGroups
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.core.model.ids import NetworkId, PeerId
-from p2pfleet.core.wire.names import BLOB_PROTOCOL, BULK_PROTOCOL
+from p2pfleet.core.wire.names import BLOB_PROTOCOL, BULK_PROTOCOL, COMPRESSED_PROTOCOL
 from p2pfleet.ports.bulk import BlobGate, BlobReader
 from p2pfleet.ports.traffic import TrafficLimit
 
@@ -57,7 +57,8 @@ class Blobs:
         control_server = BulkControlServer(
             config, network, answers, self._server.ticket, report, places
         )
-        host.set_stream_handler(BLOB_PROTOCOL, BlobServer(config, answers, report).serve)
+        for protocol in (BLOB_PROTOCOL, COMPRESSED_PROTOCOL):
+            host.set_stream_handler(protocol, BlobServer(config, answers, report).serve)
         host.set_stream_handler(BULK_PROTOCOL, control_server.serve)
 
     @property
@@ -79,7 +80,7 @@ class Blobs:
 
     def disconnected(self, peer: PeerId) -> None:
         """Drop the kept streams of ``peer`` and, after its last connection, its TLS ones."""
-        self._streams.pool.disconnected(peer)
+        self._streams.disconnected(peer)
         self._control.pool.disconnected(peer)
         if not self._host.get_network().get_connections(library_id(peer)):
             self._server.disconnected(peer)
