@@ -19,6 +19,7 @@ from typing import Any
 
 import independent as rules
 import independent_closed as closing
+import independent_compression as compressing
 import independent_credit as crediting
 import independent_custody as keeping
 import independent_generation as decoding
@@ -536,6 +537,12 @@ def private(case: dict[str, Any]) -> Iterator[Any]:
         yield privacy.judge_table(data, manifest), case["verdict"]
 
 
+def compression(case: dict[str, Any]) -> Iterator[Any]:
+    yield hashlib.sha256(bytes.fromhex(case["block"])).hexdigest(), case["sha256"]
+    data = compressing.unpacked(bytes.fromhex(case["block"]), case["length"])
+    yield data and data.hex(), case["bytes"]
+
+
 FILES: dict[str, Callable[[dict[str, Any]], Iterator[Any]]] = {
     "identities": identities, "networks": networks, "puzzles": puzzles,
     "cids": cids, "job_ids": job_ids, "messages": messages, "refused": refused,
@@ -550,7 +557,7 @@ FILES: dict[str, Callable[[dict[str, Any]], Iterator[Any]]] = {
     "speaking": speaking, "custody": custody, "shards": shards, "private": private,
     "offers": offers, "batches": batches,
     "generation": generation,
-    "weights": weights, "succession": succession,
+    "weights": weights, "succession": succession, "compression": compression,
 }  # fmt: skip
 
 

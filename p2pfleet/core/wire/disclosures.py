@@ -260,6 +260,8 @@ DISCLOSURES: tuple[Disclosure, ...] = (
             "RangesRequest": "network ranges",
             "BlobRange": "cid offset length",
             "Ranges": "ranges",
+            "CompressedRequest": "request",
+            "Block": "lags data",
             "TicketRequest": "network",
             "Ticket": "ticket certificate lifetime_ms",
             "NoTicket": "wait_ms",
