@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Protocol
 
 from p2pfleet.core.model.ids import Cid, PeerId
 from p2pfleet.core.model.job import BlobRef
+from p2pfleet.core.wire.inputs import InputsRequest
 
 
 class BlobNotFound(Exception):
@@ -116,6 +117,19 @@ class Bulk(Protocol):
         ...
 
 
+AnswerInputs = Callable[[PeerId, InputsRequest], Awaitable[tuple[int, ...]]]
+
+
+class InputPeers(Protocol):
+    """Requests between volunteers about inputs. ``answer`` decides those that arrive."""
+
+    answer: AnswerInputs | None
+
+    async def ask(self, peer: PeerId, request: InputsRequest) -> tuple[int, ...]:
+        """Return the state of each input at ``peer``; all are ``ABSENT`` if it does not answer."""
+        ...
+
+
 class Packs(BlobReader, Protocol):
     """Blob storage by CID, with a quota and atomic writes."""
 
@@ -168,6 +182,10 @@ class Packs(BlobReader, Protocol):
 
     def pin(self, owner: bytes, cids: Sequence[Cid]) -> None:
         """Protect these blobs from eviction until ``owner`` (a job id) unpins them."""
+        ...
+
+    def discard(self, cids: Sequence[Cid]) -> None:
+        """Delete those of these blobs that nobody has pinned."""
         ...
 
     def unpin(self, owner: bytes, cids: Sequence[Cid] | None = None) -> None:

@@ -352,6 +352,11 @@ def _changed() -> Iterable[tuple[str, str, str, bytes]]:
         ("bulk message", holds, ((1, 0, "type"), (2, bytes(2049), "bound"),
                                  (3, [16_384], "bound"), (3, [0] * 17, "bound"),
                                  (3, [-1], "bound"), (4, -1, "bound"))),
+        ("inputs message", _named("download two inputs"), (
+            (1, bytes(31), "bound"), (2, [], "bound"), (2, [1_000_000], "bound"),
+            (2, [0] * 257, "bound"), (3, 1, "type"), (3, MISSING, "fields"))),
+        ("inputs message", _named("inputs in every state"), (
+            (1, [], "bound"), (1, [4], "bound"), (1, [0] * 257, "bound"))),
         ("machine report", _named("a machine that computes"), (
             (0, "machines", "tag"), (1, "x" * 65, "bound"), (2, "idle", "bound"),
             (3, "x" * 201, "bound"), (3, b"", "type"), (4, -1, "bound"), (5, 65_536, "bound"),
@@ -430,6 +435,7 @@ def _long() -> Iterable[dict[str, Any]]:
         ("a body of 32 KiB and a byte, alone", "body", "size", [["c0", 32 * 1024 + 1]]),
         ("a blob message of 257 KiB and a byte", "blob message", "size", [["c0", 257 * 1024 + 1]]),
         ("a bulk message of 2305 bytes", "bulk message", "size", [["c0", 2305]]),
+        ("an inputs message of 2049 bytes", "inputs message", "size", [["c0", 2049]]),
         ("a machine report of 1025 bytes", "machine report", "size", [["c0", 1025]]),
         ("5000 arrays, one in the other", "entry", "syntax", [["91", 5000]]),
         ("an array that claims 4 billion entries", "entry", "syntax", "ddffffffff"),

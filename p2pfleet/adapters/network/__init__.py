@@ -14,7 +14,7 @@ from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.lazy_imports import AUTOTLS_IMPORTS, postponed
 from p2pfleet.adapters.network.patches import check_names
 from p2pfleet.core.model.ids import NetworkId, PeerId
-from p2pfleet.ports.bulk import BlobGate, BlobReader, Bulk
+from p2pfleet.ports.bulk import BlobGate, BlobReader, Bulk, InputPeers
 from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.network import (
     AddressBook,
@@ -41,6 +41,11 @@ class OpenNetwork(Network, Protocol):
     @property
     def bulk(self) -> Bulk:
         """Blobs, over the same connections."""
+        ...
+
+    @property
+    def inputs(self) -> InputPeers:
+        """Requests about inputs, between volunteers."""
         ...
 
     @property
@@ -100,6 +105,7 @@ def open_network(
     bans: BanStore | None = None,
     traffic: TrafficLimit = UNLIMITED,
     published: Callable[[], Sequence[tuple[str, int]]] = tuple,
+    publishes: Callable[[PeerId], bool] = lambda peer: False,
 ) -> AbstractAsyncContextManager[OpenNetwork]:
     """Listen, join ``network``, and stay in it for as long as the context lasts.
 
@@ -113,6 +119,7 @@ def open_network(
     ``records`` judges values of the DHT; without it none is stored here. ``traffic`` counts every
     connection, and limits transfers. ``published`` returns
     the public hosts and ports that invitations name, which UPnP keeps forwarded; it may block.
+    A peer that ``publishes`` is the last choice as a relay.
     """
     with postponed(*AUTOTLS_IMPORTS):
         check_names()
@@ -136,5 +143,6 @@ def open_network(
         bans=bans,
         traffic=traffic,
         published=published,
+        publishes=publishes,
     )
     return open_host(config, build)

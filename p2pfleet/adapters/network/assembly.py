@@ -19,6 +19,7 @@ from multiaddr import Multiaddr
 
 from p2pfleet.adapters.network import muxer
 from p2pfleet.adapters.network.addresses import endpoint, parse_announced, parse_listen, usable
+from p2pfleet.adapters.network.bulk.inputs import InputsProtocol
 from p2pfleet.adapters.network.bulk.transports import Blobs
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.copies import CopyDetector
@@ -95,6 +96,7 @@ class Assembly:
         bans: BanStore | None,
         traffic: TrafficLimit,
         published: Published,
+        publishes: Callable[[PeerId], bool],
     ) -> None:
         self.config = config
         self.tasks = tasks
@@ -170,6 +172,7 @@ class Assembly:
             address_filter,
             traffic,
             published,
+            publishes,
         )
         self.copies = CopyDetector(
             self.libp2p, network, pair, exchange.public_key.to_bytes(), tasks
@@ -199,6 +202,10 @@ class Assembly:
             self.report,
             self.places,
             traffic,
+            self.nat.through_publisher,
+        )
+        self.inputs = InputsProtocol(
+            config, self.libp2p, self.report, self.places, self.nat.through_publisher
         )
         self.libp2p.set_stream_handler(FRAME_PROTOCOL, self.sessions.serve)
         limit_answers(self.libp2p, self.places)
@@ -274,6 +281,7 @@ class Assembly:
         if peer is not None:
             self.places.disconnected(conn.muxed_conn)
             self.blobs.disconnected(peer)
+            self.inputs.pool.disconnected(peer)
             self.sessions.disconnected(peer)
 
     def heard_on_lan(self, peer: PeerId, addresses: list[str]) -> None:

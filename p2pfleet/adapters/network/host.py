@@ -11,7 +11,7 @@ from p2pfleet.adapters.network.assembly import Assembly
 from p2pfleet.adapters.network.identity import library_id, peer_of
 from p2pfleet.core.effects import PeerTarget
 from p2pfleet.core.model.ids import PeerId
-from p2pfleet.ports.bulk import Bulk
+from p2pfleet.ports.bulk import Bulk, InputPeers
 
 LEAVE_S = 1.0
 
@@ -25,6 +25,7 @@ class Host:
         self.peer = parts.peer
         self.events = parts.events
         self.bulk: Bulk = parts.blobs
+        self.inputs: InputPeers = parts.inputs
         # Methods of the port that one part implements alone.
         self.peers, self.send = parts.sessions.peers, parts.sessions.send
         self.announce = parts.gossip.publish

@@ -236,6 +236,17 @@ class PackIndex:
             if len(rows) < _PAGE_ROWS:
                 return
 
+    def unpinned(self, cids: Iterable[Cid]) -> list[Cid]:
+        """Return those of ``cids`` that are blobs, and of which nobody pinned any part."""
+        self._sort_in()
+        query = (
+            "SELECT 1 FROM blobs WHERE cid = ?"
+            " AND NOT EXISTS (SELECT 1 FROM pins WHERE pins.cid = blobs.cid)"
+            " AND NOT EXISTS (SELECT 1 FROM members JOIN pins ON pins.cid = members.cid"
+            "  WHERE members.pack = blobs.number)"
+        )
+        return [cid for cid in cids if self._database.rows(query, (cid,))]
+
     def is_pinned(self, cid: Cid) -> bool:
         """Whether somebody pinned exactly this content."""
         return bool(self._database.rows("SELECT 1 FROM pins WHERE cid = ? LIMIT 1", (cid,)))

@@ -298,6 +298,10 @@ class FilePacks:
         with self._lock:
             self._index.unpin(owner, cids)
 
+    def discard(self, cids: Sequence[Cid]) -> None:
+        with self._lock:
+            self._drop(self._index.unpinned(cids))
+
     def spare(self, owner: bytes, but: Sequence[Cid] = ()) -> None:
         """Keep what ``owner`` pinned only as long as nobody needs the room, ``but`` for these."""
         with self._lock:

@@ -267,6 +267,8 @@ DISCLOSURES: tuple[Disclosure, ...] = (
             "NoTicket": "wait_ms",
             "PiecesRequest": "network cid offset length held most waited_ms",
             "Pieces": "complete held take wait_ms",
+            "InputsRequest": "job units fetch",
+            "InputStates": "states",
         },
     ),
     Disclosure(

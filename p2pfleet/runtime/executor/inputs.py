@@ -1,8 +1,8 @@
 """Fetch the inputs of a job's units on demand.
 
-An input is a range of a pack with its own hash, so it can be fetched and checked alone. A small
-pack is fetched whole, once. Small inputs of a large pack are fetched in batches, and only inputs
-too large for memory are stored. A publisher that audits keeps whole packs.
+An input is a range of a pack with its own hash, so it can be fetched and checked alone. The packs
+of a small job are fetched whole, once, and other small inputs in batches. A volunteer asks other
+volunteers first (``input_search``). A publisher that audits keeps whole packs.
 """
 
 from __future__ import annotations
@@ -11,20 +11,22 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 
+from p2pfleet.core.effects import Execute
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.events import InputsKnown
 from p2pfleet.core.model.ids import Cid, Digest, JobId, PeerId, cid_from_sha256, cid_sha256, sha256
 from p2pfleet.core.model.job import BlobRef, PrivateTable, UnitTable
+from p2pfleet.core.rules.custody import SMALL_BYTES
 from p2pfleet.core.rules.shards import shard_of
+from p2pfleet.core.wire.inputs import ABSENT, InputsRequest
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.names import SMALL_RANGE_BYTES
 from p2pfleet.core.wire.tables import needs_of, options_of
 from p2pfleet.ports.bulk import BlobNotFound, Bulk, Packs
 from p2pfleet.runtime.executor.batcher import fetch_into_memory, fetch_together
+from p2pfleet.runtime.executor.input_cache import INPUT_IN_MEMORY_BYTES, own
+from p2pfleet.runtime.executor.input_search import InputSearch
 
-WHOLE_PACK_BYTES = 2**20
-INPUT_IN_MEMORY_BYTES = 16 * 2**20
-"""Covers a usual batch. A larger input arrives in a file, where its transfer can be resumed."""
 ARRIVING_AT_ONCE = 4
 ASK_AGAIN_S = 1.0
 """A peer that did not deliver a pack is not asked for it again at once for each of its units."""
@@ -62,10 +64,17 @@ class Inputs:
     """Reads a job's inputs from the local packs, or downloads them.
 
     ``fetch`` downloads a blob to disk. Without ``bulk``, every download goes through it.
+    A volunteer has a ``search``, which goes before the sources.
     """
 
     def __init__(
-        self, job: JobId, table: UnitTable, packs: Packs, fetch: Fetch, bulk: Bulk | None = None
+        self,
+        job: JobId,
+        table: UnitTable,
+        packs: Packs,
+        fetch: Fetch,
+        bulk: Bulk | None = None,
+        search: InputSearch | None = None,
     ) -> None:
         self._job = job
         self.options, self.needs = options_of(table), needs_of(table)
@@ -76,6 +85,11 @@ class Inputs:
         self._locks: dict[Cid, trio.Lock] = {}
         self._arriving = trio.CapacityLimiter(ARRIVING_AT_ONCE)
         self._sizes = pack_sizes(table)
+        self._whole = sum(unit.length for unit in table.units) <= SMALL_BYTES and all(
+            size <= SMALL_BYTES for size in self._sizes.values()
+        )
+        self._search = search
+        self._routes: dict[int, Execute] = {}
         self._pinned: set[Cid] = set()
         self._failed_at: dict[tuple[Cid, PeerId], float] = {}
 
@@ -88,20 +102,53 @@ class Inputs:
         """Return the size of a unit's input in bytes."""
         return self._table.units[number].length
 
+    def route(self, effect: Execute) -> None:
+        """Note the peers to ask when a unit's input is fetched."""
+        if self._search is not None:
+            self._routes[effect.unit] = effect
+
+    async def answer(self, peer: PeerId, request: InputsRequest) -> tuple[int, ...]:
+        """Return the states of the inputs that another volunteer asks for."""
+        if self._search is None or max(request.units) >= len(self._table.units):
+            return (ABSENT,) * len(request.units)
+        refs = list(map(self._pack if self._whole else self._ref, request.units))
+        return await self._search.cache.answer(peer, refs, request.fetch)
+
+    async def _find(self, refs: dict[int, BlobRef]) -> dict[int, bytes]:
+        """Search for small inputs, or for one larger input, together where their routes agree."""
+        groups: dict[object, tuple[Execute, dict[BlobRef, int]]] = {}
+        for number, ref in refs.items():
+            if (route := self._routes.pop(number, None)) is not None:
+                groups.setdefault((route.holders, route.proxies), (route, {}))[1][ref] = number
+        came: dict[BlobRef, bytes] = {}
+
+        async def find(route: Execute, wanted: dict[BlobRef, int]) -> None:
+            assert self._search is not None
+            came.update(await self._search.find(wanted, route))
+
+        async with trio.open_nursery() as nursery:
+            for group in groups.values():
+                nursery.start_soon(find, *group)
+        return {number: came[ref] for number, ref in refs.items() if came.get(ref)}
+
     async def fetch_cheap(
         self, numbers: Sequence[int], sources: Sequence[PeerId]
     ) -> dict[int, bytes]:
         """Return the verified inputs that are cheap to get: local ones, and small remote ones.
 
-        The small ones are fetched together from the first source. Raises P2pfleetError.
+        The small ones are fetched together. Raises P2pfleetError.
         """
         refs = {number: self._ref(number) for number in numbers}
         found = await trio.to_thread.run_sync(self._here, refs)
+        for number in found:
+            self._routes.pop(number, None)
         lacking = {
             number: ref
             for number, ref in refs.items()
-            if number not in found and ref.length <= SMALL_RANGE_BYTES and not self._whole(number)
+            if number not in found and ref.length <= SMALL_RANGE_BYTES and not self._whole
         }
+        found |= await self._find(lacking)
+        lacking = {number: ref for number, ref in lacking.items() if number not in found}
         if lacking and sources and self._bulk is not None:
             came = dict(await fetch_together(self._bulk, list(lacking.values()), sources[0]))
             found.update({number: came[ref] for number, ref in lacking.items() if ref in came})
@@ -118,14 +165,20 @@ class Inputs:
         """
         ref = kept = self._ref(number)
         # If the pack is here, the table is wrong. Peers would be blamed if they were asked.
-        if self._whole(number) or await trio.to_thread.run_sync(self._packs.has, ref.cid):
+        if self._whole or await trio.to_thread.run_sync(self._packs.has, ref.cid):
             kept = self._pack(number)
+        elif found := await self._find({number: ref}):
+            return found[number]
         elif ref.length <= INPUT_IN_MEMORY_BYTES and self._bulk is not None:
             async with self._arriving:  # else other fetches would queue behind a whole lease
                 return await fetch_into_memory(self._bulk, ref, sources)
         cid = cid_from_sha256(kept.sha256)
         async with self._locks.setdefault(cid, trio.Lock()):
+            searches = self._whole and not await trio.to_thread.run_sync(self._packs.has, cid)
+            if searches and (found := await self._find({number: kept})):
+                await trio.to_thread.run_sync(self._packs.add, found[number], cid, bytes(self._job))
             await self._fetch(self._job, kept, sources)
+        self._routes.pop(number, None)
         self._locks.pop(cid, None)
         there = BlobRef(cid, ref.offset - kept.offset, ref.length, ref.sha256)
         found = await trio.to_thread.run_sync(self._here, {number: there})
@@ -165,10 +218,14 @@ class Inputs:
         unit = self._table.units[number]
         return BlobRef(self._table.packs[unit.pack], unit.offset, unit.length, unit.sha256)
 
-    def _whole(self, number: int) -> bool:
-        return self._sizes[self._table.units[number].pack] <= WHOLE_PACK_BYTES
-
     def _here(self, refs: dict[int, BlobRef]) -> dict[int, bytes]:
+        """Read the inputs that are stored, in their packs or for other voters."""
+        found = self._read(refs)
+        if self._search is not None and not self._whole:
+            found |= self._read({n: own(ref) for n, ref in refs.items() if n not in found})
+        return found
+
+    def _read(self, refs: dict[int, BlobRef]) -> dict[int, bytes]:
         read = self._packs.ranges([(ref.cid, ref.offset, ref.length) for ref in refs.values()])
         return {
             number: data

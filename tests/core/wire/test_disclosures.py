@@ -15,7 +15,7 @@ from libp2p.pubsub.pb import rpc_pb2
 from libp2p.relay.circuit_v2.pb import circuit_pb2, dcutr_pb2
 from libp2p.security.noise.pb import noise_pb2
 
-from p2pfleet.core.wire import blobs, messages, own_machines
+from p2pfleet.core.wire import blobs, inputs, messages, own_machines
 from p2pfleet.core.wire.disclosures import AUDIENCES, DISCLOSURES
 
 LIBRARY = {
@@ -72,7 +72,7 @@ def library_fields(protocol: str, module: ModuleType) -> set[str]:
 
 
 def on_the_wire() -> set[str]:
-    modules = vars(messages) | vars(blobs) | vars(own_machines)
+    modules = vars(messages) | vars(blobs) | vars(inputs) | vars(own_machines)
     structs = [one for name, one in modules.items() if not name.startswith("_")]
     fields = own_fields(*structs)
     for protocol, module in LIBRARY.items():

@@ -9,10 +9,13 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
+import numpy as np
 import pytest
+from onnx import TensorProto, helper, numpy_helper
 
 from p2pfleet.resources import resource_path
 from p2pfleet.testnet.netns import Internet
+from p2pfleet.testnet.netns.link_conditions import CLEAR, LinkConditions
 from tests.e2e.hosts import Tag, wants_hosts
 from tests.e2e.local import NodeProcess, finished, wait_until
 from tests.e2e.network.test_no_bootstrap import Place, own_id, peers
@@ -26,9 +29,9 @@ CIRCUIT = "/p2p-circuit/"
 class Routers(Place):
     """One node that everybody can dial, and nodes behind a router each."""
 
-    def open(self, *behind: str) -> None:
+    def open(self, *behind: str, public: str = "bootstrap", link: LinkConditions = CLEAR) -> None:
         """Start them; ``behind`` are names that begin with the kind of the router."""
-        self.public = self.node(self.internet.host("public"), "bootstrap")
+        self.public = self.node(self.internet.host("public", link), public)
         self.public.start()
         self.write(*self.public.client.call("status")["addresses"][:1])
         self.hidden = {}
@@ -119,3 +122,48 @@ def test_a_job_of_a_public_publisher_with_half_of_the_volunteers_behind_symmetri
     assert (done["settled"], done["failed"]) == (9, 0)
     for node in place.hidden.values():
         assert node.client.call("status")["executed"] == 9
+
+
+@pytest.mark.long
+def test_volunteers_behind_symmetric_routers_use_a_reachable_member_before_the_publisher(
+    place: Routers, tmp_path: Path
+) -> None:
+    words, units = 37_632, 80
+    random = np.random.default_rng(0).integers
+    np.save(tmp_path / "x.npy", random(-(2**31), 2**31, (units, words), np.int32))
+    weights = numpy_helper.from_array(random(-(2**31), 2**31, (128, words), np.int32), "w")
+    graph = helper.make_graph(
+        [helper.make_node("Max", ["x", "w"], ["m"]), helper.make_node("ReduceMin", ["m"], ["y"])],
+        "heavy",
+        [helper.make_tensor_value_info("x", TensorProto.INT32, [1, words])],
+        [helper.make_tensor_value_info("y", TensorProto.INT32, [1, 1])],
+        [weights],
+    )
+    model = helper.make_model(graph, opset_imports=[helper.make_opsetid("", 17)], ir_version=8)
+    (tmp_path / "m.onnx").write_bytes(model.SerializeToString())
+    names = [f"symmetric-{number}" for number in range(4)]
+    place.open(*names, public="publisher", link=LinkConditions(bandwidth_mbit=20))
+    pairs = list(itertools.permutations(names, 2))
+    wait_until("all are connected", lambda: all(place.way(*pair) for pair in pairs))
+    member = place.node(place.internet.host("member"))
+    member.start()
+    member_id = own_id(member)
+    wait_until("all know it", lambda: all(member_id in peers(one) for one in place.hidden.values()))
+
+    before = place.internet.hosts["public"].traffic().sent_bytes
+    job = place.public.client.call(
+        "submit", name="heavy", model=str(tmp_path / "m.onnx"), inputs=[str(tmp_path / "x.npy")],
+        split="0:1", own_cores=0,
+    )["job"]  # fmt: skip
+    assert finished(place.public.client, str(job))["settled"] == units
+    sent = place.internet.hosts["public"].traffic().sent_bytes - before
+    copies = sent / ((128 + units) * 4 * words)
+    print(f"{copies:.2f} copies of model and inputs left the publisher")
+    assert sum(one.client.call("status")["executed"] for one in place.hidden.values()) > 0
+    assert copies < 2
+
+    def relays() -> set[str]:
+        ways = (peers(place.hidden[one]).get(place.ids[other], "") for one, other in pairs)
+        return {way.partition(CIRCUIT)[0].rpartition("/")[2] for way in ways}
+
+    wait_until("only the member relays", lambda: relays() == {member_id})

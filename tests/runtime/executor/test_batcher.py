@@ -42,7 +42,7 @@ async def test_small_outputs_are_asked_for_together_and_missing_ones_of_others(
 async def test_small_inputs_of_a_large_pack_come_together_and_are_not_kept(
     packs: FilePacks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(inputs, "WHOLE_PACK_BYTES", 0)
+    monkeypatch.setattr(inputs, "SMALL_BYTES", 0)
 
     peers = Peers(OUTPUTS)
     manifest = job_of(packs, *OUTPUTS)

@@ -46,7 +46,7 @@ async def answers(there: Bench, count: int) -> dict[int, object]:
 
 async def open_elsewhere(there: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     """A job of ``LARGE`` inputs, whose pack only others have."""
-    monkeypatch.setattr(inputs, "WHOLE_PACK_BYTES", 0)
+    monkeypatch.setattr(inputs, "SMALL_BYTES", 0)
     await there.open(job_of(there.packs, *LARGE))
     there.packs.locate(cid_of(b"".join(LARGE)))[0].unlink()
 

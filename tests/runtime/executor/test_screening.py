@@ -14,12 +14,13 @@ from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import Digest, cid_of, sha256
 from p2pfleet.core.model.job import RunOptions, Trust, UnitInput, UnitTable
+from p2pfleet.core.rules.custody import SMALL_BYTES
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.generation import draft_of, prompt_bundle, with_draft
 from p2pfleet.core.wire.tables import decode_table, with_options
 from p2pfleet.ports.sandbox import DeclaredOutput, Execution, ExecutionFault
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
-from p2pfleet.runtime.executor.inputs import ASK_AGAIN_S, WHOLE_PACK_BYTES
+from p2pfleet.runtime.executor.inputs import ASK_AGAIN_S
 from p2pfleet.runtime.executor.signature import Signature
 from tests.adapters.sandbox.guarded import guarded
 from tests.adapters.sandbox.models import bundle
@@ -276,7 +277,7 @@ async def test_the_sample_of_a_screened_unit_asks_no_peer(packs, monkeypatch, pr
 
     monkeypatch.setattr(FakeChild, "execute", decode)
     prompt, mine, theirs = prompt_bundle([1]), answer([5]), answer([6])
-    pack, claimed = [encrypt("input", prompt), bytes(WHOLE_PACK_BYTES)], encrypt("output", theirs)
+    pack, claimed = [encrypt("input", prompt), bytes(SMALL_BYTES)], encrypt("output", theirs)
     options, chosen = RunOptions(decoding=Decoding(3)), () if private else None
     job = own_job(packs, *pack, options=options, chosen=chosen, trust=AUDITED)
     packs.pin(b"old folder", [cid_of(b"".join(pack))])

@@ -6,7 +6,7 @@ import hashlib
 import logging
 from collections import Counter, OrderedDict
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import trio
 
@@ -37,7 +37,10 @@ _Keep = Callable[[BlobRef, bytes], None]
 
 
 class BlobFetcher:
-    """The ``Bulk`` port: small blobs from one source, large ones in pieces from several."""
+    """The ``Bulk`` port: small blobs from one source, large ones in pieces from several.
+
+    A ``costly`` source is reached through a publisher, and is asked only if all others fail.
+    """
 
     def __init__(
         self,
@@ -48,7 +51,9 @@ class BlobFetcher:
         arriving: IncomingBlobs,
         report: Report,
         traffic: TrafficLimit,
+        costly: Callable[[PeerId], bool] = lambda peer: False,
     ) -> None:
+        self._costly = costly
         self._traffic = traffic
         self._config = config
         self._network = network
@@ -62,6 +67,14 @@ class BlobFetcher:
     async def fetch(self, partial: PartialBlob, sources: Sequence[PeerId]) -> PeerId:
         """Fill ``partial``; return the peer that completed it. Raises :class:`BlobNotFound`."""
         ordered = list(dict.fromkeys(sources))
+        cheap = [peer for peer in ordered if not self._costly(peer)]
+        if 0 < len(cheap) < len(ordered):
+            with suppress(BlobNotFound):
+                return await self._fetch(partial, cheap)
+            ordered.sort(key=cheap.__contains__)
+        return await self._fetch(partial, ordered)
+
+    async def _fetch(self, partial: PartialBlob, ordered: Sequence[PeerId]) -> PeerId:
         async with self._turn(partial.ref.length - partial.present):
             if ordered and partial.ref.length >= self._config.pieces_from_bytes:
                 pieces = await trio.to_thread.run_sync(partial.pieces)

@@ -46,10 +46,16 @@ _RELAYS = 2
 _KEEP_EVERY_S = 5.0
 _ASK_AGAIN_S = 60.0
 _RENEW_S = 120.0
+_REROUTES_AT_ONCE = 8
+_GRACE_S = 2.0
 
 
 class Circuits:
-    """Holds reservations on relays, and dials and accepts circuits."""
+    """Holds reservations on relays, and dials and accepts circuits.
+
+    A relay that ``publishes`` needs its upload for its jobs. It is used only while no other relay
+    leads to a peer.
+    """
 
     def __init__(
         self,
@@ -61,6 +67,7 @@ class Circuits:
         changed: Callable[[], None],
         arrived: Callable[[Any], None],
         protect: Callable[[Any], Any],
+        publishes: Callable[[PeerId], bool],
     ) -> None:
         self._config = config
         self._host = host
@@ -72,7 +79,9 @@ class Circuits:
         self._arrived = arrived
         self._protect = protect
         self._reserved: dict[PeerId, tuple[float, str]] = {}
+        self._publishes = publishes
         self._refused: dict[PeerId, float] = {}
+        self._rerouted: dict[Any, float] = {}
         admission.dial_circuit = self.dial
         host.set_stream_handler(STOP, self.serve)
 
@@ -91,6 +100,8 @@ class Circuits:
                 await self._keep()
             if self.addresses() != before:
                 self._changed()
+            with suppressed("other relays than a publisher"):
+                await self._reroute_all()
 
     async def _keep(self) -> None:
         now = trio.current_time()
@@ -106,8 +117,13 @@ class Circuits:
         asked = [*self._reserved, *self._refused]
         candidates = [one for one in self._relays() if one not in asked]
         random.shuffle(candidates)
+        candidates.sort(key=self._publishes)
         for relay in candidates[:4]:
-            if len(self._reserved) >= _RELAYS:
+            # A reservation with a publisher stays as a fallback, and keeps no other relay out.
+            held = [
+                one for one in self._reserved if self._publishes(relay) or not self._publishes(one)
+            ]
+            if len(held) >= _RELAYS or len(self._reserved) >= 2 * _RELAYS:
                 return
             if not await self._reserve(relay):
                 self._refused[relay] = trio.current_time()
@@ -142,6 +158,55 @@ class Circuits:
         return True
 
     # ---- connections -------------------------------------------------------------------------
+
+    def through_publisher(self, peer: PeerId) -> bool:
+        """Whether a peer is connected, and only through relays that publish."""
+        connections = self._swarm.get_connections(library_id(peer))
+        live = [one for one in connections if not one.is_closed]
+        return bool(live) and all(map(self._is_costly, live))
+
+    def _is_costly(self, connection: Any) -> bool:
+        relays = map(_relay_in, connection.get_transport_addresses())
+        return any(relay is not None and self._publishes(relay) for relay in relays)
+
+    async def _reroute_all(self) -> None:
+        """Move connections that pass through a publisher to other relays that the peers name."""
+        now = trio.current_time()
+        self._rerouted = {way: at for way, at in self._rerouted.items() if at + _ASK_AGAIN_S > now}
+        moves = []
+        for identity in list(self._swarm.connections):
+            peer = peer_of(identity)
+            if peer is not None and self.through_publisher(peer):
+                moves += [(identity, one) for one in self._other_ways(identity)[:1]]
+        async with trio.open_nursery() as nursery:
+            for identity, address in moves[:_REROUTES_AT_ONCE]:
+                self._rerouted[identity, address] = now
+                nursery.start_soon(self._reroute, identity, address)
+
+    def _other_ways(self, identity: Any) -> list[Any]:
+        """Return a peer's addresses at connected relays that do not publish, if not just tried."""
+        return [
+            address
+            for address in self._host.get_peerstore().known(identity)
+            if (relay := _relay_in(address)) is not None
+            and not self._publishes(relay)
+            and self._direct(relay) is not None
+            and (identity, address) not in self._rerouted
+        ]
+
+    async def _reroute(self, identity: Any, address: Any) -> None:
+        """Connect through another relay first, so that one which does not work cuts nobody off."""
+        try:
+            with trio.fail_after(self._config.handshake_s):
+                await self.dial(identity, address)
+        except Exception as error:  # the library raises many kinds
+            logger.debug("connecting through another relay: %s", describe(error))
+            return
+        await trio.sleep(_GRACE_S)
+        peer = peer_of(identity)
+        if peer is not None and not self.through_publisher(peer):
+            for connection in list(filter(self._is_costly, self._swarm.get_connections(identity))):
+                await connection.close()
 
     async def dial(self, identity: Any, address: Any) -> None:
         """Dial a peer through the relay in ``address``, which must be connected already.
@@ -187,3 +252,10 @@ class Circuits:
             way = place[1] + CIRCUIT
             raw = circuit_connection(stream, way, False, self._config.stall_s)
             await self._admission.inbound_circuit(self._protect(raw), way, self._arrived)
+
+
+def _relay_in(address: Any) -> PeerId | None:
+    """Return the relay that an address leads through, if any."""
+    way, circuit, _ = str(address).partition(CIRCUIT)
+    relay = parse_dialable(way) if circuit else None
+    return None if relay is None else relay[0]

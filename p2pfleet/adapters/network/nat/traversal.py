@@ -45,6 +45,7 @@ class Nat:
         address_filter: AddressFilter,
         traffic: TrafficLimit,
         published: Published,
+        publishes: Callable[[PeerId], bool],
     ) -> None:
         self._config = config
         self._host = host
@@ -60,7 +61,15 @@ class Nat:
             return
         self.relay = Relay(config, host, self._serves, host.get_addrs, traffic)
         self.circuits = Circuits(
-            config, host, admission, self._relays, self._needs, changed, self._arrived, protect
+            config,
+            host,
+            admission,
+            self._relays,
+            self._needs,
+            changed,
+            self._arrived,
+            protect,
+            publishes,
         )
 
     def start(self, bulk_port: int) -> None:
@@ -90,6 +99,10 @@ class Nat:
         """Return this node's addresses at a router or through relays."""
         ways = [] if self.circuits is None else self.circuits.addresses()
         return [Multiaddr(one) for one in (*self._dialable(), *ways)]
+
+    def through_publisher(self, peer: PeerId) -> bool:
+        """Whether traffic with a peer passes through a publisher, as their relay."""
+        return self.circuits is not None and self.circuits.through_publisher(peer)
 
     def moved(self) -> None:
         """Check and map again, because this machine's addresses have changed."""

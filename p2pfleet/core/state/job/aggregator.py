@@ -18,6 +18,9 @@ from p2pfleet.core.state.replication.replicas import CustodyContext
 from p2pfleet.core.state.voting.settlement import Settlement
 
 TRIES_MAX = 4
+FED_SHARDS_MAX = 32
+"""With up to so many shards, the publisher has a lasting connection for each aggregator."""
+STARVED_MS = 30_000
 
 
 class ShardAggregator(msgspec.Struct):
@@ -27,11 +30,13 @@ class ShardAggregator(msgspec.Struct):
         uncollected: Certified units whose outputs have yet to be fetched.
         call_at: When to call the publisher; ``None`` while there is nothing new for it.
         calling: Whether the network was last asked for a connection to the publisher.
+        undecided: How many units of the served shards are open, and since when.
     """
 
     uncollected: dict[int, bool] = {}
     call_at: Millis | None = None
     calling: bool = False
+    undecided: tuple[int, Millis] = (0, Millis(0))
 
     def certified(self, settlement: Settlement, numbers: Iterable[int], now: Millis) -> None:
         """Queue certified units, and plan a call in the next time slot of their shard."""
@@ -79,6 +84,15 @@ class ShardAggregator(msgspec.Struct):
     def calls(self, now: Millis) -> bool:
         """Whether it is time to connect to the publisher."""
         return self.call_at is not None and self.call_at <= now
+
+    def feeds(self, place: int, undecided: int, now: Millis) -> bool:
+        """Whether to stay connected to the publisher, as the proxy for the shard's inputs.
+
+        The aggregator, whose ``place`` is 0, does. The next ranks join it while no unit is decided.
+        """
+        if undecided != self.undecided[0]:
+            self.undecided = (undecided, now)
+        return undecided > 0 and now - self.undecided[1] >= place * STARVED_MS
 
     def deadline(self) -> Millis | None:
         """When the next call begins. Calls that were late would come in bursts."""

@@ -230,6 +230,11 @@ class NodeState(msgspec.Struct):
             self.consent.lists(publisher) or self.consent.names(publisher) or publisher == self.me
         )
 
+    def publishes(self, peer: PeerId) -> bool:
+        """Return whether a peer's upload is needed for jobs: it has one, or may publish here."""
+        listed = self.consent.description is not None and self.consent.lists(peer)
+        return listed or bool(self.jobs_of(peer))
+
     def prefers(self, publisher: PeerId) -> bool:
         """Return whether a publisher is more than a key: connected, or named by the owner."""
         return self.membership.here(publisher) or self.consent.names(publisher)

@@ -48,8 +48,13 @@ class LocalCopies(msgspec.Struct):
         """Whether the custody quota allows a blob."""
         return digest in self.weights or context.room(length)
 
-    def fetch(self, table: ReplicaTable, digest: Digest, context: CustodyContext) -> list[Effect]:
-        """Start to take a blob into custody, if there is room for it."""
+    def fetch(
+        self, table: ReplicaTable, digest: Digest, context: CustodyContext, direct: bool = True
+    ) -> list[Effect]:
+        """Start to take a blob into custody, if there is room for it.
+
+        Unless the copy is ``direct``, it is taken from keepers only.
+        """
         if digest in self.fetching or (digest in self.mine and digest not in self.unsure):
             return []
         settlement = context.settlement
@@ -60,7 +65,7 @@ class LocalCopies(msgspec.Struct):
         sources = [peer for peer in sorted(voters) if context.present(peer) and peer != table.me]
         sources += [p for p in table.sources(digest, context.present) if p not in sources]
         publisher = settlement.manifest.publisher
-        if digest in table.inputs:
+        if digest in table.inputs and direct:
             others = [p for p in context.volunteers if p not in sources and p != table.me]
             sources = [*([publisher] if context.present(publisher) else []), *sources, *others]
         self.fetching[digest] = length

@@ -47,19 +47,20 @@ class Custody(msgspec.Struct):
         return cls(table, Challenges(me, sampling_secret))
 
     def inputs_known(
-        self, manifest: Manifest, packs: KnownPacks, now: Millis, paced: bool = False
+        self, manifest: Manifest, packs: KnownPacks, now: Millis, deferred: bool = False
     ) -> None:
-        """Note the packs of the unit table. ``paced``: the publisher will say when it leaves."""
+        """Note the packs of the unit table. ``deferred``: the publisher will say when it leaves."""
         if self.table.known:
             return
-        if paced:
-            self.repair.pacing.defer(now)
+        if deferred:
+            self.repair.pacing.defer(now, manifest.total_bytes)
         self.table.known = True
         self.table.inputs[Digest(cid_sha256(manifest.model))] = manifest.model_bytes
         self.table.inputs[Digest(cid_sha256(manifest.table))] = manifest.table_bytes
         for digest, length, concerned in packs:
             self.table.inputs[digest] = length
             self.table.shards[digest] = concerned
+        self.table.packs = frozenset(self.table.shards) - self.copies.weights
         self.table.claims_changed = True
         self.repair.concerning = ((), ())
         self.look_at = now
@@ -132,7 +133,9 @@ class Custody(msgspec.Struct):
             if now >= repair.pacing.challenges_at:
                 effects.extend(self.challenges.start(table, copies, context))
         while context.willing and repair.todo and copies.may_begin():
-            effects.extend(copies.fetch(table, repair.todo.pop(), context))
+            digest = repair.todo.pop()
+            direct = repair.direct(table, copies, digest, context)
+            effects.extend(copies.fetch(table, digest, context, direct))
         waits = copies.fetching and not looks and len(copies.arrived) < CUSTODY_ITEMS_MAX
         return [] if waits else copies.declare(table, context.settlement), effects
 

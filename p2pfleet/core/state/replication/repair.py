@@ -1,6 +1,6 @@
 """Replica repair: find the blobs that lack copies, and decide whether this node makes one.
 
-Inputs (model, unit table, packs) are replicated from the start, as :class:`Pacing` allows. A
+The model and the unit table are replicated from the start, packs as :class:`Pacing` allows. A
 certified output is held by its voters; other peers take custody of it only while the publisher is
 away and fewer than ``COPIES`` holders remain.
 """
@@ -12,7 +12,7 @@ from itertools import cycle, islice, takewhile
 import msgspec
 
 from p2pfleet.core.model.ids import Digest, Millis, PeerId
-from p2pfleet.core.rules.custody import COPIES, meant, place, wait_ms
+from p2pfleet.core.rules.custody import COPIES, SMALL_BYTES, meant, place, wait_ms
 from p2pfleet.core.state.replication.copies import LocalCopies
 from p2pfleet.core.state.replication.replicas import CustodyContext, ReplicaTable
 from p2pfleet.core.state.voting.settlement import Settlement
@@ -23,31 +23,35 @@ TRIAL_MS = 30_000
 OUTPUTS_A_LOOK = 512
 INPUTS_A_LOOK = 32
 SLACK = 1
-DEFER_MS = 60_000
 QUIET_MS = 5_000
-SMALL_BYTES = 2**20
-BYTES_A_MS = 1_000
 ANNOUNCE_MS = 2_000
 
 
 class Pacing(msgspec.Struct):
-    """Delays copies of packs, so that they do not compete with the job itself.
+    """Keeps copies of packs off the publisher's line while it is online.
 
-    The next large pack may be copied at ``next_at``; with ``None``, all may be at once. No keeper
-    is challenged before ``challenges_at``: a short job is over by then.
+    Attributes:
+        deferred: Whether the publisher has yet to say that it leaves.
+        small: Whether voters fetch the packs whole, so that custody costs no further upload.
+        challenges_at: No keeper is challenged and no pack copied before: a short job ends sooner.
+        progress: How many packs have a keeper, and when that last rose or this node was copying.
     """
 
-    next_at: Millis | None = None
+    deferred: bool = False
+    small: bool = False
     announced_at: Millis | None = None
     challenges_at: Millis = Millis(0)
+    progress: tuple[int, Millis] = (0, Millis(0))
 
-    def defer(self, now: Millis) -> None:
-        """Copy nothing large for a while, and slowly after that."""
-        self.next_at, self.challenges_at = Millis(now + DEFER_MS), Millis(now + QUIET_MS)
+    def defer(self, now: Millis, total_bytes: int) -> None:
+        """Wait for the publisher to leave."""
+        self.deferred, self.small = True, total_bytes <= SMALL_BYTES
+        self.challenges_at = Millis(now + QUIET_MS)
 
-    def hurry(self) -> None:
-        """Stop pacing, because the publisher is leaving or has left."""
-        self.next_at, self.challenges_at = None, Millis(0)
+    def hurry(self, leaving: bool) -> None:
+        """Note that the publisher is ``leaving``, or else away. One that was away may return."""
+        self.challenges_at = Millis(0)
+        self.deferred = self.deferred and not leaving
 
     def announces(self, now: Millis) -> bool:
         """Return whether a leaving publisher is to say so again, and if so note that it did."""
@@ -56,14 +60,9 @@ class Pacing(msgspec.Struct):
         self.announced_at = now
         return True
 
-    def waits(self, length: int, now: Millis) -> bool:
-        """Return whether a copy of ``length`` bytes has to wait."""
-        return self.next_at is not None and length > SMALL_BYTES and now < self.next_at
-
-    def started(self, length: int, now: Millis) -> None:
-        """Count a copy that starts now."""
-        if self.next_at is not None and length > SMALL_BYTES:
-            self.next_at = Millis(now + length // BYTES_A_MS)
+    def waits(self, kept: bool, now: Millis) -> bool:
+        """Return whether the copy of a pack has to wait; ``kept`` if the pack has a keeper."""
+        return self.deferred and (now < self.challenges_at if self.small else not kept)
 
 
 class ReplicaRepair(msgspec.Struct):
@@ -122,7 +121,8 @@ class ReplicaRepair(msgspec.Struct):
             self.away_at = now
         away = self.away_at is not None and now - self.away_at >= AWAY_MS
         if away:
-            self.pacing.hurry()
+            self.pacing.hurry(leaving=False)
+        self._note_progress(table, copies, now)
         self.todo = [digest for digest in copies.unsure if digest not in copies.fetching]
         inputs = self._concerned(table, context.shards)
         for digest in islice(
@@ -157,6 +157,20 @@ class ReplicaRepair(msgspec.Struct):
             self.waiting.pop(digest, None)
             if digest in self.short or now < table.trial_until.get(digest, now):
                 self.waiting[digest] = now
+
+    def direct(
+        self, table: ReplicaTable, copies: LocalCopies, digest: Digest, context: CustodyContext
+    ) -> bool:
+        """Whether the publisher may be asked for a copy. A pack's keepers are tried alone first."""
+        if digest not in table.packs or not _large(context.settlement):
+            return True
+        tried = digest in copies.retries or not table.sources(digest, context.present)
+        return tried and not self.pacing.deferred
+
+    def _note_progress(self, table: ReplicaTable, copies: LocalCopies, now: Millis) -> None:
+        kept = sum(digest in table.claimed for digest in table.packs)
+        if kept > self.pacing.progress[0] or not table.packs.isdisjoint(copies.fetching):
+            self.pacing.progress = (kept, now)
 
     def _concerned(self, table: ReplicaTable, served: tuple[int, ...]) -> tuple[Digest, ...]:
         """Return the inputs that the members of the ``served`` shards replicate.
@@ -200,7 +214,7 @@ class ReplicaRepair(msgspec.Struct):
         missing = COPIES - len(holders)
         if missing <= 0:
             self.short.pop(digest, None)
-        if digest in table.shards and self.pacing.waits(length, now):
+        if digest in table.packs and self.pacing.waits(bool(holders), now):
             # Later ranks must not all become due while the first ones wait.
             self.short.pop(digest, None)
             return
@@ -218,7 +232,14 @@ class ReplicaRepair(msgspec.Struct):
         # A peer whose Keep does not count will write no other: do not wait for it.
         others = set(context.volunteers).difference(holders, table.claimed.get(digest, ()))
         before = place(settlement.job, digest, table.me, others)
+        if digest in table.packs and not holders and _large(settlement):
+            # One copy leaves the publisher, and the others are made from it. The next rank takes
+            # over only when the publisher's line is no longer busy with other packs.
+            missing, since = 1, max(since, self.pacing.progress[1])
+            self.short[digest] = since
         if now - since >= wait_ms(before, missing, length) and copies.fits(digest, length, context):
-            if digest in table.shards:
-                self.pacing.started(length, now)
             self.todo.append(digest)
+
+
+def _large(settlement: Settlement) -> bool:
+    return settlement.manifest.total_bytes > SMALL_BYTES

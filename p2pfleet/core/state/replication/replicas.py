@@ -51,7 +51,8 @@ class ReplicaTable(msgspec.Struct):
 
     Attributes:
         inputs: The lengths of model, table and packs, once they are ``known``.
-        shards: By pack, the shards whose inputs it holds.
+        shards: By pack or file of weights, the shards that need it.
+        packs: Those of them that hold the inputs of units.
         outputs: Units by their certified digest.
         claimed: By blob, the peers that declare to keep it. ``custodians`` ever declared any.
         absent: Since when a peer is away. It counts for ``grace_ms``, or for at least
@@ -61,6 +62,7 @@ class ReplicaTable(msgspec.Struct):
         failed: Failed challenges by blob and keeper; ``liars`` counts each keeper's failed blobs.
         uncheckable: Inputs of which the publisher has no copy to compare with.
         kept_inputs: How many inputs each peer keeps; counted again when ``claims_changed``.
+        kept_packs: The same for packs alone.
         ordered: The last argument and result of :meth:`input_sources`.
     """
 
@@ -69,6 +71,7 @@ class ReplicaTable(msgspec.Struct):
     known: bool = False
     inputs: dict[Digest, int] = {}
     shards: dict[Digest, tuple[int, ...]] = {}
+    packs: frozenset[Digest] = frozenset()
     outputs: dict[Digest, list[int]] = {}
     claimed: dict[Digest, dict[PeerId, bool]] = {}
     custodians: dict[PeerId, bool] = {}
@@ -80,6 +83,7 @@ class ReplicaTable(msgspec.Struct):
     liars: dict[PeerId, int] = {}
     uncheckable: dict[Digest, bool] = {}
     kept_inputs: dict[PeerId, int] = {}
+    kept_packs: dict[PeerId, int] = {}
     claims_changed: bool = True
     ordered: tuple[tuple[PeerId, ...], tuple[PeerId, ...]] | None = None
 
@@ -179,11 +183,13 @@ class ReplicaTable(msgspec.Struct):
         if not self.claims_changed:
             return
         self.claims_changed = False
-        self.kept_inputs = {}
+        self.kept_inputs, self.kept_packs = {}, {}
         for digest in self.inputs:
             for peer in self.claimed.get(digest, ()):
                 if not self.caught(digest, peer):
                     self.kept_inputs[peer] = self.kept_inputs.get(peer, 0) + 1
+                    if digest in self.packs:
+                        self.kept_packs[peer] = self.kept_packs.get(peer, 0) + 1
 
     def lasting(self, settlement: Settlement, digest: Digest) -> bool:
         """Whether an output is certified, so that the publisher may still need it."""

@@ -30,7 +30,9 @@ from p2pfleet.adapters.network.nat.circuit import (
 from p2pfleet.adapters.network.nat.reachability import observed_by
 from p2pfleet.adapters.network.streams import StreamFailed, open_stream
 from p2pfleet.core.errors import Reject
-from p2pfleet.core.model.ids import peer_text
+from p2pfleet.core.model.ids import JobId, peer_text
+from p2pfleet.core.wire.inputs import InputsRequest
+from p2pfleet.ports.bulk import BlobNotFound
 from p2pfleet.ports.network import Connected, Received
 from tests.adapters.network.harness import (
     QUICK,
@@ -298,3 +300,48 @@ async def test_a_relayed_connection_becomes_direct_without_nat(
         while "/p2p-circuit" in (event := await next_of(other, Connected)).address:
             pass
         assert event.peer in (one.peer, relay.peer)
+
+
+@trio_test(60)
+async def test_a_publisher_relays_only_until_another_relay_works() -> None:
+    async with three() as (publisher, one, other), node(4, config=RELAY) as member:
+        circuits = [parts(each).nat.circuits for each in (one, other)]
+        for each in (one, other):
+            parts(each).nat.punching._busy.update((one.peer, other.peer))  # no holes here
+            parts(each).nat.circuits._publishes = lambda peer: peer == publisher.peer
+        assert await reserve(one, publisher)
+        await call(other, one)
+        await meet(one, other)
+        assert parts(other).nat.through_publisher(one.peer)
+
+        # Nothing is asked of such a peer while another source delivers.
+        fetcher, asked = parts(other).blobs._fetcher, []
+
+        async def fetch(partial: Any, sources: Any) -> None:
+            asked.append(list(sources))
+            raise BlobNotFound
+
+        fetcher._fetch = fetch
+        with pytest.raises(BlobNotFound):
+            await other.bulk.fetch(None, [one.peer, publisher.peer])
+        assert asked == [[publisher.peer], [one.peer, publisher.peer]]
+        one.inputs.answer = pytest.fail
+        assert await other.inputs.ask(one.peer, InputsRequest(JobId(bytes(32)), (0,), True)) == (0,)
+
+        for each in (one, other):
+            address = Multiaddr(member.addresses[0].partition("/p2p/")[0])
+            await parts(each).admission.dial_address(library_id(member.peer), address)
+        assert await reserve(one, member)
+        ways = [Multiaddr(text) for text in circuits[0].addresses()]
+        parts(other).libp2p.get_peerstore().add_addrs(library_id(one.peer), ways, 60)
+        place = circuits[0]._reserved.pop(member.peer)  # then it refuses that relay's circuits
+        await circuits[1]._reroute_all()
+        assert parts(other).nat.through_publisher(one.peer)
+
+        circuits[0]._reserved[member.peer] = place
+        circuits[1]._rerouted.clear()
+        await circuits[1]._reroute_all()
+        await until(lambda: parts(publisher).nat.relay.circuits == 0)
+        assert parts(member).nat.relay.circuits == 1
+        await other.send(one.peer, b"still here")
+        assert (await next_of(one, Received)).data == b"still here"

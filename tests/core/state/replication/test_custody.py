@@ -5,13 +5,15 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
+from msgspec.structs import replace
+
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.ids import Digest, JobId, PeerId, cid_from_sha256, cid_sha256
 from p2pfleet.core.model.job import PLAIN, RunOptions
 from p2pfleet.core.rules import custody as rule
 from p2pfleet.core.state.replication.challenges import CHALLENGE_MS
-from p2pfleet.core.state.replication.repair import DEFER_MS, QUIET_MS
+from p2pfleet.core.state.replication.repair import QUIET_MS
 from p2pfleet.core.state.replication.replicas import GRACE_MS, PARTED_MS, ROUND_MS
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedManifest
@@ -424,36 +426,84 @@ def test_volunteers_keep_the_newest_record_for_the_publisher_and_nobody_elses() 
 
 
 LARGE = 8 * 2**20
+OPTIONS = RunOptions(full_optimization=True)
 
 
-def deferring() -> tuple[Bench, JobId, Digest]:
-    """Alice ranks first for a large pack of a job whose publisher says when it leaves."""
-    bench, job = keeping(options=RunOptions(full_optimization=True))
-    blob = meant_for(0, job.job)
-    with_pack(bench, job, blob, LARGE)
-    bench.node.jobs[job.job].custody.table.shards[blob] = (0,)
+def deferring(
+    position: int = 0, length: int = LARGE, options: RunOptions = OPTIONS, current: bool = False
+) -> tuple[Bench, JobId, Digest]:
+    """Alice has this position for the pack of a job, whose publisher may be of this version."""
+    bench = Bench()
+    bench.meet(PAULA, *OTHERS)
+    if current:
+        bench.node.membership.empowered[PAULA] = True
+    job = unseal(seal(replace(manifest(units=1), total_bytes=length)))
+    bench.tell(ev.ManifestReceived(PAULA, job))
+    for other in OTHERS:
+        bench.node.jobs[job.job].participants.join(other)
+    blob = meant_for(position, job.job)
+    packs = tuple((one, length, (0,)) for one in (blob, meant_for(4, job.job)))
+    bench.tell(ev.InputsKnown(job.job, packs, options=options))
+    del bench.node.jobs[job.job].custody.table.inputs[MODEL]
+    bench.tell(ev.JobOpened(job.job))
     return bench, job.job, blob
 
 
-def test_large_packs_are_copied_only_once_the_job_has_lasted_and_then_one_by_one() -> None:
-    bench, job, blob = deferring()
-    custody = bench.node.jobs[job].custody
-    custody.table.inputs[digest("another pack")], custody.table.shards[digest("another pack")] = (
-        LARGE,
-        (0,),
-    )
-    assert wanted(bench.wait(DEFER_MS - 1_000)) == []
-    assert wanted(told := bench.wait(2_100)) == [blob]
-    assert kept(arrive(bench, job, told) + bench.wait(100)) == [blob]
-    assert wanted(bench.wait(5_000)) == []
-    assert wanted(bench.wait(200_000))[:1] == [digest("another pack")]
+def test_no_large_pack_is_copied_until_the_publisher_says_that_it_leaves() -> None:
+    for how in ({}, {"options": PLAIN, "current": True}):
+        bench, job, blob = deferring(**how)
+        bench.tell(ev.PublisherLeaving(job, BOB))
+        assert wanted(bench.wait(300_000)) == []
+        bench.tell(ev.PeerDisconnected(PAULA))
+        assert wanted(bench.wait(10_000) + bench.meet(PAULA) + bench.wait(10_000)) == []
+        (fetch,) = only(ef.Fetch, bench.tell(ev.PublisherLeaving(job, PAULA)) + bench.wait(1_100))
+        assert (fetch.ref.sha256, fetch.sources[0]) == (blob, PAULA)
 
 
-def test_large_packs_are_copied_at_once_when_the_publisher_says_that_it_leaves() -> None:
+def test_copies_do_not_wait_for_an_older_publisher_that_would_not_say_it() -> None:
+    bench, job, blob = deferring(options=PLAIN)
+    assert list(bench.node.jobs[job].custody.copies.fetching) == [blob]
+
+
+def test_the_packs_of_a_small_job_are_copied_once_its_voters_have_them() -> None:
+    bench, _, blob = deferring(2, rule.SMALL_BYTES)
+    assert wanted(bench.wait(QUIET_MS - 100)) == []
+    assert wanted(bench.wait(1_200)) == [blob]
+
+
+def test_further_custodians_copy_from_the_first_and_from_the_publisher_if_that_fails() -> None:
+    bench, job, blob = deferring(1)
+    assert wanted(bench.tell(ev.PublisherLeaving(job, PAULA)) + bench.wait(10_000)) == []
+    (fetch,) = only(ef.Fetch, bench.hear(Poll(job)[BOB].says(ms.Keep((blob,)))) + bench.wait(1_100))
+    assert fetch.sources == (BOB,)
+    bench.tell(ev.BlobFailed(job, fetch.ref, "he does not have it"))
+    assert only(ef.Fetch, bench.wait(5_000))[0].sources[:2] == (PAULA, BOB)
+
+
+def test_a_false_keep_does_not_make_custodians_ask_a_publisher_that_stays() -> None:
     bench, job, blob = deferring()
-    bench.tell(ev.PublisherLeaving(job, BOB))
-    assert wanted(bench.wait(2_100)) == []
-    assert wanted(bench.tell(ev.PublisherLeaving(job, PAULA)) + bench.wait(1_100)) == [blob]
+    told = bench.hear(Poll(job)[MALLORY].says(ms.Keep((blob,)))) + bench.wait(1_100)
+    for _ in range(2):
+        (fetch,) = only(ef.Fetch, told)
+        assert fetch.sources == (MALLORY,)
+        told = bench.tell(ev.BlobFailed(job, fetch.ref, "not there")) + bench.wait(7_000)
+
+
+def test_the_next_rank_takes_over_only_when_no_other_pack_leaves_the_publisher() -> None:
+    bench, job, blob = deferring(1)
+    step_ms = rule.step_ms(LARGE)
+    told = bench.tell(ev.PublisherLeaving(job, PAULA)) + bench.wait(step_ms - 3_000)
+    told += bench.hear(Poll(job)[BOB].says(ms.Keep((meant_for(4, job),))))
+    assert blob not in wanted(told + bench.wait(step_ms - 3_000))
+    assert blob in wanted(bench.wait(6_000))
+
+
+def test_a_job_without_options_sends_leaving_only_to_volunteers_that_know_it() -> None:
+    bench = Bench(PAULA, slots=0)
+    bench.meet(ALICE, BOB)
+    bench.node.membership.empowered[ALICE] = True
+    job = bench.publish()
+    assert bench.tell(ev.PublisherLeaving(job, PAULA)) == [ef.Send((ALICE,), ms.Leaving(job))]
 
 
 def test_keepers_are_not_challenged_in_a_jobs_first_seconds_unless_its_publisher_leaves() -> None:

@@ -7,6 +7,7 @@ from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.job import Confidence
 from p2pfleet.core.rules.reputation import PROVED
 from p2pfleet.core.state.job.job import Job
+from p2pfleet.core.state.node import input_routes
 from p2pfleet.core.state.node.bans import enforce_bans
 from p2pfleet.core.state.node.gateway import gateway_round
 from p2pfleet.core.state.node.handlers import models
@@ -23,10 +24,11 @@ def advance(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     if not node.restored or node.stopping or job.id not in node.book.open:
         return []
     if job.visitors is None and not node.visits:
-        return _own_round(node, job, now)
+        return input_routes.attach(node, job, _own_round(node, job, now), now)
     if job.visitors is not None and job.visitors.suits:
         job.visitors.touch({**job.settlement.touched, **job.settlement.dirty})
-    return _own_round(node, job, now) + gateway_round(node, job, now)
+    effects = _own_round(node, job, now) + gateway_round(node, job, now)
+    return input_routes.attach(node, job, effects, now)
 
 
 def open_next(node: NodeState, now: Millis) -> list[Effect]:

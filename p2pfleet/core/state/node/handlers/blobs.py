@@ -7,6 +7,8 @@ from p2pfleet.core.effects import Effect, Send
 from p2pfleet.core.model.ids import Digest, Millis
 from p2pfleet.core.model.job import PLAIN
 from p2pfleet.core.model.needs import DRAFTS
+from p2pfleet.core.rules.custody import SMALL_BYTES
+from p2pfleet.core.state.job.aggregator import FED_SHARDS_MAX
 from p2pfleet.core.state.job.private import Private
 from p2pfleet.core.state.node.handlers import models, shards
 from p2pfleet.core.state.node.handlers.advance import advance, open_next
@@ -89,10 +91,13 @@ def on_inputs_known(node: NodeState, event: ev.InputsKnown, now: Millis) -> list
     if event.chosen is not None:
         job.private = job.private or Private()
         job.private.opened(event.chosen, event.delegate, own=job.publisher is not None)
-    # Only a publisher that writes options sends Leaving, and it cannot reach several shards.
-    paced = event.options != PLAIN and job.manifest.shards == 1
+    # Before version 1.5, a publisher sends Leaving only for a job with options.
+    terms = job.manifest
+    current = job.own or terms.publisher in node.membership.empowered
+    large = terms.total_bytes > SMALL_BYTES
+    deferred = (event.options != PLAIN or (current and large)) and terms.shards <= FED_SHARDS_MAX
     job.custody.copies.weights = frozenset(blob.sha256 for blob in event.options.weights)
-    job.custody.inputs_known(job.manifest, event.packs, now, paced)
+    job.custody.inputs_known(job.manifest, event.packs, now, deferred)
     return advance(node, job, now)
 
 
@@ -100,9 +105,11 @@ def on_leaving(node: NodeState, event: ev.PublisherLeaving, now: Millis) -> list
     job = node.jobs.get(event.job)
     if job is None or event.peer != job.manifest.publisher:
         return []
-    job.custody.repair.pacing.hurry()
-    peers = tuple(node.membership.candidates())
-    if job.own and job.options != PLAIN and peers and job.custody.repair.pacing.announces(now):
+    job.custody.repair.pacing.hurry(leaving=True)
+    peers = node.membership.candidates()
+    if job.options == PLAIN:  # its volunteers may be too old to know the message
+        peers = tuple(peer for peer in peers if peer in node.membership.empowered)
+    if job.own and peers and job.custody.repair.pacing.announces(now):
         return [Send(peers, Leaving(job.id))]
     return []
 

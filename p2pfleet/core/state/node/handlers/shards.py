@@ -7,7 +7,9 @@ from collections.abc import Callable
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, PeerTarget, Send
 from p2pfleet.core.model.ids import Millis, PeerId
-from p2pfleet.core.rules.shards import MATES_MAX, meeting_key
+from p2pfleet.core.rules.custody import SMALL_BYTES
+from p2pfleet.core.rules.shards import MATES_MAX, delivery_ms, meeting_key, reporters
+from p2pfleet.core.state.job.aggregator import FED_SHARDS_MAX
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.job.shards import ANSWER_MS, UNIT_MS, ShardContext
 from p2pfleet.core.state.node.handlers.advance import advance
@@ -87,13 +89,44 @@ def peer_targets(job: Job, present: Callable[[PeerId], bool], now: Millis) -> li
         lacking = job.publisher.lacking(settlement, present, since)
         if job.manifest.shards > 1:
             undecided, final = settlement.undecided, settlement.all_final
-            return job.shards.visit(job.id, undecided, final, now, lacking)
+            return job.shards.visit(job.id, undecided, final, now, lacking) + _feeders(job)
         relayed = job.relay.routes.get(0, ())
         voters = tuple([peer for peer in lacking.get(0, ()) if peer in relayed][:MATES_MAX])
         return [PeerTarget(meeting_key(job.id, 0), 0, False, whom=voters)] if voters else []
     if job.manifest.shards == 1 or not job.joined:
         return []
+    call = _feeds(job, present, now) or call
     return job.shards.wants(job.id, job.settlement.undecided, job.manifest.publisher, call)
+
+
+def _is_fed(job: Job) -> bool:
+    """Whether a job's aggregators download the inputs for their shards."""
+    terms = job.manifest
+    many = bool(delivery_ms(terms.shards)) and terms.shards <= FED_SHARDS_MAX
+    return many and terms.total_bytes > SMALL_BYTES
+
+
+def _feeds(job: Job, present: Callable[[PeerId], bool], now: Millis) -> bool:
+    """Whether this volunteer is to stay connected to the publisher."""
+    if not _is_fed(job):
+        return False
+    me, undecided = job.shards.me, job.settlement.undecided
+    ranked = [job.shards.aggregators(shard, present) for shard in job.shards.served]
+    places = [peers.index(me) for peers in ranked if me in peers]
+    left = sum(map(undecided, job.shards.served))
+    return bool(places) and job.aggregator.feeds(min(places), left, now)
+
+
+def _feeders(job: Job) -> list[PeerTarget]:
+    """As the publisher, keep the lowest-ranked connected member of each unfinished shard."""
+    if not _is_fed(job):
+        return []
+    kept = [
+        reporters(job.manifest.salt, shard, members)[0]
+        for shard, members in sorted(job.shards.members.items())
+        if members and job.settlement.undecided(shard)
+    ]
+    return [PeerTarget(meeting_key(job.id, 0), 0, False, tuple(kept))]
 
 
 def tell(job: Job, peer: PeerId, now: Millis, answer: bool = False) -> list[Effect]:

@@ -1,0 +1,285 @@
+"""Download inputs from the publisher once, and keep the latest ones for other voters."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+import trio
+
+from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.model.ids import Cid, PeerId, cid_from_sha256, sha256, short_peer
+from p2pfleet.core.model.job import BlobRef
+from p2pfleet.core.wire.inputs import ABSENT, ALONE, COMING, IN_PACK
+from p2pfleet.core.wire.names import SMALL_RANGE_BYTES
+from p2pfleet.ports.bulk import BlobNotFound, Bulk, Packs, PartialBlob
+from p2pfleet.runtime.executor.batcher import MemoryBlob, Work, fetch_together
+
+log = logging.getLogger(__name__)
+
+CACHE_BYTES: Final = 256 * 2**20
+INPUT_IN_MEMORY_BYTES: Final = 16 * 2**20
+"""Covers a usual batch. A larger input arrives in a file, where its transfer can be resumed."""
+DOWNLOADS_AT_ONCE: Final = 3
+POLL_S: Final = 1.0
+"""How long an answer waits for an input that is coming."""
+UNWANTED_S: Final = 5.0
+"""A download does not begin if nobody has asked for it for so long."""
+RECENT_S: Final = 60.0
+STORED: Final = b""
+"""Stands for the bytes of an input that is too large for memory."""
+
+Found = dict[BlobRef, bytes]
+
+
+def own(ref: BlobRef) -> BlobRef:
+    """Return a range of a pack as the blob that it is when stored alone."""
+    return BlobRef(cid_from_sha256(ref.sha256), 0, ref.length, ref.sha256)
+
+
+class InputStore:
+    """The inputs that a node keeps for other voters: the latest ``limit`` bytes of all its jobs.
+
+    They are not pinned, so the disk quota may evict them sooner.
+    """
+
+    def __init__(self, packs: Packs, limit: int) -> None:
+        self.packs, self.limit = packs, limit
+        self._files: OrderedDict[Cid, tuple[object, int]] = OrderedDict()
+
+    async def add(self, owner: object, inputs: Sequence[bytes]) -> None:
+        """Store inputs, each under its own CID. Raises :class:`P2pfleetError`."""
+        if len(inputs) == 1:
+            cid = await trio.to_thread.run_sync(self.packs.add, inputs[0])
+        else:
+            cid = (await trio.to_thread.run_sync(self.packs.add_pack, inputs))[0][0]
+        await self.added(owner, cid, sum(map(len, inputs)))
+
+    async def added(self, owner: object, cid: Cid, length: int) -> None:
+        """Count a stored file, and delete the oldest others beyond the limit."""
+        self._files[cid] = owner, length
+        total, old = sum(size for _, size in self._files.values()), []
+        while total > self.limit and len(self._files) > 1:
+            oldest, (_, size) = self._files.popitem(last=False)
+            total -= size
+            old.append(oldest)
+        if old:
+            await trio.to_thread.run_sync(self.packs.discard, old)
+
+    async def forget(self, owner: object) -> None:
+        """Delete the inputs of a job that has ended here."""
+        old = [cid for cid, (whose, _) in self._files.items() if whose == owner]
+        for cid in old:
+            del self._files[cid]
+        try:
+            await trio.to_thread.run_sync(self.packs.discard, old)
+        except P2pfleetError as error:
+            log.debug("inputs stay until they are evicted: %s", error)
+
+
+@dataclass
+class _Download:
+    """One input on its way. ``waiting`` counts local callers; peers last asked at ``asked_at``."""
+
+    queued_at: float
+    waiting: int = 0
+    asked_at: float = -math.inf
+    data: bytes | None = None
+    done: trio.Event = field(default_factory=trio.Event)
+
+
+class InputCache:
+    """Downloads one job's inputs from its publisher, for this node and for other volunteers.
+
+    Args:
+        owner: Names the job in ``store``.
+        start: Runs a task that ends with the job. A download goes on when its unit is withdrawn.
+        allowance: How many inputs may be downloaded for a peer, in all.
+        revoted: Whether an input is kept although no peer has asked for it yet.
+    """
+
+    def __init__(
+        self,
+        owner: object,
+        publisher: PeerId,
+        store: InputStore,
+        bulk: Bulk,
+        start: Callable[[Work], object],
+        allowance: Callable[[PeerId], int],
+        revoted: bool,
+    ) -> None:
+        self.publisher, self.store = publisher, store
+        self._owner = owner
+        self._bulk = bulk
+        self._start = start
+        self._allowance = allowance
+        self._revoted = revoted
+        self._downloads: dict[BlobRef, _Download] = {}
+        self._slots = trio.CapacityLimiter(DOWNLOADS_AT_ONCE)
+        self._took: deque[tuple[float, float]] = deque(maxlen=32)
+        self._spent: Counter[PeerId] = Counter()
+
+    def publisher_s(self) -> float | None:
+        """Return the longest time that a recent download took, or has taken; ``None`` if none."""
+        now = trio.current_time()
+        times = [took for at, took in self._took if now - at < RECENT_S] or [
+            took for _, took in list(self._took)[-1:]
+        ]
+        oldest = next(iter(self._downloads.values()), None)
+        return max([*times, *([] if oldest is None else [now - oldest.queued_at])], default=None)
+
+    async def download(self, refs: Sequence[BlobRef]) -> Found:
+        """Return those of the inputs that the publisher delivers."""
+        downloads = self._queue(refs)
+        for download in downloads.values():
+            download.waiting += 1
+        try:
+            for download in downloads.values():
+                await download.done.wait()
+        finally:
+            for download in downloads.values():
+                download.waiting -= 1
+        return {ref: each.data for ref, each in downloads.items() if each.data is not None}
+
+    def stored(self, refs: Sequence[BlobRef]) -> Found:
+        """Return the verified inputs that are stored under their own CIDs. Blocks."""
+        read = self.store.packs.ranges([(own(ref).cid, 0, ref.length) for ref in refs])
+        return {
+            ref: data
+            for ref, data in zip(refs, read, strict=True)
+            if data is not None and sha256(data) == ref.sha256
+        }
+
+    def is_coming(self, ref: BlobRef) -> bool:
+        """Whether an input is being downloaded."""
+        return ref in self._downloads
+
+    async def answer(self, peer: PeerId, refs: Sequence[BlobRef], fetch: bool) -> tuple[int, ...]:
+        """Tell a peer the state of each input; with ``fetch``, download the absent ones for it."""
+        states = await self._states(refs)
+        if fetch:
+            absent = [ref for ref, state in zip(refs, states, strict=True) if state == ABSENT]
+            absent = list(dict.fromkeys(absent))
+            allowed = absent[: max(0, self._allowance(peer) - self._spent[peer])]
+            if allowed:
+                self._spent[peer] += len(allowed)
+                self._queue(allowed)
+        coming = [self._downloads[ref] for ref in refs if ref in self._downloads]
+        if not coming and COMING not in states:
+            return states
+        for download in coming:
+            download.asked_at = trio.current_time()
+        if coming and max(states) <= COMING:
+            with trio.move_on_after(POLL_S):
+                await coming[0].done.wait()
+        return await self._states(refs)
+
+    async def _states(self, refs: Sequence[BlobRef]) -> tuple[int, ...]:
+        # Noted first: a download that ends meanwhile must not look absent.
+        coming = [ref in self._downloads for ref in refs]
+        cids = {cid for ref in refs for cid in (ref.cid, own(ref).cid)}
+        here = await trio.to_thread.run_sync(lambda: set(filter(self.store.packs.has, cids)))
+
+        def state(ref: BlobRef, was_coming: bool) -> int:
+            if own(ref).cid in here:
+                return ALONE
+            if ref.cid in here:
+                return IN_PACK
+            return COMING if was_coming or ref in self._downloads else ABSENT
+
+        return tuple(map(state, refs, coming))
+
+    def _queue(self, refs: Sequence[BlobRef]) -> dict[BlobRef, _Download]:
+        now = trio.current_time()
+        new = {ref: _Download(now) for ref in refs if ref not in self._downloads}
+        self._downloads.update(new)
+        small = {ref: each for ref, each in new.items() if ref.length <= SMALL_RANGE_BYTES}
+        for group in (small, *({ref: each} for ref, each in new.items() if ref not in small)):
+            if group:
+                self._start(partial(self._run, group))
+        return {ref: self._downloads[ref] for ref in refs}
+
+    async def _run(self, group: Mapping[BlobRef, _Download]) -> None:
+        try:
+            async with self._slots:
+                since = trio.current_time() - UNWANTED_S
+                refs = [
+                    ref
+                    for ref, each in group.items()
+                    if each.waiting or max(each.asked_at, each.queued_at) > since
+                ]
+                # Another download may have stored some since their caller looked.
+                for ref, data in (await trio.to_thread.run_sync(self.stored, refs)).items():
+                    group[ref].data = data
+                    refs.remove(ref)
+                found = await self.transfer(refs, self.publisher) if refs else {}
+                now = trio.current_time()
+                for ref, data in found.items():
+                    group[ref].data = data
+                if found:
+                    self._took.append((now, now - next(iter(group.values())).queued_at))
+                asked = any(each.asked_at > -math.inf for each in group.values())
+                await self.keep(found, self._revoted or asked)
+        finally:
+            for ref, download in group.items():
+                del self._downloads[ref]
+                download.done.set()
+
+    async def transfer(
+        self, refs: Sequence[BlobRef], source: PeerId, moved: Callable[[], None] | None = None
+    ) -> Found:
+        """Fetch and verify small inputs, or one larger input; return those that arrive.
+
+        ``moved`` is called from a thread for each block of a larger one. A transfer that the disk
+        or the traffic limit refuses is reported when the caller tries the input's other sources.
+        """
+        try:
+            if refs[0].length <= SMALL_RANGE_BYTES:
+                return dict(await fetch_together(self._bulk, refs, source))
+            (ref,) = refs
+            blob: PartialBlob
+            if ref.length <= INPUT_IN_MEMORY_BYTES:
+                blob = MemoryBlob(ref)
+            else:
+                blob = await trio.to_thread.run_sync(self.store.packs.partial, ref)
+            await self._bulk.fetch(blob if moved is None else _Watched(blob, moved), [source])
+            if isinstance(blob, MemoryBlob):
+                return {ref: blob.data}
+            await self.store.added(self._owner, own(ref).cid, ref.length)
+        except (BlobNotFound, P2pfleetError) as error:
+            log.debug("inputs from %s: %s", short_peer(source), error)
+            return {}
+        return {ref: STORED}
+
+    async def keep(self, found: Found, shared: bool) -> None:
+        """Store inputs that have arrived, if they are to be ``shared`` and there is room."""
+        inputs = [data for data in found.values() if data]
+        if inputs and shared and self.store.limit:
+            try:
+                await self.store.add(self._owner, inputs)
+            except P2pfleetError as error:
+                log.debug("inputs are not kept for other voters: %s", error)
+
+
+class _Watched:
+    """A ``PartialBlob`` that fills from the front, and reports each block."""
+
+    def __init__(self, blob: PartialBlob, moved: Callable[[], None]) -> None:
+        self._blob, self._moved = blob, moved
+        self.ref, self.restart, self.finish = blob.ref, blob.restart, blob.finish
+
+    @property
+    def present(self) -> int:
+        return self._blob.present
+
+    def write(self, data: bytes) -> None:
+        self._blob.write(data)
+        self._moved()
+
+    def pieces(self) -> None:
+        return None
