@@ -311,6 +311,11 @@ BULK_MESSAGE = tagged(
         wait_ms=whole(0, 3_600_000))),
 )  # fmt: skip
 
+INPUTS_MESSAGE = tagged(
+    ("inputs", "InputsRequest", record(job=HASH, units=many(UNIT, 1, 256), fetch=boolean)),
+    ("states", "InputStates", record(states=many(whole(0, 3), 1, 256))),
+)
+
 SUM = whole(0, 2**53 - 1)
 MACHINE_REPORT = tagged(("machine", "MachineReport", record(
     software=text(0, 64), action=text(1, 8, "run|throttle|pause"), sentence=text(0, 200),
@@ -385,6 +390,7 @@ KINDS: dict[str, tuple[Reader, int]] = {
     "body": (BODY, 32 * 1024), "entry": (ENTRY, 32 * 1024), "announcement": (SEALED, 8 * 1024),
     "message": (MESSAGE, 68 * 1024), "blob message": (BLOB_MESSAGE, 257 * 1024),
     "bulk message": (BULK_MESSAGE, 2304), "machine report": (MACHINE_REPORT, 1024),
+    "inputs message": (INPUTS_MESSAGE, 2048),
     "network": (network, 1024), "table": (TABLE, 64 * 2**20), "bundle": (bundle, 16 * 2**30),
     "private table": (PRIVATE_TABLE, 64 * 2**20), "needs table": (NEEDS_TABLE, 64 * 2**20),
     "options table": (OPTIONS_TABLE, 64 * 2**20),

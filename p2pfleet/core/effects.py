@@ -399,6 +399,9 @@ class OpenJob(_Effect, frozen=True, tag="OpenJob"):
 class Execute(_Effect, frozen=True, tag="Execute"):
     """Fetch a unit's input and execute it. ``draft`` is a peer's answer to check, not regenerate.
 
+    The input is taken from one of ``holders`` that has it, else from one of ``proxies``, which
+    download it from the publisher if they can, and only then from ``sources``.
+
     Exactly one UnitExecuted, UnitFaulted or UnitUnavailable follows, unless the unit is withdrawn.
 
     With ``cores``, the unit belongs to the publisher's own share of a job that has ``left_ms`` of
@@ -411,6 +414,8 @@ class Execute(_Effect, frozen=True, tag="Execute"):
     draft: bytes = b""
     cores: int = 0
     left_ms: int = 0
+    holders: tuple[PeerId, ...] = ()
+    proxies: tuple[PeerId, ...] = ()
 
 
 class Withdraw(_Effect, frozen=True, tag="Withdraw"):

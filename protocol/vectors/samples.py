@@ -47,6 +47,7 @@ from p2pfleet.core.wire.blobs import (
     TicketRequest,
 )
 from p2pfleet.core.wire.codec import encode
+from p2pfleet.core.wire.inputs import InputsRequest, InputStates
 from p2pfleet.core.wire.messages import (
     Acceptance,
     Admission,
@@ -456,6 +457,10 @@ VALID_OTHERS: tuple[tuple[str, str, Any], ...] = (
     ("bulk message", "all pieces are here", Pieces(True, b"", (1, 2, 3), 0)),
     ("bulk message", "some pieces are here, and none for now", Pieces(False, b"\xff\x01", (), 700)),
     ("bulk message", "no piece is here", Pieces(False, b"", (), 0)),
+    ("inputs message", "download two inputs", InputsRequest(JOB, (0, 999_999), True)),
+    ("inputs message", "which of the most inputs are here", InputsRequest(
+        JOB, tuple(range(999_744, 1_000_000)), False)),
+    ("inputs message", "inputs in every state", InputStates((0, 1, 2, 3))),
     ("machine report", "a machine that computes", MachineReport(
         "p2pfleet/0.1.0", "run", "", None, 12, 340, 51_000, 864_000, 86_400)),
     ("machine report", "a paused one, with the largest numbers", MachineReport(

@@ -74,6 +74,7 @@ from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire.blobs import BlobMessage, BulkMessage
 from p2pfleet.core.wire.codec import decode, encode
+from p2pfleet.core.wire.inputs import MAX_INPUTS_MESSAGE_BYTES, InputsMessage
 from p2pfleet.core.wire.messages import (
     AuthorPosition,
     Certificate,
@@ -120,6 +121,7 @@ KINDS: dict[str, tuple[Any, int]] = {
     "message": (Message, MAX_MESSAGE_BYTES),
     "blob message": (BlobMessage, 257 * 1024),
     "bulk message": (BulkMessage, 2304),
+    "inputs message": (InputsMessage, MAX_INPUTS_MESSAGE_BYTES),
     "machine report": (MachineReport, MAX_REPORT_BYTES),
     "network": (NetworkParameters, 1024),
     "table": (UnitTable, MAX_TABLE_BYTES),

@@ -34,6 +34,8 @@ from p2pfleet.runtime.crypto.succession import opened_changes
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.executor import Executor
+from p2pfleet.runtime.executor.input_cache import CACHE_BYTES, InputStore
+from p2pfleet.runtime.executor.input_search import InputSharing
 from p2pfleet.runtime.inbound import announcement_validator
 from p2pfleet.runtime.recording import Recorder
 from p2pfleet.runtime.unlisted import forwards
@@ -223,6 +225,7 @@ def _open_network(
         bans=BanFile(config.data_dir),
         traffic=traffic,
         published=partial(published_endpoints, config.data_dir),
+        publishes=link.node.publishes,
     )
 
 
@@ -266,6 +269,11 @@ def _executor(
         link_blob=partial(packs.link_from, config.beside / "packs") if config.beside else None,
         offer_to=offer_to,
         outdated=outdated,
+        sharing=InputSharing(
+            network.inputs,
+            InputStore(packs, min(CACHE_BYTES, node.custody_bytes)),
+            node.proxy_allowance,
+        ),
     )
 
 

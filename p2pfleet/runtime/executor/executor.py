@@ -34,6 +34,7 @@ from p2pfleet.core.rules.admission import table_fault
 from p2pfleet.core.rules.commitment import SEED_BYTES
 from p2pfleet.core.rules.consent import unaccepted
 from p2pfleet.core.wire.codec import encode
+from p2pfleet.core.wire.inputs import ABSENT, InputsRequest
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.names import SMALL_RANGE_BYTES
 from p2pfleet.core.wire.tables import decode_table, needs_of, options_of
@@ -46,6 +47,8 @@ from p2pfleet.runtime.executor.batcher import IN_MEMORY_BYTES, Batcher, Failed, 
 from p2pfleet.runtime.executor.batches import WITHHELD
 from p2pfleet.runtime.executor.cached_weights import fetch_model
 from p2pfleet.runtime.executor.governor import Governor
+from p2pfleet.runtime.executor.input_cache import POLL_S
+from p2pfleet.runtime.executor.input_search import InputSharing
 from p2pfleet.runtime.executor.inputs import Inputs, packs_known
 from p2pfleet.runtime.executor.item_checks import ItemChecker, check_items, judge_tie, unable
 from p2pfleet.runtime.executor.output_writer import OutputWriter, Submit, keep_together
@@ -97,6 +100,7 @@ class Executor:
         secret_of: Derives the secret of a private own job from its manifest's salt.
         declared_outputs: Parses a model. Like ``is_quantised``, it sees own models only.
         link_blob: Stores a model or its weights without a download, if it can. It may block.
+        sharing: Exchanges inputs with other volunteers.
         offer_to: Gives the back end for a publisher, and the needs that its jobs may have.
     """
 
@@ -123,10 +127,14 @@ class Executor:
         is_quantised: Callable[[bytes], bool] = lambda model: False,
         link_blob: Callable[[BlobRef], None] | None = None,
         outdated: Outdated = lambda publisher: "",
+        sharing: InputSharing | None = None,
     ) -> None:
         self._me = me
         self._offer_to = offer_to
         self._outdated = outdated
+        self._sharing = sharing
+        if sharing is not None:
+            sharing.peers.answer = self._answer
         self._link_blob = link_blob
         self._packs = packs
         self._bulk = bulk
@@ -150,6 +158,7 @@ class Executor:
             self._start, self._check, lambda each, why: unchecked(each)
         )
         self._pipelines: dict[JobId, JobPipeline] = {}
+        self._opening: dict[JobId, trio.Event] = {}
         self._checkers: dict[JobId, ItemChecker] = {}
         self._scopes: dict[JobId, list[trio.CancelScope]] = {}
         self._leaving: set[JobId] = set()
@@ -232,6 +241,7 @@ class Executor:
         match effect:
             case ef.Execute():
                 if effect.job in self._pipelines:
+                    self._pipelines[effect.job].job.inputs.route(effect)
                     self._pipelines[effect.job].add(effect)
             case ef.CheckCommitments():
                 self._checks.add(effect.job, effect)
@@ -320,6 +330,14 @@ class Executor:
     # ---- opening a job -----------------------------------------------------------------------
 
     async def _open(self, effect: ef.OpenJob) -> list[ev.Event]:
+        ended = self._opening[effect.job] = trio.Event()
+        try:
+            return await self._load(effect)
+        finally:
+            self._opening.pop(effect.job, None)
+            ended.set()
+
+    async def _load(self, effect: ef.OpenJob) -> list[ev.Event]:
         manifest = effect.manifest
         own = manifest.publisher == self._me
         model = BlobRef(manifest.model, 0, manifest.model_bytes, cid_sha256(manifest.model))
@@ -363,7 +381,10 @@ class Executor:
             return [
                 ev.JobUnavailable(effect.job, f"the unit table is malformed: {error}", final=True)
             ]
-        inputs = Inputs(effect.job, units, self._packs, self.fetch, self._bulk)
+        search = None
+        if self._sharing is not None and not own:
+            search = self._sharing.search(effect.job, manifest, self._bulk, self._start)
+        inputs = Inputs(effect.job, units, self._packs, self.fetch, self._bulk, search)
         context = self._own_context if own else self._context
         ciphers = None
         if isinstance(units, PrivateTable):
@@ -382,6 +403,14 @@ class Executor:
         if tabs is not None:
             TabRunner(pipeline, tabs, self._outdated).start()
         return []
+
+    async def _answer(self, peer: PeerId, request: InputsRequest) -> tuple[int, ...]:
+        if request.job in self._opening:  # volunteers open a new job at about the same time
+            with trio.move_on_after(POLL_S):
+                await self._opening[request.job].wait()
+        if request.job not in self._pipelines:
+            return (ABSENT,) * len(request.units)
+        return await self._pipelines[request.job].job.inputs.answer(peer, request)
 
     async def _check_room(self, job: JobId, refs: Sequence[BlobRef], input_bytes: int) -> None:
         """Raise :class:`P2pfleetError` unless the blobs and one unit fit the disk and the day."""
@@ -551,6 +580,8 @@ class Executor:
         self._nursery.start_soon(self._release_pins, job)
 
     async def _release_pins(self, job: JobId, cids: Sequence[Cid] | None = None) -> None:
+        if self._sharing is not None:
+            await self._sharing.store.forget(job)
         while True:
             try:
                 await trio.to_thread.run_sync(self._packs.unpin, bytes(job), cids)

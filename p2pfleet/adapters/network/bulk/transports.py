@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from p2pfleet.adapters.network.bulk.certificate import OwnCertificate, Sign
@@ -37,6 +38,7 @@ class Blobs:
         report: Report,
         places: AddressGroups,
         traffic: TrafficLimit,
+        costly: Callable[[PeerId], bool],
     ) -> None:
         self._config = config
         self._host = host
@@ -51,7 +53,7 @@ class Blobs:
             config, network, host, self._control, sign, self._streams, traffic
         )
         self._fetcher = BlobFetcher(
-            config, network, self._transport, self._control, arriving, report, traffic
+            config, network, self._transport, self._control, arriving, report, traffic, costly
         )
         self.fetch, self.fetch_several = self._fetcher.fetch, self._fetcher.fetch_several
         control_server = BulkControlServer(

@@ -22,9 +22,10 @@ from p2pfleet.core.effects import (
 )
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.events import Event
-from p2pfleet.core.model.ids import Cid, Digest, Millis, NetworkId, PeerId, cid_sha256
+from p2pfleet.core.model.ids import Cid, Digest, JobId, Millis, NetworkId, PeerId, cid_sha256
 from p2pfleet.core.model.network import CLOCK_SKEW_MS, NetworkTerms
 from p2pfleet.core.state.job.job import Job
+from p2pfleet.core.state.node import input_routes
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.directory import Directory
 from p2pfleet.core.state.node.handlers import (
@@ -206,6 +207,11 @@ class Node(NodeState):
         except Malformed:
             return self.restored  # no blob here has such a name
         return self.restored and not any(job.holds_back(peer, digest) for job in self.jobs.values())
+
+    def proxy_allowance(self, job_id: JobId, peer: PeerId) -> int:
+        """Return how many of a job's inputs this node may download for ``peer``, in all."""
+        job = self.jobs.get(job_id)
+        return 0 if job is None else input_routes.proxy_allowance(self, job, peer)
 
     def snapshot_for(self, model_class: str) -> VerifiedSnapshot | None:
         """Return this node's newest trust snapshot for a class of models."""
