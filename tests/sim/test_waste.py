@@ -87,3 +87,11 @@ def test_the_units_assigned_to_a_slow_volunteer_are_stolen(begun):
     outcome = run(3, 60, [200, 300], LOOPBACK, slow=[{"name": "slow", "unit_ms": [3_000, 4_000]}])
     assert len(begun) <= 2.05 * 60
     assert outcome.ended_ms - PUBLISHED_MS < 20_000, "its own 30 units would take it 100 s"
+
+
+@pytest.mark.parametrize("greedy", [False, True])
+def test_a_volunteer_that_is_20_times_slower_adds_at_most_a_tenth(begun, greedy):
+    slow = {"name": "slow", "unit_ms": [39_000, 41_000], "greedy": greedy}
+    outcome = run(4, 40, [1_950, 2_050], LOOPBACK, slow=[slow])
+    assert outcome.ended_ms - PUBLISHED_MS <= 1.1 * 42_000, "four volunteers take over 42 s"
+    assert len(begun) <= 2.1 * 40

@@ -21,6 +21,8 @@ LEASE_UNITS_FIRST = 2
 CLAIM_UNITS_MAX = 4_096
 RUNS_MIN = 256
 RUN_UNITS_MAX = 128
+LATE_TIMES = 3
+LATE_SLACK_MS = 1_000
 
 
 @lru_cache(maxsize=4_096)
@@ -61,6 +63,20 @@ def ahead_of(salt: bytes, run: int, peer: PeerId, others: Iterable[PeerId]) -> t
 def gives_way(salt: bytes, run: int, peer: PeerId, others: Iterable[PeerId], wanted: int) -> bool:
     """Whether ``peer`` must release its claim because ``wanted`` others rank before it."""
     return len(ahead_of(salt, run, peer, others)) >= wanted
+
+
+def is_late(silent_ms: float, needs_ms: float, own_ms: float) -> bool:
+    """Whether a peer's claims deserve a backup by a volunteer that takes ``own_ms`` for a unit.
+
+    The peer has not committed for ``silent_ms``, and at its recent pace its claims take
+    ``needs_ms``.
+    """
+    return max(silent_ms, needs_ms) > LATE_TIMES * own_ms + LATE_SLACK_MS
+
+
+def executions_max(replicas: int, replicas_max: int) -> int:
+    """Return from how many begun executions on a unit gets no backup: one for each replica."""
+    return min(2 * replicas, replicas_max)
 
 
 def renewal_at(now: Millis, lasts_ms: int, visitor: bool = False) -> Millis:

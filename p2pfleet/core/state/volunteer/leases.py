@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
+from functools import partial
 
 import msgspec
 
@@ -38,13 +39,15 @@ class OwnLeases(msgspec.Struct):
     """This volunteer's claims by unit. None lapses or needs renewing before ``quiet_until``.
 
     ``unclaimed`` are the units that were started early and have not been claimed since. They are
-    ``held`` while they run, but other nodes hear nothing of them.
+    ``held`` while they run, but other nodes hear nothing of them. ``backups`` has, for a unit that
+    is held as a backup, the peers that were late when it was claimed.
     """
 
     me: PeerId
     held: dict[int, Held] = {}
     steals: dict[int, Steal] = {}
     unclaimed: dict[int, bool] = {}
+    backups: dict[int, frozenset[PeerId]] = {}
     quiet_until: Millis = Millis(0)
 
     def hold(
@@ -85,7 +88,12 @@ class OwnLeases(msgspec.Struct):
         return [kind(tuple(claimed))] if claimed else []
 
     def give_up(
-        self, settlement: Settlement, now: Millis, counts: Counts, mean_ms: float | None
+        self,
+        settlement: Settlement,
+        now: Millis,
+        counts: Counts,
+        mean_ms: float | None,
+        late: Callable[[], frozenset[PeerId]],
     ) -> tuple[list[Entry], list[Effect]]:
         """Drop lapsed claims, and release units that are decided or have enough better claims."""
         released: list[int] = []
@@ -104,7 +112,10 @@ class OwnLeases(msgspec.Struct):
             steal = self.steals.get(number, _NO_STEAL)
             if number in self.unclaimed:  # it gives way to every claim
                 steal = Steal(earlier=tuple(settlement.leases.claimants(number, now)))
-            if settlement.crowded_out(number, self.me, now, counts, steal.earlier, steal.later):
+            crowded = partial(
+                settlement.crowded_out, number, self.me, now, counts, steal.earlier, steal.later
+            )
+            if crowded() and crowded(late().union(self.backups.get(number, ()))):
                 released.append(number)
                 if _worth_stopping(now - held.since, mean_ms):
                     stop_now.append(number)
@@ -151,6 +162,9 @@ class OwnLeases(msgspec.Struct):
         self, settlement: Settlement, claimed: Container[int], stolen: Iterable[int], now: Millis
     ) -> None:
         """Record who had claimed the ``stolen`` ones among the newly ``claimed`` units before."""
+        self.backups = {
+            n: b for n, b in self.backups.items() if n in self.held and n not in claimed
+        }
         self.steals = {n: s for n, s in self.steals.items() if n in self.held and n not in claimed}
         for number in sorted(stolen):
             self.steals[number] = Steal(earlier=tuple(settlement.leases.claimants(number, now)))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Collection, Container, Iterable
 from itertools import chain, islice
 
 import msgspec
@@ -11,6 +11,7 @@ from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.model.permission import Permission
 from p2pfleet.core.rules import claims as rule
 from p2pfleet.core.rules import shards
+from p2pfleet.core.state.volunteer import backups
 from p2pfleet.core.state.volunteer.assignments import Assignments, ExpectedWorkers, Picks
 from p2pfleet.core.state.voting import budget
 from p2pfleet.core.state.voting.settlement import Counts, Settlement
@@ -35,6 +36,7 @@ class ClaimContext(msgspec.Struct, frozen=True):
         other_class: Whether a unit is left to another numeric class.
         expected: Returns the other expected workers of a shard.
         has_frames: Whether all frames of a shard below a position are here.
+        private: Whether the job is private; its keys go only to the replicas that a unit needs.
     """
 
     now: Millis
@@ -49,6 +51,7 @@ class ClaimContext(msgspec.Struct, frozen=True):
     other_class: Callable[[int], bool]
     expected: Callable[[int], ExpectedWorkers]
     has_frames: Callable[[int, AuthorPosition], bool]
+    private: bool = False
 
 
 class UnitSelector(msgspec.Struct):
@@ -147,8 +150,36 @@ class UnitSelector(msgspec.Struct):
             self.cursor = passed_over
         return picked | dict(islice(theirs.items(), room - len(picked)))
 
+    def backups(
+        self,
+        settlement: Settlement,
+        context: ClaimContext,
+        assignments: Assignments,
+        taken: tuple[Container[int], Container[int]],
+        room: int,
+        late: frozenset[PeerId],
+    ) -> Picks:
+        """Choose up to ``room`` units that wait for ``late`` peers, once all units are begun."""
+        if not late or context.private or self.undecided(settlement) > len(settlement.begun):
+            return {}
+        theirs = {number for peer in late for number in settlement.leases.holding[peer]}
+        found = [
+            (number, self._rivals(settlement, assignments, number, context, late))
+            for number in sorted(theirs & self.places.keys(), key=self.places.__getitem__)
+            if not any(number in each for each in (*taken, self.refused))
+            and backups.wanted(settlement, number, late, context.now, context.counts)
+            and self._wants(settlement, number, context, late)
+            and not context.other_class(number)
+        ]
+        return dict(sorted(found, key=lambda each: each[1] is not None)[:room])
+
     def _rivals(
-        self, settlement: Settlement, assignments: Assignments, number: int, context: ClaimContext
+        self,
+        settlement: Settlement,
+        assignments: Assignments,
+        number: int,
+        context: ClaimContext,
+        late: Collection[PeerId] = (),
     ) -> list[PeerId] | None:
         """Return the workers that may claim a unit ahead of this volunteer.
 
@@ -157,13 +188,14 @@ class UnitSelector(msgspec.Struct):
         """
         now, counts = context.now, context.counts
         shard, unit = settlement.shard(number), settlement.units.get(number)
-        flying = [peer for peer in settlement.flying(number, now, counts) if peer != self.me]
+        flying = [peer for peer in settlement.flying(number, now, counts, late) if peer != self.me]
         rivals = [
             peer
             for peer in assignments.before_me(
                 settlement.manifest.salt, shard, settlement.run(number)
             )
             if peer not in flying
+            and peer not in late
             and (unit is None or not (peer in unit.commits or peer in unit.failures))
             and counts(peer)
             and settlement.eligible(number, peer, now)
@@ -171,7 +203,13 @@ class UnitSelector(msgspec.Struct):
         mine = settlement.missing(number, [*flying, *rivals], now)
         return None if mine and assignments.expected[shard].complete else rivals
 
-    def _wants(self, settlement: Settlement, number: int, context: ClaimContext) -> bool:
+    def _wants(
+        self,
+        settlement: Settlement,
+        number: int,
+        context: ClaimContext,
+        late: Collection[PeerId] = (),
+    ) -> bool:
         # This takes a quarter of a volunteer's time in the core, so the cheap tests come first.
         unit = settlement.units.get(number)
         if (unit is not None and unit.final) or not budget.affordable(settlement, number):
@@ -187,7 +225,7 @@ class UnitSelector(msgspec.Struct):
             return False
         if at > now:
             return False
-        others = [p for p in settlement.flying(number, now, context.counts) if p != self.me]
+        others = [p for p in settlement.flying(number, now, context.counts, late) if p != self.me]
         if owed is not None and others:
             return False
         if not settlement.missing(number, others, now):

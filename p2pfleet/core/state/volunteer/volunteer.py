@@ -8,6 +8,7 @@ inputs while other units run, and returns one event per unit. ``answers`` handle
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import partial
 
 import msgspec
 
@@ -17,6 +18,7 @@ from p2pfleet.core.rules import claims as rule
 from p2pfleet.core.rules.backoff import backoff
 from p2pfleet.core.state.volunteer.answers import Answers
 from p2pfleet.core.state.volunteer.assignments import Assignments
+from p2pfleet.core.state.volunteer.backups import late_peers
 from p2pfleet.core.state.volunteer.leases import Held, OwnLeases, Steal
 from p2pfleet.core.state.volunteer.numeric_classes import NumericClasses
 from p2pfleet.core.state.volunteer.selection import ClaimContext, UnitSelector
@@ -134,7 +136,8 @@ class Volunteer(msgspec.Struct):
         entries: list[Entry] = []
         effects: list[Effect] = []
         if leases.held:
-            entries, effects = leases.give_up(settlement, now, context.counts, self.mean_ms)
+            late = partial(late_peers, settlement, self.me, self.slots, self.mean_ms, now)
+            entries, effects = leases.give_up(settlement, now, context.counts, self.mean_ms, late)
             if settlement.dirty or settlement.all_dirty:
                 beyond = budget.beyond(settlement, self.me, now)
                 given, withdrawn = leases.give_back(settlement, leases.held.keys() & beyond)
@@ -224,6 +227,10 @@ class Volunteer(msgspec.Struct):
             for number in list(rivals)[claims:]
             if rivals[number] is None and number not in self.leases.unclaimed
         ]
+        late: frozenset[PeerId] = frozenset()
+        if not rivals and (idle := min(claims, self.slots - len(held))) > 0:
+            late = late_peers(settlement, self.me, self.slots, self.mean_ms, now)
+            rivals = self.selector.backups(settlement, context, self.assignments, taken, idle, late)
         picked = list(rivals)[:claims]
         allowed = budget.within(settlement, picked, now, volunteers)
         if len(allowed) < len(picked):  # others may have claimed the rest of the budget too
@@ -239,15 +246,17 @@ class Volunteer(msgspec.Struct):
         claimed = {number: rivals[number] for number in picked}
         stolen = self.assignments.steal(claimed, settlement.shard, now)
         self.leases.note_steals(settlement, claimed, stolen, now)
+        if late:
+            self.leases.backups.update(dict.fromkeys(picked, late))
         starting = [number for number in (*picked, *early) if number not in stolen]
         return entries, [Execute(settlement.job, number, sources) for number in starting]
 
     def _refill(self, settlement: Settlement, context: ClaimContext, share: float) -> int:
-        """Return how many more units to hold: none until they have fallen to half their target."""
-        held = len(self.held)
+        """Return how many more units to hold: none until a slot or half their target is free."""
+        held, spare = len(self.held), self.slots - 1
         # A job that shares the cores keeps a unit waiting, or it has none when it gets a slot.
         ahead = self.slots if share < 1 else 0
-        if held > max(rule.lease_units_most(self.mean_ms, self.slots) // 2, ahead):
+        if held > max(rule.lease_units_most(self.mean_ms, self.slots) // 2, ahead, spare):
             return 0
         each_ms = None if self.mean_ms is None else self.mean_ms / share
         remaining = self.selector.undecided(settlement) * settlement.at_first
@@ -257,7 +266,7 @@ class Volunteer(msgspec.Struct):
             ahead = 0
         if ahead:
             target = max(target, ahead + 1)
-        return 0 if held > max(target // 2, ahead) else target - held
+        return 0 if held > max(target // 2, ahead, spare) else target - held
 
     def _claimable(self, settlement: Settlement, now: Millis, each_ms: float | None) -> int:
         """Return how many more claims the allowance, and for groups the lease, has room for."""

@@ -48,6 +48,13 @@ def affordable(settlement: Settlement, number: int) -> bool:
     return _left(settlement, settlement.shard(number)) > 0 or _lost(settlement, number)
 
 
+def ample(settlement: Settlement, shard: int) -> bool:
+    """Whether the budget covers the most replicas that a shard's undecided units may take."""
+    terms = settlement.manifest
+    most = settlement.undecided(shard) * terms.stop.replicas_max
+    return terms.effort.budget is None or _left(settlement, shard) >= most
+
+
 def beyond(settlement: Settlement, peer: PeerId, now: Millis) -> list[int]:
     """Return the units that ``peer`` must release because concurrent claims overdrew the budget.
 

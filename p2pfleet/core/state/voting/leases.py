@@ -17,6 +17,8 @@ import msgspec
 
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.rules import sortition
+from p2pfleet.core.rules.claims import LATE_SLACK_MS
+from p2pfleet.core.state.voting.pace import Pace
 
 HOLD_LEASES = 4
 TRIES_MAX = 8
@@ -51,7 +53,8 @@ class Leases(msgspec.Struct):
 
     A claim runs for ``lease_ms`` and can be renewed up to ``hold_ms``. ``gone`` is when the claims
     of a disconnected peer stop counting, and ``ends`` a lower bound on a peer's next expiry.
-    ``wasted`` is the milliseconds that each unit spent under claims dropped without an answer.
+    ``wasted`` is the milliseconds that each unit spent under claims dropped without an answer,
+    and ``stopped`` counts those of them that lasted long enough to have been executions.
     """
 
     lease_ms: int
@@ -62,6 +65,8 @@ class Leases(msgspec.Struct):
     gone: dict[PeerId, Millis] = {}
     ends: dict[PeerId, Millis] = {}
     wasted: dict[int, int] = {}
+    stopped: dict[int, int] = {}
+    paces: dict[PeerId, Pace] = {}
 
     def vanished(self, peer: PeerId, at: Millis) -> None:
         """Stop counting a disconnected peer's claims at ``at``."""
@@ -124,6 +129,8 @@ class Leases(msgspec.Struct):
             if room is None:
                 room = self.room(peer, now, debtor)
                 self.ends[peer] = min(until, self.ends[peer]) if held else until
+                if not held:
+                    self.paces.setdefault(peer, Pace(now)).since = now
             if room:
                 room -= 1
                 if here is None:
@@ -144,12 +151,18 @@ class Leases(msgspec.Struct):
     def abandon(self, peer: PeerId, unit: int, now: Millis) -> None:
         """End a claim without an answer, counting its time as wasted."""
         if unit in self.holding.get(peer, ()):
-            self._waste(unit, self.units[unit][peer], now)
+            lease = self.units[unit][peer]
+            self._waste(unit, lease, now)
             self.release(peer, unit)
+            if not self.holding[peer]:
+                self.paces[peer].ended(lease.since, 0, now)
 
     def _waste(self, unit: int, lease: Lease, now: Millis) -> None:
         if lease.until != _OVER:
-            self.wasted[unit] = self.wasted.get(unit, 0) + min(now, lease.until) - lease.since
+            held_ms = min(now, lease.until) - lease.since
+            self.wasted[unit] = self.wasted.get(unit, 0) + held_ms
+            if held_ms > LATE_SLACK_MS:
+                self.stopped[unit] = self.stopped.get(unit, 0) + 1
 
     def wasted_ms(self, unit: int, now: Millis) -> int:
         """Return how long the unit was held by claims that ended without an answer."""
@@ -170,6 +183,9 @@ class Leases(msgspec.Struct):
 
     def committed(self, peer: PeerId, units: Sequence[int], now: Millis) -> None:
         """End the claims on units that the peer committed to, and raise its allowance."""
+        held = self.holding.get(peer, {})
+        if claimed := [self.units[unit][peer].since for unit in units if unit in held]:
+            self.paces[peer].ended(min(claimed), len(claimed), now)
         for unit in units:
             self.release(peer, unit)
         self._active(peer, now).committed += len(units)
@@ -203,5 +219,6 @@ class Leases(msgspec.Struct):
     def clear(self, unit: int) -> None:
         """Forget all claims on a unit that needs no more work."""
         self.wasted.pop(unit, None)
+        self.stopped.pop(unit, None)
         for peer in self.units.pop(unit, {}):
             self.holding.get(peer, {}).pop(unit, None)

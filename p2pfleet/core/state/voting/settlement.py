@@ -11,7 +11,7 @@ and ``budget`` limits further executions.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Sequence
 from itertools import islice
 
 import msgspec
@@ -277,12 +277,19 @@ class Settlement(msgspec.Struct):
             )
         )
 
-    def flying(self, number: int, now: Millis, counts: Counts) -> list[PeerId]:
-        """Return the peers with a running claim or a recent unrevealed commitment, sorted."""
+    def flying(
+        self, number: int, now: Millis, counts: Counts, late: Collection[PeerId] = ()
+    ) -> list[PeerId]:
+        """Return the peers with a running claim or a recent unrevealed commitment, sorted.
+
+        The claims of ``late`` peers are left out.
+        """
         found: list[PeerId] = []
         claims = self.leases.units.get(number)
         if claims:
             found = [peer for peer, lease in claims.items() if lease.until > now and counts(peer)]
+        if late:
+            found = [peer for peer in found if peer not in late]
         unit = self.units.get(number)
         if found and self.leases.gone:
             here = self.leases.claimants(number, now)
@@ -353,19 +360,21 @@ class Settlement(msgspec.Struct):
         counts: Counts,
         earlier: Container[PeerId] | None = None,
         later: Container[PeerId] = (),
+        late: Collection[PeerId] = (),
     ) -> bool:
         """Whether a claimant should release a unit because other replicas suffice.
 
         Ranks decide only between concurrent claims, not against those known to be ``earlier`` or
         ``later``. Only a thief that has not started passes ``earlier``. It gives way to any one
-        lower rank, because the higher ranks may have started.
+        lower rank, because the higher ranks may have started. The claims of ``late`` peers
+        displace nobody.
         """
         unit = self.units.get(number)
         if not self.trusting and (unit is None or (unit.state == "open" and not unit.failures)):
             ever = {peer, *self.leases.units.get(number, ()), *(unit.commits if unit else ())}
             if len(ever) <= (1 if self._awaits_draft(unit) else self.at_first):  # the usual case
                 return False
-        others = [each for each in self.flying(number, now, counts) if each != peer]
+        others = [each for each in self.flying(number, now, counts, late) if each != peer]
         if self.missing(number, others, now) > 0:
             return False
         unit = self.unit(number)
