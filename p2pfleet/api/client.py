@@ -564,9 +564,12 @@ class Client:
         terms, status = merged(self._terms, checked_terms(terms)), Status(progress)
         client, call = self._background.resource(), self._background.call
         job, rows, concerns = call(client._publish_task, task, source, terms, status)
-        for text in concerns:
-            warnings.warn(text, JobWarning, stacklevel=3)
-        bound, concerns = call(client._finish_task, job, rows, status)
+        try:
+            for text in concerns:
+                warnings.warn(text, JobWarning, stacklevel=3)
+            bound, concerns = call(client._finish_task, job, rows, status)
+        finally:
+            rows.close()
         for text in concerns:
             warnings.warn(text, JobWarning, stacklevel=3)
         if on_bound is not None:

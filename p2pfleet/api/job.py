@@ -47,7 +47,8 @@ class Progress:
     """A snapshot of a job's progress.
 
     Attributes:
-        state: ``active``, ``completed``, ``cancelled``, ``expired`` or ``refused``.
+        state: ``active``, ``completed``, ``cancelled``, ``expired`` or ``refused``; or
+            ``interrupted``, for a task whose last rows were never published.
         units: Total number of units.
         open: Units without a result.
         certified: Units on which enough volunteers agree, but which still wait for audits.

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import logging
-import shutil
 import sys
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, aclosing, closing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -21,18 +20,19 @@ from p2pfleet.adapters.inputs.reading import Refused
 from p2pfleet.adapters.outputs.output_spool import OutputSpools
 from p2pfleet.adapters.outputs.result_rows import FILE, NONE, JobInputs, Join
 from p2pfleet.api.errors import UnitFailed
-from p2pfleet.api.files import Files
 from p2pfleet.api.job import Progress, TrioJob, UnitResult
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.jobs.parts.preparation import Preparation
 from p2pfleet.jobs.results.error_bound import ErrorBound, JobPart, error_bound_of
 from p2pfleet.jobs.results.failures import failure_text
-from p2pfleet.jobs.results.row_text import ROW, RowCount, counted
+from p2pfleet.jobs.results.row_text import ROW, RowCount, counted, is_plain
 from p2pfleet.jobs.results.single_file import task_of
 from p2pfleet.jobs.results.token_rate import TokenRate
+from p2pfleet.jobs.tasks import PreparedTask
 from p2pfleet.jobs.tasks.chunking import DOCUMENT, END, START
 from p2pfleet.jobs.tasks.openai_batch import CUSTOM_ID, PROMPT_TOKENS
 from p2pfleet.node.data_dir import folder_option
-from p2pfleet.runtime.replies.jobs import JOB
+from p2pfleet.runtime.replies.jobs import JOB, SubmitReply
 
 log = logging.getLogger(__name__)
 
@@ -117,14 +117,17 @@ class TaskRows:
     """A task's results, one for each row of its input.
 
     Args:
-        index: The task's row index. A copy is kept in a folder of ``files`` until ``collect`` ends.
+        parts: The task's preparation.
+        data_dir: The node's data folder.
+        scratch: Holds the preparation and its folder. It is closed when ``collect`` ends.
     """
 
-    def __init__(self, index: Path, files: Files) -> None:
-        task = task_of(index)
+    def __init__(self, parts: Preparation, data_dir: Path, scratch: ExitStack) -> None:
+        self._parts, self._index = parts, parts.first.rows
+        task = task_of(self._index)
         assert task is not None
-        self._task, self._data_dir, self._scratch = task, files.data_dir, ExitStack()
-        self._index = Path(shutil.copy(index, self._scratch.enter_context(files.folder())))
+        self._task, self._data_dir, self._scratch = task, data_dir, scratch
+        self._later: list[tuple[Path, int]] = []
         self._states: dict[int, str] = {}  # by item
         self._reasons: dict[int, str] = {}
         self._rows = Counter[int]()
@@ -132,25 +135,33 @@ class TaskRows:
         self._inputs: dict[str, list[Any]] = {}
         self._values: list[tuple[list[int], Any]] = []
 
-    async def collect(self, job: TrioJob, status: Status) -> list[str]:
-        """Wait for ``job`` and take in its results.
+    def close(self) -> None:
+        """Stop preparing, and delete the task's files. Blocks."""
+        self._scratch.close()
+
+    async def collect(
+        self, job: TrioJob, status: Status, job_of: Callable[[SubmitReply], TrioJob]
+    ) -> list[str]:
+        """Publish the other parts of ``job``, wait for all, and take in their results.
 
         Returns:
-            A warning if some rows that were sent have no result.
+            The warnings of those parts, and one if some rows that were sent have no result.
 
         Raises:
             UnitFailed: No row has a result.
-            P2pfleetError: No volunteer joined in time.
+            P2pfleetError: No volunteer joined in time, or not all rows were published.
         """
         fault: Exception | None = None
-        with self._scratch, closing(OutputSpools(self._index.parent)) as spools:
+        concerns: list[str] = []
+        with closing(OutputSpools(self._index.parent)) as spools:
             async with trio.open_nursery() as nursery:
                 if status.shown:
                     nursery.start_soon(_show_progress, job, status, self._task.output == "tokens")
                 try:
-                    async with aclosing(job.result_groups(final=True, names=False)) as groups:
-                        async for group in groups:
-                            await trio.to_thread.run_sync(self._take, group, spools)
+                    for part, first in await self._jobs(job, status, job_of, concerns):
+                        async with aclosing(part.result_groups(final=True, names=False)) as groups:
+                            async for group in groups:
+                                await trio.to_thread.run_sync(self._take, group, first, spools)
                 except Exception as error:  # raised below, or the nursery would wrap it in a group
                     fault = error
                 nursery.cancel_scope.cancel()
@@ -158,16 +169,47 @@ class TaskRows:
                 raise fault
             lost = await trio.to_thread.run_sync(self._join, spools, await job.progress())
         if not lost:
-            return []
+            return concerns
         reason = str(self._errors[lost[0]]).rstrip(".")
         advice = f"While its data folder exists, see: p2pfleet job show {job.id[:12]}"
         advice += folder_option(self._data_dir)
         if not self._states:
             raise UnitFailed(f"no row has a result: {reason}.", advice)
         return [
+            *concerns,
             f"{len(lost):,} of {len(self._errors):,} rows have no result; the first has the index "
-            f"{lost[0]}: {reason}. {advice}"
+            f"{lost[0]}: {reason}. {advice}",
         ]
+
+    async def _jobs(
+        self,
+        job: TrioJob,
+        status: Status,
+        job_of: Callable[[SubmitReply], TrioJob],
+        concerns: list[str],
+    ) -> list[tuple[TrioJob, int]]:
+        """Return each part's job with the number of its first item; several only once they end."""
+        jobs, units = [(job, 0)], self._parts.first.units
+        if self._parts.first.last:
+            return jobs
+
+        def published(part: PreparedTask, reply: SubmitReply) -> None:
+            nonlocal units
+            jobs.append((job_of(reply), units))
+            self._later.append((part.rows, units))
+            units = part.units
+            concerns.extend(reply["warnings"])
+            for text in reply["notes"]:
+                status.note(text, plain=is_plain(text))
+
+        await self._parts.alongside(job._link, job.id, job._ended, published)
+        if not self._parts.submitted:
+            raise P2pfleetError(
+                f"the job {job.id[:12]} was cancelled before all its rows were published.",
+                f"For the results so far: p2pfleet job results {job.id[:12]} --output FILE"
+                + folder_option(self._data_dir),
+            )
+        return jobs
 
     async def error_bound(self, job: TrioJob) -> ErrorBound:
         """Return the bound for the items whose results ``collect`` took from ``job``."""
@@ -178,13 +220,13 @@ class TaskRows:
         counts = settled, len(self._states) - settled, (rows[True], rows[False])
         return error_bound_of([JobPart(await job._basis(), *counts)])
 
-    def _take(self, results: Sequence[UnitResult], spools: OutputSpools) -> None:
+    def _take(self, results: Sequence[UnitResult], first: int, spools: OutputSpools) -> None:
         for result in results:
             if result.state == "failed":
-                self._reasons[result.index] = result.reason
+                self._reasons[first + result.index] = result.reason
             else:
-                self._states[result.index] = result.state
-                spools.add(result.index, result.outputs)
+                self._states[first + result.index] = result.state
+                spools.add(first + result.index, result.outputs)
 
     def _join(self, spools: OutputSpools, progress: Progress) -> list[int]:
         """Match the outputs to the rows; return the rows that were sent but have no result."""
@@ -195,7 +237,7 @@ class TaskRows:
             return f"the job ended early: {progress.reason or f'it is {progress.state}'}"
 
         raw = replace(self._task, columns=lambda values: {})
-        job = JobInputs(progress.units, (), error_of, self._index, raw, self._reasons)
+        job = JobInputs(progress.units, (), error_of, self._index, raw, self._reasons, self._later)
         outputs = spools.finish()
         try:
             join = Join(outputs, job, stack=False, parquet=False, note=log.info)
@@ -271,7 +313,8 @@ async def _show_progress(job: TrioJob, status: Status, counts_tokens: bool) -> N
             progress = Progress.of(view)
             count = str(progress)
             if rows.update(view):
-                checks = ", checking the results" * (rows.done == rows.total and not progress.over)
+                computed = rows.done == rows.total and not rows.more
+                checks = ", checking the results" * (computed and not progress.over)
                 count = f"{rows}, {counted(progress.volunteers, 'volunteer')}{checks}"
             rate = await tokens.text() if counts_tokens else ""
             line = f"{count}{rate and ', '}{rate}{progress.reason and ': '}{progress.reason}"

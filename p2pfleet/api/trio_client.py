@@ -10,7 +10,13 @@ import inspect
 import os
 import warnings
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
+from contextlib import (
+    AbstractContextManager,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+)
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any, Protocol, TypeVar, Unpack, cast
@@ -38,7 +44,7 @@ from p2pfleet.jobs.results.row_text import is_plain, plain_bound
 from p2pfleet.jobs.submit.keywords import check_complete, merged, request_from, with_files
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from p2pfleet.jobs.submit.request import Series, SubmitRequest
-from p2pfleet.jobs.task_request import TaskSource, task_request
+from p2pfleet.jobs.task_request import TaskSource, start_task
 from p2pfleet.jobs.tasks import Task
 from p2pfleet.jobs.tasks.classify import Classify
 from p2pfleet.jobs.tasks.embed import Embed
@@ -349,9 +355,12 @@ class TrioClient:
     ) -> TaskRows:
         terms, status = merged(self._terms, checked_terms(terms)), Status(progress)
         job, rows, concerns = await self._publish_task(task, source, terms, status)
-        for text in concerns:
-            warnings.warn(text, JobWarning, stacklevel=3)
-        bound, concerns = await self._finish_task(job, rows, status)
+        try:
+            for text in concerns:
+                warnings.warn(text, JobWarning, stacklevel=3)
+            bound, concerns = await self._finish_task(job, rows, status)
+        finally:
+            await _closed(rows.close)
         for text in concerns:
             warnings.warn(text, JobWarning, stacklevel=3)
         if on_bound is not None:
@@ -365,7 +374,10 @@ class TrioClient:
         terms: Mapping[str, Any],
         status: Status,
     ) -> tuple[TrioJob, TaskRows, list[str]]:
-        """Publish ``task``; return its job, its empty rows and its warnings. Used by ``Client``."""
+        """Publish ``task``; return its job, its empty rows and its warnings. Used by ``Client``.
+
+        Of a long input, only the first part is published yet. The caller must close the rows.
+        """
         if not isinstance(source.model, _PATHS):
             raise usage_error(
                 f"the model of a task cannot be of type {type(source.model).__name__}.",
@@ -381,16 +393,22 @@ class TrioClient:
             status.update(text)
 
         converter = Converter(lambda _: source.install_converter, step, status.shown)
+        scratch, data_dir = ExitStack(), self._files.data_dir
         try:
-            with self._files.folder() as folder, self._plain():
-                task_files, request = await trio.to_thread.run_sync(
-                    task_request, task, source, self._request({"resume": True, **terms}),
-                    self._files.data_dir, folder, converter, progress,
+            with self._plain():
+                parts = await trio.to_thread.run_sync(
+                    start_task, task, source, self._request({"resume": True, **terms}), data_dir,
+                    scratch.enter_context(self._files.folder()), converter, progress,
                 )  # fmt: skip
-                rows = await trio.to_thread.run_sync(TaskRows, task_files.rows, self._files)
+                scratch.callback(parts.close)
+                task_files = parts.first
+                rows = await trio.to_thread.run_sync(TaskRows, parts, data_dir, scratch)
                 status.noun = task_files.noun
                 status.update(f"{task_files.count:,} rows read; testing the model", now=True)
-                answer = await SUBMIT.call(self._link, **request.params())
+                answer = await parts.submit(self._link)
+        except BaseException:
+            await _closed(scratch.close)
+            raise
         finally:
             status.clear()
         job = self._job(answer)
@@ -405,7 +423,7 @@ class TrioClient:
     ) -> tuple[ErrorBound, list[str]]:
         """Wait for a task's job and fill ``rows``; return their bound and any warnings."""
         try:
-            concerns = await rows.collect(job, status)
+            concerns = await rows.collect(job, status, self._job)
         finally:
             status.clear()
         bound = await rows.error_bound(job)
@@ -549,6 +567,11 @@ async def open_client(
                     nursery.cancel_scope.cancel()
             finally:
                 files.close()
+
+
+async def _closed(close: Callable[[], None]) -> None:
+    with trio.CancelScope(shield=True):
+        await trio.to_thread.run_sync(close)
 
 
 def _callers_level() -> int:

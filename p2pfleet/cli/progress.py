@@ -100,6 +100,8 @@ class JobProgress:
     def _row_facts(self, job: JobView, done: int, total: int, now: float) -> str:
         # The time before the first result goes into loading the model, so it is left out.
         left = self._pace.update(done, total, now) if done else None
+        if job.get("preparing"):  # the end is not in sight
+            left, total = None, done + 1
         volunteers = job["volunteers"]
         nobody = "" if upload_summary(job) or _here(job) else "waiting for volunteers"
         present = counted(volunteers, "volunteer") if volunteers else nobody

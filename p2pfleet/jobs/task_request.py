@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from p2pfleet.jobs.convert import Converter, find_model
-from p2pfleet.jobs.submit.keywords import with_files
+from p2pfleet.jobs.parts.preparation import Preparation, needs_all_rows
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.tasks import PreparedTask, Task, prepare_task
+from p2pfleet.jobs.tasks.builder import Cuts
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,7 +25,7 @@ class TaskSource:
     install_converter: bool
 
 
-def task_request(
+def start_task(
     task: Task,
     source: TaskSource,
     request: SubmitRequest,
@@ -31,17 +33,25 @@ def task_request(
     folder: Path,
     converter: Converter,
     progress: Callable[[int], None],
-) -> tuple[PreparedTask, SubmitRequest]:
-    """Find the model, write the task's files into ``folder``, and add them to ``request``.
+    whole: bool = False,
+) -> Preparation:
+    """Find the model, and write the task's files into ``folder`` until a first job is ready.
 
-    Blocks. For ``progress`` and the errors, see :func:`prepare_task`.
+    That job has all rows if the input is short, with ``whole``, or if the terms need it. Blocks.
+    For ``progress`` and the errors, see :func:`prepare_task`.
     """
     # The store needs a POSIX system, and this module must import on any.
-    from p2pfleet.jobs.results.unfinished import first_unit_names
+    from p2pfleet.jobs.results.unfinished import first_unit_names, has_longer_job
 
     found, unfinished = find_model(source.model, task, converter), first_unit_names(data_dir)
-    files = prepare_task(
-        task, found, source.items, folder, progress, unfinished=unfinished, sheet=source.sheet
-    )
-    fields = {"rows": str(files.rows.absolute()), "decoding": files.decoding}
-    return files, with_files(request, files.model, [files.inputs], files.name, **fields)
+
+    def may_cut(name: str, units: int) -> bool:
+        """Keep the input whole if it may have been published so, which only that would resume."""
+        return not (request.resume and has_longer_job(data_dir, name, units))
+
+    def build(count: Callable[[int], None], ready: Callable[[PreparedTask], None]) -> PreparedTask:
+        cuts = None if whole or needs_all_rows(request) else Cuts(may_cut, ready)
+        prepare = partial(prepare_task, unfinished=unfinished, sheet=source.sheet, cuts=cuts)
+        return prepare(task, found, source.items, folder, count)
+
+    return Preparation(build, request, source.items, folder, progress)

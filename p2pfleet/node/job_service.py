@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Annotated, Any, cast
 
@@ -19,17 +20,28 @@ from p2pfleet.adapters.store import FilePacks, SqliteStore
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import Malformed, P2pfleetError, option, suggest, usage_error
-from p2pfleet.core.model.ids import Digest, JobId, Millis, cid_sha256, peer_text
+from p2pfleet.core.model.ids import Digest, JobId, Millis, cid_sha256, peer_text, sha256
 from p2pfleet.core.model.job import BlobRef, Limits, PrivateTable
 from p2pfleet.core.rules.jobs_record import jobs_key
 from p2pfleet.core.state.job.job import FAILURES_KEPT, REMOVED, Ended
 from p2pfleet.core.state.node.survey import JobNeeds
 from p2pfleet.core.wire.messages import Manifest
+from p2pfleet.jobs.parts.publisher import TaskPublisher
+from p2pfleet.jobs.parts.record import Place
+from p2pfleet.jobs.parts.view import task_account
 from p2pfleet.jobs.results.items import JobItems
-from p2pfleet.jobs.results.outcomes import ANSWERS_MAX, Answer, Changes, Cursor, Followed, Outcomes
+from p2pfleet.jobs.results.outcomes import (
+    ANSWERS_MAX,
+    WAIT_MAX_S,
+    Answer,
+    Changes,
+    Cursor,
+    Followed,
+    Outcomes,
+)
 from p2pfleet.jobs.results.reader import signed_retry
 from p2pfleet.jobs.results.summary import Account, account_at
-from p2pfleet.jobs.results.writer import RETRY, write_results
+from p2pfleet.jobs.results.writer import REPORT, RETRY, Parts, WholeTask, part_folder, write_results
 from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate, with_offers
 from p2pfleet.jobs.submit.estimate.line import Line, Shrinking
 from p2pfleet.jobs.submit.estimate.request import EstimateRequest
@@ -68,6 +80,7 @@ from p2pfleet.runtime.uploads import UploadMeter, with_upload
 from p2pfleet.runtime.views import custody_view, ended_view, job_view, spent_view
 
 SPENT_TIMEOUT_S, SPENT_POLL_S = 1.0, 0.05
+TASK_POLL_S = 0.1
 DISCOVERY_S, DISCOVERY_POLL_S = 10.0, 0.5
 
 Index = Annotated[int, msgspec.Meta(ge=0, lt=2**32)]
@@ -106,8 +119,13 @@ class JobService:
         self._link: tuple[JobId, str | None] | None = None
         self._energy_awaited: set[JobId] = set()
         self._custody_cache: dict[JobId, tuple[float, CustodyView]] = {}
+        self._tasks = TaskPublisher(
+            self.config.data_dir / SUBMITTED, self.submitter, self.outcomes, self.packs,
+            self._is_stored, self._manifest,
+            lambda job: self.driver.carry_out(ev.CancelRequested(job)),
+        )  # fmt: skip
         self._public = PublicFigures(
-            self.config.data_dir, self._node, self.store, self.packs, self.executor.fetch, self.job
+            self.config.data_dir, self._node, self.store, self.packs, self.executor.fetch, self._one
         )
 
     # ---- publishing --------------------------------------------------------------------------
@@ -119,14 +137,24 @@ class JobService:
         return answer(await self.submitter.submit(request, prepared.append), prepared)
 
     @rpc
+    async def submit_part(self, request: SubmitRequest, place: Place) -> SubmitReply:
+        """See :meth:`TaskPublisher.submit`. The other methods treat the parts as one job."""
+        return await self._tasks.submit(request, place)
+
+    @rpc
     async def retry(self, job: JobId, changes: dict[str, Any]) -> SubmitReply:
         """Publish the unanswered items of a finished own job as a new job.
 
         ``changes`` replaces fields of the original ``SubmitRequest``.
         """
         prepared: list[PreparedJob] = []
-        items = await self.outcomes.unanswered(job)
-        new = await self.submitter.retry(job, self._manifest(job), items, changes, prepared.append)
+        parts = self._tasks.retriable(job)
+        items = await self.outcomes.unanswered(*self._tasks.jobs(job))
+        if (record := self._tasks.record(job)) is not None:
+            changes = {"name": record.name, **changes}
+        manifest = self._manifest(job)
+        new = await self.submitter.retry(job, manifest, items, changes, prepared.append, parts)
+        await self._tasks.close(job)
         return answer(new, prepared)
 
     @rpc
@@ -178,7 +206,7 @@ class JobService:
 
     def views(self) -> list[JobView]:
         """Describe the jobs that the core knows: ended ones, then open ones, each oldest first."""
-        return [self.outcomes.view(job) for job in self._known()]
+        return [self._tasks.view(job) for job in self._tasks.folded(self._known())]
 
     def own_jobs(self) -> tuple[list[JobView], int]:
         """Describe the known own jobs, and count the unknown ones in this node's jobs record."""
@@ -188,8 +216,8 @@ class JobService:
     @rpc
     async def jobs(self) -> list[JobView]:
         """Return :meth:`views`, once the state that they show is durable."""
-        for job in self._known():
-            await self.outcomes.refresh(job)
+        for job in self._tasks.folded(self._known()):
+            await self._tasks.refresh(job)
         views = self.views()
         await self.driver.durable()
         return views
@@ -197,8 +225,15 @@ class JobService:
     @rpc
     async def job(self, job: JobId, leaving: bool = False) -> JobView:
         """Describe a job. With ``leaving``, first ask its volunteers to copy its inputs now."""
-        if leaving:
-            await self.driver.submit(ev.PublisherLeaving(job, self._node.me))
+        for part in self._tasks.jobs(job) if leaving else ():
+            await self.driver.submit(ev.PublisherLeaving(part, self._node.me))
+        await self._tasks.refresh(job)
+        view = self._tasks.view(job)
+        await self.driver.durable()
+        return view
+
+    async def _one(self, job: JobId) -> JobView:
+        """Describe a job by itself, also if it is the first part of a task."""
         await self.outcomes.refresh(job)
         view = self.outcomes.view(job)
         await self.driver.durable()
@@ -214,9 +249,12 @@ class JobService:
     @rpc
     async def account(self, job: JobId) -> Account | None:
         """Report who computed a job, where answers differed and how it progressed."""
-        batching = self.outcomes.batching(job)
-        await self.driver.durable()
-        return await trio.to_thread.run_sync(account_at, self.store, job, batching)
+        record, found = self._tasks.record(job), []
+        for part in self._tasks.jobs(job):
+            batching = self.outcomes.batching(part)
+            await self.driver.durable()
+            found.append(await trio.to_thread.run_sync(account_at, self.store, part, batching))
+        return found[0] if record is None else task_account(record, [*filter(None, found)])
 
     @rpc
     async def recall(self) -> None:
@@ -311,6 +349,10 @@ class JobService:
             raise _unknown_job(job.hex())
         return stored
 
+    def _is_stored(self, job: JobId) -> bool:
+        stored = self.store.job(job)
+        return job in self._node.jobs or (stored is not None and stored.state != REMOVED)
+
     def _now(self) -> Millis:
         return Millis(self.clock.monotonic_ms())
 
@@ -330,12 +372,26 @@ class JobService:
     @rpc
     async def ended(self, job: JobId, wait_s: float = 0) -> JobView:
         """See :meth:`Outcomes.ended`."""
-        return await self.outcomes.ended(job, wait_s)
+        if self._tasks.record(job) is None:
+            return await self.outcomes.ended(job, wait_s)
+        deadline = trio.current_time() + min(wait_s, WAIT_MAX_S)
+        while True:  # no event says that a client has stopped preparing
+            view = await self.job(job)
+            if view["state"] != "active" or trio.current_time() >= deadline:
+                return view
+            await trio.sleep(TASK_POLL_S)
 
     @rpc
     async def follow(self, job: JobId) -> Followed:
         """See :meth:`Outcomes.follow`."""
-        return await self.outcomes.follow(job)
+        followed = await self.outcomes.follow(job)
+        for part in self._tasks.jobs(job)[1:]:  # ``batching`` stays that of the first
+            followed["letters"] += await self.outcomes.letters(part)
+        return (
+            followed
+            if self._tasks.record(job) is None
+            else {**followed, "job": await self.job(job)}
+        )
 
     @rpc
     async def answers(self, job: JobId, units: Annotated[list[int], FEW]) -> list[Answer]:
@@ -357,10 +413,12 @@ class JobService:
     @rpc
     async def scan(self, job: JobId) -> JobView:
         """Screen an own job's settled outputs; return its view, which counts malformed items."""
-        await self._own_view(job)
-        await self._cipher(job, self._manifest(job))  # fetches a lost table
-        await self.outcomes.scan(job)
-        return self.outcomes.view(job)
+        for part in self._tasks.jobs(job):
+            await self._own_view(part)
+            await self._cipher(part, self._manifest(part))  # fetches a lost table
+            await self.outcomes.scan(part)
+        await self._tasks.refresh(job, everything=True)
+        return self._tasks.view(job)
 
     async def _own_view(self, job: JobId) -> JobView:
         await self._await_energy_reports(job)
@@ -375,6 +433,25 @@ class JobService:
 
     async def _write_results(
         self, job: JobId, output: Path, outputs: bool, file: dict[str, Any] | None
+    ) -> WrittenResults:
+        """Write the folder of a job. That of a task holds the evidence of its later parts."""
+        if self._tasks.record(job) is None:
+            return await self._write_job(job, output, outputs, file)
+        view, reports = await self.scan(job), []
+        jobs = [JobId(bytes.fromhex(part["job"])) for part in view["parts"]]
+        start = view["parts"][0]["units"]
+        for number, part in enumerate(jobs[1:], 1) if outputs or file is not None else ():
+            folder, inner = part_folder(output, number), None if file is None else dict[str, Any]()
+            await self._write_job(part, folder, outputs, inner, outputs_at=(output, start))
+            reports.append(sha256(await trio.Path(folder / REPORT).read_bytes()).hex())
+            start += view["parts"][number]["units"]
+        names = chain.from_iterable(map(self.submitter.unit_names, jobs))
+        parts = Parts(len(jobs), view["prepared"], tuple(reports))
+        whole = WholeTask(parts, view, names) if outputs or file is not None else None
+        return {**await self._write_job(job, output, outputs, file, task=whole), "job": view}
+
+    async def _write_job(
+        self, job: JobId, output: Path, outputs: bool, file: dict[str, Any] | None, **part: Any
     ) -> WrittenResults:
         view = await self._own_view(job)
         # What follows reads the disk, which lags a moment behind the core.
@@ -413,6 +490,7 @@ class JobService:
             retry_of=retry_of,
             signer=self.signer,
             retry_report=await trio.to_thread.run_sync(signed_retry, output, self._node.me, job),
+            **part,
         )
         await trio.to_thread.run_sync(write)
         return written
@@ -440,6 +518,8 @@ class JobService:
     @rpc
     async def unit_run(self, job: JobId, unit: int) -> UnitRun:
         """Run one item in the local sandbox without telling peers. Calls run one at a time."""
+        job, start = self._tasks.part_with(job, unit)
+        unit -= start
         known = self._node.jobs.get(job) or self._ended(job)
         publisher = known.manifest.publisher
         sources = sorted(self._node.membership.present(), key=lambda peer: peer != publisher)
@@ -476,15 +556,18 @@ class JobService:
                 "Only its publisher can cancel a job.",
                 f"Use the publisher's {option('data_dir')}.",
             )
-        await self.driver.carry_out(ev.CancelRequested(job))
+        await self._tasks.cancel(job)
 
     @rpc
     async def fetched(self, job: JobId) -> None:
         """Record that the user has saved a finished job's results, so they may be evicted."""
         await self.driver.durable()
-        ledger = await self.outcomes.refresh(job)
-        if ledger is None or ledger.saved:  # otherwise only the outputs say which items failed
-            await trio.to_thread.run_sync(self.finished.fetched, job)
+        if job not in self._tasks.folded([job]) or not await self._tasks.close(job):
+            return  # the results of the whole task are still to be fetched
+        for part in self._tasks.jobs(job):
+            ledger = await self.outcomes.refresh(part)
+            if ledger is None or ledger.saved:  # otherwise only the outputs say which items failed
+                await trio.to_thread.run_sync(self.finished.fetched, part)
 
     @rpc
     async def remove(self, jobs: list[str], unfetched: bool = False) -> Removal:
@@ -493,15 +576,17 @@ class JobService:
         An active or foreign job is an error. Results that were never fetched need ``unfetched``.
         """
         found = list(dict.fromkeys(map(self.find_job, jobs)))
+        parts = [part for job in found for part in self._tasks.removable(job)]
         await self.driver.durable()
-        unsaved = await trio.to_thread.run_sync(self.finished.unfetched, found)
+        unsaved = self._tasks.folded(await trio.to_thread.run_sync(self.finished.unfetched, parts))
         if unsaved and not unfetched:
             return Removal(removed=[], unfetched=[job.hex() for job in unsaved], freed_bytes=0)
         freed = 0
-        for job in found:
+        for job in parts:
             await self.driver.carry_out(ev.RemovalRequested(job))
             self.outcomes.forget(job)
             freed += await trio.to_thread.run_sync(self.finished.clear, job)
+            await self._tasks.forget(job)
         return Removal(removed=[job.hex() for job in found], unfetched=[], freed_bytes=freed)
 
 

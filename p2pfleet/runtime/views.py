@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import cast
 
 import msgspec
 
@@ -69,7 +70,7 @@ def job_view(node: Node, job: Job, now: Millis, custody: CustodyView) -> JobView
     ended = job.ended("active", None, now)
     waiting_rows = 0 if job.publisher is None else job.publisher.judge.rows_waiting()
     return {
-        **ended_view(ended),
+        **cast("JobView", ended_view(ended)),
         "rows": _rows_view(ended.audits.rows, waiting_rows),
         "running": job.settlement.running(now),
         "auditing": _auditing(job),

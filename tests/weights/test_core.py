@@ -15,7 +15,7 @@ from p2pfleet.core.rules.admission import table_fault
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Drop, Keep
 from p2pfleet.core.wire.tables import with_options
-from p2pfleet.jobs.submit.retry import Retried, StoredUnits
+from p2pfleet.jobs.submit.retry import Retried, Source, StoredUnits
 from p2pfleet.runtime.executor.inputs import packs_known
 from tests.core.state.node.test_cheap_keys import MALLORY, PAULA, deliver, disk, joined, offer, only
 
@@ -66,7 +66,7 @@ def test_weights_are_kept_beyond_the_custody_quota_and_dropped_with_the_model(mo
 def test_a_retry_uses_the_store_only_while_it_has_the_weights(tmp_path):
     packs = FilePacks(tmp_path, 2**30)
     manifest = SimpleNamespace(model=packs.add(b"x"), table=packs.add(encode(table(BLOB))))
-    retried = Retried(b"job", manifest, (0,), ("0",), "")
+    retried = Retried(b"job", manifest, (0,), "", (Source(manifest, {0: "0"}),))
     assert StoredUnits.pinned(retried, packs, b"holder") is None
     packs.add(WEIGHTS)
     assert StoredUnits.pinned(retried, packs, b"holder") is not None

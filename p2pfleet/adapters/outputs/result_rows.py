@@ -11,7 +11,7 @@ Files and messages call an item a unit, as the commands do.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -56,6 +56,7 @@ class JobInputs:
         task: How the task that the row index names turns outputs into columns.
         rejected: Receives each item whose output does not fit its rows, and why, before
             ``error_of`` is asked about it.
+        later: For a task in parts, each further row index, and the task's number for its item 0.
     """
 
     items: int = 0
@@ -64,6 +65,17 @@ class JobInputs:
     row_index: Path | None = None
     task: TaskResults | None = None
     rejected: dict[int, str] = field(default_factory=dict)
+    later: Sequence[tuple[Path, int]] = ()
+
+    def indexed_rows(self) -> Iterator[IndexedRows]:
+        """Read the row indexes as one."""
+        if self.row_index is not None:
+            yield from read_row_index(self.row_index)
+            for index, first in self.later:
+                import pyarrow.compute as pc
+
+                for rows in read_row_index(index):
+                    yield replace(rows, units=pc.add(rows.units, first))
 
     def name_of(self, item: int) -> str | None:
         """Return the name of ``item``, if it is known."""
@@ -179,7 +191,7 @@ class Join:
         self._sources: list[str] = []
         self._first_items: list[int] = []
         self._unsent = 0
-        for batch in self._index():
+        for batch in self.job.indexed_rows():
             self._survey(batch)
         self._reject(self._misfits())
         self._loose = np.flatnonzero(self._input_rows[:NONE] == 0)
@@ -215,9 +227,6 @@ class Join:
         return (rows, rows - int(self._sent[self.done].sum())) if self._sources else None
 
     # ---- planning ----------------------------------------------------------------------------
-
-    def _index(self) -> Iterator[IndexedRows]:
-        return iter(()) if self.job.row_index is None else read_row_index(self.job.row_index)
 
     def _survey(self, batch: IndexedRows) -> None:
         items, offsets = _places(batch)
@@ -358,7 +367,7 @@ class Join:
         loose, number = self._loose, 0
         first_items = iter(self._first_items)
         source = None
-        for batch in self._index():
+        for batch in self.job.indexed_rows():
             if batch.source != source:
                 source = batch.source
                 before, loose = np.split(loose, [np.searchsorted(loose, next(first_items))])

@@ -14,7 +14,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from p2pfleet.adapters.inputs.row_index import ROW_DATA, read_row_index
+from p2pfleet.adapters.inputs.row_index import ROW_DATA
 from p2pfleet.adapters.outputs.cell_text import json_objects, plain_text, spreadsheet_text
 from p2pfleet.adapters.outputs.output_spool import Cells
 from p2pfleet.adapters.outputs.result_rows import (
@@ -100,7 +100,7 @@ def write_jsonl(stream: IO[bytes], join: Join) -> None:
     table = _Table(join)
     if join.task and join.task.json_lines and (index := join.job.row_index):
         rows = (row for batch in table.batches() for row in batch.to_pylist())
-        data = (text for batch in read_row_index(index) for text in batch.data.to_pylist())
+        data = (text for batch in join.job.indexed_rows() for text in batch.data.to_pylist())
         whole = ({**row, ROW_DATA: text} for row, text in zip(rows, data, strict=True))
         for line in join.task.json_lines(whole, int(index.stat().st_mtime)):
             stream.write(f"{json.dumps(line, default=str)}\n".encode())

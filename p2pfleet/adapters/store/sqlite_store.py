@@ -48,14 +48,15 @@ _sealed_decoder = msgspec.msgpack.Decoder(Sealed)
 _seed_decoder = msgspec.msgpack.Decoder(SeedData)
 
 
-def active_own_jobs(path: Path) -> list[JobId]:
+def active_own_jobs(path: Path, state: str = "active") -> list[JobId]:
     """Return the unfinished jobs that the store's node published, whether or not it is running.
 
+    With another ``state``, return the jobs that ended in it.
     A missing or unreadable store has none: the node reports what is wrong when it opens the store.
     """
     if path.is_file():
         with suppress(sqlite3.Error), closing(read_only(path)) as connection:
-            rows = connection.execute("SELECT job FROM jobs WHERE own AND state = 'active'")
+            rows = connection.execute("SELECT job FROM jobs WHERE own AND state = ?", (state,))
             return [JobId(job) for (job,) in rows]
     return []
 

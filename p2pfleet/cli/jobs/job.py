@@ -102,13 +102,15 @@ def show(output: Output, place: DataDir, job_id: str) -> None:
     found, account = with_job_node(output, place, body)
     hidden = [
         "failures", "reason", "custody", "energy", "priority", "deadline_ms", "budget", "basis",
-        "counted", "done", "waiting", "auditing",
+        "counted", "done", "waiting", "auditing", "parts", "prepared", "preparing",
     ]  # fmt: skip
     if not found["counted"]:
         hidden += ["open", "certified", "settled", "contested", "failed"]
     if _restored(found):
         hidden += ["running", "votes", "volunteers", "seconds"]
     lines = [f"{key:<14}{value}" for key, value in found.items() if key not in hidden]
+    if parts := found.get("parts"):
+        lines.append(f"{'parts':<14}{', '.join(part['job'][:12] for part in parts)}")
     lines += [f"{'effort':<14}{effort_text(found)}"]
     lines += [f"{'custody':<14}{custody_text(found['custody'])}"] if found["custody"] else []
     lines += [f"{'energy':<14}{energy_text(found['energy'])}"] if found["energy"] else []
@@ -194,7 +196,7 @@ def results(
     saved = with_job_node(output, place, body, advice)
     # The last retry covers every unit that still had no result.
     last = saved.retries[-1] if saved.retries else saved.job
-    complete = succeeded(last) and is_over(last)
+    complete = succeeded(last) and is_over(last) and saved.job.get("prepared", True)
     if not is_over(last):
         output.note("The job is still active: ask again later for the remaining results.")
     by_row = counts_rows(saved.job, saved)

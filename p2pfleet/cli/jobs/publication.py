@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from p2pfleet.cli.hints import command
 from p2pfleet.cli.jobs.custody import CUSTODY_TIMEOUT_S, CustodyWait
@@ -34,6 +34,12 @@ from p2pfleet.node.own_publishers import remember_publisher
 from p2pfleet.ports.control import Link
 from p2pfleet.runtime.replies.jobs import JOB, JobView, SubmitReply, TermsView
 
+if TYPE_CHECKING:
+    from p2pfleet.jobs.parts.preparation import Preparation
+
+
+_CONTINUE = "The same command continues the job; finished rows are not computed again."
+
 
 @dataclass
 class Submission:
@@ -50,6 +56,8 @@ class Submission:
         counts_tokens: The job generates text, so progress shows tokens a second.
         noun: What progress and summary call a row, if the job has rows; ``None`` counts units.
         plain: Print no technical notes, and the job's id only if the command detaches.
+        whole: Prepare all rows of a task before publishing any.
+        parts: A task whose later rows are published while the command waits.
     """
 
     job: str = ""
@@ -64,6 +72,8 @@ class Submission:
     counts_tokens: bool = False
     noun: str | None = ROW
     plain: bool = False
+    whole: bool = False
+    parts: Preparation | None = None
     unfinished: set[Path] = field(default_factory=set)
 
     def published(self, output: Output, answer: SubmitReply) -> None:
@@ -73,8 +83,31 @@ class Submission:
             output.early(self.job)
         if self.resumed:
             output.note("resuming the identical job that was started earlier (--anew: a new one)")
+        self._findings(output, answer)
+
+    def _findings(self, output: Output, answer: SubmitReply) -> None:
         notes = (note for note in answer["notes"] if not self.plain or is_plain(note))
         self.tell(output, answer["warnings"], notes)
+
+    async def waiting(
+        self, link: Link, output: Output, wait: Callable[[], Awaitable[JobView | None]]
+    ) -> JobView | None:
+        """Run ``wait``, which returns ``None`` to detach, and publish a task's later parts."""
+        if self.parts is None:
+            return await wait()
+        found = await self.parts.alongside(
+            link, self.job, wait, lambda part, answer: self._findings(output, answer)
+        )
+        if found is None and not (await JOB.call(link, job=self.job))["prepared"]:
+            raise P2pfleetError(
+                "interrupted before all rows were published.", _CONTINUE, ExitCode.INTERRUPTED
+            )
+        return found
+
+    @property
+    def is_preparing(self) -> bool:
+        """Whether some rows are not published yet, so that the job needs this command."""
+        return self.parts is not None and not self.parts.submitted
 
     def tell(self, output: Output, warnings: Iterable[str], notes: Iterable[str]) -> None:
         """Print findings, and keep the warnings for the JSON document."""
@@ -137,6 +170,8 @@ def publish(
     def kept() -> str:
         if submission.local:
             return ""
+        if submission.is_preparing:
+            return _CONTINUE
         if not embedded:
             return "The node keeps the job."
         return f"The job is saved. Resume it with: {stay()}  "
@@ -168,7 +203,7 @@ def publish(
         elif submission.detached:
             found = None if embedded else await prompt.wait(until_stored, cancel)
         elif wait or embedded:
-            found = await prompt.wait(until_over, cancel)
+            found = await submission.waiting(link, output, partial(prompt.wait, until_over, cancel))
         if found is None:
             submission.detached |= embedded
             found = await (until_stored() if embedded else JOB.call(link, job=job))
@@ -214,6 +249,8 @@ def publish(
             raise
         message, advice, code = error.message, error.suggestion, error.code
         document = getattr(error, "document", {})
+    if code == ExitCode.INTERRUPTED and submission.is_preparing:
+        advice = _CONTINUE
     told = {"job": {"id": submission.job}, "warnings": submission.warnings}
     raise CommandFailed(message, advice, code, {**told, "terms": submission.terms, **document})
 

@@ -16,6 +16,7 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest, usage_error
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.scratch import scratch_folder
 from p2pfleet.ports.control import Link
+from p2pfleet.runtime.replies.jobs import JOB
 
 
 @click.command(epilog=exit_codes(ExitCode.NO_NODE, ExitCode.NO_PEERS))
@@ -57,6 +58,9 @@ def report(
                 job = await collectable_job(link, output, job_id)
                 folder = held.enter_context(scratch_folder(place.folder))
                 await link.call("results", job=job, output=str(folder), outputs=False)
+                if parts := (await JOB.call(link, job=job)).get("parts"):
+                    others = ", ".join(part["job"][:12] for part in parts[1:]) or "none yet"
+                    output.note(f"A report covers one part of this job. The others are: {others}")
                 return folder
 
             page = make_page(with_job_node(output, place, body), outputs=False)

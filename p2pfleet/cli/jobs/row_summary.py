@@ -35,7 +35,11 @@ def row_summary(job: JobView, saved: Saved | None = None, noun: str = ROW) -> li
     if any(one["settled"] for one in jobs):
         bound = error_bound_of([JobPart.of(one) for one in jobs])
         lines.append(f"checks: {plain_bound(bound.sentence, noun)}")
-    reasons = [last["reason"], *(failure["reason"] for failure in last["failures"])]
+    reasons = [
+        jobs[0]["reason"] * (not jobs[0].get("prepared", True)),
+        last["reason"],
+        *(failure["reason"] for failure in last["failures"]),
+    ]
     lines += [
         f"reason: {one}" for one in list(dict.fromkeys(filter(None, reasons)))[:REASONS_SHOWN]
     ]

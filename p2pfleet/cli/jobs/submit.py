@@ -177,6 +177,7 @@ def launch(
         _check_network(place)
     suggested = source.default_output if source.always_saves else None
     submission = Submission(detached=detach, local=local, output=to or suggested)
+    submission.whole = detach or dry_run or local
     interruptions = Interruptions()
     with interruptions.raised(), ExitStack() as held:
         if target is not None and not dry_run:
@@ -202,6 +203,8 @@ def launch(
         timeout_s = LOCAL_TIMEOUT_S if local else VOLUNTEER_TIMEOUT_S
 
         def start(link: Link) -> Awaitable[SubmitReply]:
+            if submission.parts is not None:
+                return submission.parts.submit(link)
             if run is None:
                 return SUBMIT.call(link, **request.params())
             return run.submit(link, output, request)

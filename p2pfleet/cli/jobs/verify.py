@@ -259,6 +259,7 @@ def _document(
         "by_newcomers_alone": found.newcomers,
         "with_endorsements": found.endorsed,
         "ringers": found.ringers,
+        "parts": found.parts,
         "snapshots": [
             {
                 "hash": used.hash,

@@ -116,6 +116,8 @@ def verify_command(results: Path, place: DataDir | None, publisher: str | None =
 
 def succeeded(job: JobView) -> bool:
     """Return whether every unit has a certified or settled result."""
+    if not job.get("prepared", True):
+        return False
     if not job["counted"]:
         return job["state"] == "completed"
     return job["certified"] + job["settled"] == job["units"] and not job["failed"]

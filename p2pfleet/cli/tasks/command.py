@@ -110,7 +110,8 @@ def _run(
         held: ExitStack, data_dir: Path, request: SubmitRequest, submission: Submission
     ) -> SubmitRequest:
         # Imported only now, so that the nodes of --local start meanwhile.
-        from p2pfleet.jobs.task_request import TaskSource, task_request
+        from p2pfleet.jobs.parts.preparation import with_task
+        from p2pfleet.jobs.task_request import TaskSource, start_task
         from p2pfleet.jobs.tasks import task_class
 
         task = task_class(kind)(**own)
@@ -125,19 +126,24 @@ def _run(
         output.note(f"loading the model {model}")
         source = TaskSource(model, inputs[0] if len(inputs) == 1 else list(inputs), sheet, yes)
         with output.while_busy(lambda: f"preparing: {read:,} rows read" if read else ""):
-            prepared, request = task_request(
-                task, source, request, data_dir, folder, converter(output, yes), count
-            )
+            parts = start_task(
+                task, source, request, data_dir, folder, converter(output, yes), count,
+                submission.whole,
+            )  # fmt: skip
+        held.callback(parts.close)
+        prepared = parts.first
+        submission.parts = None if prepared.last else parts
         if request.strict and prepared.warnings:
             raise P2pfleetError(
                 " ".join(prepared.warnings), "Nothing was published, because of --strict."
             )
         if verbose:
-            output.note(f"prepared {prepared.count:,} rows as {prepared.units:,} units")
+            first = "" if prepared.last else "the first "
+            output.note(f"prepared {first}{prepared.count:,} rows as {prepared.units:,} units")
         submission.noun, submission.plain = None if verbose else prepared.noun, not verbose
         submission.tell(output, prepared.assumptions + prepared.warnings, prepared.notes)
         submission.counts_tokens = prepared.decoding is not None
-        return request
+        return with_task(request, prepared)
 
     stem = inputs[0].absolute().stem if len(inputs) == 1 else ""
     unused = unused_path(f"{stem}-{default.stem}", default.suffix)

@@ -46,6 +46,21 @@ FIXED_OUTPUT_MARGIN = 2
 EXECUTIONS_PER_VOLUNTEER = 8
 MIN_BATCHES = 8
 
+OPEN_PARTS = 2
+"""The unfinished jobs of a long task: volunteers go on with one while the other ends."""
+PART_BYTES = 2 * 2**30
+PART_UNITS = 250_000
+
+
+def part_is_full(number: int, size: float, input_bytes: int, units: int) -> bool:
+    """Whether the part ``number`` of a long task, from 0, takes no more rows.
+
+    Its ``size`` is in multiples of a first part. Sizes double, so the parts are few, and the next
+    one is ready in time if preparing is twice as fast as computing. Changing this rule keeps
+    interrupted tasks from resuming.
+    """
+    return size >= 2 ** min(number, 64) or input_bytes >= PART_BYTES or units >= PART_UNITS
+
 
 class Load(NamedTuple):
     """What is known of a job's items.

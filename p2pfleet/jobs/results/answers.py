@@ -42,6 +42,7 @@ class RetryOf(msgspec.Struct, frozen=True):
 
 class _Request(msgspec.Struct, frozen=True):
     rows: str | None = None
+    name: str = ""
 
 
 class JobNote(msgspec.Struct, frozen=True):

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from decimal import ROUND_CEILING, Context, Decimal
 from itertools import accumulate
-from typing import NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
 from msgspec.structs import asdict, replace
 
@@ -121,6 +121,39 @@ def error_bound_of(parts: Sequence[JobPart], noun: str = "unit") -> ErrorBound:
         rows=results if has_rows else None,
         own=tally.own,
     )
+
+
+def joint_basis(bases: Sequence[BasisView | None]) -> BasisView | None:
+    """Return the basis of all settled results of a task's parts, given the basis of each."""
+    known = [basis for basis in bases if basis is not None]
+    used = [one for one in known if one["settled"] or one["findings"] or one["skipped"]]
+    if len(used) < 2:
+        return next(iter(used or known), None)
+    rows = [one["rows"] for one in used]
+    bound = error_bound_of(
+        [
+            JobPart(one, one["settled"], 0, (counts["settled"], 0) if counts else None)
+            for one, counts in zip(used, rows, strict=True)
+        ]
+    )
+    blocks = (one["block"] for one in used if one["covered"])
+    joint = {
+        **_sums(used),
+        "block": max(blocks, default=used[-1]["block"]),
+        "level": used[-1]["level"],
+        "ratchet": 0,
+        "wrong_share_max": bound.wrong_share_max,
+        "confidence": bound.confidence,
+        "token_gap": max(one["token_gap"] for one in used),
+        "rows": _sums(rows) if all(rows) else None,
+        "sentence": bound.sentence,
+    }
+    return cast("BasisView", joint)
+
+
+def _sums(counts: Sequence[Any]) -> dict[str, int]:
+    names = [name for name in counts[0] if all(type(one.get(name)) is int for one in counts)]
+    return {name: sum(one[name] for one in counts) for name in names}
 
 
 def _pooled(parts: Sequence[JobPart]) -> AuditTally:

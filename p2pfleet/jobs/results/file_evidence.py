@@ -22,12 +22,14 @@ from p2pfleet.adapters.outputs.row_digests import TAG_BYTES, Columns, FileDigest
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.durable_file import replacing
-from p2pfleet.jobs.results.writer import BATCH_HASHED, REPORT, RETRY, SIGNATURE
+from p2pfleet.jobs.results.writer import BATCH_HASHED, PARTS, REPORT, RETRY, SIGNATURE
 
 FORMAT = 1
 TAGS = "rows.bin"
 _FILES = "|".join(map(re.escape, (*BATCH_HASHED, REPORT, SIGNATURE)))
-_MEMBER = re.compile(rf"{re.escape(TAGS)}|(?:{RETRY}/){{0,64}}(?:{_FILES})")
+_MEMBER = re.compile(
+    rf"{re.escape(TAGS)}|(?:{PARTS}/[0-9]{{1,6}}/|(?:{RETRY}/){{0,64}})(?:{_FILES})"
+)
 _UNPACKED_MIN, _UNPACKED_FACTOR = 512 * 2**20, 20
 """An archive may unpack to this size, or to this multiple of its own."""
 

@@ -176,20 +176,22 @@ class Outcomes:
         expected = await trio.to_thread.run_sync(outputs.expected)
         return expected, outputs.failures if ledger is None else ledger.current_failures
 
-    async def unanswered(self, job: JobId) -> list[int]:
-        """Return the items of a finished job of this node's own that have no result.
+    async def unanswered(self, *jobs: JobId) -> list[int]:
+        """Return the items without a result of a finished own job, or of the parts of one.
 
         Raises:
             P2pfleetError: There is nothing to retry.
         """
-        view = self._core_view(job)
-        if not view["own"] or view["state"] == "active":
+        if any(not view["own"] or view["state"] == "active" for view in map(self._core_view, jobs)):
             raise usage_error(
                 "Only a job that you published and that has ended can be retried.",
                 suggest("See `{}`.", "job list --own"),
             )
-        await self.scan(job)
-        items = [item for item, letter in enumerate(await self.letters(job)) if letter not in "cs"]
+        letters = ""
+        for job in jobs:
+            await self.scan(job)
+            letters += await self.letters(job)
+        items = [item for item, letter in enumerate(letters) if letter not in "cs"]
         if not items:
             raise usage_error("Every unit of that job has an answer.", "There is nothing to retry.")
         return items

@@ -21,22 +21,25 @@ class RowCount:
     Attributes:
         done: The highest count so far. It does not fall when a result is computed again.
         total: The rows that volunteers were sent.
+        more: Further rows are being prepared.
     """
 
     def __init__(self, noun: str = ROW) -> None:
         self.done = self.total = 0
+        self.more = False
         self._noun = noun
 
     def update(self, job: JobView) -> bool:
         """Take in a job's view, and return whether it counts rows."""
         if not (rows := job["rows"]):
             return False
-        self.total = rows["total"]
+        self.total, self.more = rows["total"], job.get("preparing", False)
         self.done = min(self.total, max(self.done, rows["computed"]))
         return True
 
     def __str__(self) -> str:
-        return f"{self.done:,} of {counted(self.total, self._noun)} computed"
+        more = ", preparing more" if self.more else ""
+        return f"{self.done:,} of {counted(self.total, self._noun)} computed{more}"
 
 
 def counted(count: int, noun: str) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from functools import partial
+from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -80,6 +81,7 @@ class JobResults:
         self._link, self._data_dir, self._job, self._note = link, data_dir, job, note
         self._noted = JobNote()
         self._names: Sequence[str] = ()
+        self._parts: list[tuple[str, int]] = []
         self._reasons: dict[int, str] = {}
         self._rejected: dict[int, str] = {}
 
@@ -152,6 +154,12 @@ class JobResults:
         noted = self._noted = JobNote.read(self._data_dir, self._job)
         self._names, items = noted.names(), self.views[0]["units"]
         index, task = row_index_path(self._data_dir, self._job), None
+        parts = self.views[0].get("parts", [])
+        starts = accumulate(part["units"] for part in parts)
+        self._parts = [(part["job"], start) for part, start in zip(parts[1:], starts, strict=False)]
+        if self._parts:
+            notes = (JobNote.read(self._data_dir, part["job"]) for part in parts)
+            self._names = [name for note in notes for name in note.names()]
         # A retry numbers its items anew, so no row index describes it.
         indexed = noted.retry_of is None and index.is_file()
         if noted.retry_of is not None:
@@ -167,8 +175,9 @@ class JobResults:
                 "are missing. Rows are in the order of the units. That is not the input's order "
                 "for embed, classify, or a table with ragged or unreadable rows."
             )
+        later = [(row_index_path(self._data_dir, job), start) for job, start in self._parts]
         return JobInputs(
-            items, self._names, self._error, index if indexed else None, task, self._rejected
+            items, self._names, self._error, index if indexed else None, task, self._rejected, later
         )
 
     def _outputs(self) -> Iterator[tuple[int, Mapping[str, Array]]]:
@@ -176,11 +185,12 @@ class JobResults:
         job, noted = self._job, self._noted
         numbers: Sequence[int] = range(self.views[0]["units"])
         while True:
-            for item, value in self._final_values(job):
-                if isinstance(value, str):
-                    self._reasons[numbers[item]] = value
-                else:
-                    yield numbers[item], value
+            for part, start in ((job, 0), *(self._parts if job == self._job else ())):
+                for item, value in self._final_values(part):
+                    if isinstance(value, str):
+                        self._reasons[numbers[start + item]] = value
+                    else:
+                        yield numbers[start + item], value
             if noted.retry is None:
                 return
             job, noted = noted.retry, JobNote.read(self._data_dir, noted.retry)

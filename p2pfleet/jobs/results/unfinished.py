@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from p2pfleet.adapters.store.pack_index import spare_owners
 from p2pfleet.adapters.store.sqlite_store import active_own_jobs
 from p2pfleet.jobs.results.answers import JobNote
 
@@ -12,3 +13,16 @@ def first_unit_names(data_dir: Path) -> set[str]:
     """Return the name of the first unit of each unfinished job published from ``data_dir``."""
     notes = (JobNote.read(data_dir, job.hex()) for job in active_own_jobs(data_dir / "node.sqlite"))
     return {names[0] for note in notes if (names := note.names())}
+
+
+def has_longer_job(data_dir: Path, name: str, items: int) -> bool:
+    """Whether a job ``name`` with more than ``items`` is active, or completed but not fetched."""
+    store = data_dir / "node.sqlite"
+    jobs = set(active_own_jobs(store, "completed"))
+    if jobs:
+        jobs -= spare_owners(data_dir / "packs" / "packs.sqlite")
+    notes = (JobNote.read(data_dir, job.hex()) for job in (*active_own_jobs(store), *jobs))
+    return any(
+        note.request is not None and note.request.name == name and len(note.names()) > items
+        for note in notes
+    )

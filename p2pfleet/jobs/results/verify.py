@@ -16,7 +16,7 @@ import msgspec
 
 from p2pfleet.adapters.outputs.unit_file import outputs_path, read_outputs_file
 from p2pfleet.core.errors import Malformed, P2pfleetError, usage_error
-from p2pfleet.core.model.ids import Digest, FrameHash, PeerId
+from p2pfleet.core.model.ids import Digest, FrameHash, PeerId, sha256
 from p2pfleet.core.model.job import Exact, FixedQuorum
 from p2pfleet.core.rules.certificate import check_certificate, passed
 from p2pfleet.core.wire.batches import Item
@@ -25,6 +25,7 @@ from p2pfleet.core.wire.tensors import digest_of
 from p2pfleet.core.wire.verified import VerifiedFrame, VerifiedManifest, VerifiedSnapshot
 from p2pfleet.jobs.results.basis import checked_basis, restated
 from p2pfleet.jobs.results.batches import Batching
+from p2pfleet.jobs.results.error_bound import joint_basis
 from p2pfleet.jobs.results.reader import (
     Problems,
     check_files,
@@ -43,15 +44,22 @@ from p2pfleet.jobs.results.unsigned import Unsigned, unsigned_files
 from p2pfleet.jobs.results.writer import (
     CERTIFICATES,
     FAILURES,
+    PARTS,
     REPORT,
     SIGNATURE,
     UNSIGNED_FORMAT,
+    Parts,
     UnitLine,
     malformed_path,
+    part_folder,
 )
 from p2pfleet.runtime.crypto.private_jobs import encrypted_output
 
 _STATES = ("settled", "certified", "contested", "failed")
+_COUNTS = (
+    "units", "settled", "certified", "failed", "open", "outputs", "audited", "single", "newcomers",
+    "endorsed",
+)  # fmt: skip
 
 
 class UsedSnapshot(msgspec.Struct, frozen=True):
@@ -78,6 +86,7 @@ class Verification(msgspec.Struct, frozen=True):
     signed audit tally, of an empty tally if unsigned, and ``None`` if there are problems.
     ``unsigned`` are the other files of the folder that has the outputs. Only those in ``outputs/``
     are among the ``problems``, because the rest cannot change what the folder proves.
+    A task may have been published as several jobs, its ``parts``; the counts then cover all.
     """
 
     job: str
@@ -103,6 +112,7 @@ class Verification(msgspec.Struct, frozen=True):
     format: int = UNSIGNED_FORMAT
     basis: dict[str, Any] | None = None
     unsigned: tuple[Unsigned, ...] = ()
+    parts: int = 1
 
 
 class Examined(msgspec.Struct, frozen=True):
@@ -126,16 +136,48 @@ def verify_results(folder: Path, trust: VerifiedSnapshot | None = None) -> Verif
     publisher's records and by these. Raises :class:`P2pfleetError` if the folder is no results
     folder at all, or ``trust`` is about another network.
     """
-    return examine(folder, folder, trust).verification
+    return verify_task(folder, folder, trust)
+
+
+def verify_task(folder: Path, outputs: Path | None, trust: VerifiedSnapshot | None) -> Verification:
+    """Verify ``folder`` like :func:`examine`, and count all parts of a task as one job."""
+    first = _Examiner(folder, outputs, trust)
+    first.examine_parts(folder)
+    found = first.run().verification
+    if first.parts is None:
+        return found
+    each = [found, *(part for _, part in first.later)]
+    problems = found.problems
+    if not first.parts.prepared:
+        problems += (
+            "these are the results of only the first rows: the job was interrupted or cancelled "
+            "before the rest of its input was published",
+        )
+    ringers = [one.ringers for one in each if one.ringers is not None]
+    sums: dict[str, Any] = {name: sum(getattr(one, name) for one in each) for name in _COUNTS}
+    bases: list[Any] = [one.basis for one in each]
+    return msgspec.structs.replace(
+        found,
+        **sums,
+        voters=len(first.voters.union(*(part.voters for part, _ in first.later))),
+        ringers=sum(ringers) if ringers else None,
+        snapshots=tuple(used for one in each for used in one.snapshots),
+        basis=None if problems else joint_basis(bases),
+        problems=problems,
+        parts=first.parts.count,
+    )
 
 
 def examine(folder: Path, outputs: Path | None, trust: VerifiedSnapshot | None = None) -> Examined:
     """Verify ``folder`` like :func:`verify_results`, and also return what was read.
 
     ``outputs`` is the results folder that holds the outputs. With ``None``, neither they nor the
-    commitments to them are checked.
+    commitments to them are checked. Of a task's later parts, only the problems are returned.
     """
-    return _Examiner(folder, outputs, trust).run()
+    examiner = _Examiner(folder, outputs, trust)
+    if outputs is not None:
+        examiner.examine_parts(outputs)
+    return examiner.run()
 
 
 def rule_in_words(manifest: Manifest) -> str:
@@ -157,10 +199,17 @@ def rule_in_words(manifest: Manifest) -> str:
 
 
 class _Examiner:
-    """One verification of a folder: its evidence, and counts over the valid certificates."""
+    """One verification of a folder: its evidence, and counts over the valid certificates.
 
-    def __init__(self, folder: Path, outputs: Path | None, trust: VerifiedSnapshot | None) -> None:
-        self.folder, self.trust = folder, trust
+    For a later part of a task, ``first`` is the number that ``outputs`` gives to its first item.
+    """
+
+    def __init__(
+        self, folder: Path, outputs: Path | None, trust: VerifiedSnapshot | None, first: int = 0
+    ) -> None:
+        self.folder, self.trust, self.first = folder, trust, first
+        self.parts: Parts | None = None
+        self.later: list[tuple[_Examiner, Verification]] = []
         problems = self.problems = Problems()
         report = self.report = read_report(folder)  # first: a newer format may have a new manifest
         self.sealed = read_manifest(folder)
@@ -174,7 +223,7 @@ class _Examiner:
         self.frames = read_frames(folder, self.sealed, terms, problems)
         self.snapshots = read_snapshots(folder, problems)
         self.keys: dict[int, str] = {}  # of a private job's outputs, which a report leaves out
-        if outputs is not None and outputs != folder:
+        if outputs is not None and outputs != folder and not first:
             read = lines(outputs / CERTIFICATES, report.line, problems)
             self.keys = {line.unit: line.key for _, line in read if line.key is not None}
         batching = read_batching(folder, self.manifest, report, problems)
@@ -189,6 +238,37 @@ class _Examiner:
         self.records: set[str] = set()  # the files of malformed items that a digest covers
         self.voters: set[PeerId] = set()
         self.weighed: Counter[Digest] = Counter()
+
+    def examine_parts(self, folder: Path) -> None:
+        """Verify the later parts of this job, which the results in ``folder`` name and hold."""
+        report = self.report
+        if folder != self.folder and PARTS in (report := read_report(folder)).fields:
+            check_signature(folder, self.manifest.publisher, self.job, report, self.problems)
+        try:
+            self.parts = msgspec.convert(report.fields.get(PARTS), Parts | None)
+        except msgspec.ValidationError:
+            self.problems.add(f"{REPORT} has an invalid list of parts")
+        if self.parts is None:
+            return
+        if len(self.parts.reports) != self.parts.count - 1:
+            self.problems.add(f"{REPORT} does not name all {self.parts.count} parts")
+        first = self.batching.items
+        for number, digest in enumerate(self.parts.reports, 1):
+            inner, where = part_folder(folder, number), part_folder(Path(), number).as_posix()
+            if sha256(read_report(inner).data).hex() != digest:
+                self.problems.add(
+                    f"{where}/ is missing or not the one that the publisher signed: get the "
+                    "results again"
+                )
+                return
+            part = _Examiner(inner, self.outputs, self.trust, first)
+            found = part.run().verification
+            if found.publisher != self.manifest.publisher or not found.signed:
+                self.problems.add(f"{where}/ is not signed by this job's publisher")
+            for problem in found.problems:
+                self.problems.add(f"in {where}/: {problem}")
+            self.later.append((part, found))
+            first += part.batching.items
 
     def run(self) -> Examined:
         manifest, problems, counts = self.manifest, self.problems, self.counts
@@ -240,10 +320,15 @@ class _Examiner:
         return Examined(verification, *evidence, self.batching, self.failures)
 
     def _unsigned(self) -> list[Unsigned]:
-        if self.outputs is None:
+        if self.outputs is None or self.first:
             return []
-        outputs = (f"outputs/{name}" for name in self.files)
-        own = {*self.report.hashed, REPORT, SIGNATURE, *outputs, *self.records}
+        own: set[str] = set()
+        for number, part in enumerate((self, *(part for part, _ in self.later))):
+            folder = part_folder(Path(), number) if number else Path()
+            own.update(
+                (folder / one).as_posix() for one in (*part.report.hashed, REPORT, SIGNATURE)
+            )
+            own.update(part.records, (f"outputs/{name}" for name in part.files))
         return unsigned_files(self.outputs, own)
 
     def _answered(self, unit: int) -> int:
@@ -322,11 +407,13 @@ class _Examiner:
         files = []
         for item in span:
             if item in self.failures:
-                items.append(read_failed_record(self.outputs, item, self.failures[item]))
+                items.append(
+                    read_failed_record(self.outputs, self.first + item, self.failures[item])
+                )
                 if isinstance(items[-1], bytes):
-                    self.records.add(malformed_path(Path(), item).as_posix())
+                    self.records.add(malformed_path(Path(), self.first + item).as_posix())
                 continue
-            path = outputs_path(self.outputs, item)
+            path = outputs_path(self.outputs, self.first + item)
             files.append(path.name)
             try:
                 items.append(read_outputs_file(path, self.batching.item_bytes_max))

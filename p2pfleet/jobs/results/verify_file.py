@@ -26,7 +26,7 @@ from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.jobs.results.file_evidence import FORMAT, TAGS, SignedFile, unpacked
 from p2pfleet.jobs.results.folder import FORMATS, format_of
 from p2pfleet.jobs.results.reader import Problems, check_retry, newer_format, read_report
-from p2pfleet.jobs.results.verify import Verification, examine
+from p2pfleet.jobs.results.verify import Verification, verify_task
 from p2pfleet.jobs.results.writer import RETRY
 
 NAMED_MAX = 20
@@ -113,7 +113,7 @@ def _examine(
     try:
         claimed = read_report(folder).fields.get("file")
         while inner.is_dir():
-            found, problems = examine(inner, None, trust).verification, Problems()
+            found, problems = verify_task(inner, None, trust), Problems()
             if not found.signed:
                 raise Malformed("it lacks the publisher's signature, or was changed since")
             check_retry(inner, read_report(inner), problems)

@@ -11,6 +11,7 @@ malformed/000017.bin the bytes that settled for item 17, if they are no valid ou
 report.json          for people and scripts; written last, with the hashes of the files above
 signature.json       the publisher's signature of report.json
 retry/               the results folder of the job that retried this one's unanswered items
+parts/2/             the evidence of a task's second job, whose outputs are in outputs/ too
 """
 
 from __future__ import annotations
@@ -71,18 +72,44 @@ MALFORMED_FOLDER = "malformed"
 REPORT = "report.json"
 SIGNATURE = "signature.json"
 RETRY = "retry"
+PARTS = "parts"
 HASHED = (MANIFEST, SNAPSHOTS, FRAMES, CERTIFICATES)
 """The files whose hashes stand in the report."""
 BATCH_HASHED = (*HASHED, TABLE, FAILURES)
 """The same for a batched job."""
-OWN_NAMES = (*BATCH_HASHED, REPORT, SIGNATURE, "outputs", MALFORMED_FOLDER, RETRY)
+OWN_NAMES = (*BATCH_HASHED, REPORT, SIGNATURE, "outputs", MALFORMED_FOLDER, RETRY, PARTS)
 UNSIGNED_FORMAT = 1
 """The version of a folder without a signature, and of one whose report names no version."""
 FORMAT = 2
 BATCH_FORMAT = 3
 ROWS_FORMAT = 4
-"""Format 2 or 3 whose error bound counts rows."""
+"""Format 2 or 3 whose error bound counts rows, or that has parts."""
 """The version of the folder of a batched job, and the newest."""
+
+
+class Parts(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The field ``parts`` in the report of a task that was published as ``count`` jobs.
+
+    ``prepared`` says that they have all rows of the input. ``reports`` has the SHA-256 of the
+    report of each but the first.
+    """
+
+    count: int
+    prepared: bool
+    reports: tuple[str, ...]
+
+
+class WholeTask(NamedTuple):
+    """What the report of a task's first part says about all parts."""
+
+    parts: Parts
+    view: JobView
+    names: Iterable[str]
+
+
+def part_folder(folder: Path, number: int) -> Path:
+    """Return where a results folder has the evidence of the part ``number``, from 0."""
+    return folder / PARTS / str(number + 1)
 
 
 class SealedText(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -289,6 +316,8 @@ def write_results(
     failures_of: Callable[[int], list[Failure]] | None = None,
     expected: Expected = (),
     file: Mapping[str, Any] | None = None,
+    task: WholeTask | None = None,
+    outputs_at: tuple[Path, int] | None = None,
 ) -> dict[str, Any]:
     """Write everything that is decided so far into ``folder``, and return the report.
 
@@ -306,6 +335,8 @@ def write_results(
         expected: An item that does not have these outputs is written as a failure.
         file: The hashes of a results file whose evidence this is; empty for its retries. The report
             then leaves out the inputs' names, the job's state and who was given keys.
+        task: Given for the first part of a task.
+        outputs_at: For a later part, the task's folder and its number for this job's first item.
 
     Raises:
         P2pfleetError: The folder cannot be written, or an output is missing or damaged.
@@ -322,6 +353,7 @@ def write_results(
     frames = {frame_hash(sealed): sealed for sealed in store.job_frames(stored.job)}
     manifest: Manifest = decode(stored.manifest.body, Manifest, MAX_FRAME_BYTES)
     batching = batching or Batching(manifest.units)
+    home, first = outputs_at or (folder, 0)
     kind = BatchLine if batching.size else UnitLine
     lines: list[UnitLine] = []
     certificates: list[Certificate] = []
@@ -347,9 +379,9 @@ def write_results(
             failed = failures_among(items, span)
             for index, record, item in zip(span, records, items, strict=True):
                 if isinstance(item, bytes):
-                    yield index, item
+                    yield first + index, item
                 elif isinstance(record, bytes):
-                    _set_aside(folder, index, record)
+                    _set_aside(home, first + index, record)
         elif state == "settled" and failures_of is not None:
             failed = failures_of(unit)
         no_batch = sum(reason == NOT_A_BATCH for _, reason in failed) == len(span)
@@ -361,10 +393,10 @@ def write_results(
         lines.append(kind.of(state, certificate, key))
 
     if batching.size and outputs:  # too many files to sync one by one
-        write_many_outputs(folder, collect())
+        write_many_outputs(home, collect())
     else:
         for unit, bundle in collect():
-            write_outputs(folder, unit, bundle)
+            write_outputs(home, unit, bundle)
     wanted = _frames_behind(certificates, frames)
     for hashed, sealed in frames.items():
         own = opened(sealed).entries if sealed.signer == stored.manifest.signer else ()
@@ -401,6 +433,9 @@ def write_results(
         "keys_given": None if lock is None else _readers(store, stored.job, batching),
         "key_delegate": None if delegate is None else _delegated(store, stored.job, delegate),
     }
+    if task is not None:
+        report |= {"format": ROWS_FORMAT, PARTS: msgspec.to_builtins(task.parts)}
+        report |= {"job": dict(task.view), "unit_names": list(task.names) if file is None else []}
     if file is not None:
         left_out = ("course", "unit_names", "keys_given", "key_delegate")
         report = {key: value for key, value in report.items() if key not in left_out}

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Generator, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.model.ids import JobId
@@ -18,21 +18,28 @@ from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.executor.unit_keys import SecretOf
 
 
+class Source(NamedTuple):
+    """A job that has retried items, and their ``names`` by its own numbers, in ascending order."""
+
+    manifest: Manifest
+    names: Mapping[int, str]
+
+
 @dataclass(frozen=True)
 class Retried:
     """The units of a job that are published again.
 
     Attributes:
-        names: What each of ``units`` is called.
         inputs: The fingerprint of the job's input files.
+        sources: That job, or those of its parts that have some of ``units``.
         rows: The rows in each of ``units``, if the job counted them.
     """
 
     job: JobId
     manifest: Manifest
     units: tuple[int, ...]
-    names: tuple[str, ...]
     inputs: str
+    sources: tuple[Source, ...]
     rows: RowLayout = NO_ROWS
 
     def told(self) -> dict[str, Any]:
@@ -45,26 +52,34 @@ class StoredUnits:
     """Retried units whose model and inputs are still in the packs."""
 
     retried: Retried
-    table: UnitTable
+    tables: tuple[UnitTable, ...]
+
+    @property
+    def table(self) -> UnitTable:
+        """The table of the first source. All have the same model."""
+        return self.tables[0]
 
     @classmethod
     def pinned(cls, retried: Retried, packs: FilePacks, holder: bytes) -> StoredUnits | None:
         """Pin what a retry needs for ``holder``; return ``None`` if a part is gone. Blocks."""
-        manifest = retried.manifest
-        if not packs.pin_present(holder, [manifest.table]):
-            return None
-        table = decode_table(packs.read(manifest.table))
-        units = set(map(options_of(table).unit_of, retried.units))
-        needed = {manifest.model, *(table.packs[table.units[unit].pack] for unit in units)}
-        needed.update(blob.cid for blob in options_of(table).weights)
-        return cls(retried, table) if packs.pin_present(holder, sorted(needed)) == needed else None
+        tables, needed = [], {retried.manifest.model}
+        for manifest, items in retried.sources:
+            if not packs.pin_present(holder, [manifest.table]):
+                return None
+            tables.append(table := decode_table(packs.read(manifest.table)))
+            units = set(map(options_of(table).unit_of, items))
+            needed.update(table.packs[table.units[unit].pack] for unit in units)
+            needed.update(blob.cid for blob in options_of(table).weights)
+        present = packs.pin_present(holder, sorted(needed)) == needed
+        return cls(retried, tuple(tables)) if present else None
 
     def read(self, packs: Packs, secret_of: SecretOf) -> Generator[tuple[str, bytes], None, None]:
         """Yield each unit's name and input, decrypted if the job is private. Blocks."""
-        salt = self.retried.manifest.salt
-        lock = JobCipher(secret_of(salt), salt) if isinstance(self.table, PrivateTable) else None
-        options, held, inputs = options_of(self.table), -1, []
-        for item, name in zip(self.retried.units, self.retried.names, strict=True):
-            if (unit := options.unit_of(item)) != held:
-                held, inputs = unit, stored_items(packs, self.table, unit, options.batch > 0, lock)
-            yield name, inputs[item - options.items_of(unit).start]
+        for (manifest, names), table in zip(self.retried.sources, self.tables, strict=True):
+            salt = manifest.salt
+            lock = JobCipher(secret_of(salt), salt) if isinstance(table, PrivateTable) else None
+            options, held, inputs = options_of(table), -1, []
+            for item, name in names.items():
+                if (unit := options.unit_of(item)) != held:
+                    held, inputs = unit, stored_items(packs, table, unit, options.batch > 0, lock)
+                yield name, inputs[item - options.items_of(unit).start]

@@ -33,7 +33,7 @@ from p2pfleet.jobs.submit.fingerprint import SameJob
 from p2pfleet.jobs.submit.input_files import input_files
 from p2pfleet.jobs.submit.prepare import PreparedJob
 from p2pfleet.jobs.submit.request import SubmitRequest
-from p2pfleet.jobs.submit.retry import Retried, StoredUnits
+from p2pfleet.jobs.submit.retry import Retried, Source, StoredUnits
 from p2pfleet.jobs.submit.rows.staging import StagedRows
 from p2pfleet.jobs.submit.sizing import measures
 from p2pfleet.jobs.submit.submission import LEAST_LIMITS, comparable
@@ -85,16 +85,19 @@ class Submitter:
         request: SubmitRequest,
         drafted: Callable[[PreparedJob], None] | None = None,
         retried: Retried | None = None,
+        among: Sequence[JobId] | None = None,
     ) -> JobId:
         """Read, check and publish a job; when this returns the job is durable.
 
         ``drafted`` hears what the checks found, before the job is published. It hears nothing where
         ``request.resume`` found the same job unfinished. Raises :class:`P2pfleetError` for whatever
-        is wrong with it.
+        is wrong with it. With ``among``, only those jobs can be resumed.
         """
         node = self._driver.node
         own = [job.id for job in node.jobs.values() if job.own] if request.resume else []
-        if request.resume and (request.resume_completed or request.rows):
+        if among is not None:
+            own = list(among)
+        elif request.resume and (request.resume_completed or request.rows):
             ended = [job.id for job in node.ended.values() if job.own and job.state == "completed"]
             if ended:
                 await self._driver.durable()  # the store must know that they have ended
@@ -284,10 +287,12 @@ class Submitter:
         units: Sequence[int],
         changes: Mapping[str, Any],
         drafted: Callable[[PreparedJob], None],
+        parts: Sequence[tuple[JobId, Manifest, range]] = (),
     ) -> JobId:
         """Publish a job of these ``units`` of an own ``job`` that is over, with some terms changed.
 
-        Limits that neither the first request nor ``changes`` give are fitted again.
+        Limits that neither the first request nor ``changes`` give are fitted again. A task that
+        was published in ``parts`` gives each with its range of items.
 
         Raises:
             P2pfleetError: The job was retried before, or its stored inputs were evicted and its
@@ -310,11 +315,9 @@ class Submitter:
             asked = {**note["request"], **dict.fromkeys(_fitted(note)), **over, **changes}
             known = asked["units"] or range(max(units) + 1)
             asked["units"] = [known[unit] for unit in units]
-            known_names = UnitNames.of(note["unit_names"])
-            names = tuple(known_names[unit] for unit in units)
-            retried = Retried(
-                job, manifest, tuple(units), names, note["inputs"], _rows_of(note, units)
-            )
+            whole = parts or [(job, manifest, range(max(units) + 1))]
+            found = await trio.to_thread.run_sync(self._retried, whole, units)
+            retried = Retried(job, manifest, tuple(units), note["inputs"], *found)
         except (KeyError, IndexError, TypeError, ValueError) as error:
             raise P2pfleetError(
                 "This node no longer has the job's original request.",
@@ -330,6 +333,22 @@ class Submitter:
         note["retry"] = made.hex()
         await trio.to_thread.run_sync(replace_file, self._place(job), msgspec.json.encode(note))
         return made
+
+    def _retried(
+        self, parts: Sequence[tuple[JobId, Manifest, range]], units: Sequence[int]
+    ) -> tuple[tuple[Source, ...], RowLayout]:
+        """Find ``units`` in the jobs that have them, and count their rows."""
+        sources, layouts = [], []
+        for job, manifest, span in parts:
+            if items := [unit - span.start for unit in units if unit in span]:
+                note = self._read(job)
+                names = UnitNames.of(note["unit_names"])
+                sources.append(Source(manifest, {item: names[item] for item in items}))
+                layouts.append(_rows_of(note, items))
+        counts = tuple(count for layout in layouts for count in layout.counts)
+        return tuple(sources), RowLayout(
+            counts, task=layouts[0].task, vocabulary=layouts[0].vocabulary
+        )
 
     def _note(
         self, job: JobId, request: SubmitRequest, draft: PreparedJob, retried: Retried | None

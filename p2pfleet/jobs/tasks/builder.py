@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from p2pfleet.adapters.inputs import Array, bundle_from_arrays
 from p2pfleet.adapters.inputs.bundle_file import SUFFIX, BundleWriter
@@ -16,6 +16,7 @@ from p2pfleet.adapters.models import ModelSource, read_parts, write_weights
 from p2pfleet.core.errors import usage_error
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import MAX_UNITS
+from p2pfleet.core.rules.terms import part_is_full
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.jobs.submit.request import MAX_NAME_CHARS
 from p2pfleet.jobs.tasks.sources import BadItem, Chunk, read_source
@@ -51,6 +52,7 @@ class PreparedTask:
         assumptions: Warnings about settings that the model does not state. Unlike ``warnings``,
             they do not make ``--strict`` refuse the job.
         noun: What messages call a row: a picture, a prompt, or a row.
+        last: No part follows. The counts include earlier parts; only the last has ``warnings``.
     """
 
     model: Path
@@ -65,6 +67,19 @@ class PreparedTask:
     decoding: Decoding | None = None
     assumptions: tuple[str, ...] = ()
     noun: str = "row"
+    last: bool = True
+
+
+class Cuts(NamedTuple):
+    """How a long input becomes several jobs, its parts.
+
+    Attributes:
+        allowed: Asked once, with the task's name and the units of what would be the first part.
+        ready: Receives each part but the last. It may block.
+    """
+
+    allowed: Callable[[str, int], bool]
+    ready: Callable[[PreparedTask], None]
 
 
 class Encoder(Protocol):
@@ -72,9 +87,11 @@ class Encoder(Protocol):
 
     ``window`` is the number of rows that are sorted by length together, ``at_once`` the number
     that keeps all cores busy, and ``notes`` are the choices that were made for the user.
+    ``first_part`` is the summed length of the rows in the first job of a long input.
     """
 
     window: int
+    first_part: int = 2**20
     at_once: int = 1
     notes: list[str]
 
@@ -131,6 +148,7 @@ class JobBuilder:
         progress: Callable[[int], None],
         unfinished: Collection[str] = (),
         sheet: str | None = None,
+        cuts: Cuts | None = None,
     ) -> None:
         self.model = model
         self.about: dict[str, Any] = {}
@@ -143,15 +161,15 @@ class JobBuilder:
         self._onnx, self._sheet = model.onnx, sheet
         self._unfinished, self._word = unfinished, "item"
         self._first_fault, self._takes = "", "texts"
-        self._open = ExitStack()
+        self._cuts, self._part = cuts, 0
+        self._open, self._files = ExitStack(), ExitStack()
 
     def build(self, kind: str, prepare: Callable[[JobBuilder], None]) -> PreparedTask:
         """Run a task's ``prepare``, close the files, and check that some row is usable."""
         self.about["kind"] = kind
-        inputs, rows = self._folder / f"units{SUFFIX}", self._folder / "rows.arrow"
-        with self._open:
-            self._bundles = self._open.enter_context(closing(BundleWriter(inputs)))
-            self._index = self._open.enter_context(RowIndexWriter(rows, self.about))
+        self._title = "".join(filter(str.isprintable, f"{kind} {self.model.name}"))[:MAX_NAME_CHARS]
+        with self._files, self._open:
+            self._begin_part()
             prepare(self)
         if not self.count:
             raise usage_error("the input has no rows.", f"Give one or more {self._takes}.")
@@ -160,18 +178,44 @@ class JobBuilder:
                 f"no row of the input can be used; {self._first_fault}.",
                 f"This model takes {self._takes}: check the input.",
             )
-        noun = "picture" if self._takes == "pictures" else "row"
-        if self.decoding is not None and self.count == self._read:  # one answer for each
-            noun = "prompt"
         if self._failed:
             self.warnings.append(
                 f"{self._failed:,} of {self.count:,} rows cannot be used and get no result; the "
                 f"first is {self._first_fault}."
             )
-        name = "".join(filter(str.isprintable, f"{kind} {self.model.name}"))[:MAX_NAME_CHARS]
-        notes, warnings = tuple(self.notes), tuple(self.warnings)
-        rest = self._failed, self._units, self.decoding, tuple(self.assumptions), noun
-        return PreparedTask(self._onnx, inputs, rows, name, self.count, notes, warnings, *rest)
+        return self._prepared()
+
+    def _begin_part(self) -> None:
+        number = f"-{self._part}" if self._part else ""
+        self._inputs = self._folder / f"units{number}{SUFFIX}"
+        self._bundles = self._files.enter_context(closing(BundleWriter(self._inputs)))
+        rows = self._folder / f"rows{number}.arrow"
+        self._index = self._files.enter_context(RowIndexWriter(rows, self.about))
+        self._part_units = self._part_bytes = self._part_length = 0
+
+    def _prepared(self) -> PreparedTask:
+        noun = "picture" if self._takes == "pictures" else "row"
+        if self.decoding is not None and self.count == self._read:  # one answer for each
+            noun = "prompt"
+        return PreparedTask(
+            self._onnx, self._inputs, self._index.path, self._title, self.count, tuple(self.notes),
+            tuple(self.warnings), self._failed, self._units, self.decoding, tuple(self.assumptions),
+            noun,
+        )  # fmt: skip
+
+    def _cut(self, encoder: Encoder) -> None:
+        """Hand over the current part if it is full. Only the rows decide, so a job can resume."""
+        size = self._part_length / encoder.first_part
+        if not self._cuts or not part_is_full(self._part, size, self._part_bytes, self._part_units):
+            return
+        if not self._part and not self._cuts.allowed(self._title, self._units):
+            self._cuts = None
+            return
+        self._files.close()
+        notes = (*encoder.notes, *self.notes)
+        self._cuts.ready(replace(self._prepared(), notes=notes, warnings=(), last=False))
+        self._part += 1
+        self._begin_part()
 
     def graph(self) -> Graph:
         """Load the model's graph, to extend it and pass it to :meth:`write_batches`."""
@@ -202,7 +246,9 @@ class JobBuilder:
         """Append a unit and return its number, which is also its name by default."""
         self._bundles.add(bundle, name)
         self._units += 1
-        return self._units - 1
+        self._part_units += 1
+        self._part_bytes += len(bundle)
+        return self._part_units - 1
 
     def add_rows(self, chunk: Chunk, places: Sequence[Place]) -> None:
         """Record where each row of ``chunk`` went. Chunks are added in input order."""
@@ -230,6 +276,8 @@ class JobBuilder:
             if full or len(items) >= encoder.at_once:
                 rows, items = rows + _encoded(encoder, items), []
             if full:
+                if not all(isinstance(row, BadItem) for row in rows):  # a part needs a unit
+                    self._cut(encoder)
                 self._write_window(graph, encoder, window, rows)
                 window, rows, size = [], [], 0
         self._write_window(graph, encoder, window, rows + _encoded(encoder, items))
@@ -243,7 +291,8 @@ class JobBuilder:
         places: list[Place] = [row if isinstance(row, BadItem) else (0, 0) for row in rows]
         if usable and not self._units:
             self._write_model(graph, encoder, usable)
-        large = self._word == "batch" or self._units >= SMALL_UNITS_MAX
+        large = self._word == "batch" or self._part_units >= SMALL_UNITS_MAX
+        self._part_length += sum(map(len, usable.values()))
         for group in _groups(usable, graph, encoder, large):
             filler = group[-1:] * (-len(group) % (graph.batch or 1))
             arrays = encoder.batch([usable[at] for at in group + filler])

@@ -30,6 +30,7 @@ UNIT_PIXELS = 224**2
 """One picture of the usual size: the activations of more do not stay in the processor's cache."""
 LARGE_UNIT_PIXELS = 16 * 224**2
 """About two seconds and 300 MiB for ResNet-50."""
+FIRST_PART_PICTURES = 128
 THREADS = usable_cores()
 DECODING_PIXELS = 160_000_000
 """Decoded at one time by all threads: 13 photos of 12 megapixels, in about 1.2 GiB at most."""
@@ -94,6 +95,7 @@ class PictureEncoder(Encoder):
         self._mode = "RGB" if channels == 3 else "L"
         self._pixels = config.crop[0] * config.crop[1]
         self.window = 8 * max(1, LARGE_UNIT_PIXELS // self._pixels)
+        self.first_part = FIRST_PART_PICTURES * config.crop[1]
         self._input = INPUT if old.name != INPUT else f"{INPUT}_uint8"
         graph.free(self._input)
         values = graph.add("Mul", graph.cast(self._input), graph.constant(config.scale))

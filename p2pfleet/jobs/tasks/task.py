@@ -13,7 +13,7 @@ from typing import Any, ClassVar, Protocol, TypeVar
 from p2pfleet.adapters.inputs.row_index import TaskResults
 from p2pfleet.adapters.models import ModelSource, resolve_model
 from p2pfleet.core.errors import P2pfleetError, option, usage_error
-from p2pfleet.jobs.tasks.builder import JobBuilder, PreparedTask
+from p2pfleet.jobs.tasks.builder import Cuts, JobBuilder, PreparedTask
 
 
 class Task(Protocol):
@@ -74,6 +74,7 @@ def prepare_task(
     *,
     unfinished: Collection[str] = (),
     sheet: str | None = None,
+    cuts: Cuts | None = None,
 ) -> PreparedTask:
     """Write the model, units and row index of a task. Equal arguments give equal files.
 
@@ -87,6 +88,7 @@ def prepare_task(
         unfinished: The name of the first unit of each of the publisher's unfinished jobs. If
             release 0.2.0 started this one, it gets that release's units, so that it is resumed.
         sheet: The sheet to read, if ``source`` is an Excel workbook.
+        cuts: Cut a long input into parts. The last one is then returned.
 
     Returns:
         The files to publish as an ordinary job.
@@ -96,7 +98,7 @@ def prepare_task(
             rows is usable.
     """
     found = model if isinstance(model, ModelSource) else resolve_model(model)
-    builder = JobBuilder(found, source, folder, progress, unfinished, sheet)
+    builder = JobBuilder(found, source, folder, progress, unfinished, sheet, cuts)
     return builder.build(task.kind, task.prepare)
 
 

@@ -172,12 +172,23 @@ class CoreView(LabelView, StopView, EffortView):
     energy: SpentView | None
 
 
+class PartView(TypedDict):
+    job: str
+    units: int
+    state: str
+
+
 class JobView(CoreView, total=False):
     """An active job adds ``not_for_tabs``, and the ``own_cores`` on which its publisher computes.
 
-    ``Outcomes.view`` sets ``batch`` and failures' names.
+    ``Outcomes.view`` sets ``batch`` and failures' names. A task that was published as several jobs
+    has ``parts``. It is ``prepared`` once they have all rows of its input, and ``preparing`` while
+    a client may publish more of them.
     """
 
+    parts: list[PartView]
+    prepared: bool
+    preparing: bool
     own_cores: int
     not_for_tabs: str
     batch: int | None

@@ -1,0 +1,78 @@
+"""Where a long input is cut into jobs, and when it is not."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from p2pfleet.adapters.inputs.row_index import read_row_index
+from p2pfleet.core.rules.terms import PART_BYTES, PART_UNITS, part_is_full
+from p2pfleet.jobs.convert import Converter
+from p2pfleet.jobs.submit.request import SubmitRequest
+from p2pfleet.jobs.task_request import TaskSource, start_task
+from p2pfleet.jobs.tasks import PreparedTask, prepare_task
+from p2pfleet.jobs.tasks.builder import Cuts
+from p2pfleet.jobs.tasks.embed import Embed
+from p2pfleet.jobs.tasks.texts import TextEncoder
+from tests.jobs.tasks.tiny import text_model
+
+WINDOW = 256
+
+
+@pytest.fixture
+def model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A first part is one window of texts of one word."""
+    monkeypatch.setattr(TextEncoder, "window", WINDOW)
+    monkeypatch.setattr(TextEncoder, "first_part", 3 * WINDOW)
+    return text_model(tmp_path / "model")
+
+
+@pytest.mark.parametrize(
+    ("texts", "windows"),
+    [
+        (["red"] * (2 * WINDOW - 1), [1]),
+        (["red"] * (2 * WINDOW), [1, 1]),
+        (["red"] * (9 * WINDOW), [1, 2, 4, 2]),
+        ([""] * WINDOW + ["red"] * (2 * WINDOW) + [""] * (2 * WINDOW), [2, 3]),
+        (["red"] * WINDOW + [""] * (2 * WINDOW), [3]),
+    ],
+    ids=["short", "two", "doubling", "bad rows at both ends", "no part without a unit"],
+)
+def test_parts_double_and_have_every_row_once(
+    model: Path, tmp_path: Path, texts: Iterable[str], windows: list[int]
+) -> None:
+    parts: list[PreparedTask] = []
+    cuts = Cuts(lambda name, units: True, parts.append)
+    parts.append(prepare_task(Embed(), model, texts, tmp_path, cuts=cuts))
+    batches = [list(read_row_index(part.rows)) for part in parts]
+    rows = [[row for one in found for row in one.columns["row"].to_pylist()] for found in batches]
+    assert [len(found) // WINDOW for found in rows] == windows
+    assert [row for found in rows for row in found] == list(range(parts[-1].count))
+    assert [part.last for part in parts] == [*[False] * (len(parts) - 1), True]
+
+
+def test_a_part_is_limited_in_bytes_and_units() -> None:
+    assert not part_is_full(2000, 10**6, PART_BYTES - 1, PART_UNITS - 1)
+    assert part_is_full(2000, 1, PART_BYTES, 1)
+    assert part_is_full(2000, 1, 1, PART_UNITS)
+
+
+@pytest.mark.parametrize(
+    "terms",
+    [{}, {"strict": True}, {"private": True}, {"budget": 9}, {"deadline": "1h"},
+     {"max_wrong": 0.01}, {"shards": 2}, {"ringers": 3}],
+    ids=str,
+)  # fmt: skip
+def test_a_term_about_the_whole_job_keeps_it_whole(
+    model: Path, tmp_path: Path, terms: dict[str, Any]
+) -> None:
+    source = TaskSource(model, ["red"] * (2 * WINDOW), None, False)
+    converter = Converter(lambda _: False, lambda _: None, False)
+    request = SubmitRequest(**terms)
+    parts = start_task(Embed(), source, request, tmp_path, tmp_path, converter, lambda _: None)
+    with closing(parts):
+        assert parts.first.count == (2 * WINDOW if terms else WINDOW)
