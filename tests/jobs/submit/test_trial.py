@@ -29,7 +29,7 @@ from p2pfleet.core.wire.batches import encode_batch
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest, Offer
 from p2pfleet.core.wire.tables import decode_table
-from p2pfleet.jobs.submit import batching, fitting_bench, items
+from p2pfleet.jobs.submit import fitting_bench, items
 from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate
 from p2pfleet.jobs.submit.fitting_bench import DEFAULT_NODE, SpareBench
 from p2pfleet.jobs.submit.limits import MIB
@@ -37,6 +37,7 @@ from p2pfleet.jobs.submit.packing import read_input
 from p2pfleet.jobs.submit.prepare import PreparedJob, prepare, read_signature
 from p2pfleet.jobs.submit.submission import SubmitRequest, limits_of
 from p2pfleet.jobs.submit.submitter import Submitter
+from p2pfleet.jobs.submit.trial import Trial
 from p2pfleet.ports.sandbox import Sandbox
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from tests.adapters.sandbox import models
@@ -357,13 +358,33 @@ def test_a_ringer_is_a_batch_of_outputs_and_a_failing_item_is_named(publisher):
 @pytest.mark.parametrize("private", [False, True])
 def test_large_items_after_the_first_ones_make_batches_smaller(publisher, monkeypatch, private):
     monkeypatch.setattr(items, "AHEAD_ITEMS", 8)
-    for module in (items, batching):
-        monkeypatch.setattr(module, "MAX_BATCH_BYTES", 8_200)
+    for module in ("jobs.submit.items", "core.rules.terms"):
+        monkeypatch.setattr(f"p2pfleet.{module}.MAX_BATCH_BYTES", 8_200)
     given = [np.full(1 if number < 10 else 1000, number, np.float32) for number in range(19)]
     draft = publisher.draft(models.doubling(), *given, batch=8, private=private)
     bundles = [models.bundle(x=array) for array in given]
     assert inputs_of(publisher, draft) == [bundles[at : at + 2] for at in range(0, 19, 2)]
     assert any("2 units instead of 8" in note for note in draft.notes)
+
+
+def test_a_long_job_is_cut_by_its_whole_size_and_gets_a_fitting_lease(publisher, monkeypatch):
+    begin, packed = Trial.begin, []
+
+    async def slow(self, samples):
+        await begin(self, samples)
+        self.slowest_us = 4_000_000
+
+    def pack(source, size, *rest):
+        packed.append(size)
+        return items.pack_items(source, size, *rest)
+
+    monkeypatch.setattr(items, "AHEAD_ITEMS", 8)
+    monkeypatch.setattr(Trial, "begin", slow)
+    monkeypatch.setattr("p2pfleet.jobs.submit.prepare.pack_items", pack)
+    rows = np.zeros(3_000 * 500, np.float32)
+    terms = publisher.draft(models.doubling(), rows, split="0:500").terms()
+    assert packed == [2], "the size is known before all items are read"
+    assert (terms["batch"], terms["lease_s"], terms["window_s"]) == (2, 48, 8)
 
 
 def test_resuming_packs_nothing_again(publisher):
