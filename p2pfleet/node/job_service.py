@@ -172,7 +172,7 @@ class JobService:
             own_cores=self.submitter.own_cores(request),
             line=Line() if request.local else Line.of(request.upload_mbit, remembered),
         )
-        shrinking = await trio.to_thread.run_sync(Shrinking.of, draft, self.packs)
+        shrinking = await trio.to_thread.run_sync(Shrinking.of, draft, self.packs, network.line)
         manifest, options, ratchet = draft.manifest, draft.options, request.max_wrong is not None
         figures = estimate(
             manifest, draft.first, network, options, ratchet, draft.layout, shrinking, prepared_s

@@ -7,6 +7,8 @@ import time
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from p2pfleet.adapters.network.bulk.compression import wire_bytes
+from p2pfleet.adapters.network.bulk.compression_policy import FAST_BYTES_PER_S
 from p2pfleet.core.model.ids import Cid
 from p2pfleet.jobs.submit.prepare import PreparedJob
 from p2pfleet.ports.bulk import BlobReader
@@ -68,8 +70,10 @@ class Shrinking(NamedTuple):
     inputs: float = 1.0
 
     @classmethod
-    def of(cls, job: PreparedJob, packs: BlobReader) -> Shrinking:
+    def of(cls, job: PreparedJob, packs: BlobReader, line: Line) -> Shrinking:
         """Compress samples of a prepared job's blobs as a transfer would. Blocks."""
+        if line.upload_mbit * 125_000 > FAST_BYTES_PER_S:
+            return cls()
         assert job.table is not None
         model = [(job.manifest.model, 0, job.manifest.model_bytes)]
         model += [(blob.cid, 0, blob.length) for blob in job.options.weights]
@@ -89,6 +93,3 @@ def _kept_share(ranges: Sequence[tuple[Cid, int, int]], packs: BlobReader) -> fl
         at -= length
     shares = [wire_bytes(data) / len(data) for data in packs.ranges(chosen) if data]
     return sum(shares) / len(shares) if shares else 1.0
-
-
-wire_bytes = len
