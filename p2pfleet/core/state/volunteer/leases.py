@@ -47,7 +47,7 @@ class OwnLeases(msgspec.Struct):
     held: dict[int, Held] = {}
     steals: dict[int, Steal] = {}
     unclaimed: dict[int, bool] = {}
-    backups: dict[int, frozenset[PeerId]] = {}
+    backups: dict[int, tuple[PeerId, ...]] = {}
     quiet_until: Millis = Millis(0)
 
     def hold(

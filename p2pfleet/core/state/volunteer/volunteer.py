@@ -247,7 +247,7 @@ class Volunteer(msgspec.Struct):
         stolen = self.assignments.steal(claimed, settlement.shard, now)
         self.leases.note_steals(settlement, claimed, stolen, now)
         if late:
-            self.leases.backups.update(dict.fromkeys(picked, late))
+            self.leases.backups.update(dict.fromkeys(picked, tuple(sorted(late))))
         starting = [number for number in (*picked, *early) if number not in stolen]
         return entries, [Execute(settlement.job, number, sources) for number in starting]
 

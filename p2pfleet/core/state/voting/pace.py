@@ -26,7 +26,7 @@ class Pace(msgspec.Struct, array_like=True, gc=False):
 
     def ended(self, claimed: Millis, done: int, now: Millis) -> None:
         """Note a commitment to ``done`` units, or that the peer released its last claim."""
-        took = now - claimed
+        took = float(now - claimed)
         self.turnaround_ms = (self.turnaround_ms + took) / 2 if self.busy_ms else took
         self.busy_ms = DECAY * self.busy_ms + now - self.since
         self.done = DECAY * self.done + done
