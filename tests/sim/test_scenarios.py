@@ -45,8 +45,13 @@ def test_a_shipped_scenario_meets_its_expectations(name: str, seed: int) -> None
 @pytest.mark.parametrize(
     ("name", "terms"), [("squatter", {"lease_ms": 90_000}), ("staller", {"window_ms": 30_000})]
 )
-def test_a_stalling_scenario_fails_if_units_are_held_longer(name: str, terms: dict) -> None:
+def test_a_stalling_scenario_fails_if_units_are_held_longer(
+    name: str, terms: dict, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # An attacker can avoid backups, so the bound on holding a unit must suffice without them.
+    monkeypatch.setattr("p2pfleet.core.rules.claims.is_late", lambda *times: False)
     scenario = load_scenario(SIMULATIONS[name])
+    assert simulate(scenario, 1).violations == ()
     outcome = simulate(replace(scenario, jobs=(replace(scenario.jobs[0], **terms),)), 1)
     assert {violation.checker for violation in outcome.violations} == {"liveness"}
 
