@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from msgspec.structs import asdict, replace
 
 from p2pfleet.core.model.audit import AuditTally
@@ -96,6 +98,11 @@ def executed_text(tally: AuditTally, settled: int, nouns: str) -> str:
         text += f" and {settled - tally.own:,} by volunteers"
         text += f"; {audits.executed:,} of theirs re-executed here"
     return text + findings_text(audits)
+
+
+def for_others(sentence: str) -> str:
+    """Reword the sentence of a basis for a reader who may not be its publisher."""
+    return re.sub("(computed|re-executed) here", r"\1 by the publisher", sentence)
 
 
 def findings_text(tally: AuditTally) -> str:

@@ -77,7 +77,7 @@ class Lab:
     def submit(self, node: NodeProcess, quorum: int) -> str:
         inputs = list(map(str, self.inputs))
         job = node.client.call(
-            "submit", model=str(self.model), inputs=inputs, name="a", quorum=quorum
+            "submit", model=str(self.model), inputs=inputs, name="a", quorum=quorum, own_cores=0
         )
         return str(job["job"])
 

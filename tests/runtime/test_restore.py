@@ -211,6 +211,18 @@ async def test_the_rows_of_an_own_job_are_restored_before_its_frames(
     assert events[at - 1].manifest.job == OWN_JOB
 
 
+@pytest.mark.parametrize(
+    ("fields", "cores"), [({"own_cores": 3, "unit_ms": 7}, [3]), ({"own_cores": 0}, []), ({}, [])]
+)
+@guarded()
+async def test_an_own_job_keeps_its_cores_and_one_of_a_release_has_none(
+    store: SqliteStore, tmp_path: Path, fields: dict[str, int], cores: list[int]
+) -> None:
+    events = await told(store, note(tmp_path, NOTE | fields))
+    found = [event for event in events if isinstance(event, ev.OwnCoresSet)]
+    assert found == [ev.OwnCoresSet(OWN_JOB, count, 7) for count in cores]
+
+
 @guarded()
 async def test_a_missing_note_means_no_ringers_and_is_logged(
     store: SqliteStore, tmp_path: Path, caplog: pytest.LogCaptureFixture

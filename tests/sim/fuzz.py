@@ -3,7 +3,8 @@
     python -m tests.sim.fuzz --seeds 500
     python -m tests.sim.fuzz --seeds 100 --only plain --without "withdrawn draws count"
 
-The seed selects the kind of job and the quorum. With ``--without``, one rule of the publisher is
+The seed selects the kind of job and the quorum. In half of the jobs that are not detached the
+publisher computes too. With ``--without``, one rule of the publisher is
 removed, and the search is expected to fail. Exits with 1 if it does. A bound counts only if the
 publisher did not execute the whole job.
 """
@@ -75,9 +76,11 @@ def scenario(seed):
             name="faulty", slots=0, adversary="fuzzer", keys=chance.choice((8, 40, 250, 250))
         ),
     )
+    if kind != "detached" and chance.random() < 0.5:  # drawn last: other seeds keep their jobs
+        terms |= {"own_cores": chance.choice((1, cores))}
     failed = terms["units"] if terms.get("evicted") else 0
     return Scenario(
-        name=f"{kind}, quorum {quorum}",
+        name=f"{kind}, quorum {quorum}" + ", own" * ("own_cores" in terms),
         machines=machines,
         jobs=(JobPlan("publisher-0", quorum=quorum, **terms),),
         expect=Expectation(
@@ -125,11 +128,24 @@ def _units_drawn_equally(draw=Lots._draw_from):
     return [patch.object(Lots, "_draw_from", equally)]
 
 
+def _own_units_pass_blocks(count=Settling.count_executed):
+    """Let an own result stand in for the audit of all that waits for the sample."""
+
+    def lenient(self, number, output, own=False):
+        for waiting in list(self.lots.waiting) if own else ():
+            del self.lots.waiting[waiting]
+            self.lots.keep(waiting, covered=True)
+        count(self, number, output, own)
+
+    return [patch.object(Settling, "count_executed", lenient)]
+
+
 def _shapes_unchecked(layout_of=Settling.layout_of):
     return [patch.object(Settling, "layout_of", lambda *at: replace(layout_of(*at), task=False))]
 
 
 RULES = {
+    "own results are no audits": _own_units_pass_blocks,
     "rows are drawn": _units_drawn_equally,
     "shapes are screened": _shapes_unchecked,
     "withdrawn draws count": _withdrawn_draws_pass,
@@ -169,7 +185,7 @@ def main():
         bounds = [bound for each in some for bound in each.bounds if bound.executed < bound.settled]
         rows = max(1, sum(bound.settled for bound in bounds))
         print(
-            f"{name:22} {len(some):4} runs, {rate.printed:4} bounds, {rate.missed:3} missed; "
+            f"{name:27} {len(some):4} runs, {rate.printed:4} bounds, {rate.missed:3} missed; "
             f"in those, wrong {sum(bound.wrong for bound in bounds) / rows:6.2%} and "
             f"executed here {sum(bound.executed for bound in bounds) / rows:4.0%}; "
             f"failed {sum(each.failed for each in some) / units:6.2%}, "

@@ -14,6 +14,7 @@ from tests.sim.fuzz import KINDS, RULES, run
 from tests.sim.worlds import table, world
 
 FIRST_SEEDS = {
+    "own results are no audits": 0,
     "rows are drawn": 6,
     "shapes are screened": 5,
     "withdrawn draws count": 42,
@@ -31,7 +32,8 @@ def broken(outcome):
 
 def test_every_kind_of_job_ends_with_a_true_bound_at_both_quorums():
     runs = [run(seed) for seed in range(2 * len(KINDS))]
-    assert len({each.scenario for each in runs}) == 2 * len(set(KINDS))
+    assert len({each.scenario.removesuffix(", own") for each in runs}) == 2 * len(set(KINDS))
+    assert sum(each.scenario.endswith(", own") for each in runs) >= 3
     assert [each.violations for each in runs] == [()] * len(runs)
     assert all(each.settled + each.failed == each.units for each in runs)
     assert bound_rate(runs).printed >= len(KINDS)

@@ -31,6 +31,7 @@ from p2pfleet.runtime.replies.jobs import JOB, RETRY, SubmitReply
 @term_option("output_mb", help="Output size limit per unit, in MiB.")
 @term_option("lease_s", help="Seconds a volunteer may hold a unit without returning a result.")
 @term_option("replicas_max", help="The most executions of a unit by volunteers.")
+@term_option("own_cores", help="As for submit.")
 @term_option("audit", help="As for submit.")
 @term_option("max_wrong", help="As for submit, for the retried units.")
 @term_option("deadline", help="As for submit (default: none).")

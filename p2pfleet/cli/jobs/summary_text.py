@@ -6,6 +6,7 @@ from p2pfleet.cli.output import table
 from p2pfleet.jobs.report.markup import moment, span
 from p2pfleet.jobs.results.summary import Account, Course
 
+OWN = "only the publisher's"
 SHOWN = 20
 
 
@@ -33,13 +34,15 @@ def _course_lines(course: Course) -> list[str]:
 
 def _replica_lines(account: Account, units: int) -> list[str]:
     counted = ", ".join(
-        f"{count} for {number} unit{'s' if number != 1 else ''}"
+        f"{count or OWN} for {number} unit{'s' if number != 1 else ''}"
         for count, number in account.replicas.items()
     )
     executions = account.course["executions"]
     lines = [f"{'answers':<14}{counted}"] if counted else []
     if executions:
-        lines.append(f"{'executions':<14}{executions}, {executions / units:.3g} a unit")
+        lines.append(
+            f"{'executions':<14}{executions}, {executions / units:.3g} a unit, by volunteers"
+        )
     return lines
 
 

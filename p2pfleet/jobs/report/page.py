@@ -22,6 +22,7 @@ from p2pfleet.jobs.report.markup import moment, shown, size, span
 from p2pfleet.jobs.report.style import STYLE
 from p2pfleet.jobs.results.row_text import counted
 from p2pfleet.jobs.results.writer import REPORT, UnitLine
+from p2pfleet.runtime.basis import for_others
 
 GENERATOR: Final = '<meta name="generator" content="p2pfleet '
 FORMAT_TAG: Final = '<meta name="p2pfleet-format" content="'
@@ -93,7 +94,7 @@ def _head(facts: Facts, form: int) -> Iterator[str]:
     if first:
         told += ": enough of them gave the same answer, independently of each other"
     yield (
-        f'<p class="soft">Report of a job that volunteers computed with p2pfleet'
+        f'<p class="soft">Report of a job that {_authors(facts)} computed with p2pfleet'
         f"{f', {state}' if state else ''}. {told}.</p>"
     )
     if not first:
@@ -104,12 +105,25 @@ def _head(facts: Facts, form: int) -> Iterator[str]:
     yield "</dl>"
 
 
+def _own(facts: Facts) -> int:
+    """Return how many units the publisher computed in place of volunteers."""
+    return int((facts.examined.verification.basis or {}).get("own", 0))
+
+
+def _authors(facts: Facts) -> str:
+    if not _own(facts):
+        return "volunteers"
+    return "its publisher and volunteers" if facts.account.shares else "its publisher"
+
+
 def _basis(facts: Facts, form: int) -> Iterator[str]:
     found = facts.examined.verification
     assert found.basis is not None, "only results that hold have a page"
     source = "Basis, as signed by the publisher" if found.signed else "Basis"
     sentence = found.basis["sentence"]
-    if form == format_2.FORMAT:
+    if _own(facts):
+        sentence = for_others(sentence)
+    elif form == format_2.FORMAT:
         sentence = format_2.sentence(facts.examined.manifest.manifest.stop, found.basis)
     yield f"<p><strong>{source}:</strong> {shown(sentence)}.</p>"
     if not found.signed:
@@ -124,10 +138,15 @@ def _glance(facts: Facts) -> Iterator[tuple[str, str]]:
     yield "units settled", f"{found.settled:,} of {found.units:,}"
     if found.failed:
         yield "units failed", f"{found.failed:,}"
+    if _own(facts):
+        yield "computed by the publisher", f"{_own(facts):,}"
     yield "nodes that voted", f"{len(facts.account.shares):,}"
     if course is not None:
         if course.executions:
-            yield "executions", f"{course.executions:,}"
+            yield (
+                "executions by volunteers" if _own(facts) else "executions",
+                f"{course.executions:,}",
+            )
         if course.last_over_ms is not None and not found.open:
             yield "time", span((course.last_over_ms - course.published_ms) / 1000)
     energy = facts.noted.energy
@@ -150,13 +169,15 @@ def _charts(facts: Facts) -> Iterator[str]:
         drawn = progress(points, end_ms, facts.examined.verification.units)
         yield _figure("Progress since publication", drawn)
     yield "<div>"
-    if account.replicas:
+    if account.replicas and (account.shares or not _own(facts)):
+        noun = "vote" if _own(facts) else "answer"
+        title = f"{noun.capitalize()}s per certified unit"
         rows = [
-            (counted(replicas, "answer"), units, counted(units, "unit"))
+            (counted(replicas, noun), units, counted(units, "unit"))
             for replicas, units in account.replicas.items()
         ]
         rows = _merged(rows, "more", lambda units: counted(units, "unit"))
-        yield _figure("Answers per certified unit", bars(rows, "Answers per certified unit"))
+        yield _figure(title, bars(rows, title))
     if account.shares:
         votes = sum(share.votes for share in account.shares) or 1
         rows = [
@@ -194,8 +215,9 @@ def _terms(facts: Facts) -> Iterator[str]:
     batching = facts.examined.batching
     batches = f" in batches of {batching.size:,}" if batching.size else ""
     model = f"SHA-256 <code>{cid_sha256(manifest.model).hex()}</code>"
+    alternative = ", or the publisher's own execution" if _own(facts) else ""
     rows = [
-        ("certification rule", shown(facts.examined.verification.rule)),
+        ("certification rule", shown(facts.examined.verification.rule + alternative)),
         ("published", shown(moment(manifest.issued_ms))),
         ("by", f"<code>{shown(peer_text(manifest.publisher))}</code>"),
         ("job", f"<code>{sealed.job.hex()}</code>"),
@@ -248,6 +270,13 @@ def _rests_on(facts: Facts) -> Iterator[str]:
     if not found.certified:
         return
     yield "<h2>How results were certified</h2>"
+    if _own(facts):
+        yield (
+            f"<p>The publisher computed {counted(_own(facts), 'unit')} itself. No votes decided "
+            "these: their certificate is the publisher's signed statement.</p>"
+        )
+        if not facts.account.shares:
+            return
     yield (
         "<p>Each node commits to its answer and reveals it after enough others have committed, "
         "which prevents copying. A certificate is the set of these signed votes.</p>"

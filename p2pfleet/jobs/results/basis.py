@@ -45,6 +45,9 @@ def restated(
     the wrong results that the bound allows for, so it holds for the rest.
     """
     tally = tally_of(basis)
+    # The malformed ones may be the publisher's own; to assume so never narrows the bound.
+    own = min(tally.own, max(0, tally.executed + tally.covered - settled))
+    tally = replace(tally, executed=tally.executed - own, own=tally.own - own)
     covered = max(0, min(tally.covered, settled - tally.executed))
     token_gap = (basis or {}).get("token_gap", 0.0)
     return basis_view(manifest, replace(tally, covered=covered), settled, batching.items, token_gap)

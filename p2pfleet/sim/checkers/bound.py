@@ -96,6 +96,8 @@ class Bound(Checker):
         if uncheckable > error_bound.unaudited(tally, settled):
             text = f"counts some of {uncheckable} results as covered whose input it never had"
             self.violated(machine.name, text, job)
+        if tally.own > self._by_publisher(machine, job):
+            self.violated(machine.name, f"counts {tally.own} own results, but computed fewer", job)
         misses, ended = tally.findings + tally.skipped, machine.disk.jobs[job].state == "completed"
         if ended and not misses and self.hit.get(job) == machine.life:
             self.violated(machine.name, "drew a wrong result, and counts no finding", job)
@@ -110,6 +112,15 @@ class Bound(Checker):
         ):
             text = f"{wrong} of {settled} results are wrong, but the printed bound is {share:.2%}"
             self.violated(machine.name, text, job)
+
+    def _by_publisher(self, machine: Machine, job: JobId) -> int:
+        """Count the rows of the settled units that the publisher has executed."""
+        return sum(
+            self.cluster.world.batches.rows(job, number)
+            for number, row in machine.disk.jobs[job].units.items()
+            if row.state == "settled"
+            and decode(row.detail, Certificate, MAX_FRAME_BYTES).audit is not None
+        )
 
     def _count(self, machine: Machine, job: JobId) -> tuple[int, int, int]:
         """Count the settled rows with a result, the wrong ones, and those without an input."""

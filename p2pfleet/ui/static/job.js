@@ -79,7 +79,7 @@ function controls(job, active) {
 
 function trustCard(job) {
   const { wrong_share_max: share, confidence, wrong, rows, sentence: basis } = job.basis;
-  const { settled, executed } = rows ?? job.basis;
+  const { settled, executed, own = 0 } = rows ?? job.basis;
   const bound =
     share == null
       ? ["Error bound", h("span.unknown", job.state === "active" ? "Not yet" : "None"), "too few audits"]
@@ -88,8 +88,9 @@ function trustCard(job) {
     "Can I trust it?",
     tiles([
       bound,
-      ["Audits", number(executed), `${number(wrong)} wrong and replaced`],
-      job.quorum ? ["Quorum", job.quorum, "votes for each unit"] : ["Confidence", `${+(job.confidence * 100).toFixed(7)} %`, "for each unit"],
+      ...(own ? [["Computed here", number(own), "without votes"]] : []),
+      ["Audits", number(executed - own), `${number(wrong)} wrong and replaced`],
+      job.quorum ? ["Quorum", job.quorum, own ? "votes for each other unit" : "votes for each unit"] : ["Confidence", `${+(job.confidence * 100).toFixed(7)} %`, "for each unit"],
     ]),
     h("p", sentence(basis)),
   );

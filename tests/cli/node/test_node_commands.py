@@ -150,7 +150,10 @@ def test_a_job_shows_who_computed_it_where_answers_differed_and_when(
     shown = invoke("job", "show", JOB).stdout
     assert "published     2023-11-14 22:13:20 UTC\nfirst answer  1.5 s later\n" in shown
     assert "last unit     1 min 30 s later\n" in shown
-    assert "answers       2 for 9 units, 3 for 1 unit\nexecutions    14, 1.4 a unit\n" in shown
+    assert (
+        "answers       2 for 9 units, 3 for 1 unit\nexecutions    14, 1.4 a unit, by volunteers\n"
+        in shown
+    )
     assert f"{OTHER}      4      0             1\n" in shown
     assert "unit 3: 2 different answers; 2 agreed on the one that is settled;" in shown
     assert document(invoke("job", "show", JOB, "--json"))["account"] == ACCOUNT

@@ -98,7 +98,7 @@ def test_a_closed_network_of_three_machines_takes_two_commands_on_each(
     results = tmp_path / "results"
     first.type(
         "submit", DIGITS / "digits.onnx", DIGITS / "digits.npz", "--split", "0:600",
-        "--output", results, "--wait-for-peers",
+        "--output", results, "--wait-for-peers", "--own-cores", "0",
     )  # fmt: skip
     print(*(f"{one.host.name}: {', '.join(one.typed)}" for one in (first, *others)), sep="\n")
     outputs = [np.load(one) for one in sorted((results / "outputs").iterdir())]

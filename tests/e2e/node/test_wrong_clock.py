@@ -69,7 +69,7 @@ def test_status_names_the_clock_and_the_job_finishes_once_it_is_corrected(
         with running(member, "+0") as volunteer:
             wait_until("it is admitted", lambda: volunteer.call("status")["network"]["member"])
         model, files = affine_model(tmp_path / "model.onnx"), inputs(tmp_path / "in", 4)
-        submit = ("submit", model, *files, "--data-dir", owner, "--quorum")
+        submit = ("submit", model, *files, "--data-dir", owner, "--own-cores", "0", "--quorum")
         job = document(*submit, "1")["job"]["id"]
 
     wrong = tmp_path / who

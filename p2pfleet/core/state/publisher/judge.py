@@ -280,7 +280,7 @@ class Judge(JudgeState):
                 return []
             share.open_at = Millis(context.now + REOPEN_MS)
             return executions.open_job(settlement, context.sources())
-        batch = self.settling.lots.options.batch or 1
+        batch = self.settling.lots.options.batch
         depth = share.depth(settlement, executions.slots, batch, context.volunteers)
         room = depth - sum(map(executions.running.__contains__, share.taken))
         effects: list[Effect] = []

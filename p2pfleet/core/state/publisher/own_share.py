@@ -12,8 +12,8 @@ from math import ceil
 
 import msgspec
 
-from p2pfleet.core.model.decoding import GROUP_UNITS
 from p2pfleet.core.model.ids import Millis
+from p2pfleet.core.rules.claims import group_units
 from p2pfleet.core.state.publisher.context import Context
 from p2pfleet.core.state.voting import budget
 from p2pfleet.core.state.voting.settlement import Settlement
@@ -73,14 +73,13 @@ class OwnShare(msgspec.Struct):
         Args:
             settlement: The job's units.
             slots: How many children fit into the memory.
-            batch: The items of a unit.
+            batch: The items of a unit; 0 without batches.
             volunteers: How many are connected.
         """
         cores = min(self.cores, slots)
-        units = max(ITEMS_A_CORE / batch, AHEAD_MS / self.unit_ms) * cores
-        if settlement.drafting:  # each core decodes a group, but of no more than a fair share
-            fair = settlement.count("open") / (1 + volunteers)
-            units = max(cores, min(ceil(GROUP_UNITS / batch) * cores, fair))
+        units = max(ITEMS_A_CORE / (batch or 1), AHEAD_MS / self.unit_ms) * cores
+        if settlement.drafting:
+            units = group_units(cores, settlement.count("open"), 1 + volunteers, batch)
         return min(UNITS_MAX, max(2, ceil(units)))
 
     def candidates(
