@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.jobs.results.row_text import plain_bound
+from p2pfleet.runtime.basis import for_others
 
 if TYPE_CHECKING:
     from p2pfleet.jobs.results.verify_file import CheckedFile
@@ -75,6 +76,8 @@ def _grounds(file: CheckedFile) -> list[tuple[str, str]]:
         own = ", or the publisher's own execution" if job.audited else ""
         voters = f"{job.voters} volunteer{'s' * (job.voters != 1)}"
         held = f"hashes of the raw outputs of {of}, by {voters}; each needed {job.rule}{own}"
+        if job.audited == job.certified and not job.voters:
+            held = f"hashes of the raw outputs of {of}, by the publisher alone: nobody voted"
         facts.append(("certified", held if job.certified else f"no output of {of}"))
     facts.append(
         (
@@ -88,7 +91,6 @@ def _grounds(file: CheckedFile) -> list[tuple[str, str]]:
     for number, job in enumerate(file.jobs):
         if job.basis is not None and job.settled:
             of = f"of retry {job.job[:12]}: " if number else ""
-            sentence = plain_bound(job.basis["sentence"])
-            sentence = sentence.replace("re-executed here", "re-executed by the publisher")
+            sentence = for_others(plain_bound(job.basis["sentence"]))
             facts.append(("error bound", of + sentence))
     return facts

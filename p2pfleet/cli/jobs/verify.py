@@ -21,6 +21,7 @@ from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.jobs.results.folder import EVIDENCE_SUFFIX, evidence_path, format_of
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.own_publishers import is_remembered
+from p2pfleet.runtime.basis import for_others
 
 if TYPE_CHECKING:
     from p2pfleet.core.wire.verified import VerifiedSnapshot
@@ -291,7 +292,7 @@ def _lines(
         f"units       {found.units}: {found.certified} certified, {found.settled} of them settled,"
         f" {found.failed} failed, {found.open} open",
         f"outputs     {found.outputs if page is None or page.outputs else 'not included'}, "
-        f"by {found.voters} volunteers",
+        f"{_authors(found)}",
         f"decided by  the publisher's execution: {found.audited}; a single vote: "
         f"{found.single}; newcomers' votes only: {found.newcomers}",
     ]
@@ -317,11 +318,18 @@ def _lines(
     return lines
 
 
+def _authors(found: Verification) -> str:
+    if not found.audited:
+        return f"by {found.voters} volunteers"
+    return "by the publisher " + (f"and {found.voters} volunteers" if found.voters else "alone")
+
+
 def _basis_lines(found: Verification, label: str) -> list[str]:
     if found.basis is None:
         return []
     source = " (signed by the publisher)" if found.signed else ""
-    return [f"{label}{found.basis['sentence']}{source}"]
+    sentence = found.basis["sentence"]
+    return [f"{label}{for_others(sentence) if found.basis.get('own') else sentence}{source}"]
 
 
 def _page_lines(page: CheckedPage) -> list[str]:
