@@ -170,3 +170,25 @@ def test_local_with_a_quorum_is_computed_by_volunteers(tmp_path: Path, monkeypat
     check_table("v.parquet")
     assert (job["volunteers"], job["basis"]["own"]) == (2, 0)
     assert job["votes"] >= 2
+
+
+def test_a_dry_run_takes_the_given_or_the_remembered_upload(net: Testnet, tmp_path: Path) -> None:
+    def line(*options: object) -> tuple[float, str]:
+        done = succeed(*EMBED, "--network", net.network, *place, "--dry-run", "--json", *options)
+        found = json.loads(done.stdout)["line"]
+        return found["upload_mbit"], found["source"]
+
+    place = "--data-dir", tmp_path / "publisher"
+    assert line("--upload-mbit", "2.5") == (2.5, "given")
+    (tmp_path / "publisher" / "line.json").write_text('{"upload_mbit": 7, "measured_ms": 0}')
+    assert line() == (7, "measured")
+
+
+def test_a_job_without_volunteers_says_so_once_and_ends(tmp_path: Path) -> None:
+    succeed("network", "create", "empty.toml", "--name", "empty", "--testnet")
+    (folder := tmp_path / "publisher").mkdir(mode=0o700)
+    (folder / "node.toml").write_text('listen = ["/ip4/127.0.0.1/tcp/0"]\nmdns = false\n')
+    place = "--network", "empty.toml", "--data-dir", folder
+    done = succeed(*EMBED, "--no-normalize", *place, "--own-cores", "1", "--output", "v.parquet")
+    check_table("v.parquet")
+    assert done.stderr.count("no volunteer is connected, so this machine computes the job") == 1

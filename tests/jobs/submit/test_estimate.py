@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import random
+from pathlib import Path
+from types import SimpleNamespace
+
 import msgspec
 import pytest
 
+from p2pfleet.adapters.store import FilePacks
 from p2pfleet.cli.jobs.estimate import estimate_lines
-from p2pfleet.core.model.job import Confidence, Effort, FixedQuorum, Limits, Trust
+from p2pfleet.core.model.job import PLAIN, Confidence, Effort, FixedQuorum, Limits, Trust
 from p2pfleet.core.model.metering import MeterConfig
 from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.rules.audit import default_ppm
 from p2pfleet.core.state.node.survey import JobNeeds
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate, with_offers
-from p2pfleet.jobs.submit.estimate.line import Line
+from p2pfleet.jobs.submit.estimate.line import Line, Shrinking
 from p2pfleet.jobs.submit.submitter import told_of
 from p2pfleet.ports.sandbox import Execution
 from p2pfleet.runtime.uploads import LineRate
@@ -215,6 +220,25 @@ def test_preparation_counts_and_can_be_the_limit() -> None:
     found = estimate(MANIFEST, FIRST, LAPTOP, prepared_s=500)
     assert (found["seconds"], found["seconds_alone"]) == (530, 720)
     assert found["limited_by"] == "preparation"
+    assert estimate(MANIFEST, FIRST, LAPTOP, prepared_s=500, overlapped_s=490)["seconds"] == 500
+    alone = msgspec.structs.replace(LAPTOP, slots=(), own_cores=8)
+    assert estimate(MANIFEST, FIRST, alone, prepared_s=500, overlapped_s=490)["seconds"] == 720
+
+
+def test_the_bytes_on_the_line_are_sampled_over_the_whole_job(tmp_path: Path) -> None:
+    packs, noise = FilePacks(tmp_path, 2**30, 0), random.Random(0).randbytes(2**20)
+    model, pack = packs.add(noise), packs.add(bytes(3 * 2**20) + noise)
+    units = [SimpleNamespace(pack=0, offset=at * 2**16, length=2**16) for at in range(64)]
+    job = SimpleNamespace(
+        manifest=SimpleNamespace(model=model, model_bytes=len(noise)),
+        options=PLAIN,
+        table=SimpleNamespace(packs=[pack], units=units),
+    )
+    assert Shrinking.of(job, packs, HOME) == pytest.approx((1, 0.25), abs=0.01)
+    assert Shrinking.of(job, packs, Line(1_000, "given")) == (1, 1), "too fast to compress"
+    packs.close()
+    large = msgspec.structs.replace(MANIFEST, total_bytes=10**9)
+    assert estimate(large, FIRST, LAPTOP, shrinking=Shrinking(1, 0.25))["seconds"] == 110
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from p2pfleet.cli.progress import JobProgress
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import ExitCode, P2pfleetError, for_caller
 from p2pfleet.core.state.publisher.stalls import Stranded
-from p2pfleet.jobs.submit.no_volunteer_timeout import NoVolunteerTimeout
+from p2pfleet.jobs.submit.no_volunteer_timeout import NoVolunteerTimeout, alone_text
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.runtime.uploads import with_upload
 from tests.core.samples import ALICE, BOB
@@ -136,3 +136,11 @@ def test_a_job_that_its_publisher_computes_does_not_wait(offers: Any, capsys) ->
     assert "3 cores here" in line
     assert "waiting" not in line
     assert ("1 is not available" in line) == bool(offers)
+
+
+def test_a_publisher_that_works_alone_gives_the_projects_link() -> None:
+    job = {**view(*publisher({})), "own_cores": 8}
+    assert alone_text(job, "https://example.org/p#abc").endswith(
+        "8 cores; volunteers can join at https://example.org/p#abc"
+    )
+    assert alone_text(job, None).endswith("8 cores")

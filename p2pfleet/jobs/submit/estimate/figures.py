@@ -122,14 +122,15 @@ def estimate(
     layout: RowLayout = NO_ROWS,
     shrinking: Shrinking = Shrinking(),  # noqa: B008
     prepared_s: float = 0.0,
+    overlapped_s: float = 0.0,
 ) -> Figures:
     """What the job would take, if every unit is like the ``first``, which has run here.
 
     ``executions`` without the audits, with ``cpu_hours`` in all: one for each unit of the
     publisher's ``own_share``, and ``replicas`` for the others. ``transfer_bytes`` over the network;
     ``energy_kwh``; ``seconds`` until it is over, ``None`` if nobody can compute it now, and
-    ``seconds_alone`` on this machine only; both include ``prepared_s``. ``rests_on`` has the
-    assumption behind each figure.
+    ``seconds_alone`` on this machine only; both include ``prepared_s``, of which ``overlapped_s``
+    pass while the job runs. ``rests_on`` has the assumption behind each figure.
     The publisher executes ``audits`` units; if none is wrong, the job prints the bound
     ``wrong_share_max``, which ``ratchet`` (a bound was asked for) affects. ``quorums`` repeats
     these figures for quorum 2 and quorum 1. Units and executions count items. If ``layout`` counts
@@ -140,7 +141,9 @@ def estimate(
     # A model runs on one thread, so its processor time is what a unit takes on an idle machine.
     unit_s = first.cpu_us / 1e6 if options.batch else max(1, first.cpu_ms) / 1000
     outputs = items * len(first.outputs)
-    job = _Job(manifest, options, layout, ratchet, unit_s, outputs, shrinking, prepared_s)
+    job = _Job(
+        manifest, options, layout, ratchet, unit_s, outputs, shrinking, prepared_s, overlapped_s
+    )
     course = partial(_course, job, network)
     forecast, found = course(replicas)
     executions, share = forecast["executions"], 1.0 if found is None else found.share
@@ -148,7 +151,9 @@ def estimate(
     moved = _moved(job, share, theirs, volunteers) if share else 0
     quorums: list[QuorumForecast] = [{"quorum": one, **course(one)[0]} for one in (2, 1)]
     short = (manifest.effort.budget or math.inf) * job.batch < items * replicas
-    limit = found and ("preparation" if prepared_s > found.seconds else found.limit)
+    limit = None if found is None else found.limit
+    if found is not None and prepared_s > found.seconds - (0 if share else overlapped_s):
+        limit = "preparation"
     return {
         "units": items,
         "rows": sum(layout.counts) or None,
@@ -197,6 +202,7 @@ class _Job(NamedTuple):
     output_bytes: int
     shrinking: Shrinking
     prepared_s: float
+    overlapped_s: float
 
     @property
     def items(self) -> int:
@@ -213,6 +219,10 @@ class _Job(NamedTuple):
     def here_s(self, cores: int) -> float:
         """Return the time of the whole job on ``cores`` of this machine."""
         return -(-self.items // cores) * self.unit_s
+
+    def total_s(self, found: Split) -> float:
+        """Return the time of the job with its preparation."""
+        return self.prepared_s - self.overlapped_s + max(self.overlapped_s, found.seconds)
 
     def model_s(self, network: NetworkCapacity) -> float:
         """Return the time to upload the model to volunteers that do not have it."""
@@ -259,13 +269,13 @@ def _course(job: _Job, network: NetworkCapacity, replicas: int) -> tuple[Forecas
             "publisher": job.manifest.units / SETTLED_A_SECOND,
             "audits": float(Context(2, ROUND_CEILING).plus(auditing)),
         }
-    own_s = job.here_s(cores) if cores else None
+    own_s = job.here_s(cores) + job.overlapped_s if cores else None
     found = split(needs_s, job.model_s(network), own_s, audits / max(1, settled))
     own = 0 if found is None else round((1 - found.share) * settled)
     audits, bound = job.audits(settled - own, own)
     forecast: Forecast = {
         "executions": executions - own * (replicas - 1),
-        "seconds": None if found is None else _digits(job.prepared_s + found.seconds),
+        "seconds": None if found is None else _digits(job.total_s(found)),
         "audits": audits,
         "wrong_share_max": bound,
     }
