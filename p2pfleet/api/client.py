@@ -315,10 +315,10 @@ class Client:
         Returns:
             A dictionary with ``units``, ``unit_seconds`` (on this machine), ``replicas`` (per
             unit), ``executions``, ``cpu_hours``, ``transfer_bytes``, ``energy_kwh``, ``seconds``
-            (``None`` without volunteers), ``audits``, ``wrong_share_max`` (the error bound if they
-            find nothing), ``quorums`` (executions, time and bound at quorum 2 and at quorum 1),
-            ``rests_on`` (the assumptions behind each figure), and
-            the job's ``warnings``, ``notes`` and ``terms``.
+            (``None`` if nobody can compute it), ``seconds_alone``, ``limited_by``, ``line`` (the
+            upload rate), ``audits``, ``wrong_share_max`` (the error bound if they find nothing),
+            ``quorums`` (executions, time and bound at quorum 2 and at quorum 1), ``rests_on``
+            (assumptions), and the job's ``warnings``, ``notes`` and ``terms``.
 
         Raises:
             P2pfleetError: The model, inputs or terms are invalid.
