@@ -438,3 +438,19 @@ def test_settings_of_the_model_that_are_not_applied_are_named(model, file):
     assert named(greedy.notes) == {"temperature", "mirostat"} - unknown
     assert named(sampled.notes) == {"mirostat"} - unknown
     assert results(greedy, answer("abc"))[0]["answer"] == "a"
+
+
+def test_a_long_input_starts_few_template_processes_and_keeps_its_order(monkeypatch):
+    sizes, render = [], chat_template.ChatTemplate.render
+
+    def counted(template, conversations):
+        sizes.append(len(conversations))
+        return render(template, conversations)
+
+    monkeypatch.setattr(chat_template.ChatTemplate, "render", counted)
+    texts = ["" if number == 700 else str(number) for number in range(1_300)]
+    prepared = prepare(texts)
+    assert sizes == [1, 256, 256, 511, 276]
+    assert [at for at, error in enumerate(errors(prepared)) if error] == [700]
+    assert units(prepared)[700::299] == [chat(f"user {number}") for number in (701, 1_000, 1_299)]
+    assert units(prepared, "stream")[-1] == 1_299

@@ -12,10 +12,10 @@ from typing import Any
 from p2pfleet.adapters.models import ModelSource
 from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.jobs.tasks.model_config import ADVICE, interpreting, read_json
-from p2pfleet.jobs.tasks.sources import BadItem
+from p2pfleet.jobs.tasks.sources import CHUNK_TEXTS, BadItem
 
 CPU_S, WALL_S, MEMORY_BYTES = 10, 120, 2**29
-"""The limits for one chunk of conversations."""
+"""The limits of one process. It gets ``CPU_S`` for each ``CHUNK_TEXTS`` conversations."""
 ADDED_CHARACTERS = 100_000
 """What a template may write beyond twice the conversation."""
 
@@ -30,7 +30,6 @@ class ChatTemplate:
         self._settings = {
             "template": source,
             "values": {**values, "tools": None, "documents": None},
-            "cpu_s": CPU_S,
             "memory_bytes": MEMORY_BYTES,
             "characters": ADDED_CHARACTERS,
         }
@@ -45,7 +44,9 @@ class ChatTemplate:
         """
         if not conversations:
             return []
-        lines = "".join(f"{json.dumps(one)}\n" for one in (self._settings, *conversations))
+        cpu_s = CPU_S * -(-len(conversations) // CHUNK_TEXTS)
+        settings = {**self._settings, "cpu_s": cpu_s}
+        lines = "".join(f"{json.dumps(one)}\n" for one in (settings, *conversations))
         command = [sys.executable, "-P", str(Path(__file__).with_name("render.py"))]
         try:
             done = subprocess.run(
@@ -56,7 +57,7 @@ class ChatTemplate:
         except OSError as error:
             raise self._unusable(f"Python cannot be started: {error}") from error
         if done.returncode and not done.stderr:  # the system ended it
-            raise self._unusable(f"it exceeds {CPU_S} s of CPU time or its memory limit")
+            raise self._unusable(f"it exceeds {cpu_s} s of CPU time or its memory limit")
         if done.returncode:
             raise self._unusable(done.stderr.decode(errors="replace").strip().rpartition("\n")[2])
         found: list[str | BadItem] = []

@@ -11,12 +11,14 @@ from p2pfleet.adapters.inputs.tables.table import add_note
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.wire.generation import UnitDecoding, prompt_bundle
 from p2pfleet.jobs.tasks.builder import JobBuilder, Place
+from p2pfleet.jobs.tasks.generate.chat_template import Messages
 from p2pfleet.jobs.tasks.generate.requests import Request
 from p2pfleet.jobs.tasks.generate.tokenizer import PromptEncoder
 from p2pfleet.jobs.tasks.openai_batch import PROMPT_TOKENS, custom_ids, repeated
 from p2pfleet.jobs.tasks.sources import BadItem, Chunk
 
 DEFAULT_ANSWER_TOKENS = 256
+ENCODED_ROWS, ENCODED_BYTES = 4_096, 4 * 2**20
 CHOICE = "choice"
 _STREAM_STEP = 0x9E3779B97F4A7C15
 """Keeps the streams of a request's answers apart from those of other rows and small seeds."""
@@ -38,16 +40,36 @@ class UnitWriter:
         self.sampled = False
         self._job, self._encoder, self._max_tokens, self._seed = job, encoder, max_tokens, seed
         self._sampling: tuple[int, int] | None = None
-        self._requests = self._longest = self._shortened = self._continued = 0
+        self._waiting: list[tuple[Chunk, Sequence[Request]]] = []
+        self._prompts: list[Messages] = []
+        self._size = self._requests = self._longest = self._shortened = self._continued = 0
         job.about.update(end_tokens=encoder.end_tokens, tokenizer=encoder.packed)
         job.about["vocabulary"] = encoder.vocabulary
         job.about["continues"] = encoder.template is None
 
     def write(self, chunk: Chunk, requests: Sequence[Request]) -> None:
-        """Add the units and rows of ``chunk``, which has one row for each request."""
-        job = self._job
+        """Add the units and rows of ``chunk``, which has one row for each request.
+
+        Later chunks are encoded several at a time, because the chat template starts a process.
+        """
+        self._waiting.append((chunk, requests))
         usable = [one for each in requests for one in each.prompts if not isinstance(one, BadItem)]
-        encoded = iter(self._encoder.encode(usable))
+        self._prompts += usable
+        self._size += chunk.columns.nbytes + sum(len(m["content"]) for one in usable for m in one)
+        rows = sum(len(requests) for _, requests in self._waiting)
+        if rows >= min(self._requests, ENCODED_ROWS) or self._size >= ENCODED_BYTES:
+            self._flush()
+
+    def _flush(self) -> None:
+        encoded = iter(self._encoder.encode(self._prompts))
+        for chunk, requests in self._waiting:
+            self._write(chunk, requests, encoded)
+        self._waiting, self._prompts, self._size = [], [], 0
+
+    def _write(
+        self, chunk: Chunk, requests: Sequence[Request], encoded: Iterator[list[int] | BadItem]
+    ) -> None:
+        job = self._job
         places: list[Place] = []
         own: dict[str, list[int | str | None]] = {CHOICE: [], PROMPT_TOKENS: [], ROW_DATA: []}
         counts = [len(request.prompts) * request.n for request in requests]
@@ -76,6 +98,7 @@ class UnitWriter:
 
     def finish(self) -> None:
         """Set the job's decoding, and say what was done to the prompts."""
+        self._flush()
         job, encoder = self._job, self._encoder
         if escaped := encoder.escaped:
             job.notes.append(f"special tokens in {escaped:,} of the prompts are read as plain text")
