@@ -11,8 +11,11 @@ import pytest
 from onnx import TensorProto, helper
 
 from p2pfleet.adapters.control import client as control
+from p2pfleet.core.model.decoding import Decoding
 from tests.e2e import small_network as small
 from tests.e2e.local import finished, inputs, wait_until
+from tests.generation.networks import publish
+from tests.generation.tiny import decoder
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
@@ -118,6 +121,29 @@ def test_a_mixed_network_gets_batches_once_the_current_volunteers_can_do_the_job
     assert run(3)["batch"] > 1
     assert released.status()["executed"] == executed
     assert all(contradicted == 0 for _, contradicted in net.records().values())
+
+
+@pytest.mark.parametrize("old", ["0.2.0", "0.3.0"], indirect=True)
+def test_prompts_stay_plain_for_a_release_that_the_job_needs(
+    net: small.SmallNetwork, old: Path
+) -> None:
+    owner, prompts = net.owner.client, [[number, 1] for number in range(MANY)]
+
+    def run(**terms: Any) -> dict[str, Any]:
+        over = finished(owner, publish(net, decoder(), prompts, Decoding(4), **terms))
+        assert over["settled"] == MANY
+        return over
+
+    released = released_volunteer(net, old)
+    net.volunteer()
+    assert run(batch=None)["batch"] == 1
+    executed = released.status()["executed"]
+    assert executed >= MANY
+    net.volunteer()
+    assert run(batch=10)["batch"] == 10
+    assert released.status()["executed"] == executed
+    assert all(contradicted == 0 for _, contradicted in net.records().values())
+    assert owner.call("bans") == released.client.call("bans") == []
 
 
 def test_an_exact_job_is_pinned_only_once_it_can_do_without_the_release(

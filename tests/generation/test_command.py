@@ -66,10 +66,12 @@ def test_a_detached_batch_gives_text_without_the_model_and_verifies(net, model):
 
 
 @pytest.mark.long
-def test_a_retry_completes_the_answers_of_a_table(net, model):
+@pytest.mark.parametrize(("batch", "budget"), [("1", "2"), ("2", "4")])
+def test_a_retry_completes_the_answers_of_a_table(net, model, batch, budget):
     Path("in.csv").write_text("\n".join(["prompt", *PROMPTS]), "utf-8")
     network = ("--network", net.network)
-    first = p2pfleet("generate", "tiny", "in.csv", "--max-tokens", "8", "--budget", "2", *network)
+    options = ("--max-tokens", "8", "--batch", batch, "--budget", budget)
+    first = p2pfleet("generate", "tiny", "in.csv", *options, *network)
     assert None in [row["answer"] for row in lines("in-answers.jsonl")], first.stderr
     succeed(
         "job", "retry", printed(first.stderr, "job retry")[2], "--output", "all.jsonl", *network

@@ -182,3 +182,17 @@ def test_units_join_and_leave_the_group_of_a_sandbox(opened):
             assert as_alone([outputs[n] for n in range(12)], "genai", options.decoding)
 
     trio.run(main)
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_an_audit_between_two_steps_changes_no_answer_of_the_group(layout, monkeypatch):
+    child, audits = Grouped(prepared(decoder(layout))), []
+    advance = child.model.group.advance
+
+    def interrupted():
+        advance()
+        audits.append(bytes(child.model.run(memoryview(INPUTS[0]), 2**20)))
+
+    monkeypatch.setattr(child.model.group, "advance", interrupted)
+    assert as_alone(child(INPUTS[:6], 4), layout, inputs=INPUTS[:6])
+    assert as_alone(audits[-1:], layout, inputs=INPUTS[:1])

@@ -286,7 +286,7 @@ async def judge_tie(effect: Compare, pipeline: JobPipeline, packs: Packs, bulk: 
         data = await job.input_of(effect.unit, effect.sources) if ties else b""
         bundles = decode_inputs(data, count) if ties and job.options.batch else [data]
         for n in ties:  # one at a time, so that a false batch costs about one pass
-            async with pipeline.calls.child() as child:
+            async with pipeline.calls.child_for_check() as child:
                 checked = await child.execute(with_draft(bundles[n], tokens[n], drafts.gap_ppm))
             mine[n] = checked.outputs
             if draft_of(checked.outputs) != tokens[n]:

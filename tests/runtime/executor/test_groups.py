@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 import trio
 
-from p2pfleet.core.effects import Execute, Withdraw
-from p2pfleet.core.events import UnitExecuted, UnitFaulted
+from p2pfleet.core.effects import CheckItems, Execute, Withdraw
+from p2pfleet.core.events import ItemsChecked, UnitExecuted, UnitFaulted
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import JobId, sha256
 from p2pfleet.core.model.job import RunOptions
@@ -20,7 +20,7 @@ from tests.adapters.sandbox.guarded import guarded
 from tests.runtime.executor.test_batches import batched
 from tests.runtime.executor.test_screening import answer
 from tests.runtime.fake_sandbox import LIMITS, FakeChild, FakeSandbox
-from tests.runtime.workbench import JOB, bench, job_of
+from tests.runtime.workbench import JOB, ME, bench, job_of
 
 INPUTS = [b"prompt %d" % number for number in range(70)]
 OTHER = JobId(b"\10" * 32)
@@ -171,6 +171,29 @@ async def test_a_prompt_that_fails_alone_leaves_the_other_answers(packs, script,
         script.ends.update({item: Execution(answer([item]), 1, 1) for item in (0, 2)} | {1: None})
         output = encode_batch([answer([0]), "input: it fails alone", answer([2])])
         assert (await there.next(UnitExecuted)).digest == sha256(output)
+
+
+@guarded()
+async def test_an_audit_runs_in_the_child_of_the_publishers_group(packs, script, monkeypatch):
+    async def slow(child, inputs):
+        script.finish(*range(3, 6))  # the group must wait for its turn to hear of that
+        await trio.sleep(0.05)
+        assert not child.frozen
+        assert script.ends
+        return Execution(answer([7]), 1, 1)
+
+    monkeypatch.setattr(FakeChild, "execute", slow)
+    options = RunOptions(3, 6, decoding=Decoding(8))
+    batches = encode_batch(PROMPTS[:3]), encode_batch(PROMPTS[3:6])
+    packs.add(claimed := encode_batch([answer([7])] * 3))
+    async with bench(packs) as there:
+        await there.open(batched(packs, options, *batches, publisher=ME, lease_ms=40))
+        there.act(Execute(JOB, 1, (), cores=1))
+        await script.until(range(3, 6))
+        there.act(CheckItems(JOB, 0, sha256(claimed), (1,), False))
+        assert (await there.next(ItemsChecked)).verdict == "same"
+        assert (await there.next(UnitExecuted)).unit == 1
+        assert len(there.own.started) == 1
 
 
 @guarded()

@@ -57,6 +57,7 @@ class NativeCalls:
         self._ramp = Ramp(self.slots) if own else None
         self._calls = 0
         self._cores = self._background_calls = 0
+        self._turns: dict[trio.Lock, SandboxJob] = {}  # of the running groups
 
     @property
     def idle(self) -> bool:
@@ -115,6 +116,21 @@ class NativeCalls:
             project=job.context.project,
         )
 
+    @asynccontextmanager
+    async def child_for_check(self, new: bool = False) -> AsyncIterator[SandboxJob]:
+        """Lend a child; if groups hold every slot, one of theirs, between two of its calls.
+
+        Waiting for a slot would take as long as a whole group, and empty all the others too.
+        """
+        if not new and self._turns and len(self._turns) >= self.slots:
+            turn = min(self._turns, key=lambda one: one.statistics().tasks_waiting)
+            async with turn:
+                if turn in self._turns:
+                    yield self._turns[turn]
+                    return
+        async with self.child(new) as child:
+            yield child
+
     def room(self) -> AbstractAsyncContextManager[object]:
         """Occupy a slot and its memory without a child."""
         publisher = PeerId(self._job.context.project + self._job.manifest.publisher)
@@ -125,7 +141,8 @@ class NativeCalls:
         job, metering, cpu_us = self._job, self._job.context.metering, None
         run = metering.began(job.id, job.options.items_of(unit).start)
         try:
-            items, cpu_us = await run_items(bundles, self.child, job.manifest.limits, self.slots)
+            lend = self.child_for_check
+            items, cpu_us = await run_items(bundles, lend, job.manifest.limits, self.slots)
             return items
         finally:
             metering.ended(run, cpu_us)
@@ -134,8 +151,7 @@ class NativeCalls:
         try:
             await trio.lowlevel.checkpoint_if_cancelled()
             if step.group:
-                async with self.child(cores=cores) as child:
-                    await run_group(self._job, self._queue, step, child, cores or self.slots)
+                await self._group(step, cores)
             else:
                 await self._execute(step, cores)
         except ExecutionFault as fault:
@@ -150,6 +166,17 @@ class NativeCalls:
                 self._background_calls -= 1
             else:
                 self._calls -= 1
+
+    async def _group(self, step: Step, cores: int) -> None:
+        async with self.child(cores=cores) as child:
+            self._turns[turn := trio.Lock()] = child
+            try:
+                await run_group(self._job, self._queue, step, child, cores or self.slots, turn)
+            finally:
+                del self._turns[turn]
+                with trio.CancelScope(shield=True):
+                    async with turn:  # a check may still be using the child
+                        pass
 
     async def _execute(self, step: Step, cores: int) -> None:
         job, queue, metering = self._job, self._queue, self._job.context.metering

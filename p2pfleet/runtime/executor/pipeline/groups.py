@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from itertools import islice
 
+import trio
+
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.decoding import GROUP_UNITS
 from p2pfleet.core.wire.batches import encode_batch
@@ -17,20 +19,24 @@ from p2pfleet.runtime.executor.pipeline.queue import Step, UnitQueue
 
 
 async def run_group(
-    job: OpenedJob, queue: UnitQueue, step: Step, child: SandboxJob, slots: int
+    job: OpenedJob, queue: UnitQueue, step: Step, child: SandboxJob, slots: int, turn: trio.Lock
 ) -> None:
-    """Run ``step`` until it is empty. Ready units join until others need the slot."""
+    """Run ``step`` until it is empty. Ready units join until others need the slot.
+
+    Whoever holds ``turn`` may execute other prompts in ``child``; the group's cache stays.
+    """
     metering, group = job.context.metering, _Group(job, queue, step)
     step.executing = True
     group.join(slots)
     while step.units:
         ended = {}
         if bundles := await group.prompts():
-            run = metering.began(job.id, next(iter(bundles)))  # the oldest prompt pays for the call
-            try:
-                ended = await child.advance(bundles)
-            finally:
-                metering.ended(run, None)
+            async with turn:
+                run = metering.began(job.id, next(iter(bundles)))  # the oldest pays for the call
+                try:
+                    ended = await child.advance(bundles)
+                finally:
+                    metering.ended(run, None)
         for item, execution in ended.items():
             if execution is not None:
                 metering.ended(metering.began(job.id, item), 0)
