@@ -204,7 +204,7 @@ class Network:
             for peer in want.whom:
                 if peer in self.by_peer and not self.connected(number, peer):
                     self.lookups += 1
-                    self._meet(number, self.by_peer[peer].number)
+                    self.meet(number, self.by_peer[peer].number)
             found = [one for one in self.providers.get(want.key, {}) if one != number]
             near = [o for o in found if (number, o) in self.links and self.links[number, o].up]
             lacking = min(want.peers, len(found)) - len(near)
@@ -214,10 +214,17 @@ class Network:
             known = dict.fromkeys(near)
             far = [one for one in found if one not in known]
             for other in chance.sample(far, min(lacking, len(far))):
-                self._meet(number, other)
+                self.meet(number, other)
         self.kernel.later(LOOKUP_AGAIN_MS, self._look_up, number, asking)
 
-    def _meet(self, a: int, b: int) -> None:
+    def part(self, a: int, b: int) -> None:
+        """Close the connection of two neighbours for good."""
+        self._down(a, b)
+        self.neighbours[a].remove(b)
+        self.neighbours[b].remove(a)
+
+    def meet(self, a: int, b: int) -> None:
+        """Connect two machines. One that is full drops a spare neighbour, or else refuses."""
         if not self._whole(a, b):
             return
         if b not in self.neighbours[a]:
@@ -227,9 +234,7 @@ class Network:
                 return
             for one, other in zip(full, spare, strict=True):
                 if other in self.neighbours[one]:
-                    self._down(one, other)
-                    self.neighbours[one].remove(other)
-                    self.neighbours[other].remove(one)
+                    self.part(one, other)
         if (a, b) not in self.links:
             self._add_links(a, b)
         if b not in self.neighbours[a]:

@@ -14,13 +14,12 @@ from p2pfleet.core.model.ids import Digest, JobId, PeerId, cid_from_sha256
 from p2pfleet.core.rules.custody import SAMPLE_BYTES
 from p2pfleet.sim.bandwidth import Flow, Shared
 from p2pfleet.sim.compute import READ_MS, Compute, Order, Task, right_digests
+from p2pfleet.sim.home.inputs import InputCache, drive
 from p2pfleet.sim.home.jobs import HomeJob
 from p2pfleet.sim.home.setting import Setting, Workload
 from p2pfleet.sim.home.transfers import Blob, Bulk
 from p2pfleet.sim.machine import Machine
 
-ARRIVING_AT_ONCE = 4
-"""The inputs of one job that a volunteer fetches at a time."""
 DRAFT_TOKEN_BYTES = 2
 
 
@@ -32,6 +31,7 @@ class Common:
     setting: Setting
     jobs: dict[JobId, HomeJob] = field(default_factory=dict)
     bulks: dict[PeerId, Bulk] = field(default_factory=dict)
+    caches: dict[JobId, dict[PeerId, InputCache]] = field(default_factory=dict)
 
 
 class Computer(Machine):
@@ -102,8 +102,9 @@ class Executor(Compute):
     def clear(self) -> None:
         """Drop all work in progress, as a power loss does."""
         super().clear()
+        for job in self.host.common.caches:
+            self._close_cache(job)
         self._wanted: dict[Task, ef.Execute] = {}
-        self._arriving: dict[Task, Blob] = {}
         self._cores: dict[Task, int] = {}
         self._loaded = False
         self._stop_withdrawn()
@@ -123,13 +124,13 @@ class Executor(Compute):
                 self._fetch(job, blob, effect.sources, partial(self._came, effect), keep=False)
             case ef.Execute(job=job, unit=unit):
                 task = (job, unit)
-                if job in self._open and task not in self._under_way:
-                    self._wanted.setdefault(task, effect)
-                    self._prefetch(job)
+                if job in self._open and task not in self._under_way and task not in self._wanted:
+                    self._find_input(effect)
             case ef.Withdraw(job=job, units=units):
                 self._withdraw([(job, unit) for unit in units], effect)
             case ef.ShutJob(job=job):
                 self._withdraw([task for task in self._wanted if task[0] == job], effect)
+                self._close_cache(job)
                 for digest in self.jobs[job].blobs.keys() - self._needed(job):
                     if digest in self.host.bulk.downloads:
                         self.host.later(0, self.host.bulk.cancel, digest)
@@ -145,12 +146,12 @@ class Executor(Compute):
     def _withdraw(self, tasks: Sequence[Task], effect: ef.Withdraw | ef.ShutJob) -> None:
         for task in tasks:
             self._wanted.pop(task, None)
-            blob = self._arriving.pop(task, None)
-            if blob is not None and blob.pack is not None:
-                self.host.bulk.cancel(blob.digest)
         super().act(effect)
         self._stop_withdrawn()
-        self._prefetch(effect.job)
+
+    def _close_cache(self, job: JobId) -> None:
+        if cache := self.host.common.caches[job].pop(self.host.peer, None):
+            cache.close()
 
     # ---- blobs -------------------------------------------------------------------------------
 
@@ -176,7 +177,8 @@ class Executor(Compute):
         if not arrived:
             self.host.tell(ev.JobUnavailable(job, "nobody here has the model", final=False))
         elif (blob := next(blobs, None)) is not None:
-            self._fetch(job, blob, effect.sources, partial(self._fetch_model, effect, blobs))
+            sources = (*effect.sources, *self.host.bulk.connected())
+            self._fetch(job, blob, sources, partial(self._fetch_model, effect, blobs))
         else:
             ms = 0 if self._loaded or not self.host.number else self.host.common.workload.load_ms
             self.for_job(job, (ms, ms), self._opened, effect)
@@ -184,7 +186,10 @@ class Executor(Compute):
     def _opened(self, effect: ef.OpenJob) -> None:
         job, plan, own = effect.job, self.jobs[effect.job], not self.host.number
         self._open[job], self._own[job], self._loaded = True, own, True
-        options = plan.options
+        options, node, caches = plan.options, self.host.node, self.host.common.caches[job]
+        assert node is not None
+        publisher, allowance = effect.manifest.publisher, partial(node.proxy_allowance, job)
+        caches[self.host.peer] = InputCache(self.host.bulk, publisher, caches, allowance)
         self.host.tell(ev.InputsKnown(job, plan.known_packs, needs=options.needs, options=options))
         self.host.tell(ev.JobOpened(job, self.host.kind.cores))
 
@@ -220,26 +225,21 @@ class Executor(Compute):
 
     # ---- units -------------------------------------------------------------------------------
 
-    def _prefetch(self, job: JobId) -> None:
-        for task, effect in list(self._wanted.items()):
-            if task[0] != job or task in self._arriving:
-                continue
-            if sum(one[0] == job for one in self._arriving) >= ARRIVING_AT_ONCE:
-                return
-            blob = self._arriving[task] = self.jobs[job].input_of(task[1])
-            self._fetch(job, blob, effect.sources, partial(self._ready, task), blob.pack is None)
+    def _find_input(self, effect: ef.Execute) -> None:
+        job, unit = task = effect.job, effect.unit
+        self._wanted[task] = effect
+        cache = self.host.common.caches[job][self.host.peer]
+        search = cache.find(self.jobs[job].input_of(unit), effect)
+        drive(search, partial(self._ready, task), lambda: self._wanted.get(task) is effect)
 
     def _ready(self, task: Task, arrived: bool) -> None:
-        if self._arriving.pop(task, None) is None:
-            return
         effect = self._wanted.pop(task)
         if arrived:
             self.host.disk.inputs.setdefault(task[0], {})[task[1]] = True
-            self._cores[task] = getattr(effect, "cores", 0) or self.host.kind.cores
+            self._cores[task] = effect.cores or self.host.kind.cores
             super().act(effect)
         else:
             self.host.tell(ev.UnitUnavailable(*task, "nobody here has the input"))
-        self._prefetch(task[0])
 
     def _at_once(self, task: Task) -> int:
         plan = self.jobs[task[0]]

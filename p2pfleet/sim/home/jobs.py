@@ -3,22 +3,22 @@
 from __future__ import annotations
 
 import hashlib
+from bisect import bisect_left
 from dataclasses import dataclass
 from functools import cached_property
 
 from p2pfleet.core.events import KnownPacks
-from p2pfleet.core.model.decoding import Decoding
+from p2pfleet.core.model.decoding import Decoding, prompts_that_fit
 from p2pfleet.core.model.ids import Digest
 from p2pfleet.core.model.job import (
     MAX_PACKS,
-    MAX_UNITS,
     MAX_WEIGHT_BLOB_BYTES,
     FixedQuorum,
     RunOptions,
     WeightBlob,
 )
 from p2pfleet.core.model.rows import RowLayout
-from p2pfleet.core.rules import shards, terms
+from p2pfleet.core.rules import custody, shards, terms
 from p2pfleet.sim.batches import ANSWER_TOKENS
 from p2pfleet.sim.home.setting import Setting, Workload
 from p2pfleet.sim.home.transfers import Blob
@@ -34,10 +34,17 @@ STOP = FixedQuorum(terms.QUORUM, terms.replicas_for_quorum(terms.QUORUM))
 
 
 def job_rows(workload: Workload) -> list[int]:
-    """Return the rows of each job: as many as a unit table can list."""
-    most = min(MAX_UNITS * workload.item_rows, MAX_PACKS * PACK_BYTES // 2 // workload.input_bytes)
-    whole, rest = divmod(workload.rows, most)
-    return [most] * whole + [rest] * bool(rest)
+    """Return the rows of each job. A long task is a series of jobs, its parts."""
+    first, parts, left = workload.first_part_rows, list[int](), workload.rows
+
+    def is_full(rows: int) -> bool:
+        size, items = rows * workload.input_bytes, rows // workload.item_rows
+        return first is not None and terms.part_is_full(len(parts), rows / first, size, items)
+
+    while left:
+        parts.append(bisect_left(range(left), True, key=is_full))
+        left -= parts[-1]
+    return parts
 
 
 def _digest(*parts: object) -> Digest:
@@ -65,16 +72,18 @@ class HomeJob:
         costs = self.workload
         size, output = (costs.item_rows * one for one in (costs.input_bytes, costs.output_bytes))
         load = terms.Load(self.items, self.items * size, size, output, self._item_us, True)
+        if costs.check_share is not None:
+            load = load._replace(fixed_outputs=False, most_items=prompts_that_fit(ANSWER_TOKENS))
         wanted = self.setting.batch or terms.batch_for(load, STOP, self.seen)
         return min(wanted, self.items, terms.batch_that_fits(load))
 
     @property
     def _item_us(self) -> int:
-        return self.workload.item_rows * self.workload.row_us
+        return self.workload.item_rows * (self.workload.trial_us or self.workload.row_us)
 
     @property
     def unit_ms(self) -> int:
-        """The time of a full unit on one of the publisher's cores."""
+        """The trial's time for a full unit on one of the publisher's cores."""
         return self.batch * self._item_us // 1000
 
     @cached_property
@@ -112,8 +121,9 @@ class HomeJob:
 
     @cached_property
     def graph(self) -> Blob:
-        """The model without its weights."""
-        length = min(GRAPH_BYTES, self.workload.model_bytes)
+        """The model, without the weights if it is a decoder."""
+        length = self.workload.model_bytes
+        length = length if self.workload.check_share is None else min(GRAPH_BYTES, length)
         return Blob(_digest("graph"), "model", length, length)
 
     @cached_property
@@ -172,9 +182,9 @@ class HomeJob:
         return {unit: digest for digest, (_, units) in self.packs.items() for unit in units}
 
     def input_of(self, unit: int) -> Blob:
-        """Return what a volunteer fetches to execute a unit: its range, or a small pack whole."""
+        """Return what a volunteer fetches to execute a unit: its range, or a small job's pack."""
         pack = self.blobs[self._pack_of[unit]]
-        if pack.length <= SMALL_PACK_BYTES:
+        if self.rows * self.workload.input_bytes <= custody.SMALL_BYTES:
             return pack
         return self._inputs(_digest("input", self.salt, unit), self.rows_of(unit), pack.digest)
 

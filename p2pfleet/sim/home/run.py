@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import accumulate
 
 import msgspec
 
@@ -26,13 +27,15 @@ from p2pfleet.sim.home.jobs import STOP, HomeJob, job_rows
 from p2pfleet.sim.home.setting import Setting, Workload
 from p2pfleet.sim.kernel import Kernel, uncollected
 from p2pfleet.sim.machine import Machine, Witness
+from p2pfleet.sim.network import CONNECTIONS_MAX, LOOKUP_MS
 from p2pfleet.sim.scenario import MachineKind, NetworkQuality, Scenario
 from p2pfleet.sim.trace import Unhashed
 
-NEIGHBOURS = 24
+TARGET_PEERS = 24
+DIAL_AGAIN_MS = 30_000
 COMMAND_AT_MS = 5_000
 """By then the nodes that are there before the command have met."""
-JOBS_OPEN = 2
+OFF_AFTER_MS = 1_000
 TELL_MS = 60_000
 STALLED_MS = 3_600_000
 FULL = 0.75
@@ -47,8 +50,8 @@ class Result(msgspec.Struct, frozen=True):
         speed_up: Over the publisher's cores alone; ``None`` unless all rows settled.
         line_limit: The speed-up if the line carried nothing but each input and output once, and
             the publisher's own cores did nothing but compute.
-        own_rows: The rows that the publisher executed, with audits; ``volunteer_rows`` counts each
-            execution by a volunteer.
+        own_rows: The rows that the publisher executed, without audits; ``volunteer_rows`` counts
+            each execution by a volunteer.
         busy: The share of the run for which each resource was in use.
         tenths_s: When each further tenth of the rows had settled.
         unit_s: The longest time of a unit on the publisher's core, and ``shards`` the most, of any
@@ -94,9 +97,9 @@ class Home(Cluster, Witness):
         self.tenths_s: list[float] = []
         self.offered_ms = 0.0
         self._online: dict[Computer, int] = {}
-        self._parts = job_rows(workload)[::-1]
+        self._parts = job_rows(workload)
         self._unsettled: dict[JobId, set[int]] = {}
-        self._preparing = False
+        self._prepared = False
 
     def _computer(self, *what: object) -> Computer:
         self.computers.append(Computer(self.common, *what))
@@ -113,6 +116,8 @@ class Home(Cluster, Witness):
         """Start the publisher, and schedule the command and the volunteers' arrivals."""
         kernel, setting = self.kernel, self.setting
         self.world.publishers[self.laptop.peer] = True
+        for computer in self.computers:
+            self._isolate(computer)
         self.laptop.start()
         model = HomeJob(self.workload, setting, 1, 0, b"")
         for volunteer in self.volunteers:
@@ -123,6 +128,28 @@ class Home(Cluster, Witness):
             kernel.at(late_ms if setting.arrive_s else 0, self._arrive, volunteer)
         kernel.at(COMMAND_AT_MS + self.workload.start_ms, self._prepare)
 
+    def run(self, tell: Callable[[str], None] = lambda text: None) -> Result:
+        """Run to the end; see :func:`run`."""
+        began = time.process_time()
+        kernel, workload, setting = self.kernel, self.workload, self.setting
+
+        def look() -> None:
+            if kernel.now - self.settled_at > STALLED_MS + _alone_ms(workload, setting):
+                kernel.halt()
+            tell(
+                f"{workload.name}, {setting.volunteers} volunteers: {self.settled:,} of "
+                f"{workload.rows:,} rows settled after {kernel.now // 60_000} simulated minutes "
+                f"and {time.process_time() - began:.0f} s of CPU time"
+            )
+            kernel.later(TELL_MS, look)
+
+        self.begin()
+        kernel.later(TELL_MS, look)
+        with uncollected():
+            kernel.run(MAX_EXPIRY_MS)
+            signatures.unseal.cache_clear()
+        return result_of(self, time.process_time() - began)
+
     # ---- volunteers --------------------------------------------------------------------------
 
     def _arrive(self, volunteer: Computer) -> None:
@@ -130,15 +157,37 @@ class Home(Cluster, Witness):
         self._online[volunteer] = max(self.kernel.now, COMMAND_AT_MS)
         if self.setting.stay_s:
             self.kernel.later(self._draw_ms(self.setting.stay_s), self._leave, volunteer)
+        self._dial(volunteer, [self.laptop])  # the project's link names the publisher
+        volunteer.later(self.kernel.draw(LOOKUP_MS), self._discover, volunteer)
+
+    def _discover(self, volunteer: Computer) -> None:
+        """Dial random members, as the DHT finds them, until there are enough connections."""
+        if len(self.network.neighbours[volunteer.number]) < TARGET_PEERS:
+            online = [self.laptop, *self._online]
+            self._dial(volunteer, self.kernel.random.sample(online, len(online)))
+        volunteer.later(DIAL_AGAIN_MS, self._discover, volunteer)
+
+    def _dial(self, volunteer: Computer, others: Sequence[Computer]) -> None:
+        neighbours = self.network.neighbours
+        for other in others:
+            if len(neighbours[volunteer.number]) >= TARGET_PEERS:
+                return
+            if other is not volunteer and len(neighbours[other.number]) < CONNECTIONS_MAX:
+                self.network.meet(volunteer.number, other.number)
+
+    def _isolate(self, computer: Computer) -> None:
+        for other in list(self.network.neighbours[computer.number]):
+            self.network.part(computer.number, other)
 
     def _leave(self, volunteer: Computer) -> None:
         self.count_offered()
         del self._online[volunteer]
         (volunteer.stop if self.kernel.chance(0.5) else volunteer.crash)()
+        self.kernel.later(OFF_AFTER_MS, self._isolate, volunteer)
         self.kernel.later(self._draw_ms(self.setting.away_s), self._arrive, volunteer)
 
     def _draw_ms(self, mean_s: float) -> int:
-        return 1_000 + round(1000 * mean_s * self.kernel.random.expovariate(1))
+        return OFF_AFTER_MS + round(1000 * mean_s * self.kernel.random.expovariate(1))
 
     def count_offered(self) -> None:
         """Bring ``offered_ms``, the core time that volunteers were online for, up to date."""
@@ -149,36 +198,46 @@ class Home(Cluster, Witness):
     # ---- the command -------------------------------------------------------------------------
 
     def _prepare(self) -> None:
-        """Prepare the next job on all cores, unless enough jobs are open."""
-        if self._preparing or not self._parts or len(self._unsettled) >= JOBS_OPEN:
-            return
-        self._preparing, rows, cores = True, self._parts.pop(), self.setting.cores
-        ms = rows * self.workload.prepare_us / 1000 / cores
-        for core in range(1, cores + 1):
-            self.laptop.cores.add(ms, partial(self._submit, rows) if core == cores else None)
+        """Prepare the next job on all cores."""
+        if self._parts:
+            cores = self.setting.cores
+            ms = self._parts[0] * self.workload.prepare_us / 1000 / cores
+            for core in range(1, cores + 1):
+                self.laptop.cores.add(ms, partial(self._offer, True) if core == cores else None)
+
+    def _offer(self, prepared: bool = False) -> None:
+        """Publish the prepared job as soon as few enough are open, and prepare the next."""
+        self._prepared |= prepared
+        if self._prepared and len(self._unsettled) < terms.OPEN_PARTS:
+            self._prepared = False
+            self._submit(self._parts.pop(0))
+            self._prepare()
 
     def _submit(self, rows: int) -> None:
         laptop, world = self.laptop, self.world
         assert laptop.node is not None
-        seen, salt = len(laptop.node.membership.volunteers()), self.kernel.random.randbytes(16)
+        seen, salt = laptop.node.crowd(), self.kernel.random.randbytes(16)
         plan = HomeJob(self.workload, self.setting, rows, seen, salt)
-        verified = signatures.opened(signatures.seal(self._manifest(plan)), VerifiedManifest)
+        passed = [0, *accumulate(earlier.rows for earlier in self.common.jobs.values())]
+        ppm, follows = audit.default_ppm(passed[-1] + rows), next(reversed(self.published), None)
+        verified = signatures.opened(signatures.seal(self._manifest(plan, ppm)), VerifiedManifest)
         job, options = verified.job, plan.options
         self.common.jobs[job], self.published[job] = plan, verified.manifest
+        self.common.caches[job] = {}
         world.batches.add(job, options, 0.0, plan.layout)
         world.salts[job], world.divergent[job] = salt, float(options.decoding is None)
         laptop.bulk.stored.update(plan.blobs)
         laptop.disk.inputs[job] = dict.fromkeys(range(plan.units), True)
         self._unsettled[job] = set(range(plan.units))
         laptop.tell(ev.ManifestReceived(laptop.peer, verified))
+        if follows is not None:
+            laptop.tell(ev.SeriesContinued(job, follows, audit.relaxes(ppm, *passed[-2:])))
         laptop.tell(ev.RowsKnown(job, plan.layout, options.batch))
         laptop.tell(ev.InputsKnown(job, plan.known_packs, needs=options.needs, options=options))
-        if self.setting.computing_cores and hasattr(ev, "OwnCoresSet"):
+        if self.setting.computing_cores:
             laptop.tell(ev.OwnCoresSet(job, self.setting.computing_cores, plan.unit_ms))
-        self._preparing = False
-        self._prepare()
 
-    def _manifest(self, plan: HomeJob) -> Manifest:
+    def _manifest(self, plan: HomeJob, audit_ppm: int) -> Manifest:
         issued, batch_ms = self.laptop.clock.wall(self.kernel.now), plan.unit_ms * (plan.batch > 1)
         return Manifest(
             network=NETWORK,
@@ -199,7 +258,7 @@ class Home(Cluster, Witness):
             expires_ms=issued + MAX_EXPIRY_MS,
             salt=plan.salt,
             trust=Trust(
-                audit_ppm=audit.default_ppm(self.workload.rows),
+                audit_ppm=audit_ppm,
                 crowd=max(1, plan.seen),
                 window_ms=terms.window_for(batch_ms),
             ),
@@ -221,7 +280,7 @@ class Home(Cluster, Witness):
         if self.settled == self.workload.rows:
             self.kernel.halt()
         elif not unsettled and self._unsettled.pop(write.job, None) is not None:
-            self._prepare()
+            self.kernel.later(0, self._offer)
 
 
 def _scenario(setting: Setting) -> Scenario:
@@ -233,7 +292,7 @@ def _scenario(setting: Setting) -> Scenario:
     )
     laptop = MachineKind("laptop", slots=0, numeric_class="0", cores=setting.cores)
     low, high = setting.latency_ms
-    network = NetworkQuality((low, high), jitter_ms=(high - low) // 10, degree=NEIGHBOURS)
+    network = NetworkQuality((low, high), jitter_ms=(high - low) // 10, degree=1)
     return Scenario(name="home", network=network, machines=(laptop, *volunteers), jobs=())
 
 
@@ -255,26 +314,7 @@ def run(
     It stalls if no row settles for an hour longer than the whole job takes alone.
     Equal arguments give an equal result, apart from ``process_s``. ``tell`` gets the progress.
     """
-    began = time.process_time()
-    home = Home(workload, setting, seed)
-    kernel = home.kernel
-
-    def look() -> None:
-        if kernel.now - home.settled_at > STALLED_MS + _alone_ms(workload, setting):
-            kernel.halt()
-        tell(
-            f"{workload.name}, {setting.volunteers} volunteers: {home.settled:,} of "
-            f"{workload.rows:,} rows settled after {kernel.now // 60_000} simulated minutes and "
-            f"{time.process_time() - began:.0f} s of CPU time"
-        )
-        kernel.later(TELL_MS, look)
-
-    home.begin()
-    kernel.later(TELL_MS, look)
-    with uncollected():
-        kernel.run(MAX_EXPIRY_MS)
-        signatures.unseal.cache_clear()
-    return result_of(home, time.process_time() - began)
+    return Home(workload, setting, seed).run(tell)
 
 
 def _alone_ms(workload: Workload, setting: Setting) -> float:
@@ -309,15 +349,15 @@ def result_of(home: Home, process_s: float) -> Result:
         settled=home.settled,
         seconds=ms / 1000,
         alone_s=round(alone_ms / 1000, 1),
-        speed_up=round(alone_ms / ms, 2) if home.settled == workload.rows else None,
-        line_limit=round(line_limit(workload, setting), 2),
+        speed_up=round(alone_ms / ms, 3) if home.settled == workload.rows else None,
+        line_limit=round(line_limit(workload, setting), 3),
         limited_by=most if busy[most] >= FULL else "waiting",
         busy={name: round(share, 3) for name, share in busy.items()},
         sent_bytes=line.sent.total(),
         received_bytes=line.received.total(),
         sent=dict(sorted(line.sent.items())),
         received=dict(sorted(line.received.items())),
-        own_rows=laptop.compute.executed,
+        own_rows=laptop.compute.executed - laptop.compute.audited,
         volunteer_rows=sum(one.compute.executed for one in home.volunteers),
         tenths_s=home.tenths_s,
         jobs=len(plans),

@@ -27,8 +27,9 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
     """A job and its costs. Sizes are for one row, and times are those of the publisher's cores.
 
     Attributes:
-        row_us: The model's time on one core.
+        row_us: The model's time on one core; ``trial_us`` is the trial's estimate, if it differs.
         item_rows: The rows in one call of the model.
+        first_part_rows: The rows of the first job of a series; without it, all are one job.
         input_bytes: The stored input; ``sent_bytes`` is one copy of it on the wire.
         output_bytes: The stored output; ``received_bytes`` is one copy of it on the wire.
         check_share: In generation, the time to check a draft, as a share of generating it.
@@ -42,7 +43,9 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
     name: Annotated[str, Meta(max_length=40)] = "job"
     rows: Annotated[int, Meta(ge=1, le=ROWS_MAX)]
     row_us: Annotated[int, Meta(ge=1, le=60_000_000)]
+    trial_us: Micros = 0
     item_rows: Annotated[int, Meta(ge=1, le=4_096)] = 1
+    first_part_rows: Annotated[int, Meta(ge=1, le=ROWS_MAX)] | None = None
     input_bytes: Bytes
     sent_bytes: Bytes
     output_bytes: Bytes
@@ -53,8 +56,8 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
     load_ms: Millis = 1_000
     prepare_us: Micros = 0
     node_row_us: Micros = 0
-    node_unit_us: Micros = 5_000
-    node_message_us: Micros = 500
+    node_unit_us: Micros = 8_500
+    node_message_us: Micros = 1_300
     node_connection_us: Micros = 10_000
 
     def lasting(self, hours: float, cores: int) -> Workload:
@@ -110,37 +113,41 @@ WORKLOADS: Final = {
         rows=1,
         row_us=12_000,
         item_rows=17,
-        input_bytes=700,
-        sent_bytes=700,
+        first_part_rows=2**20 // 29,
+        input_bytes=81,
+        sent_bytes=55,
         output_bytes=1_545,
         received_bytes=1_545,
         model_bytes=90_400_000,
         prepare_us=125,
-        node_row_us=30,
+        node_row_us=52,
     ),
     "resnet": Workload(
         name="ResNet-50",
         rows=1,
         row_us=122_000,
+        first_part_rows=128,
         input_bytes=150_600,
-        sent_bytes=150_600,
+        sent_bytes=64_500,
         output_bytes=8_000,
         received_bytes=8_000,
         model_bytes=102_100_000,
         prepare_us=7_000,
-        node_row_us=5_500,
+        node_row_us=6_200,
     ),
     "smollm2": Workload(
         name="SmolLM2",
         rows=1,
         row_us=530_000,
-        input_bytes=500,
-        sent_bytes=500,
-        output_bytes=500,
-        received_bytes=500,
+        trial_us=830_000,
+        input_bytes=270,
+        sent_bytes=270,
+        output_bytes=1_340,
+        received_bytes=1_340,
         model_bytes=540_000_000,
         check_share=0.78,
-        prepare_us=3_000,
+        prepare_us=190,
+        node_row_us=150,
     ),
 }
 """The measured jobs. ``testnet/home.md`` gives the method of each figure."""

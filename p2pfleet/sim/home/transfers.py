@@ -10,14 +10,14 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from p2pfleet.core.model.ids import Digest, PeerId
 from p2pfleet.core.wire.names import PIECE_BYTES
 from p2pfleet.sim.bandwidth import Transfer
 from p2pfleet.sim.network import Link, Network
 
-# A test compares these with the network adapter's defaults, which the simulator cannot import.
+# A test compares these with the defaults of real nodes, which the simulator cannot import.
 SERVES = 16
 SERVES_PER_PEER = 2
 FETCHES = 8
@@ -25,14 +25,14 @@ PIECES_FROM_BYTES = 4 * 2**20
 PIECE_SOURCES = 6
 PIECE_TIMEOUT_MS = 45_000
 WAIT_PER_COPY_MS = 1_000
+TRUST_MAX_MS = 5_000
 FORGET_MS = 60_000
 ANSWER_MS = 105_000
 SLOWEST_BYTES_A_MS = 16.384
+CACHE_BYTES = 256 * 2**20
 
 REQUEST_BYTES = 120
 POLL_MS = 500
-PIECES_MAX = 64
-"""A longer blob has longer pieces than the real ones, which keeps a run short."""
 
 
 class Blob(NamedTuple):
@@ -99,14 +99,26 @@ class Bulk:
         self.serving = 0
         self._served: Counter[int] = Counter()
         self._waiting: list[Request] = []
+        self._inputs: deque[Blob] = deque()
         self._fetching = 0
         self._queued: deque[Download] = deque()
 
+    def holds(self, blob: Blob) -> bool:
+        """Whether a blob is stored here, alone or in its pack."""
+        return blob.digest in self.stored or blob.pack in self.stored
+
+    def store(self, blob: Blob) -> None:
+        """Keep a blob. Of the inputs of single units, only the latest stay."""
+        self.stored.add(blob.digest)
+        self.pieces.pop(blob.digest, None)
+        if blob.pack is not None:
+            self._inputs.append(blob)
+            while sum(one.length for one in self._inputs) > CACHE_BYTES and self._inputs[0] != blob:
+                self.stored.discard(self._inputs.popleft().digest)
+
     def has(self, blob: Blob, peer: PeerId) -> bool:
         """Whether this machine would serve a whole blob to ``peer``."""
-        if blob.kind == "outputs":
-            return blob.digest in self.stored and self._gives(peer, blob.digest)
-        return blob.digest in self.stored or blob.pack in self.stored
+        return self.holds(blob) and (blob.kind != "outputs" or self._gives(peer, blob.digest))
 
     def link_from(self, peer: PeerId) -> Link | None:
         """Return the link on which a connected peer sends to this machine."""
@@ -114,19 +126,26 @@ class Bulk:
         link = None if other is None else self.network.links.get((other.number, self.number))
         return link if link is not None and link.up else None
 
+    def connected(self) -> list[PeerId]:
+        """Return the connected peers."""
+        network = self.network
+        links = (network.links[other, self.number] for other in network.neighbours[self.number])
+        return [link.source.peer for link in links if link.up]
+
     # ---- fetching ----------------------------------------------------------------------------
 
     def fetch(
         self, blob: Blob, sources: Sequence[PeerId], done: Callable[[bool], None], keep: bool = True
     ) -> None:
         """Download a blob, and tell ``done`` whether it came. Only one to ``keep`` is stored."""
-        if blob.digest in self.stored or blob.pack in self.stored:
+        if self.holds(blob):
             self.kernel.later(1, done, True)
         elif blob.digest in self.downloads:
             self.downloads[blob.digest].waiting.append(done)
             self.downloads[blob.digest].keep |= keep
         else:
-            kind = Swarm if keep and blob.length >= PIECES_FROM_BYTES else Download
+            on_disk = keep and blob.pack is None
+            kind = Swarm if on_disk and blob.length >= PIECES_FROM_BYTES else Download
             self.downloads[blob.digest] = kind(self, blob, sources, [done], keep)
             self._queued.append(self.downloads[blob.digest])
             self._start()
@@ -267,8 +286,7 @@ class Download:
         for request in self.requests.values():
             request.end(tell=False)
         if arrived and self.keep:
-            self.bulk.stored.add(self.blob.digest)
-            self.bulk.pieces.pop(self.blob.digest, None)
+            self.bulk.store(self.blob)
         self.bulk.ended(self)
         for done in self.waiting:
             done(arrived)
@@ -277,9 +295,16 @@ class Download:
 class Swarm(Download):
     """A blob that is fetched in pieces, which are the bits of an integer."""
 
-    _flying = 0
-    _moved_at: int | None = None
-    _polls = False
+    def __init__(self, *what: Any) -> None:
+        super().__init__(*what)
+        first, *others = self.sources or [PeerId(b"")]
+        self.bulk.kernel.random.shuffle(others)
+        self.sources = deque([first, *others])
+        self._flying = 0
+        self._moved_at: int | None = None
+        self._polls = False
+        self._refused: set[PeerId] = set()
+        self._in_vain: dict[PeerId, int] = {}
 
     def advance(self) -> None:
         """Take a piece from each of the first sources that have a missing one."""
@@ -287,10 +312,8 @@ class Swarm(Download):
             return
         bulk, blob, now = self.bulk, self.blob, self.bulk.kernel.now
         if self._moved_at is None:
-            self._moved_at, others = now, list(self.sources)[1:]
-            bulk.kernel.random.shuffle(others)
-            self.sources = deque([*list(self.sources)[:1], *others])
-        count = min(PIECES_MAX, -(-blob.length // PIECE_BYTES))
+            self._moved_at = now
+        count = -(-blob.length // PIECE_BYTES)
         missing = (1 << count) - 1 & ~bulk.pieces.get(blob.digest, 0)
         if not missing:
             self.end(True)
@@ -307,8 +330,11 @@ class Swarm(Download):
             anybody |= bool(held)
             if wanted := held & missing & ~self._flying:
                 asked += 1
-                if piece := source.offer(blob.digest, wanted, now - self._moved_at):
+                waited_ms = now - self._moved_at + self._in_vain.get(peer, 0)
+                if piece := source.offer(blob.digest, wanted, waited_ms):
                     self._take(link, piece, -(-blob.wire // count))
+                else:
+                    self._refused.add(peer)
         if not self.requests and (not anybody or now - self._moved_at > PIECE_TIMEOUT_MS):
             bulk.kernel.later(POLL_MS, self.end, False)
         elif not self._polls:
@@ -317,6 +343,8 @@ class Swarm(Download):
 
     def _poll(self) -> None:
         self._polls = False
+        if self.blob.kind == "model":
+            self.sources.extend(peer for peer in self.bulk.connected() if peer not in self.sources)
         self.advance()
 
     def _take(self, link: Link, piece: int, wire: int) -> None:
@@ -328,8 +356,12 @@ class Swarm(Download):
             if arrived:
                 bulk.pieces[digest] = bulk.pieces.get(digest, 0) | piece
                 self._moved_at = bulk.kernel.now
+                self._in_vain = {peer: self._in_vain.get(peer, 0)}
             self.advance()
 
+        if peer in self._refused:  # no other source had the piece meanwhile, so wait less next time
+            self._refused.remove(peer)
+            self._in_vain[peer] = min(TRUST_MAX_MS, self._in_vain.get(peer, 0) + WAIT_PER_COPY_MS)
         self._flying |= piece
         self._moved_at = bulk.kernel.now
         self.requests[peer] = bulk.request(link, self.blob, wire, came, bulk.ask(link))
