@@ -219,7 +219,7 @@ class Submitter:
             publisher=node.me,
             wall_ms=self._clock.wall_ms(),
             pin=partial(self._packs.pin, holder),
-            crowd=lambda: len(node.membership.volunteers()),
+            crowd=node.crowd,
             snapshot=None if snapshot is None else snapshot.hash,
             unfinished={
                 note.get("fingerprint", ""): job

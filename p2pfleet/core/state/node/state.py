@@ -9,6 +9,7 @@ from p2pfleet.core.effects import Effect, PeerTarget, Send, Sign
 from p2pfleet.core.events import BansChanged
 from p2pfleet.core.model.ids import JobId, Millis, NetworkId, PeerId
 from p2pfleet.core.model.permission import FREE, Permission
+from p2pfleet.core.rules.shards import CROWD, UNSEEN_SHARDS
 from p2pfleet.core.state.job.job import Ended, Job
 from p2pfleet.core.state.job.outbox import SendPacer
 from p2pfleet.core.state.job.visitors import Visit
@@ -174,6 +175,16 @@ class NodeState(msgspec.Struct):
                 capability=self.consent.capability,
             )
         )
+
+    def crowd(self) -> int:
+        """Estimate the volunteers of the next own job: connected, or writing in the open ones.
+
+        Connections are few, so a large network shows only in frames. Keys are free, so these count
+        for no more than ``UNSEEN_SHARDS`` shards.
+        """
+        logs = (log for job in self.jobs_of(self.me) for log in job.logs.values())
+        authors = {author for log in logs for author in log.entries} - {self.me}
+        return max(len(self.membership.volunteers()), min(len(authors), UNSEEN_SHARDS * CROWD))
 
     def jobs_of(self, publisher: PeerId) -> list[Job]:
         """Return the open jobs of a publisher."""
