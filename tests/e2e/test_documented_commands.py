@@ -39,7 +39,6 @@ SERVICE = ROOT / "docs" / "service.md"
 DIGITS = ROOT / "testnet" / "jobs" / "digits"
 INVITATION = "p2pfleet-invitation-1:..."
 LINK = "https://birds.example.org"
-BY_VOLUNTEERS = {"submit": ["submit", "--own-cores", "0"]}
 VARIES = r"[\d.]+(?= s\b| voters)"
 ASKS_CONSENT = (["network", "new"], ["network", "join"], ["join"], ["init"], ["service", "install"])
 
@@ -184,7 +183,7 @@ def test_a_project_from_nothing_to_verified_results_with_and_without_its_page(
     def compute():
         shutil.rmtree("results", ignore_errors=True)
         before = [node.client.call("status")["executed"] for node in nodes]
-        *_, verified = type_in(lab, *blocks(NETWORKS)["A first job"], BY_VOLUNTEERS)
+        *_, verified = type_in(lab, *blocks(NETWORKS)["A first job"])
         assert "36: 36 certified, 36 of them settled" in verified
         after = [node.client.call("status")["executed"] for node in nodes]
         assert all(map(int.__gt__, after, before))
@@ -217,7 +216,7 @@ def test_a_closed_network_from_nothing_to_verified_results_and_its_members(machi
     )
     assert shows_dashboard(third, address)
 
-    *_, verified = type_in(second, *page["A first job"], BY_VOLUNTEERS)
+    *_, verified = type_in(second, *page["A first job"])
     assert "36: 36 certified, 36 of them settled" in verified
     assert "every certificate and every output holds" in verified
 
