@@ -98,13 +98,16 @@ class Bulk(Protocol):
     Both methods raise :class:`OverBudget` before they ask for more than the traffic limit allows.
     """
 
-    async def fetch(self, partial: PartialBlob, sources: Sequence[PeerId]) -> PeerId:
+    async def fetch(
+        self, partial: PartialBlob, sources: Sequence[PeerId], swarm: bool = False
+    ) -> PeerId:
         """Complete ``partial`` and return the peer that finished it, or raise
         :class:`BlobNotFound`.
 
         A small blob comes from the first source that has it. A large one comes from several at once
         if ``partial`` supports pieces, which are served to others meanwhile. A source that sends
-        wrong bytes is reported and dropped.
+        wrong bytes is reported and dropped. With ``swarm``, peers that connect during such a
+        download become sources too.
         """
         ...
 

@@ -47,7 +47,9 @@ class Peers:
         self.failure: Exception | None = None
         self.on_fetch: Callable[[], None] = lambda: None
 
-    async def fetch(self, partial: PartialBlob, sources: Sequence[PeerId]) -> PeerId:
+    async def fetch(
+        self, partial: PartialBlob, sources: Sequence[PeerId], swarm: bool = False
+    ) -> PeerId:
         digest = partial.ref.sha256
         self.sources += sources
         self.asked.append(digest)

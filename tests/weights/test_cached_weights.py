@@ -35,7 +35,7 @@ class Volunteer:
         self.packs = FilePacks(folder, 100 * MIB, 0)
         self.model, self.received, self.stranger = b"", 0, None
 
-    async def fetch(self, partial, sources):
+    async def fetch(self, partial, sources, swarm=False):
         ref = partial.ref
         for source in sources:
             data = self.model[ref.offset : ref.offset + ref.length]

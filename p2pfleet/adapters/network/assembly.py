@@ -203,6 +203,7 @@ class Assembly:
             self.places,
             traffic,
             self.nat.through_publisher,
+            lambda: [one.peer for one in self.sessions.peers()],
         )
         self.inputs = InputsProtocol(
             config, self.libp2p, self.report, self.places, self.nat.through_publisher

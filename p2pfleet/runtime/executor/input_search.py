@@ -6,6 +6,7 @@ peer can delay a unit (``protocol/inputs.md``).
 
 from __future__ import annotations
 
+import logging
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping
@@ -16,7 +17,7 @@ from typing import Final
 import trio
 
 from p2pfleet.core.effects import Execute
-from p2pfleet.core.model.ids import JobId, PeerId
+from p2pfleet.core.model.ids import JobId, PeerId, short_peer
 from p2pfleet.core.model.job import BlobRef, FixedQuorum
 from p2pfleet.core.rules.custody import SLOW_BYTES_PER_MS
 from p2pfleet.core.wire.inputs import ALONE, COMING, IN_PACK, UNITS_A_REQUEST, InputsRequest
@@ -25,6 +26,8 @@ from p2pfleet.core.wire.names import PIECE_BYTES
 from p2pfleet.ports.bulk import Bulk, InputPeers
 from p2pfleet.runtime.executor.batcher import Start
 from p2pfleet.runtime.executor.input_cache import POLL_S, Found, InputCache, InputStore, own
+
+log = logging.getLogger(__name__)
 
 PATIENCE_S: Final = 2.0
 PROXY_WAIT_S: Final = 60.0
@@ -82,6 +85,7 @@ class InputSearch:
         )
         self._avoided: dict[PeerId, float] = {}
         self._strikes: Counter[PeerId] = Counter()
+        self._delivered_at: dict[PeerId, float] = {}
         self._unconnected: dict[PeerId, float] = {}
 
     async def find(self, wanted: Mapping[BlobRef, int], route: Execute) -> Found:
@@ -127,12 +131,18 @@ class InputSearch:
         if not direct:
             yield from ((peer, True, True) for peer in skipped)
 
-    def _overdue(self, began: float, lacking: Mapping[BlobRef, int]) -> bool:
-        """Whether peers have had their time. On a full line a proxy waits as this node would."""
+    def _overdue(
+        self, began: float, lacking: Mapping[BlobRef, int], delivered_at: float = -math.inf
+    ) -> bool:
+        """Whether peers have had their time. On a full line a proxy waits as this node would.
+
+        One that has ``delivered_at`` lately gets longer, since its queue may be longer.
+        """
         took_s = self.cache.publisher_s()
         if took_s is None:
             took_s = slow_s(sum(ref.length for ref in lacking))
-        return trio.current_time() - began > PATIENCE_S + 2 * took_s
+        since = min(max(began, delivered_at), began + 4 * took_s)
+        return trio.current_time() - since > PATIENCE_S + 2 * took_s
 
     async def _ask(
         self,
@@ -160,11 +170,15 @@ class InputSearch:
                 if not ready.keys() <= found.keys():
                     return self._failed(peer, since, found)
                 self._strikes.pop(peer, None)
+                self._delivered_at[peer] = trio.current_time()
             coming = {
                 ref: unit for ref, unit in coming.items() if states.get(ref, COMING) == COMING
             }
-            waited_s = trio.current_time() - since
-            if coming and (self._overdue(began, coming) if wait_s is None else waited_s > wait_s):
+            if wait_s is None:
+                late = self._overdue(began, coming, self._delivered_at.get(peer, -math.inf))
+            else:
+                late = trio.current_time() - since > wait_s
+            if coming and late:
                 return self._failed(peer, since, found)
             if coming and not ready:  # a peer that answers at once must not cause a busy loop
                 await trio.sleep_until(asked_at + POLL_S / 20)
@@ -197,4 +211,5 @@ class InputSearch:
             times = AVOID_TIMES * 2 ** min(self._strikes[peer], 16)
             self._avoided[peer] = now + min(AVOID_MAX_S, times * max(PATIENCE_S, now - since))
             self._strikes[peer] += 1
+            log.info("%s did not deliver inputs in %.1f s", short_peer(peer), now - since)
         return found

@@ -204,6 +204,17 @@ def test_on_a_full_line_an_honest_proxy_is_waited_for(world: World) -> None:
     world.run(12, PICTURE, test)
 
 
+def test_a_proxy_with_a_longer_queue_is_waited_for_while_it_delivers(world: World) -> None:
+    async def test() -> None:
+        world.rate = PICTURE / 5
+        alice, bob = Node(world, ALICE), Node(world, BOB)
+        await bob.get([0])
+        await bob.get(range(1, 7), ALICE)
+        assert world.sent[alice.me] == 6 * PICTURE
+
+    world.run(8, PICTURE, test)
+
+
 @pytest.mark.parametrize("fault", ["silent", "promises", "stalls", "withholds", "lies"])
 def test_bad_peers_cost_seconds_in_all_and_are_then_avoided(world: World, fault: str) -> None:
     async def test() -> None:

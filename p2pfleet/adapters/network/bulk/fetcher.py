@@ -52,8 +52,10 @@ class BlobFetcher:
         report: Report,
         traffic: TrafficLimit,
         costly: Callable[[PeerId], bool] = lambda peer: False,
+        connected: Callable[[], Sequence[PeerId]] = tuple,
     ) -> None:
         self._costly = costly
+        self._connected = connected
         self._traffic = traffic
         self._config = config
         self._network = network
@@ -64,22 +66,24 @@ class BlobFetcher:
         self._slots = trio.CapacityLimiter(config.fetches)
         self._distrusted: OrderedDict[tuple[Cid, PeerId], float] = OrderedDict()
 
-    async def fetch(self, partial: PartialBlob, sources: Sequence[PeerId]) -> PeerId:
+    async def fetch(
+        self, partial: PartialBlob, sources: Sequence[PeerId], swarm: bool = False
+    ) -> PeerId:
         """Fill ``partial``; return the peer that completed it. Raises :class:`BlobNotFound`."""
         ordered = list(dict.fromkeys(sources))
         cheap = [peer for peer in ordered if not self._costly(peer)]
         if 0 < len(cheap) < len(ordered):
             with suppress(BlobNotFound):
-                return await self._fetch(partial, cheap)
+                return await self._fetch(partial, cheap, swarm)
             ordered.sort(key=cheap.__contains__)
-        return await self._fetch(partial, ordered)
+        return await self._fetch(partial, ordered, swarm)
 
-    async def _fetch(self, partial: PartialBlob, ordered: Sequence[PeerId]) -> PeerId:
+    async def _fetch(self, partial: PartialBlob, ordered: Sequence[PeerId], swarm: bool) -> PeerId:
         async with self._turn(partial.ref.length - partial.present):
             if ordered and partial.ref.length >= self._config.pieces_from_bytes:
                 pieces = await trio.to_thread.run_sync(partial.pieces)
                 if pieces is not None:
-                    return await self._fetch_in_pieces(partial, pieces, ordered)
+                    return await self._fetch_in_pieces(partial, pieces, ordered, swarm)
             return await self._fetch_whole(partial, ordered)
 
     async def fetch_several(self, refs: Sequence[BlobRef], source: PeerId) -> list[bytes | None]:
@@ -133,11 +137,11 @@ class BlobFetcher:
     # ---- in pieces ---------------------------------------------------------------------------
 
     async def _fetch_in_pieces(
-        self, partial: PartialBlob, pieces: ArrivingPieces, sources: Sequence[PeerId]
+        self, partial: PartialBlob, pieces: ArrivingPieces, sources: Sequence[PeerId], swarm: bool
     ) -> PeerId:
         cid = partial.ref.cid
         before = any(await trio.to_thread.run_sync(pieces.held))
-        fetch = self._piece_fetch(partial, pieces, sources, wholes_only=False)
+        fetch = self._piece_fetch(partial, pieces, sources, wholes_only=False, swarm=swarm)
         shared = self._arriving.begin(partial, pieces)
         try:
             last = await fetch.run()
@@ -181,6 +185,7 @@ class BlobFetcher:
         pieces: ArrivingPieces,
         sources: Sequence[PeerId],
         wholes_only: bool,
+        swarm: bool = False,
     ) -> PieceFetch:
         now = trio.current_time()
         return PieceFetch(
@@ -199,7 +204,11 @@ class BlobFetcher:
                 if cid == partial.ref.cid and until > now
             },
             wholes_only,
+            self._swarm if swarm else tuple,
         )
+
+    def _swarm(self) -> list[PeerId]:
+        return [peer for peer in self._connected() if not self._costly(peer)]
 
     def _distrust(self, cid: Cid, peers: Sequence[PeerId]) -> None:
         """Refuse pieces from ``peers`` for a while: they forwarded unverified ones of a bad

@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import random
 from collections import deque
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 import trio
@@ -57,6 +57,7 @@ class PieceFetch:
 
     A source must have verified the whole blob if it is ``distrusted``, or if ``wholes_only`` is
     set. After :meth:`run`, ``senders`` has each piece's sender, and whether it claimed that.
+    ``more`` returns further sources, and is called again as the download goes on.
     """
 
     def __init__(
@@ -72,6 +73,7 @@ class PieceFetch:
         report: Report,
         distrusted: Collection[PeerId] = (),
         wholes_only: bool = False,
+        more: Callable[[], Sequence[PeerId]] = tuple,
     ) -> None:
         self._config = config
         self._network = network
@@ -83,6 +85,8 @@ class PieceFetch:
         self._report = report
         self._distrusted = distrusted
         self._wholes_only = wholes_only
+        self._more = more
+        self._first, self._known, self._workers = sources[0], set(sources), 0
         others = list(sources[1:])
         random.shuffle(others)
         self._queue: deque[PeerId] = deque([*sources[:1], *others])
@@ -108,12 +112,10 @@ class PieceFetch:
             if len(self._queue) == 1:
                 # Two at once also from a single source: while one hashes and writes, one receives.
                 self._queue *= 2
-            workers = min(len(self._queue), self._config.piece_sources)
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._watch, nursery.cancel_scope)
                 async with trio.open_nursery() as crew:
-                    for _ in range(workers):
-                        crew.start_soon(self._work)
+                    self._start_workers(crew, len(self._queue))
+                    nursery.start_soon(self._watch, nursery.cancel_scope, crew)
                 nursery.cancel_scope.cancel()
         if self._error is not None:
             raise self._error
@@ -122,10 +124,22 @@ class PieceFetch:
             raise BlobNotFound("; ".join(said) or "no source has all of it")
         return self._last
 
-    async def _watch(self, scope: trio.CancelScope) -> None:
-        """Cancel the workers when the blob is complete, storing fails, or nothing arrives."""
+    def _start_workers(self, crew: trio.Nursery, count: int) -> None:
+        for _ in range(min(count, self._config.piece_sources - self._workers)):
+            self._workers += 1
+            crew.start_soon(self._work)
+
+    async def _watch(self, scope: trio.CancelScope, crew: trio.Nursery) -> None:
+        """Add new sources; cancel when the blob is complete, storing fails, or nothing arrives."""
+        look_at = 0.0
         while self._missing and self._error is None:
             await self._change(1.0)
+            if self._workers and look_at <= trio.current_time():
+                look_at = trio.current_time() + _ABSENT_AGAIN_S
+                new = [peer for peer in self._more() if peer not in self._known]
+                self._known.update(new)
+                self._queue.extend(new)
+                self._start_workers(crew, len(new))
             quiet_s = trio.current_time() - self._progress_at
             if not self._flights and quiet_s > self._config.piece_timeout_s:
                 break
@@ -156,6 +170,7 @@ class PieceFetch:
             elif self._later and self._busy:
                 await self._change(self._later[0][0] - now)
             else:
+                self._workers -= 1
                 return
 
     def _left(self, source: PeerId, why: str) -> None:
@@ -254,7 +269,9 @@ class PieceFetch:
         most = max(1, min(int(_GRANT_S / max(piece_s, 0.001)), PIECES_A_GRANT))
         begun = [flight.moved_at for flight in self._flights]
         waited_s = trio.current_time() - max([self._progress_at, *begun])
-        waited_ms = min(round(waited_s * 1000), 3_000_000) + self._in_vain.get(source, 0)
+        # Only the first source, usually the publisher, has to be spared.
+        credit_ms = self._in_vain.get(source, 0) if source == self._first else _TRUST_MAX_MS
+        waited_ms = min(round(waited_s * 1000), 3_000_000) + credit_ms
         question = PiecesRequest(
             network=self._network,
             cid=self._ref.cid,

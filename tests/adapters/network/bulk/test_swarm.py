@@ -81,6 +81,31 @@ async def fetch(here: Any, blobs: FilePacks, sources: Sequence[Any]) -> PeerId:
 # ---- sharing the load ----------------------------------------------------------------------------
 
 
+def test_a_peer_that_connects_during_a_download_becomes_a_source(packs: Open) -> None:
+    @trio_test(60)
+    async def run() -> None:
+        shelves = [packs("publisher", BIG), packs("newcomer")]
+        async with fleet(shelves) as (publisher, here), trio.open_nursery() as nursery:
+            asked, done = trio.Event(), trio.Event()
+
+            async def busy(*_: Any) -> Pieces:
+                asked.set()
+                return Pieces(complete=True, held=b"", take=(), wait_ms=200)
+
+            async def download() -> None:
+                await here.bulk.fetch(shelves[1].partial(ref_of(BIG)), [publisher.peer], True)
+                done.set()
+
+            publisher.bulk._answers.pieces = busy
+            nursery.start_soon(download)
+            await asked.wait()
+            async with node(3, here.addresses[:1], config=CONFIG, blobs=packs("late", BIG)):
+                await done.wait()
+        assert shelves[1].read(cid_of(BIG)) == BIG
+
+    run()
+
+
 @pytest.mark.parametrize(
     ("bulk", "fetchers"), [(True, 10), (False, 4)], ids=["bulk channel", "libp2p streams"]
 )

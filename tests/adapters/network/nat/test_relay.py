@@ -317,7 +317,7 @@ async def test_a_publisher_relays_only_until_another_relay_works() -> None:
         # Nothing is asked of such a peer while another source delivers.
         fetcher, asked = parts(other).blobs._fetcher, []
 
-        async def fetch(partial: Any, sources: Any) -> None:
+        async def fetch(partial: Any, sources: Any, swarm: bool) -> None:
             asked.append(list(sources))
             raise BlobNotFound
 
