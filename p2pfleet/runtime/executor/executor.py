@@ -345,7 +345,7 @@ class Executor:
         try:
             if not own:
                 await self._check_room(effect.job, (table, model), 0)
-            await self.fetch(effect.job, table, effect.sources)
+            await self.fetch(effect.job, table, effect.sources, swarm=not own)
             raw = await trio.to_thread.run_sync(self._packs.read, manifest.table)
             units = await trio.to_thread.run_sync(checked_table, raw, manifest)
             needs, exact = needs_of(units), isinstance(manifest.comparison, Exact)
@@ -365,7 +365,7 @@ class Executor:
                 effect.job, model, effect.sources, self._packs, self._bulk, self.fetch
             )
             for ref in weights:
-                await self.fetch(effect.job, ref, effect.sources)
+                await self.fetch(effect.job, ref, effect.sources, swarm=not own)
             # The core relies on the declared lengths, and no download checked those of cached
             # blobs.
             for ref in (model, table, *weights):
@@ -422,7 +422,9 @@ class Executor:
         self._unit_bytes[job] = error.length
         return ev.JobUnavailable(job, str(error), final=False)
 
-    async def fetch(self, job: JobId, ref: BlobRef, sources: Sequence[PeerId]) -> None:
+    async def fetch(
+        self, job: JobId, ref: BlobRef, sources: Sequence[PeerId], swarm: bool = False
+    ) -> None:
         """Download a range to disk and pin it for the job. Raises BlobNotFound, P2pfleetError."""
         cid = cid_from_sha256(ref.sha256)
         try:
@@ -431,7 +433,7 @@ class Executor:
             if not await trio.to_thread.run_sync(self._packs.has, cid):
                 async with self._fetches:
                     blob = await trio.to_thread.run_sync(self._packs.partial, ref)
-                    await self._bulk.fetch(blob, sources)
+                    await self._bulk.fetch(blob, sources, swarm)
         except DiskTrouble as error:
             self._disk.report(error)
             raise

@@ -39,6 +39,7 @@ class Blobs:
         places: AddressGroups,
         traffic: TrafficLimit,
         costly: Callable[[PeerId], bool],
+        connected: Callable[[], list[PeerId]],
     ) -> None:
         self._config = config
         self._host = host
@@ -53,7 +54,15 @@ class Blobs:
             config, network, host, self._control, sign, self._streams, traffic
         )
         self._fetcher = BlobFetcher(
-            config, network, self._transport, self._control, arriving, report, traffic, costly
+            config,
+            network,
+            self._transport,
+            self._control,
+            arriving,
+            report,
+            traffic,
+            costly,
+            connected,
         )
         self.fetch, self.fetch_several = self._fetcher.fetch, self._fetcher.fetch_several
         control_server = BulkControlServer(
