@@ -118,6 +118,8 @@ class JobProgress:
     def _unit_facts(self, job: JobView, done: int, now: float) -> str:
         units, blocked, here = job["units"], _blocked(job), _here(job)
         running, volunteers = job["running"], job["volunteers"]
+        if is_over(job) and not volunteers:
+            here = "no volunteer took part"
         left = self._pace.update(done, units, now)
         audits = ", plus checks" if job["certified"] else ""
         return _joined(
