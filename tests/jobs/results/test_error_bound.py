@@ -8,7 +8,7 @@ import pytest
 
 from p2pfleet.cli.jobs.saving import Saved, joint_basis_lines
 from p2pfleet.core.model.audit import AuditTally, RowTally
-from p2pfleet.jobs.results.error_bound import JobPart, error_bound_of
+from p2pfleet.jobs.results.error_bound import JobPart, error_bound_of, joint_basis
 from tests.runtime.test_basis import basis
 
 BLOCK = 50
@@ -107,3 +107,15 @@ def test_saved_results_of_a_job_and_its_retry_get_one_bound():
     line = joint_basis_lines(Saved(Path("all.npz"), first, [retry], units=20_004))[0]
     assert "in 2 jobs" in line
     assert "under 0.77 %" in line
+
+
+def test_the_parts_of_a_task_have_the_lowest_rate_and_every_finding():
+    sparse = {**CLEAN, "block": 10 * BLOCK}
+    untouched = basis(0, AuditTally())
+    joint = joint_basis([CLEAN, sparse, untouched])
+    assert (joint["settled"], joint["executed"], joint["wrong_share_max"]) == (40_000, 800, 0.038)
+    retried = error_bound_of([JobPart(joint, 40_000), JobPart(CLEAN, 20_000)])
+    assert retried.wrong_share_max == 0.026  # 3.02 blocks of 500, rounded up
+
+    refuted = basis(0, AuditTally(wrong=1, findings=1))
+    assert joint_basis([CLEAN, sparse, refuted])["wrong_share_max"] > 0.1
