@@ -32,7 +32,7 @@ SLOWEST_BYTES_A_MS = 16.384
 CACHE_BYTES = 256 * 2**20
 
 REQUEST_BYTES = 120
-POLL_MS = 500
+POLL_MS = 1_000
 
 
 class Blob(NamedTuple):
@@ -293,18 +293,21 @@ class Download:
 
 
 class Swarm(Download):
-    """A blob that is fetched in pieces, which are the bits of an integer."""
+    """A blob that is fetched in pieces, which are the bits of an integer.
+
+    Only the first source, usually the publisher, is spared: the others are told of a long wait.
+    """
 
     def __init__(self, *what: Any) -> None:
         super().__init__(*what)
-        first, *others = self.sources or [PeerId(b"")]
+        first, others = list(self.sources)[:1], list(self.sources)[1:]
         self.bulk.kernel.random.shuffle(others)
-        self.sources = deque([first, *others])
+        self.sources = deque(first + others)
         self._flying = 0
         self._moved_at: int | None = None
         self._polls = False
-        self._refused: set[PeerId] = set()
-        self._in_vain: dict[PeerId, int] = {}
+        self._refused = False
+        self._in_vain_ms = 0
 
     def advance(self) -> None:
         """Take a piece from each of the first sources that have a missing one."""
@@ -318,23 +321,27 @@ class Swarm(Download):
         if not missing:
             self.end(True)
             return
-        asked, anybody = len(self.requests), False
+        asked, anybody, digest, peers = len(self.requests), False, blob.digest, bulk.peers
         for peer in self.sources:
             if asked >= PIECE_SOURCES:
                 break
-            if peer in self.requests or (link := bulk.link_from(peer)) is None:
+            source = peers[peer]
+            if digest in source.stored:
+                held = -1
+            elif digest not in source.downloads or not (held := source.pieces.get(digest, 0)):
                 continue
-            source = bulk.peers[peer]
-            held = source.pieces.get(blob.digest, 0) if blob.digest in source.downloads else 0
-            held = missing if source.has(blob, link.target.peer) else held
-            anybody |= bool(held)
-            if wanted := held & missing & ~self._flying:
+            anybody = anybody or bulk.link_from(peer) is not None
+            wanted = held & missing & ~self._flying
+            if not wanted or peer in self.requests or (link := bulk.link_from(peer)) is None:
+                continue
+            if blob.kind != "outputs" or source.has(blob, link.target.peer):
                 asked += 1
-                waited_ms = now - self._moved_at + self._in_vain.get(peer, 0)
+                credit_ms = self._in_vain_ms if peer == self.sources[0] else TRUST_MAX_MS
+                waited_ms = now - self._moved_at + credit_ms
                 if piece := source.offer(blob.digest, wanted, waited_ms):
                     self._take(link, piece, -(-blob.wire // count))
-                else:
-                    self._refused.add(peer)
+                elif peer == self.sources[0]:
+                    self._refused = True
         if not self.requests and (not anybody or now - self._moved_at > PIECE_TIMEOUT_MS):
             bulk.kernel.later(POLL_MS, self.end, False)
         elif not self._polls:
@@ -344,7 +351,8 @@ class Swarm(Download):
     def _poll(self) -> None:
         self._polls = False
         if self.blob.kind == "model":
-            self.sources.extend(peer for peer in self.bulk.connected() if peer not in self.sources)
+            known = set(self.sources)
+            self.sources.extend([peer for peer in self.bulk.connected() if peer not in known])
         self.advance()
 
     def _take(self, link: Link, piece: int, wire: int) -> None:
@@ -356,12 +364,12 @@ class Swarm(Download):
             if arrived:
                 bulk.pieces[digest] = bulk.pieces.get(digest, 0) | piece
                 self._moved_at = bulk.kernel.now
-                self._in_vain = {peer: self._in_vain.get(peer, 0)}
+                self._in_vain_ms *= peer == self.sources[0]
             self.advance()
 
-        if peer in self._refused:  # no other source had the piece meanwhile, so wait less next time
-            self._refused.remove(peer)
-            self._in_vain[peer] = min(TRUST_MAX_MS, self._in_vain.get(peer, 0) + WAIT_PER_COPY_MS)
+        if self._refused and peer == self.sources[0]:  # nobody else had it, so wait less next time
+            self._refused = False
+            self._in_vain_ms = min(TRUST_MAX_MS, self._in_vain_ms + WAIT_PER_COPY_MS)
         self._flying |= piece
         self._moved_at = bulk.kernel.now
         self.requests[peer] = bulk.request(link, self.blob, wire, came, bulk.ask(link))
