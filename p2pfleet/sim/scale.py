@@ -6,6 +6,7 @@ network is sparse: each node has a few random neighbours plus the peers its jobs
 50 connections. A run may be cut short, so costs are per unit certified within its shard.
 
 A unit is a batch of items. The publisher has four cores, each as fast as a volunteer.
+Links have no bandwidth, and everybody has the inputs; :mod:`p2pfleet.sim.home` simulates bytes.
 """
 
 from __future__ import annotations
@@ -342,5 +343,6 @@ def legend() -> list[str]:
         "median and the worst volunteer. The publisher's figures are per unit of the job. "
         "conns: the most connections of any node. in 30 s: the share of certified units that the "
         "publisher settled within 30 s. speed-up: of the whole job, over one core. efficiency: its "
-        "share of what the volunteers could compute at this quorum.",
+        "share of what the volunteers could compute at this quorum. Links have no bandwidth here; "
+        "--home gives the speed-up to expect.",
     ]

@@ -73,6 +73,7 @@ class InputCache:
         self._downloads: dict[Digest, _Download] = {}
         self._took: deque[tuple[int, int]] = deque(maxlen=32)
         self._spent: Counter[PeerId] = Counter()
+        self._delivered_at: dict[PeerId, int] = {}
         self._avoided: dict[PeerId, int] = {}
         self._strikes: Counter[PeerId] = Counter()
         self._unconnected: dict[PeerId, int] = {}
@@ -111,13 +112,14 @@ class InputCache:
         for done in download.waiting:
             done(arrived)
 
-    def _overdue(self, began: int, blob: Blob) -> bool:
+    def _overdue(self, began: int, blob: Blob, delivered_at: int = 0) -> bool:
         """Whether peers have had their time, which follows that of the own recent downloads."""
         now, took = self.kernel.now, list(self._took)
         times = [ms for at, ms in took if now - at < RECENT_MS] or [ms for _, ms in took[-1:]]
         times += [now - download.queued_at for download in self._downloads.values()]
         usual_ms = max(times, default=min(blob.length, PIECE_BYTES) // SLOW_BYTES_PER_MS)
-        return now - began > PATIENCE_MS + 2 * usual_ms
+        since = min(max(began, delivered_at), began + 4 * usual_ms)
+        return now - since > PATIENCE_MS + 2 * usual_ms
 
     def _is_coming(self, peer: PeerId, blob: Blob, fetch: bool) -> bool:
         """Answer a peer that asks for an absent input; with ``fetch``, download it if allowed."""
@@ -168,13 +170,16 @@ class InputCache:
             other = self._caches.get(peer)
             if other is not None and other.bulk.holds(blob):
                 self._strikes.pop(peer, None)
-                return (yield partial(bulk.fetch, blob, (peer,)))
+                if arrived := (yield partial(bulk.fetch, blob, (peer,))):
+                    self._delivered_at[peer] = self.kernel.now
+                return arrived
             if other is None or not other._is_coming(link.target.peer, blob, fetch):
                 if fetch:
                     self._unconnected[peer] = self.kernel.now + UNCONNECTED_MS
                 break
             now = self.kernel.now
-            if self._overdue(began, blob) if wait_ms is None else now - since > wait_ms:
+            overdue = self._overdue(began, blob, self._delivered_at.get(peer, 0))
+            if overdue if wait_ms is None else now - since > wait_ms:
                 if self._avoided.get(peer, 0) <= now:
                     times = AVOID_TIMES * 2 ** min(self._strikes[peer], 16)
                     pause_ms = min(AVOID_MAX_MS, times * max(PATIENCE_MS, now - since))
