@@ -77,7 +77,7 @@ def job_view(node: Node, job: Job, now: Millis, custody: CustodyView) -> JobView
         "reason": job.reason or _stranded_reason(job) or reason,
         "waiting": waiting,
         "not_for_tabs": not_for_tabs,
-        "own_cores": 0 if job.publisher is None else job.publisher.judge.cores,
+        "own_cores": _own_cores(job),
         "custody": custody,
         "key_delegate": delegate_view(job),
         "batch": None,
@@ -213,6 +213,14 @@ def works_on(node: Node) -> list[ForeignJob]:
     """Describe the jobs in which this node holds claims."""
     held = [job for job in node.jobs.values() if job.volunteer is not None and job.volunteer.held]
     return [work_view(node, job) for job in held]
+
+
+def _own_cores(job: Job) -> int:
+    """Return the cores of the own share; once the model is open, those that memory allows."""
+    if job.publisher is None:
+        return 0
+    judge = job.publisher.judge
+    return min(judge.cores, judge.executions.slots) if judge.executions.opened else judge.cores
 
 
 def _auditing(job: Job) -> bool:
