@@ -15,7 +15,15 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import numpy as np
+from msgspec.structs import replace
 
+from p2pfleet.adapters.inputs.bundle_file import read_bundles
+from p2pfleet.adapters.network.bulk.compression import wire_bytes
+from p2pfleet.jobs.tasks import prepare_task
+from p2pfleet.jobs.tasks.classify import Classify
+from p2pfleet.sim.home.run import run as simulate
+from p2pfleet.sim.home.setting import WORKLOADS, Setting
+from p2pfleet.system import usable_cores
 from tests.bench import line_loads as loads
 from tests.bench.line_network import home_line
 from tests.generation.tiny_model import write_model
@@ -25,6 +33,8 @@ Write = Callable[[Path, int, int], Path]
 VOLUNTEERS = 4
 PICTURE_WORDS = 224 * 224 * 3 // 4
 SLOWER = 20
+LIGHT_RESNET_US = 1_000
+SCORES_BYTES = 4 * 1_000
 
 
 def per_row(folder: Path, task: list[object], write: Write, rows: int) -> Figures:
@@ -61,12 +71,48 @@ def _arrays(folder: Path, count: int, width: int) -> list[object]:
 
 
 def copies(folder: Path, quick: bool) -> Figures:
-    """The job lasts over a minute, since some copies for custody begin only then."""
-    count = 40 if quick else 1_400
-    job = _arrays(folder, count, PICTURE_WORDS)
-    with home_line(folder / "nodes", [()] * 8) as line:
-        took = line.by_volunteers(*job, "--shards", 2, "--output", folder / "y.npz")
-    return {**took, "copies": took["sent"] / (4 * count * PICTURE_WORDS)}
+    """One publisher stays online, and one detaches, so that three volunteers keep every pack."""
+    count, figures = 40 if quick else 600, {}
+    job = [*_arrays(folder, count, PICTURE_WORDS), "--shards", 2]
+    for name in ("online", "detached"):
+        with home_line(folder / name, [()] * 8) as line:
+            output = "--output", folder / f"{name}.npz"
+            if name == "online":
+                sent = line.by_volunteers(*job, *output)["sent"]
+            else:
+                sent = line.detached(*job)["sent"]
+        figures[name] = sent / (4 * count * PICTURE_WORDS)
+    return figures
+
+
+def dozen(folder: Path, quick: bool) -> Figures:
+    """Run a first job on twelve nodes, and simulate it from its sizes alone."""
+    rows = 20 if quick else 2_000
+    model = loads.light_resnet(folder / "model", weights_mb=30)
+    photos = loads.write_photos(folder / "photos", rows, 0)
+    with home_line(folder / "nodes", [()] * 11) as line:
+        real = line.by_volunteers("classify", model, photos, "--output", folder / "labels.parquet")
+    sample = prepare_task(Classify(), model, sorted(photos.iterdir())[:20], folder)
+    job = replace(
+        WORKLOADS["resnet"],
+        rows=rows,
+        row_us=LIGHT_RESNET_US,
+        sent_bytes=sum(wire_bytes(item) for _, item in read_bundles(sample.inputs)) // 20,
+        output_bytes=SCORES_BYTES,
+        received_bytes=SCORES_BYTES,
+        model_bytes=wire_bytes(sample.model.read_bytes()),
+    )
+    network = Setting(
+        volunteers=11, slots=1, speeds=(1, 1), classes=1, cores=usable_cores(), own_cores=0,
+        latency_ms=(0, 0), arrive_s=0, stay_s=0, headers=False,
+    )  # fmt: skip
+    found = simulate(job, network, 0)
+    simulated = {
+        "sent": found.sent_bytes,
+        "received": found.received_bytes,
+        "seconds": found.seconds,
+    }
+    return real | {f"simulated {name}": value for name, value in simulated.items()}
 
 
 def slow(folder: Path, quick: bool) -> Figures:
@@ -78,7 +124,7 @@ def slow(folder: Path, quick: bool) -> Figures:
     return figures
 
 
-MEASURES = {one.__name__: one for one in (sentences, pictures, prompts, copies, slow)}
+MEASURES = {one.__name__: one for one in (sentences, pictures, prompts, copies, slow, dozen)}
 
 if __name__ == "__main__":
     with TemporaryDirectory(prefix="p2pfleet-bench-") as temporary:

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import psutil
 
@@ -20,6 +21,7 @@ from p2pfleet.node.signals import Interruptions
 from p2pfleet.testnet.cluster import LocalNetwork, Seat
 from p2pfleet.testnet.fork_server import PROGRAM
 from p2pfleet.testnet.netns import Host, Internet
+from tests.e2e.local import wait_until
 
 UP_MBIT, DOWN_MBIT = 20, 100
 DEVICE = "fast"
@@ -43,6 +45,7 @@ def bridged_hosts(
         on(switch, f"ip link set dev {name} master bridge0 up")
         on(host, f"ip address add {address}/16 dev {DEVICE}")
         on(host, f"ip link set dev {DEVICE} up")
+        on(host, "ip link set dev eth0 down")  # or nodes could go round the shaped link
         for end, device, shape in ((host, DEVICE, up), (switch, name, down)):
             if shape:
                 on(end, f"tc qdisc add dev {device} root tbf {shape}")
@@ -75,20 +78,34 @@ class Line:
             "executed": sum(self.nodes.ask(one.number, "status")["executed"] for one in volunteers),
         }
 
+    def _publish(
+        self, arguments: Sequence[object], data_dir: Path | None = None, cores: Sequence[int] = ()
+    ) -> dict[str, Any]:
+        place = "--data-dir", data_dir or self.nodes.folder(0), "--network", self.nodes.network_file
+        command = on_cores(cores, [*PROGRAM, *arguments, *place, "--json"])
+        done = self.host.run(command, capture_output=True, text=True, env=offline())
+        assert done.returncode == 0, done.stderr
+        return json.loads(done.stdout)["job"]
+
+    def _since(self, before: dict[str, float]) -> dict[str, float]:
+        return {name: value - before[name] for name, value in self.counters().items()}
+
     def run(
         self, *arguments: object, data_dir: Path | None = None, cores: Sequence[int] = ()
     ) -> dict[str, float]:
         """Run a command that publishes, by default through node 0, and return what it took."""
-        place = "--data-dir", data_dir or self.nodes.folder(0), "--network", self.nodes.network_file
-        command = on_cores(cores, [*PROGRAM, *arguments, *place, "--json"])
         before, began = self.counters(), time.monotonic()
-        done = self.host.run(command, capture_output=True, text=True, env=offline())
+        job = self._publish(arguments, data_dir, cores)
         seconds = time.monotonic() - began
-        assert done.returncode == 0, done.stderr
-        job = json.loads(done.stdout)["job"]
         assert job["settled"] == job["units"], job
-        took = {name: value - before[name] for name, value in self.counters().items()}
-        return {**took, "seconds": seconds, "job_s": job["seconds"]}
+        return {**self._since(before), "seconds": seconds, "job_s": job["seconds"]}
+
+    def detached(self, *arguments: object) -> dict[str, float]:
+        """Publish with a node of the command's own, which leaves once the job is in custody."""
+        before = self.counters()
+        self._publish([*arguments, "--detach"], self.nodes.directory / "leaving")
+        wait_until("volunteers compute", lambda: self._since(before)["executed"] > 0)
+        return self._since(before)
 
     def by_volunteers(self, *arguments: object) -> dict[str, float]:
         """Like :meth:`run`, for a job of which the publisher takes no share."""

@@ -319,12 +319,27 @@ def line(setting: Setting) -> list[Row]:
             title, target = f"home line: node's ms for {what}", Target(1.5, False, CPU_NOISE)
             rows.append(Row(title, node.rounds, target, peers=(sent, received)))
     found = _rounds(setting, "line", "copies")
-    what = "home line: copies of the inputs sent, two shards, with custody"
-    rows.append(Row(what, found["copies"], Target(1.2, False)))
+    for name, how in (("online", "online"), ("detached", "with custody for --detach")):
+        what = f"home line: copies of the inputs sent, two shards, {how}"
+        rows.append(Row(what, found[name], Target(1.2, False)))
     found = _rounds(setting, "line", "slow")
     what = "home line: a job's time with a further volunteer that is 20 times slower"
     over, without = ratios(found["with"], found["without"]), Series("without, s", found["without"])
     return [*rows, Row(what, over, Target(1.1, False, WALL_NOISE), without)]
+
+
+def dozen(setting: Setting) -> list[Row]:
+    """The simulator beside twelve real nodes on home lines."""
+    found, rows = _rounds(setting, "line", "dozen"), []
+    for name, what in (("sent", "bytes sent"), ("received", "bytes received"), ("seconds", "time")):
+        real, simulated = (
+            Series("real", found[name]),
+            Series("simulated", found[f"simulated {name}"]),
+        )
+        off = tuple(100 * abs(one - 1) for one in ratios(simulated.rounds, real.rounds))
+        title = f"simulator against a dozen real nodes: % of difference in {what}"
+        rows.append(Row(title, off, Target(20, False), real, (simulated,)))
+    return rows
 
 
 def alone(setting: Setting) -> list[Row]:
@@ -433,6 +448,7 @@ PARTS: dict[str, Callable[[Setting], list[Row]]] = {
     "million": million,
     "first": first,
     "line": line,
+    "dozen": dozen,
     "alone": alone,
     "idle": idle_node,
     "paused": partial(idle_node, paused=True),
