@@ -147,10 +147,8 @@ class Graph:
         declared = next(one for one in self._graph.input if one.name == old.name)
         declared.CopyFrom(_declared(new))
 
-    def replace_inputs(
-        self, results: Mapping[str, str], name: str, dtype: np.dtype[Any], like: str
-    ) -> None:
-        """Replace inputs of the finished graph by one input ``name`` with the shape of ``like``.
+    def replace_inputs(self, results: Mapping[str, str], name: str, width: int, like: str) -> None:
+        """Replace inputs of the finished graph by ``name``: ``width`` bytes for each of ``like``.
 
         ``results`` has, for each old input, the node that was added since ``finish`` to compute it.
         """
@@ -159,7 +157,8 @@ class Graph:
             if one.name == like:
                 # The names of its axes stay, since ONNX Runtime fuses operators by them.
                 one.name = name
-                one.type.tensor_type.elem_type = helper.np_dtype_to_tensor_dtype(dtype)
+                one.type.tensor_type.elem_type = TensorProto.UINT8
+                one.type.tensor_type.shape.dim.add(dim_value=width)
             elif one.name in results:
                 self._graph.input.remove(one)
         self._sign()

@@ -19,7 +19,8 @@ if TYPE_CHECKING:
 class TokenCodes:
     """A token's code is ``1 + id + type * ids``, and padding is 0.
 
-    Padding thus differs from the padding token, which a text may contain.
+    Padding thus differs from the padding token, which a text may contain. Codes travel as uint8
+    [rows, tokens, width], low byte first: the WebGPU engine of tabs has no 16-bit integers.
 
     Attributes:
         ids: One more than the highest token id.
@@ -43,15 +44,16 @@ class TokenCodes:
         return cls(highest + 1, types + 1)
 
     @property
-    def dtype(self) -> np.dtype[Any]:
-        """The narrowest type that holds every code."""
-        return np.dtype(np.uint16 if self.ids * self.types < 2**16 else np.int32)
+    def width(self) -> int:
+        """The fewest bytes that hold every code."""
+        return ((self.ids * self.types).bit_length() + 7) // 8
 
     def encode(self, ids: Array, types: Array, mask: Array) -> Array:
         """Return the codes of a padded batch."""
         assert (ids * mask).max() < self.ids
         assert types.max() < self.types
-        return np.ascontiguousarray((1 + ids + types * self.ids) * mask, self.dtype)
+        codes = ((1 + ids + types * self.ids) * mask).astype("<u4")
+        return np.ascontiguousarray(codes[:, :, None].view(np.uint8)[:, :, : self.width])
 
     def decode(
         self, graph: Graph, inputs: Mapping[str, Value], pad: int, first_position: int
@@ -68,7 +70,11 @@ class TokenCodes:
             return graph.add(operator, left, graph.constant(number, np.int32))
 
         # Only integer arithmetic: comparisons and Where do not exist for integers in old opsets.
-        codes, count = graph.cast(name, np.int32), self.ids * self.types
+        octets, count = graph.cast(name, np.int32), self.ids * self.types
+        places = (graph.constant(at, np.int64) for at in reversed(range(self.width)))
+        codes, *lower = (graph.add("Gather", octets, place, axis=2) for place in places)
+        for octet in lower:
+            codes = graph.add("Add", apply("Mul", codes, 256), octet)
         mask = apply("Div", apply("Add", codes, count - 1), count)
         found = {"mask": mask, "ids": graph.add("Sub", codes, mask)}
         if "types" in inputs:
@@ -84,7 +90,7 @@ class TokenCodes:
             for role, result in found.items()
             if role in inputs
         }
-        graph.replace_inputs(results, name, self.dtype, like=inputs["ids"].name)
+        graph.replace_inputs(results, name, self.width, like=inputs["ids"].name)
         return name, {role: one for role, one in inputs.items() if role not in found}
 
 

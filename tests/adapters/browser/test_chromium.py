@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from pathlib import Path
 from urllib.parse import urlsplit
 
 import msgspec
@@ -11,10 +12,14 @@ import pytest
 from nacl import bindings
 
 from p2pfleet.adapters.browser import child as child_module
+from p2pfleet.adapters.inputs.bundle_file import read_bundles
 from p2pfleet.core.model.job import Exact, Limits, RunOptions
+from p2pfleet.jobs.tasks import prepare_task
+from p2pfleet.jobs.tasks.embed import Embed
 from tests.adapters.sandbox import models
 from tests.adapters.sandbox.guarded import guarded, until
 from tests.adapters.sandbox.models import NUMPY_TYPES, arrays, bundle
+from tests.jobs.tasks.test_token_codes import TEXTS, echo_model
 
 from . import scripted_tab
 from .gateway import MIB, fault_of, gateway, loaded, until_ready, work_of
@@ -149,6 +154,19 @@ def erring_after(runs: int) -> dict[str, tuple[str, str]]:
         if (self.runs > {runs}) values.y.data[5] += 0.001;
     }}"""
     return {"worker.js": (line, line + wrong)}
+
+
+@pytest.mark.long
+@guarded(600)
+async def test_the_gpu_decodes_token_codes(tmp_path: Path) -> None:
+    model = echo_model(tmp_path / "model", 17, ("b", "t"), pad=4, last=30_521)
+    files = prepare_task(Embed(), model, TEXTS, tmp_path)
+    graph, (_, item) = files.model.read_bytes(), next(read_bundles(files.inputs))
+    async with gateway(engine_folder=ENGINE) as there, threaded_browser(webgpu=True) as browser:
+        await browser.start_tab(f"{there.url}#gpu=force")
+        tab = await there.tabs.receive()
+        done = await (await loaded(tab, work_of(graph))).execute(item)
+        assert (tab.gpu, done.outputs) == (True, scripted_tab.onnx_compute()(graph, item))
 
 
 @pytest.mark.long

@@ -110,7 +110,8 @@ def test_a_long_hypothesis_is_not_truncated(tmp_path: Path) -> None:
 def test_rows_of_a_bart_unit_have_equally_many_end_tokens(tmp_path: Path, task: Task) -> None:
     model = pair_model(tmp_path / "m", NLI, eos_token_id=9, **BART)  # the end token is "dog"
     found = run(task, model, ["cat red", "cat dog", "blue red", "red red"] * 8)
-    ids = [(one["tokens"] - 1) % len(WORDS) * (one["tokens"] > 0) for one in found.units]
+    codes = [one["tokens"][:, :, 0] for one in found.units]
+    ids = [(one - 1) % len(WORDS) * (one > 0) for one in codes]
     assert any((one == 9).any() for one in ids)
     assert all(len(set((one == 9).sum(1))) == 1 for one in ids)
     assert max(len(one["tokens"]) for one in found.units) > 2

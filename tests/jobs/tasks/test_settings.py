@@ -130,7 +130,7 @@ def test_the_tokenizers_configuration_overrides_its_file(tmp_path: Path) -> None
     flags = {"clean_text": True, "handle_chinese_chars": True, "lowercase": False}
     spec["normalizer"] = {"type": "BertNormalizer", **flags}
     write(model, {"tokenizer.json": spec, "tokenizer_config.json": {"do_lower_case": True}})
-    assert run(Embed(), model, ["RED"]).units[0]["tokens"][0, 1] == 1 + WORDS.index("red")
+    assert run(Embed(), model, ["RED"]).units[0]["tokens"][0, 1, 0] == 1 + WORDS.index("red")
 
 
 @pytest.mark.parametrize(

@@ -159,7 +159,7 @@ def test_windows_are_sorted_by_length(model: Path, monkeypatch: pytest.MonkeyPat
 def test_units_stay_within_the_attention_budget(model: Path) -> None:
     write(model, {"config.json": {"max_position_embeddings": 8192}})
     found = run(Embed(), model, ["cat " * 3000] + ["dog " * 510] * 63)
-    assert {one["tokens"].shape for one in found.units} == {(1, 2048), (4, 512), (3, 512)}
+    assert {one["tokens"].shape[:2] for one in found.units} == {(1, 2048), (4, 512), (3, 512)}
     assert "up to 8,192" in found.files.warnings[0]
 
 

@@ -50,8 +50,8 @@ def both_forms(task: Task, model: Path, rows: list[Any]) -> tuple[PreparedTask, 
     return new, prepare_task(task, model, rows, folder, unfinished=names)
 
 
-def check_same_results(task: Task, model: Path, rows: list[Any]) -> dict[str, str]:
-    """Compare the outputs of both forms, and return the types of the new one's inputs."""
+def check_same_results(task: Task, model: Path, rows: list[Any]) -> dict[str, int]:
+    """Compare the outputs of both forms, and return the bytes a token of each new input."""
     outputs = []
     for files in reversed(both_forms(task, model, rows)):
         local = LocalModel(files.model.read_bytes())
@@ -59,7 +59,7 @@ def check_same_results(task: Task, model: Path, rows: list[Any]) -> dict[str, st
         assert ("input_ids" in units[0]) == (not outputs)
         outputs.append([local.run(arrays) for arrays in units])
     np.testing.assert_equal(*outputs)
-    return {name: array.dtype.name for name, array in units[0].items()}
+    return {name: array[0, 0].nbytes for name, array in units[0].items()}
 
 
 @pytest.mark.parametrize("pad", [0, WORDS.index("[MASK]")])
@@ -70,15 +70,15 @@ def check_same_results(task: Task, model: Path, rows: list[Any]) -> dict[str, st
 def test_the_model_gets_the_same_inputs_also_if_a_text_holds_the_padding_token(
     tmp_path: Path, opset: int, shape: tuple[Any, Any], pad: int
 ) -> None:
-    model = echo_model(tmp_path / "model", opset, shape, pad)
-    beside = {"position_ids": "int64"} if opset < 11 else {}
-    assert check_same_results(Embed(), model, TEXTS) == {"tokens": "uint16", **beside}
+    model = echo_model(tmp_path / "model", opset, shape, pad, last=30_521)
+    beside = {"position_ids": 8} if opset < 11 else {}
+    assert check_same_results(Embed(), model, TEXTS) == {"tokens": 2, **beside}
 
 
-@pytest.mark.parametrize(("last", "dtype"), [(65_534, "uint16"), (65_535, "int32")])
-def test_a_large_vocabulary_takes_32_bits(tmp_path: Path, last: int, dtype: str) -> None:
+@pytest.mark.parametrize(("last", "width"), [(254, 1), (255, 2), (65_534, 2), (65_535, 3)])
+def test_a_code_is_as_narrow_as_possible(tmp_path: Path, last: int, width: int) -> None:
     model = echo_model(tmp_path / "model", 17, ("b", "t"), last=last)
-    assert check_same_results(Embed(), model, TEXTS) == {"tokens": dtype}
+    assert check_same_results(Embed(), model, TEXTS) == {"tokens": width}
 
 
 def test_the_types_and_special_tokens_of_a_template_arrive(tmp_path: Path) -> None:
@@ -90,7 +90,7 @@ def test_the_types_and_special_tokens_of_a_template_arrive(tmp_path: Path) -> No
         "special_tokens": {"x": {"id": "x", "ids": [20_000], "tokens": ["x"]}},
     }  # fmt: skip
     write(model, {"tokenizer.json": tokenizer})
-    assert check_same_results(Embed(), model, TEXTS) == {"tokens": "int32"}
+    assert check_same_results(Embed(), model, TEXTS) == {"tokens": 3}
 
 
 @pytest.mark.parametrize("batch", ["batch", 2])
@@ -98,8 +98,8 @@ def test_pairs_and_labels_give_the_same_scores(tmp_path: Path, batch: int | str)
     model = pair_model(tmp_path / "model", ["contradiction", "entailment"], batch)
     texts = ["red cat", "dog", "green blue é"] * 9
     pairs = list(itertools.pairwise(texts))
-    assert check_same_results(Classify(), model, pairs) == {"tokens": "uint16"}
-    assert check_same_results(Classify(labels="red,blue cat"), model, texts) == {"tokens": "uint16"}
+    assert check_same_results(Classify(), model, pairs) == {"tokens": 1}
+    assert check_same_results(Classify(labels="red,blue cat"), model, texts) == {"tokens": 1}
 
 
 def test_a_job_that_release_0_3_0_began_gets_that_releases_files(tmp_path: Path) -> None:
