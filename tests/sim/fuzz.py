@@ -128,24 +128,11 @@ def _units_drawn_equally(draw=Lots._draw_from):
     return [patch.object(Lots, "_draw_from", equally)]
 
 
-def _own_units_pass_blocks(count=Settling.count_executed):
-    """Let an own result stand in for the audit of all that waits for the sample."""
-
-    def lenient(self, number, output, own=False):
-        for waiting in list(self.lots.waiting) if own else ():
-            del self.lots.waiting[waiting]
-            self.lots.keep(waiting, covered=True)
-        count(self, number, output, own)
-
-    return [patch.object(Settling, "count_executed", lenient)]
-
-
 def _shapes_unchecked(layout_of=Settling.layout_of):
     return [patch.object(Settling, "layout_of", lambda *at: replace(layout_of(*at), task=False))]
 
 
 RULES = {
-    "own results are no audits": _own_units_pass_blocks,
     "rows are drawn": _units_drawn_equally,
     "shapes are screened": _shapes_unchecked,
     "withdrawn draws count": _withdrawn_draws_pass,

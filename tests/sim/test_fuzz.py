@@ -14,7 +14,6 @@ from tests.sim.fuzz import KINDS, RULES, run
 from tests.sim.worlds import table, world
 
 FIRST_SEEDS = {
-    "own results are no audits": 0,
     "rows are drawn": 6,
     "shapes are screened": 5,
     "withdrawn draws count": 42,

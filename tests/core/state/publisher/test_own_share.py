@@ -111,6 +111,16 @@ def test_a_certified_output_that_does_not_arrive_is_computed_here():
     assert bench.node.ended[job].audits == AuditTally(executed=1)
 
 
+def test_a_result_that_arrives_before_its_turn_here_goes_to_the_sample():
+    bench, job, poll = publishing(votes=(), units=4, trust=TENTH)
+    bench.seasoned(ALICE, BOB)
+    bench.hear(poll[ALICE].says(ms.Claim((0, 1, 2, 3))))
+    assert executed_units(computes(bench, job)) == [0, 1]
+    voted(bench, poll, [2, 3], answer=digest("theirs"))
+    arrive(bench, job)
+    assert [each.cores for each in only(ef.Execute, done(bench, job, 0, 1))] == [0]
+
+
 def test_own_results_neither_fill_a_block_nor_replace_its_audit():
     bench, job, poll = publishing(votes=(), units=40, trust=TENTH)
     bench.seasoned(ALICE, BOB)
@@ -154,7 +164,7 @@ def test_own_results_do_not_lift_the_limit_on_downloads_during_an_audit(monkeypa
     answers = {n: digest(f"answer {n}") for n in (30, 31, 32)}
     told = bench.hear(*poll.closed(dict.fromkeys((ALICE, BOB), answers)))
     told += arrive(bench, job) + done(bench, job, 0, 1) + bench.wait(1_000)
-    assert len(only(ef.Fetch, told)) <= 1
+    assert only(ef.Fetch, told) == []
 
 
 def test_ringers_stay_for_volunteers_and_are_not_executed_again():
@@ -178,8 +188,8 @@ def test_the_budget_counts_own_executions_also_after_a_restart():
 
 
 def test_no_unit_is_taken_after_the_deadline():
-    bench = Bench(PAULA, slots=0)
-    job = bench.publish(units=10, effort=Effort(deadline_ms=WALL_MS + 10_000))
+    bench, job, poll = publishing(votes=(), effort=Effort(deadline_ms=WALL_MS + 10_000))
+    bench.hear(poll[ALICE].says(ms.Claim((9,))))
     computes(bench, job)
     bench.wait(10_500)
     assert executed_units(done(bench, job, 0, 1) + bench.wait(60_000)) == []
