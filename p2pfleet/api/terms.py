@@ -44,12 +44,12 @@ class Terms(TypedDict, total=False):
         lease_s: Seconds a volunteer may hold a unit without returning a result (default: fitted, at
             least 30).
         window_s: Seconds a volunteer waits for other commitments before revealing its result. Raise
-            it if volunteers differ in speed (default: 5).
+            it if volunteers differ in speed (default: 5, or the time of a longer batch).
         shards: Number of shards, each computed by its own volunteers (default: one per 16 connected
             volunteers, and more for a long job). Raise it if the network is larger than this node
             sees.
         batch: Number of units that are scheduled and sent together; each keeps its own result
-            (default: up to 2 s of work). 1 turns batches off.
+            (default: up to 2 s of work, or 20 s in a long job). 1 turns batches off.
         expires_h: Hours until volunteers may discard the job (at most 30 days). Default: ``24.0``.
         priority: Priority among your own jobs. It does not affect other publishers' jobs. One of
             low, normal, high. Default: ``'normal'``.
