@@ -100,7 +100,7 @@ class Bulk:
         self._served: Counter[int] = Counter()
         self._waiting: list[Request] = []
         self._inputs: deque[Blob] = deque()
-        self._fetching = 0
+        self._inputs_bytes = self._fetching = 0
         self._queued: deque[Download] = deque()
 
     def holds(self, blob: Blob) -> bool:
@@ -113,7 +113,9 @@ class Bulk:
         self.pieces.pop(blob.digest, None)
         if blob.pack is not None:
             self._inputs.append(blob)
-            while sum(one.length for one in self._inputs) > CACHE_BYTES and self._inputs[0] != blob:
+            self._inputs_bytes += blob.length
+            while self._inputs_bytes > CACHE_BYTES and len(self._inputs) > 1:
+                self._inputs_bytes -= self._inputs[0].length
                 self.stored.discard(self._inputs.popleft().digest)
 
     def has(self, blob: Blob, peer: PeerId) -> bool:
