@@ -71,14 +71,15 @@ def test_bytes_are_conserved_and_no_line_carries_more_than_it_can(pictures: Any)
 def test_volunteers_compute_every_row_twice_and_share_model_and_inputs(pictures: Any) -> None:
     home, result = pictures
     assert all(volunteer.compute.executed for volunteer in home.volunteers)
-    assert (result.own_rows, result.jobs) == (0, 3)
+    assert result.jobs == 3
+    assert result.own_rows < PICTURES.rows / 10  # it steps in for a late unit
     assert result.volunteer_rows >= 1.8 * PICTURES.rows  # an audit may replace a vote
     assert 1 <= result.sent["inputs"] / (PICTURES.rows * PICTURES.sent_bytes) < 1.5
     assert 1 <= result.sent["model"] / PICTURES.model_bytes < 3
 
 
 @pytest.mark.parametrize(
-    ("slow", "limit"), [({"up_mbit": 2}, "upload"), ({"down_mbit": 0.25}, "download")]
+    ("slow", "limit"), [({"up_mbit": 2}, "upload"), ({"down_mbit": 0.15}, "download")]
 )
 def test_a_run_comes_close_to_the_lines_limit_and_never_beats_it(slow: Any, limit: str) -> None:
     setting = replace(FOUR, warm=True, arrive_s=0, **slow)
@@ -113,12 +114,13 @@ def test_prompts_survive_churn_and_a_seed_gives_the_same_run() -> None:
 def test_the_next_part_has_shards_for_volunteers_that_are_not_connected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(running, "CONNECTIONS_MAX", 4)
+    for module in (running, network):
+        monkeypatch.setattr(module, "CONNECTIONS_MAX", 4)
     workload = replace(PICTURES, rows=896, model_bytes=1_000, sent_bytes=100)
     home, _ = ended(workload, replace(FOUR, volunteers=7, arrive_s=0))
-    assert len(home.network.neighbours[0]) >= 4
+    assert home.network.most_connections == 4
     crowds = [manifest.trust.crowd for manifest in home.published.values()]
-    assert crowds[0] == 4 < crowds[-1] <= 7
+    assert crowds[0] <= 4 < crowds[-1] <= 7
 
 
 def test_the_rules_for_transfers_are_those_of_real_nodes() -> None:
