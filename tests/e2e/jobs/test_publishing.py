@@ -609,6 +609,7 @@ class FakeDriver:
             clock_fault="",
             consent=SimpleNamespace(description=None),
             membership=SimpleNamespace(volunteers=lambda: [b"a", b"b", b"c"]),
+            crowd=lambda: 3,
             snapshot_for=lambda name: (
                 SimpleNamespace(hash=bytes(31) + b"s") if name == "faces" else None
             ),

@@ -42,6 +42,7 @@ class Desk:
         self.node = SimpleNamespace(
             me=bytes(32), jobs={}, ended={}, clock_fault="", snapshot_for=lambda _: None,
             book=SimpleNamespace(knows=lambda _: True), consent=SimpleNamespace(description=None),
+            crowd=lambda: 0,
         )  # fmt: skip
         config = SimpleNamespace(
             network=SimpleNamespace(id=bytes(32), parameters=SimpleNamespace(testnet=True)),

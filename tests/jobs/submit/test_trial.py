@@ -79,7 +79,7 @@ class Publisher:
         self.node = SimpleNamespace(
             me=bytes(32), jobs={}, ended={}, clock_fault="", snapshot_for=lambda _: None,
             book=SimpleNamespace(knows=lambda _: True), membership=self.members,
-            consent=SimpleNamespace(description=None),
+            consent=SimpleNamespace(description=None), crowd=lambda: len(self.members.volunteers()),
         )  # fmt: skip
         config = SimpleNamespace(
             network=SimpleNamespace(id=bytes(32), parameters=SimpleNamespace(testnet=True)),
