@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from p2pfleet.adapters.network.bulk.compression import wire_bytes
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.resources import resource_path
 from tests.e2e.hosts import Tag, devices, mounted_namespaces, wants_hosts
@@ -85,8 +86,8 @@ def test_a_job_is_done_by_the_far_and_the_hidden_across_a_cut(scenario: Path, ta
     assert found["votes"] >= 27
     assert [node["agreed"] for node in found["nodes"]] == [9, 9, 9]
     *nodes, publisher = found["sent_bytes"]
-    # The publisher has sent the model and all inputs to three, they sent votes and answers.
-    assert publisher > 3 * (DIGITS / "digits.onnx").stat().st_size
+    # The publisher has sent the compressed model to three, they sent votes and answers.
+    assert publisher > 3 * wire_bytes((DIGITS / "digits.onnx").read_bytes())
     assert all(1_000 < sent < publisher for sent in nodes)
 
 

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import socket
 import struct
 import subprocess
 import sys
 import threading
 import time
+import zlib
 from collections import defaultdict
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -24,8 +26,10 @@ from typing import Any
 import msgpack
 import pytest
 
+from p2pfleet.adapters.network.bulk.compression import decompress
 from p2pfleet.config.network_file import save_network
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
+from p2pfleet.core.wire.blobs import Block
 from p2pfleet.testnet.netns import Host, Internet
 from tests.adapters.telemetry.heard import Publisher
 from tests.adapters.telemetry.mosquitto import find
@@ -107,8 +111,22 @@ class Recorded:
                 streams[way, host, stream].append(data)
         found: defaultdict[tuple[str, str], list[bytes]] = defaultdict(list)
         for (way, host, _), parts in streams.items():
-            found[way, host].append(b"".join(parts))
+            found[way, host].append(with_unpacked_blocks(b"".join(parts)))
         return dict(found)
+
+
+def with_unpacked_blocks(stream: bytes) -> bytes:
+    """Append the content of each compressed block, so that it is searched too."""
+    unpacked = []
+    for found in re.finditer(rb"\x93\xa5block", stream):
+        at = found.start()
+        length = int.from_bytes(stream[at - 4 : at])
+        if at + length <= len(stream):  # else the node was stopped in the middle of it
+            _, lags, data = msgpack.unpackb(stream[at : at + length])
+            with suppress(zlib.error):  # a plain block
+                size = len(zlib.decompress(data, -15))
+                unpacked.append(decompress(Block(tuple(lags), data), size))
+    return stream + b"".join(unpacked)
 
 
 def written(text: str) -> set[bytes]:
@@ -321,7 +339,7 @@ def test_nothing_that_nodes_send_in_a_whole_job_tells_who_their_owners_are(
     print(f"the publisher used: {sorted(told)}")
     assert b"weather" in told["/meshsub/1.1.0"]
     assert b"weather" in told["/p2pfleet/frames/1.0.0"]
-    assert model.read_bytes()[-64:] in told["/p2pfleet/blobs/1.0.0"] + told["bulk"]
+    assert model.read_bytes()[-64:] in told["/p2pfleet/compressed-blobs/1.0.0"] + told["bulk"]
 
     # On the LAN everybody hears who is there, and no more.
     lan = b"".join(neighbour.heard)
