@@ -94,8 +94,9 @@ def values(info: msgspec.inspect.Type) -> st.SearchStrategy[Any]:
             return st.sampled_from(choices)
         case msgspec.inspect.NoneType():
             return st.none()
-        case msgspec.inspect.VarTupleType(item_type=item, min_length=low):
-            return st.lists(values(item), min_size=low or 0, max_size=max(4, low or 0)).map(tuple)
+        case msgspec.inspect.VarTupleType(item_type=item, min_length=low, max_length=high):
+            most = max(min(4, high or 4), low or 0)
+            return st.lists(values(item), min_size=low or 0, max_size=most).map(tuple)
         case msgspec.inspect.UnionType(types=types):
             return st.one_of([values(one) for one in types])
         case msgspec.inspect.StructType(cls=kind, fields=fields):
