@@ -1,0 +1,29 @@
+"""Volunteers of every release run a text task's graph, with its token codes and its trailer."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from p2pfleet import Client
+from tests.compat.test_old_volunteers import released_volunteer
+from tests.e2e import small_network as small
+from tests.e2e.local import wait_until
+from tests.jobs.tasks.tiny import tokens_of, unit
+from tests.weights.test_cached_weights import large_text_model
+
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
+
+
+@pytest.mark.filterwarnings("ignore:m has no modules.json")
+@pytest.mark.parametrize("old", ["0.1.0", "0.2.0", "0.3.0"], indirect=True)
+def test_a_released_volunteer_embeds_beside_a_current_one(old, tmp_path):
+    texts = ["red", "green cat", "blue dog dog", "cat"] * 4
+    with small.small_network(tmp_path / "net") as net:
+        released, _ = released_volunteer(net, old), net.volunteer()
+        wait_until("all are connected", lambda: len(net.owner.client.call("peers")) == 2)
+        with Client(data_dir=net.owner.data_dir) as client:
+            found = client.embed(large_text_model(tmp_path / "m"), texts, quorum=2, own_cores=0)
+        assert released.status()["executed"] >= 8
+    expected = [unit(tokens_of(text).mean(0)) for text in texts]
+    np.testing.assert_allclose(found, expected, atol=1e-5)
