@@ -27,8 +27,8 @@ honest_child = NativeCalls.child
 
 
 @asynccontextmanager
-async def child(calls, new=False):
-    job, lent = calls._job, honest_child(calls, new)
+async def child(calls, *arguments, **named):
+    job, lent = calls._job, honest_child(calls, *arguments, **named)
     if job.manifest.name == "quantised-copy":
         lent = job.context.children.child(
             job.id, lambda: decoder(bits=8), job.manifest.limits, options=job.options
