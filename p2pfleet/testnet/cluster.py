@@ -182,7 +182,7 @@ class LocalNetwork:
                 for record in records[1:]:
                     self._start(record, seats[record.number], interruptions)
                     self._wait_until_few_begin(deadline)
-                self._wait_until_up(nodes, 1 if publisher else min(nodes - 1, peers), deadline)
+                self._wait_until_up(nodes, min(nodes - 1, 1 if publisher else peers), deadline)
                 while publisher and time.monotonic() < deadline:
                     if self._is_ready(0, nodes - 1):
                         break
