@@ -11,6 +11,7 @@ import pytest
 
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.cli.jobs.estimate import estimate_lines
+from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import PLAIN, Confidence, Effort, FixedQuorum, Limits, Trust
 from p2pfleet.core.model.metering import MeterConfig
 from p2pfleet.core.model.rows import RowLayout
@@ -34,6 +35,15 @@ MANIFEST = msgspec.structs.replace(
     units=1_000, total_bytes=5_000_000, model_bytes=1_000_000, stop=FixedQuorum(2, 7),
     trust=Trust(audit_ppm=0),
 )  # fmt: skip
+
+
+def test_the_estimate_says_when_prompts_run_faster_in_groups() -> None:
+    def basis(**decoding: int) -> str:
+        options = msgspec.structs.replace(PLAIN, decoding=Decoding(16, **decoding))
+        return estimate(MANIFEST, FIRST, FOUR, options=options)["rests_on"]["unit_seconds"]
+
+    assert "in groups" in basis()
+    assert "in groups" not in basis(gap_ppm=0)
 
 
 def test_an_estimate_multiplies_the_first_unit() -> None:

@@ -15,6 +15,7 @@ from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.job import PLAIN, FixedQuorum, RunOptions
 from p2pfleet.core.model.metering import MeterConfig
+from p2pfleet.core.model.needs import DRAFTS
 from p2pfleet.core.model.rows import NO_ROWS, RowLayout
 from p2pfleet.core.rules import audit, certificate, error_bound
 from p2pfleet.core.rules.custody import COPIES
@@ -31,6 +32,10 @@ from p2pfleet.runtime.replies.jobs import Estimate, Figures, Findings, Forecast,
 from p2pfleet.runtime.waiting import waiting_view
 from p2pfleet.system import memory_for_own_jobs, usable_cores
 
+PROMPT_ALONE = (
+    "CPU time of one prompt alone; prompts run in groups, so the job's time and energy can be "
+    "several times lower than estimated"
+)
 J_A_KWH = 3_600_000
 SETTLED_A_SECOND = 30
 """So many units a second one publisher settles at most, roughly (``protocol/shards.md``)."""
@@ -186,6 +191,7 @@ def estimate(
         "rests_on": {
             **_reasons(manifest, network, short),
             **({} if share else {"replicas": "this machine's own results need no vote"}),
+            **({"unit_seconds": PROMPT_ALONE} if DRAFTS in options.needs else {}),
             "limited_by": LIMITS.get(limit or "", "nobody can compute the job now"),
         },
     }
@@ -316,7 +322,8 @@ def _reasons(manifest: Manifest, network: NetworkCapacity, short: bool) -> dict[
         "cpu_hours": "the budget, which does not cover all units"
         if short
         else "every unit like the first, every volunteer as fast as this machine",
-        "transfer_bytes": "inputs, model, outputs the size of the first unit's, and stored copies",
+        "transfer_bytes": "inputs, model, outputs the size of the first unit's, and the copies "
+        "that volunteers store if this machine leaves",
         "energy_kwh": f"{network.cpu_w:g} W for a busy thread, {who}",
         "seconds": here if slots else nobody + own,
         "seconds_alone": f"{cores_text(network.auditors)} here, as memory allows",
