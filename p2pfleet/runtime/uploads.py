@@ -33,6 +33,7 @@ LEAST_BYTES: Final = 64 * 1024
 """Less than this may be only messages, which are sent during a stalled transfer too."""
 FRESH_MS: Final = 3_600_000
 """For this long a rate is only raised: a slower window more likely means a slow reader."""
+BUSY_TRANSFERS: Final = 3
 QUIET_MS: Final = 10_000
 """A model's upload counts as active for this long after its last progress."""
 
@@ -147,6 +148,10 @@ class UploadMeter(TrafficLimit):
         if self._open:
             self._busy_ms += now - self._since_ms
         self._since_ms = now
+
+    def is_busy(self, job: JobId) -> bool:
+        """Whether a job is an own one, and more blobs are sent than one peer may fetch at once."""
+        return job in self._models and len(self._open) >= BUSY_TRANSFERS
 
     def view(self, job: JobId, model_bytes: int) -> UploadView:
         """Describe the upload of an open own job's model."""

@@ -112,3 +112,14 @@ def test_a_damaged_file_is_replaced_by_the_next_measurement(tmp_path: Path) -> N
     (file := tmp_path / "line.json").write_text('{"upload_mbit": -3}')
     assert run(file, lambda meter: serve(meter, 0, 0)) == 0
     assert run(file, lambda meter: serve(meter, 8, 12)) == pytest.approx(8, rel=0.05)
+
+
+def test_the_line_is_full_for_own_jobs_while_more_than_one_peer_fetches(tmp_path: Path) -> None:
+    async def body(meter: UploadMeter) -> None:
+        with meter.reserve(MB, INPUTS), meter.reserve(MB, INPUTS):
+            assert not meter.is_busy(JOB)
+            with meter.reserve(MB, MODEL):
+                assert meter.is_busy(JOB)
+                assert not meter.is_busy(JobId(bytes(32)))
+
+    run(tmp_path / "line.json", body)

@@ -14,6 +14,7 @@ from p2pfleet.adapters.network.bulk import pieces, super_seeding, tls_socket
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.core.model.ids import cid_of
 from p2pfleet.jobs.submit import packing
+from p2pfleet.runtime import uploads
 from p2pfleet.runtime.executor import input_cache, input_search
 from p2pfleet.sim import network
 from p2pfleet.sim.home import inputs, jobs, transfers
@@ -74,7 +75,7 @@ def test_volunteers_compute_every_row_twice_and_share_model_and_inputs(pictures:
     assert result.jobs == 3
     assert result.own_rows < PICTURES.rows / 10  # it steps in for a late unit
     assert result.volunteer_rows >= 1.8 * PICTURES.rows  # an audit may replace a vote
-    assert 1 <= result.sent["inputs"] / (PICTURES.rows * PICTURES.sent_bytes) < 1.5
+    assert 1 <= result.sent["inputs"] / (PICTURES.rows * PICTURES.sent_bytes) < 1.2
     assert 1 <= result.sent["model"] / PICTURES.model_bytes < 3
 
 
@@ -123,6 +124,17 @@ def test_the_next_part_has_shards_for_volunteers_that_are_not_connected(
     assert (crowds[0], crowds[-1]) == (4, 7)
 
 
+def test_volunteers_beyond_the_neighbours_stay_out_of_an_upload_bound_job() -> None:
+    workload = replace(PICTURES, rows=400, model_bytes=1_000, first_part_rows=None)
+    home, result = ended(workload, replace(FOUR, volunteers=80, arrive_s=0))
+    neighbours = home.network.neighbours[0]
+    others = [one for one in home.volunteers if one.number not in neighbours]
+    assert len(others) >= 30
+    assert sum(bool(home.network.lines[one.number].received["model"]) for one in others) < 5
+    assert result.volunteer_rows >= 1.8 * workload.rows
+    assert result.sent["inputs"] < 1.4 * workload.rows * workload.sent_bytes  # mates meet late
+
+
 def test_the_rules_for_transfers_are_those_of_real_nodes() -> None:
     config = NetworkConfig()
     real = {
@@ -142,7 +154,7 @@ def test_the_rules_for_transfers_are_those_of_real_nodes() -> None:
     assert {name: getattr(transfers, name) for name in real} == real
     assert config.target_peers == running.TARGET_PEERS
     assert config.max_peers == network.CONNECTIONS_MAX
-    executor = vars(input_cache) | vars(input_search)
+    executor = vars(uploads) | vars(input_cache) | vars(input_search)
     for name, value in vars(inputs).items():
         if name.endswith("_MS") and "PER" not in name:
             assert value == 1000 * executor[f"{name[:-3]}_S"], name

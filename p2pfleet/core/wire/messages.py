@@ -750,7 +750,7 @@ class Offer(Packed, frozen=True, tag="offer"):
     ``available`` says whether it would start a unit of the receiver now, and never why not.
     Since version 1.2.
 
-    An offer only explains and estimates. It affects no vote, claim or reputation.
+    An offer serves to plan, estimate and explain a job. It affects no vote, claim or reputation.
     """
 
     limits: Limits

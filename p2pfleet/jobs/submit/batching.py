@@ -35,7 +35,7 @@ class Audience(NamedTuple):
 
     ``checks`` has each one's number of checks in the publisher's trust snapshot, and ``classes``
     the need of each one's numeric class, where it has offered one. ``own`` is true if the
-    publisher computes the job too.
+    publisher computes the job too. ``slots`` has those of each one that is working and accepts it.
     """
 
     current: int = 0
@@ -43,6 +43,7 @@ class Audience(NamedTuple):
     checks: tuple[int, ...] = ()
     classes: tuple[str, ...] = ()
     own: bool = False
+    slots: tuple[int, ...] = ()
 
     def known(self, stop: StopRule) -> bool:
         """Whether enough volunteers are connected to judge the network by them."""

@@ -82,7 +82,7 @@ from p2pfleet.jobs.submit.submission import (
     delegate_of,
     lease_ms,
     limits_of,
-    shards_of,
+    sharding_of,
     shortage,
     stop_of,
     told,
@@ -95,6 +95,7 @@ from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.executor.unit_keys import SecretOf
 from p2pfleet.runtime.executor.worker_pool import WarmChild
 from p2pfleet.runtime.replies.jobs import TermsView
+from p2pfleet.runtime.uploads import ASSUMED_MBIT
 
 __all__ = ["Pin", "PreparedJob", "SubmitRequest", "prepare", "read_signature"]
 
@@ -179,6 +180,7 @@ async def prepare(
     survey: Survey | None = None,
     spare: SpareBench | None = None,
     adopt: Callable[[Manifest, UnitTable, bytes, WarmChild], None] | None = None,
+    upload_mbit: float = ASSUMED_MBIT,
 ) -> PreparedJob:
     """Read, check and store a job's model and inputs, and fit its limits.
 
@@ -195,6 +197,7 @@ async def prepare(
         survey: Tells who is connected, of the chosen volunteers if there are any.
         spare: May have a child with the model loaded.
         adopt: Takes over the trial's child, so that audits need not load the model again.
+        upload_mbit: The publisher's upload rate.
 
     Returns:
         The job, with the trial's warnings and notes.
@@ -237,9 +240,10 @@ async def prepare(
         packed = await _try_and_pack(job, request, loaded, source, audience, leading, cleanup)
         trial, size, names = packed.trial, packed.size, packed.names
 
-        volunteers = min(max(1, crowd()), 1_000_000)
         unit_ms = size * trial.first_us // 1000
-        shards = shards_of(request, len(packed.table.units), volunteers, unit_ms)
+        shards, volunteers = sharding_of(
+            request, packed.table, unit_ms, crowd(), audience.slots, upload_mbit
+        )
         warnings += _warning(request, too_little(job.effort, job.stop, len(names)))
         table, needs, table_notes = await _finish_table(
             job, request, loaded, packed, shards, audience

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from decimal import ROUND_FLOOR, Decimal
 from typing import Any, Final
 
@@ -30,8 +30,8 @@ from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.rules import audit, error_bound, terms
 from p2pfleet.core.rules.comparison import FLOATS, misplaced
 from p2pfleet.core.rules.credibility import replicas_missing
-from p2pfleet.core.rules.shards import count_for
 from p2pfleet.core.rules.terms import ASSUME_FAULTY, REPLICAS_MAX
+from p2pfleet.core.state.job import neighbours
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.tables import needs_of, options_of
@@ -188,19 +188,33 @@ def audit_notes(request: SubmitRequest, layout: RowLayout, items: int) -> tuple[
     )
 
 
-def shards_of(request: SubmitRequest, units: int, volunteers: int, unit_ms: int = 0) -> int:
-    """Return the number of shards. Raises :class:`P2pfleetError` if there are fewer units."""
+def sharding_of(
+    request: SubmitRequest,
+    table: UnitTable,
+    unit_ms: int,
+    crowd: int,
+    slots: Sequence[int],
+    upload_mbit: float,
+) -> neighbours.Plan:
+    """Return the manifest's ``shards`` and ``crowd``; see :func:`neighbours.plan`.
+
+    Raises:
+        P2pfleetError: The request asks for more shards than there are units.
+    """
+    units, crowd = len(table.units), min(max(1, crowd), 1_000_000)
     if request.private:
-        return 1
+        return neighbours.for_all(1, crowd)
     if request.shards is None:
-        return count_for(volunteers, units, unit_ms)
+        upload_ms = neighbours.upload_ms(sum(unit.length for unit in table.units), upload_mbit)
+        replicas = request.quorum or terms.QUORUM
+        return neighbours.plan(crowd, slots, units, unit_ms, replicas, upload_ms)
     if request.shards > units:
         noun = "batches" if (request.batch or 1) > 1 else "units"
         raise usage_error(
             f"A job of {units} {noun} cannot be split into {request.shards} shards.",
             f"Set {option('shards')} to at most the number of {noun}, or omit it.",
         )
-    return request.shards
+    return neighbours.for_all(request.shards, crowd)
 
 
 def window_ms(request: SubmitRequest) -> int:

@@ -24,6 +24,7 @@ from p2pfleet.core.model.job import StopRule
 from p2pfleet.core.model.needs import BATCHES, CLASS, GENERATION, PROMPT_BATCHES
 from p2pfleet.core.model.rows import NO_ROWS, RowLayout, StoredLayout
 from p2pfleet.core.rules import audit
+from p2pfleet.core.state.job.neighbours import NEIGHBOURS_MIN
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.durable_file import replace_file
@@ -42,11 +43,14 @@ from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.inputs import packs_known
 from p2pfleet.runtime.offers import refresh_offers
 from p2pfleet.runtime.replies.jobs import Findings, SubmitReply
+from p2pfleet.runtime.uploads import ASSUMED_MBIT, LineRate
 from p2pfleet.system import usable_cores
 
 SUBMITTED = "submitted"
 DISCOVERY_S = 2.0
 """How long after its start a node waits for volunteers before it chooses a job's options."""
+OFFERS_S = 60.0
+"""How old the offers may be on which a job is left to the neighbours."""
 LISTED_S = 6.0
 """How much longer it waits for a description that lists it as a publisher."""
 
@@ -56,6 +60,7 @@ class Submitter:
 
     ``prepare`` makes a draft of a request: :func:`p2pfleet.jobs.submit.prepare.prepare`.
     ``unfetched`` returns those of some ended jobs whose results were never fetched.
+    ``rate`` reads the upload that earlier jobs have reached.
     """
 
     def __init__(
@@ -66,8 +71,10 @@ class Submitter:
         clock: SystemClock,
         prepare: Callable[..., Any],
         unfetched: Callable[[Sequence[JobId]], list[JobId]] = lambda jobs: [],
+        rate: Callable[[], LineRate] = LineRate,
     ) -> None:
         self.prepare = prepare
+        self._rate = rate
         self._unfetched = unfetched
         self._network = config.network.id
         self._testnet = config.network.parameters.testnet
@@ -79,6 +86,7 @@ class Submitter:
         self._clock = clock
         self._discovered = time.monotonic() + DISCOVERY_S
         self._asked: set[PeerId] = set()
+        self._offers_until = 0.0
 
     async def submit(
         self,
@@ -213,6 +221,7 @@ class Submitter:
             raise P2pfleetError(f"{node.clock_fault}.", "Submit the job once the clocks agree.")
         await self._check_listed()
         snapshot = node.snapshot_for(request.model_class)
+        rate = await trio.to_thread.run_sync(self._rate)
         draft: PreparedJob = await self.prepare(
             request,
             network=self._network,
@@ -231,6 +240,7 @@ class Submitter:
             stored=stored,
             known_rows=known_rows,
             survey=partial(self._survey, request),
+            upload_mbit=rate.upload_mbit or ASSUMED_MBIT,
         )
         await self._check_listed()  # a description may have arrived meanwhile
         if (project := node.consent.description) is None:
@@ -264,7 +274,9 @@ class Submitter:
         silent = {
             one for one in connected() if one not in members.offers and one not in members.older
         }
-        if silent - self._asked:
+        stale = time.monotonic() > self._offers_until and len(connected()) >= NEIGHBOURS_MIN
+        if stale or silent - self._asked:
+            self._offers_until = time.monotonic() + OFFERS_S
             await refresh_offers(self._driver, self._clock)
         self._asked = {peer for peer in silent if peer not in members.offers}
         offers = [members.offers[peer][1] for peer in connected() if peer in members.offers]
@@ -278,7 +290,10 @@ class Submitter:
         checks = {record.peer: record.checks for record in records}
         counts = tuple(checks.get(peer, 0) for peer in sorted(connected()))
         classes = [need for offer in offers for need in offer.accepts if need.startswith(CLASS)]
-        return Audience(current, older, counts, tuple(sorted(classes)), own)
+        ready = [p for p in connected() if p in members.offers and members.offers[p][1].available]
+        served = partial(self._driver.node.standing.served, model_class=request.model_class)
+        slots = tuple(members.records[peer].slots for peer in ready if served(peer))
+        return Audience(current, older, counts, tuple(sorted(classes)), own, slots)
 
     async def retry(
         self,

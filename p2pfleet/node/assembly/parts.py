@@ -235,7 +235,7 @@ def _executor(
     signer: Signer,
     link: _CoreLink,
     network: OpenNetwork,
-    traffic: TrafficLimit,
+    traffic: UploadMeter,
     disk: DiskWatch,
 ) -> Executor:
     config, packs, node = folder.config, folder.packs, link.node
@@ -273,6 +273,8 @@ def _executor(
             network.inputs,
             InputStore(packs, min(CACHE_BYTES, node.custody_bytes)),
             node.proxy_allowance,
+            node.keepers,
+            traffic.is_busy,
         ),
     )
 

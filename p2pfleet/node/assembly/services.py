@@ -99,7 +99,9 @@ async def _job_service(parts: Parts, visitors: Visitors, spare: SpareBench) -> J
         executor=parts.executor,
         clock=clock,
         signer=parts.signer,
-        submitter=Submitter(config, parts.driver, packs, clock, prepare_job, finished.unfetched),
+        submitter=Submitter(
+            config, parts.driver, packs, clock, prepare_job, finished.unfetched, parts.uploads.rate
+        ),
         finished=finished,
         uploads=parts.uploads,
         read_signature=partial(

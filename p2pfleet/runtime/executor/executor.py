@@ -34,7 +34,7 @@ from p2pfleet.core.rules.admission import table_fault
 from p2pfleet.core.rules.commitment import SEED_BYTES
 from p2pfleet.core.rules.consent import unaccepted
 from p2pfleet.core.wire.codec import encode
-from p2pfleet.core.wire.inputs import ABSENT, InputsRequest
+from p2pfleet.core.wire.inputs import ABSENT, COMING, InputsRequest
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.names import SMALL_RANGE_BYTES
 from p2pfleet.core.wire.tables import decode_table, needs_of, options_of
@@ -405,6 +405,8 @@ class Executor:
         return []
 
     async def _answer(self, peer: PeerId, request: InputsRequest) -> tuple[int, ...]:
+        if self._sharing is not None and self._sharing.is_busy(request.job):
+            return (COMING,) * len(request.units)
         if request.job in self._opening:  # volunteers open a new job at about the same time
             with trio.move_on_after(POLL_S):
                 await self._opening[request.job].wait()

@@ -9,15 +9,16 @@ from __future__ import annotations
 import logging
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
 import trio
+from msgspec.structs import replace
 
 from p2pfleet.core.effects import Execute
-from p2pfleet.core.model.ids import JobId, PeerId, short_peer
+from p2pfleet.core.model.ids import Cid, JobId, PeerId, short_peer
 from p2pfleet.core.model.job import BlobRef, FixedQuorum
 from p2pfleet.core.rules.custody import SLOW_BYTES_PER_MS
 from p2pfleet.core.wire.inputs import ALONE, COMING, IN_PACK, UNITS_A_REQUEST, InputsRequest
@@ -31,7 +32,7 @@ log = logging.getLogger(__name__)
 
 PATIENCE_S: Final = 2.0
 PROXY_WAIT_S: Final = 60.0
-"""The wait for a proxy's download, if this node cannot ask the publisher instead."""
+"""The wait for a proxy's download, if the publisher is not connected or its line is full."""
 AVOID_TIMES: Final = 5
 """A peer that wasted time is avoided for this many times as long, doubling with each repeat."""
 AVOID_MAX_S: Final = 900.0
@@ -48,11 +49,19 @@ def slow_s(length: int) -> float:
 
 @dataclass(frozen=True)
 class InputSharing:
-    """What the searches of a node's jobs share. ``allowance`` is the core's ``proxy_allowance``."""
+    """What the searches of a node's jobs share.
+
+    Attributes:
+        allowance: The core's ``proxy_allowance``.
+        keepers: The core's ``keepers`` of a pack.
+        is_busy: Whether this node, as the publisher of this job, has a full line.
+    """
 
     peers: InputPeers
     store: InputStore
     allowance: Callable[[JobId, PeerId], int]
+    keepers: Callable[[JobId, Cid], Sequence[PeerId]]
+    is_busy: Callable[[JobId], bool]
 
     def search(self, job: JobId, manifest: Manifest, bulk: Bulk, start: Start) -> InputSearch:
         """Return the search for a job that this node volunteers for."""
@@ -67,13 +76,22 @@ class InputSharing:
             revoted,
         )
         # In a job of several shards, the proxy may lose its connection to the publisher.
-        return InputSearch(job, cache, self.peers, keeps=revoted and manifest.shards > 1)
+        keeps = revoted and manifest.shards > 1
+        return InputSearch(job, cache, self.peers, partial(self.keepers, job), keeps)
 
 
 class InputSearch:
     """Finds one job's inputs. With ``keeps``, it stores those from peers for further voters too."""
 
-    def __init__(self, job: JobId, cache: InputCache, peers: InputPeers, keeps: bool) -> None:
+    def __init__(
+        self,
+        job: JobId,
+        cache: InputCache,
+        peers: InputPeers,
+        keepers: Callable[[Cid], Sequence[PeerId]],
+        keeps: bool,
+    ) -> None:
+        self._keepers = keepers
         self.cache = cache
         self._job = job
         self._peers = peers
@@ -98,6 +116,8 @@ class InputSearch:
         found: Found = {}
         direct = self.cache.publisher in route.sources
         lacking = {ref: unit for ref, unit in wanted.items() if not self.cache.is_coming(ref)}
+        keepers = [peer for pack in {ref.cid: 0 for ref in lacking} for peer in self._keepers(pack)]
+        route = replace(route, holders=tuple(dict.fromkeys([*route.holders, *keepers])))
         if lacking and (route.holders or route.proxies):
             async with self._searches:
                 began = trio.current_time()
@@ -174,15 +194,25 @@ class InputSearch:
             coming = {
                 ref: unit for ref, unit in coming.items() if states.get(ref, COMING) == COMING
             }
+            waited_s = trio.current_time() - since
             if wait_s is None:
                 late = self._overdue(began, coming, self._delivered_at.get(peer, -math.inf))
+                if coming and late and waited_s < PROXY_WAIT_S and await self._is_line_full():
+                    began, late = trio.current_time(), False
             else:
-                late = trio.current_time() - since > wait_s
+                late = waited_s > wait_s
             if coming and late:
                 return self._failed(peer, since, found)
             if coming and not ready:  # a peer that answers at once must not cause a busy loop
                 await trio.sleep_until(asked_at + POLL_S / 20)
         return found
+
+    async def _is_line_full(self) -> bool:
+        """Ask the publisher. If so, a second download would come no sooner, and slow all others."""
+        with trio.move_on_after(POLL_S + PATIENCE_S):
+            request = InputsRequest(self._job, (0,), False)
+            return await self._peers.ask(self.cache.publisher, request) == (COMING,)
+        return False
 
     async def _transfer(self, peer: PeerId, ready: Mapping[BlobRef, int]) -> Found:
         """Fetch inputs from a peer, for as long as it keeps sending."""

@@ -14,6 +14,7 @@ from p2pfleet.core.wire.names import PIECE_BYTES
 from p2pfleet.sim.home.transfers import Blob, Bulk
 
 # A test compares these with the executor's, which the simulator cannot import.
+BUSY_TRANSFERS = 3
 DOWNLOADS_AT_ONCE = 3
 POLL_MS = 1_000
 UNWANTED_MS = 5_000
@@ -179,6 +180,8 @@ class InputCache:
                 break
             now = self.kernel.now
             overdue = self._overdue(began, blob, self._delivered_at.get(peer, 0))
+            if overdue and wait_ms is None and now - since < PROXY_WAIT_MS and self._is_line_full():
+                began, overdue = now, False
             if overdue if wait_ms is None else now - since > wait_ms:
                 if self._avoided.get(peer, 0) <= now:
                     times = AVOID_TIMES * 2 ** min(self._strikes[peer], 16)
@@ -189,6 +192,12 @@ class InputCache:
             # The real answer comes with the input; short polls at first come close to that.
             yield self._sleep(min(POLL_MS, max(POLL_MS // 20, (now - since) // 4)))
         return False
+
+    def _is_line_full(self) -> bool:
+        if (link := self.bulk.link_from(self.publisher)) is None:
+            return False
+        self.bulk.ask(link)
+        return self.bulk.peers[self.publisher].serving >= BUSY_TRANSFERS
 
     def _sleep(self, ms: int) -> Callable[[Resume], None]:
         return lambda resume: self.kernel.later(ms, resume, True)

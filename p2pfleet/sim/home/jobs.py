@@ -19,6 +19,7 @@ from p2pfleet.core.model.job import (
 )
 from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.rules import custody, shards, terms
+from p2pfleet.core.state.job import neighbours
 from p2pfleet.sim.batches import ANSWER_TOKENS
 from p2pfleet.sim.home.setting import Setting, Workload
 from p2pfleet.sim.home.transfers import Blob
@@ -53,13 +54,14 @@ def _digest(*parts: object) -> Digest:
 
 @dataclass(frozen=True)
 class HomeJob:
-    """One job of ``rows`` rows, published while ``seen`` volunteers are connected."""
+    """One job of ``rows`` rows. Of the volunteers ``seen``, some are ``connected``."""
 
     workload: Workload
     setting: Setting
     rows: int
     seen: int
     salt: bytes
+    connected: int = 0
 
     @cached_property
     def items(self) -> int:
@@ -74,7 +76,7 @@ class HomeJob:
         load = terms.Load(self.items, self.items * size, size, output, self._item_us, True)
         if costs.check_share is not None:
             load = load._replace(fixed_outputs=False, most_items=prompts_that_fit(ANSWER_TOKENS))
-        wanted = self.setting.batch or terms.batch_for(load, STOP, self.seen)
+        wanted = self.setting.batch or terms.batch_for(load, STOP, self.connected)
         return min(wanted, self.items, terms.batch_that_fits(load))
 
     @property
@@ -92,10 +94,19 @@ class HomeJob:
         return -(-self.items // self.batch)
 
     @cached_property
+    def plan(self) -> neighbours.Plan:
+        """The shards and the crowd in the manifest."""
+        setting, crowd = self.setting, max(1, self.seen)
+        if setting.shards:
+            return neighbours.for_all(min(setting.shards, self.units), crowd)
+        upload_ms = neighbours.upload_ms(self.rows * self.workload.input_bytes, setting.up_mbit)
+        slots = [setting.slots] * self.connected
+        return neighbours.plan(crowd, slots, self.units, self.unit_ms, STOP.quorum, upload_ms)
+
+    @property
     def shards(self) -> int:
         """The shards in the manifest."""
-        wanted = self.setting.shards or shards.count_for(self.seen, self.units, self.unit_ms)
-        return min(wanted, self.units)
+        return self.plan.shards
 
     @cached_property
     def options(self) -> RunOptions:

@@ -217,7 +217,8 @@ class Home(Cluster, Witness):
         laptop, world = self.laptop, self.world
         assert laptop.node is not None
         seen, salt = laptop.node.crowd(), self.kernel.random.randbytes(16)
-        plan = HomeJob(self.workload, self.setting, rows, seen, salt)
+        connected = len(laptop.node.membership.volunteers())
+        plan = HomeJob(self.workload, self.setting, rows, seen, salt, connected)
         passed = [0, *accumulate(earlier.rows for earlier in self.common.jobs.values())]
         ppm, follows = audit.default_ppm(passed[-1] + rows), next(reversed(self.published), None)
         verified = signatures.opened(signatures.seal(self._manifest(plan, ppm)), VerifiedManifest)
@@ -259,7 +260,7 @@ class Home(Cluster, Witness):
             salt=plan.salt,
             trust=Trust(
                 audit_ppm=audit_ppm,
-                crowd=max(1, plan.seen),
+                crowd=plan.plan.crowd,
                 window_ms=terms.window_for(batch_ms),
             ),
             work=1,

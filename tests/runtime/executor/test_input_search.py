@@ -37,7 +37,8 @@ class World:
         self.packs: dict[PeerId, FilePacks] = {}
         self.nodes: dict[PeerId, Node] = {}
         self.sent: Counter[PeerId] = Counter()
-        self.rate = 2.5e6
+        self.rate, self.busy = 2.5e6, False
+        self.keepers: list[PeerId] = []
         self.nursery: trio.Nursery
 
     def store(self, name: PeerId) -> FilePacks:
@@ -72,7 +73,13 @@ class Node:
         self.packs, world.nodes[me] = world.store(me), self
         self.answer: AnswerInputs | None = None
         self.me, self.store = me, Store(self.packs, limit)
-        sharing = InputSharing(self, self.store, lambda job, asker: allowance)
+        sharing = InputSharing(
+            self,
+            self.store,
+            lambda job, asker: allowance,
+            lambda job, cid: [one for one in world.keepers if world.packs[one].has(cid)],
+            lambda job: False,
+        )
         search = sharing.search(
             JOB, manifest(), self, lambda job, work, failed: world.nursery.start_soon(work)
         )
@@ -87,6 +94,8 @@ class Node:
         return next(self.world.packs[PAULA].ranges([(ref.cid, ref.offset, ref.length)])) or b""
 
     async def ask(self, peer: PeerId, request: InputsRequest) -> tuple[int, ...]:
+        if peer == PAULA:
+            return (COMING if self.world.busy else ABSENT,)
         other = self.world.nodes[peer]
         other.asked += 1
         await trio.sleep(10_000 if other.fault == "silent" else 0.05)
@@ -211,6 +220,40 @@ def test_a_proxy_with_a_longer_queue_is_waited_for_while_it_delivers(world: Worl
         await bob.get([0])
         await bob.get(range(1, 7), ALICE)
         assert world.sent[alice.me] == 6 * PICTURE
+
+    world.run(8, PICTURE, test)
+
+
+@pytest.mark.parametrize(("busy", "copies"), [(True, 1), (False, 2)])
+def test_a_first_download_is_waited_for_while_the_publishers_line_is_full(
+    world: World, busy: bool, copies: int
+) -> None:
+    async def test() -> None:
+        world.rate, world.busy = PICTURE / 30, busy
+        Node(world, ALICE)
+        await Node(world, BOB).get([0], ALICE)
+        assert world.sent[PAULA] == copies * PICTURE
+
+    world.run(8, PICTURE, test)
+
+
+def test_on_a_full_line_an_empty_promise_costs_a_minute_once(world: World) -> None:
+    async def test() -> None:
+        world.busy = True
+        bob, _ = Node(world, BOB), Node(world, MALLORY, "promises")
+        assert 60 < await bob.get([0], MALLORY) < 65
+        assert await bob.get([1], MALLORY) < 1
+
+    world.run(8, PICTURE, test)
+
+
+def test_the_keeper_of_a_pack_is_asked_before_the_publisher(world: World) -> None:
+    async def test() -> None:
+        alice, bob = Node(world, ALICE), Node(world, BOB)
+        alice.packs.add(b"".join(world.data))
+        world.keepers = [ALICE]
+        await bob.get(range(8))
+        assert (world.copies, world.sent[ALICE]) == (0, 8 * PICTURE)
 
     world.run(8, PICTURE, test)
 

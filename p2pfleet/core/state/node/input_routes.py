@@ -7,10 +7,12 @@ input. So it does not matter which voter comes first, or whether they know of ea
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from msgspec.structs import replace
 
 from p2pfleet.core.effects import Effect, Execute, ForVisitor
-from p2pfleet.core.model.ids import Millis, PeerId
+from p2pfleet.core.model.ids import Digest, Millis, PeerId
 from p2pfleet.core.rules import claims
 from p2pfleet.core.rules.custody import SMALL_BYTES
 from p2pfleet.core.state.job.job import Job
@@ -47,12 +49,8 @@ def attach(node: NodeState, job: Job, effects: list[Effect], now: Millis) -> lis
 
 def route(node: NodeState, job: Job, unit: int, now: Millis) -> Route:
     """Return the peers that may have a unit's input, and those to ask for its download."""
-    terms, settlement, table = job.manifest, job.settlement, job.custody.table
-    counting, membership = counts(job, node.standing), node.membership
-
-    def usable(peer: PeerId) -> bool:
-        return peer in membership.empowered and peer != terms.publisher and counting(peer)
-
+    terms, settlement = job.manifest, job.settlement
+    usable, membership = _usable(node, job), node.membership
     connected, whole = membership.here(terms.publisher), terms.total_bytes <= SMALL_BYTES
     if whole:  # such packs are fetched whole, so all units share one route
         run, earlier, members = 0, list(settlement.leases.holding), set(job.participants.peers)
@@ -66,8 +64,6 @@ def route(node: NodeState, job: Job, unit: int, now: Millis) -> Route:
         members.update(membership.volunteers())
     holders = [settlement.gateways.get(peer, peer) for peer in earlier]
     holders = list(dict.fromkeys(filter(usable, holders)))[:HOLDERS_MAX]
-    keepers = sorted(filter(usable, table.kept_packs), key=lambda p: (-table.kept_packs[p], p))
-    holders += [peer for peer in keepers[:KEEPERS_MAX] if peer not in holders]
     proxies = sorted(filter(usable, members), key=lambda peer: claims.rank(terms.salt, run, peer))
     if connected:  # then this node is the proxy for all that rank behind it
         proxies = list(claims.ahead_of(terms.salt, run, node.me, proxies))
@@ -76,6 +72,17 @@ def route(node: NodeState, job: Job, unit: int, now: Millis) -> Route:
     if proxies and proxies[0] in holders and len(holders) == 1:
         holders = []  # saves a round trip
     return tuple(holders), tuple(proxies)
+
+
+def keepers(node: NodeState, job: Job, pack: Digest) -> list[PeerId]:
+    """Return the peers to ask for the inputs in a pack, because they have it in custody."""
+    declared = job.custody.table.sources(pack, _usable(node, job))
+    return declared[:KEEPERS_MAX]
+
+
+def _usable(node: NodeState, job: Job) -> Callable[[PeerId], bool]:
+    current, counting = node.membership.empowered, counts(job, node.standing)
+    return lambda peer: peer in current and peer != job.manifest.publisher and counting(peer)
 
 
 def proxy_allowance(node: NodeState, job: Job, peer: PeerId) -> int:

@@ -213,6 +213,11 @@ class Node(NodeState):
         job = self.jobs.get(job_id)
         return 0 if job is None else input_routes.proxy_allowance(self, job, peer)
 
+    def keepers(self, job_id: JobId, pack: Cid) -> list[PeerId]:
+        """Return a few connected volunteers that have a pack of a job in custody."""
+        job = self.jobs.get(job_id)
+        return [] if job is None else input_routes.keepers(self, job, Digest(cid_sha256(pack)))
+
     def snapshot_for(self, model_class: str) -> VerifiedSnapshot | None:
         """Return this node's newest trust snapshot for a class of models."""
         return self.snapshots.get(model_class)

@@ -181,6 +181,7 @@ def custody_context(job: Job, around: RoundContext, now: Millis) -> CustodyConte
         willing=volunteer is not None and volunteer.open and not around.paused,
         busy=lambda number: volunteer is not None and number in volunteer.held,
         shards=job.shards.served,
+        serves=job.shards.serves,
         away=not job.publisher_is_there(around.present, now),
     )
 
@@ -270,6 +271,11 @@ def volunteer_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]
             volunteer.classes.observe(settlement, answers, numbers, counting, around.numeric_class)
     permission = around.permission
     if volunteer.me in settlement.excluded:  # its answers would count for nothing
+        permission = msgspec.structs.replace(permission, takes_units=False)
+    custody = job.custody
+    if custody.repair.pacing.is_leaving(now) and custody.repair.awaits_packs(
+        custody.table, custody.copies, custody_context(job, around, now)
+    ):
         permission = msgspec.structs.replace(permission, takes_units=False)
     if around.deadline_at is not None:
         if volunteer.mean_ms is not None:  # else no node would begin a job that ends soon

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from itertools import islice
 
 import msgspec
@@ -38,7 +38,8 @@ class Publisher(msgspec.Struct):
     """The downloads of one job's outputs, by digest, so that equal outputs are fetched once.
 
     - ``wanted``: the units that wait for each output. It is ``ready`` to be requested, ``fetching``
-      with its ``lengths``, or waits for ``retry_at``. No retry is due before ``look_at``.
+      from some peers with its ``lengths``, or waits for ``retry_at``. No retry is due before
+      ``look_at``.
     - ``unreached``: since when no holder has been connected. That counts as a failure only after
       ``reach_ms``, because the publisher needs time to visit all shards.
     - ``unchecked_bytes``: requested since the judge had audited ``checked`` units.
@@ -50,7 +51,7 @@ class Publisher(msgspec.Struct):
     ending: Ending = msgspec.field(default_factory=Ending)
     wanted: dict[Digest, list[int]] = {}
     ready: dict[Digest, bool] = {}
-    fetching: dict[Digest, bool] = {}
+    fetching: dict[Digest, tuple[PeerId, ...]] = {}
     retry_at: dict[Digest, Millis] = {}
     failures: dict[Digest, int] = {}
     unreached: dict[Digest, Millis] = {}
@@ -123,7 +124,7 @@ class Publisher(msgspec.Struct):
                 else:
                     self._retry(digest, Millis(now + REACH_AGAIN_MS))
                 continue
-            self.fetching[digest], self.lengths[digest] = True, length
+            self.fetching[digest], self.lengths[digest] = sources, length
             self.unchecked_bytes += length
             ref = BlobRef(cid_from_sha256(digest), 0, length, bytes(digest))
             effects.append(Fetch(settlement.job, ref, sources))
@@ -177,29 +178,62 @@ class Publisher(msgspec.Struct):
         units.extend(number for number in numbers if number not in units)
         self._later(digest, now)
 
-    def failed(self, ref: BlobRef, now: Millis) -> None:
-        """Schedule a retry of a failed fetch."""
+    def failed(
+        self, ref: BlobRef, now: Millis, here: Callable[[PeerId], bool] = lambda peer: True
+    ) -> None:
+        """Schedule a retry of a failed fetch. If its sources have gone, it is unreached instead."""
         digest = Digest(ref.sha256)
         self.lengths.pop(digest, None)
-        if self.fetching.pop(digest, None) is not None:
+        sources = self.fetching.pop(digest, None)
+        if sources is None:
+            return
+        gone = bool(sources) and not any(map(here, sources))
+        if gone and now - self.unreached.setdefault(digest, now) < self.reach_ms:
+            self._retry(digest, Millis(now + RETRY_MS))
+        else:
             self._later(digest, now)
 
-    def lacking(
-        self, settlement: Settlement, here: Callable[[PeerId], bool], since: Millis
+    def suppliers(
+        self,
+        settlement: Settlement,
+        here: Callable[[PeerId], bool],
+        kept: Mapping[Digest, Iterable[PeerId]],
+    ) -> list[PeerId]:
+        """Return for each shard the connected peer that has most of the next outputs to fetch."""
+        found = self._holders(settlement, islice(self.wanted, UNREACHED_A_LOOK), kept)
+        best = (next(filter(here, peers), None) for peers in found.values())
+        return list(dict.fromkeys(filter(None, best)))
+
+    def _holders(
+        self,
+        settlement: Settlement,
+        digests: Iterable[Digest],
+        kept: Mapping[Digest, Iterable[PeerId]],
     ) -> dict[int, list[PeerId]]:
-        """Return by shard the holders of outputs unreachable ``since`` then, most outputs first."""
         found: dict[int, Counter[PeerId]] = {}
-        for digest, at in islice(self.unreached.items(), UNREACHED_A_LOOK):
-            if at > since or digest not in self.wanted or digest in self.fetching:
-                continue
-            voters, _ = self._voters(settlement, digest)
-            if not any(map(here, voters)):
-                shard = settlement.shard(self.wanted[digest][0])
-                found.setdefault(shard, Counter()).update(voters)
+        for digest in digests:
+            counted = found.setdefault(settlement.shard(self.wanted[digest][0]), Counter())
+            counted.update({*self._voters(settlement, digest)[0], *kept.get(digest, ())})
         return {
             shard: sorted(counted, key=lambda peer: (-counted[peer], peer))
             for shard, counted in found.items()
         }
+
+    def lacking(
+        self,
+        settlement: Settlement,
+        here: Callable[[PeerId], bool],
+        since: Millis,
+        kept: Mapping[Digest, Iterable[PeerId]],
+    ) -> dict[int, list[PeerId]]:
+        """Return by shard the holders of outputs unreachable ``since`` then, most outputs first."""
+        digests = (
+            digest
+            for digest, at in islice(self.unreached.items(), UNREACHED_A_LOOK)
+            if at <= since and digest in self.wanted and digest not in self.fetching
+            if not any(map(here, self._voters(settlement, digest)[0]))
+        )
+        return self._holders(settlement, digests, kept)
 
     def wants(
         self, settlement: Settlement, rotation: int, now: Millis, counts: Callable[[PeerId], bool]

@@ -127,7 +127,7 @@ class Custody(msgspec.Struct):
         effects: list[Effect] = []
         looks = self.look_at is not None and self.look_at <= now
         if looks:
-            self.look_at = Millis(now + LOOK_MS)
+            self.look_at = Millis(now + LOOK_MS - now % LOOK_MS)  # one tick for all jobs
             table.refresh(context)
             repair.scan(table, copies, context)
             if now >= repair.pacing.challenges_at:

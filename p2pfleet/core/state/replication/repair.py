@@ -12,7 +12,7 @@ from itertools import cycle, islice, takewhile
 import msgspec
 
 from p2pfleet.core.model.ids import Digest, Millis, PeerId
-from p2pfleet.core.rules.custody import COPIES, SMALL_BYTES, meant, place, wait_ms
+from p2pfleet.core.rules.custody import COPIES, SMALL_BYTES, meant, place, step_ms, wait_ms
 from p2pfleet.core.state.replication.copies import LocalCopies
 from p2pfleet.core.state.replication.replicas import CustodyContext, ReplicaTable
 from p2pfleet.core.state.voting.settlement import Settlement
@@ -25,6 +25,7 @@ INPUTS_A_LOOK = 32
 SLACK = 1
 QUIET_MS = 5_000
 ANNOUNCE_MS = 2_000
+LEAVING_MS = 3 * ANNOUNCE_MS
 
 
 class Pacing(msgspec.Struct):
@@ -33,6 +34,7 @@ class Pacing(msgspec.Struct):
     Attributes:
         deferred: Whether the publisher has yet to say that it leaves.
         small: Whether voters fetch the packs whole, so that custody costs no further upload.
+        leaving_at: When it last said so.
         challenges_at: No keeper is challenged and no pack copied before: a short job ends sooner.
         progress: How many packs have a keeper, and when that last rose or this node was copying.
     """
@@ -40,18 +42,24 @@ class Pacing(msgspec.Struct):
     deferred: bool = False
     small: bool = False
     announced_at: Millis | None = None
+    leaving_at: Millis | None = None
     challenges_at: Millis = Millis(0)
     progress: tuple[int, Millis] = (0, Millis(0))
 
     def defer(self, now: Millis, total_bytes: int) -> None:
-        """Wait for the publisher to leave."""
+        """Wait for the publisher to leave, or to say so again: by then the ranks are known."""
         self.deferred, self.small = True, total_bytes <= SMALL_BYTES
         self.challenges_at = Millis(now + QUIET_MS)
 
-    def hurry(self, leaving: bool) -> None:
-        """Note that the publisher is ``leaving``, or else away. One that was away may return."""
-        self.challenges_at = Millis(0)
-        self.deferred = self.deferred and not leaving
+    def leaves(self, now: Millis) -> None:
+        """Note that the publisher waits for copies before it goes offline."""
+        if not self.is_leaving(now):
+            self.progress = (self.progress[0], now)
+        self.deferred, self.leaving_at, self.challenges_at = False, now, Millis(0)
+
+    def is_leaving(self, now: Millis) -> bool:
+        """Whether the publisher still says that it leaves."""
+        return self.leaving_at is not None and now - self.leaving_at < LEAVING_MS
 
     def announces(self, now: Millis) -> bool:
         """Return whether a leaving publisher is to say so again, and if so note that it did."""
@@ -121,7 +129,7 @@ class ReplicaRepair(msgspec.Struct):
             self.away_at = now
         away = self.away_at is not None and now - self.away_at >= AWAY_MS
         if away:
-            self.pacing.hurry(leaving=False)
+            self.pacing.challenges_at = Millis(0)
         self._note_progress(table, copies, now)
         self.todo = [digest for digest in copies.unsure if digest not in copies.fetching]
         inputs = self._concerned(table, context.shards)
@@ -166,6 +174,22 @@ class ReplicaRepair(msgspec.Struct):
             return True
         tried = digest in copies.retries or not table.sources(digest, context.present)
         return tried and not self.pacing.deferred
+
+    def awaits_packs(
+        self, table: ReplicaTable, copies: LocalCopies, context: CustodyContext
+    ) -> bool:
+        """Whether a leaving publisher is uploading packs, whose inputs voters would upload again.
+
+        A pack counts only while copies progress, and if this node could keep it itself.
+        """
+        settlement, stalled_ms = context.settlement, context.now - self.pacing.progress[1]
+        return _large(settlement) and any(
+            stalled_ms < step_ms(length)
+            and (copies.is_here(digest) or copies.fits(digest, length, context))
+            for digest in self._concerned(table, context.shards)
+            if digest in table.packs and not table.claimed.get(digest)
+            for length in (table.length(settlement, digest),)
+        )
 
     def _note_progress(self, table: ReplicaTable, copies: LocalCopies, now: Millis) -> None:
         kept = sum(digest in table.claimed for digest in table.packs)
@@ -231,6 +255,9 @@ class ReplicaRepair(msgspec.Struct):
             return
         # A peer whose Keep does not count will write no other: do not wait for it.
         others = set(context.volunteers).difference(holders, table.claimed.get(digest, ()))
+        if digest in table.packs and settlement.manifest.shards > 1:  # only these review it
+            concerned = set(table.shards[digest])
+            others = {p for p in others if not concerned.isdisjoint(context.serves.get(p, ()))}
         before = place(settlement.job, digest, table.me, others)
         if digest in table.packs and not holders and _large(settlement):
             # One copy leaves the publisher, and the others are made from it. The next rank takes

@@ -7,7 +7,7 @@ the first if it has never passed. These verdicts stay local.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
@@ -31,7 +31,7 @@ class CustodyContext(msgspec.Struct, frozen=True):
         willing: Whether this node works on the job, and may start a copy.
         busy: Whether this node holds a claim on a unit.
         away: Whether the publisher is away.
-        shards: The shards that this node serves.
+        shards: The shards that this node serves; ``serves`` has those of its peers.
     """
 
     settlement: Settlement
@@ -44,6 +44,7 @@ class CustodyContext(msgspec.Struct, frozen=True):
     busy: Callable[[int], bool]
     away: bool
     shards: tuple[int, ...]
+    serves: Mapping[PeerId, Sequence[int]]
 
 
 class ReplicaTable(msgspec.Struct):
@@ -62,7 +63,6 @@ class ReplicaTable(msgspec.Struct):
         failed: Failed challenges by blob and keeper; ``liars`` counts each keeper's failed blobs.
         uncheckable: Inputs of which the publisher has no copy to compare with.
         kept_inputs: How many inputs each peer keeps; counted again when ``claims_changed``.
-        kept_packs: The same for packs alone.
         ordered: The last argument and result of :meth:`input_sources`.
     """
 
@@ -83,7 +83,6 @@ class ReplicaTable(msgspec.Struct):
     liars: dict[PeerId, int] = {}
     uncheckable: dict[Digest, bool] = {}
     kept_inputs: dict[PeerId, int] = {}
-    kept_packs: dict[PeerId, int] = {}
     claims_changed: bool = True
     ordered: tuple[tuple[PeerId, ...], tuple[PeerId, ...]] | None = None
 
@@ -183,13 +182,11 @@ class ReplicaTable(msgspec.Struct):
         if not self.claims_changed:
             return
         self.claims_changed = False
-        self.kept_inputs, self.kept_packs = {}, {}
+        self.kept_inputs = {}
         for digest in self.inputs:
             for peer in self.claimed.get(digest, ()):
                 if not self.caught(digest, peer):
                     self.kept_inputs[peer] = self.kept_inputs.get(peer, 0) + 1
-                    if digest in self.packs:
-                        self.kept_packs[peer] = self.kept_packs.get(peer, 0) + 1
 
     def lasting(self, settlement: Settlement, digest: Digest) -> bool:
         """Whether an output is certified, so that the publisher may still need it."""

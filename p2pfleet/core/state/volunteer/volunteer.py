@@ -236,7 +236,8 @@ class Volunteer(msgspec.Struct):
         if len(allowed) < len(picked):  # others may have claimed the rest of the budget too
             picked, self.listens_until = allowed, Millis(now + LISTEN_MS)
         self.idle = not (picked or early)
-        self.rescan_at = Millis(now + RESCAN_MS) if self.idle else None
+        # Rounded, so that the idle jobs of a node share their ticks.
+        self.rescan_at = Millis(now + RESCAN_MS - now % RESCAN_MS) if self.idle else None
         if self.idle:
             return [], []
         sources = context.sources()

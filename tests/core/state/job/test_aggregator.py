@@ -9,8 +9,22 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.rules import shards as rule
 from p2pfleet.core.state.job.aggregator import ShardAggregator
 from p2pfleet.core.state.job.shards import Shards
-from tests.core.bench import Bench, only
-from tests.core.samples import ALICE, BOB, PAULA, SAMPLE, manifest, peer, seal, unseal
+from p2pfleet.core.state.node.handlers.shards import peer_targets
+from p2pfleet.core.state.publisher.publisher import REACH_MS
+from tests.core.bench import Bench, only, publishing
+from tests.core.samples import (
+    ALICE,
+    BOB,
+    CAROL,
+    GOOD,
+    PAULA,
+    SAMPLE,
+    Poll,
+    manifest,
+    peer,
+    seal,
+    unseal,
+)
 from tests.core.state.job.test_shards import fleet
 
 HOUR_MS = 3_600_000
@@ -96,3 +110,41 @@ def test_voters_give_a_certified_output_to_the_aggregators_only(count):
                 assert allowed == (count == 4 and unit.state == "certified" and other in lowest)
                 given.add((unit.state, allowed))
     assert given >= {("open", False), ("certified", False), ("certified", count == 4)}
+
+
+def fetching(kept_by=()):
+    """A publisher of four shards that has begun to fetch an output from Alice and Bob."""
+    bench, job, _ = publishing((), units=40, shards=4)
+    unit = rule.units_of(bench.settlement().manifest.salt, 40, 4, 0)[0]
+    bench.hear(*Poll(job).closed({who: {unit: GOOD} for who in (ALICE, BOB)}))
+    (fetch,) = only(ef.Fetch, bench.effects)
+    for one in kept_by:
+        bench.node.jobs[job].custody.table.claimed.setdefault(GOOD, {})[one] = True
+    return bench, bench.node.jobs[job], fetch
+
+
+def test_the_publisher_stays_connected_to_a_peer_that_has_outputs_for_it():
+    bench, job, fetch = fetching(kept_by=[CAROL])
+
+    def kept():
+        targets = peer_targets(job, bench.node.membership.here, bench.now)
+        return {one for target in targets if not target.peers for one in target.here}
+
+    for voter in (ALICE, BOB):
+        bench.tell(ev.PeerDisconnected(voter))
+    assert kept() == {CAROL}
+    bench.tell(ev.BlobArrived(job.id, fetch.ref))
+    assert kept() == set()
+
+
+@pytest.mark.parametrize(
+    ("gone", "waited_ms", "failures"),
+    [((ALICE, BOB), 0, {}), ((ALICE,), 0, {GOOD: 1}), ((ALICE, BOB), REACH_MS, {GOOD: 1})],
+)
+def test_a_fetch_whose_sources_were_disconnected_is_no_failure_at_first(gone, waited_ms, failures):
+    bench, job, fetch = fetching()
+    for voter in gone:
+        bench.tell(ev.PeerDisconnected(voter))
+    job.publisher.unreached[GOOD] = bench.now - waited_ms
+    bench.tell(ev.BlobFailed(job.id, fetch.ref, "the connection was closed"))
+    assert job.publisher.failures == failures

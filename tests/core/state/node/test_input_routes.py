@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
-from p2pfleet.core.model.ids import PeerId
+from p2pfleet.core.model.ids import PeerId, cid_of, sha256
 from p2pfleet.core.rules import claims, shards
 from p2pfleet.core.state.job.aggregator import STARVED_MS
 from p2pfleet.core.state.job.job import Job
@@ -76,6 +76,13 @@ def test_an_earlier_claimant_is_a_holder_unless_it_is_excluded() -> None:
     assert route(bench.node, job, unit, bench.now) == ((BOB,), ())
     job.settlement.excluded[BOB] = True
     assert route(bench.node, job, unit, bench.now) == ((), ())
+
+
+def test_the_keepers_of_a_pack_are_the_current_peers_that_declare_this_one() -> None:
+    bench, job, _ = volunteer()
+    for one, pack in ((BOB, b"first"), (MALLORY, b"first"), (CAROL, b"second")):
+        bench.hear(Poll(job.id)[one].says(ms.Keep((sha256(pack),))))
+    assert bench.node.keepers(job.id, cid_of(b"first")) == [BOB]
 
 
 def test_a_node_downloads_only_for_volunteers_and_more_for_those_that_vote() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
+import pytest
 from msgspec.structs import replace
 
 from p2pfleet.core import effects as ef
@@ -496,6 +497,37 @@ def test_the_next_rank_takes_over_only_when_no_other_pack_leaves_the_publisher()
     told += bench.hear(Poll(job)[BOB].says(ms.Keep((meant_for(4, job),))))
     assert blob not in wanted(told + bench.wait(step_ms - 3_000))
     assert blob in wanted(bench.wait(6_000))
+
+
+def leaving_for(bench: Bench, job: JobId, seconds: int) -> list[Any]:
+    told: list[Any] = []
+    for _ in range(seconds // 2):
+        told += bench.tell(ev.PublisherLeaving(job, PAULA)) + bench.wait(2_000)
+    return told
+
+
+@pytest.mark.parametrize("ends", ["kept", "stalled", "silent", "no room"])
+def test_no_unit_is_claimed_while_a_leaving_publisher_uploads_the_packs(ends: str) -> None:
+    bench, job, _ = deferring(4)
+    state = bench.node.jobs[job]
+    bench.tell(ev.UnitUnavailable(job, 0, "it is claimed again two seconds later"))
+    assert not only(ef.Execute, leaving_for(bench, job, 20))
+    if ends == "kept":
+        bench.hear(Poll(job)[BOB].says(ms.Keep(tuple(sorted(state.custody.table.packs)))))
+    bench.node.custody_bytes *= ends != "no room"
+    seconds = rule.step_ms(LARGE) // 1_000 - 14 if ends == "stalled" else 2
+    told = bench.wait(7_000) if ends == "silent" else leaving_for(bench, job, seconds)
+    assert only(ef.Execute, told)
+
+
+def test_only_members_of_its_shard_rank_for_a_pack() -> None:
+    for shard_of_others, copies in ((0, False), (1, True)):
+        bench, job = keeping(shards=2, options=OPTIONS)
+        state = bench.node.jobs[job.job]
+        state.shards.home, state.shards.since = 0, {0: bench.now}
+        for other in OTHERS:
+            state.participants.join(other, shard_of_others)
+        assert (PACK in wanted(leaving_for(bench, job.job, 2))) == copies
 
 
 def test_a_job_without_options_sends_leaving_only_to_volunteers_that_know_it() -> None:

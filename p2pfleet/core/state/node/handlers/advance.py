@@ -6,6 +6,7 @@ from p2pfleet.core.effects import Effect, SaveReputationUpdates, Sign
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.job import Confidence
 from p2pfleet.core.rules.reputation import PROVED
+from p2pfleet.core.state.job import neighbours
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node import input_routes
 from p2pfleet.core.state.node.bans import enforce_bans
@@ -17,6 +18,7 @@ from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.wire.messages import Closure, Snapshot
 
 SNAPSHOT_EVERY_MS = 2_000
+ENOUGH_VOLUNTEERS = "its publisher has enough volunteers for it"
 
 
 def advance(node: NodeState, job: Job, now: Millis) -> list[Effect]:
@@ -79,6 +81,12 @@ def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
         if volunteer.opening:
             return []
         publisher = job.manifest.publisher
+        turn_at = job.first_seen + neighbours.standby_ms(job.manifest, node.me)
+        if now < turn_at and not node.membership.here(publisher):
+            volunteer.open_at, job.reason = Millis(turn_at), ENOUGH_VOLUNTEERS
+            return []
+        if job.reason == ENOUGH_VOLUNTEERS:
+            job.reason = ""
         distant = not node.prefers(publisher)
         if node.openings.wait(publisher, job.id, now, node.waits_to_open, distant):
             volunteer.open_at = None

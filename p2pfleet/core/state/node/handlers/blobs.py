@@ -8,6 +8,7 @@ from p2pfleet.core.model.ids import Digest, Millis
 from p2pfleet.core.model.job import PLAIN
 from p2pfleet.core.model.needs import DRAFTS
 from p2pfleet.core.rules.custody import SMALL_BYTES
+from p2pfleet.core.state.job import neighbours
 from p2pfleet.core.state.job.aggregator import FED_SHARDS_MAX
 from p2pfleet.core.state.job.private import Private
 from p2pfleet.core.state.node.handlers import models, shards
@@ -28,7 +29,8 @@ def on_opened(node: NodeState, event: ev.JobOpened, now: Millis) -> list[Effect]
         node.openings.end(job.manifest.publisher, job_id)
     if job is None or job.volunteer is None:
         return []
-    job.volunteer.slots = node.slots if event.slots is None else event.slots
+    fitting = node.slots if event.slots is None else event.slots
+    job.volunteer.slots = neighbours.slots_for(job.manifest, fitting)
     effects = job.volunteer.opened_job(job.settlement, now, node.sources(job))
     effects.extend(models.make_room(node, job, now))
     if not job.joined:
@@ -49,7 +51,7 @@ def on_slots(node: NodeState, event: ev.SlotsChanged, now: Millis) -> list[Effec
     job = node.jobs.get(event.job)
     if job is None or job.volunteer is None or not job.volunteer.open:
         return []
-    job.volunteer.slots = event.slots
+    job.volunteer.slots = neighbours.slots_for(job.manifest, event.slots)
     return advance(node, job, now)
 
 
@@ -105,7 +107,7 @@ def on_leaving(node: NodeState, event: ev.PublisherLeaving, now: Millis) -> list
     job = node.jobs.get(event.job)
     if job is None or event.peer != job.manifest.publisher:
         return []
-    job.custody.repair.pacing.hurry(leaving=True)
+    job.custody.repair.pacing.leaves(now)
     peers = node.membership.candidates()
     if job.options == PLAIN:  # its volunteers may be too old to know the message
         peers = tuple(peer for peer in peers if peer in node.membership.empowered)
@@ -129,5 +131,5 @@ def on_blob_failed(node: NodeState, event: ev.BlobFailed, now: Millis) -> list[E
         return []
     job.write(job.custody.copies.not_fetched(Digest(event.ref.sha256), now), now)
     if job.publisher is not None:
-        job.publisher.failed(event.ref, now)
+        job.publisher.failed(event.ref, now, node.membership.here)
     return []

@@ -16,6 +16,8 @@ from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.state import NodeState
 
 BEHIND_MS = 30_000
+SUPPLIERS_MAX = 16
+"""Their uploads together fill a download line."""
 
 
 def look(node: NodeState, job: Job, now: Millis) -> list[Effect]:
@@ -86,10 +88,13 @@ def peer_targets(job: Job, present: Callable[[PeerId], bool], now: Millis) -> li
     call = job.aggregator.calling = job.aggregator.calls(now)
     if job.publisher is not None:
         settlement, since = job.settlement, Millis(now - job.shards.overdue_ms)
-        lacking = job.publisher.lacking(settlement, present, since)
+        kept = job.custody.table.claimed
+        lacking = job.publisher.lacking(settlement, present, since, kept)
         if job.manifest.shards > 1:
             undecided, final = settlement.undecided, settlement.all_final
-            return job.shards.visit(job.id, undecided, final, now, lacking) + _feeders(job)
+            visits = job.shards.visit(job.id, undecided, final, now, lacking)
+            suppliers = job.publisher.suppliers(settlement, present, kept)[:SUPPLIERS_MAX]
+            return visits + _lasting(job, [*_feeders(job), *suppliers])
         relayed = job.relay.routes.get(0, ())
         voters = tuple([peer for peer in lacking.get(0, ()) if peer in relayed][:MATES_MAX])
         return [PeerTarget(meeting_key(job.id, 0), 0, False, whom=voters)] if voters else []
@@ -117,16 +122,21 @@ def _feeds(job: Job, present: Callable[[PeerId], bool], now: Millis) -> bool:
     return bool(places) and job.aggregator.feeds(min(places), left, now)
 
 
-def _feeders(job: Job) -> list[PeerTarget]:
-    """As the publisher, keep the lowest-ranked connected member of each unfinished shard."""
+def _feeders(job: Job) -> list[PeerId]:
+    """As the publisher, return the lowest-ranked connected member of each unfinished shard."""
     if not _is_fed(job):
         return []
-    kept = [
+    return [
         reporters(job.manifest.salt, shard, members)[0]
         for shard, members in sorted(job.shards.members.items())
         if members and job.settlement.undecided(shard)
     ]
-    return [PeerTarget(meeting_key(job.id, 0), 0, False, tuple(kept))]
+
+
+def _lasting(job: Job, peers: list[PeerId]) -> list[PeerTarget]:
+    """Keep the connections to ``peers``, which callers would otherwise displace."""
+    kept = tuple(dict.fromkeys(peers))
+    return [PeerTarget(meeting_key(job.id, 0), 0, False, kept)] if kept else []
 
 
 def tell(job: Job, peer: PeerId, now: Millis, answer: bool = False) -> list[Effect]:
