@@ -34,20 +34,20 @@ class Audience(NamedTuple):
     """The connected volunteers that accept run options, and those that do not.
 
     ``checks`` has each one's number of checks in the publisher's trust snapshot, and ``classes``
-    the need of each one's numeric class, where it has offered one. ``own`` is true if the
-    publisher computes the job too. ``slots`` has those of each one that is working and accepts it.
+    the need of each one's numeric class, where it has offered one. ``slots`` has those of
+    each available one. The publisher computes the job too, on ``own_cores``.
     """
 
     current: int = 0
     older: int = 0
     checks: tuple[int, ...] = ()
     classes: tuple[str, ...] = ()
-    own: bool = False
+    own_cores: int = 0
     slots: tuple[int, ...] = ()
 
     def known(self, stop: StopRule) -> bool:
         """Whether enough volunteers are connected to judge the network by them."""
-        return self.own or bool(self.older) or self.current >= min(2, first_replicas(stop))
+        return bool(self.own_cores or self.older) or self.current >= min(2, first_replicas(stop))
 
     def gains(self, factor: float, stop: StopRule) -> bool:
         """Whether an option that makes work ``factor`` times cheaper pays on this network."""

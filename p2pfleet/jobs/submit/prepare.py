@@ -41,6 +41,7 @@ from p2pfleet.core.model.needs import WEIGHTS
 from p2pfleet.core.model.rows import NO_ROWS, RowLayout
 from p2pfleet.core.rules.comparison import FLOATS
 from p2pfleet.core.rules.terms import ITEM_OVERHEAD_US, Load
+from p2pfleet.core.state.job.neighbours import Supply
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest, Ringer
 from p2pfleet.core.wire.names import MAX_TABLE_BYTES
@@ -82,7 +83,7 @@ from p2pfleet.jobs.submit.submission import (
     delegate_of,
     lease_ms,
     limits_of,
-    sharding_of,
+    plan_of,
     shortage,
     stop_of,
     told,
@@ -240,10 +241,9 @@ async def prepare(
         packed = await _try_and_pack(job, request, loaded, source, audience, leading, cleanup)
         trial, size, names = packed.trial, packed.size, packed.names
 
-        unit_ms = size * trial.first_us // 1000
-        shards, volunteers = sharding_of(
-            request, packed.table, unit_ms, crowd(), audience.slots, upload_mbit
-        )
+        volunteers = min(max(1, crowd()), 1_000_000)
+        supply = Supply(volunteers, audience.slots, audience.own_cores, upload_mbit)
+        shards, step_ms = plan_of(request, packed.table, size * trial.first_us // 1000, supply)
         warnings += _warning(request, too_little(job.effort, job.stop, len(names)))
         table, needs, table_notes = await _finish_table(
             job, request, loaded, packed, shards, audience
@@ -283,6 +283,7 @@ async def prepare(
                 ringers=ringers.hash,
                 audit_ppm=audit_ppm(request, sum(layout.counts) or len(names)),
                 crowd=volunteers,
+                step_ms=step_ms,
                 window_ms=window_ms(request),
             ),
             work=min(trial.work * size, MAX_WORK),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from decimal import ROUND_FLOOR, Decimal
 from typing import Any, Final
 
@@ -188,33 +188,27 @@ def audit_notes(request: SubmitRequest, layout: RowLayout, items: int) -> tuple[
     )
 
 
-def sharding_of(
-    request: SubmitRequest,
-    table: UnitTable,
-    unit_ms: int,
-    crowd: int,
-    slots: Sequence[int],
-    upload_mbit: float,
+def plan_of(
+    request: SubmitRequest, table: UnitTable, unit_ms: int, supply: neighbours.Supply
 ) -> neighbours.Plan:
-    """Return the manifest's ``shards`` and ``crowd``; see :func:`neighbours.plan`.
+    """Return a job's shards, and who is to take part.
 
     Raises:
         P2pfleetError: The request asks for more shards than there are units.
     """
-    units, crowd = len(table.units), min(max(1, crowd), 1_000_000)
+    units = len(table.units)
     if request.private:
-        return neighbours.for_all(1, crowd)
+        return neighbours.Plan(1)
     if request.shards is None:
-        upload_ms = neighbours.upload_ms(sum(unit.length for unit in table.units), upload_mbit)
-        replicas = request.quorum or terms.QUORUM
-        return neighbours.plan(crowd, slots, units, unit_ms, replicas, upload_ms)
+        size = sum(unit.length for unit in table.units)
+        return neighbours.plan(supply, units, unit_ms, request.quorum or terms.QUORUM, size)
     if request.shards > units:
         noun = "batches" if (request.batch or 1) > 1 else "units"
         raise usage_error(
             f"A job of {units} {noun} cannot be split into {request.shards} shards.",
             f"Set {option('shards')} to at most the number of {noun}, or omit it.",
         )
-    return neighbours.for_all(request.shards, crowd)
+    return neighbours.Plan(request.shards)
 
 
 def window_ms(request: SubmitRequest) -> int:

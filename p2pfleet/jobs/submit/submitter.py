@@ -19,12 +19,13 @@ from p2pfleet.adapters.store import FilePacks
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import P2pfleetError, option, suggest, usage_error
-from p2pfleet.core.model.ids import JobId, PeerId, sha256
+from p2pfleet.core.model.ids import JobId, Millis, PeerId, sha256
 from p2pfleet.core.model.job import StopRule
 from p2pfleet.core.model.needs import BATCHES, CLASS, GENERATION, PROMPT_BATCHES
 from p2pfleet.core.model.rows import NO_ROWS, RowLayout, StoredLayout
 from p2pfleet.core.rules import audit
-from p2pfleet.core.state.job.neighbours import NEIGHBOURS_MIN
+from p2pfleet.core.state.job.neighbours import EVERYBODY, NEIGHBOURS_MIN
+from p2pfleet.core.state.node.survey import ABLE, JobNeeds, survey
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.durable_file import replace_file
@@ -243,10 +244,20 @@ class Submitter:
             upload_mbit=rate.upload_mbit or ASSUMED_MBIT,
         )
         await self._check_listed()  # a description may have arrived meanwhile
+        if draft.manifest.trust.step_ms != EVERYBODY and not self._neighbours_can_run(draft):
+            trust = msgspec.structs.replace(draft.manifest.trust, step_ms=EVERYBODY)
+            manifest = msgspec.structs.replace(draft.manifest, trust=trust)
+            draft = msgspec.structs.replace(draft, manifest=manifest)
         if (project := node.consent.description) is None:
             return draft
         more = project_warnings(project.description, draft.manifest, draft.options.weights_bytes)
         return msgspec.structs.replace(draft, warnings=(*draft.warnings, *more))
+
+    def _neighbours_can_run(self, draft: PreparedJob) -> bool:
+        """Whether at most half of the connected volunteers have a lasting obstacle to a job."""
+        terms = JobNeeds(draft.manifest, draft.needs)
+        found = survey(self._driver.node, terms, 1, Millis(0))  # then no offer is too old
+        return 2 * len(found.peers(*ABLE, "unavailable")) >= found.connected
 
     async def _check_listed(self) -> None:
         if self._driver.node.consent.description is not None:
@@ -261,7 +272,7 @@ class Submitter:
 
         A publisher that computes its own share does not wait for any to connect.
         """
-        own = bool(self.own_cores(request))
+        own = self.own_cores(request)
         members = self._driver.node.membership
 
         def connected() -> set[PeerId]:

@@ -95,13 +95,13 @@ class HomeJob:
 
     @cached_property
     def plan(self) -> neighbours.Plan:
-        """The shards and the crowd in the manifest."""
-        setting, crowd = self.setting, max(1, self.seen)
+        """The shards, and who is to take part."""
+        setting, size = self.setting, self.rows * self.workload.input_bytes
         if setting.shards:
-            return neighbours.for_all(min(setting.shards, self.units), crowd)
-        upload_ms = neighbours.upload_ms(self.rows * self.workload.input_bytes, setting.up_mbit)
+            return neighbours.Plan(min(setting.shards, self.units))
         slots = [setting.slots] * self.connected
-        return neighbours.plan(crowd, slots, self.units, self.unit_ms, STOP.quorum, upload_ms)
+        supply = neighbours.Supply(self.seen, slots, setting.computing_cores, setting.up_mbit)
+        return neighbours.plan(supply, self.units, self.unit_ms, STOP.quorum, size)
 
     @property
     def shards(self) -> int:

@@ -260,7 +260,8 @@ class Home(Cluster, Witness):
             salt=plan.salt,
             trust=Trust(
                 audit_ppm=audit_ppm,
-                crowd=plan.plan.crowd,
+                crowd=max(1, plan.seen),
+                step_ms=plan.plan.step_ms,
                 window_ms=terms.window_for(batch_ms),
             ),
             work=1,
