@@ -243,7 +243,8 @@ async def prepare(
 
         volunteers = min(max(1, crowd()), 1_000_000)
         supply = Supply(volunteers, audience.slots, audience.own_cores, upload_mbit)
-        shards, step_ms = plan_of(request, packed.table, size * trial.first_us // 1000, supply)
+        unit_ms = size * trial.first_us // 1000
+        shards, volunteers, step_ms = plan_of(request, packed.table, unit_ms, supply)
         warnings += _warning(request, too_little(job.effort, job.stop, len(names)))
         table, needs, table_notes = await _finish_table(
             job, request, loaded, packed, shards, audience

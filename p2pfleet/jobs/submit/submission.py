@@ -198,7 +198,7 @@ def plan_of(
     """
     units = len(table.units)
     if request.private:
-        return neighbours.Plan(1)
+        return neighbours.Plan(1, supply.crowd)
     if request.shards is None:
         size = sum(unit.length for unit in table.units)
         return neighbours.plan(supply, units, unit_ms, request.quorum or terms.QUORUM, size)
@@ -208,7 +208,7 @@ def plan_of(
             f"A job of {units} {noun} cannot be split into {request.shards} shards.",
             f"Set {option('shards')} to at most the number of {noun}, or omit it.",
         )
-    return neighbours.Plan(request.shards)
+    return neighbours.Plan(request.shards, supply.crowd)
 
 
 def window_ms(request: SubmitRequest) -> int:

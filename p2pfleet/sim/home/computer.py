@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -18,7 +19,7 @@ from p2pfleet.sim.home.inputs import InputCache, drive
 from p2pfleet.sim.home.jobs import HomeJob
 from p2pfleet.sim.home.setting import Setting, Workload
 from p2pfleet.sim.home.transfers import Blob, Bulk
-from p2pfleet.sim.machine import Machine
+from p2pfleet.sim.machine import EVENTS_MAX, Machine
 
 DRAFT_TOKEN_BYTES = 2
 
@@ -42,6 +43,7 @@ class Computer(Machine):
     def __init__(self, common: Common, *what: Any) -> None:
         self.common, self.speed = common, 1.0
         self.thread_ms = self._owed_us = 0
+        self._unread: deque[ev.Event] = deque()
         super().__init__(*what)
         self.cores = Shared(self.world.kernel, self.kind.cores, most=1)
         self.bulk = Bulk(self.world.network, self.number, common.bulks, self.gives)
@@ -67,11 +69,21 @@ class Computer(Machine):
     # ---- the publisher's thread --------------------------------------------------------------
 
     def hear(self, event: ev.Event) -> None:
-        """Queue an event from the network, and charge the publisher for it."""
-        if not self.number:
-            costs, new = self.common.workload, type(event) is ev.PeerConnected
+        """Queue an event from the network. A busy publisher reads it later, as a real node does."""
+        if self.number:
+            super().hear(event)
+        else:
+            self._unread.append(event)
+            self._read()
+
+    def _read(self) -> None:
+        """Charge the publisher for as many unread events as its queue has room for."""
+        costs = self.common.workload
+        while self._unread and len(self._inbox) < EVENTS_MAX:
+            event = self._unread.popleft()
+            new = type(event) is ev.PeerConnected
             self._owed_us += costs.node_connection_us if new else costs.node_message_us
-        super().hear(event)
+            self.tell(event)
 
     def handled(self, rows: int) -> None:
         """Charge the node's thread for the output of a unit, if this is the publisher."""
@@ -80,11 +92,13 @@ class Computer(Machine):
             self._owed_us += costs.node_unit_us + rows * costs.node_row_us
 
     def _busy_ms(self) -> int:
-        if self._owed_us < 1_000:
+        if self.number:
             return 0
         ms, self._owed_us = divmod(self._owed_us, 1_000)
-        self.thread_ms += ms
-        self.cores.add(ms)
+        if ms:
+            self.thread_ms += ms
+            self.cores.add(ms)
+        self._read()
         return ms
 
 

@@ -97,10 +97,11 @@ class HomeJob:
     def plan(self) -> neighbours.Plan:
         """The shards, and who is to take part."""
         setting, size = self.setting, self.rows * self.workload.input_bytes
+        crowd = max(1, self.seen)
         if setting.shards:
-            return neighbours.Plan(min(setting.shards, self.units))
+            return neighbours.Plan(min(setting.shards, self.units), crowd)
         slots = [setting.slots] * self.connected
-        supply = neighbours.Supply(self.seen, slots, setting.computing_cores, setting.up_mbit)
+        supply = neighbours.Supply(crowd, slots, setting.computing_cores, setting.up_mbit)
         return neighbours.plan(supply, self.units, self.unit_ms, STOP.quorum, size)
 
     @property

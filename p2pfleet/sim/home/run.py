@@ -260,7 +260,7 @@ class Home(Cluster, Witness):
             salt=plan.salt,
             trust=Trust(
                 audit_ppm=audit_ppm,
-                crowd=max(1, plan.seen),
+                crowd=plan.plan.crowd,
                 step_ms=plan.plan.step_ms,
                 window_ms=terms.window_for(batch_ms),
             ),

@@ -120,8 +120,9 @@ class FrameSync(msgspec.Struct):
             self.due_at = self.round_at
             return effects
         cursor, self.cursor = self.cursor, self.cursor + 1
+        self._adjust_backoff()
         if job.publisher is not None and job.manifest.shards > 1:
-            self.due_at = self.round_at = Millis(now + VISITED_SUMMARY_MS)
+            self.due_at = self.round_at = Millis(now + VISITED_SUMMARY_MS * self.patience)
             near = sorted({*job.shards.members, *job.shards.holders})
             count = min(SHARDS_A_ROUND, len(near))
             for step in range(count):
@@ -132,7 +133,6 @@ class FrameSync(msgspec.Struct):
                     effects.extend(self._ask_for_all(job, shard, whom, now))
             return effects
         open_ones = [shard for shard in job.shards.served if job.settlement.undecided(shard)]
-        self._adjust_backoff()
         pause = (SUMMARY_MS if open_ones else DONE_SUMMARY_MS) * self.patience
         self.due_at = self.round_at = Millis(now + pause)
         publisher = job.manifest.publisher

@@ -22,8 +22,8 @@ ONE_SLOT_EACH = EVERYBODY + 2
 
 NEIGHBOURS_MIN = sharding.MATES_MAX
 """A publisher with so many has stopped looking, so there may be any number of others."""
-FULL = 2 * sharding.MATES_MAX
-"""With so many, it has hardly a connection left for others."""
+CONNECTIONS = 50
+"""The most that a node keeps by default."""
 SHARDS_MIN = 2
 """Neighbours need not know each other, and only the members of several shards look for mates."""
 MARGIN = 2
@@ -53,9 +53,10 @@ class Supply(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """A manifest's ``shards`` and ``trust.step_ms``."""
+    """A manifest's ``shards``, and the ``crowd`` and ``step_ms`` of its ``trust``."""
 
     shards: int
+    crowd: int
     step_ms: int = EVERYBODY
 
 
@@ -66,14 +67,12 @@ def plan(supply: Supply, units: int, unit_ms: int, replicas: int, total_bytes: i
     judged = many and total_bytes > SMALL_BYTES
     upload_ms = total_bytes / (supply.upload_mbit * _BYTES_A_MS)
     if judged and MARGIN * replicas * once_ms <= connected * upload_ms:
-        return Plan(SHARDS_MIN, ONE_SLOT_EACH)
+        return Plan(SHARDS_MIN, connected, ONE_SLOT_EACH)
     short_alone = 0 < once_ms <= SHORT_MS * supply.own_cores
     if short_alone or (judged and replicas * once_ms <= SHORT_MS * sum(supply.slots)):
-        return Plan(max(sharding.count_for(connected, units), SHARDS_MIN * many), NEIGHBOURS)
-    shards = sharding.count_for(supply.crowd, units, unit_ms)
-    if judged and connected >= FULL:  # earlier jobs may have left out the others, and not seen them
-        shards = max(shards, min(connected // sharding.STAFF_MIN, units // sharding.CROWD))
-    return Plan(shards)
+        shards = max(sharding.count_for(connected, units), SHARDS_MIN * many)
+        return Plan(shards, min(supply.crowd, CONNECTIONS), NEIGHBOURS)
+    return Plan(sharding.count_for(supply.crowd, units, unit_ms), supply.crowd)
 
 
 def standby_ms(manifest: Manifest, peer: PeerId) -> int:

@@ -10,6 +10,7 @@ from p2pfleet.core.events import BansChanged
 from p2pfleet.core.model.ids import JobId, Millis, NetworkId, PeerId
 from p2pfleet.core.model.permission import FREE, Permission
 from p2pfleet.core.rules.shards import CROWD, UNSEEN_SHARDS
+from p2pfleet.core.state.job import neighbours
 from p2pfleet.core.state.job.job import Ended, Job
 from p2pfleet.core.state.job.outbox import SendPacer
 from p2pfleet.core.state.job.visitors import Visit
@@ -180,9 +181,14 @@ class NodeState(msgspec.Struct):
         """Estimate the volunteers of the next own job: connected, or writing in the open ones.
 
         Connections are few, so a large network shows only in frames. Keys are free, so these count
-        for no more than ``UNSEEN_SHARDS`` shards.
+        for no more than ``UNSEEN_SHARDS`` shards. A job that is left to the neighbours hides the
+        others: if more volunteers were met than fit the connections, the network counts as large.
         """
-        logs = (log for job in self.jobs_of(self.me) for log in job.logs.values())
+        own, records = self.jobs_of(self.me), self.membership.records.values()
+        hidden = any(job.manifest.trust.step_ms != neighbours.EVERYBODY for job in own)
+        if hidden and sum("volunteer" in one.roles for one in records) > neighbours.CONNECTIONS:
+            return UNSEEN_SHARDS * CROWD
+        logs = (log for job in own for log in job.logs.values())
         authors = {author for log in logs for author in log.entries} - {self.me}
         return max(len(self.membership.volunteers()), min(len(authors), UNSEEN_SHARDS * CROWD))
 

@@ -30,6 +30,8 @@ from p2pfleet.core.wire.messages import Commit, Entry, Failure, Reveal
 OPEN_RETRY_MS = 2_000
 OPEN_RETRY_MAX_MS = 60_000
 RESCAN_MS = 500
+RESCAN_DONE_MS = 4_000
+"""In a finished shard, where new work is announced by the publisher."""
 LISTEN_MS = 500
 GIVE_BACK_MS = 500
 RELEASED_FAULTS = ("wall", "killed", "crash")
@@ -236,9 +238,11 @@ class Volunteer(msgspec.Struct):
         if len(allowed) < len(picked):  # others may have claimed the rest of the budget too
             picked, self.listens_until = allowed, Millis(now + LISTEN_MS)
         self.idle = not (picked or early)
-        # Rounded, so that the idle jobs of a node share their ticks.
-        self.rescan_at = Millis(now + RESCAN_MS - now % RESCAN_MS) if self.idle else None
+        self.rescan_at = None
         if self.idle:
+            done = settlement.manifest.shards > 1 and not self.selector.undecided(settlement)
+            pause = RESCAN_DONE_MS if done else RESCAN_MS
+            self.rescan_at = Millis(now + pause - now % pause)  # so that jobs share their ticks
             return [], []
         sources = context.sources()
         self.leases.unclaimed.update(dict.fromkeys(early, True))

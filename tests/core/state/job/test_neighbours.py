@@ -27,13 +27,23 @@ FEW_SENTENCES = {"units": 474, "unit_ms": 3_700, "total_bytes": 12 * 10**6}
         (FEW_SENTENCES, 50, 0, 20, (3, NEIGHBOURS)),
         ({**FEW_SENTENCES, "total_bytes": 2**20}, 50, 0, 20, (3, EVERYBODY)),
         ({**FEW_SENTENCES, "units": 31}, 50, 0, 20, (1, EVERYBODY)),
-        (SENTENCES, 47, 8, 20, (10, EVERYBODY)),
-        (SENTENCES, 50, 8, 20, (12, EVERYBODY)),
+        (SENTENCES, 50, 8, 20, (10, EVERYBODY)),
     ],
 )
 def test_the_plan_follows_from_line_cores_and_neighbours(job, connected, own_cores, mbit, expected):
     supply = neighbours.Supply(connected, [4] * connected, own_cores, mbit)
-    assert neighbours.plan(supply, replicas=2, **job) == expected
+    assert neighbours.plan(supply, replicas=2, **job) == (expected[0], connected, expected[1])
+
+
+@pytest.mark.parametrize(
+    ("step_ms", "met", "crowd"), [(NEIGHBOURS, 51, 512), (NEIGHBOURS, 50, 49), (EVERYBODY, 51, 50)]
+)
+def test_a_job_for_the_neighbours_hides_a_network_that_may_be_large(step_ms, met, crowd):
+    bench = Bench(PAULA, slots=0)
+    bench.meet(*(peer(str(number)) for number in range(met)))
+    bench.tell(ev.PeerDisconnected(peer("0")))
+    bench.tell(ev.ManifestReceived(PAULA, unseal(seal(planned(step_ms)))))
+    assert bench.node.crowd() == crowd
 
 
 def planned(step_ms):
