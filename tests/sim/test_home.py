@@ -152,6 +152,7 @@ def test_the_rules_for_transfers_are_those_of_real_nodes() -> None:
         "CACHE_BYTES": input_cache.CACHE_BYTES,
     }
     assert {name: getattr(transfers, name) for name in real} == real
+    assert 1000 * config.room_every_s == running.TURNOVER_MS
     assert config.target_peers == running.TARGET_PEERS
     assert config.max_peers == network.CONNECTIONS_MAX
     executor = vars(uploads) | vars(input_cache) | vars(input_search)

@@ -33,6 +33,8 @@ from p2pfleet.sim.trace import Unhashed
 
 TARGET_PEERS = 24
 DIAL_AGAIN_MS = 30_000
+TURNOVER_MS = 30_000
+"""A full node gives a new peer the place of an old one this often."""
 COMMAND_AT_MS = 5_000
 """By then the nodes that are there before the command have met."""
 OFF_AFTER_MS = 1_000
@@ -100,6 +102,7 @@ class Home(Cluster, Witness):
         self._parts = job_rows(workload)
         self._unsettled: dict[JobId, set[int]] = {}
         self._prepared = False
+        self._turnover_at = 0
 
     def _computer(self, *what: object) -> Computer:
         self.computers.append(Computer(self.common, *what))
@@ -157,7 +160,11 @@ class Home(Cluster, Witness):
         self._online[volunteer] = max(self.kernel.now, COMMAND_AT_MS)
         if self.setting.stay_s:
             self.kernel.later(self._draw_ms(self.setting.stay_s), self._leave, volunteer)
-        self._dial(volunteer, [self.laptop])  # the project's link names the publisher
+        if len(self.network.neighbours[0]) < CONNECTIONS_MAX:  # the project's link names it
+            self.network.meet(volunteer.number, 0)
+        elif self.kernel.now >= self._turnover_at:
+            self._turnover_at = self.kernel.now + TURNOVER_MS
+            self.network.meet(volunteer.number, 0)
         volunteer.later(self.kernel.draw(LOOKUP_MS), self._discover, volunteer)
 
     def _discover(self, volunteer: Computer) -> None:

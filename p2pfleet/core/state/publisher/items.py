@@ -16,6 +16,9 @@ from p2pfleet.core.model.ids import Digest, Millis, PeerId
 from p2pfleet.core.rules.backoff import backoff
 
 SCREENS_AT_ONCE = 8
+SMALL_SCREENS_AT_ONCE = 64
+"""Each takes a turn through the node's queue, which is long while many results arrive."""
+SMALL_BYTES = 2**20
 TRIES_MAX = 3
 FETCHES_MAX = 6
 """Screenings that find no input before an output counts as unchecked. They span a minute."""
@@ -59,6 +62,7 @@ class ItemChecks(msgspec.Struct):
         unsent: Those of them that wait for the job to be opened.
         tries: How often each of them could not be carried out.
         finished: Answers that the next round concludes.
+        at_once: The most screenings; fewer once an output was large.
     """
 
     outputs: dict[int, Output] = {}
@@ -70,6 +74,7 @@ class ItemChecks(msgspec.Struct):
     unsent: list[int] = []
     tries: dict[int, int] = {}
     finished: list[ItemsChecked] = []
+    at_once: int = SMALL_SCREENS_AT_ONCE
 
     def output(self, number: int, digest: Digest) -> Output:
         """Return what is known of a unit's output, and forget any other output of the unit."""
@@ -83,11 +88,13 @@ class ItemChecks(msgspec.Struct):
         known = self.outputs.get(number)
         return known is not None and known.digest == digest and known.refuted
 
-    def may_screen(self, number: int) -> bool:
+    def may_screen(self, number: int, length: int) -> bool:
         """Return whether a unit's screening can begin. If not, ``due`` or its check returns it."""
         if number in self.running or number in self.postponed:
             return False
-        if len(self.screenings) >= SCREENS_AT_ONCE:
+        if length > SMALL_BYTES:
+            self.at_once = SCREENS_AT_ONCE
+        if len(self.screenings) >= self.at_once:
             self.unscreened[number] = True
             return False
         return True
@@ -99,7 +106,7 @@ class ItemChecks(msgspec.Struct):
                 del self.postponed[number]
                 self.unscreened[number] = True
             self.look_at = min(self.postponed.values(), default=None)
-        numbers = list(islice(self.unscreened, max(0, SCREENS_AT_ONCE - len(self.screenings))))
+        numbers = list(islice(self.unscreened, max(0, self.at_once - len(self.screenings))))
         for number in numbers:
             del self.unscreened[number]
         return numbers

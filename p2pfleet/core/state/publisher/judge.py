@@ -194,7 +194,7 @@ class Judge(JudgeState):
         """Whether a certified output has been screened; if not, start that when possible."""
         if self.items.output(number, digest).screened:
             return True
-        if self.items.may_screen(number):
+        if self.items.may_screen(number, self.outputs.here[digest]):
             unit, lots = settlement.units[number], self.settling.lots
             items: tuple[int, ...] = ()
             # The failures of a batch that was executed here only have to be counted.

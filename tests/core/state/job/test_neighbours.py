@@ -68,6 +68,15 @@ def test_a_volunteer_stands_by_and_says_why_until_it_meets_the_publisher(plan):
     assert not job.reason
 
 
+def test_a_visit_for_a_job_with_aggregators_makes_no_neighbour():
+    bench, large, _ = heard_of(manifest(units=100, shards=4), BOB)
+    bench.tell(ev.JobOpened(large.id))
+    bench.tell(ev.ManifestReceived(BOB, unseal(seal(planned(NEIGHBOURS)))))
+    assert not only(ef.OpenJob, bench.meet(PAULA))
+    later = replace(planned(NEIGHBOURS), name="heard of while connected")
+    assert only(ef.OpenJob, bench.tell(ev.ManifestReceived(PAULA, unseal(seal(later)))))
+
+
 def test_other_jobs_are_opened_at_once():
     assert heard_of(planned(EVERYBODY), BOB)[2]
 

@@ -11,6 +11,7 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.job import RunOptions, Trust
 from p2pfleet.core.rules.audit import default_ppm
+from p2pfleet.core.state.publisher.items import ItemChecks
 from p2pfleet.core.state.publisher.lots import Lots
 from tests.core.bench import executed_units, only, publishing, restarted
 from tests.core.judge_bench import attend, foreigner, kinds
@@ -184,3 +185,12 @@ def test_a_lost_output_is_fetched_and_screened_again():
     told = attend(bench, bench.wait(5_000), check=agrees)
     assert len(only(ef.Fetch, told)) == 1
     assert bench.node.ended[job].audits.covered == 18
+
+
+@pytest.mark.parametrize(("length", "at_once"), [(2**20, 64), (2**20 + 1, 8)])
+def test_many_outputs_are_screened_at_once_only_if_they_are_small(length, at_once):
+    checks = ItemChecks()
+    for number in range(100):
+        if checks.may_screen(number, length):
+            checks.start(ef.CheckItems(bytes(32), number, bytes(32), (), True), screening=True)
+    assert (len(checks.screenings), checks.due(0)) == (at_once, [])

@@ -82,7 +82,7 @@ def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
             return []
         publisher = job.manifest.publisher
         turn_at = job.first_seen + neighbours.standby_ms(job.manifest, node.me)
-        if now < turn_at and not node.membership.here(publisher):
+        if now < turn_at and not _is_neighbour(node, job):
             volunteer.open_at, job.reason = Millis(turn_at), ENOUGH_VOLUNTEERS
             return []
         if job.reason == ENOUGH_VOLUNTEERS:
@@ -103,6 +103,18 @@ def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
             node.openings.end(publisher, job.id)
         return begun
     return volunteer_round(job, around, now)
+
+
+def _is_neighbour(node: NodeState, job: Job) -> bool:
+    """Whether the publisher is connected, unless that began later and may be only a visit.
+
+    A job with aggregators brings most of its volunteers to the publisher for a moment.
+    """
+    publisher = job.manifest.publisher
+    visits = job.reason == ENOUGH_VOLUNTEERS and any(
+        other.joined and other.shards.overdue_ms for other in node.jobs_of(publisher)
+    )
+    return node.membership.here(publisher) and not visits
 
 
 def _goes_first(other: Job, job: Job) -> bool:
