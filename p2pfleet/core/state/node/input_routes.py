@@ -35,6 +35,9 @@ def attach(node: NodeState, job: Job, effects: list[Effect], now: Millis) -> lis
     def routed(execute: Execute) -> Execute:
         settlement, unit = job.settlement, execute.unit
         key = (settlement.shard(unit), settlement.run(unit))
+        if _is_handed_over(job, key[0], now):
+            sources = tuple(peer for peer in execute.sources if peer != job.manifest.publisher)
+            return replace(execute, sources=sources)
         if key not in routes:
             routes[key] = route(node, job, unit, now)
         return replace(execute, holders=routes[key][0], proxies=routes[key][1])
@@ -45,6 +48,14 @@ def attach(node: NodeState, job: Job, effects: list[Effect], now: Millis) -> lis
         elif type(effect) is ForVisitor and type(effect.act) is Execute:
             effects[index] = replace(effect, act=routed(effect.act))
     return effects
+
+
+def _is_handed_over(job: Job, shard: int, now: Millis) -> bool:
+    """Whether the publisher is leaving and has uploaded a shard's packs, so only keepers serve."""
+    table = job.custody.table
+    if not job.custody.repair.pacing.is_leaving(now) or job.manifest.total_bytes <= SMALL_BYTES:
+        return False
+    return all(table.claimed.get(pack) for pack in table.packs if shard in table.shards[pack])
 
 
 def route(node: NodeState, job: Job, unit: int, now: Millis) -> Route:

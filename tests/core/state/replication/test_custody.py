@@ -517,7 +517,8 @@ def test_no_unit_is_claimed_while_a_leaving_publisher_uploads_the_packs(ends: st
     bench.node.custody_bytes *= ends != "no room"
     seconds = rule.step_ms(LARGE) // 1_000 - 14 if ends == "stalled" else 2
     told = bench.wait(7_000) if ends == "silent" else leaving_for(bench, job, seconds)
-    assert only(ef.Execute, told)
+    (execute,) = only(ef.Execute, told)
+    assert (PAULA in execute.sources) == (ends != "kept")
 
 
 def test_only_members_of_its_shard_rank_for_a_pack() -> None:
