@@ -133,7 +133,7 @@ class Network:
                     self.kernel.later(self.kernel.draw(CONNECT_MS), self._connect, a, b)
 
     def _connect(self, a: int, b: int) -> None:
-        if self.links[a, b].up or not self._whole(a, b):
+        if self.links[a, b].up or b not in self.neighbours[a] or not self._whole(a, b):
             return
         pair = (self.links[a, b], self.links[b, a])
         for link in pair:

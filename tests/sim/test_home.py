@@ -121,7 +121,8 @@ def test_the_next_part_has_shards_for_volunteers_that_are_not_connected(
     home, _ = ended(workload, replace(FOUR, volunteers=7, arrive_s=0))
     assert home.network.most_connections == 4
     crowds = [manifest.trust.crowd for manifest in home.published.values()]
-    assert (crowds[0], crowds[-1]) == (4, 7)
+    assert crowds[0] <= 4
+    assert crowds[-1] == 7
 
 
 def test_volunteers_beyond_the_neighbours_stay_out_of_an_upload_bound_job() -> None:

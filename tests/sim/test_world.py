@@ -135,3 +135,12 @@ def test_a_machine_that_dies_before_its_sync_announces_nothing() -> None:
     assert publisher.disk.jobs == {}
     others = [machine for machine in cluster.machines if machine is not publisher]
     assert all(machine.node is not None and not machine.node.jobs for machine in others)
+
+
+def test_a_connection_that_is_closed_during_its_handshake_does_not_come_up() -> None:
+    kernel, network, stations = ears(2)
+    network.part(0, 1)
+    network.meet(0, 1)
+    network.part(0, 1)
+    kernel.run(20_000)
+    assert not network.connected(0, stations[1].peer)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
-from itertools import islice
+from itertools import chain, islice
 
 import msgspec
 
@@ -27,6 +27,8 @@ WANTED_MAX = 1024
 REACH_MS = 180_000
 REACH_AGAIN_MS = 5_000
 UNREACHED_A_LOOK = 1_024
+SUPPLIERS_MAX = 16
+"""Their uploads together fill a download line."""
 WAITS_MS = 3_000
 UNDELIVERED_MS = 3_000
 PATIENCE_MS = 30_000
@@ -199,10 +201,18 @@ class Publisher(msgspec.Struct):
         here: Callable[[PeerId], bool],
         kept: Mapping[Digest, Iterable[PeerId]],
     ) -> list[PeerId]:
-        """Return for each shard the connected peer that has most of the next outputs to fetch."""
-        found = self._holders(settlement, islice(self.wanted, UNREACHED_A_LOOK), kept)
-        best = (next(filter(here, peers), None) for peers in found.values())
-        return list(dict.fromkeys(filter(None, best)))
+        """Return a few connected peers that together have the next outputs (greedy set cover)."""
+        due = chain((digest for digest in self.fetching if digest in self.wanted), self.wanted)
+        digests = dict.fromkeys(islice(due, UNREACHED_A_LOOK))
+        ranked = self._holders(settlement, digests, kept)
+        found: dict[PeerId, bool] = {}
+        for digest in digests:
+            having = {*self._voters(settlement, digest)[0], *kept.get(digest, ())}
+            if len(found) < SUPPLIERS_MAX and having.isdisjoint(found):
+                order = ranked[settlement.shard(self.wanted[digest][0])]
+                best = (peer for peer in order if peer in having and here(peer))
+                found.update(dict.fromkeys(islice(best, 1), True))
+        return list(found)
 
     def _holders(
         self,

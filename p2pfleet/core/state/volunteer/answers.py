@@ -323,6 +323,8 @@ class Answers(msgspec.Struct):
             # The publisher counts fewer peers, so it may want more of a unit that is certified
             # here.
             if unit.state not in ("open", "contested") and unit.asked <= unit.replicas:
+                if soft and self._endorses_late(settlement, number, now):
+                    effects.extend(self._compare(settlement, number, now, present))
                 continue
             mine = unit.last_vote(self.me)
             if mine is None:
@@ -336,6 +338,15 @@ class Answers(msgspec.Struct):
         for digest, items in by_digest.items():
             effects.append(CheckCommitments(settlement.job, digest, tuple(items)))
         return effects
+
+    def _endorses_late(self, settlement: Settlement, number: int, now: Millis) -> bool:
+        """Whether to compare although the unit is certified without this vote.
+
+        The publisher of several shards could not fetch this output, and would execute the unit.
+        """
+        unit = settlement.units[number]
+        recent = unit.state == "certified" and now - unit.latest_vote < ballots.ENDORSED_BY_MS
+        return recent and settlement.manifest.shards > 1 and self.me in unit.votes
 
     def _say_anew(
         self, settlement: Settlement, number: int, now: Millis, written: set[FrameHash | None]

@@ -13,6 +13,7 @@ from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import Digest, PeerId
 from p2pfleet.core.model.job import Confidence, FixedQuorum, Trust
 from p2pfleet.core.rules.certificate import check_certificate
+from p2pfleet.core.rules.shards import units_of
 from p2pfleet.core.state.publisher.stalls import STALLED_MS
 from p2pfleet.core.state.volunteer.answers import COMPARE_RETRY_MS
 from p2pfleet.core.state.voting import ballots
@@ -271,3 +272,24 @@ def test_a_job_settles_among_four_kinds_of_processors_and_no_honest_one_is_blame
             assert known[machine.peer].contradicted == 0
     assert known[peer("mallory")].agreed == 0
     assert peer("mallory") == MALLORY
+
+
+@pytest.mark.parametrize("shards", [1, 2])
+def test_a_spare_voter_endorses_a_certified_answer_only_in_a_job_of_several_shards(shards) -> None:
+    bench, job = working(units=shards, shards=shards, comparison=Tolerance())
+    state = bench.node.jobs[job.job]
+    state.shards.home, state.shards.since = 0, {0: bench.now}
+    bench.meet(CAROL)
+    (unit,) = units_of(job.manifest.salt, shards, shards, 0)
+    bench.wait(11_000)
+    execute(bench, job, unit)
+    bench.wait(100)
+    bench.hear(*Poll(job.job).closed({BOB: {unit: BAD}, CAROL: {unit: BAD}}))
+    bench.wait(WINDOW_MS + 120)
+    asked = only(ef.Compare, bench.effects)
+    assert (bench.state(unit), ALICE in bench.unit(unit).votes) == ("certified", True)
+    assert len(asked) == shards - 1
+    for each in asked:
+        bench.tell(ev.Compared(job.job, unit, BAD, each.own, "same"))
+    made = [entry for entry in entries(bench.wait(1_100)) if isinstance(entry, ms.Endorse)]
+    assert [entry.digest for entry in made] == [BAD] * (shards - 1)

@@ -16,8 +16,6 @@ from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.state import NodeState
 
 BEHIND_MS = 30_000
-SUPPLIERS_MAX = 16
-"""Their uploads together fill a download line."""
 
 
 def look(node: NodeState, job: Job, now: Millis) -> list[Effect]:
@@ -93,7 +91,7 @@ def peer_targets(job: Job, present: Callable[[PeerId], bool], now: Millis) -> li
         if job.manifest.shards > 1:
             undecided, final = settlement.undecided, settlement.all_final
             visits = job.shards.visit(job.id, undecided, final, now, lacking)
-            suppliers = job.publisher.suppliers(settlement, present, kept)[:SUPPLIERS_MAX]
+            suppliers = job.publisher.suppliers(settlement, present, kept)
             return visits + _lasting(job, [*_feeders(job), *suppliers])
         relayed = job.relay.routes.get(0, ())
         voters = tuple([peer for peer in lacking.get(0, ()) if peer in relayed][:MATES_MAX])
