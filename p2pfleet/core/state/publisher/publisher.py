@@ -22,6 +22,8 @@ RETRY_MAX_MS = 30_000
 FETCHES_MAX = 1_024
 UNCHECKED_BYTES = 256 * 2**20
 """Output bytes requested at once, and during one execution that may expose their authors."""
+QUEUED_BYTES = 32 * 2**20
+"""Output bytes requested at once in a job of several shards: a few seconds of a home line."""
 FAILURES_LOST = 2
 WANTED_MAX = 1024
 REACH_MS = 180_000
@@ -41,7 +43,7 @@ class Publisher(msgspec.Struct):
 
     - ``wanted``: the units that wait for each output. It is ``ready`` to be requested, ``fetching``
       from some peers with its ``lengths``, or waits for ``retry_at``. No retry is due before
-      ``look_at``.
+      ``look_at``. ``queued_bytes`` is the sum of those lengths.
     - ``unreached``: since when no holder has been connected. That counts as a failure only after
       ``reach_ms``, because the publisher needs time to visit all shards.
     - ``unchecked_bytes``: requested since the judge had audited ``checked`` units.
@@ -60,6 +62,7 @@ class Publisher(msgspec.Struct):
     closing: bool = False
     look_at: Millis = Millis(0)
     lengths: dict[Digest, int] = {}
+    queued_bytes: int = 0
     unchecked_bytes: int = 0
     checked: int = 0
     stored: dict[Digest, bool] = {}
@@ -97,9 +100,9 @@ class Publisher(msgspec.Struct):
             self.look_at = min(self.retry_at.values(), default=now)
         audited = len(self.judge.audited) - self.judge.share.written
         if self.ready and (not self.judge.auditing or self.checked != audited):
-            self.unchecked_bytes, self.checked = sum(self.lengths.values()), audited
-        for digest in list(self.ready):
-            if len(self.fetching) >= FETCHES_MAX or self.unchecked_bytes >= UNCHECKED_BYTES:
+            self.unchecked_bytes, self.checked = self.queued_bytes, audited
+        for digest in () if self._is_full() else list(self.ready):
+            if self._is_full():
                 break
             del self.ready[digest]
             if digest in self.fetching or digest not in self.wanted:
@@ -128,9 +131,17 @@ class Publisher(msgspec.Struct):
                 continue
             self.fetching[digest], self.lengths[digest] = sources, length
             self.unchecked_bytes += length
+            self.queued_bytes += length
             ref = BlobRef(cid_from_sha256(digest), 0, length, bytes(digest))
             effects.append(Fetch(settlement.job, ref, sources))
         return effects
+
+    def _is_full(self) -> bool:
+        """Whether enough is requested. Where connections change, sources are chosen late."""
+        count = len(self.fetching)
+        if count >= FETCHES_MAX or self.unchecked_bytes >= UNCHECKED_BYTES:
+            return True
+        return bool(self.reach_ms) and count >= SUPPLIERS_MAX and self.queued_bytes >= QUEUED_BYTES
 
     def _again(self, digests: Iterable[Digest]) -> None:
         """Retry these outputs now."""
@@ -168,7 +179,7 @@ class Publisher(msgspec.Struct):
         """Note that an output is durably stored; return the units that waited for it."""
         digest = Digest(ref.sha256)
         self.fetching.pop(digest, None)
-        self.lengths.pop(digest, None)
+        self.queued_bytes -= self.lengths.pop(digest, 0)
         self.failures.pop(digest, None)
         self.unreached.pop(digest, None)
         self.judge.outputs.here[digest] = ref.length
@@ -185,7 +196,7 @@ class Publisher(msgspec.Struct):
     ) -> None:
         """Schedule a retry of a failed fetch. If its sources have gone, it is unreached instead."""
         digest = Digest(ref.sha256)
-        self.lengths.pop(digest, None)
+        self.queued_bytes -= self.lengths.pop(digest, 0)
         sources = self.fetching.pop(digest, None)
         if sources is None:
             return
@@ -241,7 +252,7 @@ class Publisher(msgspec.Struct):
             digest
             for digest, at in islice(self.unreached.items(), UNREACHED_A_LOOK)
             if at <= since and digest in self.wanted and digest not in self.fetching
-            if not any(map(here, self._voters(settlement, digest)[0]))
+            if not any(map(here, chain(self._voters(settlement, digest)[0], kept.get(digest, ()))))
         )
         return self._holders(settlement, digests, kept)
 

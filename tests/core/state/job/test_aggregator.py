@@ -10,6 +10,7 @@ from p2pfleet.core.rules import shards as rule
 from p2pfleet.core.state.job.aggregator import ShardAggregator
 from p2pfleet.core.state.job.shards import Shards
 from p2pfleet.core.state.node.handlers.shards import peer_targets
+from p2pfleet.core.state.publisher import publisher
 from p2pfleet.core.state.publisher.publisher import REACH_MS
 from tests.core.bench import Bench, only, publishing
 from tests.core.samples import (
@@ -20,6 +21,7 @@ from tests.core.samples import (
     PAULA,
     SAMPLE,
     Poll,
+    digest,
     manifest,
     peer,
     seal,
@@ -101,12 +103,12 @@ def test_voters_give_a_certified_output_to_the_aggregators_only(count):
     given = set()
     for machine in cluster.machines.values():
         job = machine.node.jobs[job_id]
-        for number, (digest, _) in job.volunteer.answers.known.items() if job.volunteer else ():
+        for number, (output, _) in job.volunteer.answers.known.items() if job.volunteer else ():
             unit, shard = job.settlement.units[number], job.settlement.shard(number)
             members = list(job.shards.members.get(shard, ()))
             lowest = rule.reporters(job.manifest.salt, shard, [machine.node.me, *members])
             for other in {*members, peer("a stranger")} - {*unit.votes}:
-                allowed = not job.holds_back(other, digest)
+                allowed = not job.holds_back(other, output)
                 assert allowed == (count == 4 and unit.state == "certified" and other in lowest)
                 given.add((unit.state, allowed))
     assert given >= {("open", False), ("certified", False), ("certified", count == 4)}
@@ -148,3 +150,17 @@ def test_a_fetch_whose_sources_were_disconnected_is_no_failure_at_first(gone, wa
     job.publisher.unreached[GOOD] = bench.now - waited_ms
     bench.tell(ev.BlobFailed(job.id, fetch.ref, "the connection was closed"))
     assert job.publisher.failures == failures
+
+
+@pytest.mark.parametrize(("shards", "fetches"), [(1, 20), (2, 16)])
+def test_where_connections_change_few_outputs_are_requested_at_once(shards, fetches, monkeypatch):
+    monkeypatch.setattr(publisher, "QUEUED_BYTES", 1)
+    bench, job, _ = publishing((), units=20 * shards, shards=shards)
+    poll = Poll(job)
+    for unit in rule.units_of(bench.settlement().manifest.salt, 20 * shards, shards, 0):
+        said = {who: {unit: digest(str(unit))} for who in (ALICE, BOB)}
+        bench.hear(*poll.closed(said))
+    asked = only(ef.Fetch, bench.effects)
+    assert len(asked) == fetches
+    more = only(ef.Fetch, bench.tell(ev.BlobArrived(job, asked[0].ref)))
+    assert len(more) == min(1, 20 - fetches)
