@@ -5,8 +5,10 @@ import pytest
 
 from p2pfleet.adapters.sandbox.inside.onnx_writer import node, write_model
 from p2pfleet.core.model.comparison import OutputTolerance
+from p2pfleet.core.model.job import Limits
 from p2pfleet.core.model.needs import BATCHES, CLASS, class_need
 from p2pfleet.core.rules.admission import table_fault
+from p2pfleet.core.state.job.neighbours import EVERYBODY, NEIGHBOURS
 from p2pfleet.core.wire.tables import needs_of
 from p2pfleet.jobs.submit.batching import Audience
 from p2pfleet.jobs.submit.pinning import pin_class
@@ -88,6 +90,21 @@ def test_a_job_that_needs_volunteers_of_0_1_0_stays_open_to_them(
     expected = {class_need(publisher.own_class)} if pinned else set()
     assert set(needs_of(draft.table)) - {BATCHES} == expected
     assert words in class_notes(draft)[0]
+
+
+@pytest.mark.parametrize(
+    ("terms", "connected", "step_ms"),
+    [
+        ({"own_cores": 1}, {}, NEIGHBOURS),
+        ({"own_cores": 0}, {}, EVERYBODY),
+        ({"own_cores": 1, "shards": 1}, {}, EVERYBODY),
+        ({"own_cores": 1}, {"most": Limits(2**20, 1_000, 2**20)}, EVERYBODY),
+    ],
+)
+def test_a_short_job_is_left_to_neighbours_that_can_run_it(publisher, terms, connected, step_ms):
+    publisher.connect(current=2, **connected)
+    draft = publisher.draft(QUANTISED, ROWS, audit=0, **terms)
+    assert draft.manifest.trust.step_ms == step_ms
 
 
 def test_a_publisher_without_a_class_pins_nothing():

@@ -73,13 +73,15 @@ class Publisher:
         self.durable: list[object] = []
         self.own_class = sandbox.report.capability.numeric_class
         self.run = run
-        self.members = SimpleNamespace(volunteers=list, offers={}, older={})
+        self.members = SimpleNamespace(volunteers=list, offers={}, older={}, here=bool)
         self.members.candidates = lambda: [*self.members.offers, *self.members.older]
         self.connect(current=2)
         self.node = SimpleNamespace(
             me=bytes(32), jobs={}, ended={}, clock_fault="", snapshot_for=lambda _: None,
             book=SimpleNamespace(knows=lambda _: True), membership=self.members,
-            consent=SimpleNamespace(description=None), crowd=lambda: len(self.members.volunteers()),
+            consent=SimpleNamespace(description=None, lists=lambda _: True),
+            standing=SimpleNamespace(served=lambda peer, model_class: True, proved=()),
+            crowd=lambda: len(self.members.volunteers()),
         )  # fmt: skip
         config = SimpleNamespace(
             network=SimpleNamespace(id=bytes(32), parameters=SimpleNamespace(testnet=True)),
@@ -97,9 +99,12 @@ class Publisher:
             partial(prepare, packs=self.packs, sandbox=sandbox, secret_of=sha256),
         )
 
-    def connect(self, current: int = 0, older: int = 0, numeric_class: bytes = b"") -> None:
-        offer = Offer(DEFAULT_NODE, accepted_needs(None, numeric_class or self.own_class), True)
+    def connect(
+        self, current: int = 0, older: int = 0, numeric_class: bytes = b"", most: Any = DEFAULT_NODE
+    ) -> None:
+        offer = Offer(most, accepted_needs(None, numeric_class or self.own_class), True)
         self.members.offers = {bytes([number]): (0, offer) for number in range(current)}
+        self.members.records = dict.fromkeys(self.members.offers, SimpleNamespace(slots=1))
         self.members.older = {bytes([255 - number]): True for number in range(older)}
 
     async def _publish(self, manifest: Manifest) -> None:
