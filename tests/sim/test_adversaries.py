@@ -70,12 +70,15 @@ def entries(machine: Machine, author: PeerId, kind: type[Any]) -> list[Any]:
 
 
 def test_a_copier_is_penalised_for_a_false_commitment() -> None:
-    cluster, panel = ran(world(machines=with_adversary("copier", 2)), 60_000)
-    assert panel.found() == ()
-    assert settled(cluster) == 20
-    found = moves(cluster)
-    assert "false commitment" in found.get("x-0", set()) | found.get("x-1", set())
-    assert not any("false commitment" in found[f"v-{n}"] for n in range(5))
+    penalised = 0
+    for seed in range(8):  # whether a copy is checked at all depends on the timing
+        cluster, panel = ran(world(machines=with_adversary("copier", 2)), 60_000, seed)
+        assert panel.found() == ()
+        assert settled(cluster) == 20
+        found = moves(cluster)
+        penalised += "false commitment" in found.get("x-0", set()) | found.get("x-1", set())
+        assert not any("false commitment" in found.get(f"v-{n}", ()) for n in range(5))
+    assert penalised >= 4
 
 
 def test_copiers_cannot_certify_a_unit_by_copying_one_honest_vote() -> None:

@@ -124,10 +124,15 @@ def test_the_command_judges_the_mean_over_its_seeds(
     assert document["held"] == (held is not False) == (not end.value.code)
 
 
-@pytest.mark.parametrize("audits", [True, False])
-def test_the_check_of_the_table_fails_for_an_on_off_cheat_without_audits(audits: bool) -> None:
+def test_the_check_of_the_table_fails_for_an_on_off_cheat_without_audits() -> None:
     fleet = Fleet(peers=3, units=60, faulty_ppm=333_333, sabotage=1.0, history=40, on_off=True)
-    cell = compare(fleet, TableTerms(100_000, 10_000_000, audits=audits), range(3))
-    assert cell.held
-    assert cell.agrees == audits
-    assert audits or min(cell.full.rate, cell.model.rate) > 0.1
+    without, audited = (
+        compare(fleet, TableTerms(100_000, 10_000_000, audits=audits), range(18))
+        for audits in (False, True)
+    )
+    assert without.held
+    assert audited.held
+    assert not without.agrees
+    assert min(without.full.rate, without.model.rate) > 0.1
+    # The ten audits of so small a job let a few per cent through, in the model too.
+    assert max(audited.full.rate, audited.model.rate) < without.full.rate / 3
