@@ -46,8 +46,8 @@ class Terms(TypedDict, total=False):
         window_s: Seconds a volunteer waits for other commitments before revealing its result. Raise
             it if volunteers differ in speed (default: 5, or the time of a longer batch).
         shards: Number of shards, each computed by its own volunteers (default: one per 16 connected
-            volunteers, and more for a long job). Raise it if the network is larger than this node
-            sees.
+            volunteers, more for a long job, two if the upload limits it). Raise it if the network
+            is larger than this node sees.
         batch: Number of units that are scheduled and sent together; each keeps its own result
             (default: up to 2 s of work, or 20 s in a long job). 1 turns batches off.
         expires_h: Hours until volunteers may discard the job (at most 30 days). Default: ``24.0``.

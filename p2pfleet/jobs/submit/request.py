@@ -195,8 +195,8 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     )] = None
     shards: Annotated[int | None, Term(
         f"Number of shards, each computed by its own volunteers (default: one per {CROWD} "
-        "connected volunteers, and more for a long job). Raise it if the network is larger than "
-        "this node sees.", 1, job.MAX_SHARDS, "NUMBER",
+        "connected volunteers, more for a long job, two if the upload limits it). Raise it if the "
+        "network is larger than this node sees.", 1, job.MAX_SHARDS, "NUMBER",
     )] = None
     batch: Annotated[int | None, Term(
         "Number of units that are scheduled and sent together; each keeps its own result "

@@ -1,7 +1,7 @@
 """Count the connected volunteers by what keeps each from a job (``protocol/offers.md``).
 
-A survey rests on what peers say of themselves. It feeds explanations and estimates, and no state
-machine reads it.
+A survey rests on what peers say of themselves. It feeds explanations, estimates and the plan of a
+new job, and no state machine reads it.
 """
 
 from __future__ import annotations
