@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -23,9 +24,11 @@ from p2pfleet.core.events import (
     UnitUnavailable,
 )
 from p2pfleet.core.model.ids import Digest, JobId, cid_from_sha256, cid_of, sha256
+from p2pfleet.core.wire.inputs import ABSENT, COMING, InputsRequest
 from p2pfleet.core.wire.tensors import digest_of
 from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.runtime.executor import output_writer
+from p2pfleet.runtime.executor.input_search import InputSharing
 from tests.adapters.sandbox.guarded import guarded, until
 from tests.runtime.fake_sandbox import FOREVER
 from tests.runtime.workbench import JOB, ME, bench, job_of, ref_to
@@ -281,3 +284,16 @@ async def test_an_output_that_cannot_be_kept_is_the_units_bad_luck(
         assert not there.executor.is_unregistered(cid_of(INPUT * 2))
         there.act(Execute(JOB, 0, ()))
         await there.next(UnitExecuted)
+
+
+@guarded()
+async def test_a_publisher_with_a_full_line_says_that_the_inputs_are_coming(
+    packs: FilePacks,
+) -> None:
+    peers, busy = SimpleNamespace(), {OWN_JOB}
+    sharing = InputSharing(peers, None, None, None, busy.__contains__)
+    async with bench(packs, sharing=sharing):
+        request = InputsRequest(OWN_JOB, (0, 1), fetch=False)
+        assert await peers.answer(ME, request) == (COMING, COMING)
+        busy.clear()
+        assert await peers.answer(ME, request) == (ABSENT, ABSENT)

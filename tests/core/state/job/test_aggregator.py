@@ -8,6 +8,7 @@ from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.rules import shards as rule
 from p2pfleet.core.state.job.aggregator import ShardAggregator
+from p2pfleet.core.state.job.anti_entropy import VISITED_SUMMARY_MS, FrameSync
 from p2pfleet.core.state.job.shards import Shards
 from p2pfleet.core.state.node.handlers.shards import peer_targets
 from p2pfleet.core.state.publisher import publisher
@@ -164,3 +165,18 @@ def test_where_connections_change_few_outputs_are_requested_at_once(shards, fetc
     assert len(asked) == fetches
     more = only(ef.Fetch, bench.tell(ev.BlobArrived(job, asked[0].ref)))
     assert len(more) == min(1, 20 - fetches)
+
+
+def test_the_publisher_asks_for_frames_less_often_while_the_answers_repeat():
+    bench, job, _ = publishing((), units=40, shards=4)
+    job = bench.node.jobs[job]
+    sync = FrameSync()
+
+    def pause(repeated):
+        for _ in range(repeated):
+            sync.heard(new=False)
+        now = sync.round_at
+        sync.periodic(job, (), now)
+        return (sync.due_at - now) / VISITED_SUMMARY_MS
+
+    assert [pause(repeated) for repeated in (0, 100, 100, 0, 0, 0, 0)] == [1, 2, 4, 3, 2, 1, 1]
