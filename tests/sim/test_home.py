@@ -15,9 +15,9 @@ from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.core.model.ids import cid_of
 from p2pfleet.jobs.submit import packing
 from p2pfleet.runtime import uploads
-from p2pfleet.runtime.executor import input_cache, input_search
+from p2pfleet.runtime.executor import cached_weights, input_cache, input_search
 from p2pfleet.sim import network
-from p2pfleet.sim.home import inputs, jobs, transfers
+from p2pfleet.sim.home import computer, inputs, jobs, transfers
 from p2pfleet.sim.home import run as running
 from p2pfleet.sim.home.run import Home, Result, run
 from p2pfleet.sim.home.setting import WORKLOADS, Setting, Workload
@@ -156,6 +156,7 @@ def test_the_rules_for_transfers_are_those_of_real_nodes() -> None:
     assert 1000 * config.room_every_s == running.TURNOVER_MS
     assert config.target_peers == running.TARGET_PEERS
     assert config.max_peers == network.CONNECTIONS_MAX
+    assert computer.WEIGHTS_AT_ONCE == cached_weights.WEIGHTS_AT_ONCE
     executor = vars(uploads) | vars(input_cache) | vars(input_search)
     for name, value in vars(inputs).items():
         if name.endswith("_MS") and "PER" not in name:

@@ -16,7 +16,7 @@ from p2pfleet.core.wire.weights_range import TRAILER_BYTES, trailer, without_tra
 from p2pfleet.jobs.tasks import prepare_task
 from p2pfleet.jobs.tasks.embed import Embed
 from p2pfleet.ports.bulk import BlobNotFound
-from p2pfleet.runtime.executor.cached_weights import fetch_model
+from p2pfleet.runtime.executor.cached_weights import WEIGHTS_AT_ONCE, fetch_model, fetch_weights
 from tests.jobs.tasks.tiny import text_model, tokens_of, unit
 
 MIB = 2**20
@@ -147,3 +147,37 @@ def test_real_volunteers_compute_another_pooling_without_the_weights(tmp_path):
             np.testing.assert_allclose(found[0], unit(pool(tokens_of("green cat"))), atol=1e-5)
             moved = client.status()["traffic_today"]["used_mb"] - before
             assert moved > 4 if pooling == "mean" else moved < 1
+
+
+def fetched(numbers, failing=None):
+    """Return the second at which each blob's fetch began, and the error that ended all."""
+    refs = [BlobRef(cid_of(bytes([n])), 0, n, sha256(bytes([n]))) for n in numbers]
+    began = []
+
+    async def fetch(ref):
+        began.append((ref.length, trio.current_time()))
+        await trio.sleep(0.5 if ref.length == failing else 1)
+        if ref.length == failing:
+            raise BlobNotFound("nobody has it")
+
+    async def main():
+        try:
+            await fetch_weights(refs, fetch)
+        except BlobNotFound as error:
+            return str(error), trio.current_time()
+        return None, trio.current_time()
+
+    ended = trio.run(main, clock=MockClock(autojump_threshold=0))
+    return sorted(began), ended
+
+
+def test_weight_blobs_are_fetched_a_few_at_a_time_and_equal_ones_once():
+    began, ended = fetched([1, 1, *range(2, 10)])
+    assert began == [(n, (n - 1) // WEIGHTS_AT_ONCE) for n in range(1, 10)]
+    assert ended == (None, 3)
+
+
+def test_a_missing_weight_blob_ends_the_other_downloads_with_its_own_error():
+    began, ended = fetched(range(1, 10), failing=2)
+    assert [n for n, _ in began] == [1, 2, 3, 4]
+    assert ended == ("nobody has it", 0.5)

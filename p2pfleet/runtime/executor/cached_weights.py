@@ -1,11 +1,11 @@
-"""Download only the graph of a model whose weights came with an earlier model.
+"""Download a model's weights, but not those that came with an earlier model.
 
 See ``protocol/weights.md``. The model is treated as opaque bytes but for its trailer.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
 import trio
@@ -23,6 +23,29 @@ MAX_GRAPH_BYTES = 16 * 2**20
 TRAILER_TIMEOUT_S = 5.0
 GRAPH_TIMEOUT_S = 30.0
 PEERS_ASKED_FIRST = 3
+WEIGHTS_AT_ONCE = 4
+"""Keeps the publisher sending new pieces while volunteers exchange the last ones of a blob."""
+
+
+async def fetch_weights(
+    blobs: Sequence[BlobRef], fetch: Callable[[BlobRef], Awaitable[None]]
+) -> None:
+    """Fetch separate weight blobs in order, a few at a time. The first failure ends all."""
+    waiting, failures = iter(dict.fromkeys(blobs)), list[Exception]()
+
+    async def work() -> None:
+        try:
+            for ref in waiting:
+                await fetch(ref)
+        except Exception as error:
+            failures.append(error)
+            nursery.cancel_scope.cancel()
+
+    async with trio.open_nursery() as nursery:
+        for _ in blobs[:WEIGHTS_AT_ONCE]:
+            nursery.start_soon(work)
+    if failures:
+        raise failures[0]
 
 
 async def fetch_model(

@@ -45,7 +45,7 @@ from p2pfleet.runtime.crypto.private_jobs import KeyBox
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.executor.batcher import IN_MEMORY_BYTES, Batcher, Failed, Work, fetch_together
 from p2pfleet.runtime.executor.batches import WITHHELD
-from p2pfleet.runtime.executor.cached_weights import fetch_model
+from p2pfleet.runtime.executor.cached_weights import fetch_model, fetch_weights
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.input_cache import POLL_S
 from p2pfleet.runtime.executor.input_search import InputSharing
@@ -364,8 +364,9 @@ class Executor:
             await fetch_model(
                 effect.job, model, effect.sources, self._packs, self._bulk, self.fetch
             )
-            for ref in weights:
-                await self.fetch(effect.job, ref, effect.sources, swarm=not own)
+            await fetch_weights(
+                weights, partial(self.fetch, effect.job, sources=effect.sources, swarm=not own)
+            )
             # The core relies on the declared lengths, and no download checked those of cached
             # blobs.
             for ref in (model, table, *weights):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -21,6 +21,7 @@ from p2pfleet.sim.home.setting import Setting, Workload
 from p2pfleet.sim.home.transfers import Blob, Bulk
 from p2pfleet.sim.machine import EVENTS_MAX, Machine
 
+WEIGHTS_AT_ONCE = 4
 DRAFT_TOKEN_BYTES = 2
 
 
@@ -128,7 +129,8 @@ class Executor(Compute):
         match effect:
             case ef.OpenJob(job=job):
                 plan = self.jobs[job]
-                self._fetch_model(effect, iter((plan.table, plan.graph, *plan.weights)), True)
+                stages = [plan.table], [plan.graph], plan.weights
+                self._fetch_model(effect, [blobs for blobs in stages if blobs])
             case ef.Fetch(job=job, ref=ref):
                 plan, digest = self.jobs[job], Digest(ref.sha256)
                 blob = plan.blobs.get(digest) or plan.output(digest, ref.length)
@@ -186,16 +188,31 @@ class Executor(Compute):
 
         self.host.bulk.fetch(blob, sources, ended, keep)
 
-    def _fetch_model(self, effect: ef.OpenJob, blobs: Iterator[Blob], arrived: bool) -> None:
-        job = effect.job
-        if not arrived:
-            self.host.tell(ev.JobUnavailable(job, "nobody here has the model", final=False))
-        elif (blob := next(blobs, None)) is not None:
-            sources = (*effect.sources, *self.host.bulk.connected())
-            self._fetch(job, blob, sources, partial(self._fetch_model, effect, blobs))
-        else:
-            ms = 0 if self._loaded or not self.host.number else self.host.common.workload.load_ms
+    def _fetch_model(self, effect: ef.OpenJob, stages: Sequence[Sequence[Blob]]) -> None:
+        """Fetch the blobs of each stage, a few at a time, then load the model."""
+        job, host = effect.job, self.host
+        if not stages:
+            ms = 0 if self._loaded or not host.number else host.common.workload.load_ms
             self.for_job(job, (ms, ms), self._opened, effect)
+            return
+        waiting, outcomes = list(stages[0]), list[bool]()
+
+        def start() -> None:
+            self._fetch(job, waiting.pop(0), (*effect.sources, *host.bulk.connected()), ended)
+
+        def ended(arrived: bool) -> None:
+            if not all(outcomes):
+                return
+            outcomes.append(arrived)
+            if not arrived:
+                host.tell(ev.JobUnavailable(job, "nobody here has the model", final=False))
+            elif waiting:
+                start()
+            elif len(outcomes) == len(stages[0]):
+                self._fetch_model(effect, stages[1:])
+
+        for _ in waiting[:WEIGHTS_AT_ONCE]:
+            start()
 
     def _opened(self, effect: ef.OpenJob) -> None:
         job, plan, own = effect.job, self.jobs[effect.job], not self.host.number
