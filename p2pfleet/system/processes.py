@@ -34,7 +34,9 @@ else:
     _NEEDED: tuple[str, ...] = ()
 
 _MAC_OPEN_FILES: Final = 4096
-_M_ARENA_MAX: Final = -8  # malloc.h
+_M_TRIM_THRESHOLD: Final = -1  # malloc.h
+_M_MMAP_THRESHOLD: Final = -3
+_M_ARENA_MAX: Final = -8
 
 
 def needed_environment() -> dict[str, str]:
@@ -135,9 +137,10 @@ def open_files_limit(pid: int = 0) -> int | None:
 
 
 def use_few_arenas() -> None:
-    """Limit glibc to two malloc arenas instead of eight per core.
+    """Limit glibc to two malloc arenas instead of eight per core, and keep large blocks out.
 
     Blocking work runs in any free thread, so every arena would grow to the largest allocation.
+    By default, blocks of up to 32 MiB come from the arenas, and batches would fragment them.
     """
     if sys.platform == "linux":
         import ctypes
@@ -145,3 +148,5 @@ def use_few_arenas() -> None:
         mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
         if mallopt is not None:
             mallopt(_M_ARENA_MAX, 2)
+            mallopt(_M_MMAP_THRESHOLD, 4 * 2**20)
+            mallopt(_M_TRIM_THRESHOLD, 32 * 2**20)  # it no longer follows the threshold above
