@@ -47,7 +47,7 @@ from p2pfleet.runtime.executor.inputs import packs_known
 from p2pfleet.runtime.inbound import receive
 from p2pfleet.runtime.offers import watch_offers
 from p2pfleet.runtime.restore import restore
-from p2pfleet.system.processes import lift_open_files_limit, use_few_arenas
+from p2pfleet.system.processes import lift_open_files_limit, tune_malloc
 
 STOP_S = 1.5
 
@@ -91,7 +91,7 @@ async def open_node(
             "Start a testnet with a lying node: p2pfleet testnet up --liars 1",
         )
     configs = project_configs(config) if projects else [config]
-    use_few_arenas()
+    tune_malloc()
     lift_open_files_limit()
     async with AsyncExitStack() as stack:
         folders = [await stack.enter_async_context(_open_folder(one)) for one in configs]

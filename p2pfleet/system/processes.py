@@ -136,7 +136,7 @@ def open_files_limit(pid: int = 0) -> int | None:
     return most
 
 
-def use_few_arenas() -> None:
+def tune_malloc() -> None:
     """Limit glibc to two malloc arenas instead of eight per core, and keep large blocks out.
 
     Blocking work runs in any free thread, so every arena would grow to the largest allocation.

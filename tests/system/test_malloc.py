@@ -10,9 +10,9 @@ import pytest
 
 PROGRAM = """
 import psutil
-from p2pfleet.system.processes import use_few_arenas
+from p2pfleet.system.processes import tune_malloc
 
-use_few_arenas()
+tune_malloc()
 bytearray(30 * 2**20)  # by default, freeing this moves smaller blocks into the arena
 before = psutil.Process().memory_info().rss
 blocks = [b"x" * size for _ in range(10) for size in (10 * 2**20, 2**20)]

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import hashlib
 from collections import deque
-from collections.abc import Awaitable, Callable, Hashable, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
 from typing import Final, Generic, TypeVar
+
+import trio
 
 from p2pfleet.core.events import Event
 from p2pfleet.core.model.ids import Cid, JobId, PeerId
@@ -27,6 +29,24 @@ Failed = Callable[[str], Sequence[Event]]
 """Makes the events that report an unexpected exception to the core."""
 Start = Callable[[JobId, Work, Failed], object]
 """Starts a task that ends with its job."""
+
+
+async def run_all(tasks: Iterable[Callable[[], Awaitable[None]]]) -> None:
+    """Run ``tasks`` concurrently. The first error cancels the rest, and is raised as itself."""
+    errors: list[Exception] = []
+
+    async def run(task: Callable[[], Awaitable[None]]) -> None:
+        try:
+            await task()
+        except Exception as error:
+            errors.append(error)
+            nursery.cancel_scope.cancel()
+
+    async with trio.open_nursery() as nursery:
+        for task in tasks:
+            nursery.start_soon(run, task)
+    if errors:
+        raise errors[0]
 
 
 class Batcher(Generic[T]):

@@ -6,9 +6,8 @@ import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 from typing import Final
-
-import trio
 
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.job import Limits, RunOptions
@@ -21,6 +20,7 @@ from p2pfleet.core.wire.batches import (
     failure,
 )
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, SandboxJob
+from p2pfleet.runtime.executor.batcher import run_all
 
 Lend = Callable[[bool], AbstractAsyncContextManager[SandboxJob]]
 """Lends a child with the model loaded; with ``True``, one that has run nothing yet.
@@ -136,20 +136,7 @@ async def _spread(
         return whole
     starts = range(0, len(bundles), size)
     parts = [_Run(bundles[at : at + size], limits, room, own=True) for at in starts]
-    errors: list[Exception] = []
-
-    async def finish(part: _Run) -> None:
-        try:
-            await part.finish(lend)
-        except Exception as error:  # callers expect one error, not a group
-            errors.append(error)
-            nursery.cancel_scope.cancel()
-
-    async with trio.open_nursery() as nursery:
-        for part in parts:
-            nursery.start_soon(finish, part)
-    if errors:
-        raise errors[0]
+    await run_all(partial(part.finish, lend) for part in parts)
     for part in parts:
         whole.extend(part)
     return whole

@@ -15,7 +15,7 @@ from p2pfleet.core.model.ids import JobId, PeerId, cid_from_sha256, cid_of
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.wire.weights_range import MIN_WEIGHTS_BYTES, TRAILER_BYTES, weights_range
 from p2pfleet.ports.bulk import BlobNotFound, Bulk, Packs
-from p2pfleet.runtime.executor.batcher import fetch_unchecked
+from p2pfleet.runtime.executor.batcher import fetch_unchecked, run_all
 from p2pfleet.runtime.executor.inputs import Fetch
 
 MAX_GRAPH_BYTES = 16 * 2**20
@@ -31,21 +31,13 @@ async def fetch_weights(
     blobs: Sequence[BlobRef], fetch: Callable[[BlobRef], Awaitable[None]]
 ) -> None:
     """Fetch separate weight blobs in order, a few at a time. The first failure ends all."""
-    waiting, failures = iter(dict.fromkeys(blobs)), list[Exception]()
+    waiting = iter(dict.fromkeys(blobs))
 
     async def work() -> None:
-        try:
-            for ref in waiting:
-                await fetch(ref)
-        except Exception as error:
-            failures.append(error)
-            nursery.cancel_scope.cancel()
+        for ref in waiting:
+            await fetch(ref)
 
-    async with trio.open_nursery() as nursery:
-        for _ in blobs[:WEIGHTS_AT_ONCE]:
-            nursery.start_soon(work)
-    if failures:
-        raise failures[0]
+    await run_all(work for _ in blobs[:WEIGHTS_AT_ONCE])
 
 
 async def fetch_model(

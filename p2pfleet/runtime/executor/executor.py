@@ -1,4 +1,4 @@
-"""The executor: fetches blobs, runs units in children and stores their outputs.
+"""The executor: opens jobs, and passes their effects to downloads, pipelines and checks.
 
 It carries out the core's job effects and replies with events. Each job has a ``JobPipeline``, and
 outputs are durable before they are reported. An unexpected exception fails the unit or job, never
@@ -25,7 +25,6 @@ from p2pfleet.core.model.ids import (
     JobId,
     NetworkId,
     PeerId,
-    cid_from_sha256,
     cid_sha256,
     sha256,
 )
@@ -36,22 +35,22 @@ from p2pfleet.core.rules.consent import unaccepted
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.inputs import ABSENT, COMING, InputsRequest
 from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.core.wire.names import SMALL_RANGE_BYTES
 from p2pfleet.core.wire.tables import decode_table, needs_of, options_of
 from p2pfleet.ports.bulk import BlobNotFound, Bulk, Packs
 from p2pfleet.ports.sandbox import Backend, Sandbox
 from p2pfleet.ports.traffic import UNLIMITED, OverBudget, TrafficLimit
 from p2pfleet.runtime.crypto.private_jobs import KeyBox
 from p2pfleet.runtime.disk import DiskWatch
-from p2pfleet.runtime.executor.batcher import IN_MEMORY_BYTES, Batcher, Failed, Work, fetch_together
+from p2pfleet.runtime.executor.batcher import Batcher, Failed, Work
 from p2pfleet.runtime.executor.batches import WITHHELD
 from p2pfleet.runtime.executor.cached_weights import fetch_model, fetch_weights
+from p2pfleet.runtime.executor.downloads import Downloads
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.input_cache import POLL_S
 from p2pfleet.runtime.executor.input_search import InputSharing
 from p2pfleet.runtime.executor.inputs import Inputs, packs_known
 from p2pfleet.runtime.executor.item_checks import ItemChecker, check_items, judge_tie, unable
-from p2pfleet.runtime.executor.output_writer import OutputWriter, Submit, keep_together
+from p2pfleet.runtime.executor.output_writer import OutputWriter, Submit
 from p2pfleet.runtime.executor.outputs import UNAVAILABLE, Outputs, ReadOutputs, unchecked
 from p2pfleet.runtime.executor.pipeline import JobPipeline
 from p2pfleet.runtime.executor.pipeline.job import OpenedJob, PipelineContext
@@ -65,9 +64,7 @@ from p2pfleet.runtime.power.metering import Metering
 
 log = logging.getLogger(__name__)
 
-FETCHES_AT_ONCE = 8
 NOT_CHOSEN = "the job is private, and its publisher chose other volunteers"
-MEDIUM_AT_ONCE = 16
 
 ExecutorEffect = (
     ef.OpenJob
@@ -149,11 +146,6 @@ class Executor:
         self._own_children = WorkerPool(own, own_cores, Governor(), None, own_memory_bytes)
         self._outputs = Outputs(packs, bulk, me, network, declared_outputs, is_quantised)
         self._challenges = StorageChallenges(packs, bulk)
-        self._fetches = trio.CapacityLimiter(FETCHES_AT_ONCE)
-        self._fetches_small = Batcher(self._start, self._fetch_together, not_fetched)
-        self._fetches_medium = Batcher(
-            self._start, self._fetch_together, not_fetched, MEDIUM_AT_ONCE
-        )
         self._checks: Batcher[ef.CheckCommitments] = Batcher(
             self._start, self._check, lambda each, why: unchecked(each)
         )
@@ -164,10 +156,10 @@ class Executor:
         self._leaving: set[JobId] = set()
         self._traffic = traffic
         self._unit_bytes: dict[JobId, int] = {}  # a unit's transfer that did not fit
-        self.refused: dict[JobId, str] = {}
-        """Why a job's blobs cannot be kept here for now: the disk quota, above all."""
         self._nursery: trio.Nursery | None = None
         self._disk = disk or DiskWatch()
+        self._downloads = Downloads(packs, bulk, self._disk, self._start, submit)
+        self.fetch, self.refused = self._downloads.fetch, self._downloads.refused
         self._writer = OutputWriter(
             packs,
             self._pipelines.keys(),
@@ -246,7 +238,7 @@ class Executor:
             case ef.CheckCommitments():
                 self._checks.add(effect.job, effect)
             case ef.Fetch():
-                self._begin_fetch(effect)
+                self._downloads.begin(effect)
             case ef.OpenJob(job=job):
                 opening = partial(self._open, effect)
                 self._start(job, opening, lambda why: [ev.JobUnavailable(job, why, final=True)])
@@ -425,78 +417,6 @@ class Executor:
         self._unit_bytes[job] = error.length
         return ev.JobUnavailable(job, str(error), final=False)
 
-    async def fetch(
-        self, job: JobId, ref: BlobRef, sources: Sequence[PeerId], swarm: bool = False
-    ) -> None:
-        """Download a range to disk and pin it for the job. Raises BlobNotFound, P2pfleetError."""
-        cid = cid_from_sha256(ref.sha256)
-        try:
-            # Pin first, so that the blob cannot be evicted between its arrival and its use.
-            await trio.to_thread.run_sync(self._packs.pin, bytes(job), [cid])
-            if not await trio.to_thread.run_sync(self._packs.has, cid):
-                async with self._fetches:
-                    blob = await trio.to_thread.run_sync(self._packs.partial, ref)
-                    await self._bulk.fetch(blob, sources, swarm)
-        except DiskTrouble as error:
-            self._disk.report(error)
-            raise
-
-    def _begin_fetch(self, effect: ef.Fetch) -> None:
-        ref = effect.ref
-        whole = ref.cid == cid_from_sha256(ref.sha256)
-        if not (whole and effect.sources and ref.length <= IN_MEMORY_BYTES):
-            self._fetch_alone(effect)
-        elif ref.length <= SMALL_RANGE_BYTES:
-            self._fetches_small.add(effect.job, effect, effect.sources[0])
-        else:
-            self._fetches_medium.add(effect.job, effect, effect.sources[0])
-
-    def _fetch_alone(self, effect: ef.Fetch) -> None:
-        fetch = partial(self._fetch, effect)
-        self._start(effect.job, fetch, lambda why: [not_fetched(effect, why)])
-
-    async def _fetch(self, effect: ef.Fetch) -> list[ev.Event]:
-        try:
-            await self.fetch(effect.job, effect.ref, effect.sources)
-        except (BlobNotFound, P2pfleetError) as error:
-            log.debug("blob %s: %s", effect.ref.sha256.hex()[:16], error)
-            if isinstance(error, P2pfleetError):
-                self.refused[effect.job] = str(error)
-            return [not_fetched(effect, str(error)[:300])]
-        self.refused.pop(effect.job, None)
-        return [ev.BlobArrived(effect.job, effect.ref)]
-
-    async def _fetch_together(self, job: JobId, effects: Sequence[ef.Fetch]) -> None:
-        """Download several blobs from their common first source, and store them together.
-
-        Those that it lacks are then fetched one by one, from all their sources.
-        """
-        wanted = {effect.ref.cid: effect for effect in effects}
-        source = effects[0].sources[0]
-        try:
-            here = await trio.to_thread.run_sync(self._packs.pin_present, bytes(job), list(wanted))
-            lacking = [effect.ref for cid, effect in wanted.items() if cid not in here]
-            async with self._fetches:  # bounds the memory, however many sources there are
-                found = await fetch_together(self._bulk, lacking, source)
-                if found:
-                    blobs = {ref.cid: data for ref, data in found}
-                    await trio.to_thread.run_sync(keep_together, self._packs, job, blobs)
-            here.update([ref.cid for ref, _ in found])
-        except P2pfleetError as error:
-            if isinstance(error, DiskTrouble):
-                self._disk.report(error)
-            self.refused[job] = str(error)
-            for effect in effects:
-                await self._submit(ev.BlobFailed(job, effect.ref, str(error)[:300]))
-            return
-        if here:
-            self.refused.pop(job, None)
-        for cid, effect in wanted.items():
-            if cid in here:
-                await self._submit(ev.BlobArrived(job, effect.ref))
-            else:
-                self._fetch_alone(effect)
-
     # ---- stored outputs -----------------------------------------------------------------------
 
     async def _check(self, job: JobId, effects: Sequence[ef.CheckCommitments]) -> None:
@@ -556,8 +476,8 @@ class Executor:
         scopes = self._scopes.pop(job, [])
         for scope in scopes:
             scope.cancel()
-        for batcher in (self._fetches_small, self._fetches_medium, self._checks):
-            batcher.forget(job)
+        self._downloads.forget(job)
+        self._checks.forget(job)
         if job in self._pipelines:
             self._pipelines.pop(job).queue.shut()
         self._checkers.pop(job, None)
@@ -609,11 +529,6 @@ def log_unexpected(job: JobId, error: Exception, confidential: bool) -> str:
         return f"{kind}: {WITHHELD}"
     log.error("unexpected error in job %s", job.hex()[:8], exc_info=error)
     return f"{kind}: {error}"[:300]
-
-
-def not_fetched(effect: ef.Fetch, why: str) -> ev.BlobFailed:
-    """Return the event for a failed ``Fetch``."""
-    return ev.BlobFailed(effect.job, effect.ref, why)
 
 
 def compared(effect: ef.Compare, verdict: str) -> ev.Compared:
