@@ -16,6 +16,7 @@ from typing import Final
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.durable_file import make_folder, os_errors_explained, replace_file
 from p2pfleet.system.files import cache_folder
+from p2pfleet.system.tls import client_context, distrust
 
 VERSION: Final = "1.31.1"
 ARCHIVE: Final = f"onnxruntime-web-{VERSION}.tgz"
@@ -96,8 +97,11 @@ def _download(folder: Path) -> bytes:
     import httpx
 
     url, archive = f"{registry()}/onnxruntime-web/-/{ARCHIVE}", bytearray()
+    advice = _advice(folder)
     try:
-        with httpx.stream("GET", url, follow_redirects=True, timeout=30) as response:
+        with httpx.stream(
+            "GET", url, verify=client_context(), follow_redirects=True, timeout=30
+        ) as response:
             if response.is_success:
                 for chunk in response.iter_bytes():
                     archive += chunk
@@ -107,9 +111,11 @@ def _download(folder: Path) -> bytes:
             reason = f"status {response.status_code}"
     except (httpx.HTTPError, httpx.InvalidURL, OSError) as error:
         reason = str(error) or type(error).__name__
+        if refused := distrust(error, "the registry's operator"):
+            reason, advice = refused.reason, f"{refused.advice} {advice}"
     shown = re.sub(r"//[^/]*@", "//", url)  # without a password
     raise P2pfleetError(
-        f"The engine for browser tabs cannot be downloaded from {shown}: {reason}.", _advice(folder)
+        f"The engine for browser tabs cannot be downloaded from {shown}: {reason}.", advice
     )
 
 

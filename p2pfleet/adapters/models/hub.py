@@ -12,6 +12,7 @@ from urllib.parse import quote, unquote
 
 from huggingface_hub import constants, errors, get_hf_file_metadata, hf_hub_download, hf_hub_url
 from huggingface_hub.utils import (
+    _http,
     build_hf_headers,
     hf_raise_for_status,
     http_backoff,
@@ -24,6 +25,7 @@ from p2pfleet.adapters.models.reading import check_size, check_weights, read_fil
 from p2pfleet.adapters.models.side_files import is_inside, side_file_names
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.durable_file import replace_file
+from p2pfleet.system.tls import client_context, distrust
 
 _SPEC = re.compile(r"hf:(?://)?([^/@]+(?:/[^/@]+)?)(?:@([^/]+))?(?:/(.*))?")
 _COMMIT = re.compile(r"[0-9a-f]{40}")
@@ -65,6 +67,7 @@ class HubRepository:
         self.spec = reference.spec
         self._reference, self._progress = reference, progress
         self._outage: Exception | None = None
+        _use_our_roots()
         name = quote(f"{reference.repository}@{reference.revision}", safe="")
         record = Path(constants.HF_ASSETS_CACHE, "p2pfleet", f"{name}.json")
         try:
@@ -110,6 +113,8 @@ class HubRepository:
     def _unavailable(self, what: str, error: Exception) -> P2pfleetError:
         reason = (str(error).strip() or type(error).__name__).splitlines()[0].rstrip(".")
         remedy = "Check the network connection and the free disk space, then try again"
+        if refused := distrust(error, "the hub's operator"):
+            reason, remedy = refused.reason, refused.advice.rstrip(".")
         return P2pfleetError(
             f"{self.spec} cannot be downloaded, and {what} is not in the cache "
             f"{constants.HF_HUB_CACHE}: {reason}.",
@@ -146,6 +151,21 @@ def open_repository(spec: str, *, progress: bool) -> HubRepository:
     if reference.file:
         raise usage_error(f"{spec} names a file.", f"Name the model as {reference.spec}")
     return HubRepository(reference, progress)
+
+
+def _use_our_roots() -> None:
+    """Give the hub's client our root certificates, unless the program has set its own client."""
+    default = getattr(_http, "default_client_factory", None)
+    if default is None or getattr(_http, "_GLOBAL_CLIENT_FACTORY", None) is not default:
+        return
+
+    def client() -> Any:
+        with default() as usual:  # of httpx or of httpx2, by the library's version
+            kept = ("event_hooks", "follow_redirects", "timeout")
+            options = {name: getattr(usual, name) for name in kept}
+        return type(usual)(verify=client_context(), **options)
+
+    _http.set_client_factory(client)
 
 
 def _parse(spec: str) -> _Reference:

@@ -22,6 +22,7 @@ from msgspec import Meta
 
 from p2pfleet.adapters.telemetry.secret_files import Secret, read_secret
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.system.tls import client_context, distrust
 
 if TYPE_CHECKING:
     from paho.mqtt.client import Client
@@ -176,7 +177,7 @@ class BrokerLink:
         if self._broker.user:
             client.username_pw_set(self._broker.user, self.secret.value or None)
         if self._broker.tls:
-            context = ssl.create_default_context(cafile=self._broker.ca_file or None)
+            context = client_context(self._broker.ca_file)
             if self._broker.cert_file:
                 context.load_cert_chain(self._broker.cert_file, self._broker.key_file)
             client.tls_set_context(context)
@@ -331,13 +332,8 @@ _CHECK = "The node retries automatically; check that the broker is running."
 
 
 def _unreached(broker: Broker, error: OSError) -> Ended:
-    if isinstance(error, ssl.SSLCertVerificationError):
-        return Ended(
-            f"The certificate of the broker at {broker.where} is not trusted: "
-            f"{error.verify_message}.",
-            "Set ca_file to the broker's certificate authority, and host to a name in its "
-            "certificate.",
-        )
+    if refused := distrust(error, "the broker's operator", "ca_file"):
+        return Ended(f"The broker at {broker.where} is refused: {refused.reason}.", refused.advice)
     if isinstance(error, ssl.SSLError):
         return Ended(
             f"The broker at {broker.where} does not speak TLS as expected.",

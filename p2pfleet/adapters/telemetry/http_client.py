@@ -13,6 +13,8 @@ import msgspec
 import trio
 from msgspec import Meta
 
+from p2pfleet.system.tls import client_context, distrust
+
 if TYPE_CHECKING:
     import httpx
 
@@ -62,6 +64,7 @@ def client() -> httpx.AsyncClient:
     import httpx
 
     return httpx.AsyncClient(
+        verify=client_context(),
         timeout=10.0,
         follow_redirects=False,
         trust_env=False,
@@ -105,6 +108,8 @@ async def ask(
             f"{host} does not answer in time.", "The node retries automatically."
         ) from None
     except (httpx.HTTPError, httpx.InvalidURL, httpx.StreamError, OSError, ValueError) as error:
+        if refused := distrust(error, "its operator"):
+            raise NoAnswer(f"{host} is refused: {refused.reason}.", refused.advice) from None
         why = str(error).rstrip(".") or type(error).__name__
         raise NoAnswer(f"{host} cannot be reached: {why}.", "Check the address.") from None
     try:

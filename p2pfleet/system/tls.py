@@ -1,0 +1,100 @@
+"""The root certificates of every TLS client, and what to do about a certificate that they refuse.
+
+Python's own default is not enough: python.org's build for macOS has no roots, and Windows fetches
+a root only when its own verifier needs it. Connections between nodes use no certificate authority.
+"""
+
+from __future__ import annotations
+
+import os
+import ssl
+import sys
+from typing import NamedTuple
+
+# For a Python whose OpenSSL was built for another distribution.
+BUNDLES = (
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
+    "/etc/ssl/ca-bundle.pem",
+    "/etc/ssl/cert.pem",
+)
+# The codes of OpenSSL, then of Windows, then of macOS.
+_OUT_OF_DATE = (9, 10, 0x800B0101, -67818, -67819)
+_OTHER_NAME = (62, 64, 0x800B010F, -67602)
+
+
+class Distrust(NamedTuple):
+    """Why a certificate is refused, as a clause that starts with "its", and the remedy."""
+
+    reason: str
+    advice: str
+
+
+def client_context(ca_file: str | None = None) -> ssl.SSLContext:
+    """Return a new context that trusts the system's roots and certifi's, as pip does.
+
+    ``SSL_CERT_FILE`` or ``SSL_CERT_DIR`` replaces the system's verifier with OpenSSL's, which
+    reads them.
+
+    Args:
+        ca_file: Trust only the authorities in this file.
+
+    Raises:
+        OSError: ``ca_file`` cannot be used.
+    """
+    import certifi
+
+    if ca_file:
+        return ssl.create_default_context(cafile=ca_file)
+    named = os.environ.get("SSL_CERT_FILE") or os.environ.get("SSL_CERT_DIR")
+    context: ssl.SSLContext
+    if sys.platform in ("win32", "darwin") and not named:
+        import truststore
+
+        context = truststore.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.set_default_verify_paths()
+    else:
+        # Not truststore, which on Linux loads the roots again for every connection.
+        context = ssl.create_default_context()
+        if not named and not ssl.get_default_verify_paths().cafile:
+            for bundle in filter(os.path.isfile, BUNDLES):
+                context.load_verify_locations(bundle)
+    context.load_verify_locations(certifi.where())
+    return context
+
+
+def distrust(
+    error: BaseException, operator: str, setting: str = "SSL_CERT_FILE"
+) -> Distrust | None:
+    """Explain ``error`` if a refused certificate caused it.
+
+    Args:
+        error: What a client raised.
+        operator: Who can change the server's certificate, such as "the project's owner".
+        setting: What names a further certificate authority.
+    """
+    while not isinstance(error, ssl.SSLCertVerificationError):
+        if isinstance(error, BaseExceptionGroup):
+            error = error.exceptions[0]
+        elif cause := error.__cause__ or error.__context__:
+            error = cause
+        else:
+            return None
+    code = getattr(error, "verify_code", None)
+    if code in _OUT_OF_DATE:
+        return Distrust(
+            "its certificate has expired or is not valid yet",
+            f"Check this machine's date. If it is right, {operator} must renew the certificate.",
+        )
+    if code in _OTHER_NAME:
+        return Distrust(
+            "its certificate is for another name",
+            "Check the address, and whether this network asks you to sign in first. Otherwise tell "
+            f"{operator}.",
+        )
+    said = str(getattr(error, "verify_message", error))[:200].rstrip(".")
+    return Distrust(
+        f"its certificate is not trusted on this machine ({said})",
+        "If the server or this network has its own certificate authority, name its file in "
+        f"{setting}. Otherwise {operator} must serve a publicly trusted certificate and its chain.",
+    )
