@@ -106,6 +106,7 @@ def _fetch_document(link: Link) -> tuple[bytes, bool]:
     import trio
 
     from p2pfleet.node.project.page_fetch import FETCH_S, fetch
+    from p2pfleet.system.tls import distrust
 
     url = f"{link.page}/{PROJECT_FILE}"
     later = "Check the link, or try again later."
@@ -120,11 +121,8 @@ def _fetch_document(link: Link) -> tuple[bytes, bool]:
         while (deeper := cause.__cause__ or cause.__context__) is not None:
             cause = deeper.exceptions[0] if isinstance(deeper, BaseExceptionGroup) else deeper
         why = (str(cause) or str(error) or type(error).__name__)[:200].rstrip(".")
-        if "CERTIFICATE_VERIFY_FAILED" in why:
-            later = (
-                "If your organisation has its own certificate authority, set SSL_CERT_FILE to its "
-                "certificate. Otherwise tell the project's owner."
-            )
+        if refused := distrust(error, "the project's owner"):
+            why, later = refused
         elif "[SSL" in why:
             later = "If the page has no https, start the link with http://"
         raise P2pfleetError(f"{url} cannot be fetched: {why}.", later) from error

@@ -46,16 +46,16 @@ async def fetch(url: str, follow: bool = True) -> tuple[bytes, bool]:
         Malformed: The answer is too large, or redirects badly.
         P2pfleetError: The status is not 200. The errors of httpx and trio pass through.
     """
-    import ssl
-
     import httpx
+
+    from p2pfleet.system.tls import client_context
 
     headers = {
         "Accept-Encoding": "identity",
         "Cache-Control": "no-cache",
         "User-Agent": f"p2pfleet/{__version__}",
     }
-    protected, trusted = True, ssl.create_default_context()
+    protected, trusted = True, client_context()
     with trio.fail_after(FETCH_S):
         for _ in range(REDIRECTS_MAX + 1):
             parts = urlsplit(url)
