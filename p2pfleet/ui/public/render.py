@@ -103,11 +103,15 @@ def _qr_code(link: str) -> str:
 @functools.cache
 def _template() -> jinja2.Template:
     environment = jinja2.Environment(
-        autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True, lstrip_blocks=True
+        loader=jinja2.FileSystemLoader(_HERE),
+        autoescape=True,
+        undefined=jinja2.StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
     )
     environment.filters |= {"amount": amount, "size": _size, "digits": "{:,}".format}
     environment.filters["notice"] = download_notice
-    return environment.from_string((_HERE / "page.html").read_text("utf-8"))
+    return environment.get_template("page.html")
 
 
 _SAFE_LINK: Final = re.compile(r"(?i)https?://|mailto:")
