@@ -21,40 +21,52 @@ from p2pfleet.config.work import work_document
 from p2pfleet.core.errors import suggest, usage_error
 from p2pfleet.core.model.choice import Choice
 
+_LIMITS: Final = (
+    "only_parked", "pause_on_drive", "never_wake_vehicle", "pause_on_user_present",
+    "pause_on_climate", "pause_on_update", "pause_on_sentry", "only_plugged", "run_on_battery",
+    "min_soc_pct", "reserve_range_km", "max_cabin_celsius", "max_battery_celsius",
+    "max_cpu_celsius", "min_outside_celsius", "daily_kwh_cap", "session_kwh_cap", "max_power_w",
+    "wifi_only", "daily_mb", "metered_daily_mb", "power_source", "max_price_per_kwh",
+    "max_carbon_g_per_kwh", "run_if_user_active", "max_others_cpu_pct", "floor_on_mains", "dwell_s",
+)  # fmt: skip
+"""With ``windows`` and ``cpu_percent``, the preferences that can pause or slow down a node."""
+_OF_CHEAP_POWER: Final = ("max_price_per_kwh", "max_carbon_g_per_kwh")
 SECTIONS: Final = {
     "cpu_percent": "",
     "display_name": "",
     "slots": "",
     "total_memory_mb": "",
-    "max_cpu_celsius": "energy",
-    "daily_mb": "energy",
-    "run_if_user_active": "energy",
-    "min_soc_pct": "energy",
-    "max_price_per_kwh": "energy",
+    "memory_mb": "",
+    "unit_cpu_s": "",
+    "disk_mb": "",
+    **dict.fromkeys(_LIMITS, "energy"),
     "windows": "energy",
     "strangers": "work",
     "allow": "work",
     "deny": "work",
     "subjects": "work",
+    "not_subjects": "work",
 }
 """The keys that can be changed while the node runs, each with its section."""
+_FOLLOWERS: Final = ("memory_mb", "power_source")
 _DOTTED = re.compile(r"^\s*energy\s*\.", re.MULTILINE)
 
 
 def editable_values(config: NodeConfig, work: Choice) -> dict[str, Any]:
     """Return the value of each key of ``SECTIONS`` as the file has it; ``False`` is no limit."""
     energy = config.energy
-    price = None if energy.power_source == "any" else energy.max_price_per_kwh
+    limits = {key: getattr(energy, key) for key in _LIMITS}
+    if energy.power_source == "any":
+        limits |= dict.fromkeys(_OF_CHEAP_POWER)
     return {
         "cpu_percent": energy.cpu_share_pct,
         "display_name": config.display_name,
         "slots": config.slots,
         "total_memory_mb": config.units_memory_mb,
-        "max_cpu_celsius": False if energy.max_cpu_celsius is None else energy.max_cpu_celsius,
-        "daily_mb": False if energy.daily_mb is None else energy.daily_mb,
-        "run_if_user_active": energy.run_if_user_active,
-        "min_soc_pct": False if energy.min_soc_pct is None else energy.min_soc_pct,
-        "max_price_per_kwh": False if price is None else price,
+        "memory_mb": config.memory_mb,
+        "unit_cpu_s": config.unit_cpu_s,
+        "disk_mb": config.disk_mb,
+        **{key: False if value is None else value for key, value in limits.items()},
         "windows": energy_document(energy, ()).get("windows", []),
         **{key: value for key, value in work_document(work).items() if key in SECTIONS},
     }
@@ -70,7 +82,8 @@ def edited(text: str, changes: Mapping[str, Any], config: NodeConfig) -> str:
         )
     try:
         document = tomlkit.parse(text)
-        for key, value in changes.items():
+        # What follows from one change must not overwrite another that the owner made with it.
+        for key, value in sorted(changes.items(), key=lambda one: one[0] in _FOLLOWERS):
             section = SECTIONS[key]
             table: Any = document.setdefault(section, {}) if section else document
             if key == "windows" and not value:
@@ -98,9 +111,17 @@ def _follow(table: Any, key: str, value: Any, config: NodeConfig) -> None:
         # A unit's limit follows the total, unless the owner has set it lower.
         follows = config.memory_mb == config.total_memory_mb
         table["memory_mb"] = min(value, max(config.memory_mb, UNIT_MB * follows))
+    if (
+        key == "memory_mb"
+        and isinstance(value, int)
+        and value > table.get("total_memory_mb", value)
+    ):
+        table["total_memory_mb"] = value
+    if key == "disk_mb" and isinstance(value, int) and table.get("custody_mb", 0) > value >= 0:
+        table["custody_mb"] = value // 4
     if key == "max_cpu_celsius" and value is not False and config.energy.max_cpu_celsius is None:
         table.setdefault("run_without_cpu_sensor", True)
-    if key == "max_price_per_kwh" and value is not False and config.energy.power_source == "any":
+    if key in _OF_CHEAP_POWER and value is not False and config.energy.power_source == "any":
         table["power_source"] = "cheap"
     resume = table.get("resume_soc_pct") if key == "min_soc_pct" else None
     if resume is not None and value is False:

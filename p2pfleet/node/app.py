@@ -178,7 +178,11 @@ async def _start(parts: Parts, services: Services, nursery: trio.Nursery) -> Non
         await nursery.start(watch_records, config.data_dir, parts.folder.packs, quota_bytes)
     await nursery.start(parts.executor.run)
     await nursery.start(driver.run)
-    await machine.attach(ProjectNode(config, driver, parts.executor, network, parts.work_filter))
+    await machine.attach(
+        ProjectNode(
+            config, driver, parts.executor, network, parts.work_filter, services.node.idle_reason
+        )
+    )
     await nursery.start(parts.disk.run, driver.submit)
     nursery.start_soon(parts.work_filter.run)
     nursery.start_soon(watch_offers, driver, clock)

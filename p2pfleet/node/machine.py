@@ -6,7 +6,7 @@ the settings.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 
@@ -27,6 +27,7 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.effects import SetPaused
 from p2pfleet.core.errors import suggest, usage_error
 from p2pfleet.core.model.ids import Cid, PeerId
+from p2pfleet.core.model.network import plain_name
 from p2pfleet.core.state.volunteer.fair_share import ProjectShares
 from p2pfleet.node.projects import name_and_link, set_share, share_of
 from p2pfleet.node.settings import Settings
@@ -39,6 +40,7 @@ from p2pfleet.node.timeline import Timeline
 from p2pfleet.node.work_filter import WorkFilter
 from p2pfleet.ports.meter import EnergyMeter
 from p2pfleet.ports.sandbox import Backend, Sandbox, SandboxReport
+from p2pfleet.runtime.activity import log_states, machine_state
 from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.driver import Driver
@@ -49,7 +51,7 @@ from p2pfleet.runtime.executor.worker_pool import WorkerPool
 from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.power.metering import Metering
 from p2pfleet.runtime.power.traffic_budget import TRAFFIC_FILE, DayCount, TrafficBudget
-from p2pfleet.runtime.replies.node import ProjectUse
+from p2pfleet.runtime.replies.node import ProjectUse, StateView
 from p2pfleet.runtime.replies.sandbox import TabsView
 from p2pfleet.system import HAS_NAMESPACES
 
@@ -75,6 +77,7 @@ class ProjectNode:
     executor: Executor
     network: OpenNetwork
     work_filter: WorkFilter
+    idle_reason: Callable[[], str]
 
 
 class Machine:
@@ -190,6 +193,17 @@ class Machine:
         """The units in progress."""
         return sum(one.driver.node.under_way for one in self.nodes)
 
+    def state(self) -> StateView:
+        """Return what the machine does, and why."""
+        reasons = [
+            (plain_name(one.config.network.parameters.name), one.idle_reason())
+            for one in self.nodes
+        ]
+        found = machine_state(self.controller.decision, reasons or [("", "the node is stopping")])
+        if found["setting"] == "total_memory_mb" and self.browser is None:
+            found["setting"] = ""  # a paired device sets its own limit
+        return found
+
     async def attach(self, node: ProjectNode) -> None:
         """Put a started node under the machine's limits, before it takes any work."""
         share = await trio.to_thread.run_sync(share_of, node.config.data_dir)
@@ -201,6 +215,8 @@ class Machine:
             return
         await self._nursery.start(self.controller.run)
         self._nursery.start_soon(self.timeline.run)
+        if self.slots:
+            self._nursery.start_soon(log_states, self.state)
         if self.browser is not None:
             self._nursery.start_soon(self.browser.run)
         if self.sources.discovery is not None:

@@ -24,10 +24,9 @@ from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.meter import EnergyLedger
 from p2pfleet.ports.network import MachineStore, OwnMachine, PeerGone
 from p2pfleet.ports.store import Store
-from p2pfleet.runtime.disk import DiskWatch
+from p2pfleet.runtime.activity import PAUSED
 from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.replies.node import MachineView, ReportView
-from p2pfleet.runtime.views import idle_reason
 from p2pfleet.system.console import quote
 
 KEEPS_S: Final = 10.0
@@ -95,11 +94,11 @@ class Reporter:
         self,
         node: Node,
         controller: PowerController,
-        disk: DiskWatch,
+        idle_reason: Callable[[], str],
         store: Store,
         ledger: EnergyLedger,
     ) -> None:
-        self._node, self._controller, self._disk = node, controller, disk
+        self._node, self._controller, self._idle_reason = node, controller, idle_reason
         self._store, self._ledger = store, ledger
         self._began = time.monotonic()
         self._sums = (0, 0, 0)
@@ -112,12 +111,12 @@ class Reporter:
             self._sums = await trio.to_thread.run_sync(self._sum)
         units, credit, energy_j = self._sums
         node, decision = self._node, self._controller.decision
-        disk_problem = f"paused: {self._disk.reason}" if self._disk.reason else ""
+        reason = self._idle_reason()
         throttled = decision.sentence if decision.reason.code != "free" else ""
         return MachineReport(
             software=f"p2pfleet/{__version__}",
-            action="pause" if node.still or disk_problem else decision.action,
-            sentence=(disk_problem or idle_reason(node) or throttled)[:200],
+            action="pause" if reason.startswith(PAUSED) else decision.action,
+            sentence=(reason or throttled)[:200],
             resumes_ms=decision.resume_ms,
             peers=min(len(node.membership.present()), 65_535),
             units=min(units, _MOST),

@@ -25,6 +25,7 @@ from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import Malformed, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import JobId, PeerId, parse_peer, peer_text
+from p2pfleet.core.rules.consent import STRANGERS_GRADES
 from p2pfleet.core.state.job.job import REMOVED
 from p2pfleet.energy.usage import DAYS_MAX, ledger_view
 from p2pfleet.node.job_service import JobService
@@ -34,10 +35,12 @@ from p2pfleet.node.own_machines import OwnMachines
 from p2pfleet.node.project_keeper import ProjectKeeper
 from p2pfleet.node.receipts import credit_view, export_receipts
 from p2pfleet.node.rpc import rpc
+from p2pfleet.node.settings import READ_AT_START
 from p2pfleet.node.telemetry_setup import heat_warning
 from p2pfleet.node.timeline import TimelineView
 from p2pfleet.node.work_filter import FilterChange, WorkFilter
 from p2pfleet.ports.sandbox import SandboxReport
+from p2pfleet.runtime.activity import PAUSED
 from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.crypto.membership import opened_pages
 from p2pfleet.runtime.crypto.requirements import opened_requirement
@@ -131,8 +134,9 @@ class NodeService:
             "told": list(self.network.told),
             "roles": list(node.roles),
             "slots": node.slots,
+            "state": self.machine.state(),
             "paused": node.still or bool(self.disk.reason),
-            "reason": self._idle_reason(),
+            "reason": self.idle_reason(),
             "resumes_ms": None if resume_ms is None else max(0, resume_ms - self.clock.wall_ms()),
             "energy": energy_view(self.machine.controller),
             "heard_s": heard_s,
@@ -169,16 +173,27 @@ class NodeService:
             "pid": os.getpid(),
         }
 
-    def _idle_reason(self) -> str:
-        node = self.driver.node
+    def idle_reason(self) -> str:
+        """Return why this project's node computes nothing, or an empty string if it is working."""
+        node, machine = self.driver.node, self.machine
         if self.disk.reason:
-            return f"paused: {self.disk.reason}"
-        if not node.slots or node.still or node.under_way or not self.machine.tabs.lacking:
-            return idle_reason(node)
-        browser = self.machine.browser
-        if browser is not None and self.machine.report.backend.in_browser:
-            return browser.problem or "strangers' jobs wait for the browser, which is not ready yet"
-        return "this node computes only in tabs, and none is ready"
+            return PAUSED + self.disk.reason
+        if machine.controller.decision.action == "pause":  # the core hears of it a moment later
+            return machine.controller.decision.sentence
+        reason = idle_reason(node)
+        if not node.slots or node.still or not reason:
+            return reason
+        if machine.tabs.lacking:
+            if machine.browser is None or not self.sandbox.backend.in_browser:
+                return "this node computes only in tabs, and none is ready"
+            waiting = "strangers' jobs wait for the browser, which is not ready yet"
+            return machine.browser.problem or waiting
+        if reason == node.consent.strangers():
+            weak = self.sandbox.capability.grade not in STRANGERS_GRADES
+            return f"{reason}. {self.sandbox.advice}" if weak else reason
+        if not node.membership.present() and (outside := self.notices.outside()):
+            return f"not a member: {outside}"
+        return reason
 
     @rpc
     async def stop(self) -> None:
@@ -354,8 +369,11 @@ class NodeService:
 
     @rpc
     async def configure(self, changes: dict[str, Any], /) -> SettingsView:
-        """See :meth:`Settings.change`."""
-        return await self.machine.settings.change(changes)
+        """See :meth:`Settings.change`. The node restarts for a setting that needs it."""
+        view = await self.machine.settings.change(changes)
+        if (late := sorted(changes.keys() & READ_AT_START)) and not await self.restart():
+            view["warnings"].append(f"{late[0]} is saved, and applies once you restart the node.")
+        return view
 
     @rpc
     async def machines(self) -> list[MachineView]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 import trio
 from msgspec.structs import replace
@@ -14,7 +14,7 @@ from p2pfleet.config.node_file import NODE_FILE, NodeConfig, load_config
 from p2pfleet.config.toml_file import read_toml
 from p2pfleet.core.errors import suggest, usage_error
 from p2pfleet.core.events import Event, NameChosen
-from p2pfleet.core.model.energy import DEFAULT_HEAT
+from p2pfleet.core.model.energy import BOUNDS, DEFAULT_HEAT
 from p2pfleet.core.model.labels import SUBJECTS
 from p2pfleet.node.telemetry_setup import (
     OpenSources,
@@ -27,6 +27,9 @@ from p2pfleet.resources import resource_path
 from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.replies.node import SettingsView
 from p2pfleet.system import usable_cores, usable_memory
+
+READ_AT_START: Final = frozenset({"memory_mb", "unit_cpu_s", "disk_mb"})
+"""The editable keys that the sandbox and the store read only when they open."""
 
 
 class Configured(Protocol):
@@ -59,11 +62,21 @@ class Settings:
         """Return the preferences in force, and warnings about those that lack a sensor."""
         from p2pfleet.config.editing import editable_values
 
-        config = self._machine.config
+        config, memory_mb = self._machine.config, usable_memory().total // 2**20
+        values = editable_values(config, self._machine.nodes[0].work_filter.choice)
+        bounds = BOUNDS | {
+            "cpu_percent": (1, 100),
+            "slots": (1, usable_cores()),
+            "memory_mb": (64, memory_mb),
+            "total_memory_mb": (64, memory_mb),
+            "unit_cpu_s": (1, 24 * 3600),
+            "disk_mb": (64, 2**30),
+        }
         return {
             "file": str(self._file),
-            "values": editable_values(config, self._machine.nodes[0].work_filter.choice),
-            "machine": {"cores": usable_cores(), "memory_mb": usable_memory().total // 2**20},
+            "values": values,
+            "bounds": {key: bounds[key] for key in values if key in bounds},
+            "machine": {"cores": usable_cores(), "memory_mb": memory_mb},
             "sensors": sorted(reportable(config)),
             "subjects": list(SUBJECTS),
             "currency": config.meter.currency,
@@ -82,7 +95,8 @@ class Settings:
             found = await trio.to_thread.run_sync(self._save, changes)
             # The other settings, such as the telemetry sources, take effect at the next start.
             live = ["energy", "work", "display_name"]
-            if resized := changes.keys() & {"slots", "total_memory_mb"}:
+            resized = changes.keys() & {"slots", "total_memory_mb"} and "memory_mb" not in changes
+            if resized:
                 live += ["slots", "memory_mb", "total_memory_mb"]
             machine.config = replace(machine.config, **{key: getattr(found, key) for key in live})
             if "display_name" in changes:
@@ -129,7 +143,8 @@ class Settings:
 
 def _check_machine_has(changes: Mapping[str, Any]) -> None:
     cores, memory_mb = usable_cores(), usable_memory().total // 2**20
-    for key, most, unit in (("slots", cores, "cores"), ("total_memory_mb", memory_mb, "MiB")):
+    for key in ("slots", "total_memory_mb", "memory_mb"):
+        most, unit = (cores, "cores") if key == "slots" else (memory_mb, "MiB")
         value = changes.get(key)
         if isinstance(value, int) and value > most:
             raise usage_error(

@@ -103,7 +103,7 @@ class WorkFilter:
         async with self._changing:
             self._configured = configured
             dropped: dict[str, Any] = {
-                key: None for key in ("strangers", "subjects") if key in keys
+                key: None for key in ("strangers", "subjects", "not_subjects") if key in keys
             }
             dropped["allowed"] = {
                 peer: allowed

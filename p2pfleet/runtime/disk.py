@@ -73,7 +73,7 @@ class DiskWatch:
                     self.reason = str(error)
                 else:
                     break
-            log.warning("the disk is writable again; resuming")
+            log.warning("the disk is writable again")
             self.reason = ""
             self._trouble = trio.Event()
             self._room.set()

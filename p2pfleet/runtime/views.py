@@ -380,13 +380,15 @@ def idle_reason(node: Node) -> str:
         return f"paused: {node.hindered}"
     if node.slots == 0:
         return "this node does not run units"
+    if node.under_way:
+        return ""
     refused = node.consent.strangers()
     if refused and not any(job.volunteer is not None for job in node.jobs.values()):
         return refused
     if not node.membership.present():
         return "no peer until the clocks agree" if node.clock_fault else "no peer is connected yet"
     active = [job for job in node.jobs.values() if job.volunteer is not None]
-    if not node.under_way and any(node.me in job.participants.banned for job in active):
+    if any(node.me in job.participants.banned for job in active):
         return "a publisher has banned this node from its jobs; ask the project's contact why"
     if all(job.reason and not job.joined for job in active):
         reasons = [job.reason for job in node.jobs.values() if job.reason and not job.own]
@@ -398,6 +400,6 @@ def idle_reason(node: Node) -> str:
         if node.consent.description is not None:
             return "the project's publishers have no job for this node"
         return "there is no job on the network"
-    if not any(job.volunteer.held for job in active if job.volunteer is not None):
-        return "no unit of the open jobs needs this node"
-    return ""
+    if any(job.volunteer.opening for job in active if job.volunteer is not None):
+        return "a job's model is being fetched and loaded"
+    return "no unit of the open jobs needs this node"

@@ -2,13 +2,17 @@
 
 import tomllib
 from functools import partial
+from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
-from p2pfleet.config.editing import editable_values, edited, replace_if_valid
+from p2pfleet.config.editing import SECTIONS, editable_values, edited, replace_if_valid
 from p2pfleet.config.network_file import save_network
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.model.energy import Preferences
+from p2pfleet.core.rules.energy import policy
 from p2pfleet.node.data_dir import DEFAULT_NETWORK
 from p2pfleet.resources import resource_path
 
@@ -38,7 +42,7 @@ def test_every_preference_changes_and_every_comment_stays(tmp_path, profile):
     found = change(tmp_path, text, CHANGES)
 
     after = (tmp_path / "node.toml").read_text()
-    assert editable_values(found, found.work) == CHANGES
+    assert CHANGES.items() <= editable_values(found, found.work).items()
     comments = [
         [line for line in one.splitlines() if line.startswith("#")] for one in (text, after)
     ]
@@ -62,7 +66,37 @@ def test_every_preference_changes_and_every_comment_stays(tmp_path, profile):
 def test_any_spelling_of_the_section_is_changed(tmp_path, text):
     found = change(tmp_path, text, CHANGES)
 
-    assert editable_values(found, found.work) == CHANGES
+    assert CHANGES.items() <= editable_values(found, found.work).items()
+
+
+def test_every_preference_that_the_policy_can_name_is_editable():
+    rules = "".join(file.read_text() for file in Path(policy.__file__).parent.glob("*.py"))
+    named = {name for name in Preferences.__struct_fields__ if f'"{name}"' in rules}
+
+    assert len(named) > 25
+    assert named - SECTIONS.keys() == {"cpu_share_pct"}, "which is cpu_percent"
+
+
+def test_every_limit_of_a_car_can_be_switched_off(tmp_path):
+    before = change(tmp_path, resource_path("nodes", "vehicle", "node.toml").read_text(), {})
+    free = replace(before, energy=Preferences())
+    off = {k: v for k, v in editable_values(free, free.work).items() if SECTIONS[k] == "energy"}
+
+    after = change(tmp_path, None, off)
+
+    assert editable_values(before, before.work) != editable_values(free, free.work)
+    assert editable_values(after, after.work) == editable_values(free, free.work)
+
+
+def test_the_limits_of_a_unit_and_of_the_disk_take_their_totals_along(tmp_path):
+    text = 'memory_mb = 512\ntotal_memory_mb = 512\ncustody_mb = 900\nenergy.based_on = "none"\n'
+
+    found = change(tmp_path, text, {"memory_mb": 3000, "disk_mb": 400, "max_carbon_g_per_kwh": 90})
+
+    assert (found.memory_mb, found.total_memory_mb, found.custody_mb) == (3000, 3000, 100)
+    assert found.energy.power_source == "cheap"
+    found = change(tmp_path, None, {"memory_mb": 256, "total_memory_mb": 4000})
+    assert (found.memory_mb, found.total_memory_mb) == (256, 4000)
 
 
 def test_dependent_keys_follow(tmp_path):

@@ -43,14 +43,16 @@ def status(output: Output, place: DataDir) -> None:
     reply = client_of(place).call(STATUS.name)  # --json shows it as the node's release wrote it
     found = STATUS.decode(reply)
     energy = found["energy"]
-    if found["paused"]:
+    if "state" in found:
+        state = found["state"]["sentence"]
+    elif found["paused"]:  # a running node of an older release has no state
         state = found["reason"] or "paused"
-        if found["resumes_ms"] is not None:
-            state += f" (in {duration(found['resumes_ms'] / 1000)})"
     elif found["reason"]:
         state = f"idle: {found['reason']}"
     else:
         state = energy["sentence"] if energy["code"] != "free" else "computing"
+    if found["paused"] and found["resumes_ms"] is not None:
+        state += f" (in {duration(found['resumes_ms'] / 1000)})"
     jobs = ", ".join(f"{count} {name}" for name, count in sorted(found["jobs"].items())) or "none"
     network = found["network"]
     rows = {
@@ -95,6 +97,8 @@ def status(output: Output, place: DataDir) -> None:
     ]
     if found["paused"] and energy["code"] in ("unheard", "stale"):
         lines.insert(3, "to do     run 'p2pfleet doctor' to see which sensor data is missing")
+    if "state" in found and (setting := found["state"]["setting"]):
+        lines.insert(3, f"{'setting':<10}{setting}; change it with 'p2pfleet ui'")
     if found["version"] != __version__:
         lines.insert(2, f"{'restart':<10}restart the node to use job commands of {__version__}")
     if found["upgrade"]:
@@ -110,7 +114,7 @@ def status(output: Output, place: DataDir) -> None:
     if found["clock"]["warning"]:
         lines.insert(2, f"{'clock':<10}{found['clock']['warning']}")
     lines += [f"{'address':<10}{address}" for address in found["addresses"]]
-    output.result(reply, [find_commands(line, "resume", "doctor") for line in lines])
+    output.result(reply, [find_commands(line, "resume", "doctor", "ui") for line in lines])
 
 
 def works_on_text(jobs: list[ForeignJob]) -> str:

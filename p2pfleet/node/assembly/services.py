@@ -45,7 +45,11 @@ async def load_services(
     config, _, store, packs = parts.folder
     machine, driver, network = parts.machine, parts.driver, parts.network
     clock = machine.clock
-    reporter = Reporter(driver.node, machine.controller, parts.disk, store, machine.store.energy)
+
+    def idle_reason() -> str:
+        return service.idle_reason()
+
+    reporter = Reporter(driver.node, machine.controller, idle_reason, store, machine.store.energy)
     own_machines = OwnMachines(
         parts.signer.peer, MachineFile(config.data_dir), network, reporter, clock
     )

@@ -381,8 +381,6 @@ class PowerController:
             self._share_pct = share_pct
             self._actuator.set_share(share_pct)
         if not _same(before, allowed):
-            if before.action != allowed.action:
-                log.info("%s", allowed.reason or "computing: the energy policy allows it")
             await self._tell(PermissionChanged(allowed))
 
     async def _save(self) -> None:

@@ -1,6 +1,6 @@
 """Replies that describe the node itself: its status, its owner's choices and other machines."""
 
-from typing import NotRequired, TypedDict
+from typing import Literal, NotRequired, TypedDict
 
 from p2pfleet.core.model.metering import Method
 from p2pfleet.ports.control import ControlMethod
@@ -100,6 +100,19 @@ class ForeignJob(JobReason, LabelView):
     claimed: int
 
 
+class StateView(TypedDict):
+    """What the machine does, for all its projects together.
+
+    ``code`` is the energy policy's reason code, or empty if the reason is another. ``setting`` is
+    the key of ``SettingsView.values`` behind the reason, or empty.
+    """
+
+    kind: Literal["computing", "idle", "paused"]
+    code: str
+    sentence: str
+    setting: str
+
+
 class Status(TypedDict):
     """What the node is doing, or why it is idle. Older releases lack the optional fields."""
 
@@ -116,6 +129,7 @@ class Status(TypedDict):
     told: list[str]
     roles: list[str]
     slots: int
+    state: NotRequired[StateView]
     paused: bool
     reason: str
     resumes_ms: int | None
@@ -166,6 +180,7 @@ class SettingsView(TypedDict):
 
     file: str
     values: dict[str, bool | int | float | str | list[str | dict[str, int | str | list[str]]]]
+    bounds: NotRequired[dict[str, tuple[float, float]]]
     machine: dict[str, int]
     sensors: list[str]
     subjects: list[str]
