@@ -38,6 +38,10 @@ UNKNOWN: Final = (
     "This device is not paired: its code is wrong, used or expired, or it was removed. "
     "Get a new code on the node's dashboard, or with 'p2pfleet devices pair'."
 )
+PLAIN_HTTP: Final = (
+    "Without HTTPS, a phone stops when its screen locks, does not pause on battery and uses no "
+    "GPU. Turn off its screen's timeout, or set devices_certificate in node.toml."
+)
 REMOVED: Final = "This device was removed from its node."
 REPLACED: Final = "This device computes in another tab now."
 _VIRTUAL: Final = ("docker", "br-", "veth", "virbr", "tun", "utun", "wg", "tailscale", "zt")
@@ -210,12 +214,13 @@ class Devices:
         return devices.url or f"{scheme}://{f'[{host}]' if ':' in host else host}:{self._port}/"
 
     def _warning(self) -> str | None:
-        if not self._url().partition("://")[2].startswith(("127.", "[::1]")):
-            return None
-        return (
-            "Only a browser on this machine can open this address. For other devices, connect the "
-            "machine to their network and set devices_listen in node.toml."
-        )
+        url = self._url()
+        if url.partition("://")[2].startswith(("127.", "[::1]")):
+            return (
+                "Only a browser on this machine can open this address. For other devices, connect "
+                "the machine to their network and set devices_listen in node.toml."
+            )
+        return None if url.startswith("https://") else PLAIN_HTTP
 
     def _open_code(self) -> Code | None:
         code = self._code
