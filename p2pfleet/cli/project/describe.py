@@ -20,6 +20,12 @@ from p2pfleet.cli.node.init import agree_option, finish_setup, note_upnp
 from p2pfleet.cli.options import BY_DEFAULT, FOLDER, data_dir_option, stacked, with_output
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.cli.project.texts import card, one_line, read_about, recovery_advice
+from p2pfleet.cli.project.visitors import (
+    note_visitors,
+    visitors_change,
+    visitors_option,
+    visitors_setting,
+)
 from p2pfleet.config.node_file import NO_PROJECT, NODE_FILE
 from p2pfleet.config.page import DEFAULT_PAGE_PORT
 from p2pfleet.core.errors import ExitCode, suggest, usage_error
@@ -122,6 +128,7 @@ def described(first: bool) -> Callable[[Any], Any]:
 @click.argument("name")
 @described(first=True)
 @click.option("--closed", is_flag=True, help="Admit only machines that you invite.")
+@visitors_option
 @node_options
 @new_recovery_file
 @agree_option
@@ -134,6 +141,7 @@ def new(
     host: str | None,
     added: tuple[str, ...],
     closed: bool,
+    visitors: bool | None,
     port: int | None,
     page_port: int | None,
     no_upnp: bool,
@@ -165,6 +173,7 @@ def new(
     description.check_unused(folder)
     check_place(recovery_file, folder)
     settings = hosting.first_settings(port, page_port, no_upnp, host, fields.get("page"))
+    settings |= visitors_setting(visitors, closed)
 
     secret = secrets.token_bytes(32)
     name = with_recovery(description.network_name(fields["name"]), Signer(secret).peer)
@@ -191,6 +200,7 @@ def new(
     finish_setup(output, folder, profile, agree)
     note_upnp(output, settings)
     note_reach(output, folder, project)
+    note_visitors(output, folder, project)
     output.note(recovery_advice(recovery_file))
     where = folder_option(folder)
     go_on = f"p2pfleet run{where}"
@@ -220,6 +230,7 @@ def new(
 @click.option(
     "--remove-address", "dropped", multiple=True, metavar="ADDR", help="Remove such an address."
 )
+@visitors_option
 @key_folder
 @owners_folder
 @with_output
@@ -231,6 +242,7 @@ def update(
     removed: tuple[str, ...],
     entries: tuple[str, ...],
     dropped: tuple[str, ...],
+    visitors: bool | None,
     key_dir: Path | None,
     data_dir: Path | None,
     **given: Any,
@@ -260,6 +272,7 @@ def update(
         () if known is None else known.description.addresses, entries, dropped
     )
     settings = hosting.new_settings(folder, host, first=known is None and "page" not in fields)
+    settings |= visitors_change(visitors, network.parameters.closed, folder)
     if settings and not (folder / NODE_FILE).exists():
         raise usage_error(f"{folder} has no {NODE_FILE}.", suggest("Run '{}' there first.", "init"))
 
@@ -292,6 +305,8 @@ def update(
         output.note("Volunteers will run only the jobs of the publishers below; see --publisher.")
     if known is None or host or "page" in fields:
         note_reach(output, folder, project)
+    if visitors is not None:
+        note_visitors(output, folder, project)
     note_spread(output, folder, project, running)
     output.result(document(folder, project), lines(project))
 
