@@ -139,7 +139,7 @@ def test_a_browser_follows_a_job_and_shows_markup_as_text(project):
         expect(job).to_contain_text("Results for 4 of 4 items")
         expect(page.locator(".leaders bdi")).to_have_text([MARKUP])
         page.get_by_role("button", name="Copy the command").click()
-        expect(page.get_by_role("button")).to_have_text("Copied")
+        expect(page.locator("#join button:visible")).to_have_text("Copied")
         assert (problems, requests) == ([], {f"{project.url}/"})
 
         phone = browser.new_page(

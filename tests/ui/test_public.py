@@ -79,7 +79,7 @@ def test_markup_in_every_field_stays_text(tmp_path):
     project = describe(tmp_path, name=MARKUP, purpose=MARKUP, contact=f"https://a.org/{MARKUP}")
     figures = Figures(1, (Progress(MARKUP, MARKUP, False, 3, 2, True),), 5, 1, ((MARKUP, 5),))
     html = render(project, figures, 0, live=True).decode()
-    assert html.count("&lt;img src=x onerror=alert(1)&gt;") == 8
+    assert html.count("&lt;img src=x onerror=alert(1)&gt;") == 9
     assert "img" not in dict(elements(html))
 
 

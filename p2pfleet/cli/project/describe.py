@@ -46,6 +46,7 @@ from p2pfleet.node.owner.entry_points import FIRST_PORT, own_addresses
 from p2pfleet.node.owner.recovery_file import Recovery, check_place, left_behind, write_recovery
 from p2pfleet.node.project import Project, check_owner, read_project, sign_project
 from p2pfleet.node.project.links import parse_link
+from p2pfleet.node.project.source import PAGE_ITSELF, named_source, parse_source, source_of
 
 DOWNLOAD_MB = 500
 MEMORY_MB = 1024
@@ -69,6 +70,12 @@ new_recovery_file = click.option(
     "--recovery-file", type=click.Path(path_type=Path, dir_okay=False), metavar="FILE",
     help="Write the recovery key to this new file, best on a USB stick (default: beside the data "
     "folder, for you to move).",
+)  # fmt: skip
+source_option = click.option(
+    "--source", metavar="URL",
+    help="Where the page's command gets p2pfleet: a git repository, or a .zip or .tar.gz file, "
+    f"which may end in #sha256=HASH. With '{PAGE_ITSELF}', the page carries it. Default, or '': "
+    "where this copy came from if that is a public host, else the page.",
 )  # fmt: skip
 node_options = stacked(
     click.option(
@@ -127,6 +134,7 @@ def described(first: bool) -> Callable[[Any], Any]:
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
 @click.argument("name")
 @described(first=True)
+@source_option
 @click.option("--closed", is_flag=True, help="Admit only machines that you invite.")
 @visitors_option
 @node_options
@@ -140,6 +148,7 @@ def new(
     name: str,
     host: str | None,
     added: tuple[str, ...],
+    source: str | None,
     closed: bool,
     visitors: bool | None,
     port: int | None,
@@ -162,6 +171,7 @@ def new(
     from p2pfleet.runtime.crypto.signing import Signer
 
     folder, fields = folder_of(data_dir), given_fields(output, name=name, **given)
+    source = _given_source(source)
     if added and not closed:
         raise usage_error(
             "A publisher of an open project must join first, to get a key that fits it.",
@@ -201,6 +211,7 @@ def new(
     note_upnp(output, settings)
     note_reach(output, folder, project)
     note_visitors(output, folder, project)
+    _keep_source(output, folder, source)
     output.note(recovery_advice(recovery_file))
     where = folder_option(folder)
     go_on = f"p2pfleet run{where}"
@@ -222,6 +233,7 @@ def new(
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
 @click.option("--name", help="The project's name.")
 @described(first=False)
+@source_option
 @click.option(
     "--remove-publisher", "removed", multiple=True, metavar="PEER",
     help="Volunteers stop running this peer's jobs.",
@@ -239,6 +251,7 @@ def update(
     /,
     host: str | None,
     added: tuple[str, ...],
+    source: str | None,
     removed: tuple[str, ...],
     entries: tuple[str, ...],
     dropped: tuple[str, ...],
@@ -255,6 +268,7 @@ def update(
     from p2pfleet.config.editing import set_keys
 
     folder, fields = folder_of(data_dir), given_fields(output, **given)
+    source = _given_source(source)
     network = remembered_network(folder)
     if network is None:
         raise usage_error(f"{folder} has no project.", NO_PROJECT)
@@ -307,6 +321,8 @@ def update(
         note_reach(output, folder, project)
     if visitors is not None:
         note_visitors(output, folder, project)
+    if known is None or source is not None:
+        _keep_source(output, folder, source)
     note_spread(output, folder, project, running)
     output.result(document(folder, project), lines(project))
 
@@ -352,6 +368,28 @@ def note_reach(output: Output, folder: Path, project: Project) -> None:
             )
 
 
+def _given_source(text: str | None) -> str | None:
+    return text if text in (None, "", PAGE_ITSELF) else str(parse_source(text or ""))
+
+
+def _keep_source(output: Output, folder: Path, given: str | None) -> None:
+    """Save ``--source`` if it was given, and say where visitors get the program."""
+    if given is not None:
+        named_source(folder).save(given)
+    change = f"p2pfleet project update{folder_option(folder)} --source"
+    if (source := source_of(folder)) is None:
+        output.note(
+            "The page carries this copy of p2pfleet, so those who install it must trust you. To "
+            f"name another source: {change} URL"
+        )
+    else:
+        unless = "needs a password" if source.is_public else "is out of their reach, as it seems"
+        output.note(
+            f"Visitors get p2pfleet from {source.url}{'' if source.download else ' with git'}. "
+            f"If that {unless}, let the page carry it: {change} {PAGE_ITSELF}"
+        )
+
+
 def note_spread(output: Output, folder: Path, project: Project, running: bool) -> None:
     """Say how a change reaches the members and the page."""
     output.note(
@@ -366,7 +404,8 @@ def note_spread(output: Output, folder: Path, project: Project, running: bool) -
 def document(folder: Path, project: Project) -> dict[str, Any]:
     """Return the project for ``--json``."""
     network = {"name": project.parameters.name, "id": project.network.id.hex()}
-    return project.view() | {"network": network, "data_dir": str(folder)}
+    source = str(source_of(folder) or PAGE_ITSELF)
+    return project.view() | {"network": network, "data_dir": str(folder), "source": source}
 
 
 def lines(project: Project) -> list[str]:

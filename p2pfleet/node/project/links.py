@@ -3,30 +3,43 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, field
 from urllib.parse import urlsplit
 
 from p2pfleet.core.errors import Malformed, P2pfleetError, usage_error
-from p2pfleet.node.project.document import FINGERPRINT_DIGITS, PROJECT_FILE, Project, parse_project
+from p2pfleet.node.project.document import (
+    FINGERPRINT_DIGITS,
+    KEYS_FILE,
+    PROJECT_FILE,
+    Project,
+    parse_project,
+)
 
 LINK_MAX = 2000
 
 _INVISIBLE = re.compile("[\u00ad\u200b-\u200f\u202a-\u202e\u2060\u2066-\u2069\ufeff]")
 _WRAPPING = "<>()\"'`\u201c\u201d\u2018\u2019\u201e\u00ab\u00bb"
-_FILE_AT_END = re.compile(rf"/({re.escape(PROJECT_FILE)}|index\.html)\Z")
+_FILE_AT_END = re.compile(rf"/({re.escape(PROJECT_FILE)}|{re.escape(KEYS_FILE)}|index\.html)\Z")
+_ANCHOR = re.compile(r"(?=.*[g-z])[a-z-]{1,20}")
+"""A section of the page: a short word. No part of a fingerprint is one."""
 
 
 @dataclass(frozen=True)
 class Link:
-    """A project's ``page``, without a slash at its end, and a ``fingerprint`` or ``""``."""
+    """A project's ``page``, without a slash at its end, and a ``fingerprint`` or ``""``.
+
+    ``guessed`` says that the link had no scheme.
+    """
 
     page: str
     fingerprint: str
+    guessed: bool = field(default=False, compare=False)
 
     @property
     def place(self) -> str:
-        """The page without its scheme: a key that is pinned holds for http and https."""
-        return self.page.partition("://")[2]
+        """What a key is pinned for: the page by http and https, and its page for tabs."""
+        return self.page.partition("://")[2].removesuffix("/tab")
 
     @property
     def is_local(self) -> bool:
@@ -39,7 +52,7 @@ class Link:
 def parse_link(text: str) -> Link:
     """Read a link, without the quotes and punctuation of the message that it was copied from.
 
-    A link without a scheme means https.
+    A link without a scheme means https. The anchor of a section counts as no fingerprint.
 
     Raises:
         P2pfleetError: It is no web address, or its fingerprint is incomplete.
@@ -48,9 +61,13 @@ def parse_link(text: str) -> Link:
     if markdown := re.fullmatch(r"\[[^]]*\]\((.*)\)\.?", bare):
         bare = markdown[1]
     bare = bare.lstrip(_WRAPPING).rstrip(_WRAPPING + ".,;!").strip()
-    address, _, fingerprint = re.sub(r"\\#|%23", "#", bare, count=1).partition("#")
+    escaped = r"\\#" if "#" in bare else "%23"
+    address, _, fingerprint = re.sub(escaped, "#", bare, count=1).partition("#")
+    address, fingerprint = address.partition("?")[0], fingerprint.partition(":~:")[0]
+    fingerprint = "" if _ANCHOR.fullmatch(fingerprint) else fingerprint
+    guessed = "://" not in address
     try:
-        parts = urlsplit(address if "://" in address else f"https://{address}")
+        parts = urlsplit(f"https://{address}" if guessed else address)
         host = (parts.hostname or "").encode("idna").decode("ascii")
         port = parts.port
     except ValueError:
@@ -66,7 +83,7 @@ def parse_link(text: str) -> Link:
     if port not in (None, 443 if parts.scheme == "https" else 80):
         host += f":{port}"
     path = _FILE_AT_END.sub("", parts.path).rstrip("/")
-    return Link(f"{parts.scheme}://{host}{path}", parse_fingerprint(fingerprint))
+    return Link(f"{parts.scheme}://{host}{path}", parse_fingerprint(fingerprint), guessed)
 
 
 def parse_fingerprint(text: str) -> str:
@@ -95,20 +112,36 @@ def fetch_project(link: Link) -> tuple[Project, bool]:
 
     from p2pfleet.node.project.page_fetch import fetch_keys
 
-    document, protected = _fetch_document(link)
+    page, (document, protected) = _find_document(link)
     project = parse_project(document)
-    later = trio.run(fetch_keys, link.page)
+    later = trio.run(fetch_keys, page)
     return project if later is None else project.updated(later), protected
 
 
-def _fetch_document(link: Link) -> tuple[bytes, bool]:
+def _find_document(link: Link) -> tuple[str, tuple[bytes, bool]]:
+    """Try the pages that an address in a browser's bar can mean. The first one's error counts."""
+    pages = [link.page]
+    if urlsplit(link.page).path.endswith("/tab"):
+        pages.append(link.page.removesuffix("/tab"))
+    if link.guessed and urlsplit(link.page).port:  # a node's own page; browsers hide "http://"
+        pages += [page.replace("https", "http", 1) for page in pages]
+    try:
+        return link.page, _fetch_document(link.page)
+    except P2pfleetError:
+        for page in pages[1:]:
+            with suppress(P2pfleetError):
+                return page, _fetch_document(page)
+        raise
+
+
+def _fetch_document(page: str) -> tuple[bytes, bool]:
     import httpx
     import trio
 
     from p2pfleet.node.project.page_fetch import FETCH_S, fetch
     from p2pfleet.system.tls import distrust
 
-    url = f"{link.page}/{PROJECT_FILE}"
+    url = f"{page}/{PROJECT_FILE}"
     later = "Check the link, or try again later."
     try:
         return trio.run(fetch, url)

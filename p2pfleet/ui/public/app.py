@@ -14,7 +14,9 @@ import trio
 
 from p2pfleet.adapters.browser.http import NOT_FOUND, Request, Response
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.ui.public.content import Published, ask_node, read_published
+from p2pfleet.node.project.source import Source
+from p2pfleet.ui.public.archive import ARCHIVE_FILE, Archive
+from p2pfleet.ui.public.content import Published, ask_node, program_of, read_published
 from p2pfleet.ui.public.render import POLICY, render
 from p2pfleet.ui.public.tabs import forwarded_head
 
@@ -43,7 +45,7 @@ class Site:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._published = read_published(folder)
-        self._problem = ""
+        self._problem = self._program_problem = ""
         self._responses = self._prepare(self._published, ask=False)
         self._prepared_s = -math.inf
         self._refreshed: trio.Event | None = None
@@ -88,17 +90,29 @@ class Site:
             self._problem = error.message
         return self._published
 
+    def _program(self) -> Source | Archive | None:
+        try:
+            program, self._program_problem = program_of(self._folder), ""
+        except P2pfleetError as error:
+            if error.message != self._program_problem:
+                log.warning("the page offers no program: %s", error)
+            program, self._program_problem = None, error.message
+        return program
+
     def _prepare(self, published: Published, ask: bool = True) -> dict[str, tuple[Response, ...]]:
         """Return each path's response, plain and for a client that accepts gzip."""
-        project = published.project
+        project, program = published.project, self._program()
         figures = ask_node(self._folder, project) if ask else None
-        html = render(project, figures, time.time(), live=True)
+        html = render(project, figures, time.time(), live=True, program=program)
         plain = Response(200, _PAGE_HEADERS, html)
         packed = Response(200, _PAGE_HEADERS | {"Content-Encoding": "gzip"}, gzip.compress(html, 6))
         documents = {
             name: Response(200, _HEADERS | {"Content-Type": "application/json"}, content)
             for name, content in published.files.items()
         }
+        if isinstance(program, Archive):
+            zipped = _HEADERS | {"Content-Type": "application/zip"}
+            documents[ARCHIVE_FILE] = Response(200, zipped, program.content)
         # A proxy may pass on the path of the page's address, or strip it.
         prefix = urlsplit(project.description.page).path
         slash = Response(307, {"Location": f"./{prefix.rpartition('/')[2]}/"}, b"")

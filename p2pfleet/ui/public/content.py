@@ -17,8 +17,10 @@ from p2pfleet.node.project.document import (
     Project,
     parse_project,
 )
+from p2pfleet.node.project.source import Source, source_of
 from p2pfleet.runtime.replies.peers import NAMES
 from p2pfleet.runtime.replies.public import PUBLIC, Progress, Tabs
+from p2pfleet.ui.public.archive import Archive, own_archive
 
 log = logging.getLogger(__name__)
 
@@ -86,6 +88,11 @@ def read_published(folder: Path, known: Published | None = None) -> Published:
             "Check its permissions, or restore it from a backup or from a member's data folder.",
             ExitCode.DAMAGED,
         ) from error
+
+
+def program_of(folder: Path) -> Source | Archive:
+    """Return what the page of ``folder`` installs. Blocks; raises :class:`P2pfleetError`."""
+    return source_of(folder) or own_archive()
 
 
 def ask_node(folder: Path, project: Project) -> Figures | None:

@@ -11,7 +11,8 @@ from pathlib import Path
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.wire.messages import PAGE, PAGE_MAX
 from p2pfleet.system.files import replace
-from p2pfleet.ui.public.content import ask_node, read_published
+from p2pfleet.ui.public.archive import ARCHIVE_FILE, MARK, Archive
+from p2pfleet.ui.public.content import ask_node, program_of, read_published
 from p2pfleet.ui.public.render import GENERATOR, render
 
 
@@ -42,12 +43,14 @@ def export_page(folder: Path, target: Path, url: str | None = None) -> Exported:
             f"Give at most {PAGE_MAX} characters, as in https://example.org/birds.",
         )
     link, figures = f"{url}#{project.fingerprint}", ask_node(folder, project)
-    files = {
-        target / "index.html": render(project, figures, time.time(), live=False, link=link),
-        **{target / name: content for name, content in published.files.items()},
-    }
+    program = program_of(folder)
+    html = render(project, figures, time.time(), live=False, link=link, program=program)
+    contents = {"index.html": html, **published.files}
+    if isinstance(program, Archive):
+        contents[ARCHIVE_FILE] = program.content
+    files = {target / name: content for name, content in contents.items()}
     try:
-        _check_target(target)
+        _check_target(target, ARCHIVE_FILE in contents)
         target.mkdir(parents=True, exist_ok=True)
         for path, content in files.items():
             # Not replace_file, whose files only their owner can read: the web server is not that.
@@ -61,7 +64,7 @@ def export_page(folder: Path, target: Path, url: str | None = None) -> Exported:
     return Exported(tuple(files), url, link, figures is not None)
 
 
-def _check_target(target: Path) -> None:
+def _check_target(target: Path, carries: bool) -> None:
     if (target / "identity.key").exists():
         raise usage_error(
             f"{target} is a node's data folder; a web host would publish its private key.",
@@ -71,12 +74,10 @@ def _check_target(target: Path) -> None:
         raise usage_error(
             f"{key} is a recovery key, which a web host would publish.", "Choose an empty folder."
         )
-    index = target / "index.html"
-    if index.exists():
-        with index.open("rb") as stream:
-            ours = GENERATOR.encode() in stream.read(4096)
-        if not ours:
+    marks = {"index.html": GENERATOR.encode()} | ({ARCHIVE_FILE: MARK} if carries else {})
+    for name, mark in marks.items():
+        if (target / name).exists() and mark not in (target / name).read_bytes():
             raise usage_error(
-                f"{index} exists and is not an earlier export.",
+                f"{target / name} exists and is not an earlier export.",
                 "Choose another folder, or remove that file.",
             )

@@ -6,7 +6,6 @@ import base64
 import functools
 import hashlib
 import re
-import shlex
 import time
 from html import escape
 from pathlib import Path
@@ -19,11 +18,14 @@ from markdown_it.token import Token
 
 from p2pfleet.adapters.browser.site import download_notice
 from p2pfleet.node.project.document import KEYS_FILE, PROJECT_FILE, Project
+from p2pfleet.node.project.source import Source
+from p2pfleet.ui.public.archive import ARCHIVE_FILE, Archive
+from p2pfleet.ui.public.command import SYSTEMS, install_command
 from p2pfleet.ui.public.content import Figures
 
 _HERE: Final = Path(__file__).parent
-_STYLE: Final = (_HERE / "page.css").read_text("utf-8")
-_SCRIPT: Final = (_HERE / "page.js").read_text("utf-8")
+_STYLE: Final = "".join((_HERE / name).read_text("utf-8") for name in ("page.css", "join.css"))
+_SCRIPT: Final = "".join((_HERE / name).read_text("utf-8") for name in ("page.js", "join.js"))
 _ICON: Final = base64.b64encode((_HERE.parent / "static" / "icon.svg").read_bytes()).decode()
 GENERATOR: Final = '<meta name="generator" content="p2pfleet">'
 _MAIL: Final = re.compile(r"[\w.+-]+@[\w-]+(\.[\w-]+)+", re.ASCII)
@@ -43,7 +45,13 @@ POLICY: Final = (
 
 
 def render(
-    project: Project, figures: Figures | None, now_s: float, *, live: bool, link: str | None = None
+    project: Project,
+    figures: Figures | None,
+    now_s: float,
+    *,
+    live: bool,
+    link: str | None = None,
+    program: Source | Archive | None = None,
 ) -> bytes:
     """Return the page.
 
@@ -53,20 +61,31 @@ def render(
         now_s: When they were read, on the wall clock.
         live: The page updates its figures. Otherwise it says that it is a copy.
         link: What volunteers join by, instead of the project's link.
+        program: Where visitors get p2pfleet, or the archive that is beside the page.
     """
     description, link = project.description, link or project.link
     contact = description.contact
     target = (
         f"mailto:{contact}" if _MAIL.fullmatch(contact) else _URL.fullmatch(contact) and contact
     )
+    closed, carried = project.parameters.closed, isinstance(program, Archive)
+    if isinstance(program, Archive):
+        program = Source(f"{link.partition('#')[0]}/{ARCHIVE_FILE}", program.sha256)
+    commands = program and {
+        system: install_command(system, program, None if closed else link, origin=not carried)
+        for system in SYSTEMS
+    }
     html = _template().render(
         project=description,
-        closed=project.parameters.closed,
+        closed=closed,
         fingerprint=project.fingerprint,
         document=KEYS_FILE if project.changes else PROJECT_FILE,
         about=to_html(description.purpose, description.name),
         contact_link=target,
-        command=f"p2pfleet join {shlex.quote(link)}",
+        link=link,
+        source=program,
+        carried=carried and ARCHIVE_FILE,
+        commands=commands,
         code=_qr_code(link),
         figures=figures,
         live=live,

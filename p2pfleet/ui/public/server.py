@@ -26,6 +26,7 @@ from p2pfleet.config.page import PageConfig
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.system import allow_open_files, listen
 from p2pfleet.ui.public.app import Site
+from p2pfleet.ui.public.archive import ARCHIVE_FILE
 from p2pfleet.ui.public.limits import Clients, Rate, RateLimit
 from p2pfleet.ui.public.tabs import tunnel
 
@@ -40,12 +41,19 @@ OWN_REQUESTS: Final = Rate(per_s=10, burst=700)  # a class shares one address; a
 # Twice the limits on requests, so that a client that exceeds those is told so.
 ALL_CONNECTIONS: Final = Rate(per_s=1000, burst=2000)
 OWN_CONNECTIONS: Final = Rate(per_s=20, burst=1400)
+# Downloads of the program. With DOWNLOAD_S, the rate also bounds how many are open: 250.
+ALL_DOWNLOADS: Final = Rate(per_s=0.5, burst=100)
+OWN_DOWNLOADS: Final = Rate(per_s=0.05, burst=40)
+DOWNLOAD_S, CHUNK_BYTES = 300.0, 64 * 1024
 BATCH_S: Final = 0.05
 """Connections are accepted this often. A batch halves the processor time of each."""
 STOP_S: Final = 3.0
 _BAD_REQUEST: Final = http.plain(400, "That is no HTTP request.")
 _TOO_MANY: Final = http.plain(
     429, "Too many requests. Try again in a few seconds.", {"Retry-After": "5"}
+)
+_TOO_MANY_DOWNLOADS: Final = http.plain(
+    429, "Too many downloads. Try again in a minute.", {"Retry-After": "60"}
 )
 _NO_NODE: Final = http.plain(
     503, "This project takes no more tabs at the moment.", {"Retry-After": "30"}
@@ -129,6 +137,7 @@ class _Server:
         self._site = Site(folder)
         self._connections = RateLimit(ALL_CONNECTIONS, OWN_CONNECTIONS)
         self._requests = RateLimit(ALL_REQUESTS, OWN_REQUESTS)
+        self._downloads = RateLimit(ALL_DOWNLOADS, OWN_DOWNLOADS)
         self._tunnels = Quota(TUNNELS_MAX, OWN_TUNNELS_MAX)
         self._open: dict[trio.CancelScope, str] = {}  # oldest first
 
@@ -162,7 +171,11 @@ class _Server:
                     await stream.send_all(b"".join(_BAD_REQUEST.encoded(b"GET")))
                     return
                 if request and (response := await self._answer(request, peer, scope, stream)):
-                    await stream.send_all(b"".join(response.encoded(request.method)))
+                    head, body = response.encoded(request.method)
+                    # In parts, so that a slow reader does not hold a copy of the archive.
+                    await stream.send_all(head + body[:CHUNK_BYTES])
+                    for start in range(CHUNK_BYTES, len(body), CHUNK_BYTES):
+                        await stream.send_all(body[start : start + CHUNK_BYTES])
         finally:
             self._open.pop(scope, None)
 
@@ -179,7 +192,13 @@ class _Server:
         if request.method not in http.METHODS:
             return http.WRONG_METHOD
         if (head := self._site.forwarded(request, path, client)) is None:
-            return await self._site.get(request, path)
+            response = await self._site.get(request, path)
+            if request.method == b"GET" and response.status == 200 and path.endswith(ARCHIVE_FILE):
+                if not self._downloads.allows(client):
+                    return _TOO_MANY_DOWNLOADS
+                self._open.pop(scope, None)
+                scope.deadline = trio.current_time() + DOWNLOAD_S
+            return response
         with self._tunnels.hold(client) as allowed, suppress(OSError):
             if allowed:
                 self._open.pop(scope, None)

@@ -11,7 +11,7 @@ from p2pfleet.config.node_file import load_config
 from p2pfleet.core.model.ids import parse_peer, peer_text
 from p2pfleet.core.model.network import plain_name
 from p2pfleet.core.model.puzzle import fits
-from p2pfleet.node.project import read_project
+from p2pfleet.node.project import read_project, source
 from p2pfleet.runtime.crypto.signing import Signer
 from tests.cli.conftest import Invoke, document
 
@@ -44,6 +44,21 @@ def test_new_sets_up_an_owner_that_can_run_in_its_own_network(invoke: Invoke, ho
     assert read_project(home) == project
 
 
+def test_the_source_is_kept_without_credentials_until_it_is_changed(
+    invoke: Invoke, home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(source, "own_origin", lambda: source.Source("https://a.org/origin"))
+    made = invoke(*NEW, "--source", "https://me:secret@a.org/b.git?token=secret")
+    assert document(made)["source"] == "https://a.org/b.git"
+    assert "secret" not in made.output + (home / "source.json").read_text()
+    for given, expected in (
+        (("--name", "Birds"), "https://a.org/b.git"),
+        (("--source", "page"), "page"),
+        (("--source", ""), "https://a.org/origin"),
+    ):
+        assert document(invoke("project", "update", *given, "--json"))["source"] == expected
+
+
 def test_a_closed_projects_document_holds_no_swarm_key(invoke: Invoke, home: Path) -> None:
     assert document(invoke(*NEW, "--closed"))["closed"]
     key = load_config(None, data_dir=home).network.swarm_key
@@ -70,6 +85,7 @@ def test_about_is_read_as_editors_save_it(invoke: Invoke, encoding: str, end: st
         (b"a", ("--host", "https://a.org"), "host name"),
         (b"a", ("--page", "javascript:a"), "not a link"),
         (b"a", ("--page", "https://a.org/?p=1"), "query"),
+        (b"a", ("--source", "/home/me/p2pfleet"), "web address"),
         (b"a", ("--publisher", "a"), "join first"),
     ],
 )

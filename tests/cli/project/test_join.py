@@ -132,6 +132,7 @@ def files(folder: Path) -> dict[Path, bytes]:
         f"[Birds](https://a.org/b#{DIGITS})",
         f"\u200bhttps://a.org/b%23{DIGITS[:9]}\n{DIGITS[9:]}\u00a0",
         f"https://a.org/b\\#{DIGITS}",
+        f"a.org/b/keys.json?from=https://c.org/%23d#{DIGITS}:~:text=birds",
     ],
 )
 def test_a_link_is_read_as_it_was_pasted(text: str) -> None:
@@ -145,6 +146,36 @@ def test_a_link_is_read_as_it_was_pasted(text: str) -> None:
 def test_a_doubtful_link_or_a_short_fingerprint_is_refused(text: str) -> None:
     with pytest.raises(P2pfleetError):
         links.parse_link(text)
+
+
+@pytest.mark.parametrize("damaged", ["abcdef", "abc1z", f"{DIGITS[:31]}z", f"join{DIGITS}"])
+def test_a_damaged_fingerprint_is_no_anchor(damaged: str) -> None:
+    with pytest.raises(P2pfleetError, match="not a fingerprint"):
+        links.parse_link(f"https://a.org/#{damaged}")
+
+
+@pytest.mark.parametrize("end", ["/#join", "/index.html?a=b#jobs", "/tab/", "/tab/index.html?a=1"])
+def test_each_address_in_a_browsers_bar_is_a_link_with_the_same_checks(
+    invoke: Invoke, site: Site, end: str
+) -> None:
+    site.publish(page="https://described.example.org")
+    shown = site.url.removeprefix("http://") + end
+    whole = invoke("join", f"{shown.partition('#')[0]}#{DIGITS}", "--agree")
+    assert "not signed with the key" in whole.stderr
+    assert invoke("join", shown, "--agree").exit_code == 0
+    site.publish(key=2)
+    for link in (site.url, shown):
+        assert "has changed" in invoke("join", link, "--agree").stderr
+
+
+@pytest.mark.usefixtures("remote")
+def test_a_guessed_scheme_or_an_anchor_does_not_protect_plain_http(
+    invoke: Invoke, site: Site
+) -> None:
+    site.publish()
+    for link in (f"{site.url}/#join", site.url.removeprefix("http://")):
+        assert "without a fingerprint" in invoke("join", link, "--agree").stderr
+    assert "SSL" in invoke("join", site.url.replace("http", "https"), "--agree").stderr
 
 
 def test_join_sets_the_machine_up_and_can_be_repeated(

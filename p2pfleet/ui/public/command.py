@@ -1,0 +1,54 @@
+"""The command that downloads p2pfleet, installs it and joins a project.
+
+It is a line of Python, the one program that every such machine has. It has no character that sh,
+zsh, fish or PowerShell interprets inside double quotes. Standard input stays the terminal, on which
+``join`` asks for consent, and nothing that was downloaded runs before its hash is checked.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from p2pfleet.node.project.source import Source
+
+SYSTEMS: Final = ("Linux", "macOS", "Windows")
+_INERT: Final = re.compile(r"https?://[A-Za-z0-9._~%+@=,:/#\[\]-]+")
+
+
+def install_command(system: str, source: Source, link: str | None, *, origin: bool) -> str:
+    """Return the command for one of ``SYSTEMS``.
+
+    Args:
+        system: Where it runs.
+        source: What it installs.
+        link: The project that it joins afterwards, if any.
+        origin: The installation records ``source``, and offers it on its own pages.
+    """
+    arguments = {"--origin": str(source) if origin else None, "--join": link}
+    if not all(_INERT.fullmatch(one) for one in (str(source), link) if one):
+        raise ValueError("an address has characters that a shell interprets")
+    steps = ["sys.tracebacklimit=0", "d=tempfile.TemporaryDirectory()"]
+    if (url := source.download) is None:
+        steps.append(f"subprocess.check_call(['git','clone','{source.url}',d.name])")
+    else:
+        # On macOS and a new Windows, Python lacks root certificates. Linux often lacks curl.
+        fetch = f"subprocess.check_output(['curl','-fgL','{url}'])"
+        if system == "Linux":
+            fetch = f"urllib.request.urlopen('{url}',timeout=60).read()"
+        steps.append(f"b={fetch}")
+        if source.sha256:
+            steps.append(
+                f"hashlib.sha256(b).hexdigest()=='{source.sha256}' or "
+                "sys.exit('Refused: the download has another hash. Reload the page and try again.')"
+            )
+        opened = "zipfile.ZipFile(" if url.lower().endswith(".zip") else "tarfile.open(fileobj="
+        steps.append(f"{opened}io.BytesIO(b)).extractall(d.name)")
+    steps.append(
+        "runpy.run_path(str(next(pathlib.Path(d.name).rglob('install.py'))),run_name='__main__')"
+    )
+    code = "; ".join(steps)
+    modules = "hashlib io pathlib runpy subprocess sys tarfile tempfile urllib.request zipfile"
+    used = ",".join(one for one in modules.split() if f"{one}." in code)
+    options = "".join(f' {flag} "{value}"' for flag, value in arguments.items() if value)
+    return f'{"py" if system == "Windows" else "python3"} -I -c "import {used}; {code}"{options}'
