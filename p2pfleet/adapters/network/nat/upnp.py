@@ -6,25 +6,24 @@ it does not notice a restarted router or a new public address.
 
 from __future__ import annotations
 
-import ipaddress
 import logging
-import socket
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import Any
+from functools import partial
 
-import miniupnpc
 import trio
 
 from p2pfleet.adapters.network.addresses import endpoint
+from p2pfleet.adapters.network.nat.gateway import NoMapping, Refused, find_gateway
 from p2pfleet.core.rules.backoff import backoff
+
+__all__ = ["NoMapping", "PortMapper", "Published", "Router"]
 
 logger = logging.getLogger(__name__)
 
 LEASE_S = 3600
-_SSDP = "239.255.255.250", 1900
-_SEARCH_MS = 2000
+_ONLY_PERMANENT_LEASES = "725"
 _PORTS_TRIED = 8
 _RETRY_FIRST_S = 10.0
 _CHECK_S = 60.0
@@ -32,26 +31,6 @@ _UNMAP_S = 1.0
 
 Published = Callable[[], Sequence[tuple[str, int]]]
 """Returns the public hosts and ports that were given out for a node, newest first. Blocks."""
-
-
-class NoMapping(Exception):
-    """The router cannot be found, refuses, or has no public address."""
-
-
-def _call(method: Callable[..., Any], *arguments: Any) -> Any:
-    try:
-        return method(*arguments)
-    except Exception as error:  # miniupnpc raises nothing more specific
-        raise NoMapping(str(error)) from error
-
-
-def _check_route() -> None:
-    """Fail if a search cannot be sent, which miniupnpc would report on stderr. Sends nothing."""
-    try:
-        with socket.socket(type=socket.SOCK_DGRAM) as probe:
-            probe.connect(_SSDP)
-    except OSError as error:
-        raise NoMapping("this machine has no router") from error
 
 
 def _ports_from(first: int) -> range:
@@ -65,37 +44,27 @@ class Router:
     """
 
     def __init__(self, owner: str) -> None:
-        _check_route()
         self._label = f"p2pfleet {owner[-8:]}"
-        self._client = _call(lambda: miniupnpc.UPnP(discoverdelay=_SEARCH_MS))
-        try:
-            _call(self._client.discover)
-            _call(self._client.selectigd)
-        except NoMapping as error:
-            raise NoMapping("no router offers UPnP") from error
+        self._gateway = find_gateway()
 
     @property
     def lan_host(self) -> str:
         """This machine's address on the router's LAN."""
-        return str(self._client.lanaddr)
+        return self._gateway.lan_host
 
     def public_host(self) -> str:
         """Return the router's public IPv4 address."""
-        text = _call(self._client.externalipaddress)
-        with suppress(ValueError):
-            if (found := ipaddress.IPv4Address(text)).is_global and not found.is_multicast:
-                return str(found)
-        raise NoMapping("the router has no public address; it is offline or behind another NAT")
+        return self._gateway.public_host()
 
     def is_free(self, port: int) -> bool:
         """Whether the external ``port`` is unmapped, or mapped for this node."""
-        entry = _call(self._client.getspecificportmapping, port, "TCP")
+        entry = self._entry(port)
         return entry is None or entry[2] == self._label
 
     def forwards(self, external: int, port: int) -> bool:
         """Whether ``external`` leads to ``port`` on this machine."""
-        entry = _call(self._client.getspecificportmapping, external, "TCP")
-        return entry is not None and entry[:2] == (self.lan_host, port)
+        entry = self._entry(external)
+        return entry is not None and entry[:2] == (self.lan_host, str(port))
 
     def free_port(self, first: int, published: Sequence[int] = ()) -> int:
         """Return the external port that a node listening on ``first`` would get."""
@@ -106,24 +75,42 @@ class Router:
 
     def map(self, external: int, port: int) -> None:
         """Forward ``external`` to ``port`` on this machine, or renew that mapping."""
-        entry = _call(self._client.getspecificportmapping, external, "TCP")
-        if entry is not None and entry[:2] != (self.lan_host, port):
+        entry = self._entry(external)
+        if entry is not None and entry[:2] != (self.lan_host, str(port)):
             if entry[2] != self._label:
                 raise NoMapping(f"the router forwards port {external} elsewhere")
             self.unmap(external)  # left by this node when it had another address
-        arguments = external, "TCP", self.lan_host, port, self._label, ""
+        add = partial(
+            self._call, "AddPortMapping", external, InternalPort=port,
+            InternalClient=self.lan_host, Enabled=1, PortMappingDescription=self._label,
+        )  # fmt: skip
         try:
-            _call(self._client.addportmapping, *arguments, LEASE_S)
-        except NoMapping as error:
-            if "OnlyPermanentLeases" not in str(error):
+            add(LeaseDuration=LEASE_S)
+        except Refused as error:
+            if error.code != _ONLY_PERMANENT_LEASES:
                 raise
-            _call(self._client.addportmapping, *arguments, 0)
+            add(LeaseDuration=0)
 
     def unmap(self, external: int) -> None:
         """Remove this node's mapping of ``external``, if there is one."""
-        entry = _call(self._client.getspecificportmapping, external, "TCP")
+        entry = self._entry(external)
         if entry is not None and entry[2] == self._label:
-            _call(self._client.deleteportmapping, external, "TCP")
+            self._call("DeletePortMapping", external)
+
+    def _entry(self, external: int) -> tuple[str, ...] | None:
+        """Return the host, port and label of a mapping. Routers differ in their error for none."""
+        try:
+            entry = self._call("GetSpecificPortMappingEntry", external)
+        except Refused:
+            return None
+        names = "InternalClient", "InternalPort", "PortMappingDescription"
+        return tuple(entry.get(name, "") for name in names) if entry.get(names[0]) else None
+
+    def _call(self, action: str, external: int, **more: object) -> dict[str, str]:
+        # Routers need the arguments in the order of the specification.
+        return self._gateway.call(
+            action, RemoteHost="", ExternalPort=external, Protocol="TCP", **more
+        )
 
 
 class PortMapper:
@@ -147,7 +134,7 @@ class PortMapper:
         self._public = ""
         self._mapped: dict[int, int] = {}  # internal ports, by external port
         self._asked: set[int] = set()  # a request may succeed although its reply is lost
-        self._lock = threading.Lock()  # a miniupnpc client is not thread-safe
+        self._lock = threading.Lock()  # held while the mappings are read or changed
         self._closed = False
         self._again = trio.Event()
         self._warnings: list[str] = []

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -14,11 +13,14 @@ import trio
 import trio.testing
 
 from p2pfleet.adapters.network.nat import upnp
+from p2pfleet.adapters.network.nat.gateway import Gateway, Refused
 from tests.adapters.network.harness import QUICK, identity, node, parts, trio_test, until
+
+ENTRY = "InternalClient", "InternalPort", "PortMappingDescription", "Enabled", "LeaseDuration"
 
 
 class Router:
-    """Stands in for miniupnpc's client."""
+    """Stands in for a Gateway."""
 
     lanaddr = "192.168.1.7"
 
@@ -28,31 +30,34 @@ class Router:
         self.refuses: set[tuple[str, int]] = set()
         self.entries: dict[int, tuple[str, int, str, bool, int]] = {}
 
-    def discover(self) -> None: ...
+    @property
+    def lan_host(self) -> str:
+        return self.lanaddr
 
-    def selectigd(self) -> None: ...
+    public_host = Gateway.public_host
 
-    def externalipaddress(self) -> str:
-        return self.public
-
-    def getspecificportmapping(self, port: int, _: str) -> Any:
-        return self.entries.get(port)
-
-    def addportmapping(
-        self, external: int, _: str, host: str, port: int, label: str, __: str, lease: int
-    ) -> None:
-        if ("add", external) in self.refuses:
-            raise Exception("ActionFailed")
-        if lease and self.permanent_only:
-            raise Exception("OnlyPermanentLeasesSupported")
-        self.entries[external] = host, port, label, True, lease
-        if ("reply", external) in self.refuses:
-            raise Exception("Miniupnpc HTTP error")
-
-    def deleteportmapping(self, port: int, _: str) -> None:
-        if ("delete", port) in self.refuses:
-            raise Exception("Action not authorized")
-        del self.entries[port]
+    def call(self, action: str, **given: Any) -> dict[str, str]:
+        port = given.get("ExternalPort")
+        if action == "GetExternalIPAddress":
+            return {"ExternalIPAddress": self.public}
+        if action == "GetSpecificPortMappingEntry":
+            if port not in self.entries:
+                raise Refused("714", "NoSuchEntryInArray")
+            return dict(zip(ENTRY, map(str, self.entries[port]), strict=True))
+        if action == "DeletePortMapping":
+            if ("delete", port) in self.refuses:
+                raise Refused("606", "Action not authorized")
+            del self.entries[port]
+            return {}
+        assert action == "AddPortMapping"
+        if ("add", port) in self.refuses:
+            raise Refused("501", "ActionFailed")
+        if given["LeaseDuration"] and self.permanent_only:
+            raise Refused("725", "OnlyPermanentLeasesSupported")
+        self.entries[port] = tuple(given[name] for name in ENTRY)
+        if ("reply", port) in self.refuses:
+            raise upnp.NoMapping("the router does not answer")
+        return {}
 
     def leads_here(self) -> dict[int, int]:
         return {port: one[1] for port, one in self.entries.items() if one[0] == self.lanaddr}
@@ -61,8 +66,7 @@ class Router:
 @pytest.fixture(autouse=True)
 def router(monkeypatch: pytest.MonkeyPatch) -> Router:
     found = Router()
-    monkeypatch.setattr(upnp, "miniupnpc", SimpleNamespace(UPnP=lambda **_: found))
-    monkeypatch.setattr(upnp, "_check_route", lambda: None)
+    monkeypatch.setattr(upnp, "find_gateway", lambda: found)
     return found
 
 
@@ -257,7 +261,7 @@ def test_mappings_are_removed_from_a_router_that_restarted_with_them(
     async def scenario() -> None:
         async with mapping():
             restarted.entries, router.entries, router.public = router.entries, {}, ""
-            monkeypatch.setattr(upnp, "miniupnpc", SimpleNamespace(UPnP=lambda **_: restarted))
+            monkeypatch.setattr(upnp, "find_gateway", lambda: restarted)
 
     simulate(scenario)
     assert restarted.entries == {}
