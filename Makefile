@@ -1,5 +1,6 @@
-# `make install`, `make demo` and `make test` need Python 3.11 to 3.13 (with venv) and make, but no
-# compiler. They download from the package index that pip and uv are configured for.
+# `make install`, `make demo` and `make test` need Python (with venv) and make, but no compiler.
+# They download from the package index that pip and uv are configured for. Without a Python 3.11 to
+# 3.14, install.py fetches one.
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
@@ -9,12 +10,12 @@ VENV := .venv
 BIN := $(VENV)/bin
 UV := $(BIN)/uv
 # Tried in this order; `make PYTHON=/path/to/python3.12 setup` names one.
-PYTHON := python3.13 python3.12 python3.11 python3
+PYTHON := python3.13 python3.12 python3.11 python3.14 python3
 # Further arguments for pytest or the demo, as in `make test ARGS="-x -k certificate"`.
 ARGS :=
 
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
-export UV_PYTHON_DOWNLOADS := never
+export UV_PYTHON_DOWNLOADS ?= manual
 # Container images often set this. Without cached bytecode every node process compiles libp2p again,
 # which takes several times as long as the rest of its start.
 unexport PYTHONDONTWRITEBYTECODE
@@ -53,23 +54,21 @@ help:
 
 setup: $(VENV)/.stamp
 
-FITS := import sys, venv, ensurepip; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 13))
+FITS := import sys, venv, ensurepip; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 14))
+
+# With the first Python that starts; install.py looks for another if that one does not fit.
+installer = for python in $(PYTHON); do \
+	    "$$python" -c '' 2>/dev/null && exec "$$python" install.py $(1); \
+	done; echo 'No Python was found (tried: $(PYTHON)). Install Python 3.13, or name one:' >&2; \
+	echo '    make PYTHON=/path/to/python3.13 $(or $(MAKECMDGOALS),setup)' >&2; exit 1
 
 $(VENV)/.tools: requirements/build.txt
 	@if ! { $(BIN)/python -c '$(FITS)' && $(BIN)/python -m pip --version; } >/dev/null 2>&1; then \
-	    for python in $(PYTHON); do \
-	        if "$$python" -c '$(FITS)' >/dev/null 2>&1; then \
-	            echo "Setting up $(VENV) with $$("$$python" --version)"; \
-	            "$$python" -m venv --clear $(VENV) || exit 1; \
-	            break; \
-	        fi; \
-	    done; \
-	    if [ ! -x $(BIN)/python ]; then \
-	        echo 'No Python 3.11, 3.12 or 3.13 with venv was found (tried: $(PYTHON)).' >&2; \
-	        echo 'Install one (on Debian or Ubuntu: python3 and python3-venv), or name it:' >&2; \
-	        echo '    make PYTHON=/path/to/python3.12 $(or $(MAKECMDGOALS),setup)' >&2; \
-	        exit 1; \
-	    fi; \
+	    for python in $(PYTHON) ''; do "$$python" -c '$(FITS)' >/dev/null 2>&1 && break; done; \
+	    [ -n "$$python" ] || python=$$($(call installer,--prefix .cache/python --print-python)) \
+	        || exit 1; \
+	    echo "Setting up $(VENV) with $$("$$python" --version)"; \
+	    "$$python" -m venv --clear $(VENV); \
 	fi
 	$(BIN)/python -m pip install --quiet --require-hashes --no-deps --only-binary :all: \
 	    -r requirements/build.txt
@@ -93,16 +92,11 @@ fetch: $(VENV)/.stamp
 
 export PREFIX ?= $(HOME)/.local
 
-# With the first Python that starts; install.py looks for another if that one does not fit.
-installer = for python in $(PYTHON); do \
-	    "$$python" -c '' 2>/dev/null && exec "$$python" install.py --prefix "$$PREFIX" $(1); \
-	done; echo 'No Python was found (tried: $(PYTHON)). Install Python 3.11 to 3.13.' >&2; exit 1
-
 install:
-	@$(call installer,--keep-path)
+	@$(call installer,--prefix "$$PREFIX" --keep-path)
 
 uninstall:
-	@$(call installer,--uninstall)
+	@$(call installer,--prefix "$$PREFIX" --uninstall)
 
 # ---- work ------------------------------------------------------------------------------------
 
@@ -277,7 +271,7 @@ lock: $(VENV)/.tools
 SYSTEMS := x86_64-pc-windows-msvc aarch64-apple-darwin x86_64-manylinux_2_36 aarch64-manylinux_2_36
 
 check-wheels: $(VENV)/.tools
-	@for system in $(SYSTEMS); do for version in 3.11 3.12 3.13; do \
+	@for system in $(SYSTEMS); do for version in 3.11 3.12 3.13 3.14; do \
 	    echo "$$system, Python $$version"; \
 	    MACOSX_DEPLOYMENT_TARGET=14.0 $(UV) pip install --quiet --dry-run --python $(BIN)/python \
 	        --target build/no-packages --python-platform $$system --python-version $$version \
@@ -295,5 +289,6 @@ release: $(VENV)/.stamp
 clean:
 	rm -rf $(VENV) dist build .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache \
 	    .cache/interop-* .cache/debian .cache/peers .cache/hivemind .cache/turbo-seti .cache/torch .cache/p2pfleet \
-	    .cache/aarch64 .cache/wheels .cache/bench .cache/generation .cache/embedders .cache/wine
+	    .cache/aarch64 .cache/wheels .cache/bench .cache/generation .cache/embedders .cache/wine \
+	    .cache/python .cache/python3.14
 	find $(wildcard p2pfleet tests testnet protocol) -name __pycache__ -type d -prune -exec rm -rf {} +

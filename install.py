@@ -4,34 +4,45 @@
 The environment is PREFIX/lib/p2pfleet, and the command is in PREFIX/bin.
 """
 
-# Only the standard library, and syntax that Python 3.8 reads: an old Python must reach `main`.
+# Only the standard library of Python 3.8: an old Python must be able to fetch a newer one.
+# All downloads are left to pip and uv. python.org's Python for macOS has no root certificates.
 from __future__ import annotations
 
 import argparse
 import importlib.util
 import os
 import platform
+import re
 import shlex
 import shutil
 import subprocess
 import sys
 import sysconfig
 import tempfile
-from contextlib import suppress
+from contextlib import redirect_stdout, suppress
 from pathlib import Path
 from typing import NamedTuple
 
 CLONE = Path(__file__).resolve().parent
 WINDOWS = sys.platform == "win32"
-VERSIONS = ("3.13", "3.12", "3.11")
+# In order of preference. The first is fetched if none is installed.
+VERSIONS = ("3.13", "3.14", "3.12", "3.11")
 # libp2p needs these two, which are published as sources only. Both are pure Python.
 ONLY_WHEELS = ("--only-binary", ":all:", "--no-binary", "varint", "--no-binary", "python-baseconv")
+HASHED = ("--no-deps", "--require-hashes")
 LINK_TARGET = "../lib/p2pfleet/bin/p2pfleet"
+BATCH_FILE = b'@"%~dp0..\\lib\\p2pfleet\\Scripts\\python.exe" -P -m p2pfleet %*\r\n'
 REGISTRY = "the Path of your account"
+# Loads the compiled modules that a node needs.
+LIBRARIES = "import p2pfleet.cli.node.run, p2pfleet.adapters.network.assembly, onnxruntime"
 
 
 class Failure(Exception):
     """The text says what went wrong and what to do."""
+
+
+class Running(Failure):
+    """The installation cannot be changed now, but it can be used."""
 
 
 class Python(NamedTuple):
@@ -63,7 +74,10 @@ class Python(NamedTuple):
 
     def problem(self) -> str:
         """Return why p2pfleet cannot be installed with this Python, with the remedy, or ""."""
-        get = "Install Python 3.13 from python.org" if self.system != "linux" else "Install one"
+        get = {
+            "win32": f"Run 'py install {VERSIONS[0]}', or get that version from python.org",
+            "darwin": f"Install Python {VERSIONS[0]} from python.org",
+        }.get(self.system, f"Install Python {VERSIONS[0]} with your package manager or conda")
         if self.bits != 64:
             return (
                 "This Python is 32-bit, and ONNX Runtime has no 32-bit wheels. "
@@ -83,7 +97,7 @@ class Python(NamedTuple):
                 "Use WSL 2, or try the x86-64 Python, which Windows 11 emulates."
             )
         if self.version not in VERSIONS:
-            return f"This is Python {self.version}; p2pfleet needs 3.11, 3.12 or 3.13. {get}."
+            return f"This is Python {self.version}; p2pfleet needs 3.11 to 3.14. {get}."
         if not self.standard:
             return f"The wheels need a standard CPython, not PyPy or a free-threaded build. {get}."
         if self.store:
@@ -95,6 +109,10 @@ class Python(NamedTuple):
             return "This Python lacks venv. On Debian or Ubuntu: sudo apt-get install python3-venv"
         return ""
 
+    def can_fetch_another(self) -> bool:
+        """Return whether only its version or build is wrong, so that it can install uv."""
+        return not self._replace(version=VERSIONS[0], standard=True).problem()
+
 
 class Installation:
     """The files of p2pfleet under one prefix."""
@@ -103,13 +121,50 @@ class Installation:
         self.prefix = prefix
         self.environment = prefix / "lib" / "p2pfleet"
         self.command = prefix / "bin" / ("p2pfleet.exe" if WINDOWS else "p2pfleet")
+        self.batch_file = prefix / "bin" / "p2pfleet.cmd"
+        self.python = _program(self.environment, "python")
+        self.pythons = self.environment / "python"  # for an interpreter that was fetched
         # Proves that the folder is ours, and lists where PATH was changed. 0.2.0 used this name.
         self.marker = self.environment / ".installed-by-make"
 
-    def install(self, change_path: bool) -> None:
+    def install(self, change_path: bool, origin: str) -> None:
+        self._claim()
+        print(f"Installing p2pfleet into {self.environment}", flush=True)
+        with tempfile.TemporaryDirectory(prefix="p2pfleet-install-") as scratch:
+            self._fill_environment(Path(scratch))
+        record = self.environment / "origin.txt"  # a project's page names it as the source
+        record.unlink(missing_ok=True)
+        if origin:
+            record.write_bytes(os.fsencode(origin + "\n"))
+        command = self._make_command()
+        self._check_libraries()
+        print(f"Installed {command}")
+        self._offer_command(change_path)
+
+    def fetched_python(self) -> list[str]:
+        """Return the command of the Python that was fetched, or an empty list."""
+        program = "python.exe" if WINDOWS else "bin/python3"
+        return [str(one) for one in self.pythons.glob(f"cpython-3.*.*/{program}")][:1]
+
+    def fetch_python(self) -> list[str]:
+        """Download a Python that fits, with the pinned uv, which knows its hash."""
+        self._claim()
+        print(f"Fetching Python {VERSIONS[0]} into {self.pythons}", flush=True)
+        with tempfile.TemporaryDirectory(prefix="p2pfleet-install-") as scratch:
+            _download_tools(Path(scratch), only="uv")
+            # Other programs do not see it: it gets no entry in PATH or in the registry.
+            install = ("python", "install", "--reinstall", "--no-bin", "--no-registry")
+            place = ("--install-dir", self.pythons, f"cpython@{VERSIONS[0]}")
+            _run("Downloading Python", _program(Path(scratch), "uv"), *install, *place)
+        command = self.fetched_python()
+        _run("Starting that Python", *command, CLONE / "install.py", "--check")
+        return command
+
+    def _claim(self) -> None:
         for place, ours in (
             (self.environment, self.marker.is_file()),
             (self.command, self._command_is_ours()),
+            (self.batch_file, self._batch_file_is_ours()),
         ):
             if os.path.lexists(place) and not ours:
                 raise Failure(
@@ -126,17 +181,6 @@ class Installation:
                 f"Cannot write to {self.prefix}. "
                 "Choose another PREFIX, or run as a user who can write there."
             ) from error
-        print(f"Installing p2pfleet into {self.environment}", flush=True)
-        with tempfile.TemporaryDirectory(prefix="p2pfleet-install-") as scratch:
-            self._fill_environment(Path(scratch))
-        self.command.unlink(missing_ok=True)
-        if WINDOWS:  # links need a privilege there; the launcher holds its interpreter's path
-            shutil.copy(_program(self.environment, "p2pfleet"), self.command)
-        else:
-            self.command.symlink_to(LINK_TARGET)
-        self._check_runtime()
-        print(f"Installed {self.command}. Try it: p2pfleet demo")
-        self._offer_command(change_path)
 
     def uninstall(self) -> None:
         if not self.marker.is_file():
@@ -149,6 +193,8 @@ class Installation:
             remove_from_path(self.command.parent, place)
         if self._command_is_ours():
             self.command.unlink()
+        if self._batch_file_is_ours():
+            self.batch_file.unlink()
         self._empty_environment()
         self.marker.unlink()
         if self.environment.is_symlink():
@@ -162,17 +208,14 @@ class Installation:
         print(f"Removed p2pfleet from {self.prefix}. Data folders and identities are kept.")
 
     def _fill_environment(self, scratch: Path) -> None:
-        pins = CLONE / "requirements"
-        tools, python = _program(scratch, "python"), _program(self.environment, "python")
-        hashed = ("--no-deps", "--require-hashes")
-        _run("Creating a temporary environment", sys.executable, "-m", "venv", scratch)
-        pip = (tools, "-m", "pip", "install", "--only-binary", ":all:")
-        _run("Downloading the build tools", *pip, *hashed, "-r", pins / "build.txt")
+        tools, python = _program(scratch, "python"), self.python
+        _download_tools(scratch)
         build = ("-m", "hatchling", "build", "--target", "wheel", "--directory", scratch)
         _run("Building p2pfleet", tools, *build)
         # A working environment is upgraded in place, so a failed download leaves it working.
         if not _succeeds(python, "-c", ""):
-            self._empty_environment()
+            self._empty_environment(keep=self.pythons.name)
+            # Not by uv: venv copies Python's own python.exe and pythonw.exe, which are signed.
             venv = (sys.executable, "-m", "venv", "--without-pip", self.environment)
             _run("Creating the environment", *venv)
         # Files are copied, not linked, so that the installation does not depend on uv's cache.
@@ -184,27 +227,55 @@ class Installation:
             "-r",
             "requirements/release.txt",
         )
-        _run("Downloading the dependencies", *uv, *hashed, *ONLY_WHEELS, *release)
+        _run("Downloading the dependencies", *uv, *HASHED, *ONLY_WHEELS, *release)
         _run("Installing p2pfleet", *uv, "--no-deps", "--reinstall", *scratch.glob("*.whl"))
         # Sandboxes write no bytecode, and a service may run as a user who cannot. On Windows the
         # owner runs the node, and writing thousands of files ahead of time is slow.
         sources = self.environment / ("Lib/site-packages/p2pfleet" if WINDOWS else "lib")
         _succeeds(python, "-m", "compileall", "-qq", "-j", "0", sources)
 
-    def _empty_environment(self) -> None:
+    def _empty_environment(self, keep: str = "") -> None:
         """Remove all but the marker, so that an interrupted removal can be repeated."""
         folder = str(self.environment)
         if WINDOWS and not folder.startswith("\\\\"):
             folder = "\\\\?\\" + folder  # some names may exceed 260 characters
         for entry in Path(folder).iterdir():
+            if entry.name in (self.marker.name, keep):
+                continue
             if entry.is_dir() and not entry.is_symlink():
                 shutil.rmtree(entry)
-            elif entry.name != self.marker.name:
+            else:
                 entry.unlink()
+
+    def _make_command(self) -> Path:
+        """Put the command into PREFIX/bin, run it, and return its file."""
+        self.command.unlink(missing_ok=True)
+        if not WINDOWS:
+            self.command.symlink_to(LINK_TARGET)
+            _run("Starting p2pfleet", self.command, "--version")
+            return self.command
+        self.batch_file.write_bytes(BATCH_FILE)
+        # The launcher is unsigned. Where it may run, it is the better command: cmd.exe parses a
+        # batch file's arguments again, and asks a question after Ctrl-C.
+        if not smart_app_control():
+            shutil.copy(_program(self.environment, "p2pfleet"), self.command)
+            if _succeeds(self.command, "--version"):
+                return self.command
+            self.command.unlink()
+        batch = (os.environ.get("COMSPEC", "cmd"), "/d", "/c", f".\\{self.batch_file.name}")
+        try:
+            _run("Starting p2pfleet", *batch, "--version", folder=self.batch_file.parent)
+        except Failure:
+            self._check_libraries()  # which may know the reason
+            raise
+        return self.batch_file
+
+    def _batch_file_is_ours(self) -> bool:
+        return self.batch_file.is_file() and self.batch_file.read_bytes() == BATCH_FILE
 
     def _command_is_ours(self) -> bool:
         if WINDOWS:
-            python = str(_program(self.environment, "python")).lower()
+            python = str(self.python).lower()
             return self.command.is_file() and (
                 python in self.command.read_bytes().decode(errors="ignore").lower()
             )
@@ -218,21 +289,17 @@ class Installation:
             except FileNotFoundError:
                 continue
             except PermissionError as error:
-                raise Failure(
+                raise Running(
                     f"p2pfleet is running from {self.environment}, or you cannot write there. "
                     "Stop its nodes and commands, then try again."
                 ) from error
 
-    def _check_runtime(self) -> None:
-        python = _program(self.environment, "python")
+    def _check_libraries(self) -> None:
         try:
-            _run("Loading ONNX Runtime", python, "-I", "-c", "import p2pfleet, onnxruntime")
+            _run("Loading its libraries", self.python, "-I", "-Xutf8", "-c", LIBRARIES)
         except Failure as error:
-            if WINDOWS and "DLL" in str(error):
-                raise Failure(
-                    "ONNX Runtime cannot load a DLL. Install the Visual C++ Redistributable "
-                    "(https://aka.ms/vs/17/release/vc_redist.x64.exe), then run this again."
-                ) from error
+            if WINDOWS and (advice := dll_advice(str(error))):
+                raise Failure(f"{error}\n{advice}") from error
             raise
 
     def _changed_places(self) -> list[str]:
@@ -264,6 +331,53 @@ def default_prefix() -> Path:
         local = os.environ.get("LOCALAPPDATA") or Path.home() / "AppData" / "Local"
         return Path(local, "Programs", "p2pfleet")
     return Path.home() / ".local"
+
+
+def smart_app_control() -> bool:
+    """Return whether Windows blocks unsigned programs (1), or may soon decide to (2)."""
+    if sys.platform != "win32":
+        return False
+    import winreg
+
+    policy = r"SYSTEM\CurrentControlSet\Control\CI\Policy"
+    with suppress(OSError), winreg.OpenKey(winreg.HKEY_LOCAL_MACHINE, policy) as key:
+        return winreg.QueryValueEx(key, "VerifiedAndReputablePolicyState")[0] in (1, 2)
+    return False
+
+
+def dll_advice(output: str) -> str:
+    """Return the remedy for a module that Windows did not load, or "" if the cause is unknown."""
+    assert sys.platform == "win32"
+    import ctypes
+
+    # Python reports only the text of the error, in the language of the system.
+    if ctypes.FormatError(4551).rstrip(". \r\n") in output:
+        return (
+            "Smart App Control, or your organisation's policy, blocked this unsigned module. "
+            "Smart App Control has no exceptions: use WSL 2 or a project's page in a browser, or "
+            "turn it off in Windows Security, under 'App & browser control'."
+        )
+    try:
+        for library in ("msvcp140", "msvcp140_1") if "DLL" in output else ():
+            ctypes.WinDLL(library)
+    except OSError:
+        return (
+            "The Visual C++ Redistributable is missing. Install it: "
+            "https://aka.ms/vs/17/release/vc_redist.x64.exe"
+        )
+    return ""
+
+
+def origin_of_copy(named: str) -> str:
+    """Return the address that this copy came from, without credentials, or ""."""
+    if not named and (CLONE / ".git").exists():
+        with suppress(Failure, OSError):
+            named = _run("", "git", "config", "--get", "remote.origin.url")
+    address = "".join(named.strip().splitlines()[:1])
+    if re.match(r"(?i)[a-z+]*https?://", address):
+        pin = re.search(r"#sha256=[0-9a-fA-F]{64}$", address)
+        return re.sub(r"(?<=://)[^/]*@|[?#].*", "", address) + (pin[0] if pin else "")
+    return re.sub(r"(://[^/:@]*):[^/]*@", r"\1@", address)  # ssh needs the user's name
 
 
 def shell_profile() -> str:
@@ -341,16 +455,30 @@ def _program(environment: Path, name: str) -> Path:
     return environment / "Scripts" / f"{name}.exe" if WINDOWS else environment / "bin" / name
 
 
-def _run(step: str, *command: str | Path) -> None:
+def _download_tools(scratch: Path, only: str = "") -> None:
+    """Make an environment in ``scratch`` with the build tools, or with ``only`` one of them."""
+    _run("Creating a temporary environment", sys.executable, "-m", "venv", scratch)
+    pins = re.split(r"(?m)^(?=\w)", (CLONE / "requirements" / "build.txt").read_text("utf-8"))
+    wanted = scratch / "tools.txt"
+    wanted.write_text("".join(pin for pin in pins if pin.startswith(only and f"{only}==")), "utf-8")
+    pip = (_program(scratch, "python"), "-m", "pip", "install", "--only-binary", ":all:")
+    _run(f"Downloading {only or 'the build tools'}", *pip, *HASHED, "-r", wanted)
+
+
+def _run(step: str, *command: str | Path, folder: Path = CLONE) -> str:
     if step:
         print(f"  {step}", flush=True)
     # With the user's PYTHONPATH, pip would count packages outside the environment as installed.
     variables = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
     variables.update(PYTHONUTF8="1", PIP_DISABLE_PIP_VERSION_CHECK="1", PIP_USER="0")
-    done = subprocess.run(command, cwd=CLONE, env=variables, capture_output=True, check=False)
+    # uv's own roots lack those of a company's proxy, but a bare container has no others.
+    if sys.platform != "linux" or any(Path("/etc/ssl/certs").glob("*.crt")):
+        variables.setdefault("UV_SYSTEM_CERTS", "1")
+    done = subprocess.run(command, cwd=folder, env=variables, capture_output=True, check=False)
     if done.returncode != 0:
         output = (done.stdout + done.stderr).decode(errors="replace").strip()
         raise Failure(f"{output[-3000:]}\n\n{step} failed. Fix the error above and run this again.")
+    return done.stdout.decode(errors="replace")
 
 
 def _succeeds(*command: str | Path) -> bool:
@@ -361,13 +489,46 @@ def _succeeds(*command: str | Path) -> bool:
     return True
 
 
-def _other_python() -> list[str]:
-    """Return the command of an installed Python that fits, or an empty list."""
-    for version in VERSIONS:
-        command = ["py", f"-{version}"] if WINDOWS else [f"python{version}"]
+def _hand_over(*command: str | Path) -> int:
+    """Run a program in this terminal until it ends. Ctrl-C reaches it, and it decides."""
+    sys.stdout.flush()
+    child = subprocess.Popen(command)
+    while child.returncode is None:
+        with suppress(KeyboardInterrupt):
+            child.wait()
+    return child.returncode
+
+
+def _other_python(installation: Installation, problem: str) -> list[str]:
+    """Return the command of a Python that fits: an installed one, or else one that is fetched."""
+    named = (["py", f"-{one}"] if WINDOWS else [f"python{one}"] for one in VERSIONS)
+    for command in filter(None, (installation.fetched_python(), *named)):
         if _succeeds(*command, CLONE / "install.py", "--check"):
             return command
-    return []
+    # The Pythons that uv fetches are unsigned.
+    if not Python.this().can_fetch_another() or smart_app_control():
+        raise Failure(problem)
+    try:
+        with redirect_stdout(sys.stderr):
+            return installation.fetch_python()
+    except (Failure, OSError) as error:
+        raise Failure(f"{error}\n\nNo other Python could be fetched. {problem}") from error
+
+
+def _install_and_join(installation: Installation, options: argparse.Namespace) -> int:
+    try:
+        installation.install(not options.keep_path, origin_of_copy(options.origin))
+    except Running:
+        if options.join is None:
+            raise
+        print("p2pfleet is running, so the installed version is kept.")
+    if options.join is None:
+        print("Try it: p2pfleet demo")
+        return 0
+    # Release 0.3.0, which may be the one that runs, has no `python -m p2pfleet`.
+    return _hand_over(
+        installation.python, "-I", "-m", "p2pfleet.cli.main", "join", "--", options.join
+    )
 
 
 def main() -> int:
@@ -375,6 +536,13 @@ def main() -> int:
     parser.add_argument("--uninstall", action="store_true", help="remove it; data folders are kept")
     parser.add_argument("--prefix", default=str(default_prefix()), help="default: %(default)s")
     parser.add_argument("--keep-path", action="store_true", help="do not change PATH")
+    parser.add_argument("--join", metavar="LINK", help="then join this project")
+    parser.add_argument(
+        "--origin", metavar="URL", default="", help="where this copy came from; default: git's"
+    )
+    parser.add_argument(
+        "--print-python", action="store_true", help="only find or fetch a Python that fits"
+    )
     parser.add_argument("--check", action="store_true", help="only check that this Python fits")
     options = parser.parse_args()
     sys.stdout.reconfigure(errors="backslashreplace")  # type: ignore[union-attr]
@@ -386,11 +554,14 @@ def main() -> int:
         if options.uninstall:
             installation.uninstall()
         elif problem := Python.this().problem():
-            if options.check or not (other := _other_python()):
+            if options.check:
                 raise Failure(problem)
-            return subprocess.call([*other, __file__, *sys.argv[1:]])
+            other = _other_python(installation, problem)
+            return _hand_over(*other, "-I", CLONE / "install.py", *sys.argv[1:])
+        elif options.print_python:
+            print(sys.executable)
         elif not options.check:
-            installation.install(change_path=not options.keep_path)
+            return _install_and_join(installation, options)
     except (Failure, OSError) as error:
         print(error, file=sys.stderr)
         return 1

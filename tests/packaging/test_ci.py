@@ -199,7 +199,7 @@ def test_ci_runs_make_test_and_forbids_skips(tmp_path: Path) -> None:
     assert (ci.returncode, desk.returncode) == (7, 7)
 
 
-def test_a_machine_without_a_fitting_python_is_told_what_to_install(tmp_path: Path) -> None:
+def test_a_machine_without_a_python_is_told_what_to_install(tmp_path: Path) -> None:
     if shutil.which("make") is None:
         pytest.skip("make is not installed")
     shutil.copy(CHECKOUT / "Makefile", tmp_path)
@@ -209,6 +209,6 @@ def test_a_machine_without_a_fitting_python_is_told_what_to_install(tmp_path: Pa
     done = _run(tmp_path, "make", "PYTHON=no-such-python", "setup")
 
     assert done.returncode != 0
-    assert "No Python 3.11, 3.12 or 3.13 with venv was found" in done.stderr
+    assert "No Python was found" in done.stderr
     assert "make PYTHON=" in done.stderr
     assert not (tmp_path / ".venv").exists()

@@ -26,7 +26,7 @@ def installer(*arguments: object) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize(
-    "python", [MAC, MAC._replace(macos="26.1"), PC, Python("3.12", "linux", "aarch64")]
+    "python", [MAC, MAC._replace(macos="26.1"), PC, Python("3.14", "linux", "aarch64")]
 )
 def test_supported_systems_are_accepted(python: Python) -> None:
     assert python.problem() == ""
@@ -38,7 +38,8 @@ def test_supported_systems_are_accepted(python: Python) -> None:
         (MAC._replace(machine="x86_64"), "Intel Macs"),
         (MAC._replace(macos="13.6.1"), "macOS 13.6.1"),
         (MAC._replace(version="3.9"), "Python 3.9"),
-        (PC._replace(version="3.14"), "Python 3.14"),
+        (PC._replace(version="3.15"), "py install 3.13"),
+        (Python("3.10", "linux", "x86_64"), "Install Python 3.13"),
         (PC._replace(machine="win-arm64"), "Windows on ARM"),
         (PC._replace(machine="win32", bits=32), "32-bit"),
         (PC._replace(store=True), "Microsoft Store"),

@@ -23,7 +23,7 @@ from p2pfleet.jobs.convert.environment import REQUIREMENTS
 CHECKOUT = Path(__file__).parents[2]
 PYPROJECT: dict[str, Any] = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())
 FILES = ("release", "build", "dev", "peers", "converter")
-PYTHONS = ("3.11", "3.12", "3.13")
+PYTHONS = ("3.11", "3.12", "3.13", "3.14")
 
 
 @dataclass(frozen=True)
@@ -121,6 +121,8 @@ def test_the_pins_are_what_pyproject_allows(name: str, wanted: list[str], python
     pins = _pins(name)
 
     for requirement in map(Requirement, wanted):
+        if not any(_applies(requirement, python, system) for system in ("linux", "win32")):
+            continue
         system = "linux" if _applies(requirement, python, "linux") else "win32"
         pinned = {p.name: p.version for p in pins if _applies(p.requirement, python, system)}
         version = pinned.get(canonicalize_name(requirement.name))

@@ -54,6 +54,13 @@ def test_profiles_scenarios_and_jobs_travel_inside(names: set[str], folder: str)
     assert carried
 
 
+def test_the_installer_and_its_files_travel_inside(wheel: Path) -> None:
+    pins = [f"requirements/{name}.txt" for name in ("build", "release", "overrides")]
+    with zipfile.ZipFile(wheel) as archive:
+        for name in ("install.py", "pyproject.toml", "README.md", "LICENSE", *pins):
+            assert archive.read(f"p2pfleet/_data/{name}") == (CHECKOUT / name).read_bytes()
+
+
 def test_the_metadata_names_the_licence_and_the_command(wheel: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         metadata = Parser().parsestr(archive.read(f"{METADATA}/METADATA").decode())
@@ -61,6 +68,6 @@ def test_the_metadata_names_the_licence_and_the_command(wheel: Path) -> None:
         commands = archive.read(f"{METADATA}/entry_points.txt").decode()
 
     assert metadata["License-Expression"] == "Apache-2.0"
-    assert metadata["Requires-Python"] == "<3.14,>=3.11"
+    assert metadata["Requires-Python"] == "<3.15,>=3.11"
     assert licence == (CHECKOUT / "LICENSE").read_bytes()
     assert "p2pfleet = p2pfleet.cli.main:main" in commands

@@ -11,7 +11,11 @@ from functools import partial
 from typing import Protocol
 
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.lazy_imports import AUTOTLS_IMPORTS, postponed
+from p2pfleet.adapters.network.lazy_imports import (
+    AUTOTLS_IMPORTS,
+    postponed,
+    replace_missing_libraries,
+)
 from p2pfleet.adapters.network.patches import check_names
 from p2pfleet.core.model.ids import NetworkId, PeerId
 from p2pfleet.ports.bulk import BlobGate, BlobReader, Bulk, InputPeers
@@ -33,6 +37,7 @@ with postponed(*AUTOTLS_IMPORTS):
 __all__ = ["NetworkConfig", "OpenNetwork", "open_network"]
 
 defer_library_resolver()
+replace_missing_libraries()
 
 
 class OpenNetwork(Network, Protocol):

@@ -1,4 +1,4 @@
-"""Defer module imports until first use."""
+"""Defer or replace the imports of libp2p that a node does not use."""
 
 from __future__ import annotations
 
@@ -6,12 +6,30 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib import import_module
+from importlib.machinery import ModuleSpec
+from importlib.util import find_spec, module_from_spec
 from types import ModuleType
 from typing import Any
 
 # libp2p's automatic certificates, which nothing here uses, import two HTTP clients: a quarter of
 # the time that a node takes to start, and 11 MB.
 AUTOTLS_IMPORTS = ("httpx", "requests")
+# These have no wheels for Python 3.14. libp2p takes these classes from them, for secp256k1 keys and
+# for its own UPnP. Peers must have Ed25519 keys, and nat/gateway.py speaks UPnP.
+_UNUSED = {"coincurve": ("PrivateKey", "PublicKey"), "miniupnpc": ("UPnP",)}
+
+
+def replace_missing_libraries() -> None:
+    """Let libp2p be imported without the libraries that it needs only for unused features."""
+    for name, classes in _UNUSED.items():
+        if name not in sys.modules and find_spec(name) is None:
+            module = sys.modules[name] = module_from_spec(ModuleSpec(name, None))
+            vars(module).update(dict.fromkeys(classes, _Unavailable))
+
+
+class _Unavailable:
+    def __init__(self, *arguments: object) -> None:
+        raise ValueError("secp256k1 keys and libp2p's UPnP need packages that are not installed")
 
 
 @contextmanager
