@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 
 import trio
 
+from p2pfleet import __version__
 from p2pfleet.adapters.network.addresses import at_home
 from p2pfleet.config.addresses import check_bootstrap, on_loopback
 from p2pfleet.config.node_file import NodeConfig
@@ -25,6 +26,7 @@ from p2pfleet.node.owner.names import Names
 from p2pfleet.node.owner.recovery_file import left_behind
 from p2pfleet.node.project import PROJECT_FILE, Project, keep_project, read_project, sign_project
 from p2pfleet.node.project.document import key_change_text
+from p2pfleet.node.project.release import with_release, without_release
 from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.network import Network
 from p2pfleet.ports.store import Store
@@ -41,7 +43,10 @@ LOST_S = 600.0
 
 class ProjectKeeper:
     """Saves the descriptions and names that the core accepts. On the owner's node, it also signs a
-    new description when the node's addresses have changed.
+    new description when the node's addresses or release have changed.
+
+    Attributes:
+        page_moved_at: When the page last moved with the node's address, by trio's clock.
     """
 
     def __init__(
@@ -60,6 +65,7 @@ class ProjectKeeper:
             lambda peer: bool(store.receipts_for(peer, 1)),
             driver.node.membership.here,
         )
+        self.page_moved_at = -math.inf
         self._saved: Project | None = None
         self._wake = trio.Event()
         self._moved: tuple[dict[str, Any], float] = ({}, 0.0)
@@ -129,10 +135,12 @@ class ProjectKeeper:
             self._wake.set()
 
     async def _follow(self, known: Description) -> None:
-        """Sign the owner's addresses, once they have been the same for two rounds."""
+        """Sign the owner's addresses and release, once they have been the same for two rounds."""
         here, now = self._network.addresses, trio.current_time()
         self._hosts.update(map(_host, (*here, *own_part(known))))
         changes = moved(known, here, self._network.told, self._hosts)
+        if not changes and with_release(known.addresses, __version__) != known.addresses:
+            changes = {"addresses": without_release(known.addresses)}
         if changes != self._moved[0]:
             self._moved = (changes, now)
         lost = any(map(_public, own_part(known))) and not any(map(_public, here))
@@ -146,6 +154,8 @@ class ProjectKeeper:
                 own = own_part(signed.description)
                 await trio.to_thread.run_sync(record_published, self._folder, own)
                 await self.reload()
+                if "page" in changes:
+                    self.page_moved_at = now
                 log.info("the project's description now has this node's addresses: %s", changes)
 
 
@@ -169,7 +179,7 @@ def moved(
     local = all(map(on_loopback, here))
     usable = [one for one in here if not check_bootstrap(one) and (local or not on_loopback(one))]
     mine, before = [one for one in usable if one in told], own_part(known)
-    others = [one for one in known.addresses if one not in before]
+    others = [one for one in without_release(known.addresses) if one not in before]
     mine = mine[: PROJECT_ADDRESSES_MAX - len(others)]
     changes: dict[str, Any] = {}
     if mine and set(mine) != set(before):

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from p2pfleet import __version__
 from p2pfleet.adapters.control.client import ControlClient
 from tests.compat.released import command
 from tests.e2e import local
@@ -44,6 +45,9 @@ def test_a_node_of_0_3_0_joins_and_computes_through_a_replacement(
 
     owner = lab.start(*["--closed"] * closed)
     member = released("member", lab.invite(owner) if closed else lab.link)
+    command("project", "update", "--name", "Songs", "--data-dir", owner.data_dir)
+    wait_until("it follows", lambda: status(member)["project"]["name"] == "Songs")
+    assert f"/p2pfleet/{__version__}" in status(member)["project"]["addresses"]
     key = command("project", "replace-key", "--data-dir", owner.data_dir)["owner"]
     follow(key, owner, member)
     lab.computed(owner, member)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -10,6 +11,7 @@ import pytest
 import trio
 import trio.testing
 
+from p2pfleet import __version__
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import PeerId, peer_text
@@ -18,7 +20,8 @@ from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.wire.messages import Offer
 from p2pfleet.jobs.project_terms import check_listed, project_warnings
 from p2pfleet.node.owner import names
-from p2pfleet.node.project import Project, keep_project, read_project, sign_project
+from p2pfleet.node.project import Project, files, keep_project, read_project, sign_project
+from p2pfleet.node.project.release import is_newer, release_in
 from p2pfleet.node.project_keeper import LOST_S, ProjectKeeper, moved
 from p2pfleet.runtime.crypto.signing import Signer
 from tests.core.bench import Bench
@@ -34,6 +37,26 @@ LAN, MOVED, PUBLIC, LOCAL = (
 
 def signed(folder: Path, *addresses: str, page: str = "http://192.168.1.5:8742") -> Project:
     return sign_project(folder, PARAMETERS, SIGNER, 1, name="a", page=page, addresses=addresses)
+
+
+def keeper_of(folder: Path, me: Signer, *addresses: str) -> tuple[ProjectKeeper, Any]:
+    """Return a keeper and its driver. The node's peers are the list ``driver.node.peers``."""
+    consent, peers = Consent(CAPABILITY, owner=SIGNER.peer), list[PeerId]()
+
+    async def carry_out(event: ev.DescriptionReceived) -> None:
+        consent.describe(event.description, NetworkFile(PARAMETERS).id)
+
+    node = SimpleNamespace(
+        me=me.peer, consent=consent, peers=peers, outside="", clock_fault=False,
+        membership=SimpleNamespace(here=peers.__contains__, present=peers.copy),
+    )  # fmt: skip
+    driver = SimpleNamespace(node=node, carry_out=carry_out)
+    parts: Any = (
+        SimpleNamespace(data_dir=folder, network=NetworkFile(PARAMETERS)), driver,
+        SimpleNamespace(addresses=addresses, told=addresses, enter_at=list),
+        None, me, SimpleNamespace(wall_ms=lambda: 2),
+    )  # fmt: skip
+    return ProjectKeeper(*parts), driver
 
 
 def test_the_description_follows_the_owners_addresses(tmp_path: Path) -> None:
@@ -54,29 +77,54 @@ def test_a_public_address_is_given_up_slowly(
     tmp_path: Path, before: str, after: str, wait_s: float
 ) -> None:
     signed(tmp_path, before)
-    consent = Consent(CAPABILITY, owner=SIGNER.peer)
-
-    async def carry_out(event: ev.DescriptionReceived) -> None:
-        consent.describe(event.description, NetworkFile(PARAMETERS).id)
 
     async def main() -> None:
-        node = SimpleNamespace(consent=consent, membership=SimpleNamespace(here=None))
-        parts: Any = (
-            SimpleNamespace(data_dir=tmp_path, network=NetworkFile(PARAMETERS)),
-            SimpleNamespace(node=node, carry_out=carry_out),
-            SimpleNamespace(addresses=(after,), told=(after,), enter_at=list),
-            None, SIGNER, SimpleNamespace(wall_ms=lambda: 2),
-        )  # fmt: skip
-        keeper = ProjectKeeper(*parts)
+        keeper, _ = keeper_of(tmp_path, SIGNER, after)
         await keeper.reload()
         for seconds, expected in ((0, before), (wait_s * 0.4, before), (wait_s * 0.6, after)):
             clock.jump(seconds)
             await keeper.save(follow=True)
             assert keeper.project == read_project(tmp_path)
-            assert consent.description is not None
-            assert consent.description.description.addresses == (expected,)
+            assert keeper.project is not None
+            assert (keeper.project.addresses, keeper.project.release) == ((expected,), __version__)
 
     trio.run(main, clock=(clock := trio.testing.MockClock()))
+
+
+def test_an_upgraded_owner_signs_its_release_once(tmp_path: Path, monkeypatch: Any) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(files, "__version__", "0.3.9")
+        before = signed(tmp_path, LAN, "/dnsaddr/a.org")
+
+    async def main() -> None:
+        keeper, _ = keeper_of(tmp_path, SIGNER, LAN)
+        await keeper.reload()
+        for _ in range(6):
+            await keeper.save(follow=True)
+            clock.jump(5)
+
+    trio.run(main, clock=(clock := trio.testing.MockClock()))
+    after = read_project(tmp_path)
+    assert after is not None
+    assert (before.release, after.release) == ("0.3.9", __version__)
+    assert after.addresses == before.addresses == (LAN, "/dnsaddr/a.org")
+    assert after.description.sequence == before.description.sequence + 1
+
+
+def test_the_release_takes_no_address_away(tmp_path: Path) -> None:
+    full = tuple(f"/dnsaddr/a{number}.org" for number in range(16))
+    assert (signed(tmp_path, *full).addresses, signed(tmp_path, *full).release) == (full, "")
+    project = signed(tmp_path, LAN)
+    assert project.network.bootstrap == (LAN,)
+    assert (project.view()["addresses"], project.view()["release"]) == ([LAN], __version__)
+
+
+def test_releases_are_ordered_and_other_text_is_none() -> None:
+    order = ["0.3.0", "0.4.0.dev0", "0.4.0.dev1", "0.4.0a1", "0.4.0rc1", "0.4.0", "0.10.0", "1.0.0"]
+    for one, other in itertools.product(order, order):
+        assert is_newer(one, other) == (order.index(one) > order.index(other))
+    assert release_in(["/p2pfleet/9.0.0;run-this", "/p2pfleet/", "9.0.0"]) == ""
+    assert not is_newer("", "0.3.0")
 
 
 def test_an_older_description_never_replaces_the_file(tmp_path: Path) -> None:

@@ -114,6 +114,7 @@ class Assembly:
         self._started = False
         pair, exchange = create_new_key_pair(seed), create_new_exchange_pair()
         address_filter = AddressFilter(announced, config.bootstrap, self._filter_tightened)
+        self.address_filter = address_filter
         yamux = partial(muxer.Muxer, config, self.memory, frames)
         peerstore = BoundedPeerStore(address_filter.passes_on)
         self.libp2p = library_host(

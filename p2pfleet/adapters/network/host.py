@@ -29,7 +29,6 @@ class Host:
         # Methods of the port that one part implements alone.
         self.peers, self.send = parts.sessions.peers, parts.sessions.send
         self.announce = parts.gossip.publish
-        self.enter_at = parts.dialler.enter_at
         self.put_record, self.get_record = parts.rendezvous.put_record, parts.rendezvous.get_record
         self.ask_machine = parts.machines.ask
         self.report = parts.report
@@ -63,6 +62,12 @@ class Host:
     def turned_away(self) -> int:
         """How many dials in a row ended right after the handshake."""
         return self._parts.admission.turned_away
+
+    def enter_at(self, addresses: Sequence[str]) -> None:
+        """Dial these as bootstrap addresses from now on."""
+        own = f"/p2p/{library_id(self.peer)}"
+        self._parts.address_filter.enter_at([one for one in addresses if not one.endswith(own)])
+        self._parts.dialler.enter_at(addresses)
 
     def leave(self, peer: PeerId) -> None:
         """Disconnect ``peer`` after a second for queued messages, and refuse it for a while."""

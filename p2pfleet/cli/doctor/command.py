@@ -135,6 +135,7 @@ async def _examine(context: CheckContext, frozen: bool) -> tuple[SandboxView, li
         *membership.admission(context),
         *answering,
         network.peers(context),
+        *network.project_notices(context),
         network.reachability(context),
         *(sensors.sensors(context) if context.volunteers else ()),
         *((machine.meter(context),) if context.volunteers else ()),

@@ -16,6 +16,7 @@ from p2pfleet.core.errors import suggest
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.node.notices import join_remedy
+from p2pfleet.node.project import PROJECT_FILE
 from p2pfleet.node.projects import home_of
 
 MOST_DIALLED = 8
@@ -70,7 +71,13 @@ async def bootstrap(context: CheckContext) -> Finding:
     return Finding(
         "bootstrap", "warning" if known else "problem", seen,
         "Check that this machine is online and that its firewall allows outbound connections; "
-        "then ask the network's operator for a current network.toml.",
+        + (
+            "a running node looks for new addresses on the project's page. If the page has moved "
+            "too, ask the project's owner for the new link, and run: p2pfleet join LINK"
+            + folder_option(home_of(context.folder))
+            if (context.folder / PROJECT_FILE).exists()
+            else "then ask the network's operator for a current network.toml."
+        ),
     )  # fmt: skip
 
 
@@ -149,6 +156,16 @@ def peers(context: CheckContext) -> Finding:
             "Wait a minute. If none connects, see the 'bootstrap' check and '{}'.", "peers --banned"
         ),
     )
+
+
+def project_notices(context: CheckContext) -> list[Finding]:
+    """What the running node says about the pages and releases of all its projects."""
+    notices = [] if context.status is None else context.status.get("project_notices", [])
+    return [
+        Finding("versions" if one["kind"] == "release" else "page", "warning", one["text"],
+                one["remedy"])
+        for one in notices
+    ]  # fmt: skip
 
 
 def reachability(context: CheckContext) -> Finding:

@@ -370,7 +370,7 @@ DISCLOSURES: tuple[Disclosure, ...] = (
         key="project",
         what=(
             "as a project's owner: its name, purpose, contact, page, publishers and needs, and "
-            "your node's current addresses; also on the project's public page"
+            "your node's current addresses and release; also on the project's public page"
         ),
         to="everybody",
         why="Volunteers decide by it whether to join, and find the network.",
@@ -397,9 +397,13 @@ DISCLOSURES: tuple[Disclosure, ...] = (
     ),
     Disclosure(
         key="page-visits",
-        what="your IP address and version, in a request for keys.json about once an hour",
+        what=(
+            "your IP address and version, in requests for the description: once or twice an hour,"
+            " and more often while the owner's node is not connected; so does a"
+            " server that the page redirects to, or that a newer description names"
+        ),
         to="page",
-        why="A node that was offline, or that only meets a thief, learns the project's new key.",
+        why="A node that has lost the project learns its new addresses, or its new key.",
         off="It ends when you leave the project.",
         fields={},
     ),

@@ -26,6 +26,7 @@ from p2pfleet.core.wire.verified import (
     VerifiedKeyChange,
     with_changes,
 )
+from p2pfleet.node.project.release import release_in, without_release
 from p2pfleet.runtime.replies.node import DescriptionView, ProjectView
 
 PROJECT_FILE = "project.json"
@@ -130,6 +131,16 @@ class Project:
         return self.verified.changes
 
     @property
+    def addresses(self) -> tuple[str, ...]:
+        """The description's addresses, without the entry that names a release."""
+        return without_release(self.description.addresses)
+
+    @property
+    def release(self) -> str:
+        """The version of p2pfleet that the owner runs; empty if the description names none."""
+        return release_in(self.description.addresses)
+
+    @property
     def retired(self) -> tuple[PeerId, ...]:
         """The project's earlier keys, oldest first."""
         assert self.parameters.owner is not None
@@ -196,6 +207,8 @@ class Project:
         """Return the project as ``status`` and ``--json`` show it."""
         return {
             **cast("DescriptionView", _fields(self.description)),
+            "addresses": list(self.addresses),
+            "release": self.release,
             "link": self.link,
             "fingerprint": self.fingerprint,
             "owner": peer_text(self.description.owner),

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import asdict, replace
 
+from p2pfleet import __version__
 from p2pfleet.config.network_file import MAX_BOOTSTRAP, NETWORK_FILE, load_network, save_network
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import PeerId, peer_text
@@ -19,6 +20,7 @@ from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.core.wire.verified import VerifiedDescription
 from p2pfleet.durable_file import os_errors_explained, replace_file
 from p2pfleet.node.project.document import MAX_DOCUMENT_BYTES, PROJECT_FILE, Project, parse_project
+from p2pfleet.node.project.release import with_release
 from p2pfleet.system.files import locked
 
 if TYPE_CHECKING:
@@ -192,7 +194,7 @@ def sign_project(
 def sign_description(
     parameters: NetworkParameters, signer: Signer, now_ms: int, fields: dict[str, Any]
 ) -> VerifiedDescription:
-    """Sign a description with these ``fields``. Raises :class:`P2pfleetError` if one is invalid."""
+    """Sign these ``fields`` and this release. Raises :class:`P2pfleetError` if one is invalid."""
     values: dict[str, Any] = {"sequence": now_ms, "purpose": "", "contact": "", "addresses": ()}
     values |= {"publishers": (signer.peer,), "download_mb": 0, "memory_mb": 0} | fields
     values |= {
@@ -200,6 +202,7 @@ def sign_description(
         "owner": signer.peer,
         "issued_ms": now_ms,
         "publishers": tuple(sorted(set(values["publishers"]))),
+        "addresses": with_release(values["addresses"], __version__),
     }
     try:
         body: Description = decode(encode(Description(**values)), Description, MAX_FRAME_BYTES)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import ipaddress
 import logging
 import zlib
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING
 from urllib.parse import SplitResult, urlsplit
 
@@ -12,7 +14,13 @@ import trio
 
 from p2pfleet import __version__
 from p2pfleet.core.errors import Malformed, P2pfleetError
-from p2pfleet.node.project.document import KEYS_FILE, MAX_DOCUMENT_BYTES, Project, parse_project
+from p2pfleet.node.project.document import (
+    KEYS_FILE,
+    MAX_DOCUMENT_BYTES,
+    PROJECT_FILE,
+    Project,
+    parse_project,
+)
 
 if TYPE_CHECKING:
     import httpx
@@ -23,27 +31,50 @@ FETCH_S = 15.0
 REDIRECTS_MAX = 5
 _TOO_LARGE = f"it is larger than the limit of {MAX_DOCUMENT_BYTES // 1024} KiB"
 
+Allowed = Callable[[str], Awaitable[bool]]
+"""Decides whether a URL may be requested."""
 
-async def fetch_keys(page: str, follow: bool = True) -> Project | None:
+
+async def fetch_keys(page: str) -> Project | None:
     """Return the verified project in a page's ``keys.json``; ``None`` on any failure.
 
     Most projects have no such file, and web hosts answer that in many ways.
     """
+    return await _fetch_project(f"{page}/{KEYS_FILE}", None)
+
+
+async def fetch_offers(page: str, allowed: Allowed) -> list[Project]:
+    """Return the verified projects in a page's ``keys.json`` and ``project.json``, in this order.
+
+    It takes at most ``FETCH_S``, and leaves out a file that fails.
+    """
+    found = dict[str, Project | None].fromkeys((KEYS_FILE, PROJECT_FILE))
+
+    async def get(name: str) -> None:
+        found[name] = await _fetch_project(f"{page}/{name}", allowed)
+
+    async with trio.open_nursery() as nursery:
+        for name in found:
+            nursery.start_soon(get, name)
+    return [one for one in found.values() if one is not None]
+
+
+async def _fetch_project(url: str, allowed: Allowed | None) -> Project | None:
     try:
-        return parse_project((await fetch(f"{page}/{KEYS_FILE}", follow))[0])
+        return parse_project((await fetch(url, allowed))[0])
     except Exception as error:
-        log.debug("%s has no key changes: %r", page, error)
+        log.debug("%s holds no project: %r", url, error)
         return None
 
 
-async def fetch(url: str, follow: bool = True) -> tuple[bytes, bool]:
-    """Download a document, within ``FETCH_S`` and ``MAX_DOCUMENT_BYTES``; ``follow`` redirects.
+async def fetch(url: str, allowed: Allowed | None = None) -> tuple[bytes, bool]:
+    """Download a document, within ``FETCH_S`` and ``MAX_DOCUMENT_BYTES``, following redirects.
 
     Returns:
         Its bytes, and whether every request went by https or stayed on this machine.
 
     Raises:
-        Malformed: The answer is too large, or redirects badly.
+        Malformed: The answer is too large or redirects badly, or a URL is not ``allowed``.
         P2pfleetError: The status is not 200. The errors of httpx and trio pass through.
     """
     import httpx
@@ -55,15 +86,17 @@ async def fetch(url: str, follow: bool = True) -> tuple[bytes, bool]:
         "Cache-Control": "no-cache",
         "User-Agent": f"p2pfleet/{__version__}",
     }
-    protected, trusted = True, client_context()
+    protected, trusted = True, await trio.to_thread.run_sync(client_context)  # it reads files
     with trio.fail_after(FETCH_S):
         for _ in range(REDIRECTS_MAX + 1):
+            if allowed is not None and not await allowed(url):
+                raise Malformed(f"{url[:120]} may not be requested")
             parts = urlsplit(url)
             protected &= parts.scheme == "https" or is_local(parts)
             # A proxy must not answer for this machine.
             client = httpx.AsyncClient(verify=trusted, timeout=None, trust_env=not is_local(parts))  # noqa: S113
             async with client, client.stream("GET", url, headers=headers) as answer:
-                if answer.next_request is None or not follow:
+                if answer.next_request is None:
                     return await _body(answer), protected
                 url = str(answer.next_request.url)
             if urlsplit(url).scheme not in ("https", parts.scheme):
@@ -103,3 +136,12 @@ def is_local(url: SplitResult) -> bool:
         return url.hostname == "localhost" or ipaddress.ip_address(url.hostname or "").is_loopback
     except ValueError:
         return False
+
+
+async def is_public(url: str) -> bool:
+    """Whether the host of ``url`` has addresses, and only such as are on the Internet."""
+    with suppress(OSError, ValueError):
+        found = await trio.socket.getaddrinfo(urlsplit(url).hostname, 0)
+        hosts = [ipaddress.ip_address(one[4][0]) for one in found]
+        return all((getattr(one, "ipv4_mapped", None) or one).is_global for one in hosts)
+    return False

@@ -60,7 +60,12 @@ class AddressFilter:
 
     def hear(self, addresses: Iterable[Any]) -> None:
         """Note known addresses. Without a bootstrap list, a public one makes the network public."""
-        if not self._settled and not _on_a_lan(addresses):
+        if not self._settled:
+            self.enter_at(addresses)
+
+    def enter_at(self, bootstrap: Iterable[Any]) -> None:
+        """Note new bootstrap addresses: a project may move from a LAN to the Internet."""
+        if not self._abroad and not _on_a_lan(bootstrap):
             self._settled = self._abroad = True
             self._changed()
 

@@ -112,12 +112,17 @@ class Dialler:
         self.enter_at(config.bootstrap)
 
     def enter_at(self, addresses: Sequence[str]) -> None:
-        """Add bootstrap addresses, whose peers are never forgotten."""
+        """Add bootstrap addresses, whose peers are never forgotten.
+
+        They are dialled before a peer's earlier addresses, each of which may take a timeout.
+        """
         self._wake.set()
-        for text in addresses:
-            if not is_dnsaddr(text):
-                peer, address = parse_bootstrap(text)
-                self._learn(peer, [address], bootstrap=True)
+        found = [parse_bootstrap(text) for text in addresses if not is_dnsaddr(text)]
+        for peer, address in found:
+            self._learn(peer, [address], bootstrap=True)
+        for peer, address in reversed(found):
+            if (known := self._known.get(peer)) is not None:
+                known.add(address, proven=True)
 
     async def load(self) -> None:
         """Load the saved address book."""

@@ -153,3 +153,16 @@ async def test_identify_and_signed_records_carry_no_private_address(
         assert told == signed == [f"/ip4/127.0.0.1/tcp/{port}"]
         assert "192.168.77.5" in str(shy.addresses), "its owner may know"
         assert "192.168.77.5" in str(host.told), "without a bootstrap nobody is out there"
+
+
+@trio_test()
+async def test_a_project_that_moves_to_the_internet_gets_no_private_addresses() -> None:
+    async with node(1, bootstrap=(NEAR,)) as one:
+        address_filter, dialler = parts(one).address_filter, parts(one).dialler
+        one.hold_off(True)
+        one.enter_at([FAR.replace(NAME, peer_text(one.peer))])  # its own says nothing of others
+        assert address_filter.passes_on(ROOM)
+        one.enter_at([FAR])
+        assert not address_filter.passes_on(ROOM)
+        first = next(iter(dialler._known[PeerId(seed_of(9))].addresses))
+        assert FAR.startswith(first), "the new address is dialled before the old one"
