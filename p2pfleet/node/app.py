@@ -31,8 +31,8 @@ from p2pfleet.node.assembly.parts import Folder, Parts, open_parts
 from p2pfleet.node.assembly.services import Services, load_services
 from p2pfleet.node.ban_service import BanService
 from p2pfleet.node.disk_use import watch_records
-from p2pfleet.node.key_watch import watch_keys
 from p2pfleet.node.machine import Machine, ProjectNode, open_machine
+from p2pfleet.node.page_watch import PageWatch
 from p2pfleet.node.project_keeper import ProjectKeeper
 from p2pfleet.node.projects import project_configs
 from p2pfleet.node.renewal import finish_renewal
@@ -178,9 +178,11 @@ async def _start(parts: Parts, services: Services, nursery: trio.Nursery) -> Non
         await nursery.start(watch_records, config.data_dir, parts.folder.packs, quota_bytes)
     await nursery.start(parts.executor.run)
     await nursery.start(driver.run)
+    page = PageWatch(config.data_dir, keeper, driver, machine.traffic)
+    reason = services.node.idle_reason
     await machine.attach(
         ProjectNode(
-            config, driver, parts.executor, network, parts.work_filter, services.node.idle_reason
+            config, driver, parts.executor, network, parts.work_filter, reason, page.notices
         )
     )
     await nursery.start(parts.disk.run, driver.submit)
@@ -190,7 +192,7 @@ async def _start(parts: Parts, services: Services, nursery: trio.Nursery) -> Non
     await services.bans.load()
     await _restore(parts, keeper)
     nursery.start_soon(keeper.run)
-    nursery.start_soon(watch_keys, config.data_dir, keeper, driver, machine.traffic)
+    nursery.start_soon(page.run)
     nursery.start_soon(services.node.notices.run)
     if config.visitors:
         await nursery.start(services.visitors.run)

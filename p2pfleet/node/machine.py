@@ -51,7 +51,7 @@ from p2pfleet.runtime.executor.worker_pool import WorkerPool
 from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.power.metering import Metering
 from p2pfleet.runtime.power.traffic_budget import TRAFFIC_FILE, DayCount, TrafficBudget
-from p2pfleet.runtime.replies.node import ProjectUse, StateView
+from p2pfleet.runtime.replies.node import ProjectNotice, ProjectUse, StateView
 from p2pfleet.runtime.replies.sandbox import TabsView
 from p2pfleet.system import HAS_NAMESPACES
 
@@ -78,6 +78,7 @@ class ProjectNode:
     network: OpenNetwork
     work_filter: WorkFilter
     idle_reason: Callable[[], str]
+    notices: Callable[[], list[ProjectNotice]]
 
 
 class Machine:

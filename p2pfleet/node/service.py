@@ -124,6 +124,7 @@ class NodeService:
                 "refused": dict(self.network.refused),
             },
             "project": None if project is None else project.view(),
+            "project_notices": [one for each in self.machine.nodes for one in each.notices()],
             "display_name": node.display_name,
             "identity": self.notices.identity(),
             "version": __version__,

@@ -282,9 +282,7 @@ def update(
         )
     before = (me,) if known is None else known.description.publishers
     fields["publishers"] = description.publishers_after(network, before, added, removed)
-    listed = description.addresses_after(
-        () if known is None else known.description.addresses, entries, dropped
-    )
+    listed = description.addresses_after(() if known is None else known.addresses, entries, dropped)
     settings = hosting.new_settings(folder, host, first=known is None and "page" not in fields)
     settings |= visitors_change(visitors, network.parameters.closed, folder)
     if settings and not (folder / NODE_FILE).exists():
@@ -349,7 +347,7 @@ def show(output: Output, data_dir: Path | None) -> None:
 
 
 def note_reach(output: Output, folder: Path, project: Project) -> None:
-    """Say if machines outside this LAN cannot reach the node or the page."""
+    """Say if machines outside this LAN cannot reach the node or the page, or may lose them."""
     from p2pfleet.adapters.network.addresses import at_home
 
     again = f"p2pfleet project update{folder_option(folder)}"
@@ -365,6 +363,12 @@ def note_reach(output: Output, folder: Path, project: Project) -> None:
                 "The link works only on this LAN. For others, forward the page's port and give "
                 f"--host, or put 'p2pfleet project export DIR{folder_option(folder)}' on a web "
                 f"host and run: {again} --page URL"
+            )
+        else:
+            output.note(
+                "The link names an IP address. If that changes, members behind routers cannot "
+                "follow the project and must join again. Unless it is fixed, use a name (dynamic "
+                f"DNS will do): {again} --host NAME, or --page URL"
             )
 
 
@@ -410,7 +414,7 @@ def document(folder: Path, project: Project) -> dict[str, Any]:
 
 def lines(project: Project) -> list[str]:
     """Return the project for a terminal."""
-    addresses = project.description.addresses or ("none",)
+    addresses = project.addresses or ("none",)
     return [
         *card(project),
         f"{'Recovery key':<14}{_RECOVERY[project.recovery]}",

@@ -9,6 +9,8 @@ from p2pfleet.runtime.replies.jobs import LabelView
 from p2pfleet.runtime.replies.sandbox import SandboxView, TabsView
 from p2pfleet.runtime.traffic import Traffic
 
+NoticeKind = Literal["release", "lost", "export", "link"]
+
 
 class NetworkView(TypedDict):
     name: str
@@ -46,6 +48,16 @@ class ProjectView(DescriptionView):
     recovery: NotRequired[str | None]
     retired_keys: NotRequired[list[str]]
     key_changes: NotRequired[list[KeyChangeView]]
+    release: NotRequired[str]
+
+
+class ProjectNotice(TypedDict):
+    """What the user should know about the page or the release of the ``project`` of this name."""
+
+    kind: NoticeKind
+    project: str
+    text: str
+    remedy: str
 
 
 class ProjectUse(TypedDict):
@@ -119,6 +131,7 @@ class Status(TypedDict):
     peer: str
     network: NetworkView
     project: NotRequired[ProjectView | None]
+    project_notices: NotRequired[list[ProjectNotice]]
     display_name: NotRequired[str]
     identity: NotRequired[IdentityView]
     version: str

@@ -116,6 +116,13 @@ def test_update_changes_only_what_is_given(invoke: Invoke, home: Path) -> None:
     assert load_config(None, data_dir=home).announce[0].startswith("/dns/b.")
 
 
+@pytest.mark.parametrize(("host", "warned"), [("11.0.0.1", True), ("a.example.org", False)])
+def test_a_link_with_a_bare_address_gets_a_warning(invoke: Invoke, host: str, warned: bool) -> None:
+    result = invoke(*NEW, "--host", host)
+    assert (result.exit_code, "cannot follow" in result.stderr) == (0, warned)
+    assert "/p2pfleet/0" not in invoke("project", "show").stdout
+
+
 def test_only_the_owner_describes_an_existing_network(invoke: Invoke, home: Path) -> None:
     invoke(
         "network",
