@@ -20,6 +20,7 @@ from hypercorn.trio import serve
 from p2pfleet.api.background import Background
 from p2pfleet.core.errors import usage_error
 from p2pfleet.system import listen
+from p2pfleet.system.routes import main_host
 from p2pfleet.ui.access import Access, Guard, PublicUrl
 from p2pfleet.ui.app import Dashboard
 from p2pfleet.ui.fleet import Fleet
@@ -72,7 +73,7 @@ def serving(
     config.bind = [f"fd://{listener.detach()}"]
     config.loglevel, config.include_server_header, config.graceful_timeout = "ERROR", False, 0
     background = Background(partial(_running, Guard(dashboard.app, access), config), "dashboard")
-    shown = machine if address.is_unspecified else f"[{host}]" if ":" in host else host
+    shown = main_host() if address.is_unspecified else f"[{host}]" if ":" in host else host
     own = f"http://{shown}:{port}"
     base = f"{own if public is None else public.origin + public.prefix}/?token="
     try:

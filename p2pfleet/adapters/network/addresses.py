@@ -9,12 +9,12 @@ from collections.abc import Iterable
 from functools import lru_cache
 from typing import Any
 
-import psutil
 from multiaddr import Multiaddr
 
 from p2pfleet.core.errors import Malformed, usage_error
 from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
 from p2pfleet.core.rules.subnets import parse_host
+from p2pfleet.system.routes import own_hosts
 
 MAX_ADDRESS_CHARS = 200
 _MAX_IPV4, _MAX_IPV6 = 8, 2
@@ -66,6 +66,11 @@ def _parse(text: str) -> Multiaddr | None:
 def on_loopback(address: Any) -> bool:
     """Whether an address is on the loopback interface."""
     return str(address).startswith(("/ip4/127.", "/ip6/::1/"))
+
+
+def is_link_local(address: Any) -> bool:
+    """Whether an address is one that an adapter gave itself for lack of a DHCP server."""
+    return str(address).startswith("/ip4/169.254.")
 
 
 def at_home(address: Any) -> bool:
@@ -174,10 +179,9 @@ def endpoint(host: str, port: int) -> str:
 
 
 def expand(addresses: Iterable[Any]) -> list[Multiaddr]:
-    """Listening addresses as others can dial them: a wildcard becomes every interface's address.
+    """Listening addresses as others can dial them: a wildcard becomes :func:`own_hosts`.
 
-    Loopback comes last: it only helps nodes on the same machine. Peers keep eight addresses of a
-    node, so only two of a machine's many IPv6 addresses are given, public ones first.
+    Peers keep eight addresses of a node, so only two of a machine's many IPv6 addresses are given.
     """
     found: dict[str, None] = {}
     for address in addresses:
@@ -187,13 +191,6 @@ def expand(addresses: Iterable[Any]) -> list[Multiaddr]:
             found[str(address)] = None
             continue
         family = socket.AF_INET if _part(address, "ip4") else socket.AF_INET6
-        own = [
-            entry.address
-            for entries in psutil.net_if_addrs().values()
-            for entry in entries
-            if entry.family == family and "%" not in entry.address
-        ]
-        own.sort(key=lambda one: (one.startswith("127.") or one == "::1", one))
-        for one in own[: _MAX_IPV4 if family == socket.AF_INET else _MAX_IPV6]:
+        for one in own_hosts(family)[: _MAX_IPV4 if family == socket.AF_INET else _MAX_IPV6]:
             found[endpoint(one, int(port or 0))] = None
     return [Multiaddr(text) for text in found]

@@ -12,6 +12,7 @@ import psutil
 import trio
 
 from p2pfleet.adapters.network.guard.fault_isolation import describe
+from p2pfleet.system.routes import own_hosts
 
 logger = logging.getLogger(__name__)
 
@@ -78,10 +79,14 @@ def local_host(connection: Any) -> str | None:
 
 async def watch_addresses(changed: Callable[[], Any], every_s: float = _LOOK_EVERY_S) -> None:
     """Call ``changed`` whenever this machine's addresses change. Runs until cancelled."""
-    before = own_interfaces()
+
+    def look() -> object:  # an adapter can keep its address while it is unplugged
+        return own_interfaces(), {*own_hosts(socket.AF_INET), *own_hosts(socket.AF_INET6)}
+
+    before = look()
     while True:
         await trio.sleep(every_s)
-        now = own_interfaces()
+        now = look()
         if now != before:
             logger.info("the addresses of this machine have changed")
             before = now

@@ -74,8 +74,10 @@ def running_addresses(folder: Path, network: NetworkFile) -> tuple[str, ...]:
             f"The node in {folder} is on a different network from {network.parameters.name}.",
             "Use that node's network file, or select another node with --data-dir.",
         )
+    from p2pfleet.adapters.network.addresses import is_link_local
+
     known = status["addresses"] if network.parameters.closed else status["told"]
-    found = tuple(one for one in known if check_bootstrap(one) is None)
+    found = tuple(one for one in known if check_bootstrap(one) is None and not is_link_local(one))
     if all(map(on_loopback, status["addresses"])):  # a network on one machine
         return found
     return record_published(folder, [one for one in found if not on_loopback(one)])
@@ -93,13 +95,13 @@ def own_addresses(folder: Path, network: NetworkFile, peer: str) -> tuple[str, .
         return running_addresses(folder, network)
     if not (folder / NODE_FILE).exists():
         return ()
-    from p2pfleet.adapters.network.addresses import expand, parse_listen
+    from p2pfleet.adapters.network.addresses import expand, is_link_local, parse_listen
 
     config = load_config(None, data_dir=folder)
     fixed = [one for one in config.listen if not one.endswith("/tcp/0")]
     found = list(config.announce) or [str(one) for one in expand(map(parse_listen, fixed))]
     if not all(map(on_loopback, fixed)):
-        found = [one for one in found if not on_loopback(one)]
+        found = [one for one in found if not on_loopback(one) and not is_link_local(one)]
     if config.upnp_mode == "on" and not config.announce:
         found += _forwarded(folder, found, peer)
     return record_published(folder, [f"{one}/p2p/{peer}" for one in dict.fromkeys(found)])

@@ -83,11 +83,27 @@ def _page_port(wanted: int | None, page: str | None, node_port: int) -> int:
 
 def own_page(folder: Path) -> str:
     """Return the address of the page that this machine serves. UPnP does not forward its port."""
-    from p2pfleet.adapters.network.addresses import at_home, expand, on_loopback, parse_listen
+    from p2pfleet.adapters.network.addresses import (
+        at_home,
+        expand,
+        is_link_local,
+        on_loopback,
+        parse_listen,
+    )
 
     config = load_config(None, data_dir=folder)
     own = config.announce or [str(one) for one in expand(map(parse_listen, config.listen))]
-    best = min(own, key=lambda one: (on_loopback(one), one.startswith("/ip6/"), at_home(one)))
+    named = {*config.announce, *config.listen}
+    # Of the addresses that the owner names a public one is best; expand() has sorted the others.
+    best = min(
+        own,
+        key=lambda one: (
+            is_link_local(one) and one not in named,
+            on_loopback(one),
+            one.startswith("/ip6/"),
+            one in named and at_home(one),
+        ),
+    )
     host = best.split("/")[2]
     scheme = "https" if config.page.certificate else "http"
     return parse_link(f"{scheme}://{f'[{host}]' if ':' in host else host}:{config.page.port}").page
