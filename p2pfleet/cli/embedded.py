@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 import trio
 
 from p2pfleet.config.node_file import NodeConfig
+from p2pfleet.system.console import without_quick_edit
 from p2pfleet.system.signals import ALARM, STOP, set_alarm
 
 if TYPE_CHECKING:
@@ -160,7 +161,7 @@ def supervise(
     ended: Ended[Result] = Ended()
     stopper = _Stopper(stop_note, on_interrupt)
     try:
-        with stopper.installed():
+        with without_quick_edit(), stopper.installed():
             trio.run(_run, context, body, until, ended, stopper)
     except (_GaveUp, trio.TrioInternalError, BaseExceptionGroup) as error:
         if _gave_up(error):

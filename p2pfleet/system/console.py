@@ -9,8 +9,12 @@ import re
 import shlex
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+
+# The input modes of a Windows console.
+_MOUSE_INPUT, _INSERT, _QUICK_EDIT, _EXTENDED = 0x10, 0x20, 0x40, 0x80
 
 
 def quote(word: str | Path) -> str:
@@ -48,6 +52,32 @@ def escape_unprintable_output() -> None:
         sys.stdout.reconfigure(errors="backslashreplace")
 
 
+@contextmanager
+def without_quick_edit() -> Iterator[None]:
+    """Keep a click from selecting text in a Windows console during the block.
+
+    A classic console blocks every write while text is selected, which would stall the event loop.
+    """
+    with ExitStack() as stack:
+        if sys.platform == "win32":
+            import ctypes
+            import msvcrt
+
+            kernel, found = ctypes.WinDLL("kernel32"), ctypes.c_ulong()
+            with suppress(OSError):  # a service has no console
+                console = stack.enter_context(io.FileIO("CONIN$", "r+"))
+                handle = ctypes.c_void_p(msvcrt.get_osfhandle(console.fileno()))
+                if kernel.GetConsoleMode(handle, ctypes.byref(found)):
+                    mode = found.value
+                    if not mode & _EXTENDED:  # the console hides these two; assume its defaults
+                        mode |= _EXTENDED | _INSERT | _QUICK_EDIT
+                    if mode & _QUICK_EDIT:
+                        # With mouse input left on, Windows Terminal would stop selecting too.
+                        kernel.SetConsoleMode(handle, mode & ~(_QUICK_EDIT | _MOUSE_INPUT))
+                        stack.callback(kernel.SetConsoleMode, handle, mode)
+        yield
+
+
 def has_screen() -> bool:
     """Whether a browser with a window can be opened."""
     screens = ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER")
@@ -59,7 +89,6 @@ def wait_for_end_of_input() -> None:
     if sys.platform == "win32":
         import _winapi
         import msvcrt
-        from contextlib import suppress
 
         # A pending read would block every library that looks at the handle while it loads.
         with suppress(OSError):
