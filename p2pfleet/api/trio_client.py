@@ -55,6 +55,7 @@ from p2pfleet.ports.control import ControlMethod, Link
 from p2pfleet.ports.sandbox import ModelSignature
 from p2pfleet.runtime.replies.jobs import ESTIMATE, SUBMIT, Findings, SubmitReply
 from p2pfleet.runtime.replies.sandbox import SIGNATURE
+from p2pfleet.system.sleep import staying_awake
 
 _PATHS = (str, os.PathLike)
 _LIMITS = ("memory_mb", "cpu_s", "output_mb")
@@ -240,7 +241,8 @@ class TrioClient:
         Raises:
             P2pfleetError: The model, inputs or terms are invalid.
         """
-        return self._job(await self._ask(SUBMIT, job, terms))
+        with staying_awake():  # until the node has the job, and does so itself
+            return self._job(await self._ask(SUBMIT, job, terms))
 
     async def estimate(self, job: Job, terms: Mapping[str, Any] | None = None) -> dict[str, Any]:
         """Return the figures of :meth:`Client.estimate`. Arguments and errors: ``publish``."""
@@ -395,7 +397,7 @@ class TrioClient:
         converter = Converter(lambda _: source.install_converter, step, status.shown)
         scratch, data_dir = ExitStack(), self._files.data_dir
         try:
-            with self._plain():
+            with self._plain(), staying_awake():
                 parts = await trio.to_thread.run_sync(
                     start_task, task, source, self._request({"resume": True, **terms}), data_dir,
                     scratch.enter_context(self._files.folder()), converter, progress,

@@ -17,6 +17,7 @@ from p2pfleet.node.data_dir import DataDir, folder_option
 from p2pfleet.node.logs import log_to_file
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.ports.control import Link
+from p2pfleet.system.sleep import staying_awake
 
 if TYPE_CHECKING:
     from p2pfleet.api.link import EmbeddedLink
@@ -90,7 +91,8 @@ def with_running_node(
     from p2pfleet.cli.embedded import supervise
 
     link = SocketLink(folder, CALL_TIMEOUT_S)
-    ended = supervise(nullcontext(link), body, on_interrupt=on_interrupt)
+    with staying_awake():
+        ended = supervise(nullcontext(link), body, on_interrupt=on_interrupt)
     if ended.result is None:
         raise KeyboardInterrupt
     return ended.result
@@ -111,7 +113,7 @@ def with_embedded_node(
     config = publisher_config(place)
     tell_address(output, config)
     log_to_file(config.data_dir / log, "debug" if output.debug else config.log_level)
-    with suppress(KeyboardInterrupt), Interruptions().raised():
+    with suppress(KeyboardInterrupt), Interruptions().raised(), staying_awake(output.note):
         make_identity(output, config.data_dir, config.network)
         ended = supervise(
             open_embedded(config),

@@ -45,6 +45,7 @@ from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.ports.control import Link
 from p2pfleet.runtime.replies.jobs import SUBMIT, SubmitReply
+from p2pfleet.system.sleep import staying_awake
 
 LOCAL_TIMEOUT_S = 120.0
 """Local volunteers are known to be there, but a busy machine may delay their first claim."""
@@ -179,7 +180,7 @@ def launch(
     submission = Submission(detached=detach, local=local, output=to or suggested)
     submission.whole = detach or dry_run or local
     interruptions = Interruptions()
-    with interruptions.raised(), ExitStack() as held:
+    with interruptions.raised(), staying_awake(output.note), ExitStack() as held:
         if target is not None and not dry_run:
             if target.form is None:
                 _reserve_folder(held, target.path)

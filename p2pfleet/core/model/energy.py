@@ -273,6 +273,7 @@ class Preferences(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     run_if_user_active: bool = True
     idle_before_running_s: float = 180.0
     max_others_cpu_pct: float | None = None
+    keep_awake: bool = False
 
     # Debouncing and privacy.
     dwell_s: float = 60.0
