@@ -1,10 +1,21 @@
-"""The options of TCP sockets that differ between systems."""
+"""The options of TCP sockets that differ between systems, and the causes of their errors."""
 
 from __future__ import annotations
 
 import socket
 import sys
 from typing import Any
+
+
+def causes(error: BaseException) -> list[BaseException]:
+    """Return ``error`` and every exception behind it, since clients wrap those of their sockets."""
+    found = [error]
+    for one in found:
+        group = one.exceptions if isinstance(one, BaseExceptionGroup) else ()
+        for cause in (*group, one.__cause__ or one.__context__):
+            if cause is not None and cause not in found:  # they can form a cycle
+                found.append(cause)
+    return found
 
 
 def allow_restart(sock: Any) -> None:

@@ -11,6 +11,8 @@ import ssl
 import sys
 from typing import NamedTuple
 
+from p2pfleet.system.sockets import causes
+
 # For a Python whose OpenSSL was built for another distribution.
 BUNDLES = (
     "/etc/ssl/certs/ca-certificates.crt",
@@ -73,14 +75,10 @@ def distrust(
         operator: Who can change the server's certificate, such as "the project's owner".
         setting: What names a further certificate authority.
     """
-    while not isinstance(error, ssl.SSLCertVerificationError):
-        if isinstance(error, BaseExceptionGroup):
-            error = error.exceptions[0]
-        elif cause := error.__cause__ or error.__context__:
-            error = cause
-        else:
-            return None
-    code = getattr(error, "verify_code", None)
+    found = [one for one in causes(error) if isinstance(one, ssl.SSLCertVerificationError)]
+    if not found:
+        return None
+    code = getattr(found[0], "verify_code", None)
     if code in _OUT_OF_DATE:
         return Distrust(
             "its certificate has expired or is not valid yet",
@@ -92,7 +90,7 @@ def distrust(
             "Check the address, and whether this network asks you to sign in first. Otherwise tell "
             f"{operator}.",
         )
-    said = str(getattr(error, "verify_message", error))[:200].rstrip(".")
+    said = str(getattr(found[0], "verify_message", found[0]))[:200].rstrip(".")
     return Distrust(
         f"its certificate is not trusted on this machine ({said})",
         "If the server or this network has its own certificate authority, name its file in "

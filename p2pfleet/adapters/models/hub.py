@@ -155,12 +155,12 @@ def open_repository(spec: str, *, progress: bool) -> HubRepository:
 
 def _use_our_roots() -> None:
     """Give the hub's client our root certificates, unless the program has set its own client."""
-    default = getattr(_http, "default_client_factory", None)
-    if default is None or getattr(_http, "_GLOBAL_CLIENT_FACTORY", None) is not default:
+    in_use = getattr(_http, "_GLOBAL_CLIENT_FACTORY", None)
+    if in_use is None or in_use is not getattr(_http, "default_client_factory", None):
         return
 
     def client() -> Any:
-        with default() as usual:  # of httpx or of httpx2, by the library's version
+        with _http.default_client_factory() as usual:  # of httpx or httpx2, by version
             kept = ("event_hooks", "follow_redirects", "timeout")
             options = {name: getattr(usual, name) for name in kept}
         return type(usual)(verify=client_context(), **options)

@@ -22,6 +22,7 @@ from msgspec import Meta
 
 from p2pfleet.adapters.telemetry.secret_files import Secret, read_secret
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.system import local_network
 from p2pfleet.system.tls import client_context, distrust
 
 if TYPE_CHECKING:
@@ -340,4 +341,6 @@ def _unreached(broker: Broker, error: OSError) -> Ended:
             "Check port and tls, and whether the broker asks for a client certificate.",
         )
     why = error.strerror or str(error) or type(error).__name__
-    return Ended(f"The broker at {broker.where} cannot be reached: {why}.", _CHECK)
+    denied = local_network.may_be_denied(error, broker.host)
+    advice = f"{local_network.ADVICE} {_CHECK}" if denied else _CHECK
+    return Ended(f"The broker at {broker.where} cannot be reached: {why}.", advice)

@@ -13,6 +13,7 @@ import msgspec
 import trio
 from msgspec import Meta
 
+from p2pfleet.system import local_network
 from p2pfleet.system.tls import client_context, distrust
 
 if TYPE_CHECKING:
@@ -111,7 +112,10 @@ async def ask(
         if refused := distrust(error, "its operator"):
             raise NoAnswer(f"{host} is refused: {refused.reason}.", refused.advice) from None
         why = str(error).rstrip(".") or type(error).__name__
-        raise NoAnswer(f"{host} cannot be reached: {why}.", "Check the address.") from None
+        advice = "Check the address."
+        if local_network.may_be_denied(error, urlsplit(url).hostname or ""):
+            advice = f"{local_network.ADVICE} {advice}"
+        raise NoAnswer(f"{host} cannot be reached: {why}.", advice) from None
     try:
         return msgspec.json.decode(bytes(content), type=schema)
     except (msgspec.DecodeError, RecursionError, ValueError) as error:

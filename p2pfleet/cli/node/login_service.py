@@ -17,6 +17,7 @@ from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.durable_file import os_errors_explained, replace_file
 from p2pfleet.node.data_dir import folder_option, make_folder
+from p2pfleet.system import local_network
 from p2pfleet.system.login import LoginItem, login_item
 
 START_S = 10.0
@@ -58,6 +59,12 @@ class LoginService:
             problem = f"it is not running after {START_S:g} s; see {self._log}"
         if problem:
             output.note(f"The service has not started ({problem}). It starts at your next login.")
+        if local_network.is_restricted():
+            output.note(
+                "If macOS asks whether Python may find devices on local networks, allow it: the "
+                "service needs that for peers and sensors on your LAN. "
+                f"The switch is in {local_network.SETTING}."
+            )
         output.result(
             {**document, "installed": True, "at_boot": False, "running": not problem},
             [
