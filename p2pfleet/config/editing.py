@@ -41,6 +41,7 @@ SECTIONS: Final = {
     "disk_mb": "",
     **dict.fromkeys(_LIMITS, "energy"),
     "windows": "energy",
+    "keep_awake": "energy",
     "strangers": "work",
     "allow": "work",
     "deny": "work",
@@ -68,6 +69,7 @@ def editable_values(config: NodeConfig, work: Choice) -> dict[str, Any]:
         "disk_mb": config.disk_mb,
         **{key: False if value is None else value for key, value in limits.items()},
         "windows": energy_document(energy, ()).get("windows", []),
+        "keep_awake": energy.keep_awake,
         **{key: value for key, value in work_document(work).items() if key in SECTIONS},
     }
 

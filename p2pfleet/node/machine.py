@@ -48,6 +48,7 @@ from p2pfleet.runtime.executor.executor import Executor
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.tab_slots import TabSlots
 from p2pfleet.runtime.executor.worker_pool import WorkerPool
+from p2pfleet.runtime.power.awake import Activity, keep_awake
 from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.power.metering import Metering
 from p2pfleet.runtime.power.traffic_budget import TRAFFIC_FILE, DayCount, TrafficBudget
@@ -205,6 +206,12 @@ class Machine:
             found["setting"] = ""  # a paired device sets its own limit
         return found
 
+    def activity(self) -> Activity:
+        """Return what decides whether the machine is kept awake."""
+        publishing = any(job.own for one in self.nodes for job in one.driver.node.jobs.values())
+        asked = self.config.energy.keep_awake and self.controller.decision.reason.code != "asked"
+        return Activity(publishing, asked, self.under_way > 0, self.executed)
+
     async def attach(self, node: ProjectNode) -> None:
         """Put a started node under the machine's limits, before it takes any work."""
         share = await trio.to_thread.run_sync(share_of, node.config.data_dir)
@@ -341,6 +348,7 @@ async def open_machine(
         nursery.start_soon(machine.workers.governor.run)
         nursery.start_soon(machine.tabs.run)
         nursery.start_soon(machine.devices.run)
+        nursery.start_soon(keep_awake, machine.activity)
         try:
             yield machine
         finally:

@@ -26,7 +26,7 @@ from p2pfleet.node.telemetry_setup import (
 from p2pfleet.resources import resource_path
 from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.replies.node import SettingsView
-from p2pfleet.system import usable_cores, usable_memory
+from p2pfleet.system import sleep, usable_cores, usable_memory
 
 READ_AT_START: Final = frozenset({"memory_mb", "unit_cpu_s", "disk_mb"})
 """The editable keys that the sandbox and the store read only when they open."""
@@ -80,7 +80,9 @@ class Settings:
             "sensors": sorted(reportable(config)),
             "subjects": list(SUBJECTS),
             "currency": config.meter.currency,
-            "warnings": unheard(config) + heat_warning(config) * ("max_cpu_celsius" in changed),
+            "warnings": unheard(config)
+            + heat_warning(config) * ("max_cpu_celsius" in changed)
+            + sleep.problems * config.energy.keep_awake,
         }
 
     async def change(self, changes: Mapping[str, Any]) -> SettingsView:

@@ -19,6 +19,7 @@ from xml.sax.saxutils import escape
 
 from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
 from p2pfleet.system.files import user_id
+from p2pfleet.system.local_network import responsible_apps
 from p2pfleet.system.processes import DETACHED
 
 NO_WINDOW: Final[dict[str, Any]] = DETACHED if sys.platform == "win32" else {}
@@ -176,6 +177,8 @@ class LaunchAgent:
             "Umask": 0o077,
             "SoftResourceLimits": {"NumberOfFiles": 4096},
         }
+        if apps := responsible_apps():  # whose Local Network permission the agent uses
+            agent["AssociatedBundleIdentifiers"] = apps
         return plistlib.dumps(agent).decode()
 
     def register(self, definition: str) -> None:

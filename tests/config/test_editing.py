@@ -22,7 +22,7 @@ CHANGES = {
     "cpu_percent": 30, "min_soc_pct": 75, "max_price_per_kwh": 0.2, "windows": [NIGHT],
     "strangers": False, "subjects": ["medicine"], "allow": [], "deny": [],
     "slots": 2, "total_memory_mb": 1024, "max_cpu_celsius": 80, "daily_mb": 500,
-    "run_if_user_active": False,
+    "run_if_user_active": False, "keep_awake": True,
 }  # fmt: skip
 
 

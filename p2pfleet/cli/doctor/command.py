@@ -94,7 +94,15 @@ async def _examine(context: CheckContext, frozen: bool) -> tuple[SandboxView, li
     """Everything, in the order in which it is told; whatever waits, waits at the same time."""
     import trio
 
-    from p2pfleet.cli.doctor import installation, machine, membership, network, sensors, tabs
+    from p2pfleet.cli.doctor import (
+        installation,
+        local_network,
+        machine,
+        membership,
+        network,
+        sensors,
+        tabs,
+    )
 
     answering: list[Finding] = []
     further: list[Finding] = []
@@ -134,6 +142,7 @@ async def _examine(context: CheckContext, frozen: bool) -> tuple[SandboxView, li
         *membership.identity(context),
         *membership.admission(context),
         *answering,
+        *local_network.permission(context, answering[0]),
         network.peers(context),
         *network.project_notices(context),
         network.reachability(context),

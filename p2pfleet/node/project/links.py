@@ -139,6 +139,7 @@ def _fetch_document(page: str) -> tuple[bytes, bool]:
     import trio
 
     from p2pfleet.node.project.page_fetch import FETCH_S, fetch
+    from p2pfleet.system import local_network
     from p2pfleet.system.tls import distrust
 
     url = f"{page}/{PROJECT_FILE}"
@@ -156,6 +157,8 @@ def _fetch_document(page: str) -> tuple[bytes, bool]:
         why = (str(cause) or str(error) or type(error).__name__)[:200].rstrip(".")
         if refused := distrust(error, "the project's owner"):
             why, later = refused
+        elif local_network.may_be_denied(error, urlsplit(url).hostname or ""):
+            later = f"{local_network.ADVICE} {later}"
         elif "[SSL" in why:
             later = "If the page has no https, start the link with http://"
         raise P2pfleetError(f"{url} cannot be fetched: {why}.", later) from error

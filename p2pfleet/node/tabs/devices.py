@@ -27,6 +27,7 @@ from p2pfleet.ports.traffic import UNLIMITED, TrafficLimit
 from p2pfleet.runtime.executor.tab_slots import TabSlot
 from p2pfleet.runtime.replies.sandbox import DeviceName, PairedView, PairingCode
 from p2pfleet.system import listen
+from p2pfleet.system.routes import main_host
 
 log = logging.getLogger(__name__)
 
@@ -44,7 +45,6 @@ PLAIN_HTTP: Final = (
 )
 REMOVED: Final = "This device was removed from its node."
 REPLACED: Final = "This device computes in another tab now."
-_VIRTUAL: Final = ("docker", "br-", "veth", "virbr", "tun", "utun", "wg", "tailscale", "zt")
 
 
 @dataclass
@@ -209,7 +209,7 @@ class Devices:
     def _url(self) -> str:
         devices, host = self._config.devices, self._host
         if host is None or ipaddress.ip_address(host).is_unspecified:
-            host = _lan_address()
+            host = main_host()
         scheme = "https" if devices.certificate else "http"
         return devices.url or f"{scheme}://{f'[{host}]' if ':' in host else host}:{self._port}/"
 
@@ -307,16 +307,3 @@ def _is_own(address: str) -> bool:
     """Whether one of this machine's interfaces has ``address``."""
     entries = chain.from_iterable(psutil.net_if_addrs().values())
     return address.partition("%")[0] in {entry.address.partition("%")[0] for entry in entries}
-
-
-def _lan_address() -> str:
-    """Return the IPv4 address at which a device beside this machine most likely reaches it."""
-    up = {name for name, stats in psutil.net_if_stats().items() if stats.isup}
-    found = [
-        (name.startswith(_VIRTUAL), ip.is_link_local, not ip.is_private, str(ip))
-        for name, entries in psutil.net_if_addrs().items()
-        for entry in entries
-        if name in up and entry.family == socket.AF_INET
-        if not (ip := ipaddress.ip_address(entry.address)).is_loopback
-    ]
-    return min(found)[-1] if found else "127.0.0.1"

@@ -38,6 +38,7 @@ from p2pfleet.core.model.ids import PeerId, short_peer
 from p2pfleet.core.rules.backoff import backoff
 from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.network import AddressBook
+from p2pfleet.system import local_network
 
 logger = logging.getLogger(__name__)
 
@@ -341,6 +342,7 @@ class Dialler:
                     address,
                     describe(error.__cause__ or error),
                 )
+                local_network.warn_once(error, address.split("/")[2])
         if identity not in self._swarm.connections:
             self._failed(known)
         return False
