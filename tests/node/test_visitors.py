@@ -2,25 +2,32 @@
 
 from __future__ import annotations
 
+import gzip
 from types import SimpleNamespace
 
+import httpx
 import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
+from p2pfleet.adapters.browser import VISITORS_SOCKET, engine, site
+from p2pfleet.config.devices import DevicesConfig
 from p2pfleet.core import events as ev
+from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.lies import Lies
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.core.model.puzzle import fits
 from p2pfleet.core.state.node.blocks import ENTRIES_MAX, VisitorBlocks
 from p2pfleet.core.wire.messages import Visitor
+from p2pfleet.node.app import open_node
 from p2pfleet.node.tabs import visitors
 from p2pfleet.node.tabs.block_file import BlockFile
 from p2pfleet.ports.tabs import TabRefused
 from p2pfleet.runtime.crypto.signing import open_sealed
 from p2pfleet.runtime.crypto.visitor_keys import VisitorKey
 from tests.adapters.browser.scripted_tab import solve
-from tests.adapters.sandbox.guarded import until
+from tests.adapters.sandbox.guarded import guarded, until
+from tests.node.test_devices import config
 
 
 class FakeTab(SimpleNamespace):
@@ -61,6 +68,21 @@ class Gateway:
 
 def run(test, bits=0):
     trio.run(test, Gateway(bits), clock=MockClock(autojump_threshold=0))
+
+
+def test_a_tab_is_told_of_a_model_that_is_larger_than_it_agreed_to(monkeypatch):
+    async def test(gateway):
+        shown = []
+        tab = FakeTab(download_bytes=10**8, show=shown.append)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(gateway.visit, tab)
+            await until(lambda: gateway.tabs)
+            for size in (10**8, 2 * 10**8):
+                monkeypatch.setattr(gateway.visitors, "_largest_model", lambda size=size: size)
+                gateway.visitors.tell_of_larger_models()
+        assert (shown[0], "200 MB" in shown[1], "Reload" in shown[1]) == ("", True, True)
+
+    run(test)
 
 
 def test_libsodium_accepts_what_a_key_without_a_seed_signs():
@@ -170,3 +192,44 @@ def test_a_restarted_gateway_tells_the_core_what_it_knew(tmp_path):
 
     first = trio.run(life, True)
     assert (trio.run(life, False), len(first[1])) == (first, 1)
+
+
+@guarded()
+async def test_the_engine_is_fetched_only_for_a_visitor_and_a_failure_is_public(
+    tmp_path, monkeypatch
+):
+    attempts = []
+
+    def fetch(_):
+        attempts.append(1)
+        if len(attempts) == 1:
+            raise P2pfleetError("The registry cannot be reached.", "")
+        return dict.fromkeys(engine.FILES, gzip.compress(b""))
+
+    async def failed():
+        return (await node.call("public", publishers=[]))["visitors"]["engine_failed"]
+
+    monkeypatch.setattr(engine, "fetch_engine", fetch)
+    monkeypatch.setattr(site, "ENGINE_RETRY_S", 0)
+    monkeypatch.setattr(site, "ENGINE_WAIT_S", 60)
+    socket, file = tmp_path / VISITORS_SOCKET, next(iter(engine.FILES))
+    transport = httpx.AsyncHTTPTransport(uds=str(socket))
+    async with (
+        open_node(config(tmp_path, slots=0, visitors=True)) as node,
+        httpx.AsyncClient(transport=transport, base_url="http://node", timeout=60) as web,
+    ):
+        await until(socket.exists)
+        assert (await web.get("/")).is_success
+        assert (attempts, await failed()) == ([], False)
+        for status in (503, 200):
+            assert (await web.get(site.ENGINE_PATH + file)).status_code == status
+            assert await failed() == (status == 503)
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+@guarded()
+async def test_pairing_says_what_a_phone_lacks_without_https(tmp_path, scheme):
+    devices = DevicesConfig(url=f"{scheme}://node.example.org/")
+    async with open_node(config(tmp_path, devices=devices)) as node:
+        warning = (await node.call("device_pair"))["warning"]
+        assert ("screen locks" in (warning or "")) == (scheme == "http")

@@ -33,6 +33,7 @@ class TabsConfig:
         certificate: A PEM file with the TLS certificate chain.
         key: A PEM file with its key, unless ``certificate`` holds that too.
         engine_folder: Where the engine is kept; by default in the user's cache.
+        on_engine: Called after each attempt to get the engine, with whether it succeeded.
     """
 
     visitors: bool = False
@@ -48,6 +49,7 @@ class TabsConfig:
     certificate: str | Path | None = None
     key: str | Path | None = None
     engine_folder: Path | None = None
+    on_engine: Callable[[bool], None] = lambda _: None
 
     def largest_model(self) -> int:
         """Return ``download_bytes`` as it is now."""

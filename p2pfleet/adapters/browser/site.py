@@ -22,9 +22,13 @@ from p2pfleet.core.errors import P2pfleetError
 log = logging.getLogger(__name__)
 
 SCRIPT: Final = Path(__file__).with_name("script")
-ENGINE_PATH: Final = f"engine-{engine.VERSION}/"
+ENGINE_PATH: Final = f"engine-{engine.VERSION}-2/"
+"""Browsers keep these files with their headers, so other headers need another suffix."""
 ENGINE_WAIT_S, ENGINE_RETRY_S = 5.0, 60.0
 _SCRIPTS: Final = "default-src 'none'; script-src 'self' 'wasm-unsafe-eval'"
+_OPENER: Final = {"Cross-Origin-Opener-Policy": "same-origin"}
+_EMBEDDER: Final = {"Cross-Origin-Embedder-Policy": "require-corp"}
+"""Both isolate a page on HTTPS, as WebAssembly's threads require. Its Workers need the second."""
 _FOR_VISITORS: Final = (
     "This tab computes parts of the project's jobs, under a key of its own. It reads none of your "
     "files, and the project's server sees your address. Stop or close the tab at any time."
@@ -96,6 +100,8 @@ class Site:
             "Cache-Control": "no-cache",
             "Content-Security-Policy": policy,
         }
+        if config.visitors:  # a node counts each of its owner's tabs as one core
+            headers |= _OPENER | _EMBEDDER
         return Response(200, ALWAYS | headers, page.encode(errors="replace"))
 
     async def _engine(self, path: str) -> Response:
@@ -105,7 +111,7 @@ class Site:
         with trio.move_on_after(ENGINE_WAIT_S):
             await self._fetched.wait()
         if self._retry_s < math.inf:
-            return plain(503, "The node could not download the engine. Its log says why.")
+            return plain(503, "The node could not download the engine. Its owner's log says why.")
         return self._files.get(path) or plain(503, "The node is downloading the engine.")
 
     async def _fetch(self, fetched: trio.Event) -> None:
@@ -117,6 +123,7 @@ class Site:
         except Exception as error:  # a visitor's request must not end the node
             log.warning("%s", error, exc_info=not isinstance(error, P2pfleetError))
             self._retry_s = trio.current_time() + ENGINE_RETRY_S
+        self._config.on_engine(self._retry_s == math.inf)
         fetched.set()
 
 
@@ -127,7 +134,7 @@ def _constant(name: str, gzipped: bytes) -> Response:
         "Cache-Control": "public, max-age=31536000, immutable",
         "Content-Security-Policy": _SCRIPTS,  # a Worker, and so a model, can connect to nothing
     }
-    return Response(200, ALWAYS | headers, gzipped)
+    return Response(200, ALWAYS | _EMBEDDER | headers, gzipped)
 
 
 def _hashed(source: str) -> str:

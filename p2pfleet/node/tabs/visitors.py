@@ -61,15 +61,16 @@ class Visitors:
     ) -> None:
         self._config, self._driver, self._runs, self._sandbox = config, driver, runs, sandbox
         self._sessions: dict[str, _Session] = {}
+        self._tabs: dict[bytes, Tab] = {}
         self._pruned_at = -math.inf
-        self._serving = False
+        self._serving = self._engine_failed = False
         self.gate = BanGate(lambda: driver.visitor_keys)
 
     def view(self) -> Tabs | None:
         """Describe the gateway for JSON; ``None`` unless it serves visitors."""
         if not self._serving:
             return None
-        return Tabs(len(self._driver.node.visits), self._largest_model())
+        return Tabs(len(self._driver.node.visits), self._largest_model(), self._engine_failed)
 
     async def run(self, *, task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
         """Serve tabs on the data folder's socket until cancelled. A failure is only logged."""
@@ -81,6 +82,7 @@ class Visitors:
             title=description.description.name if description else config.network.parameters.name,
             download_bytes=self._largest_model,
             tabs_max=config.visitors_max,
+            on_engine=self._note_engine,
         )
         self._runs.admission = browser.admission(self._sandbox)
         file = config.data_dir / browser.VISITORS_SOCKET
@@ -95,6 +97,7 @@ class Visitors:
                     self._serving = True
                     while True:
                         await trio.sleep(SAVE_S)
+                        self.tell_of_larger_models()
                         await self._save(blocks)
         except P2pfleetError as error:
             log.warning("visitors cannot compute: %s", error)
@@ -102,6 +105,19 @@ class Visitors:
             self._serving = False
             with trio.CancelScope(shield=True):
                 await self._save(blocks)
+
+    def tell_of_larger_models(self) -> None:
+        """Tell each tab that gets none of a job's units because its user agreed to less."""
+        largest = self._largest_model() if self._tabs else 0
+        text = (
+            f"A job has a model of {math.ceil(largest / 1e6):,} MB, more than you agreed to "
+            "download. Reload the page and press Start to take part."
+        )
+        for tab in self._tabs.values():
+            tab.show(text if tab.download_bytes < largest else "")
+
+    def _note_engine(self, fetched: bool) -> None:
+        self._engine_failed = not fetched
 
     async def _save(self, file: BlockFile) -> None:
         blocks = self._driver.node.blocks
@@ -128,6 +144,7 @@ class Visitors:
         address = f"/ip{6 if ':' in tab.address else 4}/{tab.address}"
         ready = ev.VisitorReady(key.peer, address, tab.memory_bytes, tab.download_bytes)
         self._runs.attach(key.peer, tab)
+        self._tabs[key.peer] = tab
         try:
             while True:
                 told = tab.ready
@@ -136,6 +153,7 @@ class Visitors:
                     await tab.changed()
         finally:
             self._runs.detach(key.peer)
+            del self._tabs[key.peer]
             with trio.move_on_after(1, shield=True):
                 await self._driver.submit(ev.VisitorGone(key.peer))
 

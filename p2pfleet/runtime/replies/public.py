@@ -19,10 +19,14 @@ class Progress(msgspec.Struct, frozen=True):
 
 
 class Tabs(msgspec.Struct, frozen=True):
-    """The visitors' tabs that are connected, and the largest model that a new one would get."""
+    """The visitors' tabs that are connected, and the largest model that a new one would get.
+
+    ``engine_failed``: The node's last attempt to download the tabs' engine failed.
+    """
 
     online: int
     download_bytes: int
+    engine_failed: bool = False
 
 
 class PublicView(TypedDict):

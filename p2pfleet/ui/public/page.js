@@ -1,21 +1,7 @@
-// The page is complete without this. It adds a copy button, passes on Start, and updates the figures.
-const copy = document.getElementById("copy");
-if (copy) {
-  copy.hidden = false;
-  copy.onclick = async () => {
-    const command = document.getElementById("command");
-    getSelection().selectAllChildren(command);
-    // Browsers offer the clipboard only over HTTPS.
-    if (navigator.clipboard) await navigator.clipboard.writeText(command.textContent);
-    else if (!document.execCommand("copy")) return;
-    copy.textContent = "Copied";
-  };
-}
+// The page is complete without this. It updates the figures.
 
-// The tab's page begins at once if it finds this note of what the reader has agreed to.
-document.addEventListener("click", ({ target }) => {
-  if (target.id === "start") sessionStorage.setItem(`p2pfleet start ${target.pathname}`, target.dataset.download);
-});
+// A tab pauses on battery only where the browser tells it.
+document.documentElement.classList.toggle("knows-battery", !!navigator.getBattery);
 
 const EVERY_MS = 5000;
 async function update(waited) {

@@ -36,6 +36,7 @@ from tests.ui.browser import MISSING, chromium, find_chromium
 CACHE = Path(__file__).parents[3] / ".cache"
 ENGINE = CACHE / "p2pfleet" / "browser"
 PATIENCE_MS = 120_000
+PHONE = {"viewport": {"width": 360, "height": 740}, "is_mobile": True, "has_touch": True}
 Changes = dict[str, tuple[str, str]]
 """For a module of the script, a text and its replacement."""
 
@@ -48,6 +49,14 @@ def fetch() -> None:
         raise NoProgram(str(error)) from None
 
 
+def needs_tabs() -> None:
+    """Skip the test without Chromium or the engine."""
+    if find_chromium() is None:
+        pytest.skip(MISSING)
+    if not (ENGINE / engine.VERSION).is_dir():
+        pytest.skip("the engine for tabs is missing: run `make fetch`")
+
+
 @contextmanager
 def tab_browser(webgpu: bool = False) -> Iterator[Browser]:
     """Yield a browser, or skip the test. With ``webgpu`` it has the software adapter.
@@ -55,10 +64,7 @@ def tab_browser(webgpu: bool = False) -> Iterator[Browser]:
     A tab uses that adapter only if its address has ``#gpu=force``. Names that end in ``.test``
     lead to loopback, and are no secure context.
     """
-    if find_chromium() is None:
-        pytest.skip(MISSING)
-    if not (ENGINE / engine.VERSION).is_dir():
-        pytest.skip("the engine for tabs is missing: run `make fetch`")
+    needs_tabs()
     with chromium("--enable-unsafe-webgpu" if webgpu else "--disable-gpu") as browser:
         yield browser
 
@@ -72,7 +78,8 @@ def open_tab(browser: Browser, url: str, changes: Changes | None = None, **conte
         assert old in source, f"{name} does not have {old!r}"
 
         def serve(route: Route, _: object, body: str = source.replace(old, new)) -> None:
-            route.fulfill(body=body, content_type="text/javascript")
+            isolated = {"Cross-Origin-Embedder-Policy": "require-corp"}
+            route.fulfill(body=body, content_type="text/javascript", headers=isolated)
 
         page.context.route(f"**/script-*/{name}", serve)
     page.goto(url)
@@ -88,6 +95,20 @@ def start_tab(browser: Browser, url: str, changes: Changes | None = None, **cont
     page = open_tab(browser, url, changes, **context)
     page.click("#start")
     return page
+
+
+def on_first_screen(page: Page, selector: str) -> bool:
+    """Whether all of an element is visible without scrolling."""
+    box, screen = page.locator(selector).bounding_box(), page.viewport_size
+    return box["y"] >= 0 and box["y"] + box["height"] <= screen["height"]
+
+
+def press(page: Page, selector: str) -> None:
+    """Touch an element of the first screen. Playwright's own ``click`` would scroll to it."""
+    assert on_first_screen(page, selector)
+    box = page.locator(selector).bounding_box()
+    with page.expect_navigation():
+        page.touchscreen.tap(box["x"] + box["width"] / 2, box["y"] + box["height"] / 2)
 
 
 def shows(page: Page, part: str, text: Any) -> None:

@@ -61,11 +61,12 @@ export class Engine {
    * @param {Device} device
    * @param {Load} job
    * @param {Blob} model
+   * @param {number} [threads]
    * @returns {Promise<boolean>}
    */
-  async load(device, job, model) {
+  async load(device, job, model, threads = 1) {
     const binary = await download(device, this.#ending.signal);
-    return this.call("load", { job, model, script: address(FILES[device][0]), binary, device });
+    return this.call("load", { job, model, script: address(FILES[device][0]), binary, device, threads });
   }
 
   /**

@@ -3,7 +3,7 @@ import { join } from "./bundle.js";
 import { Connection } from "./connection.js";
 import { Engine, download } from "./engine.js";
 import { Job } from "./job.js";
-import { keepAwake, watchBattery } from "./power.js";
+import { holdLock, keepScreenOn, watchBattery } from "./power.js";
 import { dropCode, remember, secret } from "./secret.js";
 import * as view from "./view.js";
 
@@ -49,10 +49,12 @@ class Session {
     this.#ticker.onerror = () => this.#stop("Stopped", "The script could not be loaded. Reload the page.");
     view.part("stop").onclick = () => this.#stop("Stopped", "Thank you. Nothing is computed now.");
     view.running(true);
-    keepAwake(signal);
+    holdLock(signal);
+    const updateScreen = keepScreenOn(signal, () => !this.#onBattery);
     watchBattery(signal, (paused) => {
       this.#onBattery = paused;
       if (paused) this.#drop();
+      updateScreen();
       this.#beat();
     });
     this.#prepare();
@@ -129,8 +131,8 @@ class Session {
           const all = join(payload);
           let at = 0;
           const inputs = order.sizes.map((size) => all.subarray(at, (at += size)));
-          const { outputs, us, gpu } = await job.run(inputs, order.limit);
-          view.contributed(us, gpu);
+          const { outputs, us, gpu, threads } = await job.run(inputs, order.limit);
+          view.contributed(us, gpu, threads);
           view.problem("");
           return [{ type: "done", sizes: outputs.map((output) => output.length), us, gpu }, join(outputs)];
         });
@@ -212,7 +214,7 @@ class Session {
     if (this.#offline) view.status(...this.#offline);
     else if (this.#preparing) view.status("Preparing", this.#preparing);
     else if (this.#solver) view.status("Preparing", "Making a key for this tab.");
-    else if (this.#onBattery) view.status("Paused", "This device runs on its battery. Plug it in to go on.");
+    else if (this.#onBattery) view.status("Paused", "This device runs on its battery. Plug it in, or clear “Pause on battery”.");
     else if (this.#job && this.#idleTicks < IDLE_TICKS) view.status(this.#activity, this.#job.terms.name);
     else view.status("Waiting for work", this.#shown || "The tab computes as soon as there is a job for it.");
   }

@@ -1,4 +1,4 @@
-// The battery and the screen, where the browser offers them.
+// The battery, the screen and the browser's sleep, where the browser offers them.
 import { checkbox } from "./view.js";
 
 /**
@@ -15,20 +15,31 @@ export async function watchBattery(signal, report) {
 }
 
 /**
- * Keep the screen on while the user asks for that, until `signal` aborts.
+ * Hold a Web Lock until `signal` aborts. Chromium and Edge do not freeze a hidden tab that has one.
  * @param {AbortSignal} signal
  */
-export function keepAwake(signal) {
+export function holdLock(signal) {
+  const stopped = new Promise((resolve) => signal.addEventListener("abort", resolve));
+  // A browser that blocks storage refuses the lock.
+  navigator.locks?.request("p2pfleet computes", { mode: "shared" }, () => stopped).catch(() => {});
+}
+
+/**
+ * Keep the screen on while the user asks for that, until `signal` aborts.
+ * @param {AbortSignal} signal
+ * @param {() => boolean} needed Call the returned function when this changes.
+ */
+export function keepScreenOn(signal, needed) {
   /** @type {Promise<WakeLockSentinel | undefined> | undefined} */
   let lock;
   function update() {
     lock?.then((held) => held?.release());
     // The browser releases the lock of a hidden page.
-    const wanted = checkbox("awake").checked && !signal.aborted && !document.hidden;
+    const wanted = checkbox("awake").checked && needed() && !signal.aborted && !document.hidden;
     lock = wanted ? navigator.wakeLock?.request("screen").catch(() => undefined) : undefined;
   }
   checkbox("awake").addEventListener("change", update, { signal });
   document.addEventListener("visibilitychange", update, { signal });
   signal.addEventListener("abort", update);
-  update();
+  return update;
 }

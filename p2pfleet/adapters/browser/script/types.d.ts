@@ -45,5 +45,6 @@ interface Battery extends EventTarget {
 
 interface Navigator {
   deviceMemory?: number;
+  userAgentData?: object;
   getBattery?(): Promise<Battery>;
 }

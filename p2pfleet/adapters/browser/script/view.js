@@ -2,6 +2,15 @@
 
 export const part = (/** @type {string} */ id) => /** @type {HTMLElement} */ (document.getElementById(id));
 export const checkbox = (/** @type {string} */ id) => /** @type {HTMLInputElement} */ (part(id));
+const coresChoice = /** @type {HTMLSelectElement} */ (part("cores"));
+/** The number of processor cores that the user gives. */
+export const cores = () => Number(coresChoice.value);
+coresChoice.onchange = () => write("cores-note", "");
+
+export function useOneCore() {
+  coresChoice.value = "1";
+  write("cores-note", "The model could not be loaded on several cores, so the tab uses one.");
+}
 
 let items = 0;
 let seconds = 0;
@@ -37,12 +46,13 @@ export const gpuNote = (/** @type {string} */ text) => write("gpu-note", text);
  * Add a call's items to the contribution.
  * @param {number[]} us
  * @param {boolean} gpu
+ * @param {number} threads
  */
-export function contributed(us, gpu) {
+export function contributed(us, gpu, threads) {
   items += us.length;
   seconds += us.reduce((sum, one) => sum + one) / 1e6;
   const [amount, unit] = seconds < 120 ? [seconds, "s"] : seconds < 7200 ? [seconds / 60, "min"] : [seconds / 3600, "h"];
   write("items", items.toLocaleString("en"));
   write("time", `${amount.toFixed(amount < 10 ? 1 : 0)} ${unit}`);
-  write("device", gpu ? "GPU" : "CPU");
+  write("device", gpu ? "GPU" : threads > 1 ? `${threads} cores` : "CPU");
 }

@@ -3,6 +3,8 @@ import { readBundle, writeBundle } from "./bundle.js";
 import { hexDigest } from "./sha256.js";
 
 const CALL_MS = 1000;
+/** The engine waits for ever for a thread that cannot start, unless it has a limit. */
+const THREADS_START_MS = 30000;
 const PAGE_BYTES = 65536;
 /** @type {Record<string, new (buffer: ArrayBuffer) => any>} */
 const ARRAYS = {
@@ -28,15 +30,15 @@ function limitMemory(/** @type {number} */ bytes) {
 const CALLS = {
   /**
    * Return false if the model does not have its hash.
-   * @param {{job: Load, model: Blob, script: string, binary: Blob, device: Device}} given
+   * @param {{job: Load, model: Blob, script: string, binary: Blob, device: Device, threads: number}} given
    */
-  async load({ job, model, script, binary, device }) {
+  async load({ job, model, script, binary, device, threads }) {
     const bytes = new Uint8Array(await model.arrayBuffer().catch(() => new ArrayBuffer(0)));
     if ((await hexDigest(bytes)) !== job.model) return false;
     limitMemory(job.memory);
     ort = await import(script);
     ort.env.logLevel = "error";
-    Object.assign(ort.env.wasm, { numThreads: 1, wasmBinary: await binary.arrayBuffer() });
+    Object.assign(ort.env.wasm, { numThreads: threads, initTimeout: threads > 1 ? THREADS_START_MS : 0, wasmBinary: await binary.arrayBuffer() });
     session = await ort.InferenceSession.create(bytes, {
       executionProviders: [device],
       graphOptimizationLevel: job.optimization,
