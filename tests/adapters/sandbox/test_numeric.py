@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import platform
 import subprocess
 import sys
 import time
@@ -104,6 +105,16 @@ def with_options(change: Any) -> bytes:
         return ort.InferenceSession(model, options, providers=["CPUExecutionProvider"])
 
     return numeric_class(session)
+
+
+def test_without_kleidiai_only_arm_gets_a_class_that_no_release_has(monkeypatch) -> None:
+    """On an emulated Neoverse N1, KleidiAI changes MatMulNBits and no result of the suite."""
+    assert session_options().get_session_config_entry("mlas.disable_kleidiai") == "1"
+    assert (platform.machine().lower() in ("arm64", "aarch64")) == numeric.ARM
+    monkeypatch.setattr(numeric, "probes", tuple)
+    for arm in (False, True):
+        monkeypatch.setattr(numeric, "ARM", arm)
+        assert (numeric_class() == hashlib.sha256(SUITE).digest()) is not arm
 
 
 def test_other_session_options_that_compute_otherwise_are_another_class() -> None:

@@ -27,6 +27,8 @@ from .bundle import tensor_head as _tensor_head
 SESSION_ENTRIES = {
     # Without it, int8 products are wrong by up to a fifth on x86 CPUs without VNNI.
     "session.x64quantprecision": "1",
+    # On ARM, its kernels have given different results for one input from call to call.
+    "mlas.disable_kleidiai": "1",
     "session.intra_op.allow_spinning": "0",
     "session.inter_op.allow_spinning": "0",
     # A constant subgraph of a few hundred bytes can otherwise unfold into gigabytes at load.

@@ -9,6 +9,9 @@ kernel, and a node can claim any class. Machines of different classes may still 
 from __future__ import annotations
 
 import hashlib
+import os
+import re
+import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -21,6 +24,12 @@ from .onnx_writer import Array
 SUITE = b"p2pfleet-numeric-1"
 """The name of the suite, hashed first: classes of different suites never look alike."""
 
+_MACHINE = os.uname().machine if hasattr(os, "uname") else sys.version
+ARM = bool(re.search("arm64|aarch64", _MACHINE, re.I))
+WITHOUT_KLEIDIAI = b" without KleidiAI"
+"""Hashed next on ARM. Releases up to 0.3.0 use KleidiAI there, which changes the results of 4-bit
+models even on processors where it changes none of the suite."""
+
 OpenSession = Callable[[bytes], Any]
 
 
@@ -32,7 +41,7 @@ def numeric_class(open_session: OpenSession = open_session) -> bytes:
     after the other, some tenths of a second and a few megabytes; whatever onnxruntime raises
     comes through, so that a suite that did not run never looks like a class.
     """
-    digest = hashlib.sha256(SUITE)
+    digest = hashlib.sha256(SUITE + WITHOUT_KLEIDIAI * ARM)
     for name, value in probe_results(open_session):
         array = np.asarray(value, order="C")
         digest.update(f"\n{name} {array.dtype.name} {list(array.shape)}\n".encode())
