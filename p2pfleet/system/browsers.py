@@ -1,4 +1,4 @@
-"""Find an installed Edge, Chrome or Chromium, and start it with a private command channel.
+"""Find Edge, Chrome or Chromium, and start it with a private command channel.
 
 The channel is a pair of pipes (``--remote-debugging-pipe``). No other process can connect to it,
 and the browser exits when it closes, so the browser ends with this process, however that ends.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import os
+import platform
 import shutil
 import signal
 import subprocess
@@ -24,11 +25,27 @@ NOBODY: Final = 65534
 _VULKAN_FLAGS: Final = (
     "--enable-gpu", "--enable-features=Vulkan", "--use-angle=vulkan", "--disable-vulkan-surface",
 )  # fmt: skip
+# A laptop's browser takes the integrated GPU. On Windows it also ignores a page's preference.
+_FAST_GPU_FLAGS: Final = (
+    "--force-high-performance-gpu", "--use-webgpu-power-preference=force-high-performance",
+)  # fmt: skip
+
+SHELL_PLATFORM: str | None = None
+"""Google's name for this system, if the node downloads chrome-headless-shell on it."""
 
 if sys.platform == "linux":
     BROWSERS = "Chromium or Chrome"
     INSTALL_ADVICE = "Install one (on Debian: apt-get install chromium), or name it in CHROMIUM."
     START_ADVICE = "Its sandbox needs user namespaces, or on Debian the package chromium-sandbox."
+elif sys.platform == "darwin":
+    # macOS would count the owner's browser as open, and give its links and Dock icon to the node.
+    SHELL_PLATFORM = "mac-arm64" if platform.machine() == "arm64" else "mac-x64"
+    BROWSERS = "chrome-headless-shell"
+    INSTALL_ADVICE = (
+        "The environment variable CHROMIUM can name a copy that you keep up to date; without it, "
+        "the node downloads one."
+    )
+    START_ADVICE = "It needs a macOS that the current Chrome supports, and a user other than root."
 else:
     BROWSERS = "Edge or Chrome"
     INSTALL_ADVICE = "Install one, or put its program's path in the environment variable CHROMIUM."
@@ -52,8 +69,19 @@ class Browser(NamedTuple):
     kill: Callable[[], None]
 
 
+def shell_platform() -> str | None:
+    """Return ``SHELL_PLATFORM``, unless ``CHROMIUM`` names the browser."""
+    return None if os.environ.get("CHROMIUM") else SHELL_PLATFORM
+
+
+def browser_name() -> str:
+    """Name the program that the node starts, for a sentence."""
+    fetched = "chrome-headless-shell (100 MB from Google for each update)"
+    return fetched if shell_platform() else os.environ.get("CHROMIUM") or BROWSERS
+
+
 def find_browser() -> str | None:
-    """Return the program that ``CHROMIUM`` names, or else an installed browser."""
+    """Return the program that ``CHROMIUM`` names, or else, except on macOS, an installed one."""
     named = os.environ.get("CHROMIUM")
     return next(filter(None, map(shutil.which, [named] if named else _places())), None)
 
@@ -69,22 +97,31 @@ def _places() -> list[str]:
             for folder in folders
         ]
     elif sys.platform == "darwin":
-        return [
-            os.path.expanduser(f"{folder}/{name}.app/Contents/MacOS/{name}")
-            for name in ("Google Chrome", "Microsoft Edge", "Chromium")
-            for folder in ("/Applications", "~/Applications")
-        ]
+        return []
     else:
         return ["chromium", "chromium-browser", "google-chrome", "google-chrome-stable"]
 
 
+def installation(program: str) -> object:
+    """Return a value that changes when the browser is updated.
+
+    On Windows an update adds a folder for its version, and replaces the program only later.
+    """
+    path = Path(program).resolve()
+    with suppress(OSError):
+        found, versions = path.stat(), sorted(path.parent.glob("[0-9]*.*.*.*"))
+        return path, found.st_ino, found.st_size, found.st_mtime_ns, versions
+    return None
+
+
 def gpu_flags() -> Sequence[str]:
-    """Return the flags that give a browser without a window this machine's GPU."""
+    """Return the flags that give a browser without a window this machine's fastest GPU."""
     if sys.platform == "linux":
         # Without a device, the flags for Vulkan would leave WebGPU without a software adapter.
-        return ["--enable-unsafe-webgpu", *(_VULKAN_FLAGS if _devices() else ())]
+        return ["--enable-unsafe-webgpu", *_FAST_GPU_FLAGS, *(_VULKAN_FLAGS if _devices() else ())]
     else:
-        return ["--enable-gpu"]  # WebGPU is on by default, except for known faulty drivers
+        # WebGPU is on by default, except for known faulty drivers.
+        return ["--enable-gpu", *_FAST_GPU_FLAGS]
 
 
 def _devices() -> list[Path]:

@@ -14,7 +14,7 @@ from p2pfleet.system import allow_open_files
 if sys.platform == "win32":
     import win32job
 
-    from p2pfleet.system.windows import job_object, join_job
+    from p2pfleet.system.windows import job_members, job_object, join_job, stop_power_throttling
 
     _kept_job = cache(job_object)  # its handle stays open while this process runs
     _FLAGS = subprocess.CREATE_NEW_PROCESS_GROUP | subprocess.CREATE_NO_WINDOW
@@ -33,6 +33,7 @@ else:
     VENV_PYTHON: Final = "bin/python"
     _NEEDED: tuple[str, ...] = ()
 
+ALL_CORES_S = 2.0
 _MAC_OPEN_FILES: Final = 4096
 _M_TRIM_THRESHOLD: Final = -1  # malloc.h
 _M_MMAP_THRESHOLD: Final = -3
@@ -83,6 +84,24 @@ def lower_priority(pid: int, niceness: int = 19) -> None:
             os.setpriority(
                 os.PRIO_PROCESS, pid, max(niceness, os.getpriority(os.PRIO_PROCESS, pid))
             )
+
+
+async def keep_on_all_cores() -> None:
+    """On Windows, let this process, its sandboxes and its browser use every core, until cancelled.
+
+    Windows confines scheduled tasks and low-priority processes without a window to efficiency
+    cores. A browser starts processes at any time and resets their setting, hence the repetition.
+    """
+    if sys.platform == "win32":
+        import trio
+
+        members = {os.getpid()}
+        while True:
+            for pid in members | job_members():
+                with suppress(OSError):  # it has ended, or this Windows throttles nothing
+                    stop_power_throttling(pid)
+            members = set()
+            await trio.sleep(ALL_CORES_S)
 
 
 def end_with_parent(pid: int) -> None:

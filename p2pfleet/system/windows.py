@@ -1,4 +1,4 @@
-"""Windows' handles, access control lists, locks and job objects."""
+"""Windows' handles, access control lists, locks, job objects and power throttling."""
 
 from __future__ import annotations
 
@@ -6,12 +6,13 @@ import sys
 
 assert sys.platform == "win32"
 
+import ctypes
 import errno
 import msvcrt
 import os
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from typing import Any, Final
@@ -34,6 +35,10 @@ _TRUSTED: Final = ("S-1-5-18", "S-1-5-32-544", "S-1-3-0", "S-1-3-4")
 _LOCK_OFFSET: Final = 2**31 - 2
 """Locks are mandatory, so the locked byte lies beyond a lock file's contents."""
 _RETRY_S: Final = 0.02
+_POWER_THROTTLING: Final = 4  # ProcessPowerThrottling
+_UNTHROTTLED: Final = (1, 1, 0)
+"""PROCESS_POWER_THROTTLING_STATE: version 1; EXECUTION_SPEED is under our control, and off."""
+_jobs: list[Any] = []
 
 
 @contextmanager
@@ -154,6 +159,7 @@ def job_object(flags: int, memory_bytes: int = 0, **limits: int) -> Any:
         wanted = jobs.QueryInformationJobObject(job, kind) | {"ProcessMemoryLimit": memory_bytes}
         wanted["BasicLimitInformation"] |= {"LimitFlags": flags, **limits}
         jobs.SetInformationJobObject(job, kind, wanted)
+    _jobs[:] = [*filter(int, _jobs), job]  # a closed handle is 0
     return job
 
 
@@ -162,3 +168,29 @@ def join_job(job: Any, pid: int) -> None:
     rights = win32con.PROCESS_SET_QUOTA | win32con.PROCESS_TERMINATE
     with os_errors():
         win32job.AssignProcessToJobObject(job, win32api.OpenProcess(rights, False, pid))
+
+
+def job_members() -> set[int]:
+    """Return the ids of the processes in the job objects that this process has made."""
+    jobs: Any = win32job
+    found: set[int] = set()
+    for job in filter(int, _jobs):
+        with suppress(pywintypes.error):
+            found.update(jobs.QueryInformationJobObject(job, jobs.JobObjectBasicProcessIdList))
+    return found
+
+
+def stop_power_throttling(pid: int) -> None:
+    """Give a process the quality of service "High". Its priority stays. Raises OSError."""
+    state = (ctypes.c_ulong * 3)(*_UNTHROTTLED)
+    with os_errors():
+        process = win32api.OpenProcess(win32con.PROCESS_SET_INFORMATION, False, pid)
+    if not _kernel32().SetProcessInformation(
+        ctypes.c_void_p(int(process)), _POWER_THROTTLING, state, ctypes.sizeof(state)
+    ):
+        raise ctypes.WinError(ctypes.get_last_error())
+
+
+@cache
+def _kernel32() -> Any:
+    return ctypes.WinDLL("kernel32", use_last_error=True)

@@ -178,7 +178,9 @@ async def submit(publisher: RunningNode, folder: Path, **terms: Any) -> str:
     np.save(folder / "x.npy", np.random.default_rng(1).standard_normal((48, 16), np.float32))
     files = {"model": str(affine_model(folder / "m.onnx")), "inputs": [str(folder / "x.npy")]}
     return str(
-        (await publisher.call("submit", **files, name="a", split="0:2", quorum=1, **terms))["job"]
+        (await publisher.call("submit", **files, name="a", split="0:2", **{"quorum": 1} | terms))[
+            "job"
+        ]
     )
 
 
@@ -331,13 +333,15 @@ async def test_only_its_own_browser_reaches_the_server_for_the_gpu(tmp_path, mon
     urls: list[str] = []
 
     @asynccontextmanager
-    async def browser(tabs: list[str], profile: Path, gpu: bool) -> AsyncIterator[None]:
+    async def browser(tabs: list[str], *_: Any) -> AsyncIterator[None]:
         urls.extend(tabs)
         yield
 
     monkeypatch.setattr(own_browser, "browser_obstacle", lambda config: None)
     monkeypatch.setattr(own_browser, "run_chromium", browser)
-    async with open_node(config(tmp_path, devices=DevicesConfig(gpu=True))):
+    monkeypatch.setattr(own_browser, "current_chromium", lambda traffic: "chromium")
+    async with open_node(config(tmp_path, devices=DevicesConfig(gpu=True))) as node:
+        node.machine.tabs.slots.browser.ask()
         await until(lambda: urls)
         assert place_of(urls[0])[0] == "127.0.0.1"
         assert "own browser" in await refusal(place_of(urls[0]), "")

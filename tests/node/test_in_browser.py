@@ -160,23 +160,28 @@ async def test_a_trusted_publishers_model_runs_natively_until_the_trust_ends(tmp
 @pytest.mark.e2e
 @pytest.mark.skipif(find_chromium() is None or not ENGINE.is_dir(), reason="run `make fetch`")
 @guarded(400)
-async def test_it_starts_a_browser_with_a_tab_for_each_slot(tmp_path, leave_linux, monkeypatch):
+async def test_a_job_starts_a_browser_with_a_tab_a_slot(tmp_path, leave_linux, monkeypatch):
     monkeypatch.undo()  # the installed browser
     monkeypatch.setenv("XDG_CACHE_HOME", str(CACHE))
     async with two_nodes(tmp_path, leave_linux, lambda peer: {"slots": 2}) as (
         publisher, volunteer, unconfined, _,
     ):  # fmt: skip
         browser, tabs = volunteer.machine.browser, volunteer.machine.workers.tabs.present
+        await until(lambda: browser.view()["state"] == "ready" or browser.problem)
+        assert not any("--headless" in one.cmdline() for one in psutil.Process().children())
+        monkeypatch.setattr(own_browser, "IDLE_S", 600)
+        job = await submit(publisher, tmp_path, batch=1)
         await until(lambda: sum(one.tab.ready for one in tabs) == 2 or browser.problem)
         assert browser.problem is None
-        await completes(publisher, await submit(publisher, tmp_path, batch=1))
+        await completes(publisher, job)
         assert browser.view()["units"] >= 24
         (main,) = (one for one in psutil.Process().children() if "--headless" in one.cmdline())
         family = [main, *main.children(recursive=True)]
         assert "--disable-gpu" in main.cmdline()
         assert not any("code=" in " ".join(one.cmdline()) for one in family)
         assert {one.nice() for one in family} == {19}
-    await until(lambda: all(map(ended, family)))
+        monkeypatch.setattr(own_browser, "IDLE_S", 1)
+        await until(lambda: all(map(ended, family)))
     assert not unconfined
 
 

@@ -104,3 +104,52 @@ child.wait(100)
 def test_a_child_ends_with_its_killed_parent() -> None:
     done = wine.run("-c", JOB_OBJECTS)
     assert done.returncode == 0, done.stderr
+
+
+ALL_CORES = """
+import os, subprocess, sys, psutil, trio
+from p2pfleet.system import browsers, processes, windows
+
+SLEEP = [sys.executable, "-Sc", "import time; time.sleep(200)"]
+kernel, told = windows._kernel32(), []
+real = kernel.SetProcessInformation
+
+def noting(handle, kind, state, size):
+    assert (kind, list(state), size) == (4, [1, 1, 0], 12)
+    told.append(kernel.GetProcessId(handle))
+    return real(handle, kind, state, size)
+
+kernel.SetProcessInformation, processes.ALL_CORES_S = noting, 0.05
+sandbox, other = subprocess.Popen(SLEEP), subprocess.Popen(SLEEP)
+processes.end_with_parent(sandbox.pid)
+code = f"import subprocess; input(); c = subprocess.Popen({SLEEP}); print(c.pid, flush=1); c.wait()"
+browser = subprocess.Popen([sys.executable, "-Sc", code], stdin=-1, stdout=-1, bufsize=0)
+kill = browsers._put_in_job(browser.pid)
+
+async def main():
+    with trio.fail_after(100):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(processes.keep_on_all_cores)
+            while browser.pid not in told:
+                await trio.sleep(0.05)
+            browser.stdin.write(b"\\n")
+            tab = int(browser.stdout.readline())
+            while told.count(tab) < 2:
+                await trio.sleep(0.05)
+            kill()
+            assert windows.job_members() == {sandbox.pid}
+            nursery.cancel_scope.cancel()
+
+try:
+    trio.run(main)
+finally:
+    other.kill()
+assert {os.getpid(), sandbox.pid} <= set(told) and other.pid not in told
+assert "--force-high-performance-gpu" in browsers.gpu_flags()
+"""
+
+
+def test_the_node_its_sandboxes_and_later_tabs_are_freed_of_power_throttling() -> None:
+    """Wine takes the call, but has no efficiency cores."""
+    done = wine.run("-c", ALL_CORES)
+    assert done.returncode == 0, done.stderr

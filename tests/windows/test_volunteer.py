@@ -72,9 +72,12 @@ def ask(folder: Path, *command: str) -> Any:
     return json.loads(done.stdout)
 
 
-def settles(folder: Path, linux: NodeProcess) -> None:
+def submit(linux: NodeProcess) -> str:
     files = {"model": str(DIGITS / "digits.onnx"), "inputs": [str(DIGITS / "digits.npz")]}
-    job = linux.client.call("submit", **files, name="digits", split="0:50", quorum=1)["job"]
+    return linux.client.call("submit", **files, name="digits", split="0:50", quorum=1)["job"]
+
+
+def settles(folder: Path, linux: NodeProcess, job: str) -> None:
     view = finished(linux.client, job, PATIENCE_S)
     assert (view["state"], view["settled"], view["failed"]) == ("completed", 36, 0)
     (record,) = linux.client.call("reputation")
@@ -87,7 +90,7 @@ def test_without_a_browser_it_says_so_and_computes_in_a_paired_tab(tmp_path, lin
     with tab_browser() as browser, volunteer(tmp_path, linux) as (_, log):
         wait_until("it says so", lambda: "no Edge or Chrome was found" in "".join(log))
         start_tab(browser, ask(tmp_path, "devices", "pair")["url"])
-        settles(tmp_path, linux)
+        settles(tmp_path, linux, submit(linux))
         status = ask(tmp_path, "status")
     stated = status["sandbox"]
     assert (stated["grade"], stated["backend"]["name"]) == ("B", "browser")
@@ -112,13 +115,16 @@ def test_it_starts_its_browser_which_ends_when_the_node_is_killed(tmp_path, linu
 
     named = wine.path(home / "browser.cmd")
     with tab_browser() as browser, volunteer(tmp_path, linux, CHROMIUM=named) as (node, _):
+        assert not told()
+        job = submit(linux)
         started = wait_until("it opens two tabs", told, PATIENCE_S)
         assert {"--headless", "--disable-gpu"} <= started["flags"].keys()
+        assert "--disable-renderer-backgrounding" in started["flags"]
         assert "--no-sandbox" not in started["flags"]
         assert "code=" not in json.dumps(started["flags"])
         for url in started["urls"]:
             open_tab(browser, url)
-        settles(tmp_path, linux)
+        settles(tmp_path, linux, job)
         assert ask(tmp_path, "status")["devices"]["browser"]["units"] >= 36
         (helper,) = helpers()
         node.kill()

@@ -4,7 +4,7 @@
 """
 
 from p2pfleet.adapters.browser.admission import admission
-from p2pfleet.adapters.browser.chromium import find_chromium, run_chromium
+from p2pfleet.adapters.browser.chromium import current_chromium, find_chromium, run_chromium
 from p2pfleet.adapters.browser.config import VISITORS_SOCKET, TabsConfig
 from p2pfleet.adapters.browser.engine import fetch_engine
 from p2pfleet.adapters.browser.server import serve_tabs
@@ -13,6 +13,7 @@ __all__ = [
     "VISITORS_SOCKET",
     "TabsConfig",
     "admission",
+    "current_chromium",
     "fetch_engine",
     "find_chromium",
     "run_chromium",

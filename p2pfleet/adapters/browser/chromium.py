@@ -1,4 +1,4 @@
-"""Run an installed Edge, Chrome or Chromium without a window, for tabs on this machine."""
+"""Run Edge, Chrome or Chromium without a window, for tabs on this machine."""
 
 from __future__ import annotations
 
@@ -15,14 +15,16 @@ from urllib.parse import urlsplit
 
 import trio
 
+from p2pfleet.adapters.browser.headless_shell import fetch_shell
 from p2pfleet.adapters.browser.messages import printable
 from p2pfleet.adapters.browser.nurseries import background
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.durable_file import os_errors_explained
+from p2pfleet.ports.traffic import UNLIMITED, TrafficLimit
 from p2pfleet.system import browsers
 from p2pfleet.system.browsers import find_browser as find_chromium
 
-__all__ = ["find_chromium", "run_chromium"]
+__all__ = ["current_chromium", "find_chromium", "run_chromium"]
 
 log = logging.getLogger(__name__)
 
@@ -37,13 +39,29 @@ _FLAGS: Final = (
     "--no-proxy-server", "--no-pings", "--disable-background-networking",
     "--disable-component-update", "--disable-sync", "--disable-extensions", "--disable-breakpad",
     "--disable-default-apps", "--password-store=basic", "--use-mock-keychain",
-    "--disable-backgrounding-occluded-windows", f"--disable-features={','.join(_FEATURES_OFF)}",
+    f"--disable-features={','.join(_FEATURES_OFF)}",
+    "--site-per-process",  # the default, except in chrome-headless-shell
+    # Windows runs a tab in the background on efficiency cores only.
+    "--disable-backgrounding-occluded-windows", "--disable-renderer-backgrounding",
 )  # fmt: skip
+
+
+def current_chromium(traffic: TrafficLimit = UNLIMITED) -> str:
+    """Return the program to start, after downloading or updating it on macOS. Blocks.
+
+    Raises:
+        P2pfleetError: No browser is installed, or the download failed.
+    """
+    if platform := browsers.shell_platform():
+        return str(fetch_shell(platform, traffic))
+    if program := find_chromium():
+        return program
+    raise P2pfleetError(f"No {browsers.BROWSERS} was found.", browsers.INSTALL_ADVICE)
 
 
 @asynccontextmanager
 async def run_chromium(
-    url: str | Sequence[str], profile_folder: Path, gpu: bool = True
+    url: str | Sequence[str], profile_folder: Path, gpu: bool = True, program: str | None = None
 ) -> AsyncIterator[None]:
     """Keep a tab open for each ``url`` while the block runs. They can reach no other host.
 
@@ -52,9 +70,8 @@ async def run_chromium(
     Raises:
         P2pfleetError: No browser is installed, or it does not start.
     """
-    program, urls = find_chromium(), [url] if isinstance(url, str) else url
-    if program is None:
-        raise P2pfleetError(f"No {browsers.BROWSERS} was found.", browsers.INSTALL_ADVICE)
+    urls = [url] if isinstance(url, str) else url
+    program = program or await trio.to_thread.run_sync(current_chromium, abandon_on_cancel=True)
     with ExitStack() as stack:
         with os_errors_explained(profile_folder):
             folder, user = stack.enter_context(browsers.profile(profile_folder))

@@ -11,6 +11,8 @@ from p2pfleet.node.projects import home_of
 from p2pfleet.node.tabs.pairing import devices_file
 from p2pfleet.runtime.replies.sandbox import BrowserView, TabsView
 
+_ON_DEMAND = "it runs only while there is work"
+
 
 def tabs(context: CheckContext) -> list[Finding]:
     """Return findings only for the kinds of tabs that the node has."""
@@ -45,18 +47,19 @@ def _engine(config: NodeConfig | None) -> list[Finding]:
 def _browser(context: CheckContext, running: TabsView | None, paired: bool) -> list[Finding]:
     """Check the browser for strangers' jobs. A paired tab can stand in for it."""
     from p2pfleet.node.tabs.own_browser import browser_obstacle, missing_browser
-    from p2pfleet.system.browsers import find_browser
+    from p2pfleet.system.browsers import browser_name, find_browser
 
     config = context.config
     level: Level = "warning" if paired else "problem"
     if running and (view := running["browser"]):
-        seen = view["problem"] or f"{device_text(view)}; tabs: {view['tabs']}"
+        tabs = f"tabs: {view['tabs']}" if view["tabs"] else _ON_DEMAND
+        seen = view["problem"] or f"{device_text(view)}; {tabs}"
         return [Finding("browser", level if view["problem"] else "ok", seen)]
     if context.status or not _in_browser(config):
         return []
     if obstacle := missing_browser() if config is None else browser_obstacle(config):
         return [Finding("browser", level, obstacle.message, obstacle.suggestion)]
-    return [Finding("browser", "unknown", f"{find_browser()} is installed; the node starts it")]
+    return [Finding("browser", "unknown", f"{find_browser() or browser_name()}; {_ON_DEMAND}")]
 
 
 def _devices(context: CheckContext, running: TabsView | None) -> list[Finding]:
@@ -97,6 +100,4 @@ def _gpu(context: CheckContext, running: BrowserView | None) -> list[Finding]:
     assert context.config is not None
     if obstacle := browser_obstacle(context.config):
         return [Finding("GPU", "warning", obstacle.message, obstacle.suggestion)]
-    return [
-        Finding("GPU", "unknown", "a browser is installed; a running node tries it on each job")
-    ]
+    return [Finding("GPU", "unknown", "a running node tries it on each job, through a browser")]

@@ -1,24 +1,29 @@
 """The browser that a node starts on its own machine, without a window.
 
 It has one tab for the GPU, or one for each slot where it is the only sandbox (``in_browser``).
+It runs only while a job has work for it, and is started again after an update.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import shutil
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 import trio
 
 from p2pfleet.adapters.browser import (
     TabsConfig,
+    current_chromium,
     fetch_engine,
     find_chromium,
     run_chromium,
     serve_tabs,
 )
+from p2pfleet.adapters.browser.nurseries import background
 from p2pfleet.config.devices import BROWSER_MB, TAB_MB
 from p2pfleet.config.machine_share import SMALL_UNIT_MB
 from p2pfleet.config.node_file import NodeConfig
@@ -27,16 +32,24 @@ from p2pfleet.core.state.volunteer.fair_share import FairShare
 from p2pfleet.node.tabs.own_tabs import OwnTabs
 from p2pfleet.node.tabs.pairing import hashed, new_secret
 from p2pfleet.ports.tabs import Tab, TabRefused
-from p2pfleet.runtime.executor.tab_slots import TabSlot
+from p2pfleet.ports.traffic import UNLIMITED, TrafficLimit
+from p2pfleet.runtime.executor.tab_slots import BrowserDemand, TabSlot
 from p2pfleet.runtime.replies.sandbox import BrowserView, TabView
 from p2pfleet.system import listen
-from p2pfleet.system.browsers import BROWSERS, INSTALL_ADVICE
+from p2pfleet.system.browsers import BROWSERS, INSTALL_ADVICE, installation, shell_platform
 from p2pfleet.system.processes import is_root
 
 log = logging.getLogger(__name__)
 
 PROFILE: Final = "browser"
 RETRY_S: Final = 120.0
+LOOK_S: Final = 0.5
+IDLE_S: Final = 60.0
+STANDBY_S: Final = 20.0
+"""How long claims are kept for a browser that is starting."""
+UPDATE_S: Final = 60.0
+LIFETIME_S: Final = 86_400.0
+"""For updates that leave the program's file alone, as behind a snap's launcher."""
 PAIR_ADVICE: Final = "Or keep a tab open in any browser: 'p2pfleet devices pair' gives its address."
 _STATES: Final = ("computing", "ready", "paused")
 
@@ -73,7 +86,7 @@ def browser_obstacle(config: NodeConfig) -> P2pfleetError | None:
 
 def missing_browser() -> P2pfleetError | None:
     """Return the error for a machine that needs a browser for strangers' jobs, if it has none."""
-    if find_chromium() is not None:
+    if shell_platform() or find_chromium():
         return None
     return usage_error(
         f"strangers' jobs run in a browser here, and no {BROWSERS} was found.",
@@ -93,9 +106,9 @@ def _gpu_obstacle(config: NodeConfig) -> P2pfleetError | None:
             "the GPU cannot be used as root, because the browser's sandbox does not work then.",
             "Run the node as an ordinary user.",
         )
-    if find_chromium() is None:
+    if missing_browser():
         return usage_error(
-            f"the GPU is reached through {BROWSERS}, and neither is installed.", INSTALL_ADVICE
+            f"the GPU is reached through a browser, and no {BROWSERS} was found.", INSTALL_ADVICE
         )
     if config.total_memory_mb is not None and config.total_memory_mb - config.memory_mb < least_mb:
         return usage_error(
@@ -108,27 +121,45 @@ def _gpu_obstacle(config: NodeConfig) -> P2pfleetError | None:
 
 
 class OwnBrowser:
-    """Keeps the browser running. Its failure never stops the node.
-
-    Attributes:
-        problem: Why it does not run, with the remedy.
-    """
+    """Runs the browser while jobs ask for it. Its failure never stops the node."""
 
     def __init__(
-        self, config: Callable[[], NodeConfig], tabs: OwnTabs, fair_share: FairShare
+        self,
+        config: Callable[[], NodeConfig],
+        tabs: OwnTabs,
+        fair_share: FairShare,
+        traffic: TrafficLimit = UNLIMITED,
     ) -> None:
         self._config, self._tabs, self._fair_share = config, tabs, fair_share
+        self._traffic = traffic
+        self._demand = tabs.slots.browser = BrowserDemand(config().devices.gpu)
         self._numbers: dict[str, int] = {}  # of the tabs, by the hashes of their secrets
         self._slots: dict[int, TabSlot] = {}
-        self.problem: str | None = None
+        self._obstacle: str | None = None  # known without starting it
+        self._failure: str | None = None  # of the last start
+        self._fetched = False
         self._units = 0
         self._running, self._count = trio.CancelScope(), 0
 
+    @property
+    def problem(self) -> str | None:
+        """Why it cannot run, with the remedy."""
+        return self._obstacle or self._failure
+
     def view(self) -> BrowserView:
-        """Describe the browser for JSON, like a paired device: by its busiest tab."""
+        """Describe the browser for JSON, like a paired device: by its busiest tab.
+
+        One that is stopped for lack of work is ready, with no tabs.
+        """
         views = [self._tabs.view(slot) for slot in self._slots.values()]
         views.sort(key=lambda one: (_STATES.index(one["state"]), not one["gpu"], not one["skips"]))
-        absent: TabView = {"state": "away", "job": None, "gpu": False, "skips": None}
+        state = "away" if self.problem or self._wanted() or not self._fetched else "ready"
+        absent: TabView = {
+            "state": "paused" if self._tabs.slots.paused else state,
+            "job": None,
+            "gpu": False,
+            "skips": next(reversed(self._demand.declined.values()), None),
+        }
         return {
             **(views[0] if views else absent),
             "tabs": len(views),
@@ -137,9 +168,13 @@ class OwnBrowser:
         }
 
     def resize(self) -> None:
-        """Start the browser again if the owner's new limits change the number of tabs."""
+        """Apply the owner's new limits: try skipped jobs again, and change the number of tabs."""
         if tab_count(self._config()) != self._count:
+            self._close_tabs()
             self._running.cancel()
+        if not self._slots or self._running.cancel_called:
+            self._demand.declined.clear()
+            self._tabs.slots.notify()
 
     async def run(self) -> None:
         """Run until cancelled."""
@@ -148,21 +183,113 @@ class OwnBrowser:
             self._running, self._count = trio.CancelScope(), tab_count(config)
             with self._running:
                 try:
-                    await self._run(config)
+                    await self._prepare(config)
                 except P2pfleetError as error:
-                    if self.problem != str(error):
-                        what = "browser" if config.in_browser else "GPU"
-                        log.warning("the %s is not used: %s", what, error)
-                    self.problem = str(error)
-                await trio.sleep(RETRY_S)
+                    self._obstacle = self._fail(error)
+                    await trio.sleep(RETRY_S)
+                    continue
+                self._obstacle, self._demand.failed = None, bool(self._failure)
+                try:
+                    if await self._await_work():
+                        await self._run(config)
+                except P2pfleetError as error:
+                    self._failure = self._fail(error)
+                    await trio.sleep(RETRY_S)
 
-    async def _run(self, config: NodeConfig) -> None:
+    def _fail(self, error: P2pfleetError) -> str:
+        if self.problem != str(error):
+            what = "browser" if self._config().in_browser else "GPU"
+            log.warning("the %s is not used: %s", what, error)
+        self._demand.failed, self._demand.standby = True, False
+        self._tabs.slots.notify()
+        return str(error)
+
+    async def _prepare(self, config: NodeConfig) -> None:
+        """Check and download ahead of the first job, so that the owner sees a problem early."""
         if obstacle := browser_obstacle(config):
             raise obstacle
+        if not (self._fetched or self._tabs.slots.paused):
+            await self._program()
+            if config.in_browser:  # a tab would only retry, and nobody would learn why
+                await trio.to_thread.run_sync(fetch_engine, abandon_on_cancel=True)
+            self._fetched = True
+
+    async def _program(self) -> tuple[str, object]:
+        """Return the browser's program, and what identifies its version."""
+
+        def find() -> tuple[str, object]:
+            program = current_chromium(self._traffic)
+            return program, installation(program)
+
+        return await trio.to_thread.run_sync(find, abandon_on_cancel=True)
+
+    def _wanted(self) -> bool:
+        demand = self._demand
+        recent = trio.current_time() - demand.asked_at < IDLE_S
+        waited_for = bool(demand.waiting) and self._tabs.takes_units
+        return not self._tabs.slots.paused and (recent or waited_for)
+
+    async def _await_work(self) -> bool:
+        """Return whether to start now; else it is time to prepare again."""
+        demand = self._demand
+        with trio.move_on_after(RETRY_S):
+            while not self._wanted():
+                demand.changed = trio.Event()
+                # A waiting job does not signal when the energy policy allows work again.
+                with trio.move_on_after(LOOK_S if demand.waiting else math.inf):
+                    await demand.changed.wait()
+            return self._fetched
+        return False
+
+    def _close_tabs(self) -> None:
+        """Give the tabs no further call, and keep the jobs' claims for the next start."""
+        self._demand.standby |= any(slot.ready for slot in self._slots.values())
+        for slot in self._slots.values():
+            slot.closing = True
+        self._tabs.slots.notify()
+
+    def _busy(self) -> bool:
+        return any(slot.working_on is not None for slot in self._slots.values())
+
+    async def _limit_standby(self) -> None:
+        with trio.move_on_after(STANDBY_S):
+            while not any(slot.ready for slot in self._slots.values()):  # noqa: ASYNC110
+                await trio.sleep(LOOK_S)
+        if not any(slot.closing for slot in self._slots.values()):
+            self._demand.standby = False
+            self._tabs.slots.notify()
+
+    async def _stop_without_work(self) -> None:
+        demand, slots = self._demand, self._tabs.slots
+        while not slots.paused and (self._busy() or self._wanted()):
+            if self._busy() or (demand.waiting and self._tabs.takes_units):
+                demand.ask()
+            await trio.sleep(LOOK_S)
+        log.info("stopping the browser: %s", "paused" if slots.paused else "it has no work")
+        demand.asked_at = -math.inf
+        self._close_tabs()
+        self._running.cancel()
+
+    async def _await_update(self, started: tuple[str, object]) -> None:
+        """Return between calls, once the browser should be started anew."""
+        with trio.move_on_after(LIFETIME_S), suppress(P2pfleetError):  # the next start reports it
+            while await self._program() == started:  # noqa: ASYNC110
+                await trio.sleep(UPDATE_S)
+        log.info("restarting the browser, so that its newest version runs")
+        self._close_tabs()
+        while self._busy():  # noqa: ASYNC110
+            await trio.sleep(LOOK_S)
+        self._close_tabs()  # those that have connected meanwhile
+
+    async def _run(self, config: NodeConfig) -> None:
+        async with background() as nursery:
+            nursery.start_soon(self._limit_standby)
+            nursery.start_soon(self._stop_without_work)
+            await self._open_tabs(config, await self._program())
+
+    async def _open_tabs(self, config: NodeConfig, found: tuple[str, object]) -> None:
         profile, gpu = config.data_dir / PROFILE, config.devices.gpu
         if config.in_browser:
-            # A tab would only retry, and nobody would learn why it is not ready.
-            await trio.to_thread.run_sync(fetch_engine, abandon_on_cancel=True)
             # It may be another browser's or, in a folder that was moved, another system's.
             await trio.to_thread.run_sync(shutil.rmtree, profile, True)
         secrets = [new_secret() for _ in range(self._count)]
@@ -181,11 +308,14 @@ class OwnBrowser:
                 f"{page}{'&gpu=off' * (number > 0 or not gpu)}&code={secret}"
                 for number, secret in enumerate(secrets)
             ]
-            async with serve_tabs(self._serve, socket, served), run_chromium(urls, profile, gpu):
-                self.problem = None
+            async with (
+                serve_tabs(self._serve, socket, served),
+                run_chromium(urls, profile, gpu, found[0]),
+            ):
+                self._failure, self._demand.failed = None, False
                 reach = "may reach the GPU's driver" if gpu else "run on the processor"
                 log.info("started a browser (tabs: %d), in whose sandbox jobs %s", len(urls), reach)
-                await trio.sleep_forever()
+                await self._await_update(found)
 
     async def _serve(self, tab: Tab) -> None:
         number = self._numbers.get(hashed(tab.secret))

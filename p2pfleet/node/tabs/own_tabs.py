@@ -11,14 +11,21 @@ class OwnTabs:
     """What paired devices and this machine's own browser have in common."""
 
     def __init__(self, slots: TabSlots, controller: PowerController) -> None:
-        self._slots, self._controller = slots, controller
+        self.slots, self._controller = slots, controller
         self._shown: dict[TabSlot, str] = {}
         slots.watchers.append(self._explain)
 
     @property
     def lacking(self) -> bool:
-        """Whether the machine computes only in tabs, and none is ready."""
-        return self._slots.only and not any(slot.tab.ready for slot in self._slots.present)
+        """Whether the machine computes only in tabs, and none is ready or merely not needed."""
+        if (browser := self.slots.browser) and not (browser.failed or browser.waiting):
+            return False
+        return self.slots.only and not any(slot.tab.ready for slot in self.slots.present)
+
+    @property
+    def takes_units(self) -> bool:
+        """Whether the energy policy lets new units start."""
+        return self._controller.permission.takes_units
 
     async def run(self) -> None:
         """Follow the energy policy until cancelled."""
@@ -28,15 +35,15 @@ class OwnTabs:
 
     async def use(self, slot: TabSlot) -> None:
         """Let a tab compute until cancelled."""
-        with self._slots.holding(slot):
+        with self.slots.holding(slot):
             while True:
                 await slot.tab.changed()
-                self._slots.notify()
+                self.slots.notify()
 
     def view(self, slot: TabSlot) -> TabView:
         """Describe a connected tab for JSON."""
         state = "ready" if slot.working_on is None else "computing"
-        if self._slots.paused or not slot.tab.ready:
+        if self.slots.paused or not slot.tab.ready:
             state = "paused"
         job = slot.working_on if state == "computing" else None
         return {"state": state, "job": job, "gpu": slot.tab.gpu, "skips": _skips(slot) or None}
@@ -44,9 +51,9 @@ class OwnTabs:
     def _explain(self) -> None:
         allowed = self._controller.permission
         reason = "" if allowed.action == "run" and allowed.takes_units else allowed.reason
-        reason = reason or "the node is paused" * self._slots.paused
+        reason = reason or "the node is paused" * self.slots.paused
         before, self._shown = self._shown, {}
-        for slot in self._slots.present:
+        for slot in self.slots.present:
             skips = _skips(slot)
             text = reason or (skips and f"a job is skipped here: {skips}")
             self._shown[slot] = text and f"{text[0].upper()}{text[1:].rstrip('.')}."

@@ -30,7 +30,7 @@ from p2pfleet.runtime.executor.batches import run_units
 from p2pfleet.runtime.executor.comparison import verdict
 from p2pfleet.runtime.executor.pipeline import JobPipeline
 from p2pfleet.runtime.executor.pipeline.queue import Step
-from p2pfleet.runtime.executor.tab_slots import TabSlot, TabSlots
+from p2pfleet.runtime.executor.tab_slots import BrowserDemand, TabSlot, TabSlots
 
 log = logging.getLogger(__name__)
 
@@ -50,6 +50,7 @@ CHECK_EVERY: Final = 64
 TRIAL_S: Final = 20.0
 TRIAL_GAP_S: Final = 2.0
 NO_GPU: Final = "the GPU is not used for it: the browser found none that is right and fast"
+EXACT: Final = "it is compared exactly, so the GPU is not used"
 
 Outdated = Callable[[PeerId | None], str]
 """Says why the tabs' engine is too old for a publisher's jobs, if it is. Visitors trust no
@@ -83,6 +84,13 @@ class TabRunner:
         self._work: TabWork | None = None
         self._uses: dict[TabSlot, _Use] = {}
         self._changed = trio.Event()
+        self._ran_here = False  # whether this machine's browser has been ready for the job
+
+    @property
+    def _browser(self) -> BrowserDemand | None:
+        """This machine's browser, if it may compute for the job."""
+        found = self._tabs.browser
+        return found if found and (found.tries_gpu or not self._native.slots) else None
 
     @property
     def width(self) -> int:
@@ -103,12 +111,12 @@ class TabRunner:
         self._job.start(self._run, failed)
 
     async def _run(self) -> None:
-        """Admit the job once a tab is here, and follow the tabs until cancelled."""
+        """Admit the job once a tab is here or can be started, and then follow the tabs."""
         tabs, told = self._tabs, self._native.slots
         only = not told
         tabs.watchers.append(self._wake)
         try:
-            while not (only or self._candidates()):
+            while not (only or self._browser or self._candidates()):
                 await self._woken()
             unsuited = await self._admit()
             if unsuited and only:
@@ -117,8 +125,10 @@ class TabRunner:
                 return
             while True:
                 self._survey(unsuited)
+                self._follow_browser(unsuited)
                 self.advance()
-                if told != (slots := self._native.slots + CLAIMS_A_TAB * self.width):
+                slots = self._native.slots + CLAIMS_A_TAB * self.width + self._on_standby()
+                if told != slots:
                     told = slots
                     await self._context.submit(SlotsChanged(self._job.id, slots))
                 await self._woken()
@@ -127,20 +137,51 @@ class TabRunner:
             for slot in tabs.present:
                 slot.end(self._job.id)
                 slot.declined.pop(self._job.id, None)
+            if browser := tabs.browser:
+                browser.waiting.discard(self._job.id)
+                browser.declined.pop(self._job.id, None)
             tabs.notify()
 
     def advance(self) -> None:
         """Let tabs take the ready units; release these if nothing here can run them."""
         usable = self._usable()
-        if not usable and not self._native.slots:
+        if not (usable or self._native.slots or self._on_standby()):
             self._queue.release(None, UnitUnavailable, "no tab can run it")
-        if self._tabs.paused or not self._offers():
+        if self._tabs.paused:
+            return
+        browser, busy = self._browser, self._work is not None and self._queue.ahead
+        if browser and busy and self._job.id not in browser.declined:
+            browser.ask()
+        if not self._offers():
             return
         for use in usable:
             use.woken.set()
             if use.turn is None:
                 use.turn = trio.CancelScope()
                 self._job.start(partial(self._turn, use))
+
+    def _follow_browser(self, unsuited: str) -> None:
+        """Note whether this machine's browser skips the job, or has to start before it claims."""
+        if (browser := self._browser) is None:
+            return
+        job, running = self._job.id, self._usable_here()
+        if why := unsuited or self._exact():
+            browser.declined[job] = why
+        elif running:
+            self._ran_here = True
+            browser.declined.pop(job, None)
+        if running or self._native.slots or job in browser.declined or self._on_standby():
+            browser.waiting.discard(job)
+        else:
+            browser.waiting.add(job)
+            browser.changed.set()
+
+    def _on_standby(self) -> bool:
+        """Whether claims are kept for this machine's stopped browser."""
+        browser = self._browser
+        if not (browser and browser.standby and self._ran_here) or self._native.slots:
+            return False
+        return self._job.id not in browser.declined and not self._usable_here()
 
     def _wake(self) -> None:
         for slot, use in self._uses.items():
@@ -179,23 +220,32 @@ class TabRunner:
         for slot in self._candidates():
             self._uses[slot] = known.get(slot) or _Use(slot)
             why = unsuited if self._work is None else slot.misfit(self._work)
-            exact = isinstance(self._job.manifest.comparison, Exact)
-            if not why and exact and slot.local and self._native.slots:
-                why = "it is compared exactly, so the GPU is not used"
+            if slot.local:
+                why = why or self._exact()
             if why and slot not in known:
                 self._decline(slot, why)
+
+    def _exact(self) -> str:
+        """Return why this machine's GPU does not help its native slots, if it does not."""
+        exact = isinstance(self._job.manifest.comparison, Exact)
+        return EXACT if exact and self._native.slots else ""
 
     def _usable(self) -> list[_Use]:
         return [
             use
             for slot, use in self._uses.items()
-            if slot.tab.ready and self._job.id not in slot.declined and slot in self._tabs.present
+            if slot.ready and self._job.id not in slot.declined and slot in self._tabs.present
         ]
+
+    def _usable_here(self) -> bool:
+        return any(use.slot.local for use in self._usable())
 
     def _decline(self, slot: TabSlot, why: str) -> None:
         who = "this machine's browser" if slot.local else "a paired device"
         log.info("%s skips job %s: %s", who, self._job.id.hex()[:8], why)
         slot.declined[self._job.id] = why
+        if slot.local and (browser := self._browser):  # withdrawn while another tab takes the job
+            browser.declined[self._job.id] = why
         slot.end(self._job.id)
         self._tabs.notify()
 
@@ -234,13 +284,13 @@ class TabRunner:
         """Run units until there are no more, or until it is another job's turn."""
         slot = use.slot
         assert self._work is not None
-        if not self._offers():
+        if slot.closing or not self._offers():
             return
         self._check_engine()
         if (child := await self._child(use, self._work)) is None:
             return
         until = trio.current_time() + max(TURN_S, TURN_LOADS * slot.load_s)
-        while slot.tab.ready and not (slot.contended and trio.current_time() > until):
+        while slot.ready and not (slot.contended and trio.current_time() > until):
             if not await self._offered(use):
                 return
             self._check_engine()
@@ -263,7 +313,7 @@ class TabRunner:
             await trio.sleep(LOOK_S)
             # A job that has no tab keeps its turn, so that the others give way to it.
             served = any(one.holds(self._job.id) for one in self._tabs.present)
-            if (served and slot.contended) or not self._offers():
+            if (served and slot.contended) or slot.closing or not self._offers():
                 return None
 
     async def _await_gpu(self, use: _Use, busy_s: float) -> None:

@@ -6,6 +6,7 @@ frozen in the middle of a unit, so a pause ends its child.
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
 
@@ -35,6 +36,7 @@ class TabSlot:
         working_on: The name of the job whose turn it is.
         declined: Why it gets no more units of an open job.
         models: The models that it has been sent.
+        closing: Whether it is to finish its call and get no other.
     """
 
     def __init__(
@@ -53,6 +55,7 @@ class TabSlot:
         self.declined: dict[JobId, str] = {}
         self.models: set[Cid] = set()
         self.load_s = 0.0
+        self.closing = False
         self._warm: dict[JobId, SandboxJob] = {}
         self._turns = Slots(1, fair_share, self._warm.keys)
 
@@ -60,6 +63,11 @@ class TabSlot:
     def local(self) -> bool:
         """Whether this node has started the browser."""
         return self.memory_bytes is not None
+
+    @property
+    def ready(self) -> bool:
+        """Whether it takes units now."""
+        return self.tab.ready and not self.closing
 
     @property
     def contended(self) -> bool:
@@ -141,6 +149,34 @@ def _footprint(work: TabWork) -> int:
     return work.manifest.limits.memory_bytes + 2 * work.manifest.model_bytes
 
 
+class BrowserDemand:
+    """What jobs need of the browser that this machine starts, which runs only for them.
+
+    Attributes:
+        tries_gpu: Whether it helps with jobs that also run natively.
+        standby: Whether it worked when it was stopped, and has not failed or been slow to start
+            since. A job may then claim a unit for it, which is how it learns of new work.
+        failed: Whether it cannot run.
+        waiting: The jobs that claim nothing for it until it runs.
+        declined: Why it is not started for a job.
+        asked_at: When a job last had units for it.
+        changed: Set when a job asks or begins to wait. The browser replaces it.
+    """
+
+    def __init__(self, tries_gpu: bool) -> None:
+        self.tries_gpu = tries_gpu
+        self.standby = self.failed = False
+        self.waiting: set[JobId] = set()
+        self.declined: dict[JobId, str] = {}
+        self.asked_at = -math.inf
+        self.changed = trio.Event()
+
+    def ask(self) -> None:
+        """Start the browser, or keep it running."""
+        self.asked_at = trio.current_time()
+        self.changed.set()
+
+
 class TabSlots:
     """The tabs of a machine, which all its projects share.
 
@@ -149,6 +185,7 @@ class TabSlots:
         only: Whether other publishers' units run nowhere else, unless ``exempt`` says so.
         budget: The memory that the tabs on this machine share with the native children, if they do.
         native_bytes: What those children may take now.
+        browser: The demand for this machine's own browser, if it has one.
         watchers: Called after every change of the tabs, their readiness or the pause.
     """
 
@@ -163,6 +200,7 @@ class TabSlots:
         self.native_bytes: Callable[[], int] = lambda: 0
         self.paused = False
         self.present: list[TabSlot] = []
+        self.browser: BrowserDemand | None = None
         self.watchers: list[Callable[[], None]] = []
 
     def native(self, publisher: PeerId) -> bool:

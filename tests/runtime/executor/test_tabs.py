@@ -25,7 +25,7 @@ from p2pfleet.ports.traffic import OverBudget, TrafficLimit
 from p2pfleet.runtime.executor import inputs, tab_runner
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.pipeline import buffer, calls
-from p2pfleet.runtime.executor.tab_slots import TabSlot, TabSlots
+from p2pfleet.runtime.executor.tab_slots import BrowserDemand, TabSlot, TabSlots
 from p2pfleet.runtime.executor.worker_pool import WorkerPool
 from tests.adapters.sandbox.guarded import guarded, until
 from tests.runtime.fake_sandbox import FOREVER, FakeChild, FakeSandbox
@@ -373,6 +373,25 @@ async def test_tabs_on_this_machine_load_no_more_jobs_than_fit_and_take_turns(pa
         there.tabs.native_bytes = lambda: one_job + 1
         there.tabs.shed()
         assert not any(slot.held_bytes for slot in there.tabs.present)
+
+
+@pytest.mark.parametrize("case", ["suits", "exact", "no GPU", "too large"])
+@guarded()
+async def test_a_native_job_starts_the_browser_only_for_units_that_it_may_take(packs, case) -> None:
+    async with rig(packs) as there:
+        demand = there.tabs.browser = BrowserDemand(tries_gpu=case != "no GPU")
+        await there.open(**({} if case == "exact" else {"comparison": Tolerance()}))
+        await trio.testing.wait_all_tasks_blocked()
+        if case == "too large":
+            slot = there.add(FakeTab(), memory_bytes=lambda: 1)
+            await until(lambda: slot.declined)
+            there.tabs.present.clear()
+            there.tabs.notify()
+        assert not demand.changed.is_set()
+        await there.order()
+        await there.completes()
+        assert (demand.changed.is_set(), demand.waiting) == (case == "suits", set())
+        assert there.slots() == [1]
 
 
 @guarded()

@@ -1,0 +1,187 @@
+"""The browser that a node downloads on macOS, from a server that answers as Google's does."""
+
+from __future__ import annotations
+
+import os
+import runpy
+import stat
+import sys
+import tempfile
+import threading
+import time
+import zipfile
+from collections.abc import Iterator
+from http.server import HTTPServer, SimpleHTTPRequestHandler
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from p2pfleet.adapters.browser import current_chromium, headless_shell
+from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.ports.traffic import OverBudget, TrafficLimit
+from p2pfleet.system import browsers
+
+OLD, NEW, NEWEST = "152.0.7977.54", "152.0.7977.82", "153.0.8010.37"
+TOP = "chrome-headless-shell-mac-arm64"
+
+
+class Google:
+    """The two addresses of Chrome for Testing, and the node's cache."""
+
+    def __init__(self, folder: Path) -> None:
+        self.site, self.cache = folder / "site", folder / "chrome-headless-shell"
+        self.site.mkdir()
+        self.cache.mkdir()  # open to the user that root's browser runs as
+        self.stable = self.site / "chrome-for-testing" / "LATEST_RELEASE_STABLE"
+        self.stable.parent.mkdir()
+        self.asked: list[str] = []
+
+    def release(self, version: str, program: str = "", name: str = "chrome-headless-shell") -> Path:
+        path = self.site / f"chrome-for-testing-public/{version}/mac-arm64/{TOP}.zip"
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with zipfile.ZipFile(path, "w", zipfile.ZIP_DEFLATED) as archive:
+            archive.writestr(f"{TOP}/{name}", program or version)
+            archive.writestr(f"{TOP}/icudtl.dat", bytes(10_000))
+        self.stable.write_text(version)
+        return path
+
+    def let_pass(self, hours: float) -> None:
+        for file in filter(Path.is_file, self.cache.iterdir()):
+            os.utime(file, (time.time(), file.stat().st_mtime - hours * 3600))
+
+    def kept(self) -> list[str]:
+        return sorted(one.name for one in self.cache.iterdir() if one.is_dir())
+
+
+@pytest.fixture
+def google(monkeypatch: pytest.MonkeyPatch) -> Iterator[Google]:
+    class Handler(SimpleHTTPRequestHandler):
+        def __init__(self, *arguments: Any) -> None:
+            super().__init__(*arguments, directory=found.site)
+
+        def log_request(self, *_: Any) -> None:
+            found.asked.append(self.path)
+
+    with tempfile.TemporaryDirectory() as folder, HTTPServer(("127.0.0.1", 0), Handler) as server:
+        Path(folder).chmod(0o755)
+        found = Google(Path(folder))
+        for name in ("STABLE_URL", "DOWNLOADS_URL"):
+            path = getattr(headless_shell, name).split("/", 3)[3]
+            url = f"http://127.0.0.1:{server.server_port}/{path}"
+            monkeypatch.setattr(headless_shell, name, url)
+        monkeypatch.setattr(headless_shell, "cache_folder", lambda: Path(folder))
+        monkeypatch.setattr(browsers, "SHELL_PLATFORM", "mac-arm64")
+        monkeypatch.setattr(headless_shell, "client_context", bool)  # loading roots takes long
+        monkeypatch.delenv("CHROMIUM", raising=False)
+        threading.Thread(target=server.serve_forever, args=[0.01], daemon=True).start()
+        yield found
+        server.shutdown()
+
+
+def version() -> str:
+    return Path(current_chromium()).read_text()
+
+
+@pytest.mark.parametrize(("machine", "wanted"), [("arm64", "mac-arm64"), ("x86_64", "mac-x64")])
+def test_on_a_mac_no_installed_browser_is_taken(machine, wanted, monkeypatch) -> None:
+    with monkeypatch.context() as mac:
+        mac.setattr(sys, "platform", "darwin")
+        mac.setattr("platform.machine", lambda: machine)
+        mac.setattr("shutil.which", lambda name: name)  # every browser is installed
+        mac.delenv("CHROMIUM", raising=False)
+        module = runpy.run_path(browsers.__file__)
+        assert (module["find_browser"](), module["shell_platform"]()) == (None, wanted)
+        assert "--force-high-performance-gpu" in module["gpu_flags"]()
+
+
+def test_a_named_browser_is_used_and_nothing_is_downloaded(google, monkeypatch) -> None:
+    monkeypatch.setenv("CHROMIUM", sys.executable)
+    assert current_chromium() == sys.executable
+    monkeypatch.setenv("CHROMIUM", "no such browser")
+    with pytest.raises(P2pfleetError, match="was found"):
+        current_chromium()
+    assert not google.asked
+
+
+def test_it_follows_the_stable_version_and_keeps_the_one_that_may_run(google: Google) -> None:
+    google.release(OLD)
+    assert version() == OLD
+    assert Path(current_chromium()).stat().st_mode & stat.S_IXUSR
+    google.release(NEW)
+    assert (version(), len(google.asked)) == (OLD, 2)
+    google.let_pass(2)
+    assert (version(), google.kept()) == (NEW, [OLD, NEW])
+    google.let_pass(2)
+    assert (version(), len(google.asked), google.kept()) == (NEW, 5, [OLD, NEW])
+    google.release(NEWEST)
+    google.let_pass(2)
+    assert (version(), google.kept()) == (NEWEST, [NEW, NEWEST])
+
+
+@pytest.mark.parametrize("missing", ["version", "archive"])
+def test_without_updates_it_is_used_for_two_weeks_only(google: Google, missing: str) -> None:
+    google.release(OLD)
+    version()
+    archive = google.release(NEW)
+    (archive if missing == "archive" else google.stable).unlink()
+    google.let_pass(13 * 24)
+    assert version() == OLD
+    google.let_pass(2 * 24)
+    with pytest.raises(P2pfleetError, match=r"no update for 14 days.*status 404"):
+        version()
+    google.release(NEW)
+    assert version() == NEW
+
+
+@pytest.mark.parametrize(
+    ("fault", "said"),
+    [
+        ("a sign-in page", "too long"),
+        ("a path", "not a version"),
+        ("cut off", "damaged"),
+        ("no program", "lacks"),
+        ("too large", "unpacks to over"),
+    ],
+)
+def test_a_bad_download_leaves_nothing_and_names_the_remedy(google, monkeypatch, fault, said):
+    archive = google.release(OLD, name="other" if fault == "no program" else headless_shell.NAME)
+    if fault == "cut off":
+        archive.write_bytes(archive.read_bytes()[:-30])
+    elif fault == "too large":
+        monkeypatch.setattr(headless_shell, "MOST_BYTES", 5000)
+    elif fault != "no program":
+        google.stable.write_text("../1.2.3.4" if fault == "a path" else "<html>" * 20)
+    with pytest.raises(P2pfleetError, match=said) as raised:
+        version()
+    assert "CHROMIUM" in str(raised.value)
+    assert not google.kept()
+
+
+def test_the_download_keeps_to_the_daily_traffic(google: Google) -> None:
+    class Budget(TrafficLimit):
+        left = 10
+
+        def check(self, length: int) -> None:
+            if length > self.left:
+                raise OverBudget("over the limit", length)
+
+        def count(self, wire_bytes: int) -> None:
+            self.left -= wire_bytes
+
+    size, budget = google.release(OLD).stat().st_size, Budget()
+    with pytest.raises(P2pfleetError, match=r"cannot be downloaded.*over the limit"):
+        current_chromium(budget)
+    budget.left = size
+    current_chromium(budget)
+    assert budget.left == 0
+
+
+def test_an_update_on_windows_shows_before_the_program_is_replaced(tmp_path: Path) -> None:
+    (program := tmp_path / "msedge.exe").touch()
+    (tmp_path / OLD).mkdir()
+    before = browsers.installation(str(program))
+    (tmp_path / "debug.log").touch()
+    assert browsers.installation(str(program)) == before
+    (tmp_path / NEW).mkdir()
+    assert browsers.installation(str(program)) != before
