@@ -26,8 +26,9 @@ _VULKAN_FLAGS: Final = (
     "--enable-gpu", "--enable-features=Vulkan", "--use-angle=vulkan", "--disable-vulkan-surface",
 )  # fmt: skip
 # A laptop's browser takes the integrated GPU. On Windows it also ignores a page's preference.
+# The value "force-high-performance" would leave some machines without any adapter.
 _FAST_GPU_FLAGS: Final = (
-    "--force-high-performance-gpu", "--use-webgpu-power-preference=force-high-performance",
+    "--force-high-performance-gpu", "--use-webgpu-power-preference=default-high-performance",
 )  # fmt: skip
 
 SHELL_PLATFORM: str | None = None

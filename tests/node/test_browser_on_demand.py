@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -179,8 +179,12 @@ async def test_an_update_restarts_it_between_calls_and_it_keeps_its_claims(tmp_p
         assert (browser.starts, browser.calls) == (2, 24)
 
 
-def browsers() -> list[psutil.Process]:
-    return [one for one in psutil.Process().children() if "--headless" in one.cmdline()]
+def browsers(flag: str = "--headless") -> list[psutil.Process]:
+    found = []
+    for child in psutil.Process().children():
+        with suppress(psutil.NoSuchProcess):
+            found += [child] * (flag in child.cmdline())
+    return found
 
 
 @pytest.mark.long
@@ -194,7 +198,7 @@ async def test_a_downloaded_browser_is_updated_and_leaves_no_process(
     """The archive's program starts the installed Chromium."""
 
     async def runs(version: str) -> list[psutil.Process]:
-        await until(lambda: any(f"--{version}" in one.cmdline() for one in browsers()))
+        await until(lambda: browsers(f"--{version}"))
         await until(lambda: any(slot.ready for slot in volunteer.machine.tabs.slots.present))
         (main,) = browsers()
         return [main, *main.children(recursive=True)]

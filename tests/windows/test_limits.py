@@ -116,7 +116,7 @@ real = kernel.SetProcessInformation
 
 def noting(handle, kind, state, size):
     assert (kind, list(state), size) == (4, [1, 1, 0], 12)
-    told.append(kernel.GetProcessId(handle))
+    told.append(sys._getframe(1).f_locals["pid"])  # the handle may not be queried
     return real(handle, kind, state, size)
 
 kernel.SetProcessInformation, processes.ALL_CORES_S = noting, 0.05
@@ -150,6 +150,6 @@ assert "--force-high-performance-gpu" in browsers.gpu_flags()
 
 
 def test_the_node_its_sandboxes_and_later_tabs_are_freed_of_power_throttling() -> None:
-    """Wine takes the call, but has no efficiency cores."""
+    """Wine answers the call with an error, so this shows only which processes get it."""
     done = wine.run("-c", ALL_CORES)
     assert done.returncode == 0, done.stderr

@@ -71,7 +71,8 @@ async def run_chromium(
         P2pfleetError: No browser is installed, or it does not start.
     """
     urls = [url] if isinstance(url, str) else url
-    program = program or await trio.to_thread.run_sync(current_chromium, abandon_on_cancel=True)
+    if program is None:
+        program = await trio.to_thread.run_sync(current_chromium, abandon_on_cancel=True)
     with ExitStack() as stack:
         with os_errors_explained(profile_folder):
             folder, user = stack.enter_context(browsers.profile(profile_folder))
