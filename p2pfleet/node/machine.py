@@ -55,6 +55,7 @@ from p2pfleet.runtime.power.traffic_budget import TRAFFIC_FILE, DayCount, Traffi
 from p2pfleet.runtime.replies.node import ProjectNotice, ProjectUse, StateView
 from p2pfleet.runtime.replies.sandbox import TabsView
 from p2pfleet.system import HAS_NAMESPACES
+from p2pfleet.system.processes import keep_on_all_cores
 
 
 def backend_for(config: NodeConfig | None) -> Backend:
@@ -166,7 +167,7 @@ class Machine:
         self.devices = Devices(config, self.tabs, self.shares, counted, clock)
         self.browser: OwnBrowser | None = None
         if in_browser or (config.devices.gpu and config.slots):
-            self.browser = OwnBrowser(lambda: self.config, self.tabs, self.shares)
+            self.browser = OwnBrowser(lambda: self.config, self.tabs, self.shares, counted)
 
     def trusts(self, publisher: PeerId) -> bool:
         """Whether ``trusted_publishers`` has a publisher. No other list or filter gives trust."""
@@ -346,6 +347,7 @@ async def open_machine(
         await nursery.start(machine.traffic.run)
         await nursery.start(machine.metering.run)
         nursery.start_soon(machine.workers.governor.run)
+        nursery.start_soon(keep_on_all_cores)
         nursery.start_soon(machine.tabs.run)
         nursery.start_soon(machine.devices.run)
         nursery.start_soon(keep_awake, machine.activity)

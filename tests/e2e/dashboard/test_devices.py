@@ -96,7 +96,9 @@ async def test_the_nodes_own_browser_without_a_gpu_computes_only_if_nothing_else
     settings = {"devices": DevicesConfig(gpu=True, only=only), "slow_s": 0.1}
     async with two_nodes(tmp_path, **settings) as (publisher, volunteer, _):
         view = volunteer.machine.browser.view
-        await until(lambda: view()["state"] == "ready" or view()["problem"])
+        monkeypatch.setattr(own_browser, "IDLE_S", 600)
+        volunteer.machine.tabs.slots.browser.ask()  # or the native slot could finish first
+        await until(lambda: (view()["tabs"] and view()["state"] == "ready") or view()["problem"])
         if view()["problem"]:
             pytest.skip(view()["problem"])
         browsers = [one for one in psutil.Process().children() if "--headless" in one.cmdline()]
