@@ -44,7 +44,7 @@ Parsed = TypeVar("Parsed")
 
 
 class _Query(msgspec.Struct):
-    page: Literal["machine", "jobs", "job", "network"] = "machine"
+    page: Literal["machine", "jobs", "job", "network", "settings"] = "machine"
     node: str | None = None
     job: Annotated[str, msgspec.Meta(max_length=64)] = ""
     start: int = 0
@@ -93,7 +93,7 @@ class Dashboard:
         running = status is not None
         if query.page == "network":
             found |= pages.network_page(self._fleet, member, status)
-        if running and query.page == "machine":
+        if running and query.page in ("machine", "settings"):
             found |= pages.machine_page(self._fleet, member)
         elif running and query.page == "job":
             found |= self._jobs.job(member.reader, query.job, query.start, query.end)

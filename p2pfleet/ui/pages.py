@@ -34,6 +34,7 @@ from p2pfleet.runtime.replies.peers import (
 from p2pfleet.testnet.fork_server import PROGRAM
 from p2pfleet.ui.fleet import Fleet, Member
 from p2pfleet.ui.members import roster
+from p2pfleet.ui.prose import elements
 from p2pfleet.ui.reader import NodeReader
 
 LIVE_S: Final = 0.8
@@ -88,7 +89,7 @@ def frame(fleet: Fleet, member: Member, page: str) -> dict[str, Any]:
 
 
 def machine_page(fleet: Fleet, member: Member) -> dict[str, Any]:
-    """Return the volunteer's views of a running node's machine, with all its projects."""
+    """Return the views of the pages Machine and Settings, for all the machine's projects."""
     group = [member] if fleet.testnet else fleet.members()
     reader = group[0].reader
     energy = partial(ENERGY.call_sync, reader, days=ENERGY_DAYS)
@@ -117,7 +118,10 @@ def _projects(group: list[Member], warnings: list[str]) -> dict[str, Any]:
         reader, network, project = member.reader, status["network"], status.get("project")
         name = project["name"] if project else network["name"]
         use = uses.get(network["id"], {"network": network["id"], "share": 1, "peers": 0})
-        projects.append({**use, "node": member.key, "name": name, "project": project})
+        about = elements(project["purpose"], name) if project else []
+        projects.append(
+            {**use, "node": member.key, "name": name, "project": project, "about": about}
+        )
         works_on += status["works_on"]
         publishers += work["publishers"] if (work := reader.read(WORK, 10)) else []
         receipts = reader.in_background(("credit",), partial(CREDIT.call_sync, reader), 120).value
@@ -145,6 +149,7 @@ def _warnings(status: Status) -> Iterator[str]:
     yield from filter(
         None, (copied, network["outside"], status["upgrade"], status["clock"]["warning"])
     )
+    yield from (f"{one['text']} {one['remedy']}" for one in status.get("project_notices", ()))
     if network["id"] == DEFAULT_NETWORK.id.hex() and not status["peers"]:
         yield "This machine has no project yet. To help one, run 'p2pfleet join' with its link."
 

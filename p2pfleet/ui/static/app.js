@@ -7,13 +7,15 @@ import { machinePage } from "./machine.js";
 import { networkPage } from "./network.js";
 import { command, foreign, hero, note, useNames } from "./parts.js";
 import { link, request, route } from "./session.js";
+import { settingsPage } from "./settings.js";
 
 const POLL_MS = 1000;
-const PAGES = { machine: machinePage, jobs: jobsPage, job: jobPage, network: networkPage };
-const TABS = { machine: "Machine", jobs: "Jobs", network: "Network" };
+const PAGES = { machine: machinePage, jobs: jobsPage, job: jobPage, network: networkPage, settings: settingsPage };
+const TABS = { machine: "Machine", jobs: "Jobs", network: "Network", settings: "Settings" };
 const main = document.getElementById("page");
 let timer;
 let latest = 0;
+let revealed;
 
 async function update() {
   clearTimeout(timer);
@@ -46,6 +48,19 @@ function draw(page, data) {
   morph(document.getElementById("header"), [header(tab, data)]);
   const shown = data.status || (page === "network" && data.testnet);
   morph(main, shown ? PAGES[page](data) : [absentPage(data)]);
+  reveal(route().setting);
+}
+
+/** Go to the setting that a link names, once. */
+function reveal(setting) {
+  const place = setting && main.querySelector(`[data-setting~="${CSS.escape(setting)}"]`);
+  const fresh = place && setting !== revealed;
+  revealed = place ? setting : undefined;
+  if (!fresh) return;
+  (place.closest("details") ?? place.querySelector("form details"))?.toggleAttribute("open", true);
+  const control = place.querySelector("input, select, button");
+  control.focus({ preventScroll: true });
+  control.scrollIntoView({ block: "center" });
 }
 
 function header(current, { nodes, node, status, testnet }) {
@@ -61,7 +76,7 @@ function header(current, { nodes, node, status, testnet }) {
     h("span.brand", h("img", { src: "icon.svg", alt: "", width: 28, height: 28 }), "p2pfleet"),
     h("nav", { "aria-label": "Pages" }, Object.entries(TABS).map(tab)),
     nodes.length === 1 && h("span.note.where", status && (status.project ? foreign(status.project.name) : `network ${status.network.name}`)),
-    nodes.length > 1 && (testnet || current !== "machine") && h("select", { "aria-label": testnet ? "Node" : "Project", "data-key": node, "data-live": true, onchange: choose }, nodes.map(option)),
+    nodes.length > 1 && (testnet || !["machine", "settings"].includes(current)) && h("select", { "aria-label": testnet ? "Node" : "Project", "data-key": node, "data-live": true, onchange: choose }, nodes.map(option)),
   );
 }
 

@@ -16,8 +16,14 @@ export function h(selector, ...rest) {
     else if (value !== false && value != null) element.setAttribute(name, value === true ? "" : value);
   }
   if (classes.length) element.classList.add(...classes.filter(Boolean));
-  element.append(...present(rest));
+  const plain = SVG.has(tag) || tag === "option" || tag === "textarea" || classes.includes("long");
+  element.append(...present(rest).flatMap((child) => (typeof child === "string" && !plain ? breakable(child) : child)));
   return element;
+}
+
+/** Let only a long word, such as an id or a path, break anywhere. CSS alone cannot tell it from "digits". */
+function breakable(text) {
+  return text.split(/(\S{19,})/).map((part, index) => (index % 2 ? h("span.long", part) : part)).filter(Boolean);
 }
 
 function present(children) {

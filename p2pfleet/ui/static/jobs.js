@@ -2,7 +2,7 @@
 
 import { h } from "./dom.js";
 import { count, duration, number, rate, sentence } from "./format.js";
-import { badge, command, foreign, hero, note, notice, peerName, table, wideCard } from "./parts.js";
+import { badge, command, foreign, hero, note, notice, onlyVolunteers, peerName, table, wideCard } from "./parts.js";
 import { link } from "./session.js";
 
 const OTHERS_SHOWN = 50;
@@ -42,16 +42,18 @@ export function jobSummary(job) {
   );
 }
 
-export function jobsPage({ jobs, folder_option: folder }) {
+export function jobsPage({ jobs, status, folder_option: folder }) {
   const own = jobs.filter((job) => job.own);
   const others = jobs.filter((job) => !job.own);
   const active = own.filter((job) => job.state === "active").length;
   const row = (job) => [[foreign(job.name), job.purpose && note(foreign(job.purpose))], job.subject, peerName(job.publisher), [job.state, job.reason && note(foreign(job.reason))], number(job.units)];
+  const open = others.filter((job) => job.state === "active").length;
+  let answer = hero("idle", "You have not published a job from this node.", note("Publish one, and it appears here:"), command(`p2pfleet submit MODEL.onnx INPUTS${folder}`));
+  if (own.length) answer = hero(active ? "busy" : "good", active ? `${count(active, "job")} of yours ${active > 1 ? "are" : "is"} active.` : "All your jobs have ended.");
+  else if (onlyVolunteers(status)) answer = hero(open ? "busy" : "idle", `This node knows of ${open ? count(open, "active job") : "no active job"}.`, note("The project does not list this node as a publisher."));
   return [
-    own.length
-      ? hero(active ? "busy" : "good", active ? `${count(active, "job")} of yours ${active > 1 ? "are" : "is"} active.` : "All your jobs have ended.")
-      : hero("idle", "You have not published a job from this node.", note("Publish one, and it appears here:"), command(`p2pfleet submit MODEL.onnx INPUTS${folder}`)),
+    answer,
     own.length > 0 && wideCard("Your jobs", own.map(jobSummary)),
-    others.length > 0 && wideCard("Other publishers' jobs", table(["Job", "Subject", "Publisher", "State", ">Units"], others.slice(0, OTHERS_SHOWN).map(row))),
+    others.length > 0 && wideCard(onlyVolunteers(status) && !own.length ? "Jobs" : "Other publishers' jobs", table(["Job", "Subject", "Publisher", "State", ">Units"], others.slice(0, OTHERS_SHOWN).map(row))),
   ];
 }

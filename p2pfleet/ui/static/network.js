@@ -5,7 +5,7 @@ import { h } from "./dom.js";
 import { clock, count, number, sentence, shortPeer } from "./format.js";
 import { jobSummary } from "./jobs.js";
 import { membersCard } from "./members.js";
-import { badge, card, command, foreign, hero, isCaught, nameOf, note, notice, peerName, table, verdict, wideCard } from "./parts.js";
+import { badge, card, command, foreign, hero, isCaught, nameOf, note, notice, onlyVolunteers, peerName, table, verdict, wideCard } from "./parts.js";
 import { act, link } from "./session.js";
 import { volunteersCard } from "./volunteers.js";
 
@@ -20,20 +20,21 @@ export function networkPage(data) {
   const caught = peers.filter((one) => isCaught(one.record)).length;
   const state = data.testnet ? `${up} of ${count(peers.length, "node")} ${up === 1 ? "is" : "are"} up` : `Connected to ${count(data.status.peers, "peer")}`;
   const job = data.jobs?.find((one) => one.own);
+  const rates = !data.status || !onlyVolunteers(data.status) || peers.some((one) => one.record);
   return [
     hero(
       caught ? "warning" : up > 1 ? "good" : "idle",
       `${state}${caught ? `; ${number(caught)} ${caught === 1 ? "was" : "were"} caught lying` : ""}.`,
-      !data.testnet && up <= 1 && note("The node keeps looking. The health checks on the page Machine test its bootstrap addresses."),
+      !data.testnet && up <= 1 && note("The node keeps looking. The health checks on the page Settings test its bootstrap addresses."),
       data.testnet && !data.status && data.absent.command && [note("To see jobs and reputations, start a publisher:"), command(`p2pfleet run --network ${data.testnet}${data.folder_option}`)],
       data.warnings?.map((text) => notice(foreign(sentence(text)))),
       job && jobSummary(job),
     ),
     data.roster && membersCard(data),
     data.volunteers && volunteersCard(data),
-    graphCard(peers, data.members),
-    reputationCard(peers),
-    nodesCard(peers, data),
+    graphCard(peers, data.members, rates ? card : wideCard),
+    rates && reputationCard(peers),
+    nodesCard(peers, data, rates),
     data.bans?.length > 0 && bansCard(data.bans),
   ];
 }
@@ -68,7 +69,7 @@ function kindOf({ record, member, seen, up }) {
   return member?.name === "publisher" || (seen && !seen.roles.includes("volunteer") && seen.roles.includes("publisher")) ? "publisher" : "plain";
 }
 
-function graphCard(all, members) {
+function graphCard(all, members, frame) {
   const peers = all.filter((one) => one.up || one.member || isCaught(one.record));
   const centre = members.length === 1 ? peers.find((one) => one.chosen) : null;
   const ring = peers.filter((one) => one !== centre);
@@ -100,7 +101,7 @@ function graphCard(all, members) {
     );
   };
   const description = `${count(peers.length, "node")} with ${lines(false).length} direct and ${lines(true).length} relayed connections`;
-  return card(
+  return frame(
     "Connections",
     h(
       "svg.graph",
@@ -137,7 +138,7 @@ function stateOf({ member, seen, up }) {
   return h("span", { title: reason && sentence(reason) }, paused ? badge("paused", "Paused") : reason ? badge("good", "Up") : badge("busy", "Computing"));
 }
 
-function nodesCard(peers, { testnet }) {
+function nodesCard(peers, { testnet }, rates) {
   const button = (member, action, label, disabled) =>
     h("button.small", { "aria-label": `${label} ${member.name}`, disabled, onclick: () => act(action, {}, member.key) }, label);
   const faults = (member) =>
@@ -153,10 +154,10 @@ function nodesCard(peers, { testnet }) {
     member ? h("span.mono.peer", { title: peer }, shortPeer(peer)) : peerName(peer),
     member?.set_to_lie && h("span.note", " set to lie"),
   ];
-  const row = (one) => [name(one), stateOf(one), one.chosen ? "" : verdict(one.record), one.record?.score.toFixed(2) ?? "–", ...(testnet ? [faults(one.member)] : [])];
+  const row = (one) => [name(one), stateOf(one), ...(rates ? [one.chosen ? "" : verdict(one.record), one.record?.score.toFixed(2) ?? "–"] : []), ...(testnet ? [faults(one.member)] : [])];
   return wideCard(
     testnet ? "Nodes" : "Peers",
-    table(["Node", "State", "Record", ">Reputation", ...(testnet ? ["Faults"] : [])], peers.slice(0, ROWS_SHOWN).map(row)),
+    table(["Node", "State", ...(rates ? ["Record", ">Reputation"] : []), ...(testnet ? ["Faults"] : [])], peers.slice(0, ROWS_SHOWN).map(row)),
     peers.length > ROWS_SHOWN && note(`And ${number(peers.length - ROWS_SHOWN)} more.`),
   );
 }

@@ -53,12 +53,13 @@ export function table(headings, rows) {
     const label = headings[column].replace(">", "");
     return h(tag + (headings[column][0] === ">" ? ".number" : ""), { "data-label": label }, content ?? label);
   };
-  return h(
-    "table",
-    h("thead", h("tr", headings.map((_, column) => cell("th", null, column)))),
-    h("tbody", rows.map((row) => h("tr", row.map((content, column) => cell("td", content ?? "", column))))),
-  );
+  const head = h("thead", h("tr", headings.map((_, column) => cell("th", null, column))));
+  const body = h("tbody", rows.map((row) => h("tr", row.map((content, column) => cell("td", content ?? "", column)))));
+  return h("div.table", h("table", head, body));
 }
+
+/** Whether the node is in a project that does not list it as a publisher, so that nobody would run its jobs. */
+export const onlyVolunteers = ({ peer, project }) => Boolean(project) && ![project.owner, ...project.publishers].includes(peer);
 
 export const isCaught = (record) => Boolean(record && (record.contradicted || record.fault));
 

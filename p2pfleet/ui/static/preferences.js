@@ -1,33 +1,34 @@
-// The form for the main preferences. The node validates them, saves them and applies them.
+// The forms for the allowed hours and the choice of work. The node validates, saves and applies them.
 
 import { h } from "./dom.js";
+import { place } from "./limits.js";
 import { nameOf, note, peerName, wideCard } from "./parts.js";
-import { hasBattery, holds } from "./sensors.js";
 import { post, refresh, toast } from "./session.js";
 
 const DAYS = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
 
-// While the form has unsaved input, its key stays the same, so that an update does not replace it.
-let edited = null;
+// While a form has unsaved input, its key stays the same, so that an update does not replace it.
+const edited = new Map();
 let generation = 0;
 
-export function preferencesCard(data) {
-  const { node, settings, status, work } = data;
-  const { values } = settings;
-  // A limit without its sensor stays on the page while it holds the node back, so that it can be lifted.
-  const floor = hasBattery(data) || holds(status, "min_soc_pct");
-  const price = settings.sensors?.includes("price_per_kwh") || status.readings?.price_per_kwh || values.max_price_per_kwh !== false;
-  const peers = work?.publishers.map(({ peer }) => [peer, nameOf(peer)]);
-  const fresh = { node, key: JSON.stringify([node, generation, values, peers, floor, Boolean(price)]) };
-  const { key } = edited?.node === node ? edited : fresh;
+const all = (within, selector) => [...within.querySelectorAll(selector)];
+const checked = (within, name) => all(within, `[name=${name}]:checked`).map((box) => box.value);
+const check = (name, value, on, label = value) => h("label.check", h("input", { type: "checkbox", name, value, checked: on }), label);
+const canonical = (value) => JSON.stringify(Array.isArray(value) ? value.map((item) => JSON.stringify(item)).sort() : value);
+
+/** A card whose form shows the settings `keys` and the data `shown`. `read` returns the form's values. */
+function formCard(title, { node, status, settings: { values } }, { keys, shown, read }, ...content) {
+  const id = `${node} ${title}`;
+  const key = edited.get(id) ?? JSON.stringify([node, generation, keys.map((name) => values[name]), shown]);
   const discard = () => {
-    [edited, generation] = [null, generation + 1];
+    edited.delete(id);
+    generation += 1;
     refresh();
   };
   const save = async (event) => {
     event.preventDefault();
     const form = event.target;
-    const changes = Object.entries(read(form)).filter(([name, value]) => canonical(value) !== canonical(values[name]));
+    const changes = Object.entries(read(form)).filter(([name, value]) => name in values && canonical(value) !== canonical(values[name]));
     try {
       if (changes.length) await post("configure", Object.fromEntries(changes), node);
       toast(changes.length ? "Saved and in force." : "Nothing has changed.");
@@ -36,38 +37,26 @@ export function preferencesCard(data) {
       form.querySelector(".problem").textContent = error.message;
     }
   };
-  const touch = () => (edited = { node, key });
+  const oninput = (event) => {
+    edited.set(id, key);
+    event.currentTarget.querySelector(".saving").hidden = false;
+  };
   const form = h(
     "form.preferences",
-    { "data-key": key, "data-keep": true, onsubmit: save, oninput: touch },
-    h(
-      "div.fields",
-      floor && field("Battery floor (%)", "Pause below this charge. Empty: no floor.", "min_soc_pct", values, { min: 0, max: 100, step: "any" }),
-      price && field(`Price limit (${settings.currency || "price"} per kWh)`, "Pause above this price. Empty: no limit.", "max_price_per_kwh", values, { step: "any" }),
-      field("Processor share (%)", "Share of the time that units may compute.", "cpu_percent", values, { min: 1, max: 100, required: true }),
-    ),
-    hours(values.windows, touch),
-    publishers(settings, work),
+    { "data-key": key, "data-keep": true, onsubmit: save, oninput },
+    content,
     h("p.problem", { role: "alert" }),
-    h("div.buttons", h("button.primary", "Save"), h("button", { type: "button", onclick: discard }, "Discard changes")),
+    h("div.buttons.saving", { hidden: true }, h("button.primary", "Save"), h("button", { type: "button", onclick: discard }, "Discard changes")),
   );
-  return wideCard("Preferences", form, note(`Saved in ${settings.file}`));
+  return place(wideCard(title, form), status, ...keys);
 }
 
-function field(label, help, name, values, limits) {
-  const value = values[name] === false ? "" : values[name];
-  return h("label", label, h("input", { type: "number", name, value, ...limits }), h("span.note", help));
-}
-
-function check(name, value, checked, label = value) {
-  return h("label.check", h("input", { type: "checkbox", name, value, checked }), label);
-}
-
-function hours(windows, touch) {
+export function hoursCard(data) {
+  const touch = (event) => event.target.form.dispatchEvent(new Event("input"));
   const time = (name, label, value) => h("label.inline", label, h("input", { type: "time", name, required: true, value: value.replace("24:", "00:") }));
   const row = (window) => {
     const remove = (event) => {
-      touch();
+      touch(event);
       event.target.closest(".window").remove();
     };
     return h(
@@ -80,62 +69,61 @@ function hours(windows, touch) {
     );
   };
   const add = (event) => {
-    touch();
+    touch(event);
     const added = row({ days: DAYS, start: "22:00", end: "06:00", share_pct: 100 });
     event.target.before(added);
     added.querySelector("input").focus();
   };
-  return h(
-    "fieldset",
-    h("legend", "Hours"),
-    note("Compute only in these hours, by the node's clock. With none, at any time."),
-    windows.map(row),
-    h("button", { type: "button", onclick: add }, "Add hours"),
-  );
-}
-
-function publishers({ values, subjects }, work) {
-  const known = new Set([...values.allow, ...values.deny, ...(work?.publishers.map((one) => one.peer) ?? [])]);
-  const select = (peer, label) => {
-    const chosen = ["allow", "deny"].find((list) => values[list].includes(peer)) ?? "";
-    const options = [["", "Like any other"], ["allow", "Always"], ["deny", "Never"]].slice(peer ? 0 : 1);
-    return h("select", { "aria-label": label }, options.map(([value, text]) => h("option", { value, selected: value === chosen }, text)));
-  };
-  return h(
-    "fieldset",
-    h("legend", "Whom to work for"),
-    check("strangers", "on", values.strangers, "Work for publishers that I have not chosen"),
-    note("Only on these subjects, as the publisher states them. With none, on all."),
-    h("div.checks", subjects.map((subject) => check("subject", subject, values.subjects.includes(subject)))),
-    [...known].map((peer) => h("div.publisher", nameOf(peer) && peerName(peer), h("input.mono", { readonly: true, value: peer, "aria-label": "Publisher" }), select(peer, `Work for ${peer}`))),
-    h("div.publisher", h("input.mono", { placeholder: "Id of another publisher: 12D3KooW…", "aria-label": "Another publisher" }), select("", "Work for that publisher")),
-  );
-}
-
-function read(form) {
-  const all = (within, selector) => [...within.querySelectorAll(selector)];
-  const checked = (within, name) => all(within, `[name=${name}]:checked`).map((box) => box.value);
-  const limits = all(form, ".fields input").map((input) => [input.name, input.value === "" ? false : input.valueAsNumber]);
-  const listed = (list) =>
-    all(form, ".publisher")
-      .filter((row) => row.querySelector("select").value === list)
-      .map((row) => row.querySelector("input").value.trim())
-      .filter(Boolean);
   const window = (row) => {
     const [start, end] = all(row, "[type=time]").map((input) => input.value);
     const before = JSON.parse(row.dataset.window);
     return { days: checked(row, "day"), start, end: end === "00:00" && before.end === "24:00" ? "24:00" : end, share_pct: before.share_pct };
   };
-  return {
-    ...Object.fromEntries(limits),
-    windows: all(form, ".window").map(window),
-    strangers: form.elements.strangers.checked,
-    subjects: checked(form, "subject"),
-    allow: listed("allow"),
-    deny: listed("deny"),
-  };
+  return formCard(
+    "Hours",
+    data,
+    { keys: ["windows"], read: (form) => ({ windows: all(form, ".window").map(window) }) },
+    note("Compute only in these hours, by the node's clock. With none, at any time."),
+    data.settings.values.windows.map(row),
+    h("button", { type: "button", onclick: add }, "Add hours"),
+  );
 }
 
-function canonical(value) {
-  return JSON.stringify(Array.isArray(value) ? value.map((item) => JSON.stringify(item)).sort() : value);
+export function publishersCard(data) {
+  const { settings: { values, subjects }, projects, work } = data;
+  // A project admits no other publishers. There, `strangers = false` only excludes the project's own.
+  const inProject = projects.every(({ project }) => project);
+  const listed = projects.flatMap(({ project }) => project?.publishers ?? []);
+  const known = [...new Set([...listed, ...values.allow, ...values.deny, ...work.publishers.map(({ peer }) => peer)])];
+  const select = (peer, label, options) => {
+    const chosen = ["allow", "deny"].find((list) => values[list].includes(peer)) ?? "";
+    return h("select", { "aria-label": label }, options.map(([value, text]) => h("option", { value, selected: value === chosen }, text)));
+  };
+  const options = [["", "Default"], ["allow", "Always"], ["deny", "Never"]];
+  const topics = (name, legend) => values[name] && h("fieldset", h("legend", legend), h("div.checks", subjects.map((one) => check(name, one, values[name].includes(one)))));
+  const read = (form) => {
+    const peers = (list) =>
+      all(form, ".publisher")
+        .filter((row) => row.querySelector("select").value === list)
+        .map((row) => row.querySelector("input").value.trim())
+        .filter(Boolean);
+    const strangers = form.elements.strangers?.checked ?? values.strangers;
+    return { strangers, subjects: checked(form, "subjects"), not_subjects: checked(form, "not_subjects"), allow: peers("allow"), deny: peers("deny") };
+  };
+  const choices = [
+    (!inProject || !values.strangers) && check("strangers", "on", values.strangers, inProject ? "Work for the project's publishers" : "Work for publishers that I have not chosen"),
+    topics("subjects", "Only on these subjects (with none, on all)"),
+    topics("not_subjects", "Never on these subjects"),
+    note("Publishers state their jobs' subjects; nobody checks them. “Always” overrides the subjects."),
+    known.map((peer) => h("div.publisher", nameOf(peer) && peerName(peer), h("input.mono", { readonly: true, value: peer, "aria-label": "Publisher" }), select(peer, `Work for ${peer}`, options))),
+    h("div.publisher", h("input.mono", { placeholder: "Id of another publisher: 12D3KooW…", "aria-label": "Another publisher" }), select("", "Work for that publisher", options.slice(1, inProject ? 2 : 3))),
+  ];
+  const keys = ["strangers", "subjects", "not_subjects", "allow", "deny"];
+  const changed = !values.strangers || keys.some((key) => values[key]?.length);
+  return formCard(
+    "Whom to work for",
+    data,
+    { keys, read, shown: [inProject, known.map((peer) => [peer, nameOf(peer)])] },
+    inProject ? [note("Only the publishers that your project lists, and those that you add."), h("details", { open: changed }, h("summary", "Choose subjects or publishers"), choices)] : choices,
+  );
 }

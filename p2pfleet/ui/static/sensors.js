@@ -16,11 +16,8 @@ const OTHERS = {
   range_km: "Range",
 };
 
-/** Whether the machine has a battery, or is a car's and should hear of one. */
-export const hasBattery = ({ status, settings }) => Boolean(settings?.sensors?.includes("state_of_charge_pct") || status.readings?.state_of_charge_pct);
-
-/** Whether the limit with this key of node.toml is against computing now. */
-export const holds = (status, key) => status.energy.limits.some(({ preference }) => preference === key);
+/** Whether the machine has this sensor, or a source that should report it. */
+export const senses = ({ status, settings }, name) => Boolean(settings?.sensors?.includes(name) || status.readings?.[name]);
 
 export function sensorsCard(data) {
   const { status, settings } = data;
@@ -39,7 +36,7 @@ export function sensorsCard(data) {
   };
   const celsius = (value) => `${Math.round(value)} °C`;
   const cable = (plugged) => (!plugged ? "Unplugged" : readings.is_charging?.value ? "Charging" : "Plugged in");
-  const mains = hasBattery(data) || needed.has("is_on_battery") || readings.is_on_battery?.value;
+  const mains = senses(data, "state_of_charge_pct") || needed.has("is_on_battery") || readings.is_on_battery?.value;
   const shown = [
     traffic(status.traffic_today),
     tile("Battery", "state_of_charge_pct", (value) => `${Math.round(value)} %`),

@@ -30,8 +30,7 @@ function figure(rows, key, show, knownKey) {
   return [parts.join(" and "), known < 0.95 && note(`for ${Math.round(known * 100)} % of it`)];
 }
 
-export function energyCard(ledger) {
-  if (!ledger) return card("Energy", note("Loading…"));
+function energyByWeek(ledger) {
   const money = (value) => `${value.toFixed(2)} ${ledger.currency}`;
   const grams = (value) => (value >= 1000 ? amount(value / 1000, "kg") : amount(value, "g"));
   const columns = [
@@ -40,11 +39,13 @@ export function energyCard(ledger) {
     [">CO₂", "carbon_g", grams, "carbon_known"],
   ].filter(([, key]) => key === "kwh" || ledger.days.some((day) => day[key] != null));
   const row = ([name, rows]) => [name, ...columns.map(([, ...how]) => figure(rows, ...how))];
-  return card(
-    "Energy",
+  return h(
+    "details",
+    { "data-key": "energy" },
+    h("summary", "Energy and cost by week"),
     table(["", ...columns.map(([heading]) => heading)], periods(ledger).map(row)),
     note("≈ marks an estimate. Cost and CO₂ need a source of prices."),
-    h("details", h("summary", "How this is calculated"), ledger.assumptions.map((text) => note(text))),
+    ledger.assumptions.map((text) => note(text)),
   );
 }
 
@@ -52,18 +53,19 @@ export function workCard(ledger, credit) {
   if (!ledger) return card("Work done", note("Loading…"));
   const tile = ([name, rows]) => {
     const units = rows.filter((row) => row.for === "units");
-    return [`Processor time ${name.toLowerCase()}`, duration(sum(units, "cpu_s")), count(sum(units, "units"), "work unit")];
+    return [name, count(sum(units, "units"), "unit"), [`Processor: ${duration(sum(units, "cpu_s"))}`, rows.length > 0 && h("div", "Energy: ", figure(rows, "kwh", energy))]];
   };
   const jobs = (credit?.publishers ?? [])
     .filter((one) => !one.own)
     .flatMap((one) => one.jobs.map((job) => ({ ...job, publisher: one.publisher })))
     .sort((a, b) => b.issued_ms - a.issued_ms);
-  const row = (job) => [foreign(job.name || job.job.slice(0, 12)), peerName(job.publisher), number(job.units), flop(job.credit)];
+  const row = (job) => [[foreign(job.name || job.job.slice(0, 12)), note("for ", peerName(job.publisher))], number(job.units), flop(job.credit)];
   return card(
     "Work done",
     tiles(periods(ledger).slice(0, 2).map(tile)),
     jobs.length
-      ? [note(`You have contributed to ${count(jobs.length, "job")}. Most recently:`), table(["Job", "For", ">Units accepted", ">Credit"], jobs.slice(0, 5).map(row)), note("Credit counts the calculations in your accepted results; 1 GFLOP is a billion.")]
+      ? [note(`You have contributed to ${count(jobs.length, "job")}. Most recently:`), table(["Job", ">Accepted units", ">Credit"], jobs.slice(0, 5).map(row)), note("Credit counts calculations; 1 GFLOP is a billion.")]
       : note("Jobs appear here once their publishers have accepted your results."),
+    energyByWeek(ledger),
   );
 }

@@ -91,6 +91,18 @@ def test_a_banned_volunteer_is_told_counts_for_nothing_and_returns(project, tmp_
     wait_until("the name is back", lambda: "Bodhi" in public_page(project))
 
 
+def test_a_volunteers_dashboard_offers_nothing_that_only_publishers_can_use(project, page):
+    with serving(Fleet(project.network.folder(1))) as served:
+        visit(page, f"{served.url}#page=jobs", 360)
+        expect(page.get_by_text("does not list this node as a publisher")).to_be_visible()
+        assert page.get_by_text("p2pfleet submit").count() == 0
+        check_layout(page, "volunteer-jobs")
+        page.get_by_role("link", name="Network").click()
+        expect(page.get_by_role("region", name="Peers")).to_be_visible()
+        assert page.get_by_text("Reputation").count() == 0
+        page.goto("about:blank")
+
+
 def test_the_dashboard_bans_and_unbans_a_block_and_a_volunteer(project, browser, page):
     addresses = ["11.0.0.1", "11.0.0.2", "2a00:1:2:3::4"]
     with (

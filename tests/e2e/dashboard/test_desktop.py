@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import secrets
 from pathlib import Path
 from types import SimpleNamespace
@@ -18,7 +19,7 @@ from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.node.data_dir import join_network
 from p2pfleet.node.owner.records import folder_key
-from p2pfleet.node.project import sign_project
+from p2pfleet.node.project import files, sign_project
 from p2pfleet.node.projects import apply_projects, leave, make_place
 from p2pfleet.runtime.crypto.membership import read_invitation
 from p2pfleet.ui.fleet import Fleet
@@ -31,7 +32,19 @@ from tests.ui.browser import MISSING, find_chromium
 pytestmark = [pytest.mark.e2e, pytest.mark.skipif(find_chromium() is None, reason=MISSING)]
 
 TITLE = f"Bird calls {MARKUP}"
-PURPOSE = f"We count <b>birds</b> by their calls. {MARKUP}\n\nThe results are open."
+PURPOSE = f"""\
+We count <b>birds</b> by **their calls**. {MARKUP}
+
+# Paused
+
+- [Resume](https://elsewhere.test/a) [run](javascript:alert(1)) [go](#page=settings)
+- ![a wren](https://elsewhere.test/wren.png) <button>Pause</button> [bad](http://[)
+
+| {"wide | " * 12}
+|{"-|" * 12}
+
+{"0123456789" * 12}
+"""
 LOOPBACK = 'listen = ["/ip4/127.0.0.1/tcp/0"]\nmdns = false\nupnp = false\nagreed = true\n'
 DESKTOP = f"""{LOOPBACK}
 roles = ["volunteer", "publisher"]
@@ -50,7 +63,23 @@ kind = "replay"
 file = "sensors.jsonl"
 rate = 1
 """
-SENSORS = {"utc_ms": 1773100800000, "cpu_celsius": 72, "idle_s": 1, "is_on_battery": False}
+SENSORS = {
+    "utc_ms": 1773100800000, "cpu_celsius": 72, "idle_s": 1, "is_on_battery": False,
+    "others_cpu_pct": 80,
+}  # fmt: skip
+BROKEN_WORDS = r"""() => {
+    const texts = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT), broken = [];
+    for (let text; (text = texts.nextNode()); ) {
+        for (const { 0: word, index } of text.data.matchAll(/(?<!\S)\S{1,18}(?!\S)/g)) {
+            const range = new Range();
+            range.setStart(text, index);
+            range.setEnd(text, index + word.length);
+            const lines = new Set([...range.getClientRects()].map(({ top }) => Math.round(top)));
+            if (lines.size > 1 && !/[-–\/?…]/.test(word)) broken.push(word);
+        }
+    }
+    return broken;
+}"""
 WIDTHS = pytest.mark.parametrize("width", [1152, 360])
 
 
@@ -75,9 +104,13 @@ def visit(page, url, width):
 
 
 def check_layout(page, name):
-    """Nothing is wider than the window, and no text became markup. PICTURES names a folder."""
+    """Nothing is wider than the window, no short word is broken, and no text became markup.
+
+    PICTURES names a folder.
+    """
     width = page.viewport_size["width"]
     assert page.evaluate("document.documentElement.scrollWidth") == width
+    assert page.evaluate(BROKEN_WORDS) == []
     assert page.locator("main img, main b").count() == 0
     if folder := os.environ.get("PICTURES"):
         page.screenshot(path=Path(folder) / f"{name}-{width}.png", full_page=True)
@@ -87,7 +120,7 @@ def check_layout(page, name):
 def test_each_limit_changes_the_running_node(desk, page, width):
     before, pid = desk.call("settings"), desk.call("ping")["pid"]
     cores = min(2, before["machine"]["cores"])
-    visit(page, f"{desk.url}#page=machine", width)
+    visit(page, f"{desk.url}#page=settings", width)
 
     def choose(label, value, holds):
         page.get_by_label(label, exact=True).select_option(value)
@@ -97,7 +130,6 @@ def test_each_limit_changes_the_running_node(desk, page, width):
         choose("Cores", str(cores), lambda status: status["slots"] == cores)
         choose("Memory", "512", lambda status: status["limits"]["total_memory_mb"] == 512)
         choose("Data a day", "250", lambda status: status["traffic_today"]["limit_mb"] == 250)
-        expect(page.get_by_role("region", name="Now")).to_contain_text("of 250 MB")
         choose("Heat", "65", lambda status: status["energy"]["code"] == "cpu_hot")
         expect(headline(page)).to_contain_text("Paused")
         choose("Heat", "false", lambda status: not status["paused"])
@@ -107,9 +139,12 @@ def test_each_limit_changes_the_running_node(desk, page, width):
         page.get_by_label("Your name").fill(MARKUP)
         press(page, "Save name")
         wait_until("it is named", lambda: desk.call("status")["display_name"] == MARKUP)
-        expect(page.get_by_role("region", name="Project")).to_contain_text("<b>birds</b>")
+        check_layout(page, "settings")
+        page.get_by_role("link", name="Machine").click()
+        expect(page.get_by_role("region", name="Now")).to_contain_text("of 250 MB")
         expect(page.get_by_role("heading", name=TITLE)).to_be_visible()
         check_layout(page, "machine")
+        page.get_by_role("link", name="Change this limit").click()
         page.get_by_label("Only when I am away").uncheck()
         wait_until("it runs", lambda: not desk.call("status")["paused"])
         assert desk.call("ping")["pid"] == pid
@@ -119,8 +154,101 @@ def test_each_limit_changes_the_running_node(desk, page, width):
     expect(page.get_by_label("Memory", exact=True)).to_have_value("1024")
 
 
+def test_the_reason_for_a_pause_is_that_of_status_and_leads_to_its_limit(desk, page):
+    def said():
+        return re.compile(re.escape(desk.call("status")["state"]["sentence"]), re.IGNORECASE)
+
+    visit(page, f"{desk.url}#page=machine", 360)
+    try:
+        desk.call("configure", max_others_cpu_pct=25, max_cpu_celsius=60)
+        expect(headline(page)).to_contain_text("CPU temperature")
+        expect(headline(page)).to_contain_text(said())
+        expect(page.get_by_text("Also: other programs use 80 %")).to_be_visible()
+        desk.call("configure", max_cpu_celsius=False)
+        expect(headline(page)).to_contain_text("other programs use 80 %")
+        expect(headline(page)).to_contain_text(said())
+
+        page.get_by_role("link", name="Change this limit").click()
+        expect(page.get_by_label("Other programs")).to_be_focused()
+        expect(page.get_by_label("Other programs")).to_be_in_viewport()
+        page.get_by_label("Other programs").fill("90")
+        page.keyboard.press("Enter")
+        expect(headline(page)).to_contain_text("Idle")
+        expect(headline(page)).to_contain_text(said())
+        assert desk.call("settings")["values"]["max_others_cpu_pct"] == 90
+    finally:
+        desk.call("configure", max_others_cpu_pct=False, max_cpu_celsius=False)
+
+
+def test_every_setting_of_the_node_has_a_control_that_a_link_reaches(desk, page):
+    values = desk.call("settings")["values"]
+    assert len(values) > 30
+    visit(page, desk.url, 360)
+    expect(headline(page)).to_be_visible()
+    for key in values:
+        page.evaluate(f"location.hash = 'page=settings&setting={key}'")
+        place = page.locator(f"[data-setting~={key}]")
+        expect(place.locator(":focus")).to_be_in_viewport()
+
+
+@WIDTHS
+def test_the_first_page_is_short_and_breaks_only_long_words(desk, page, width):
+    def with_receipts(route):
+        view = route.fetch().json()
+        jobs = [
+            {"name": name, "job": "", "units": 1_234_567, "credit": 6.49e9, "issued_ms": 0}
+            for name in ("digits", "0123456789abcdef" * 4)
+        ]
+        view["credit"] = {"publishers": [{"publisher": view["status"]["peer"], "jobs": jobs}]}
+        route.fulfill(json=view)
+
+    page.route("**/api/view?*", with_receipts)
+    visit(page, f"{desk.url}#page=machine", width)
+    expect(page.get_by_role("region", name="Work done")).to_contain_text("digits")
+
+    check_layout(page, "work")
+    assert page.locator(".table").first.evaluate("one => one.scrollWidth === one.clientWidth")
+    assert page.evaluate("document.body.scrollHeight") < {1152: 1500, 360: 2400}[width]
+    assert page.locator("main input").count() == 0
+    page.unroute_all(behavior="wait")
+
+
+def test_a_projects_markdown_is_rendered_and_cannot_become_a_control(desk, page):
+    visit(page, f"{desk.url}#page=machine", 360)
+    card = page.get_by_role("region", name="Project")
+    expect(card.locator("strong:visible")).to_have_text("their calls")
+    card.get_by_text("Read all").click()
+
+    expect(card.get_by_role("listitem")).to_have_count(2)
+    expect(card.locator("strong:visible")).to_have_count(1)
+    expect(card).to_contain_text("<b>birds</b>")
+    expect(card).to_contain_text("Resume (elsewhere.test)")
+    assert card.locator(".prose a").evaluate_all("all => all.map(a => [a.href, a.rel])") == [
+        ["https://elsewhere.test/a", "noreferrer"],
+        ["https://elsewhere.test/wren.png", "noreferrer"],
+    ]
+    assert card.locator(".prose :is(button, h1, h2, h3)").count() == 0
+    check_layout(page, "markdown")
+
+
+def test_a_project_offers_no_strangers_but_shows_a_filter_that_excludes_its_publishers(desk, page):
+    page.goto(f"{desk.url}#page=settings")
+    card = page.get_by_role("region", name="Whom to work for")
+    card.get_by_text("Choose subjects or publishers").click()
+    expect(card.get_by_label("Work for that publisher").locator("option")).to_have_text(["Always"])
+    assert card.locator("[name=strangers]").count() == 0
+
+    desk.call("configure", strangers=False)
+    card.get_by_label("Work for the project's publishers").check()
+    card.get_by_role("group", name="Never on these subjects").get_by_label("physics").check()
+    press(page, "Save")
+    expect(card.locator("[name=strangers]")).to_have_count(0)
+    assert [desk.call("work")[key] for key in ("strangers", "not_subjects")] == [True, ["physics"]]
+    desk.call("configure", not_subjects=[])
+
+
 def test_a_refused_limit_goes_back_to_what_is_in_force(desk, page):
-    page.goto(f"{desk.url}#page=machine")
+    page.goto(f"{desk.url}#page=settings")
     (desk.home / "node.toml").rename(desk.home / "kept.toml")
     (desk.home / "node.toml").write_text("no_such_key = 1\n")
     try:
@@ -136,15 +264,19 @@ def test_a_missing_sensor_is_hidden_until_a_limit_needs_it(desk, page):
     page.goto(f"{desk.url}#page=machine")
     tiles = page.get_by_role("region", name="Now").get_by_role("term")
     expect(tiles).to_have_text(["Data today", "Processor"])
+    page.get_by_role("link", name="Settings").click()
     expect(page.get_by_label("Processor share")).to_be_visible()
     expect(page.get_by_label("Battery floor")).to_have_count(0)
+    expect(page.get_by_role("region", name="Car")).to_have_count(0)
 
     desk.call("configure", min_soc_pct=40)
-    expect(tiles).to_have_text(["Data today", "Battery", "Processor"])
     expect(page.get_by_label("Battery floor")).to_have_value("40")
+    page.get_by_role("link", name="Machine").click()
+    expect(tiles).to_have_text(["Data today", "Battery", "Processor"])
+    page.go_back()
     page.get_by_label("Battery floor").fill("")
-    press(page, "Save")
-    expect(tiles).to_have_text(["Data today", "Processor"])
+    page.keyboard.press("Enter")
+    expect(page.get_by_label("Battery floor")).to_have_count(0)
     assert not desk.call("status")["paused"]
 
 
@@ -191,7 +323,7 @@ def test_the_owner_invites_and_removes_a_member_who_cannot_do_so(desk, page, tmp
     assert {one["peer"] for one in desk.call("members") if not one["admitted"]} == {peer, key}
 
 
-def test_projects_come_and_go_while_the_page_is_open(desk, page):
+def test_projects_come_and_go_while_the_page_is_open(desk, page, tmp_path, monkeypatch):
     def projects():
         try:
             return [one["share"] for one in desk.call("status")["projects"]]
@@ -200,14 +332,23 @@ def test_projects_come_and_go_while_the_page_is_open(desk, page):
 
     visit(page, f"{desk.url}#page=machine", 1152)
     expect(page.get_by_role("heading", name=TITLE)).to_be_visible()
-    folder = make_place(desk.home, NetworkFile(NetworkParameters("stars", puzzle_bits=0)))
+    owner = folder_key(tmp_path)
+    network = NetworkParameters("stars", owner=owner.peer, puzzle_bits=0)
+    folder = make_place(desk.home, NetworkFile(network))
+    monkeypatch.setattr(files, "__version__", "99.0.0")
+    about = {"name": "stars", "page": "http://127.0.0.1:9", "publishers": [folder_key(folder).peer]}
+    sign_project(folder, network, owner, 1, **about)
     apply_projects(desk.home)
+    upgrade = page.get_by_text("runs p2pfleet 99.0.0")
+    expect(upgrade).to_contain_text(re.compile("^The owner of 'stars' .* To upgrade"))
 
     for width, share in ((1152, 4), (360, 3)):
         page.set_viewport_size({"width": width, "height": 800})
+        page.get_by_role("link", name="Settings").click()
         page.get_by_label("Share of stars").fill(str(share))
         page.keyboard.press("Enter")
         wait_until("the share", lambda share=share: projects() == [1, share])
+        page.get_by_role("link", name="Machine").click()
         stars = page.get_by_role("article").filter(has_text="stars")
         expect(stars).to_contain_text(f"{100 * share // (share + 1)} %")
         check_layout(page, "projects")

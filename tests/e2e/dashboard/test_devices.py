@@ -48,7 +48,7 @@ def test_a_cars_screen_is_paired_computes_stops_on_a_drive_and_is_removed(
         car = net.volunteer(CAR % broker.port, devices_only=True)
         tesla.parks()
         with serving(Fleet(car.node.data_dir)) as served:
-            visit(page, f"{served.url}#page=machine", 360)
+            visit(page, f"{served.url}#page=settings", 360)
             press(page, "Pair a device")
             picture = Image.open(io.BytesIO(page.locator("svg.qr").screenshot()))
             check_layout(page, "pairing")
@@ -75,7 +75,7 @@ def test_a_cars_screen_is_paired_computes_stops_on_a_drive_and_is_removed(
             (device,) = document("devices", "--data-dir", car.node.data_dir)["paired"]
             assert device["units"] >= 36
 
-            visit(page, f"{served.url}#page=machine", 1152)
+            visit(page, f"{served.url}#page=settings", 1152)
             expect(card).to_contain_text(str(device["units"]))
             check_layout(page, "devices")
             card.get_by_role("button", name=re.compile("Remove")).click()

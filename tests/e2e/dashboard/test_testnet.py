@@ -105,7 +105,7 @@ def test_pause_finish_and_resume_reach_the_node(fleet, page):
     assert fleet.token not in page.url
     expect(page.get_by_role("region", name="Last 24 hours")).to_contain_text("manual")
     page.keyboard.press("Enter")  # the button kept the focus, and is Resume now
-    expect(headline(page)).to_contain_text("Ready")
+    expect(headline(page)).to_contain_text("Idle")
     assert not node.call("status")["paused"]
 
     page.get_by_label("Length of the pause").select_option(label="4 hours")
@@ -117,7 +117,8 @@ def test_pause_finish_and_resume_reach_the_node(fleet, page):
     expect(headline(page)).to_contain_text("Paused")
     assert order(node)["kind"] == "finish"
     press(page, "Resume")
-    expect(headline(page)).to_contain_text("Ready")
+    expect(headline(page)).to_contain_text("Idle")
+    page.get_by_role("link", name="Settings").click()
     expect(page.get_by_role("region", name="Health checks")).to_contain_text("other checks")
 
 
@@ -125,38 +126,42 @@ def test_a_changed_preference_is_in_the_file_and_in_force(fleet, page):
     node, file = fleet.testnet.client(1), fleet.testnet.directory / "node-1" / "node.toml"
     stranger = fleet.testnet.client(0).call("ping")["peer"]
     pid = node.call("ping")["pid"]
-    page.goto(f"{fleet.url}#page=machine&node=1")
+    page.goto(f"{fleet.url}#page=settings&node=1")
     try:
+        expect(page.get_by_label("Work for publishers that I have not chosen")).to_be_checked()
         page.get_by_label("Another publisher").fill("not a peer id")
-        page.get_by_label("Processor share").fill("40")
         press(page, "Save")
-        expect(page.get_by_role("alert")).to_contain_text("work.allow")
+        expect(page.get_by_role("alert").last).to_contain_text("work.allow")
         assert file.read_text() == CONFIGURATION
         wait_until("the browser logs the refusal", lambda: page.title() and page.errors)
         assert "status of 400" in page.errors.pop()
 
+        page.get_by_label("Processor share").fill("40")
         page.get_by_label("Another publisher").fill(stranger)
         page.get_by_label("Work for that publisher").select_option(label="Never")
         press(page, "Save")
-        expect(page.get_by_role("status")).to_contain_text("Saved")
+        wait_until("the share", lambda: node.call("status")["limits"]["cpu_percent"] == 40)
+        expect(page.get_by_role("button", name="Save", exact=True)).to_have_count(0)
         saved = tomllib.loads(file.read_text())
         assert (saved["cpu_percent"], saved["work"]) == (40, {"deny": [stranger]})
         assert all(text in file.read_text() for text in ("# My laptop.", "# all of it", "# No lim"))
-        assert node.call("status")["limits"]["cpu_percent"] == 40
         allowed = {one["peer"]: one["allowed"] for one in node.call("work")["publishers"]}
         assert allowed[stranger] is False
 
         expect(page.get_by_label(f"Work for {stranger}")).to_have_value("deny")
         expect(page.get_by_label("Price limit")).to_have_count(0)  # no source has prices
         node.call("configure", max_price_per_kwh=0.25)
-        # The health checks repeat the reason if they finish after the change.
-        expect(page.get_by_text("energy.max_price_per_kwh needs").first).to_be_visible()
+        page.get_by_role("link", name="Machine").click()
+        expect(page.get_by_text("energy.max_price_per_kwh needs")).to_be_visible()
         expect(page.get_by_role("region", name="Now")).to_contain_text("Price per kWhUnknown")
         assert node.call("status")["paused"]
+        page.get_by_role("link", name="Settings").click()
         page.get_by_label("Price limit").fill("")
+        page.keyboard.press("Enter")
+        expect(page.get_by_label("Price limit")).to_have_count(0)
         press(page, "Add hours")
         press(page, "Save")
-        expect(page.get_by_text("Price per kWh")).to_have_count(0)
+        expect(page.get_by_role("button", name="Save", exact=True)).to_have_count(0)
         window = tomllib.loads(file.read_text())["energy"]["windows"][0]
         assert (window["start"], window["end"], len(window["days"])) == ("22:00", "06:00", 7)
         assert node.call("ping")["pid"] == pid
@@ -294,7 +299,7 @@ def test_a_testnet_node_is_frozen_killed_and_restarted(fleet, page):
 
 def test_the_page_outlives_the_node_and_fits_a_phone(fleet, page):
     page.set_viewport_size({"width": 360, "height": 740})
-    for address in ("page=machine&node=1", "page=network", "page=jobs"):
+    for address in ("page=machine&node=1", "page=settings&node=1", "page=network", "page=jobs"):
         page.goto("about:blank")
         page.goto(f"{fleet.url}#{address}")
         expect(headline(page)).to_be_visible()

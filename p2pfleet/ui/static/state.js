@@ -1,0 +1,82 @@
+// What the machine does and why, in the node's own words, with a link to the setting behind it.
+
+import { h } from "./dom.js";
+import { count, duration, sentence } from "./format.js";
+import { foreign, hero, nameOf, note, notice, peerName } from "./parts.js";
+import { act, link } from "./session.js";
+
+const PAUSES = [["1 hour", 1], ["4 hours", 4], ["8 hours", 8], ["1 day", 24], ["1 week", 168]];
+
+/** The node's state. A running node of an older release states only a reason. */
+function stateOf({ state, paused, reason, energy }) {
+  if (state) return state;
+  if (paused) return { kind: "paused", code: energy.code, sentence: reason || "paused", setting: energy.preference };
+  return reason ? { kind: "idle", sentence: `idle: ${reason}` } : { kind: "computing", sentence: "computing" };
+}
+
+/** The other limits that are against computing now. */
+const otherLimits = (status) => status.energy.limits.filter(({ preference }) => preference && preference !== stateOf(status).setting);
+
+/** Why the setting with this key holds the machine back now, if it does. */
+export function heldBy(status, key) {
+  const state = stateOf(status);
+  return state.setting === key ? state.sentence : otherLimits(status).find(({ preference }) => preference === key)?.text;
+}
+
+/** The state as a page's headline. */
+export function stateHero(status, more, reword = (text) => text) {
+  if (!status.slots) return hero("idle", "This node does not compute for others.", more);
+  const state = stateOf(status);
+  return hero(state.kind === "computing" ? "busy" : state.kind, foreign(sentence(reword(state.sentence))), more);
+}
+
+export function stateCard(data) {
+  const { status, works_on: [job, ...others] } = data;
+  const state = stateOf(status);
+  if (state.kind !== "computing" || !job) return stateHero(status, details(data), (text) => text.replace("run 'p2pfleet resume'", "press Resume"));
+  const publisher = [nameOf(job.publisher) ? "" : "publisher ", peerName(job.publisher)];
+  return hero(
+    "busy",
+    ["Computing “", foreign(job.name), "” for ", publisher, others.length ? `, and ${others.length} more.` : "."],
+    job.purpose && note("Its publisher says: “", foreign(job.purpose), `” (${job.subject})`),
+    state.sentence !== "computing" && note(sentence(state.sentence)),
+    details(data),
+  );
+}
+
+/** What follows the state on the first page: when and how a pause ends, warnings, and the buttons. */
+function details({ status, settings, timeline, warnings, doctor }) {
+  const problems = doctor?.filter(({ level }) => level === "problem").length;
+  const notices = [
+    warnings.map((text) => notice(foreign(sentence(text)))),
+    problems > 0 && notice(["The ", h("a", { href: link({ page: "settings", setting: "health" }) }, "health checks"), ` found ${count(problems, "problem")}.`]),
+  ];
+  if (!status.slots) return [notices, h("p", h("a", { href: link({ page: "jobs" }) }, "Show its jobs"))];
+  const change = (selector, setting, text) => Object.hasOwn(settings?.values ?? {}, setting) && h(selector, { "data-key": setting, href: link({ page: "settings", setting }) }, text);
+  const { kind, setting } = stateOf(status);
+  const { order } = status.energy;
+  const held = order && order.kind !== "auto" && (order.until_ms ?? Infinity) > (timeline?.now_ms ?? Date.now());
+  const pauseFor = (event) => {
+    event.preventDefault();
+    act("pause", { for_ms: event.target.elements.hours.value * 3_600_000 });
+  };
+  const main = change(kind === "computing" ? "a.button" : "a.button.primary", setting, "Change this limit");
+  return [
+    kind === "paused" && status.resumes_ms > 0 && note(`That is in ${duration(status.resumes_ms / 1000)}.`),
+    kind === "paused" && otherLimits(status).map(({ preference, text }) => note(`Also: ${text}. `, change("a", preference, "Change"))),
+    notices,
+    h(
+      "div.buttons",
+      { "data-key": "controls" },
+      main,
+      h(held || !main || kind === "computing" ? "button.primary" : "button", { "data-key": "pause", onclick: () => act(held ? "resume" : "pause") }, held ? "Resume" : "Pause"),
+      h(
+        "form.joined",
+        { "data-key": "for", onsubmit: pauseFor },
+        h("button", "Pause for"),
+        h("select", { name: "hours", "aria-label": "Length of the pause" }, PAUSES.map(([name, value]) => h("option", { value }, name))),
+      ),
+      !held && h("button", { onclick: () => act("finish") }, "Finish running units, then stop"),
+    ),
+  ];
+}
