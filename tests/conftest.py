@@ -21,6 +21,9 @@ from tests.foreground import sitecustomize  # noqa: F401 - for nodes in this pro
 
 assert p2pfleet.__version__
 
+if sys.version_info >= (3, 14):  # for tests that import libp2p first
+    import p2pfleet.adapters.network
+
 # Started in the background by a shell, this process ignores SIGINT, and so would those it starts.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)

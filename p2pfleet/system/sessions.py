@@ -17,6 +17,7 @@ from pathlib import Path
 
 import msgspec
 
+from p2pfleet.system.descriptors import pidfd_open, pidfd_send_signal
 from p2pfleet.system.signals import KILL, send
 
 _PROC = Path("/proc")
@@ -95,9 +96,9 @@ def _signal(process: ProcessName, number: int) -> bool:
             # The descriptor stays with the process that it was opened for, so that the check and
             # the signal cannot mean two different ones. Kernels before 5.3 have none.
             with suppress(OSError):
-                descriptor = os.pidfd_open(process.pid)
+                descriptor = pidfd_open(process.pid)
                 stack.callback(os.close, descriptor)
-                deliver = partial(signal.pidfd_send_signal, descriptor)
+                deliver = partial(pidfd_send_signal, descriptor)
         if is_alive(process):
             deliver(number)
             return True

@@ -12,22 +12,26 @@ from contextlib import suppress
 
 import trio
 
+from p2pfleet.system.descriptors import memfd_create
+
 THREAD_FROM_BYTES = 2**20
 """Copies above this size (about a third of a millisecond) are made in a thread."""
 
-_MFD_NOEXEC_SEAL = 0x8
+# From Linux's headers; conda's Python lacks these names.
+_MFD_ALLOW_SEALING, _MFD_NOEXEC_SEAL = 0x2, 0x8
+_F_ADD_SEALS = 1033
+_SEAL_SEAL, _SEAL_SHRINK, _SEAL_GROW, _SEAL_WRITE = 0x1, 0x2, 0x4, 0x8
 _MAX_IO_BYTES = 2**30
 
 
 def memory_file(name: str) -> int:
     """A new, empty memfd that can be restricted and not be executed; returns its descriptor."""
-    flags = os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING
     try:
-        return os.memfd_create(name, flags | _MFD_NOEXEC_SEAL)
+        return memfd_create(name, _MFD_ALLOW_SEALING | _MFD_NOEXEC_SEAL)
     except OSError as error:
         if error.errno != errno.EINVAL:  # Linux before 6.3 does not know the flag
             raise
-        return os.memfd_create(name, flags)
+        return memfd_create(name, _MFD_ALLOW_SEALING)
 
 
 def restrict(fd: int, *, grow: bool = True, write: bool = False) -> None:
@@ -35,10 +39,10 @@ def restrict(fd: int, *, grow: bool = True, write: bool = False) -> None:
     # Here, so that the package can be imported on systems that have no sandbox.
     import fcntl
 
-    flags = fcntl.F_SEAL_SEAL | fcntl.F_SEAL_SHRINK
-    flags |= fcntl.F_SEAL_GROW if grow else 0
-    flags |= fcntl.F_SEAL_WRITE if write else 0
-    fcntl.fcntl(fd, fcntl.F_ADD_SEALS, flags)
+    flags = _SEAL_SEAL | _SEAL_SHRINK
+    flags |= _SEAL_GROW if grow else 0
+    flags |= _SEAL_WRITE if write else 0
+    fcntl.fcntl(fd, _F_ADD_SEALS, flags)
 
 
 async def write_fully(fd: int, data: bytes, offset: int = 0) -> None:

@@ -25,6 +25,7 @@ from p2pfleet.adapters.sandbox.grading import ProbeReport
 from p2pfleet.adapters.sandbox.inside.terms import ChildLimits
 from p2pfleet.adapters.sandbox.interpreter import ENVIRONMENT, command, last_words
 from p2pfleet.adapters.sandbox.peak_memory import pid_of
+from p2pfleet.system.descriptors import pidfd_open, pidfd_send_signal
 
 logger = logging.getLogger(__name__)
 
@@ -60,7 +61,7 @@ class ForkServer:
         self._process = process
         self._control = trio.socket.from_stdlib_socket(control)
         self._log = log
-        self._pidfd = os.pidfd_open(process.pid)
+        self._pidfd = pidfd_open(process.pid)
         self._server_pidfd: int | None = None
         self._findings: ProbeReport | None = None
         self._turn = trio.Lock()
@@ -212,7 +213,7 @@ class ForkServer:
     def _kill(self) -> None:
         pidfd = self._pidfd if self._server_pidfd is None else self._server_pidfd
         with suppress(ProcessLookupError):
-            signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+            pidfd_send_signal(pidfd, signal.SIGKILL)
 
     def _meet(self, hello: list[Any], fds: list[int], self_test: bool) -> None:
         """Take the server's word that it is ready, and its pidfd."""

@@ -23,6 +23,7 @@ from p2pfleet.adapters.sandbox.inside.terms import (
 from p2pfleet.adapters.sandbox.peak_memory import PeakMemory, pid_of
 from p2pfleet.adapters.sandbox.replies import BadReply
 from p2pfleet.ports.sandbox import ExecutionFault
+from p2pfleet.system.descriptors import pidfd_send_signal
 
 _END_SECONDS = 5
 
@@ -135,4 +136,4 @@ class ForkedChild:
 
     def _signal(self, number: signal.Signals) -> None:
         with suppress(ProcessLookupError):
-            signal.pidfd_send_signal(self._pidfd, number)
+            pidfd_send_signal(self._pidfd, number)

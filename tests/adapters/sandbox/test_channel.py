@@ -26,6 +26,7 @@ from p2pfleet.adapters.sandbox.inside.terms import INLINE_BYTES, MAX_MESSAGE_BYT
 from p2pfleet.adapters.sandbox.job import ChildJob, fault_of_exit
 from p2pfleet.core.model.job import Limits
 from p2pfleet.ports.sandbox import ExecutionFault
+from p2pfleet.system.descriptors import pidfd_open
 
 from .guarded import guarded
 from .models import bundle
@@ -59,7 +60,7 @@ class ScriptedChild:
 
     async def fork(self, terms: object, fds: list[int]) -> tuple[int, int]:
         self.end = trio.socket.socket(fileno=os.dup(fds[0]))
-        return 1, os.pidfd_open(self.process.pid)
+        return 1, pidfd_open(self.process.pid)
 
     async def exit_of(self, number: int) -> tuple[int, int] | None:
         return (os.CLD_KILLED, -self.process.wait())

@@ -18,6 +18,7 @@ import trio
 from p2pfleet.adapters.sandbox import open_sandbox, pool
 from p2pfleet.core.model.job import Limits
 from p2pfleet.ports.sandbox import ExecutionFault, SandboxJob
+from p2pfleet.system.descriptors import pidfd_open
 
 from . import models
 from .guarded import PATIENCE_S, children_of, ended, guarded, until
@@ -147,7 +148,7 @@ def test_when_the_node_is_killed_everything_ends() -> None:
         assert select.select([node.stdout], [], [], PATIENCE_S)[0], "the node did not come up"
         pids = [int(pid) for pid in node.stdout.readline().split()]
         assert len(pids) >= 5, "server, busy, frozen, idle and loading child"
-        pidfds = [os.pidfd_open(pid) for pid in pids]
+        pidfds = [pidfd_open(pid) for pid in pids]
         node.kill()
         deadline = time.monotonic() + PATIENCE_S / 2
         alive = []

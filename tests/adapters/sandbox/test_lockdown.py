@@ -25,6 +25,7 @@ from p2pfleet.adapters.sandbox.inside.terms import EXIT_UNLOCKED
 from p2pfleet.adapters.sandbox.job import fault_of_exit
 from p2pfleet.core.model.job import Limits
 from p2pfleet.ports.sandbox import ExecutionFault
+from p2pfleet.system.descriptors import pidfd_open
 
 from . import models
 from .guarded import PATIENCE_S, children_of, ended, guarded, until
@@ -172,7 +173,7 @@ def test_when_the_node_is_killed_while_the_sandbox_tests_itself_nothing_is_left(
             for process in psutil.Process(node.pid).children(recursive=True):
                 with suppress(ProcessLookupError):
                     if process.pid not in pidfds:
-                        pidfds[process.pid] = os.pidfd_open(process.pid)
+                        pidfds[process.pid] = pidfd_open(process.pid)
         assert len(pidfds) >= 3, "the processes of the self-test did not come up"
         node.kill()
         deadline = time.monotonic() + PATIENCE_S / 2

@@ -203,7 +203,7 @@ def test_without_pidfds_the_start_time_still_protects(
     def refuse(_: int) -> int:
         raise OSError(38, "Function not implemented")
 
-    monkeypatch.setattr(processes.os, "pidfd_open", refuse)
+    monkeypatch.setattr(processes, "pidfd_open", refuse)
     own = named(sleeper.pid)
     assert stop_processes([msgspec.structs.replace(own, started=1)], 0.1) == 0
     assert sleeper.poll() is None

@@ -18,7 +18,7 @@ import sys
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from .kernel import call, raw_call
+from .kernel import call, pidfd_open, raw_call
 from .merging import MOVE_TO
 from .syscalls import X32_BIT
 from .terms import BLOCK
@@ -130,7 +130,7 @@ ATTEMPTS: Final = (
     Attempt("opening it by openat2", "files", _opens_how),
     Attempt("looking at a file", "files", _stats_by_itself),
     Attempt("entering a folder", "files", lambda: os.chdir("/")),
-    Attempt("a file in memory", "files", lambda: os.memfd_create("x")),
+    Attempt("a file in memory", "files", lambda: call("memfd_create", _text(b"x"), 0)),
     Attempt("an internet socket", "network", lambda: socket.socket(socket.AF_INET)),
     Attempt("a local socket", "network", lambda: socket.socket(socket.AF_UNIX)),
     Attempt("connecting", "network", _connects, denied_anyway=True),
@@ -141,7 +141,7 @@ ATTEMPTS: Final = (
     Attempt("tracing", "processes", lambda: call("ptrace", 0, 0, 0, 0)),
     Attempt("signalling the server", "processes", lambda: os.kill(os.getppid(), 0)),
     Attempt("signalling all", "processes", lambda: os.kill(-1, 0)),
-    Attempt("a handle of the server", "processes", lambda: os.pidfd_open(os.getppid())),
+    Attempt("a handle of the server", "processes", lambda: pidfd_open(os.getppid())),
     Attempt("limits of the server", "processes", _more_cpu_of_others),
     Attempt("reading another descriptor", "descriptors", lambda: os.read(3, 1)),
     Attempt("reading a standard descriptor", "descriptors", lambda: os.read(1, 1)),

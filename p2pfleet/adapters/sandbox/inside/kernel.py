@@ -17,10 +17,12 @@ PR_CAPBSET_DROP: Final = 24
 PR_SET_NO_NEW_PRIVS: Final = 38
 PR_CAP_AMBIENT: Final = 47
 PR_SET_MDWE: Final = 65
+P_PIDFD: Final = 3
 
 _PR_CAP_AMBIENT_CLEAR_ALL: Final = 4
 _CAPABILITY_VERSION_3: Final = 0x20080522
 _LAST_CAPABILITY: Final = 63
+_PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434  # also on architectures that have no table
 
 _PROT_READ: Final = 1
 _PROT_WRITE: Final = 2
@@ -64,6 +66,16 @@ def raw_call(number: int, *arguments: int) -> int:
     """A system call by its number. Raises OSError."""
     padded = [value % 2**64 for value in arguments] + [0] * (6 - len(arguments))
     return _checked(_libc.syscall(number, *padded))
+
+
+def pidfd_open(pid: int) -> int:
+    """Like ``os.pidfd_open``, which conda's Python lacks. Raises OSError."""
+    return raw_call(_PIDFD_OPEN, pid)
+
+
+def pidfd_send_signal(pidfd: int, number: int) -> None:
+    """Like ``signal.pidfd_send_signal``. Raises OSError."""
+    raw_call(_PIDFD_SEND_SIGNAL, pidfd, number)
 
 
 def unshare(flags: int) -> None:

@@ -21,6 +21,7 @@ import msgpack
 
 from .child import CHANNEL, Origin, keep_only
 from .escapes import ATTEMPTS, SECOND_LOCK, Attempt
+from .kernel import pidfd_open
 from .lockdown import LockDownFailed, lock_down
 from .numeric import numeric_class
 from .terms import EXIT_UNLOCKED, ChildLimits
@@ -162,7 +163,7 @@ def _listen(channel: socket.socket, deadline: float) -> list[list[Any]]:
 
 
 def _ends(pid: int, seconds: float) -> bool:
-    pidfd = os.pidfd_open(pid)
+    pidfd = pidfd_open(pid)
     try:
         return bool(select.select([pidfd], [], [], seconds)[0])
     finally:

@@ -8,6 +8,7 @@ With namespaces, it is their first process and the process that the node started
 
 from __future__ import annotations
 
+import array  # noqa: F401 - socket.send_fds imports it, when no file can be opened any more
 import gc
 import os
 import platform
@@ -24,7 +25,14 @@ import onnxruntime
 
 from . import child, namespaces
 from .child import Origin
-from .kernel import PR_SET_NO_NEW_PRIVS, drop_capabilities, prctl
+from .kernel import (
+    P_PIDFD,
+    PR_SET_NO_NEW_PRIVS,
+    drop_capabilities,
+    pidfd_open,
+    pidfd_send_signal,
+    prctl,
+)
 from .lockdown import (
     LastInLine,
     LockDownFailed,
@@ -145,7 +153,7 @@ class _Server:
 
     def _introduce(self, findings: dict[str, Any]) -> None:
         """Say that the server is ready; its pidfd, because its number means nothing outside."""
-        pidfd = os.pidfd_open(os.getpid())
+        pidfd = pidfd_open(os.getpid())
         try:
             self._answer([0, "ready", findings], [pidfd])
         finally:
@@ -172,7 +180,7 @@ class _Server:
             if pid == 0:
                 self._become_child(terms, origin, fds)
             try:
-                pidfd = os.pidfd_open(pid)
+                pidfd = pidfd_open(pid)
             except OSError:
                 os.kill(pid, signal.SIGKILL)
                 os.waitpid(pid, 0)
@@ -201,7 +209,7 @@ class _Server:
             os._exit(status)
 
     def _reap(self, pidfd: int) -> None:
-        result = os.waitid(os.P_PIDFD, pidfd, os.WEXITED | os.WNOHANG)
+        result = os.waitid(P_PIDFD, pidfd, os.WEXITED | os.WNOHANG)
         if result is None:
             return
         name = self._children.pop(pidfd)
@@ -226,7 +234,7 @@ class _Server:
     def _end(self) -> None:
         for pidfd in self._children:
             with suppress(ProcessLookupError):
-                signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+                pidfd_send_signal(pidfd, signal.SIGKILL)
         for pidfd in self._children:
-            os.waitid(os.P_PIDFD, pidfd, os.WEXITED)
+            os.waitid(P_PIDFD, pidfd, os.WEXITED)
         os._exit(0)
