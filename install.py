@@ -15,6 +15,7 @@ import platform
 import re
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
 import sysconfig
@@ -465,7 +466,7 @@ def _download_tools(scratch: Path, only: str = "") -> None:
     _run(f"Downloading {only or 'the build tools'}", *pip, *HASHED, "-r", wanted)
 
 
-def _run(step: str, *command: str | Path, folder: Path = CLONE) -> str:
+def _run(step: str, *command: str | Path, folder: Path | None = None) -> str:
     if step:
         print(f"  {step}", flush=True)
     # With the user's PYTHONPATH, pip would count packages outside the environment as installed.
@@ -474,6 +475,7 @@ def _run(step: str, *command: str | Path, folder: Path = CLONE) -> str:
     # uv's own roots lack those of a company's proxy, but a bare container has no others.
     if sys.platform != "linux" or any(Path("/etc/ssl/certs").glob("*.crt")):
         variables.setdefault("UV_SYSTEM_CERTS", "1")
+    folder = folder or CLONE
     done = subprocess.run(command, cwd=folder, env=variables, capture_output=True, check=False)
     if done.returncode != 0:
         output = (done.stdout + done.stderr).decode(errors="replace").strip()
@@ -492,11 +494,13 @@ def _succeeds(*command: str | Path) -> bool:
 def _hand_over(*command: str | Path) -> int:
     """Run a program in this terminal until it ends. Ctrl-C reaches it, and it decides."""
     sys.stdout.flush()
-    child = subprocess.Popen(command)
-    while child.returncode is None:
-        with suppress(KeyboardInterrupt):
-            child.wait()
-    return child.returncode
+    # A handler, because the program would inherit SIG_IGN.
+    before = signal.signal(signal.SIGINT, lambda *_: None)
+    try:
+        code = subprocess.call(command)
+    finally:
+        signal.signal(signal.SIGINT, before)
+    return code if code >= 0 else 128 - code
 
 
 def _other_python(installation: Installation, problem: str) -> list[str]:

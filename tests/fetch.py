@@ -11,7 +11,7 @@ from functools import partial
 from tests import debian
 from tests.adapters.browser import real_tab, typecheck
 from tests.interop import guest
-from tests.packaging import wheels
+from tests.packaging import newest_python, wheels
 from tests.windows import wine
 
 PROGRAMS = ("mosquitto", "nft", "miniupnpd", "nginx")
@@ -20,6 +20,7 @@ FETCHERS = {name: partial(debian.fetch, name) for name in PROGRAMS} | {
     "typescript": partial(guest.fetch, typecheck.PROJECT),
     "onnxruntime-web": real_tab.fetch,
     "wheels": wheels.fetch,
+    "python3.14": newest_python.fetch,
     "wine": wine.fetch,
 }
 

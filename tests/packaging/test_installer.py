@@ -6,6 +6,7 @@ import ast
 import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -50,6 +51,81 @@ def test_supported_systems_are_accepted(python: Python) -> None:
 )
 def test_other_systems_are_told_why_not(python: Python, named: str) -> None:
     assert named in python.problem()
+
+
+@pytest.mark.parametrize(
+    ("python", "blocks_unsigned", "fetches"),
+    [
+        (MAC._replace(version="3.9"), False, True),
+        (PC._replace(version="3.15"), False, True),
+        (PC._replace(standard=False), False, True),
+        (PC._replace(version="3.15"), True, False),
+        (PC._replace(version="3.15", store=True), False, False),
+        (MAC._replace(version="3.9", machine="x86_64"), False, False),
+    ],
+)
+def test_a_python_is_fetched_only_where_that_helps(
+    python: Python, blocks_unsigned: bool, fetches: bool, tmp_path: Path, monkeypatch
+) -> None:
+    def fetch() -> None:
+        raise install.Failure("no network")
+
+    ours = install.Installation(tmp_path)
+    monkeypatch.setenv("PATH", "")
+    monkeypatch.setattr(ours, "fetch_python", fetch)
+    monkeypatch.setattr(Python, "this", lambda: python)
+    monkeypatch.setattr(install, "smart_app_control", lambda: blocks_unsigned)
+
+    with pytest.raises(install.Failure) as raised:
+        install._other_python(ours, python.problem())
+
+    assert ("no network" in str(raised.value)) == fetches
+    assert str(raised.value).endswith(python.problem())
+
+
+PIN = f"#sha256={'a' * 64}"
+
+
+@pytest.mark.parametrize(
+    ("address", "recorded"),
+    [
+        ("https://me:p@ss@example.org/@a/b.git?token=x", "https://example.org/@a/b.git"),
+        ("HTTPS://token@example.org/b#secret", "HTTPS://example.org/b"),
+        (f"http://example.org/b.zip?key=x{PIN}", f"http://example.org/b.zip{PIN}"),
+        ("ssh://git:secret@example.org:22/b", "ssh://git@example.org:22/b"),
+        ("git@example.org:a/b.git", "git@example.org:a/b.git"),
+    ],
+)
+def test_the_origin_has_no_credentials(
+    address: str, recorded: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(install, "CLONE", tmp_path)
+    assert install.origin_of_copy("") == ""
+    assert install.origin_of_copy(address) == recorded
+    for command in (["init", "-q"], ["remote", "add", "origin", address]):
+        subprocess.run(["git", *command], cwd=tmp_path, check=True)
+    assert install.origin_of_copy("") == recorded
+
+
+def test_join_gets_the_link_the_terminal_and_time_to_end_after_ctrl_c(tmp_path: Path) -> None:
+    python = install.Installation(tmp_path).python
+    python.parent.mkdir(parents=True)
+    python.write_text('#!/bin/sh\ntrap "sleep 1; exit 7" INT\necho "$@"\nread line\n')
+    python.chmod(0o755)
+    source = "import install; install.Installation.install = lambda *_: 0; exit(install.main())"
+    command = [sys.executable, "-c", source, "--prefix", tmp_path, "--join", "http://a/?b&c"]
+    pipes = dict.fromkeys(("stdin", "stdout"), subprocess.PIPE)
+
+    with subprocess.Popen(command, cwd=CHECKOUT, text=True, process_group=0, **pipes) as running:
+        assert running.stdout.readline().endswith(" join -- http://a/?b&c\n")
+        os.killpg(running.pid, signal.SIGINT)
+        assert running.wait(60) == 7
+
+
+def test_the_installer_opens_no_connection_itself() -> None:
+    """python.org's Python for macOS has no root certificates; pip and uv bring or find theirs."""
+    source = "import sys, install; print(*{'ssl', 'socket'} & sys.modules.keys())"
+    assert subprocess.check_output([sys.executable, "-S", "-c", source], cwd=CHECKOUT) == b"\n"
 
 
 def test_the_python_that_comes_with_macos_can_read_the_script() -> None:

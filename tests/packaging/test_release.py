@@ -2,21 +2,30 @@
 
 from __future__ import annotations
 
+import hashlib
+import http.server
+import io
 import json
 import os
+import platform
 import re
 import shutil
 import subprocess
 import sys
+import tarfile
+import threading
+from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import httpx
 import pytest
 
 import p2pfleet
+from tests.adapters.sandbox.test_grades import REPORTING
 from tests.compat.conftest import old  # noqa: F401
-from tests.packaging import wheels
+from tests.packaging import newest_python, wheels
 
 pytestmark = pytest.mark.packaging
 
@@ -182,17 +191,40 @@ def test_the_command_answers(installed: Installed) -> None:
     assert "Usage: p2pfleet" in installed.run("p2pfleet", "--help")
 
 
+@pytest.mark.parametrize("version", ["3.14", pytest.param("this", marks=pytest.mark.long)])
 def test_make_install_runs_the_demo_without_the_checkout_and_uninstalls(
-    environment: dict[str, str], tmp_path: Path
+    version: str, environment: dict[str, str], tmp_path: Path
 ) -> None:
+    """The path has one Python and nothing else."""
+    python = Path(sys.executable).resolve()
+    if version == "3.14":
+        if not newest_python.wheels().is_dir():
+            pytest.skip("Python 3.14 is missing: run `make fetch`")
+        python = newest_python.PYTHON
+        links = dict.fromkeys(("PIP_FIND_LINKS", "UV_FIND_LINKS"), str(newest_python.wheels()))
+        environment = environment | links
+    (tmp_path / "path").mkdir()
+    (tmp_path / "path" / "python3").symlink_to(python)
+    environment = environment | {"PATH": str(tmp_path / "path")}
     prefix = tmp_path / "my prefix"
     clone = _copy_checkout(tmp_path / "my clone")
-    make = ["make", f"PYTHON={sys.executable}", f"PREFIX={prefix}"]
+    make = [shutil.which("make"), f"PREFIX={prefix}"]
     home = {"HOME": str(tmp_path), "SHELL": "/bin/bash"}
     said = _run([*make, "install"], environment | home, clone, 400).stdout
     assert "is not in your PATH" in said
     assert not (tmp_path / ".bashrc").exists()
     shutil.rmtree(clone)
+
+    ours = prefix / "lib" / "p2pfleet" / "bin" / "python"
+    said = _run([ours, "-m", "p2pfleet", "--help"], environment, tmp_path, 60).stdout
+    assert said.startswith("Usage: p2pfleet ")
+    # A sandbox that fails in its namespaces goes on without them, and the demo would not notice.
+    sandbox, reference = (
+        json.loads(_run([one, REPORTING, "{}"], environment, tmp_path, 180).stdout)
+        for one in (ours, sys.executable)
+    )
+    for fact in ("grade", "numeric_class", "properties", "outcome"):
+        assert sandbox[fact] == reference[fact]
 
     done = _run(
         [prefix / "bin" / "p2pfleet", "demo", "--json"],
@@ -228,6 +260,67 @@ def test_make_install_runs_the_demo_without_the_checkout_and_uninstalls(
 
     _run([*make, "uninstall"], environment, CHECKOUT, 60)
     assert sorted(path.name for path in prefix.rglob("*")) == ["bin", "lib"]
+
+
+# Runs install.py as a Python that is too new would.
+TOO_NEW = (
+    "import sys, install; this = install.Python.this()._replace(version='3.99'); "
+    "install.Python.this = lambda: this; sys.exit(install.main())"
+)
+
+
+@pytest.fixture
+def mirror(tmp_path: Path) -> Iterator[Path]:
+    """Give uv's list of downloads, with one on loopback: a script that starts this Python."""
+    files = {
+        "python/bin/python3.13": f'#!/bin/sh\nexec "{sys.executable}" "$@"\n',
+        "python/lib/python3.13/_sysconfigdata__linux_x.py": "# system configuration generated "
+        "and used by the sysconfig module\nbuild_time_vars = {}\n",
+    }
+    files["python/bin/python3"] = files["python/bin/python3.13"]
+    with tarfile.open(tmp_path / "python.tar.gz", "w:gz") as archive:
+        for name, text in files.items():
+            entry = tarfile.TarInfo(name)
+            entry.size, entry.mode = len(text.encode()), 0o755
+            archive.addfile(entry, io.BytesIO(text.encode()))
+    handler = partial(http.server.SimpleHTTPRequestHandler, directory=tmp_path)
+    with http.server.HTTPServer(("127.0.0.1", 0), handler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        download = {
+            "name": "cpython", "major": 3, "minor": 13, "patch": 1, "prerelease": "",
+            "os": "linux", "libc": "gnu", "arch": {"family": platform.machine(), "variant": None},
+            "url": f"http://127.0.0.1:{server.server_port}/python.tar.gz", "variant": None,
+            "sha256": hashlib.sha256((tmp_path / "python.tar.gz").read_bytes()).hexdigest(),
+        }  # fmt: skip
+        key = f"cpython-3.13.1-linux-{platform.machine()}-gnu"
+        (tmp_path / "downloads.json").write_text(json.dumps({key: download}))
+        yield tmp_path / "downloads.json"
+        server.shutdown()
+
+
+@pytest.mark.long
+def test_a_python_that_does_not_fit_fetches_one_that_does(
+    environment: dict[str, str], mirror: Path, tmp_path: Path
+) -> None:
+    home, archive = tmp_path / "home", tmp_path / "python.tar.gz"
+    settings = environment | {"PATH": "", "HOME": str(home), "UV_OFFLINE": "0"}
+    settings |= {"UV_PYTHON_DOWNLOADS_JSON_URL": str(mirror), "UV_PYTHON_DOWNLOADS": "manual"}
+    installer = [sys.executable, "-c", TOO_NEW]
+    command = [*installer, "--print-python"]
+    whole = archive.read_bytes()
+
+    archive.write_bytes(whole[:4] + b"time" + whole[8:])
+    changed = subprocess.run(command, env=settings, cwd=CHECKOUT, capture_output=True, check=False)
+    assert (changed.returncode, changed.stdout) == (1, b"")
+    assert b"Hash mismatch" in changed.stderr
+    assert b"Install Python 3.13" in changed.stderr.splitlines()[-1]
+
+    archive.write_bytes(whole)
+    assert _run(command, settings, CHECKOUT, 300).stdout == f"{sys.executable}\n"
+    archive.unlink()  # it is fetched once
+    assert _run(command, settings, CHECKOUT, 300).stdout == f"{sys.executable}\n"
+    _run([*installer, "--uninstall"], settings, CHECKOUT, 60)
+    assert sorted(path.name for path in home.rglob("*")) == [".local", "bin", "lib"]
 
 
 @pytest.mark.long

@@ -45,6 +45,30 @@ path("")
     assert seen == [True, False, [f"C:\\Zoë Ł\\bin;{OWN}", 2], [OWN, 2], ""]
 
 
+def test_a_module_that_does_not_load_gets_the_remedy_for_its_cause() -> None:
+    blocked, missing, other = evaluate("""
+import ctypes
+text = "Eine Anwendungssteuerungsrichtlinie hat diese Datei blockiert"
+ctypes.FormatError = {4551: text + "."}.get  # Wine has no text for it
+failed = "ImportError: DLL load failed while importing _sodium: "
+other = install.dll_advice(failed + "Access is denied.")
+ctypes.WinDLL = lambda name, load=ctypes.WinDLL: load("no-" + name)
+print(json.dumps([install.dll_advice(failed + one) for one in (text, "Not found.")] + [other]))
+""")
+
+    assert "Smart App Control" in blocked
+    assert "Visual C++" not in blocked
+    assert "Visual C++" in missing
+    assert other == ""
+
+
+def set_smart_app_control(state: int) -> None:
+    """Wine blocks nothing; it only keeps the setting."""
+    key = r"HKLM\SYSTEM\CurrentControlSet\Control\CI\Policy"
+    value = ("/v", "VerifiedAndReputablePolicyState", "/t", "REG_DWORD", "/d", state)
+    assert wine.run("add", key, *value, "/f", program="reg").returncode == 0
+
+
 @pytest.mark.long
 def test_from_the_install_command_to_the_demo_and_back(home: Path) -> None:
     """This downloads from the package index."""
@@ -81,6 +105,13 @@ def test_from_the_install_command_to_the_demo_and_back(home: Path) -> None:
 
     succeed(*script, cwd=clone)  # an upgrade
     succeed("--version", program=command)
+    set_smart_app_control(1)
+    try:
+        succeed(*script, cwd=clone)
+    finally:
+        set_smart_app_control(0)
+    assert [file.name for file in command.parent.iterdir()] == ["p2pfleet.cmd"]
+    assert "Usage: p2pfleet join" in succeed("/c", "p2pfleet join --help", program="cmd", cwd=home)
     succeed(*script, "--uninstall", cwd=clone)
     assert not prefix.exists()
     assert evaluate("print(json.dumps(path()))") == ["", 2]
