@@ -17,6 +17,7 @@ from typing import BinaryIO, Final
 import platformdirs
 
 from p2pfleet.system.console import quote
+from p2pfleet.system.descriptors import memfd_create
 
 if sys.platform == "win32":
     from p2pfleet.system import windows
@@ -250,7 +251,7 @@ def give_to_owner_of(path: Path, folder: Path) -> None:
 def secret_file(data: bytes) -> Iterator[str]:
     """Yield the name of a file with ``data`` that no other user can read; on Linux, in memory."""
     if sys.platform == "linux":
-        with os.fdopen(os.memfd_create("secret"), "wb", buffering=0) as file:
+        with os.fdopen(memfd_create("secret"), "wb", buffering=0) as file:
             file.write(data)
             yield f"/proc/self/fd/{file.fileno()}"
     else:
