@@ -40,7 +40,7 @@ from p2pfleet.node.telemetry_setup import heat_warning
 from p2pfleet.node.timeline import TimelineView
 from p2pfleet.node.work_filter import FilterChange, WorkFilter
 from p2pfleet.ports.sandbox import SandboxReport
-from p2pfleet.runtime.activity import PAUSED
+from p2pfleet.runtime.activity import NO_UNIT, PAUSED
 from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.crypto.membership import opened_pages
 from p2pfleet.runtime.crypto.requirements import opened_requirement
@@ -184,11 +184,14 @@ class NodeService:
         reason = idle_reason(node)
         if not node.slots or node.still or not reason:
             return reason
+        browser = machine.browser if self.sandbox.backend.in_browser else None
         if machine.tabs.lacking:
-            if machine.browser is None or not self.sandbox.backend.in_browser:
+            if browser is None:
                 return "this node computes only in tabs, and none is ready"
             waiting = "strangers' jobs wait for the browser, which is not ready yet"
-            return machine.browser.problem or waiting
+            return browser.problem or waiting
+        if reason == NO_UNIT and browser is not None and (skips := browser.view()["skips"]):
+            return f"the browser skips a job: {skips}"
         if reason == node.consent.strangers():
             weak = self.sandbox.capability.grade not in STRANGERS_GRADES
             return f"{reason}. {self.sandbox.advice}" if weak else reason

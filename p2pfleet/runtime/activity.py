@@ -16,6 +16,7 @@ log = logging.getLogger(__name__)
 
 LOOK_S: Final = 2.0
 PAUSED: Final = "paused: "
+NO_UNIT: Final = "no unit of the open jobs needs this node"
 _SETTINGS: Final = {
     "of memory, more than the": "memory_mb",
     "of output, more than the": "memory_mb",

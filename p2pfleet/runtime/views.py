@@ -24,6 +24,7 @@ from p2pfleet.core.wire.names import PROTOCOL_VERSION
 from p2pfleet.core.wire.versions import upgrade_sentence
 from p2pfleet.ports.network import Ban
 from p2pfleet.ports.sandbox import SandboxReport
+from p2pfleet.runtime.activity import NO_UNIT
 from p2pfleet.runtime.basis import basis_view
 from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.replies.energy import DecisionView
@@ -402,4 +403,4 @@ def idle_reason(node: Node) -> str:
         return "there is no job on the network"
     if any(job.volunteer.opening for job in active if job.volunteer is not None):
         return "a job's model is being fetched and loaded"
-    return "no unit of the open jobs needs this node"
+    return NO_UNIT

@@ -3,14 +3,19 @@
 import logging
 
 import pytest
+import trio
 
+from p2pfleet.config.devices import DevicesConfig
 from p2pfleet.config.network_file import save_network
 from p2pfleet.config.node_file import load_config
+from p2pfleet.node import service
 from p2pfleet.node.app import open_node
+from p2pfleet.node.tabs.own_browser import OwnBrowser
+from p2pfleet.node.tabs.own_tabs import OwnTabs
 from p2pfleet.runtime import activity
 from tests.adapters.sandbox.guarded import guarded, until
 
-from .test_devices import NETWORK
+from .test_devices import NETWORK, config
 
 CAR = """listen = ["/ip4/127.0.0.1/tcp/0"]
 mdns = false
@@ -45,3 +50,18 @@ async def test_the_log_follows_the_status_from_reason_to_reason(tmp_path, caplog
         node.machine.restarts = True
         await node.call("configure", disk_mb=500)
         assert node.machine.restarting
+
+
+@pytest.mark.e2e
+@guarded()
+async def test_a_job_that_the_browser_skips_is_the_reason(tmp_path, monkeypatch):
+    skips = "it needs 900 MiB of memory; the limit is 400 MiB"
+    monkeypatch.setattr(OwnBrowser, "run", lambda _: trio.Event().wait())
+    monkeypatch.setattr(OwnBrowser, "view", lambda _: {"skips": skips})
+    monkeypatch.setattr(OwnTabs, "lacking", False)
+    monkeypatch.setattr(service, "idle_reason", lambda _: activity.NO_UNIT)
+
+    async with open_node(config(tmp_path, devices=DevicesConfig(browser=True))) as node:
+        state = node.machine.state()
+
+    assert (state["sentence"].endswith(skips), state["setting"]) == (True, "total_memory_mb")
