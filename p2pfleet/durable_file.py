@@ -10,13 +10,21 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from p2pfleet.core.errors import DiskTrouble, ExitCode, P2pfleetError, option
-from p2pfleet.system.files import make_private_folder, opened, replace, sync_file, write_at
+from p2pfleet.system.files import (
+    foreign_owner,
+    make_private_folder,
+    opened,
+    replace,
+    sync_file,
+    write_at,
+)
 from p2pfleet.system.files import sync_folder as sync_folder  # noqa: PLC0414
 
 _FULL = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 _REFUSED = {errno.EACCES, errno.EPERM}
 FREE_SPACE = "free 200 MB there"
 MOUNT_AGAIN = "mount it for writing"
+NO_LOCKS = "Keep the data folder on a local disk or volume: a network share may have no file locks."
 CHECK_DISK = "check it (see the system log)"
 
 
@@ -81,25 +89,44 @@ def replacing(path: Path) -> Iterator[Path]:
         part.unlink(missing_ok=True)
 
 
+def remedy_for(error: OSError, path: Path, choice: str = "folder") -> str:
+    """Return what to do if a disk or a container's volume refuses ``path``; else an empty text.
+
+    ``choice`` names what the user can choose instead.
+    """
+    another = f"choose another {choice}"
+    if error.errno in _FULL:
+        return f"Free some space there, or {another}, and start again."
+    if error.errno == errno.EROFS:
+        return f"Mount it for writing (in a container: a volume without ':ro'), or {another}."
+    if error.errno == errno.ENOLCK:
+        return NO_LOCKS
+    if error.errno not in _REFUSED:
+        return ""
+    if owners := foreign_owner(path):
+        place, theirs, ours = owners
+        switch = f" or run as its owner (in a container: --user {theirs})" * bool(theirs)
+        return (
+            f"{place} belongs to uid {theirs}, and p2pfleet runs as uid {ours}. If it is meant for "
+            f"p2pfleet, give it to uid {ours} with chown{switch}. Otherwise {another}."
+        )
+    return f"Check that the folder belongs to you and that you may write to it, or {another}."
+
+
 def explain_os_error(error: OSError, path: Path) -> P2pfleetError:
     """What ``error`` at ``path`` means to a person, and what to do."""
+    remedy = remedy_for(error, path, option("data_dir"))
     if error.errno in _FULL:
         return DiskTrouble(
             f"the disk that holds {path} is full (or your quota is used up).",
-            f"Free some space there, or choose another {option('data_dir')}, and start again.",
+            remedy,
             FREE_SPACE,
         )
     if error.errno == errno.EROFS:
         return DiskTrouble(
             f"the disk that holds {path} is mounted read-only.",
-            f"Mount it for writing, or choose another {option('data_dir')}.",
+            remedy,
             MOUNT_AGAIN,
-        )
-    if error.errno in _REFUSED:
-        return P2pfleetError(
-            f"{path} cannot be used: {error.strerror}.",
-            "Check that the folder belongs to you and that its disk is not mounted read-only,"
-            f" or choose another {option('data_dir')}.",
         )
     if error.errno == errno.EIO:
         return DiskTrouble(
@@ -111,7 +138,8 @@ def explain_os_error(error: OSError, path: Path) -> P2pfleetError:
         )
     reason = error.strerror or str(error)
     return P2pfleetError(
-        f"{path} cannot be used: {reason}.", f"Fix that, or choose another {option('data_dir')}."
+        f"{path} cannot be used: {reason}.",
+        remedy or f"Fix that, or choose another {option('data_dir')}.",
     )
 
 

@@ -22,6 +22,7 @@ from p2pfleet.core.model.network import (
     NetworkParameters,
 )
 from p2pfleet.core.model.puzzle import DEFAULT_BITS
+from p2pfleet.durable_file import remedy_for
 from p2pfleet.resources import resource_path
 from p2pfleet.system.console import quote
 from p2pfleet.system.files import make_private_folder
@@ -55,7 +56,12 @@ class DataDir:
         wanted = load_network(self.network)
         if is_on(default, wanted):
             return default
-        return default / "networks" / f"{wanted.parameters.name}-{wanted.id.hex()[:8]}"
+        return network_folder(default, wanted)
+
+
+def network_folder(home: Path, network: NetworkFile) -> Path:
+    """Return the separate data folder that ``network`` gets below ``home``."""
+    return home / "networks" / f"{network.parameters.name}-{network.id.hex()[:8]}"
 
 
 def folder_option(folder: Path) -> str:
@@ -182,7 +188,8 @@ def make_folder(folder: Path) -> None:
     except OSError as error:
         raise P2pfleetError(
             f"the folder {folder} cannot be created: {error.strerror or error}.",
-            "Check its name and permissions, or choose another one.",
+            remedy_for(error, folder, option("data_dir"))
+            or "Check its name, or choose another one.",
         ) from error
 
 

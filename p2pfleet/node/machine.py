@@ -65,6 +65,11 @@ def backend_for(config: NodeConfig | None) -> Backend:
     return BROWSER if config and config.devices.only and config.slots else native_backend()
 
 
+def in_tabs(config: NodeConfig | None) -> bool:
+    """Whether strangers' units run only in browser tabs."""
+    return backend_for(config).open is None
+
+
 def report_for(config: NodeConfig | None, strangers: Sandbox) -> SandboxReport:
     """Return what a node with this executor for strangers states of its back end."""
     return stated(backend_for(config), strangers, bool(config and config.trusted_publishers))
@@ -334,7 +339,11 @@ async def open_machine(
     async with (
         # The owner may raise the memory later. The worker pool applies the limit in force.
         open_executors(
-            sandbox, volunteer=config.slots > 0, read=read, ceiling_bytes=UNIT_MB * 2**20
+            sandbox,
+            volunteer=config.slots > 0,
+            read=read,
+            ceiling_bytes=UNIT_MB * 2**20,
+            in_tabs=in_tabs(config),
         ) as executors,
         trio.open_nursery() as nursery,
     ):

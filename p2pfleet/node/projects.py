@@ -23,7 +23,7 @@ from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.choice import SHARE_MAX, Weight
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.durable_file import os_errors_explained, replace_file
-from p2pfleet.node.data_dir import DEFAULT_NETWORK, is_on, join_network, make_folder
+from p2pfleet.node.data_dir import DEFAULT_NETWORK, is_on, join_network, make_folder, network_folder
 
 if TYPE_CHECKING:
     from p2pfleet.adapters.store import JsonFile
@@ -43,6 +43,7 @@ PROJECT_FILES: Final = (
     "identity.key", NETWORK_FILE,
 )  # fmt: skip
 """What belongs to a project and not to the machine, in the order in which it is moved."""
+_IMPORTED: Final = {"VERSION", "lock", "identity.key", NETWORK_FILE, "admission", "machines.json"}
 
 
 def project_folders(home: Path) -> list[Path]:
@@ -99,7 +100,9 @@ def place_for(home: Path, network: NetworkFile) -> Path:
 
 
 def make_place(home: Path, network: NetworkFile) -> Path:
-    """Bind a folder to ``network`` and return it, with the identity that ``leave`` kept, if any.
+    """Bind a folder to ``network`` and return it.
+
+    It gets the identity that ``leave`` kept, or else one that was imported and not used yet.
 
     Raises:
         P2pfleetError: There are too many projects, or the files cannot be written.
@@ -118,8 +121,20 @@ def make_place(home: Path, network: NetworkFile) -> Path:
         kept = home / LEFT / _folder_name(network)
         if (kept / NETWORK_FILE).exists():
             _move(home, kept, folder)
+        elif (imported := separate_folder(home, network)) and _is_unused(imported):
+            _move(home, imported, folder)
     join_network(folder, network)
     return folder
+
+
+def separate_folder(home: Path, network: NetworkFile) -> Path | None:
+    """Return the folder of ``--network`` and ``identity import``, if it has an identity."""
+    folder = network_folder(home, network)
+    return folder if (folder / "identity.key").exists() and is_on(folder, network) else None
+
+
+def _is_unused(folder: Path) -> bool:
+    return {one.name for one in folder.iterdir()} <= _IMPORTED
 
 
 def name_and_link(folder: Path, network: NetworkFile) -> tuple[str, str | None]:

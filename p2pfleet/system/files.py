@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import stat
@@ -110,7 +111,11 @@ def sync_folder(folder: Path) -> None:
             os.fsync(descriptor)
     else:
         with opened(folder, os.O_RDONLY | os.O_DIRECTORY) as descriptor:
-            sync_file(descriptor)
+            try:
+                sync_file(descriptor)
+            except OSError as error:
+                if error.errno != errno.EINVAL:  # the file system cannot sync a folder
+                    raise
 
 
 def sync_files(folder: Path, names: Iterable[str]) -> None:
@@ -213,6 +218,12 @@ def link_or_copy(source: Path, target: Path) -> None:
         shutil.copyfile(source, target)
 
 
+def ensure_home() -> None:
+    """Give a user without ``HOME`` and a passwd entry the home ``/``, as container engines do."""
+    if sys.platform != "win32" and os.path.expanduser("~") in ("~", "/"):
+        os.environ["HOME"] = "/"
+
+
 def data_folder() -> Path:
     """Return the system's place for this user's p2pfleet data."""
     return platformdirs.user_data_path("p2pfleet", appauthor=False)
@@ -239,12 +250,23 @@ def is_own(path: Path) -> bool:
     return path.lstat().st_uid == os.getuid()
 
 
+def foreign_owner(path: Path) -> tuple[Path, int, int] | None:
+    """Return the nearest visible part of ``path``, its owner and this user, if the two differ."""
+    if sys.platform != "win32":
+        for place in (path, *path.parents):
+            with suppress(OSError):
+                theirs, ours = place.stat().st_uid, os.geteuid()
+                return None if theirs == ours else (place, theirs, ours)
+    return None
+
+
 def give_to_owner_of(path: Path, folder: Path) -> None:
     """Hand a file that root wrote to the owner of ``folder``. Windows has no root."""
     if sys.platform != "win32":
         owner = folder.stat()
         if os.geteuid() == 0 and owner.st_uid != 0:
-            os.chown(path, owner.st_uid, owner.st_gid)
+            with suppress(PermissionError):  # a container's root may lack the capability
+                os.chown(path, owner.st_uid, owner.st_gid)
 
 
 @contextmanager

@@ -45,6 +45,7 @@ async def open_executors(
     volunteer: bool = True,
     read: ReadBlob | None = None,
     ceiling_bytes: int = 0,
+    in_tabs: bool = False,
 ) -> AsyncIterator[SandboxSelector]:
     """Open the executors for strangers' models and for the node's own.
 
@@ -59,6 +60,8 @@ async def open_executors(
             other starts when it is first needed.
         read: Gives the blobs of weights.
         ceiling_bytes: The memory cap for strangers' models, if it is above that of ``config``.
+        in_tabs: Whether strangers' models run only in browser tabs. A sandbox of grade C is then
+            not given them, not even to load.
 
     Raises:
         P2pfleetError: onnxruntime cannot be started at all.
@@ -88,6 +91,7 @@ async def open_executors(
             assert chosen.open is not None
             strangers = await enter(chosen.open(config, read))
         trusted = strangers
-        if isinstance(strangers, UnconfinedSandbox):
+        weak = in_tabs and strangers.report.capability.grade == "C"
+        if weak or isinstance(strangers, UnconfinedSandbox):
             strangers = ModelReader(config, strangers.report)
         yield SandboxSelector(strangers, own, trusted)

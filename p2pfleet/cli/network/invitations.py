@@ -256,7 +256,7 @@ def join(
         profile = resume_setup(output, folder, profile)
     elif not (home_of(folder) / NODE_FILE).exists():
         set_up(folder, profile, network)
-    finish_setup(output, home_of(folder), profile, agree)
+    sandbox = finish_setup(output, home_of(folder), profile, agree)
     output.note(start_by(opened))
     go_on = next_command(profile, home_of(folder))
     if restart_node(output, folder):
@@ -268,6 +268,7 @@ def join(
             "data_dir": str(folder),
             "name": opened.invitation.name,
             "expires_ms": opened.invitation.expires_ms,
+            "sandbox": sandbox,
             "next": go_on,
         },
         [

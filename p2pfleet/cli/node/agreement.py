@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import sys
-import textwrap
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -18,21 +17,24 @@ import click
 import msgspec
 
 from p2pfleet.adapters.telemetry.sensors.heat import cpu_heat
+from p2pfleet.cli.node.consent_screen import confirm, row
 from p2pfleet.cli.node.control import client_of
+from p2pfleet.cli.node.sandbox_check import SandboxField, check_sandbox, warn_of_sandbox
 from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.machine_share import AGREEMENT_FILE, MachineShare
-from p2pfleet.config.node_file import NodeConfig, load_config
+from p2pfleet.config.node_file import NODE_FILE, NodeConfig, load_config
 from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
+from p2pfleet.core.model.network import plain_name
 from p2pfleet.core.rules.energy.limits import below_critical
 from p2pfleet.core.rules.energy.metering import cpu_w
 from p2pfleet.node.data_dir import DataDir, folder_option, make_folder
 from p2pfleet.node.projects import PROJECTS
 from p2pfleet.runtime.replies.node import STATUS
 from p2pfleet.system import HAS_NAMESPACES, usable_cores, usable_memory
-from p2pfleet.system.browsers import BROWSERS
+from p2pfleet.system.browsers import browser_name
 from p2pfleet.system.console import quote
-from p2pfleet.system.files import give_to_owner_of
+from p2pfleet.system.files import give_to_owner_of, is_own
 
 if TYPE_CHECKING:
     from p2pfleet.adapters.store import JsonFile
@@ -45,6 +47,7 @@ UPNP_NOTE: Final = (
     "The node may ask your router to forward two ports for each project while it runs (UPnP); "
     "'upnp = false' in node.toml prevents that."
 )
+How = Literal["terminal", "--agree", "node.toml"]
 
 
 class Agreement(msgspec.Struct, frozen=True):
@@ -68,6 +71,34 @@ class Agreement(msgspec.Struct, frozen=True):
     share: MachineShare | None = None
 
 
+def summary_text(config: NodeConfig) -> list[str]:
+    """Return the main terms of :func:`agreement_text` in at most 13 lines."""
+    kind = "a browser's" if config.in_browser or config.devices.only else "a"
+    runs = f"Models and data of people you do not know, in {kind} sandbox. No sandbox is perfect."
+    if check_sandbox(config).problem:
+        runs = f"Nothing, until the warning above is dealt with. Then: {runs}"
+    if config.in_browser:
+        runs += " It downloads and starts browser software."
+    runs += " Models reach the GPU." * config.devices.gpu
+    runs += " Trusted publishers need no sandbox." * bool(config.trusted_publishers)
+    heat, daily = _heat_limit(config), config.energy.daily_mb
+    watts = cpu_w(config.meter, os.cpu_count() or 1) * config.slots + config.meter.awake_w
+    rows = {
+        "Runs": runs,
+        "Uses": f"Up to {config.slots} of the {usable_cores()} cores at the lowest priority, "
+        f"{config.units_memory_mb + config.browser_mb:,} of {usable_memory().total // 2**20:,} "
+        f"MiB of memory for models, and {config.disk_mb:,} MiB of disk.",
+        "Power": f"About {watts:.0f} W extra while computing. "
+        + ("No heat limit." if heat is None else f"Pauses at {heat:g} °C."),
+        "Network": "Peers and a project's web server see your IP address. Your router may be asked "
+        "to forward ports (UPnP). "
+        + (f"At most {daily:,.10g} MB a day." if daily else "No daily traffic limit."),
+        "To stop": "'p2pfleet pause' pauses. 'p2pfleet leave' or 'p2pfleet agreement withdraw' "
+        "ends it." + " Add your --data-dir to each." * bool(folder_option(config.data_dir)),
+    }
+    return [line for label, text in rows.items() for line in row(label, text)]
+
+
 def agreement_text(config: NodeConfig) -> list[str]:
     """Return the agreement's lines, with this machine's figures."""
     from p2pfleet.node.machine import backend_for
@@ -84,26 +115,32 @@ def agreement_text(config: NodeConfig) -> list[str]:
         "running models. The node itself, and its copies of the models, inputs and outputs in "
         "use, come on top.",
         "Heat": _heat_text(config),
-        "Power": _power_text(config),
+        "Power": _power_text(config)
+        + " With keep_awake, computing keeps the machine from sleeping." * config.energy.keep_awake,
         "Disk": f"Up to {config.disk_mb} MiB in {folder}, apart from jobs that you publish.",
         "Network": _traffic_text(config),
         "Ports": UPNP_NOTE,
-        "Privacy": "Other peers see this machine's IP address and that it takes part. "
+        "Privacy": "Other peers, and the web server of a project's page, see this machine's IP "
+        "address and that it takes part. "
         f"'p2pfleet privacy{where}' lists everything that leaves this machine.",
         "To change": f"p2pfleet ui{where}   sets cores, memory, heat and traffic; node.toml has "
         "every limit. They apply to all projects on this machine together.",
         "To pause": f"p2pfleet pause{where}   stops computing; transfers go on",
         "To choose": f"p2pfleet work{where}   shows and selects publishers and subjects",
+        "To leave": f"p2pfleet leave{where}   ends one project, and deletes its models and data",
         "To withdraw": f"p2pfleet agreement withdraw{where}",
         "To uninstall": f"Stop the node (a service: p2pfleet service uninstall), delete {folder}, "
         "then uninstall p2pfleet (docs/install.md).",
     }
-    name = config.network.parameters.name
-    lines = [f"This machine is about to volunteer on the network {name}.", ""]
-    for label, text in rows.items():
-        wrapped = textwrap.wrap(text, 84, break_long_words=False, break_on_hyphens=False)
-        lines += [f"{label if not row else '':<14}{part}" for row, part in enumerate(wrapped)]
-    return lines
+    return [
+        *_heading(config),
+        *(line for label, text in rows.items() for line in row(label, text, indent=14)),
+    ]
+
+
+def _heading(config: NodeConfig) -> list[str]:
+    name = plain_name(config.network.parameters.name)
+    return [*row("", f"This machine is about to volunteer on the network {name}.", 2, 0), ""]
 
 
 def _confinement_text(config: NodeConfig, backend: Backend) -> str:
@@ -126,30 +163,38 @@ def _confinement_text(config: NodeConfig, backend: Backend) -> str:
 def _browser_text(config: NodeConfig, backend: Backend) -> str:
     if backend.in_browser:
         text = (
-            f"The node starts {BROWSERS} without a window, in a profile of its own, and downloads "
-            "its engine (35 MB) from the npm registry once. Devices that you pair compute too."
+            f"The node starts {browser_name()} without a window, in a profile of its own, and "
+            "downloads its engine (35 MB) from the npm registry once. Devices that you pair "
+            "compute too."
         )
         gpu = " Models reach the GPU's driver. Its memory and power come on top of the figures."
         return text + gpu * config.devices.gpu
     text = "On devices that you pair, models run in the browser's sandbox instead."
     if config.devices.gpu:
         text += (
-            f" So they do here, in {BROWSERS}, from where they reach the GPU's driver. The "
-            "GPU's memory and power, and a core that feeds it, come on top of the figures below."
+            f" So they do here, in {browser_name()}, from where they reach the GPU's driver. "
+            "The GPU's memory and power, and a core that feeds it, come on top of the figures "
+            "below."
         )
     return text
 
 
-def _heat_text(config: NodeConfig) -> str:
+def _heat_limit(config: NodeConfig) -> float | None:
     limit, heat = config.energy.max_cpu_celsius, cpu_heat()
-    if heat is None and (limit is None or config.energy.run_without_cpu_sensor):
+    if limit is None or (heat is None and config.energy.run_without_cpu_sensor):
+        return None
+    return below_critical(limit, None if heat is None else heat.critical_celsius)
+
+
+def _heat_text(config: NodeConfig) -> str:
+    most, blind = _heat_limit(config), cpu_heat() is None
+    if most is None and blind:
         return "The node can read no temperature sensor, so no heat limit applies."
-    if limit is None:
+    if most is None:
         return "No limit is set."
-    most = below_critical(limit, None if heat is None else heat.critical_celsius)
     text = f"Computing slows down as the processor gets hot, and pauses at {most:g} °C."
     lacking = " The node can read no sensor, so it stays paused unless [[telemetry]] has one."
-    return text + lacking * (heat is None)
+    return text + lacking * blind
 
 
 def _power_text(config: NodeConfig) -> str:
@@ -204,12 +249,11 @@ def settle_agreement(output: Output, config: NodeConfig, agree: bool) -> None:
     known = file.load()
     if known.agreed and known.version == VERSION:
         return
-    how: Literal["--agree", "node.toml"] = "--agree" if agree else "node.toml"
+    how: How = "--agree" if agree else "node.toml"
     if known.version == 0 and (agree or config.agreed):
-        for line in agreement_text(config):
-            output.note(line)
-        _save(config.data_dir, _accepted(config, how))
-        output.note(f"agreed by {how}")
+        _show(output, config, asks=False)
+        output.note(suggest("All terms: {}", "agreement"))
+        record_consent(output, config, how)
         return
     if known.version == VERSION:
         why = f"the agreement to volunteer was withdrawn on {_date(known.at_ms)}."
@@ -231,25 +275,59 @@ def settle_agreement(output: Output, config: NodeConfig, agree: bool) -> None:
 
 def ask(output: Output, config: NodeConfig) -> bool:
     """Show the agreement on the terminal, ask, and save the answer if it is yes."""
-    for line in agreement_text(config):
-        output.note(line)
-    if not click.confirm("Do you agree?", default=False, err=True):
+    chosen = _show(output, config, asks=True)
+    if not confirm(output, "Do you agree?", agreement_text(chosen)):
         return False
-    _save(config.data_dir, _accepted(config, "terminal"))
+    if chosen != config:
+        choose_browser(config.data_dir)
+    record_consent(output, chosen, "terminal")
     return True
 
 
-def record_consent(config: NodeConfig) -> None:
-    """Save a yes that the owner gave at another command's prompt, to :func:`agreement_text`."""
-    _save(config.data_dir, _accepted(config, "terminal"))
+def _show(output: Output, config: NodeConfig, asks: bool) -> NodeConfig:
+    """Check the sandbox and print the main terms. The result has the browser if it was chosen."""
+    config = _warn(output, config, asks)
+    for line in (*_heading(config), *summary_text(config)):
+        output.note(line)
+    return config
 
 
-def offer_agreement(output: Output, folder: Path, agree: bool) -> None:
-    """Ask for consent during setup, where a refusal or a missing terminal is only a note."""
+def _warn(output: Output, config: NodeConfig, asks: bool) -> NodeConfig:
+    file = config.data_dir / NODE_FILE
+    editable = config.file == file and is_own(file)  # under sudo, root would take the file over
+    return warn_of_sandbox(output, config, f"set 'browser = true' in {file}", asks and editable)
+
+
+def choose_browser(folder: Path) -> None:
+    """Save ``browser = true`` in the folder's ``node.toml``."""
+    from p2pfleet.config.editing import set_keys
+
+    set_keys(folder, {"browser": True})
+
+
+def record_consent(output: Output, config: NodeConfig, how: How) -> None:
+    """Save a yes to :func:`agreement_text`. Only one from a terminal replaces an earlier answer."""
+    if how == "terminal":
+        _save(config.data_dir, _accepted(config, how))
+    elif not _file(config.data_dir).load().version:
+        _save(config.data_dir, _accepted(config, how))
+        output.note(f"agreed by {how}")
+
+
+def offer_agreement(output: Output, folder: Path, agree: bool) -> SandboxField:
+    """Ask for consent during setup, where a refusal or a missing terminal is only a note.
+
+    Returns:
+        The sandbox's check for JSON; ``None`` without consent, or if none is needed.
+    """
     try:
         settle_agreement(output, load_config(None, data_dir=folder), agree)
+        config = load_config(None, data_dir=folder)
     except P2pfleetError as error:
         output.note(f"not yet ready to run: {error}")
+        return None
+    needed = config.slots and not config.network.parameters.testnet
+    return check_sandbox(config).view() if needed else None
 
 
 def with_upnp_consent(output: Output, config: NodeConfig) -> NodeConfig:
@@ -296,6 +374,7 @@ def accept(output: Output, place: DataDir, yes: bool) -> None:
     """Read and accept the volunteer agreement."""
     config = _config(place)
     if yes:
+        _warn(output, config, asks=False)
         _save(config.data_dir, _accepted(config, "--agree"))
     elif not _asks(output):
         raise usage_error(
@@ -305,7 +384,9 @@ def accept(output: Output, place: DataDir, yes: bool) -> None:
     elif not ask(output, config):
         raise P2pfleetError("you did not agree; nothing has changed.")
     known = _file(config.data_dir).load()
-    output.result(_document(config, known), [_state(known)])
+    config = _config(place)  # the owner may have chosen the browser
+    document = _document(config, known) | {"sandbox": check_sandbox(config).view()}
+    output.result(document, [_state(known)])
 
 
 @agreement.command(epilog=exit_codes())
@@ -333,7 +414,7 @@ def withdraw(output: Output, place: DataDir) -> None:
     output.result({"agreed": False, "stopped": stopped}, lines)
 
 
-def _accepted(config: NodeConfig, how: Literal["terminal", "--agree", "node.toml"]) -> Agreement:
+def _accepted(config: NodeConfig, how: How) -> Agreement:
     share = None
     if config.slots and config.total_memory_mb is not None:
         share = MachineShare(config.slots, config.memory_mb, config.total_memory_mb)

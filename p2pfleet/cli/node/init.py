@@ -10,6 +10,7 @@ import click
 
 from p2pfleet.cli.node.agreement import offer_agreement
 from p2pfleet.cli.node.identity_setup import make_identity
+from p2pfleet.cli.node.sandbox_check import SandboxField
 from p2pfleet.cli.node.unfinished import awaits_consent, resume_setup
 from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, exit_codes
@@ -87,7 +88,7 @@ def init(output: Output, place: DataDir, profile: str, agree: bool) -> None:
             "pass one with --bootstrap. Without one, only nodes that know this node's address can "
             "find it."
         )
-    finish_setup(output, folder, profile, agree)
+    sandbox = finish_setup(output, folder, profile, agree)
     output.result(
         {
             "peer": peer,
@@ -95,6 +96,7 @@ def init(output: Output, place: DataDir, profile: str, agree: bool) -> None:
             "network": {"name": network.parameters.name, "id": network.id.hex()},
             "data_dir": str(folder),
             "config": str(folder / NODE_FILE),
+            "sandbox": sandbox,
             "next": go_on,
         },
         lines,
@@ -110,14 +112,14 @@ def _only_joined(folder: Path) -> bool:
     return joined and file.read_bytes() == profile_text(folder, "volunteer").encode()
 
 
-def finish_setup(output: Output, folder: Path, profile: str, agree: bool) -> None:
-    """Say what the profile still needs, and ask a volunteer for consent."""
+def finish_setup(output: Output, folder: Path, profile: str, agree: bool) -> SandboxField:
+    """Say what the profile still needs, and return the result of ``offer_agreement``."""
     if profile == "vehicle":
         output.note(
             f"First uncomment a [[telemetry]] section in {folder / NODE_FILE}: without data from "
             + suggest("the car, the node stays paused. '{}' lists what is missing.", "config check")
         )
-    offer_agreement(output, folder, agree)
+    return offer_agreement(output, folder, agree)
 
 
 def note_upnp(output: Output, settings: dict[str, Any]) -> None:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import click
 from msgspec.structs import replace
 
-from p2pfleet.cli.node.agreement import settle_agreement, with_upnp_consent
+from p2pfleet.cli.node.agreement import may_start, settle_agreement, with_upnp_consent
 from p2pfleet.cli.node.identity_setup import make_identity
 from p2pfleet.cli.node.init import agree_option
 from p2pfleet.cli.options import located
@@ -77,7 +77,8 @@ def run(
 
     file, home = profile_file(profile) if profile else None, place.folder
     finish_leaving(home)
-    for start in itertools.count():
+
+    def load() -> NodeConfig:
         config = load_config(
             file,
             data_dir=home,
@@ -88,14 +89,17 @@ def run(
             read_sections=read_sources,
             sized=is_volunteer_profile(file),
         )
-        if gpu:
-            config = _with_gpu(config)
+        return _with_gpu(config) if gpu else config
+
+    for start in itertools.count():
+        config = load()
         if place.network is not None or not (home / NETWORK_FILE).exists():
             join_network(home, config.network)
         if config.network == DEFAULT_NETWORK and not config.bootstrap:
             output.note("This machine has no project yet. " + NO_PROJECT)
+        asks = not may_start(config)
         settle_agreement(output, config, agree)
-        config = with_upnp_consent(output, config)
+        config = with_upnp_consent(output, load() if asks else config)  # it may set 'browser'
         if not run_node(output, config, projects=True, first=not start):
             return
         finish_leaving(home)

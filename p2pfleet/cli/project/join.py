@@ -14,10 +14,18 @@ import click
 from click.core import ParameterSource
 
 from p2pfleet.cli.network.owner import folder_of, machines_folder
-from p2pfleet.cli.node.agreement import agreement_text, may_start, record_consent
+from p2pfleet.cli.node.agreement import (
+    agreement_text,
+    choose_browser,
+    may_start,
+    record_consent,
+    summary_text,
+)
+from p2pfleet.cli.node.consent_screen import confirm, row
 from p2pfleet.cli.node.identity_setup import make_identity
 from p2pfleet.cli.node.init import finish_setup, next_command, profile_option
 from p2pfleet.cli.node.joining import open_invitation, start_by, store_admission, with_known
+from p2pfleet.cli.node.sandbox_check import check_sandbox, warn_of_sandbox, with_browser
 from p2pfleet.cli.options import with_output
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.cli.project.texts import card, one_line
@@ -55,6 +63,9 @@ if TYPE_CHECKING:
 PUZZLE_BITS_MAX = 26
 """A key takes about half an hour with this many, and twice as long with each further bit."""
 _INVITATION = "p2pfleet-invitation-"
+_SCREEN_LINES = 19
+"""With the question, 20."""
+_OWNERS_WORDS = "Its owner wrote this; p2pfleet checked only the signature."
 _UNCHANGED = "Nothing was changed."
 
 
@@ -89,6 +100,12 @@ class _Offer:
     "--share", type=click.IntRange(1, SHARE_MAX), metavar="N",
     help="This project's weight among the projects of this machine (default: 1).",
 )  # fmt: skip
+@click.option("--details", is_flag=True, help="Show the whole description and agreement.")
+@click.option(
+    "--browser", is_flag=True,
+    help="Run jobs in a browser's sandbox, where the system's own is too weak (in node.toml: "
+    "browser).",
+)  # fmt: skip
 @profile_option
 @click.option(
     "--start/--no-start", default=None,
@@ -105,12 +122,15 @@ def join(
     profile: str,
     start: bool | None,
     data_dir: Path | None,
+    details: bool = False,
+    browser: bool = False,
 ) -> None:
     """Help the project at LINK with this machine.
 
     LINK is the address of a project's page, a saved project.json, or an invitation (its text or its
-    file). The command checks the owner's signature, shows who asks for what, and changes nothing
-    unless you agree. A machine can join several projects; 'p2pfleet leave' undoes it.
+    file). The command checks the owner's signature and this machine's sandbox, shows who asks for
+    what, and changes nothing unless you agree. A machine can join several projects; 'p2pfleet
+    leave' undoes it.
     """
     context = click.get_current_context()
     home = folder_of(data_dir)
@@ -122,13 +142,19 @@ def join(
             output.note(f"--profile does not apply: {home / NODE_FILE} exists and is kept.")
         profile = "volunteer" if config.slots else "publisher"
     member = any(is_on(one, offer.network) for one in projects.project_folders(home))
-    asked = False
-    if not (member and may_start(config)):
-        asked = _consent(output, offer, config, agree)
+    chosen = with_browser(config) if browser else config
+    if browser and (problem := check_sandbox(chosen).problem):
+        raise usage_error(f"--browser does not work here, because {problem}", _UNCHANGED)
+    chosen = warn_of_sandbox(output, chosen, "join with --browser", _asks(output) and not agree)
+    asked = not (member and may_start(config))
+    if asked or details:
+        _consent(output, offer, chosen, agree or not asked, details)
 
     folder, peer = _set_up(output, home, offer, profile, name, share)
-    if asked:
-        record_consent(load_config(None, data_dir=home))
+    if chosen != config:
+        choose_browser(home)
+    if asked and config.slots and not (agree and config.network.parameters.testnet):
+        record_consent(output, load_config(None, data_dir=home), "--agree" if agree else "terminal")
     finish_setup(output, home, profile, agree)
     if not config.slots:
         output.note(
@@ -138,12 +164,14 @@ def join(
     if offer.invitation is not None and not member:
         output.note(start_by(offer.invitation))
     restart = not member or offer.invitation is not None or (name, share) != (None, None)
+    restart = restart or chosen != config
     running = projects.apply_projects(home) if restart else projects.reload_network(folder)
 
     where = folder_option(home if config.slots else folder)
     go_on = f"p2pfleet status{where}" if running else next_command(profile, home)
     if not config.slots:
         go_on = next_command(profile, folder)
+    check = check_sandbox(chosen)
     output.result(
         {
             "peer": peer,
@@ -153,10 +181,12 @@ def join(
             "folder": str(folder),
             "share": projects.share_of(folder),
             "running": running,
+            "sandbox": check.view() if config.slots else None,
             "next": go_on,
         },
         [
             f"joined    {offer.name}{' (already)' * member}",
+            *["warning   this machine runs no jobs yet; see above"] * bool(check.problem),
             f"peer id   {peer}",
             f"folder    {folder}",
             f"next      {go_on}",
@@ -319,8 +349,8 @@ def _preview(home: Path, network: NetworkFile, profile: str) -> NodeConfig:
         return load_config(file, data_dir=home, network=named, sized=sized)
 
 
-def _consent(output: Output, offer: _Offer, config: NodeConfig, agree: bool) -> bool:
-    """Show who asks for what, and return whether the agreement was accepted at the prompt.
+def _consent(output: Output, offer: _Offer, config: NodeConfig, agree: bool, details: bool) -> None:
+    """Show who asks for what, and get a volunteer's consent unless ``agree`` has given it.
 
     Raises:
         P2pfleetError: The answer is no, or there is no terminal for a question.
@@ -333,45 +363,58 @@ def _consent(output: Output, offer: _Offer, config: NodeConfig, agree: bool) -> 
             "digits.",
             ExitCode.UNTRUSTED,
         )
-    for line in _introduction(offer, config):
-        output.note(line)
     refused = P2pfleetError("you did not agree.", _UNCHANGED)
     if not offer.protected:
+        assert offer.project is not None
         output.note(
             "Warning: this came by plain http without a fingerprint, so anybody on the way could "
-            "have replaced it. Compare the fingerprint with one that its owner gave you."
+            f"have replaced it. Its fingerprint is {offer.project.fingerprint}; compare that with "
+            "one that its owner gave you."
         )
         if not click.confirm("Trust this project's key?", default=False, err=True):
             raise refused
-    if agree or not config.slots:
-        return False
-    for line in agreement_text(config):
+    terms = summary_text(config) if config.slots else row("To stop", "'p2pfleet leave' ends it.")
+    screen = [*_introduction(offer, config, _SCREEN_LINES - len(terms)), *terms]
+    whole = (
+        screen[: -len(terms)] if offer.project is None else [*card(offer.project), _OWNERS_WORDS]
+    )
+    whole += ["", *agreement_text(config)] if config.slots else terms
+    for line in whole if details else screen:
         output.note(line)
-    if not _asks(output):
+    if _asks(output) and config.slots and not agree:
+        if not confirm(output, "Do you agree to help this project?", whole):
+            raise refused
+        return
+    if not details:
+        output.note("With --details, this command shows the whole description and agreement.")
+    if config.slots and not agree:
         raise usage_error(
-            f"joining {offer.name!r} needs your consent, and there is no terminal to ask on.",
+            "there is no terminal to ask for your consent.",
             f"{_UNCHANGED} To consent to the above, repeat the command with --agree.",
         )
-    if not click.confirm("Do you agree to help this project?", default=False, err=True):
-        raise refused
-    return True
 
 
-def _introduction(offer: _Offer, config: NodeConfig) -> list[str]:
+def _introduction(offer: _Offer, config: NodeConfig, room: int) -> list[str]:
+    """Say who asks, in at most ``room`` lines, which must be six or more."""
     if offer.project is None:
         owner = offer.network.owner
         assert owner is not None
-        return [
-            f"{'Invitation':<14}to the closed network {offer.name}",
-            f"{'From':<14}{peer_text(owner)}",
-            "",
-        ]
-    lines = [*card(offer.project), "", "Its owner wrote this; p2pfleet checked only the signature."]
-    if config.slots and offer.project.description.memory_mb > config.memory_mb:
-        lines.append(
-            f"This machine gives a unit {config.memory_mb:,} MiB, and skips jobs that need more."
-        )
-    return [*lines, ""]
+        invited = row("Invited", f"to the closed network {offer.name}", 2)
+        return [*invited, *row("By", peer_text(owner)), ""]
+    about = offer.project.description
+    asks = [f"models of up to {about.download_mb:,} MiB"] * bool(about.download_mb)
+    asks += [f"{about.memory_mb:,} MiB of memory per unit"] * bool(about.memory_mb)
+    if config.slots and about.memory_mb > config.memory_mb:
+        asks = [f"{asks[-1]}; jobs above {config.memory_mb:,} MiB are skipped"]
+    changed = " (its key has changed; see details)" * bool(offer.project.changes)
+    rest = [
+        *row("Contact", about.contact or "none given", 1),
+        *row("Asks for", "; ".join(asks), 1),
+        *row("Key", offer.project.fingerprint + changed, 1),
+        _OWNERS_WORDS,
+    ]
+    purpose = row("Purpose", about.purpose, min(2, room - len(rest) - 1))
+    return [*row("Project", about.name, 1), *purpose, *rest, ""][:room]
 
 
 def _set_up(
@@ -382,7 +425,15 @@ def _set_up(
     from p2pfleet.config.editing import set_keys
 
     member = is_on(projects.place_for(home, offer.network), offer.network)
+    separate = projects.separate_folder(home, offer.network)
     folder = projects.make_place(home, offer.network)
+    if separate is not None and not separate.exists():
+        output.note("This machine takes part with the identity that you imported.")
+    elif separate is not None:
+        output.note(
+            f"The identity in {separate} is not used here. To take part with that one, leave, and "
+            f"join again with{folder_option(separate)}"
+        )
     if offer.project is not None:  # after ``leave``, it also replaces conflicting key changes
         (keep_project if member else put_project)(folder, offer.project, None)
     if offer.link is not None and offer.link.place not in (known := pins(folder).load()):

@@ -204,12 +204,12 @@ def test_init_asks_on_a_terminal_and_run_does_not_ask_again_after_a_yes(
 ) -> None:
     asked: list[str] = []
 
-    def confirm(text: str, **_: object) -> bool:
+    def prompt(text: str, **_: object) -> str:
         asked.append(text)
-        return agrees
+        return "y" if agrees else "n"
 
     monkeypatch.setattr(module, "_asks", lambda _: True)
-    monkeypatch.setattr("click.confirm", confirm)
+    monkeypatch.setattr("click.prompt", prompt)
     assert invoke("init").exit_code == 0, "a no is an answer"
     assert invoke("run").exit_code == (0 if agrees else ExitCode.FAILED)
     assert len(asked) == (1 if agrees else 2)
