@@ -12,6 +12,7 @@ import os
 import sys
 import traceback
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any, NoReturn
 
 import click
@@ -20,6 +21,7 @@ from p2pfleet import __version__
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.system.console import arguments, escape_unprintable_output
+from p2pfleet.system.files import ensure_home
 
 # By who uses them, in the order of --help: name -> (location, first sentence of its help). The
 # sentence is repeated here so that --help imports no command; a test compares the two.
@@ -181,7 +183,7 @@ class Commands(click.Group):
 
 
 def _explain(error: BaseException, output: Output) -> int:
-    leaves = list(_leaves(error))
+    leaves = [_refusal(leaf) or leaf for leaf in _leaves(error)]
     for leaf in leaves:
         if not isinstance(leaf, (P2pfleetError, click.ClickException, click.Abort)) and isinstance(
             leaf, Exception
@@ -200,6 +202,24 @@ def _explain(error: BaseException, output: Output) -> int:
         if isinstance(leaf, SystemExit):
             return leaf.code if isinstance(leaf.code, int) else ExitCode.FAILED
     return _report_bug(error, error, output)
+
+
+def _refusal(error: BaseException) -> P2pfleetError | None:
+    """Explain an error with which the system refused a file, since that is no bug of ours."""
+    from p2pfleet.durable_file import remedy_for
+
+    if not isinstance(error, OSError):
+        return None
+    if isinstance(error, FileNotFoundError) and "No usable temporary directory" in str(error):
+        return P2pfleetError(
+            "there is no temporary folder that can be written to.",
+            "Name one in TMPDIR. In a read-only container, add: --tmpfs /tmp",
+        )
+    if isinstance(error.filename, str | Path) and (
+        remedy := remedy_for(error, Path(error.filename))
+    ):
+        return P2pfleetError(f"{error.filename} cannot be used: {error.strerror}.", remedy)
+    return None
 
 
 def _leaves(error: BaseException) -> list[BaseException]:
@@ -254,6 +274,7 @@ def main() -> NoReturn:
     # p2pfleet as a library keeps its own settings.
     gc.set_threshold(10_000, 4, 8)
     escape_unprintable_output()
+    ensure_home()
     try:
         cli.main()
     except SystemExit as end:

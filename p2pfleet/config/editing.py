@@ -6,6 +6,7 @@ import re
 import secrets
 import stat
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -166,5 +167,6 @@ def replace_if_valid(file: Path, text: str, load: Callable[[Path], NodeConfig]) 
     target = file.resolve()  # a symbolic link stays one
     mode = stat.S_IMODE(target.stat().st_mode) if target.exists() else 0o600
     write_file(target, text)
-    target.chmod(mode)
+    with suppress(OSError):  # some volumes refuse it; the file is then for its owner only
+        target.chmod(mode)
     return found

@@ -19,7 +19,7 @@ import msgspec
 
 from p2pfleet.core.errors import Advice, ExitCode, Malformed, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import PeerId, parse_peer
-from p2pfleet.durable_file import replace_file
+from p2pfleet.durable_file import remedy_for, replace_file
 from p2pfleet.system.files import open_to_read
 
 MAX_FILE_BYTES = 2**20
@@ -76,7 +76,7 @@ def read_toml(path: Path) -> tuple[str, dict[str, Any]]:
     except (OSError, ValueError) as error:
         raise usage_error(
             f"{path} cannot be read: {getattr(error, 'strerror', None) or error}.",
-            "Check its permissions.",
+            (isinstance(error, OSError) and remedy_for(error, path)) or "Check its permissions.",
         ) from error
     if len(data) > MAX_FILE_BYTES:
         raise usage_error(
@@ -266,7 +266,7 @@ def write_file(path: Path, text: str) -> None:
     except OSError as error:
         raise P2pfleetError(
             f"{path} cannot be written: {error.strerror or error}.",
-            "Free some space, check the permissions, or choose another folder.",
+            remedy_for(error, path) or "Check its name, or choose another folder.",
         ) from error
 
 

@@ -1,9 +1,9 @@
 """A stream between processes of one user, found by a name in a folder.
 
-It is a Unix socket with mode 0600. On Windows, and on macOS if the path is too long for one, it is
-a TCP port on loopback, and the name is an owner-only file with the port and two random secrets. The
-client sends the first. The server answers with the second, so a program that has taken over the
-port of a crashed server cannot pose as it.
+It is a Unix socket with mode 0600. On Windows, and where the file system or a long path does not
+allow one, it is a TCP port on loopback, and the name is an owner-only file with the port and two
+random secrets. The client sends the first. The server answers with the second, so a program that
+has taken over the port of a crashed server cannot pose as it.
 """
 
 from __future__ import annotations
@@ -66,15 +66,19 @@ def listen(place: Path) -> Iterator[Listener]:
         stack.callback(place.unlink, missing_ok=True)
         if sys.platform != "win32" and UNIX_SOCKETS and fits:
             server = stack.enter_context(socket.socket(socket.AF_UNIX))
-            with short_path(place) as path:
-                before = os.umask(0o177)
-                try:
+            before = os.umask(0o177)
+            try:
+                with short_path(place) as path:
                     server.bind(path)
-                finally:
-                    os.umask(before)
-            server.listen(16)
-            yield Listener(server)
-            return
+            except OSError:  # shared folders and FAT have no sockets
+                server.close()
+                place.unlink(missing_ok=True)
+            finally:
+                os.umask(before)
+            if server.fileno() >= 0:
+                server.listen(16)
+                yield Listener(server)
+                return
         server = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         keys = secrets.token_bytes(_SECRET_BYTES), secrets.token_bytes(_SECRET_BYTES)
         with files.opened(place, os.O_WRONLY | os.O_CREAT | os.O_EXCL) as descriptor:

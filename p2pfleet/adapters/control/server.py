@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +13,7 @@ import trio
 
 from p2pfleet.adapters.control.socket_path import MAX_LINE_BYTES, SOCKET_NAME
 from p2pfleet.core.errors import P2pfleetError, for_caller, usage_error
+from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.system import channel
 
 log = logging.getLogger(__name__)
@@ -32,7 +33,9 @@ class _Request(msgspec.Struct):
 @asynccontextmanager
 async def serve_control(data_dir: Path, methods: Mapping[str, Method]) -> AsyncIterator[None]:
     """Serve the socket in ``data_dir`` during the block. The caller must hold the folder's lock."""
-    with channel.listen(data_dir / SOCKET_NAME) as listener:
+    with ExitStack() as stack:
+        with os_errors_explained(data_dir / SOCKET_NAME):
+            listener = stack.enter_context(channel.listen(data_dir / SOCKET_NAME))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_accept, listener, methods, nursery)
             yield

@@ -23,6 +23,7 @@ from p2pfleet.durable_file import (
     CHECK_DISK,
     FREE_SPACE,
     MOUNT_AGAIN,
+    NO_LOCKS,
     make_folder,
     os_errors_explained,
     sync_folder,
@@ -45,6 +46,7 @@ _MAGIC = b"SQLite format 3\x00"
 _APPLICATION_ID = slice(68, 72)
 _DAMAGED = {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_FORMAT}
 _REFUSED = {sqlite3.SQLITE_READONLY, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_PERM}
+_UNLOCKABLE = {sqlite3.SQLITE_IOERR_LOCK, sqlite3.SQLITE_IOERR_RDLOCK, sqlite3.SQLITE_IOERR_SHMLOCK}
 _BUSY = {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED}
 
 
@@ -338,8 +340,10 @@ def _explain(error: sqlite3.Error, path: Path, kind: DatabaseKind) -> P2pfleetEr
     if code in _BUSY:
         return P2pfleetError(
             f"another program has locked {path}.",
-            "Stop that program (perhaps a backup) and try again.",
+            f"Stop that program (perhaps a backup) and try again. {NO_LOCKS}",
         )
+    if getattr(error, "sqlite_errorcode", 0) in _UNLOCKABLE:
+        return P2pfleetError(f"{path} cannot be locked.", NO_LOCKS)
     if code == sqlite3.SQLITE_IOERR:
         return DiskTrouble(
             f"the disk that holds {path} failed to read or write ({reason}).",

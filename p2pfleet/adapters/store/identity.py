@@ -175,7 +175,8 @@ def _load(path: Path) -> bytes:
             raise P2pfleetError(
                 f"others may read or change the identity file {path} ({why}).",
                 f"Run: {restrict_command(path)} If it may have been read already, move it away to "
-                "get a new identity.",
+                f"get a new identity. If that command has no effect, as on a shared folder, choose "
+                f"another {option('data_dir')}.",
             )
         data = os.read(descriptor, _MAX_FILE_BYTES + 1)
     return _parse(path, data)
