@@ -79,7 +79,8 @@ class ForkServer:
         log = memory_file("p2pfleet-server-log")
         home = tempfile.mkdtemp(prefix="p2pfleet-sandbox-")
         try:
-            os.chmod(home, 0o500)
+            with suppress(PermissionError):  # the server removes the folder in any case
+                os.chmod(home, 0o500)
             # In this thread, and quick: the server is to die with the thread that started it, and
             # one of trio's worker threads would not live as long as the node.
             process = subprocess.Popen(  # noqa: ASYNC220

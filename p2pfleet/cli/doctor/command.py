@@ -202,10 +202,10 @@ async def _further_project(config: NodeConfig, home_runs: bool) -> list[Finding]
 
 async def _look(context: CheckContext) -> SandboxView:
     from p2pfleet.adapters.sandbox import open_executors
-    from p2pfleet.node.machine import report_for
+    from p2pfleet.node.machine import in_tabs, report_for
     from p2pfleet.runtime.views import sandbox_view
 
-    async with open_executors() as executors:
+    async with open_executors(in_tabs=in_tabs(context.config)) as executors:
         return sandbox_view(report_for(context.config, executors.strangers))
 
 
