@@ -157,6 +157,7 @@ class Executor:
         self._traffic = traffic
         self._unit_bytes: dict[JobId, int] = {}  # a unit's transfer that did not fit
         self._nursery: trio.Nursery | None = None
+        self._stopped = False
         self._disk = disk or DiskWatch()
         self._downloads = Downloads(packs, bulk, self._disk, self._start, submit)
         self.fetch, self.refused = self._downloads.fetch, self._downloads.refused
@@ -185,6 +186,7 @@ class Executor:
                 task_status.started()
                 await trio.sleep_forever()
         finally:
+            self._stopped = True
             self._children.close(self._project)
             self._own_children.close()
 
@@ -230,6 +232,8 @@ class Executor:
     def act(self, effect: ExecutorEffect) -> None:
         """Start carrying out an effect, without waiting."""
         assert self._nursery is not None
+        if self._stopped:
+            return  # a stopping node's driver may outlast the executor
         match effect:
             case ef.Execute():
                 if effect.job in self._pipelines:

@@ -297,3 +297,12 @@ async def test_a_publisher_with_a_full_line_says_that_the_inputs_are_coming(
         assert await peers.answer(ME, request) == (COMING, COMING)
         busy.clear()
         assert await peers.answer(ME, request) == (ABSENT, ABSENT)
+
+
+@guarded()
+async def test_a_job_may_end_after_the_executor_has_stopped(packs: FilePacks) -> None:
+    async with bench(packs) as there:
+        manifest = job_of(packs, INPUT)
+        await there.open(manifest)
+    there.act(ShutJob(JOB, keep=False))
+    assert packs.has(manifest.model)
