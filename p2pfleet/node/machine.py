@@ -214,9 +214,10 @@ class Machine:
 
     def activity(self) -> Activity:
         """Return what decides whether the machine is kept awake."""
-        publishing = any(job.own for one in self.nodes for job in one.driver.node.jobs.values())
+        own = [job for one in self.nodes for job in one.driver.node.jobs.values() if job.own]
+        own_share = any(job.publisher and job.publisher.judge.cores for job in own)
         asked = self.config.energy.keep_awake and self.controller.decision.reason.code != "asked"
-        return Activity(publishing, asked, self.under_way > 0, self.executed)
+        return Activity(bool(own), own_share, asked, self.under_way > 0, self.executed)
 
     async def attach(self, node: ProjectNode) -> None:
         """Put a started node under the machine's limits, before it takes any work."""

@@ -18,7 +18,7 @@ from p2pfleet.system import sleep
 from tests.adapters.sandbox.guarded import guarded, until
 from tests.node.test_devices import NETWORK, completes, submit, two_nodes
 
-IDLE = Activity(publishing=False, asked=False, computing=False, executed=0)
+IDLE = Activity(publishing=False, own_share=False, asked=False, computing=False, executed=0)
 WORKING = IDLE._replace(asked=True, computing=True)
 
 
@@ -76,12 +76,13 @@ def test_the_hold_follows_the_work(holds: list[bool], looks: list[Activity], sec
     assert seconds_held(holds, *looks) == seconds
 
 
-def test_on_battery_only_a_publisher_stays_awake(holds: list[bool]):
+def test_on_battery_only_a_publisher_that_computes_stays_awake(holds: list[bool]):
     (battery := awake.POWER_SUPPLY / "BAT0").mkdir(parents=True)
     (battery / "type").write_text("Battery")
     (battery / "status").write_text("Discharging")
     assert seconds_held(holds, WORKING) == 0
-    assert seconds_held(holds, IDLE._replace(publishing=True)) == 600
+    assert seconds_held(holds, IDLE._replace(publishing=True)) == 0
+    assert seconds_held(holds, IDLE._replace(publishing=True, own_share=True)) == 600
     (battery / "status").write_text("Charging")
     assert seconds_held(holds, WORKING) == 600
 

@@ -23,12 +23,14 @@ class Activity(NamedTuple):
 
     Attributes:
         publishing: It has an unfinished job of its own, which only it can settle.
+        own_share: It computes such a job too, which by default it does not for a detached one.
         asked: ``keep_awake`` is on, and the owner has not paused the node.
         computing: A unit is in progress.
         executed: The units executed so far.
     """
 
     publishing: bool
+    own_share: bool
     asked: bool
     computing: bool
     executed: int
@@ -41,21 +43,24 @@ def on_mains() -> bool:
 
 async def keep_awake(activity: Callable[[], Activity]) -> None:
     """Prevent idle sleep whenever ``activity`` calls for it, until cancelled."""
-    published_at = computed_at = -math.inf
+    published_at = shared_at = computed_at = -math.inf
     executed = 0
 
     async def needed() -> bool:
-        nonlocal published_at, computed_at, executed
+        nonlocal published_at, shared_at, computed_at, executed
         await trio.sleep(LOOK_S)
         seen, now = activity(), trio.current_time()
         if seen.publishing:
             published_at = now
+        if seen.own_share:
+            shared_at = now
         if seen.computing or seen.executed != executed:
             computed_at, executed = now, seen.executed
-        if now - published_at <= AFTER_OWN_JOB_S:
+        if now - shared_at <= AFTER_OWN_JOB_S:
             return True
         working = seen.asked and now - computed_at <= AFTER_UNIT_S
-        return working and await trio.to_thread.run_sync(on_mains)
+        waiting = now - published_at <= AFTER_OWN_JOB_S
+        return (working or waiting) and await trio.to_thread.run_sync(on_mains)
 
     while True:
         if await needed():
