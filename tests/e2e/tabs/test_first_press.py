@@ -14,7 +14,7 @@ from playwright.sync_api import sync_playwright
 from p2pfleet.testnet.netns import Internet
 from tests.adapters.browser.real_tab import CACHE, PATIENCE_MS, PHONE, needs_tabs, press, shows
 from tests.e2e.hosts import wants_hosts
-from tests.e2e.local import wait_until
+from tests.e2e.local import affine_model, inputs, wait_until
 from tests.e2e.machine import Machine
 from tests.e2e.tabs.gateway import submit_digits, wrong_digits
 from tests.e2e.tabs.test_browsers import items
@@ -59,3 +59,9 @@ def test_one_press_on_a_phone_that_blocks_storage(tmp_path: Path, monkeypatch) -
         wrong, basis = wrong_digits(node, job, tmp_path / "results")
         assert (wrong, basis["settled"]) == (0, 36)
         assert items(page) >= 36 - basis["executed"] >= 18
+
+        # With default options the owner computes too, so this job must take it minutes.
+        before, model = items(page), affine_model(tmp_path / "slow.onnx", layers=1000, width=512)
+        (rows,) = inputs(tmp_path / "rows", 1, rows=16_000, width=512)
+        node.client.call("submit", name="slow", model=str(model), inputs=[str(rows)], split="0:16")
+        wait_until("the tab computes beside the owner", lambda: items(page) > before, 300)
