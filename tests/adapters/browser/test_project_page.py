@@ -160,6 +160,7 @@ async def test_one_press_of_start_behind_nginx_as_the_manual_configures_it(tmp_p
             ):
                 page = await browser.start_tab(f"{url}/", ignore_https_errors=True)
                 tab = await there.tabs.receive()
+                assert await browser.call(page.evaluate, "crossOriginIsolated"), "for more cores"
                 done = await (await loaded(tab, work_of(WIDE))).execute(ROWS)
                 expected = models.arrays(onnx_compute()(WIDE, ROWS))["y"]
                 np.testing.assert_allclose(models.arrays(done.outputs)["y"], expected, atol=1e-4)
