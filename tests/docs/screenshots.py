@@ -138,6 +138,7 @@ def project(folder: Path | None) -> None:
     with tempfile.TemporaryDirectory() as scratch, public.listener_for(settings) as listener:
         network = LocalNetwork(Path(scratch), print)
         owner = make_project(network, VOLUNTEERS, **PROJECT)
+        (owner / "node.toml").write_text("visitors = true\n")
         try:
             network.up(len(VOLUNTEERS), 0, interruptions, while_we_live=True, slow_s=0.3)
             publisher = start_owner(network, interruptions)
