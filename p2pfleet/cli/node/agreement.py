@@ -73,11 +73,13 @@ class Agreement(msgspec.Struct, frozen=True):
 
 def summary_text(config: NodeConfig) -> list[str]:
     """Return the main terms of :func:`agreement_text` in at most 13 lines."""
-    kind = "a browser's" if config.in_browser or config.devices.only else "a"
+    from p2pfleet.node.machine import backend_for, in_tabs
+
+    kind = "a browser's" if in_tabs(config) else "a"
     runs = f"Models and data of people you do not know, in {kind} sandbox. No sandbox is perfect."
     if check_sandbox(config).problem:
         runs = f"Nothing, until the warning above is dealt with. Then: {runs}"
-    if config.in_browser:
+    if backend_for(config).in_browser:
         runs += " It downloads and starts browser software."
     runs += " Models reach the GPU." * config.devices.gpu
     runs += " Trusted publishers need no sandbox." * bool(config.trusted_publishers)

@@ -46,7 +46,8 @@ def check_sandbox(config: NodeConfig) -> SandboxCheck:
     """Start the sandbox that ``config`` selects, and try the browser's if that one is too weak."""
     if not config.slots:
         return SandboxCheck()
-    in_tabs = config.in_browser or config.devices.only
+    from p2pfleet.node.machine import backend_for, in_tabs
+
     if HAS_NAMESPACES:
         try:
             native = _native_report()
@@ -56,12 +57,12 @@ def check_sandbox(config: NodeConfig) -> SandboxCheck:
         problem = f"its sandbox has grade {grade}: {native.reason} {native.advice}"
         if grade == "none":
             return SandboxCheck(problem)
-        if grade in STRANGERS_GRADES and not in_tabs:
+        if grade in STRANGERS_GRADES and not in_tabs(config):
             return SandboxCheck()
     else:
         problem = "this system has no sandbox but a browser's, and node.toml has browser = false."
-    if in_tabs:
-        return SandboxCheck(_browser_problem(config) if config.in_browser else "")
+    if in_tabs(config):
+        return SandboxCheck(_browser_problem(config) if backend_for(config).in_browser else "")
     if instead := _browser_problem(with_browser(config)):
         return SandboxCheck(f"{problem} A browser cannot take its place: {instead}")
     return SandboxCheck(problem, browser=True)
@@ -117,7 +118,8 @@ def _browser_problem(config: NodeConfig) -> str:
     if obstacle is None:
         # What denies the node its namespaces mostly denies them to the browser too.
         return _try_browser() if HAS_NAMESPACES else ""
-    return str(obstacle) if config.in_browser and not HAS_NAMESPACES else obstacle.message
+    # On Linux, an installed browser or a paired tab may not help, so that is not advised.
+    return obstacle.message if HAS_NAMESPACES else str(obstacle)
 
 
 @functools.cache

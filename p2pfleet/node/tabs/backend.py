@@ -9,11 +9,11 @@ from msgspec.structs import replace
 
 from p2pfleet.adapters.browser.admission import ACCEPTS
 from p2pfleet.adapters.browser.engine import VERSION
+from p2pfleet.adapters.sandbox.unconfined import UNCONFINED
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.needs import CLASS
 from p2pfleet.core.rules.consent import version_at_least
 from p2pfleet.ports.sandbox import Backend, Sandbox, SandboxProperty, SandboxReport
-from p2pfleet.system import HAS_NAMESPACES
 
 BROWSER: Final = Backend(
     name="browser",
@@ -48,7 +48,7 @@ def stated(backend: Backend, strangers: Sandbox, trusts_some: bool) -> SandboxRe
     reason = "Strangers' models run only in a browser's sandbox, which p2pfleet does not test."
     if trusts_some and backend.in_browser:
         reason += " Those of trusted publishers run natively, " + (
-            "in a sandbox of grade C." if HAS_NAMESPACES else "with no sandbox."
+            "with no sandbox." if native.backend == UNCONFINED else "in a sandbox of grade C."
         )
     admitted = "by Python code in a process of its own, without onnxruntime"
     return SandboxReport(
