@@ -107,10 +107,11 @@ def dashboard(folder: Path | None) -> None:
     interruptions = Interruptions()
     with tempfile.TemporaryDirectory() as scratch:
         network = LocalNetwork(Path(scratch), print)
+        make_project(network, [""] * 5, **PROJECT)
         replay(network.folder(0), "00:00", "24:00", 600)
         try:
             network.up(5, 1, interruptions, while_we_live=True, slow_s=1.0)
-            publisher = network.add_publisher(interruptions)
+            publisher = start_owner(network, interruptions)
             submit(network, publisher, "digits-sample", 100)
             job = submit(network, publisher, "digits", 2)
             evening_ms = T0 + 23 * 60 * MINUTE + 20 * MINUTE
@@ -123,6 +124,7 @@ def dashboard(folder: Path | None) -> None:
             wait_until("it computes", lambda: (network.ask(0, "status") or {}).get("works_on"), 300)
             pages = {
                 "machine": "page=machine&node=0",
+                "settings": "page=settings&node=0",
                 "jobs": "page=jobs",
                 "job": f"page=job&job={job}",
                 "network": "page=network",

@@ -23,7 +23,7 @@ export function h(selector, ...rest) {
 
 /** Let only a long word, such as an id or a path, break anywhere. CSS alone cannot tell it from "digits". */
 function breakable(text) {
-  return text.split(/(\S{19,})/).map((part, index) => (index % 2 ? h("span.long", part) : part)).filter(Boolean);
+  return text.split(/(\S{21,})/).map((part, index) => (index % 2 ? h("span.long", part) : part)).filter(Boolean);
 }
 
 function present(children) {

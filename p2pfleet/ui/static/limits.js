@@ -36,7 +36,7 @@ function limits(data) {
       ["min_soc_pct", "Battery floor (%)", "Pause below this charge.", { needs: "state_of_charge_pct" }],
       ["run_if_user_active", "Only when I am away", "Work waits until nobody has used this machine for a while.", { box: false }],
       ["run_on_battery", "Only on mains", "Pause while this machine runs on its battery.", { box: false, needs: !car && "state_of_charge_pct" }],
-      ["keep_awake", "Keep this machine awake", "While it has work and is on mains. The display may sleep, and closing the lid still sleeps.", { box: true }],
+      ["keep_awake", "Keep awake", "While this machine has work and is on mains. The display may sleep, and closing the lid still sleeps.", { box: true }],
     ],
     Car: [
       ["reserve_range_km", "Range to keep (km)", "Beyond the next trip.", { needs: "range_km" }],
@@ -118,14 +118,14 @@ export function limitsCards(data) {
   const { status, settings } = data;
   // A limit without its sensor stays on the page while it holds the node back, so that it can be lifted.
   const offered = ([key, , , { needs = true } = {}]) =>
-    key in settings.values && (needs === true || senses(data, needs) || heldBy(status, key) || key === route().setting);
+    key in settings.values && ((status.slots > 0 && (needs === true || senses(data, needs))) || heldBy(status, key) || key === route().setting);
   const grid = (rows) => rows.length > 0 && h("div.fields", rows.map((row) => control(data, row)));
   const heat = settings.values.max_cpu_celsius;
   return Object.entries(limits(data)).map(([title, all]) => {
     const rows = all.filter(offered);
     const fields = [grid(rows.filter((row) => row[3]?.box == null)), grid(rows.filter((row) => row[3]?.box != null))];
     if (title === "More limits") return rows.length > 0 && wideCard(title, h("details", h("summary", "Disk, energy, mobile data and single units"), fields));
-    const unheated = title === "Limits" && heat !== false && !rows.some(([key]) => key === "max_cpu_celsius");
+    const unheated = title === "Limits" && status.slots > 0 && heat !== false && !rows.some(([key]) => key === "max_cpu_celsius");
     return rows.length > 0 && wideCard(title, fields, unheated && note(`The node can read no temperature sensor here, so the heat limit of ${heat} °C has no effect.`));
   });
 }

@@ -18,7 +18,8 @@ export function settingsPage(data) {
   const editable = computes && settings?.sensors;
   return [
     stateHero(status, editable && note("A limit applies as soon as you change it, and is saved in ", h("span.mono", settings.file))),
-    editable && [limitsCards(data), hoursCard(data), nameCard(data)],
+    settings?.sensors && [limitsCards(data), (computes || settings.values.windows.length > 0) && hoursCard(data)],
+    editable && nameCard(data),
     sharesCard(data),
     editable && publishersCard(data),
     computes && status.devices && devicesCard(data),

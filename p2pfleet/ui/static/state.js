@@ -25,7 +25,7 @@ export function heldBy(status, key) {
 
 /** The state as a page's headline. */
 export function stateHero(status, more, reword = (text) => text) {
-  if (!status.slots) return hero("idle", "This node does not compute for others.", more);
+  if (!status.slots && !status.paused) return hero("idle", "This node does not compute for others.", more);
   const state = stateOf(status);
   return hero(state.kind === "computing" ? "busy" : state.kind, foreign(sentence(reword(state.sentence))), more);
 }
@@ -51,7 +51,7 @@ function details({ status, settings, timeline, warnings, doctor }) {
     warnings.map((text) => notice(foreign(sentence(text)))),
     problems > 0 && notice(["The ", h("a", { href: link({ page: "settings", setting: "health" }) }, "health checks"), ` found ${count(problems, "problem")}.`]),
   ];
-  if (!status.slots) return [notices, h("p", h("a", { href: link({ page: "jobs" }) }, "Show its jobs"))];
+  if (!status.slots && !status.paused) return [notices, h("p", h("a", { href: link({ page: "jobs" }) }, "Show its jobs"))];
   const change = (selector, setting, text) => Object.hasOwn(settings?.values ?? {}, setting) && h(selector, { "data-key": setting, href: link({ page: "settings", setting }) }, text);
   const { kind, setting } = stateOf(status);
   const { order } = status.energy;

@@ -70,12 +70,12 @@ SENSORS = {
 BROKEN_WORDS = r"""() => {
     const texts = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT), broken = [];
     for (let text; (text = texts.nextNode()); ) {
-        for (const { 0: word, index } of text.data.matchAll(/(?<!\S)\S{1,18}(?!\S)/g)) {
+        for (const { 0: word, index } of text.data.matchAll(/\S{21,}|\w+/g)) {
             const range = new Range();
             range.setStart(text, index);
             range.setEnd(text, index + word.length);
             const lines = new Set([...range.getClientRects()].map(({ top }) => Math.round(top)));
-            if (lines.size > 1 && !/[-–\/?…]/.test(word)) broken.push(word);
+            if (lines.size > 1 && word.length <= 20) broken.push(word);
         }
     }
     return broken;
@@ -136,6 +136,8 @@ def test_each_limit_changes_the_running_node(desk, page, width):
 
         page.get_by_label("Only when I am away").check()
         wait_until("it waits", lambda: desk.call("status")["energy"]["code"] == "user_active")
+        page.get_by_label("Keep awake").check()
+        wait_until("it stays awake", lambda: desk.call("settings")["values"]["keep_awake"])
         page.get_by_label("Your name").fill(MARKUP)
         press(page, "Save name")
         wait_until("it is named", lambda: desk.call("status")["display_name"] == MARKUP)
@@ -150,7 +152,7 @@ def test_each_limit_changes_the_running_node(desk, page, width):
         assert desk.call("ping")["pid"] == pid
     finally:
         keys = ("slots", "total_memory_mb", "daily_mb", "run_if_user_active", "display_name")
-        desk.call("configure", **{key: before["values"][key] for key in keys})
+        desk.call("configure", **{key: before["values"][key] for key in keys}, keep_awake=False)
     expect(page.get_by_label("Memory", exact=True)).to_have_value("1024")
 
 

@@ -17,6 +17,7 @@ from playwright.sync_api import expect
 from prometheus_client.parser import text_string_to_metric_families
 
 from p2pfleet.ui.fleet import Fleet
+from p2pfleet.ui.server import serving
 from tests.e2e import local
 from tests.e2e.dashboard.conftest import MARKUP, downloaded, headline, press
 from tests.e2e.local import COMMAND, PATIENCE_S, wait_until
@@ -32,6 +33,13 @@ cpu_percent = 100  # all of it
 [energy]
 # No limits so far.
 based_on = "none"
+"""
+PAUSED_PUBLISHER = """\
+roles = ["publisher"]
+listen = ["/ip4/127.0.0.1/tcp/0"]
+mdns = false
+upnp = false
+energy = { based_on = "none", only_plugged = true, dwell_s = 0 }
 """
 LIAR, UNITS = 2, 12
 
@@ -169,6 +177,23 @@ def test_a_changed_preference_is_in_the_file_and_in_force(fleet, page):
         node.call("configure", cpu_percent=100, deny=[], windows=[], max_price_per_kwh=False)
     assert node.call("status")["limits"]["cpu_percent"] == 100
     assert not node.call("status")["paused"]
+
+
+def test_a_limit_that_pauses_a_publisher_is_shown_and_lifted(fleet, page, tmp_path):
+    home = tmp_path / "home"
+    home.mkdir(mode=0o700)
+    (home / "node.toml").write_text(PAUSED_PUBLISHER)
+    with (
+        local.node(home, "run", "--data-dir", home, "--network", fleet.testnet.network),
+        serving(Fleet(home)) as served,
+    ):
+        page.goto(f"{served.url}#page=machine")
+        expect(headline(page)).to_contain_text("Paused: no data on whether the car is plugged in")
+        page.get_by_role("link", name="Change this limit").click()
+        page.get_by_label("Only when plugged in").click()
+        expect(headline(page)).to_have_text("This node does not compute for others.")
+        assert page.get_by_label("Cores").count() == 0
+        page.goto("about:blank")
 
 
 def test_a_job_goes_from_zero_to_done_and_its_liar_is_marked(fleet, page, tmp_path):
