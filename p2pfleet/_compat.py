@@ -1,7 +1,7 @@
 """Keep the import paths working that the docs, examples and protocol scripts of 0.1.0 used.
 
 An import hook serves each old path as a small module that forwards to its new location, so nothing
-is imported until a program asks for it. docs/compatibility.md lists the paths.
+is imported until a program asks for it.
 """
 
 import sys
