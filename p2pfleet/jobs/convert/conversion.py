@@ -101,7 +101,7 @@ def _convert(
             shutil.copyfile(path, target / file)
     write_probes(probes)
     variables = {name: os.environ[name] for name in _INHERITED if name in os.environ}
-    variables |= _OFFLINE | dict.fromkeys(("HOME", "TMPDIR"), str(work))
+    variables |= _OFFLINE | dict.fromkeys(("HOME", "USERPROFILE", "TMPDIR", "TEMP"), str(work))
     command = [python, "-I", "-Xutf8", EXPORTER, checkpoint.kind, source, target, probes]
     limit_s = EXPORT_S + EXPORT_S_PER_GB * size / 1e9
     step = f"converting {repository.spec} to ONNX"

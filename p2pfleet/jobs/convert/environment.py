@@ -21,10 +21,23 @@ from p2pfleet.system.files import cache_folder
 from p2pfleet.system.processes import VENV_PYTHON
 
 REQUIREMENTS = Path(__file__).with_name("requirements.txt")
-TORCH = "torch==2.13.0" + CPU_BUILD
+# For Windows and macOS. The wheel of 2.13 has folders that are too deep for Windows without long
+# paths. torchvision must be of the same release, and replaces the one in REQUIREMENTS.
+TORCH, TORCHVISION = "torch==2.14.1", "torchvision==0.29.1"
+# For Linux, and what p2pfleet 0.3.0 installed on every system.
+TORCH_2_13 = "torch==2.13.0" + CPU_BUILD
 TORCH_INDEX = "https://download.pytorch.org/whl/cpu"
 DOWNLOAD_MB, DISK_MB = 400, 1700
 POLL_S = 0.2
+
+
+def _folder(torch: str) -> Path:
+    pins = REQUIREMENTS.read_bytes() + f"{torch} {sys.implementation.cache_tag}".encode()
+    return cache_folder() / f"converter-{hashlib.sha256(pins).hexdigest()[:12]}"
+
+
+def _is_installed(folder: Path) -> bool:
+    return (folder / "installed").exists() and (folder / VENV_PYTHON).exists()
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,12 +59,10 @@ class Converter:
 
         If the environment is missing, ask whether to install it for ``model``, and do so.
         """
-        pins = REQUIREMENTS.read_bytes() + f"{TORCH} {sys.implementation.cache_tag}".encode()
-        folder = cache_folder() / f"converter-{hashlib.sha256(pins).hexdigest()[:12]}"
-        python = folder / VENV_PYTHON
-        stamp = folder / "installed"
-        if stamp.exists() and python.exists():
-            return python
+        torch = [TORCH_2_13] if CPU_BUILD else [TORCH, TORCHVISION]
+        folder = _folder(torch[0])
+        for one in filter(_is_installed, (folder, _folder(TORCH_2_13))):
+            return one / VENV_PYTHON
         require("pip", f"converting {model}")
         question = (
             f"{model} must be converted to ONNX. The converter (PyTorch and transformers) is not "
@@ -62,26 +73,28 @@ class Converter:
             flag = option("install_converter" if uses_keywords() else "yes", True)
             raise usage_error(question, f"To install it, add {flag}")
         with self.locked(folder):
-            if not (stamp.exists() and python.exists()):
+            if not _is_installed(folder):
                 try:
-                    self._install(folder, python)
-                    stamp.touch()
+                    self._install(folder, torch)
+                    (folder / "installed").touch()
                 except BaseException:
                     shutil.rmtree(folder, ignore_errors=True)
                     raise
-        return python
+        return folder / VENV_PYTHON
 
-    def _install(self, folder: Path, python: Path) -> None:
+    def _install(self, folder: Path, torch: Sequence[str]) -> None:
+        python = folder / VENV_PYTHON
         venv.main(["--clear", "--without-pip", str(folder)])
         pip = [sys.executable, "-m", "pip", "--python", str(python), "install", "--no-deps"]
         pip += ["--only-binary", ":all:", "--no-input", "--disable-pip-version-check"]
         log, step = folder.parent / "install.log", "installing the converter: "
+        pinned = [*pip, "--require-hashes", "--requirement", str(REQUIREMENTS)]
         # A mirror that pip is configured for comes first.
-        failure = self.run([*pip, TORCH], f"{step}PyTorch", log) and self.run(
-            [*pip, "--index-url", TORCH_INDEX, TORCH], f"{step}PyTorch", log
+        failure = self.run(pinned, f"{step}transformers and the exporters", log) or (
+            self.run([*pip, *torch], f"{step}PyTorch", log)
+            and self.run([*pip, "--index-url", TORCH_INDEX, *torch], f"{step}PyTorch", log)
         )
-        rest = [*pip, "--require-hashes", "--requirement", str(REQUIREMENTS)]
-        if failure := failure or self.run(rest, f"{step}transformers and the exporters", log):
+        if failure:
             raise P2pfleetError(
                 f"the converter cannot be installed: {failure}.",
                 f"Check the network connection and that {DISK_MB / 1000} GB are free, then try "

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -180,16 +181,22 @@ def publish_wheel(index, name):
     return hashlib.sha256(wheel.read_bytes()).hexdigest()
 
 
+@pytest.mark.parametrize(
+    ("build", "packages"), [("+cpu", ["old"]), ("", ["torch", "vision"])], ids=["Linux", "others"]
+)
 def test_the_environment_is_installed_once_after_asking_and_only_as_pinned(
-    tmp_path, cache, monkeypatch
+    tmp_path, cache, monkeypatch, build, packages
 ):
-    publish_wheel(tmp_path / "pytorch", "torch")
+    for name in packages:
+        publish_wheel(tmp_path / "pytorch", name)
     digest = publish_wheel(tmp_path / "pypi", "exporter")
     for name in [name for name in os.environ if name.startswith("PIP_")]:
         monkeypatch.delenv(name)
     monkeypatch.setenv("PIP_CONFIG_FILE", os.devnull)
     monkeypatch.setenv("PIP_INDEX_URL", (tmp_path / "pypi").as_uri())
-    monkeypatch.setattr(environment, "TORCH", "torch==1")
+    monkeypatch.setattr(environment, "CPU_BUILD", build)
+    for name, pin in {"TORCH": "torch", "TORCHVISION": "vision", "TORCH_2_13": "old"}.items():
+        monkeypatch.setattr(environment, name, f"{pin}==1")
     monkeypatch.setattr(environment, "TORCH_INDEX", (tmp_path / "pytorch").as_uri())
     monkeypatch.setattr(environment, "REQUIREMENTS", tmp_path / "pins.txt")
     environment.REQUIREMENTS.write_text(f"exporter==1 --hash=sha256:{'0' * 64}")
@@ -204,5 +211,41 @@ def test_the_environment_is_installed_once_after_asking_and_only_as_pinned(
 
     environment.REQUIREMENTS.write_text(f"exporter==1 --hash=sha256:{digest}")
     python = agreeing.python("m")
-    subprocess.run([python, "-I", "-c", "import torch, exporter"], check=True)
+    subprocess.run([python, "-I", "-c", f"import exporter, {', '.join(packages)}"], check=True)
     assert Converter().python("m") == python
+
+
+@pytest.mark.parametrize("build", ["+cpu", ""], ids=["Linux", "others"])
+def test_the_converter_of_release_0_3_0_is_still_used(cache, monkeypatch, build):
+    monkeypatch.setattr(environment, "CPU_BUILD", build)
+    monkeypatch.setattr(environment, "TORCH_2_13", environment.TORCH_2_13.split("+")[0] + build)
+    tag = f"torch==2.13.0{build} {sys.implementation.cache_tag}"
+    key = hashlib.sha256(environment.REQUIREMENTS.read_bytes() + tag.encode()).hexdigest()
+    python = cache / f"converter-{key[:12]}" / "bin" / "python"
+    python.parent.mkdir(parents=True)
+    for file in (python, python.parents[1] / "installed"):
+        file.touch()
+
+    assert Converter().python("m") == python
+
+
+@pytest.mark.long
+def test_the_converter_fits_the_default_path_limit_of_windows(tmp_path, cache):
+    """This downloads its wheels for Windows."""
+    pins = re.findall(r"(?m)^\w[^ ]*==[^ ]+", environment.REQUIREMENTS.read_text())
+    wanted = [pin for pin in pins if not pin.startswith(("torchvision=", "httpx2-jsfetch="))]
+    pip = [sys.executable, "-m", "pip", "download", "-q", "--no-deps", "--only-binary", ":all:"]
+    target = ["--platform", "win_amd64", "--python-version", "3.14", "--dest", tmp_path / "wheels"]
+    subprocess.run([*pip, *target, *wanted, environment.TORCH, environment.TORCHVISION], check=True)
+    # The longest logon name and domain, and the number that Windows adds if the folder exists.
+    account = f"{'n' * 20}.{'d' * 15}.000"
+    folder = environment._folder(environment.TORCH).name
+    place = f"C:/Users/{account}/AppData/Local/p2pfleet-cache/{folder}/Lib/site-packages/"
+
+    paths = []
+    for wheel in (tmp_path / "wheels").iterdir():
+        with zipfile.ZipFile(wheel) as archive:
+            paths += [place + name for name in archive.namelist()]
+
+    assert f"{place}torch/__init__.py" in paths
+    assert [one for one in paths if len(one) > 259 or one.rindex("/") > 247] == []
