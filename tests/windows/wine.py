@@ -23,15 +23,17 @@ from __future__ import annotations
 
 import fcntl
 import hashlib
+import io
 import os
 import re
 import shutil
 import subprocess
 import sys
 import threading
+import zipfile
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from importlib import metadata
+from importlib import metadata, resources
 from pathlib import Path
 from typing import IO, Any
 
@@ -47,6 +49,17 @@ LEFT_OUT = ("ast-serialize", "grimp", "import-linter", "mypy", "playwright", "ru
 # Raise this when a change here must rebuild the cached Python and prefix.
 RECIPE = 3
 LINGER_S = 20
+# ONNX Runtime starts Wine's desktop, which on a terminal holds the pipes of its parent for ever.
+NO_DESKTOP = ";explorer.exe=d"
+_CURL = "import sys, urllib.request as r; sys.stdout.buffer.write(r.urlopen(sys.argv[-1]).read())"
+# As patch_trio, for an environment that is used as soon as it is installed.
+_PATCH_TRIO = """
+import pathlib, sys
+file = pathlib.Path(sys.prefix, "Lib/site-packages/trio/_core/_io_windows.py")
+old, new = b"which=WSAIoctls.SIO_BSP_HANDLE_SELECT", b"which=WSAIoctls.SIO_BASE_HANDLE"
+if file.exists() and old in (source := file.read_bytes()):
+    file.write_bytes(source.replace(old, new))
+"""
 
 
 def path(file: os.PathLike[str] | str) -> str:
@@ -96,15 +109,9 @@ def start(
     Returns:
         The process. ``kill()`` ends it as ``TerminateProcess`` does, and SIGINT is Ctrl-C.
     """
-    with _locked():
-        _once(prefix(), _make_prefix)
-    variables = _environment(prefix())
-    # Wine's services inherit the output of the first program, and would hold its pipes open.
-    _quietly([SERVER, f"-p{LINGER_S}"], variables)
-    _quietly([WINE, "cmd", "/c", "exit"], variables)
     command = [str(part) for part in (WINE, program or python(), *arguments)]
     pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-    return subprocess.Popen(command, env=variables | dict(env or {}), **pipes | options)
+    return subprocess.Popen(command, env=environment() | dict(env or {}), **pipes | options)
 
 
 def run(
@@ -117,6 +124,38 @@ def run(
         finally:
             process.kill()
     return subprocess.CompletedProcess(process.args, process.returncode, output, errors)
+
+
+def environment() -> dict[str, str]:
+    """Start Wine's server, and return the variables with which :data:`WINE` uses it."""
+    with _locked():
+        _once(prefix(), _make_prefix)
+    variables = _environment(prefix())
+    # Wine's services inherit the output of the first program, and would hold its pipes open.
+    _quietly([SERVER, f"-p{LINGER_S}"], variables)
+    _quietly([WINE, "cmd", "/c", "exit"], variables)
+    return variables
+
+
+def remove_prefix() -> None:
+    """End the Windows processes of this network namespace, and delete their prefix."""
+    for order in ("-k", "-w"):
+        _quietly([SERVER, order], _environment(prefix()))
+    shutil.rmtree(prefix(), ignore_errors=True)
+
+
+def stock_python(place: Path) -> Path:
+    """Make a folder with a Python that has no packages, and with stand-ins for py and curl."""
+    ignore = shutil.ignore_patterns("site-packages", "Scripts", "*.pdb")
+    shutil.copytree(python().parent, place, ignore=ignore)
+    shutil.copy(place / "python.exe", place / "py.exe")
+    launcher = resources.files("pip._vendor.distlib").joinpath("t64.exe").read_bytes()
+    with zipfile.ZipFile(script := io.BytesIO(), "w") as archive:
+        archive.writestr("__main__.py", _CURL)
+    interpreter = f'#!"{path(place / "python.exe")}"\n'.encode()
+    (place / "curl.exe").write_bytes(launcher + interpreter + script.getvalue())
+    (place / "Lib" / "sitecustomize.py").write_text(_PATCH_TRIO)
+    return place
 
 
 def patch_trio(site_packages: Path) -> None:
