@@ -8,7 +8,7 @@ import click
 
 from p2pfleet.cli.output import Output
 from p2pfleet.config.node_file import load_config
-from p2pfleet.core.errors import usage_error
+from p2pfleet.core.errors import suggest, usage_error
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.node.owner import hosting
 from p2pfleet.node.project import Project
@@ -29,7 +29,7 @@ def visitors_setting(wanted: bool | None, closed: bool) -> dict[str, bool]:
     if wanted and closed:
         raise usage_error(
             "A closed project admits only invited machines, so it cannot take visitors.",
-            "Omit --visitors. A member can pair a browser with 'p2pfleet devices pair'.",
+            suggest("Omit --visitors. A member can pair a browser with '{}'.", "devices pair"),
         )
     return {"visitors": not closed if wanted is None else wanted}
 

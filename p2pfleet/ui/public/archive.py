@@ -18,7 +18,7 @@ from importlib import metadata
 from pathlib import Path
 from typing import Final
 
-from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, suggest
 
 ARCHIVE_FILE: Final = "p2pfleet.zip"
 ARCHIVE_MAX_BYTES: Final = 8 * 2**20
@@ -65,7 +65,7 @@ def pack(package: Path) -> Archive:
     except OSError as error:
         raise P2pfleetError(
             f"This copy of p2pfleet cannot be packed for the page: {error}.",
-            "Install p2pfleet again, or give 'p2pfleet project update' a --source.",
+            suggest("Install p2pfleet again, or give '{}' a --source.", "project update"),
         ) from error
     return Archive(packed.getvalue(), hashlib.sha256(packed.getvalue()).hexdigest())
 

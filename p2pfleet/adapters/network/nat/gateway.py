@@ -65,7 +65,7 @@ class Gateway:
     service: str
     lan_host: str
 
-    def call(self, action: str, **arguments: object) -> dict[str, str]:
+    def invoke(self, action: str, **arguments: object) -> dict[str, str]:
         """Return the results of an action, or raise :class:`NoMapping`. Blocks.
 
         The names of arguments and results are those of UPnP, without their prefix "New".
@@ -88,7 +88,7 @@ class Gateway:
 
     def public_host(self) -> str:
         """Return the router's public IPv4 address, or raise :class:`NoMapping`."""
-        text = self.call("GetExternalIPAddress").get("ExternalIPAddress", "")
+        text = self.invoke("GetExternalIPAddress").get("ExternalIPAddress", "")
         with suppress(ValueError):
             if (found := ipaddress.IPv4Address(text)).is_global and not found.is_multicast:
                 return str(found)
@@ -104,7 +104,10 @@ def find_gateway() -> Gateway:
                 found.append(gateway)
                 with suppress(NoMapping):
                     gateway.public_host()
-                    if gateway.call("GetStatusInfo").get("ConnectionStatus") in ("Connected", "Up"):
+                    if gateway.invoke("GetStatusInfo").get("ConnectionStatus") in (
+                        "Connected",
+                        "Up",
+                    ):
                         return gateway
                     found.insert(0, gateway)
         if found:

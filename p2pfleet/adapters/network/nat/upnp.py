@@ -108,7 +108,7 @@ class Router:
 
     def _call(self, action: str, external: int, **more: object) -> dict[str, str]:
         # Routers need the arguments in the order of the specification.
-        return self._gateway.call(
+        return self._gateway.invoke(
             action, RemoteHost="", ExternalPort=external, Protocol="TCP", **more
         )
 

@@ -36,7 +36,7 @@ class Router:
 
     public_host = Gateway.public_host
 
-    def call(self, action: str, **given: Any) -> dict[str, str]:
+    def invoke(self, action: str, **given: Any) -> dict[str, str]:
         port = given.get("ExternalPort")
         if action == "GetExternalIPAddress":
             return {"ExternalIPAddress": self.public}
