@@ -152,4 +152,5 @@ def test_a_page_that_moves_with_the_node_needs_the_new_link(world: World) -> Non
         assert "ask its owner (b@example.org) for the new link" in said
     world.join(read_project(world.owner.data_dir).link)
     world.met()
-    assert notices(world.member) == []
+    # A connection is listed before its Hello is accepted.
+    wait_until("the notice is gone", lambda: notices(world.member) == [])
