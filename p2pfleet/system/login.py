@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import plistlib
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -179,6 +180,9 @@ class LaunchAgent:
         }
         if apps := responsible_apps():  # whose Local Network permission the agent uses
             agent["AssociatedBundleIdentifiers"] = apps
+        if named := os.environ.get("CHROMIUM"):  # an agent does not get the shell's environment
+            _check_printable(browser := str(Path(shutil.which(named) or named).absolute()))
+            agent["EnvironmentVariables"] = {"CHROMIUM": browser}
         return plistlib.dumps(agent).decode()
 
     def register(self, definition: str) -> None:

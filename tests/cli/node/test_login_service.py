@@ -67,6 +67,20 @@ def test_an_agent_is_installed_and_removed(
     assert "not installed" in invoke("service", "status").stdout
 
 
+def test_an_agent_gets_the_browser_that_the_shell_names(
+    agent: LaunchAgent, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def variables() -> dict[str, str] | None:
+        found = plistlib.loads(agent.definition(Path("python"), []).encode())
+        return found.get("EnvironmentVariables")
+
+    monkeypatch.delenv("CHROMIUM", raising=False)
+    assert variables() is None
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("CHROMIUM", "shells/headless")
+    assert variables() == {"CHROMIUM": str(tmp_path / "shells" / "headless")}
+
+
 def test_what_install_refuses(invoke: Invoke, agent: LaunchAgent, home: Path) -> None:
     assert "needs Linux" in invoke("service", "install", "--system").stderr
     with serving(home):
