@@ -198,6 +198,23 @@ def test_a_releases_job_is_resumed_unless_its_answers_are_wrong(
         publisher.run(draft)
 
 
+def test_a_large_model_has_few_logits_and_a_releases_job_with_it_is_resumed(publisher, monkeypatch):  # noqa: F811
+    request, submitter = request_for(publisher, 20), publisher.submitter
+    request = replace(request, model=publisher.request(decoder("genai")).model)
+    small = publisher.run(submitter.draft, request)
+    monkeypatch.setattr("p2pfleet.jobs.submit.generation.decoder.FEW_LOGITS_BYTES", -1)
+    large = publisher.run(submitter.draft, request)
+    assert set(large.table.needs) - set(small.table.needs) == {"few_logits"}
+    known = {"fingerprint": small.fingerprint, "request": {"name": request.name}}
+
+    async def draft():
+        async with submitter._staging(request) as staged:
+            await submitter._draft(request, *staged, {bytes(32): known})
+
+    with pytest.raises(SameJob):
+        publisher.run(draft)
+
+
 def test_a_row_beyond_what_a_graph_gets_right_has_an_error_with_the_limit(tmp_path):
     folder = write_model(tmp_path / "model", template=None)
     path = write(folder, decoder(), config=PHI)

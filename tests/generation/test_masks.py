@@ -17,6 +17,7 @@ from p2pfleet.adapters.sandbox.inside.model import ModelError
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.wire.generation import UnitDecoding, prompt_bundle
+from p2pfleet.jobs.submit.generation.decoder import FEW_LOGITS_ENTRY
 from p2pfleet.jobs.submit.generation.trial import CHOICES_TOLERANCE
 from p2pfleet.runtime.executor.comparison import verdict
 from p2pfleet.runtime.executor.signature import check_answer
@@ -51,8 +52,11 @@ def test_a_masked_answer_is_the_greedy_one_and_its_sketch_is_of_all_logits(layou
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
-def test_a_model_with_masks_computes_at_most_32_rows_of_logits_in_a_call(layout, monkeypatch):
-    loop = Loop(with_masks(prepared(decoder(layout))), Decoding(80))
+@pytest.mark.parametrize("marked", [with_masks, lambda model: model + FEW_LOGITS_ENTRY])
+def test_a_model_with_masks_or_few_logits_computes_at_most_32_rows_of_them_in_a_call(
+    layout, marked, monkeypatch
+):
+    loop = Loop(marked(prepared(decoder(layout))), Decoding(80))
     reader, rows, prompt = loop.model._texts, [], PROMPTS[0] * 50
     run = reader._run
 

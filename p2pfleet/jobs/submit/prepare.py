@@ -61,7 +61,7 @@ from p2pfleet.jobs.submit.effort import effort_of, too_little
 from p2pfleet.jobs.submit.fingerprint import SameJob
 from p2pfleet.jobs.submit.fitting_bench import DEFAULT_NODE, FittingBench, SpareBench
 from p2pfleet.jobs.submit.generation import trial as generation
-from p2pfleet.jobs.submit.generation.decoder import store_decoder
+from p2pfleet.jobs.submit.generation.decoder import FEW_LOGITS_ENTRY, store_decoder, with_few_logits
 from p2pfleet.jobs.submit.generation.long_texts import needs_of, repaired
 from p2pfleet.jobs.submit.items import (
     InputFiles,
@@ -402,6 +402,8 @@ async def _read_model(
             with os_errors_explained(Path(request.masks)):
                 masks = await trio.Path(request.masks).read_text("ascii", "replace")
             model = model._replace(data=model.data + metadata(MASKS_KEY, masks))
+        elif drafts:
+            model = model._replace(data=with_few_logits(model.data, model.weights))
     else:
         data = await trio.to_thread.run_sync(job.packs.read, stored.retried.manifest.model)
         model = _Model(data, options_of(stored.table).weights)
@@ -559,8 +561,8 @@ def _find_same(
     files: InputFiles, request: SubmitRequest, model: _Model, unfinished: Mapping[str, JobId]
 ) -> None:
     """Raise :class:`SameJob` before anything is packed: other batches would take room again."""
-    # Releases up to 0.3.0 wrote no trailer.
-    cids = [cid_of(model.data), cid_of(without_trailer(model.data))]
+    # Releases up to 0.3.0 wrote no trailer, and did not declare few logits.
+    cids = [cid_of(model.data), cid_of(without_trailer(model.data.removesuffix(FEW_LOGITS_ENTRY)))]
     if request.decoding is None or model.unrepaired is None:
         deque(files.read(), maxlen=0)
     else:

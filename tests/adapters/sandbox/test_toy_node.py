@@ -105,7 +105,8 @@ def test_doctor_names_the_back_end_and_what_it_lacks(
 
 def test_the_native_back_ends_offer_what_the_releases_offer() -> None:
     released = ("batches", "drafts", "full_optimization", "generation", "many_tensors", "weights")
-    released += ("unit_decoding", "prompt_batches", "masks", "long_rope")  # three are after 0.3.0
+    released += ("unit_decoding",)
+    released += ("prompt_batches", "masks", "long_rope", "few_logits")  # after 0.3.0
     own = class_need(bytes(32))
     for backend in selector.BACKENDS:
         report = SandboxReport(Capability("A", bytes(32), "1.32.0"), (), "", "", backend)

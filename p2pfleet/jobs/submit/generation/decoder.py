@@ -1,11 +1,11 @@
 """Prepare a text decoder for a job with drafts (``protocol/generation.md``, *Prepared models*).
 
-Volunteers of release 0.2.0 run the prepared model like any other.
+Volunteers of release 0.2.0 run the prepared model like any other, unless it has few logits.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import numpy as np
@@ -26,6 +26,7 @@ from p2pfleet.adapters.models.protobuf import nested, text
 from p2pfleet.adapters.sandbox.inside import onnx_writer
 from p2pfleet.adapters.sandbox.inside.admission import Refusal
 from p2pfleet.adapters.sandbox.inside.generation.names import (
+    FEW_LOGITS,
     GROUPING,
     LOGITS_FROM,
     PADDED,
@@ -40,6 +41,9 @@ from p2pfleet.core.model.job import WeightBlob
 from p2pfleet.jobs.submit.generation.long_texts import repaired
 from p2pfleet.jobs.submit.generation.repeated_heads import stack_query_heads
 
+FEW_LOGITS_ENTRY = metadata(FEW_LOGITS, "1")
+FEW_LOGITS_BYTES = 3 * 2**29
+"""Larger weights fit no default volunteer of 0.2.0 or 0.3.0, so the need excludes few."""
 _OPSET_IMPORT = 8
 _AFTER_HEAD = ("Cast", "Identity")
 _TILED_HEAD = "p2pfleet/head_input"
@@ -65,6 +69,12 @@ def store_decoder(
     except (_Quantised, Refusal):  # the sandbox explains a refusal
         model, weights, notes = store_model(path, keep)
     return repaired(model, path).model if repair else model, weights, notes
+
+
+def with_few_logits(model: bytes, weights: Sequence[WeightBlob]) -> bytes:
+    """Declare of a large prepared model that volunteers skip its unused logits, to save memory."""
+    large = sum(blob.length for blob in weights) > FEW_LOGITS_BYTES
+    return model + FEW_LOGITS_ENTRY if large and LOGITS_FROM.encode() in model else model
 
 
 def _refuse_quantised(editor: GraphEditor) -> None:

@@ -83,6 +83,7 @@ def test_a_volunteer_offers_its_limits_and_what_it_accepts() -> None:
     assert answer(volunteer(accepts=accepted_needs(False))).accepts == (
         "batches",
         "drafts",
+        "few_logits",
         "full_optimization",
         "generation",
         "long_rope",

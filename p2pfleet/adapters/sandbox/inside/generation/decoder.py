@@ -18,6 +18,7 @@ from .layout import Layout
 from .loop import Reader
 from .mask_format import MASKS_KEY
 from .masks import read_masks, sequences
+from .names import FEW_LOGITS
 from .sampling import SKETCH_COLUMNS, Sampling
 
 INPUTS = (
@@ -59,7 +60,7 @@ class Decoder(Model):
         session = self._session
         metadata = session.get_modelmeta().custom_metadata_map
         self._masks = read_masks(metadata.get(MASKS_KEY, ""))
-        self.needs += ("masks",) * bool(self._masks)
+        self.needs += ("masks",) * bool(self._masks) + ("few_logits",) * (FEW_LOGITS in metadata)
         self._layout = Layout(
             self.inputs,
             self.outputs,
@@ -67,7 +68,7 @@ class Decoder(Model):
             metadata,
             [one.name for one in session.get_overridable_initializers()],
         )
-        self._texts = Reader(session.run, self._layout, bool(self._masks))
+        self._texts = Reader(session.run, self._layout, bool(self._masks) or FEW_LOGITS in metadata)
         free = terms.memory_bytes - 3 * terms.model_bytes - self._packed_bytes
         free -= sum(mask.classes.nbytes + mask.moves.nbytes for mask in self._masks)
         self.group = Group(session, self._layout, self._texts, free, terms.cpu_ms)

@@ -17,9 +17,10 @@ Run = Callable[[list[str], dict[str, Array]], list[Array]]
 
 CHUNK_TOKENS = 256
 """Positions in one call of the model, which may return a row of logits for each."""
-MASKED_LOGITS_ROWS = 32
-"""The most rows of logits from one call of a prepared model with masks. A whole chunk of them takes
-up to a gigabyte in every slot; other jobs allow for that, since older volunteers compute them."""
+FEW_LOGITS_ROWS = 32
+"""The most rows of logits from one call of a prepared model that is large or has masks. A whole
+chunk of them takes up to a gigabyte in every slot; other jobs allow for that, since older
+volunteers compute them."""
 
 
 class Reader:
@@ -30,8 +31,8 @@ class Reader:
         long: Whether it was computed with the rotary factors for long texts.
     """
 
-    def __init__(self, run: Run, layout: Layout, masked: bool = False) -> None:
-        self._few_logits = masked and layout.prepared
+    def __init__(self, run: Run, layout: Layout, few_logits: bool = False) -> None:
+        self._few_logits = few_logits and layout.prepared
         self.past = [one.empty for one in layout.caches]
         self.long = False
         self._text: list[int] = []
@@ -87,7 +88,7 @@ class Reader:
     def _rows(self, tokens: Sequence[int], wanted: int, fast: bool) -> Iterator[Array]:
         """Append ``tokens`` to the cache, and yield the logits after the last ``wanted``."""
         end, first = 0, len(tokens) - wanted
-        rows = MASKED_LOGITS_ROWS if self._few_logits else CHUNK_TOKENS
+        rows = FEW_LOGITS_ROWS if self._few_logits else CHUNK_TOKENS
         while (start := end) < len(tokens):
             end = min(len(tokens), start + CHUNK_TOKENS, max(start, first) + rows)
             chunk, count = tokens[start:end], end - max(start, first)
