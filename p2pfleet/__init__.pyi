@@ -41,6 +41,9 @@ from p2pfleet.api import (
     Round as Round,
 )
 from p2pfleet.api import (
+    Segment as Segment,
+)
+from p2pfleet.api import (
     Terms as Terms,
 )
 from p2pfleet.api import (

@@ -19,6 +19,8 @@ PACKAGES = {
         "PIL": "pillow",
         "pip": "pip",
         "pyarrow": "pyarrow",
+        "soundfile": "soundfile",
+        "soxr": "soxr",
         "tokenizers": "tokenizers",
     },
     "sklearn": {"sklearn": "scikit-learn", "skl2onnx": "skl2onnx"},

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from p2pfleet.api.fit import fit_here
     from p2pfleet.api.job import JobWarning, Progress, TrioJob, UnitResult
     from p2pfleet.api.pending import MapFutures
-    from p2pfleet.api.tasks import Classification
+    from p2pfleet.api.tasks import Classification, Segment
     from p2pfleet.api.terms import Terms
     from p2pfleet.api.trio_client import Job, TrioClient, open_client
     from p2pfleet.core.errors import P2pfleetError
@@ -38,6 +38,7 @@ __all__ = [
     "Progress",
     "PublishedJob",
     "Round",
+    "Segment",
     "Terms",
     "TrioClient",
     "TrioJob",
@@ -53,7 +54,7 @@ _MODULES = {
     ".fit": ("fit_here",),
     ".job": ("JobWarning", "Progress", "TrioJob", "UnitResult"),
     ".pending": ("MapFutures",),
-    ".tasks": ("Classification",),
+    ".tasks": ("Classification", "Segment"),
     ".completions": ("Completion",),
     ".terms": ("Terms",),
     ".errors": ("UnitFailed",),

@@ -35,7 +35,7 @@ from p2pfleet.api.fit import TrainStep, Volunteers, step_of
 from p2pfleet.api.job import JobWarning, Progress, TrioJob, UnitResult
 from p2pfleet.api.local import local_client
 from p2pfleet.api.pending import MapCall, MapFutures, PendingUnit
-from p2pfleet.api.tasks import Classification, Status, TaskRows
+from p2pfleet.api.tasks import Classification, Segment, Status, TaskRows
 from p2pfleet.api.terms import Terms
 from p2pfleet.api.trio_client import Items, Job, KnownModel, TrioClient, open_client
 from p2pfleet.core.errors import P2pfleetError, for_caller
@@ -49,6 +49,7 @@ from p2pfleet.jobs.tasks.classify import Classify
 from p2pfleet.jobs.tasks.embed import Embed
 from p2pfleet.jobs.tasks.generate import Generate
 from p2pfleet.jobs.tasks.rerank import Rerank
+from p2pfleet.jobs.tasks.transcribe import Transcribe
 from p2pfleet.ports.sandbox import ModelSignature
 from p2pfleet.training import ADAM, Fitted, Optimizer, Plan, Round, fit
 
@@ -344,6 +345,9 @@ class Client:
         chunk: bool = False,
         fast_decode: bool = False,
         pixel_range: str | tuple[float, float] | None = None,
+        window: float | None = None,
+        overlap: float = 0,
+        rate: int | None = None,
         sheet: str | None = None,
         header: int | str | None = None,
         install_converter: bool = False,
@@ -359,7 +363,7 @@ class Client:
             model: An ONNX file, a model folder, or ``"hf:org/name"``.
             texts: Strings, a DataFrame or Arrow table, or the path of a table or of a folder of
                 ``.txt`` files. Texts longer than the model's limit are truncated, with a warning.
-                A picture encoder takes pictures, as :meth:`classify` does.
+                Other encoders take pictures or sound, as :meth:`classify` does.
             column: A table's column of texts. The default is the only plausible one.
             normalize: Scale each vector to unit length. The default follows the model.
             max_tokens: Truncate texts to this many tokens instead of the model's limit.
@@ -369,6 +373,9 @@ class Client:
             chunk: Embed each chunk of a long text instead of truncating it.
             fast_decode: Decode large JPEG files at a reduced size, which changes results slightly.
             pixel_range: Black and white in pictures of over 8 bits, or ``"each"``.
+            window: For sound, the seconds that the model hears at once; by default the model's.
+            overlap: Seconds that consecutive windows share.
+            rate: The model's sample rate, if it states none.
             sheet: The sheet of an Excel workbook.
             header: A table's header line from 1, ``"1-2"`` or ``"none"``.
             install_converter: Agree to install the converter, to convert or check the model.
@@ -380,7 +387,8 @@ class Client:
             A float32 array of shape ``[len(texts), dimensions]``, in input order. A text that is
             empty or whose unit failed has a row of NaN, and a :class:`JobWarning` is issued.
             With ``chunk``, a structured array with one record per chunk: its ``embedding`` is that
-            of ``texts[document][start:end]``.
+            of ``texts[document][start:end]``. Likewise for each window of sound, with its ``file``,
+            and times in seconds.
 
         Raises:
             UnitFailed: Volunteers could compute none of the texts.
@@ -390,7 +398,7 @@ class Client:
         with _in_python():
             task = Embed(
                 column, normalize, max_tokens, pooling, prefix, chunk, fast_decode, prompt_name,
-                pixel_range,
+                pixel_range, window, overlap, rate,
             )  # fmt: skip
             source = TaskSource(model, texts, sheet, install_converter, header=header)
             return self._run_task(task, source, progress, on_bound, terms).embeddings(chunk)
@@ -401,7 +409,7 @@ class Client:
         items: Items,
         *,
         column: str | None = None,
-        top: int = 1,
+        top: int | None = None,
         max_tokens: int | None = None,
         labels: str | Sequence[str] | None = None,
         template: str | None = None,
@@ -410,6 +418,10 @@ class Client:
         chunk: bool = False,
         fast_decode: bool = False,
         pixel_range: str | tuple[float, float] | None = None,
+        window: float | None = None,
+        overlap: float = 0,
+        rate: int | None = None,
+        min_score: float | None = None,
         sheet: str | None = None,
         header: int | str | None = None,
         install_converter: bool = False,
@@ -425,18 +437,23 @@ class Client:
             model: An ONNX file, a model folder, or ``"hf:org/name"``.
             items: Texts, or pictures as paths, PIL images or arrays ``[height, width, channels]``;
                 a DataFrame or Arrow table; or the path of a table, a folder or a picture. Tuples
-                of two texts are pairs.
+                of two texts are pairs. Recordings are given as for :meth:`transcribe`.
             column: A table's column of texts or picture paths. The default is the only plausible
                 one.
-            top: Number of labels per item.
+            top: Number of labels per item. The default is one, or all that reach ``min_score``.
             max_tokens: Truncate texts to this many tokens instead of the model's limit.
-            labels: Your own labels, for zero-shot classification with an entailment model.
+            labels: Your own labels, for zero-shot classification with an entailment model. For
+                sound, the names of the model's classes, or a file that has one per line.
             template: The hypothesis for each label. The default is ``"This example is {}."``.
             multi_label: Score each of ``labels`` independently of the others.
             pair: A table's column of second texts, for a model that takes pairs.
             chunk: Give a result for each chunk of a long text instead of truncating it.
             fast_decode: Decode large JPEG files at a reduced size, which changes results slightly.
             pixel_range: Black and white in pictures of over 8 bits, or ``"each"``.
+            window: For sound, the seconds that the model hears at once; by default the model's.
+            overlap: Seconds that consecutive windows share.
+            rate: The model's sample rate, if it states none.
+            min_score: For sound, the lowest score of a detection.
             sheet: The sheet of an Excel workbook.
             header: A table's header line from 1, ``"1-2"`` or ``"none"``.
             install_converter: Agree to install the converter, to convert or check the model.
@@ -446,7 +463,8 @@ class Client:
 
         Returns:
             One :class:`Classification` per item, in input order. An item that cannot be read or
-            whose unit failed has an ``error``, and a :class:`JobWarning` is issued.
+            whose unit failed has an ``error``, and a :class:`JobWarning` is issued. For sound, one
+            per detection.
 
         Raises:
             UnitFailed: Volunteers could compute none of the items.
@@ -456,10 +474,64 @@ class Client:
         with _in_python():
             task = Classify(
                 column, top, max_tokens, labels, template, multi_label, pair, chunk, fast_decode,
-                pixel_range,
+                pixel_range, window, overlap, rate, min_score,
             )  # fmt: skip
             source = TaskSource(model, items, sheet, install_converter, header=header)
             return self._run_task(task, source, progress, on_bound, terms).classifications(chunk)
+
+    def transcribe(
+        self,
+        model: str | os.PathLike[str],
+        recordings: Items,
+        *,
+        column: str | None = None,
+        language: str | None = None,
+        translate: bool = False,
+        subtitles: str | None = None,
+        subtitles_dir: str | os.PathLike[str] = "subtitles",
+        vad: bool = True,
+        sheet: str | None = None,
+        header: int | str | None = None,
+        install_converter: bool = False,
+        progress: bool | None = None,
+        on_bound: Callable[[ErrorBound], object] | None = None,
+        **terms: Unpack[Terms],
+    ) -> list[Segment]:
+        """Write down the speech in each recording with Whisper, on the volunteer network.
+
+        After an interruption, the same call continues the same job.
+
+        Args:
+            model: A model folder, or ``"hf:org/name"``.
+            recordings: Paths of sound files or videos, a DataFrame or Arrow table, or the path of
+                a table, a folder or a file.
+            column: A table's column of paths. The default is the only plausible one.
+            language: Its code or English name. The default detects it in each window.
+            translate: Write English, whatever the language.
+            subtitles: ``"srt"`` or ``"vtt"``, to also write a file for each recording.
+            subtitles_dir: The folder for those.
+            vad: Send only what seems to be speech.
+            sheet: The sheet of an Excel workbook.
+            header: A table's header line from 1, ``"1-2"`` or ``"none"``.
+            install_converter: Agree to install the converter, to convert the model.
+            progress: Show progress on standard error. The default does in terminals and notebooks.
+            on_bound: Called once with the results' :class:`ErrorBound`, before they are returned.
+            **terms: :class:`Terms` that override the client's defaults.
+
+        Returns:
+            Each :class:`Segment`, in input order. A file that is damaged or has no speech gives
+            one with an ``error``, and a :class:`JobWarning` is issued.
+
+        Raises:
+            UnitFailed: Volunteers could compute nothing.
+            P2pfleetError: The model is not Whisper, no recording has speech, or no volunteer
+                joined in time.
+        """
+        with _in_python():
+            task = Transcribe(column, language, translate, subtitles, vad)
+            source = TaskSource(model, recordings, sheet, install_converter, header=header)
+            rows = self._run_task(task, source, progress, on_bound, terms)
+            return rows.segments(subtitles, subtitles_dir)
 
     def rerank(
         self,

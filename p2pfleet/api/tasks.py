@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import logging
+import os
 import sys
 import time
+import warnings
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, aclosing, closing, suppress
@@ -17,10 +19,11 @@ import trio
 
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.adapters.inputs.reading import Refused
+from p2pfleet.adapters.inputs.row_index import ROW_ERROR, ResultColumns
 from p2pfleet.adapters.outputs.output_spool import OutputSpools
 from p2pfleet.adapters.outputs.result_rows import FILE, NONE, JobInputs, Join
 from p2pfleet.api.errors import UnitFailed
-from p2pfleet.api.job import Progress, TrioJob, UnitResult
+from p2pfleet.api.job import JobWarning, Progress, TrioJob, UnitResult
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.parts.preparation import Preparation
 from p2pfleet.jobs.results.error_bound import ErrorBound, JobPart, error_bound_of
@@ -31,6 +34,8 @@ from p2pfleet.jobs.results.token_rate import TokenRate
 from p2pfleet.jobs.tasks import PreparedTask
 from p2pfleet.jobs.tasks.chunking import DOCUMENT, END, START
 from p2pfleet.jobs.tasks.openai_batch import CUSTOM_ID, PROMPT_TOKENS
+from p2pfleet.jobs.tasks.sound import windows
+from p2pfleet.jobs.tasks.transcribe.subtitles import write_subtitles
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.runtime.replies.jobs import JOB, SubmitReply
 
@@ -42,16 +47,16 @@ _SPAN = (DOCUMENT, START, END)
 
 @dataclass(frozen=True, slots=True)
 class Classification:
-    """The most probable labels of one text or picture.
+    """The most probable labels of one text or picture, or one detection in a recording.
 
     Attributes:
         labels: The labels, best first; empty if the row has no result.
         scores: The probability of each label.
         error: Why the row has no result; otherwise ``None``.
         file: The file's name, if the input was a folder or a list of ``Path`` objects.
-        document: With ``chunk=True``, the index of the text in the input.
-        start: The offset of the chunk's first character in that text.
-        end: The offset after its last character.
+        document: With ``chunk=True`` or sound, the index of the text or recording in the input.
+        start: The offset of the chunk's first character in that text; for sound, in seconds.
+        end: The offset after its last character, or the window's end.
     """
 
     labels: tuple[str, ...]
@@ -59,8 +64,8 @@ class Classification:
     error: str | None = None
     file: str | None = None
     document: int | None = None
-    start: int | None = None
-    end: int | None = None
+    start: Any = None
+    end: Any = None
 
     @property
     def label(self) -> str | None:
@@ -71,6 +76,33 @@ class Classification:
     def score(self) -> float | None:
         """The probability of the best label, or ``None`` if the row has no result."""
         return self.scores[0] if self.scores else None
+
+
+@dataclass(frozen=True, slots=True)
+class Segment:
+    """A timed part of a transcript.
+
+    Attributes:
+        document: The index of the recording in the input.
+        file: Its name.
+        start: Seconds from the beginning of the recording.
+        end: Likewise; ``None`` in the row of a file that cannot be used from ``start`` on.
+        language: The code of the spoken language.
+        text: What is said; ``None`` with a ``flag`` or an ``error``.
+        flag: ``"no speech"``, ``"repetition"`` or ``"unfinished"``.
+        flagged_text: What the model wrote there.
+        error: Why speech may be missing here.
+    """
+
+    document: int
+    file: str
+    start: float
+    end: float | None
+    language: str | None
+    text: str | None
+    flag: str | None
+    flagged_text: str | None
+    error: str | None
 
 
 class Status:
@@ -134,6 +166,7 @@ class TaskRows:
         self._errors: list[str | None] = []  # by row
         self._inputs: dict[str, list[Any]] = {}
         self._values: list[tuple[list[int], Any]] = []
+        self._split: list[ResultColumns] = []  # of a task for sound
 
     def close(self) -> None:
         """Stop preparing, and delete the task's files. Blocks."""
@@ -237,7 +270,9 @@ class TaskRows:
             return f"the job ended early: {progress.reason or f'it is {progress.state}'}"
 
         # The columns of generated text also say which answers cannot be used.
-        raw = self._task if self._task.whole else replace(self._task, columns=lambda values: {})
+        raw = self._task
+        if not (raw.whole or raw.splits):
+            raw = replace(raw, columns=lambda values: {})
         job = JobInputs(progress.units, (), error_of, self._index, raw, self._reasons, self._later)
         outputs = spools.finish()
         try:
@@ -250,11 +285,17 @@ class TaskRows:
                 "Check that the model and its config.json belong together.",
             ) from refused
         self._states = {item: state for item, state in self._states.items() if join.done[item]}
+        self._rows.update(dict(enumerate(join.sent.tolist())))
         lost: list[int] = []
         for rows in join.batches():
-            assert rows.numbers[0] == len(self._errors), "every item is in the row index"
+            first = len(self._errors)
             self._errors += rows.errors
-            self._rows.update(rows.items.tolist())
+            if raw.splits:
+                self._split.append(rows.values)
+                sent = np.flatnonzero(rows.items != NONE).tolist()
+                lost += [first + at for at in sent if rows.errors[at]]
+                continue
+            assert rows.numbers[0] == first, "every item is in the row index"
             answered = rows.numbers[join.done[rows.items]]
             self._values.append((answered.tolist(), rows.values))
             for row in () if raw.whole else answered[~np.isfinite(rows.values).all(axis=1)]:
@@ -270,6 +311,23 @@ class TaskRows:
     def _input(self, name: str, row: int) -> Any:
         return self._inputs[name][row] if name in self._inputs else None
 
+    def _timed(self, *names: str) -> list[tuple[Any, ...]]:
+        """Return each row's recording, file, start and end, and its columns ``names``."""
+        names = (windows.RECORDING, windows.NAME, windows.START, windows.END, *names)
+        parts = ([batch[name] for name in names] for batch in self._split)
+        lists = ([one if isinstance(one, list) else one.tolist() for one in part] for part in parts)
+        return [row for part in lists for row in zip(*part, strict=True)]
+
+    def segments(self, subtitles: str | None, folder: str | os.PathLike[str]) -> list[Segment]:
+        """Return a transcript, and write its ``subtitles`` into ``folder`` if any are asked for."""
+        names = "language", "text", "flag", "flagged_text", ROW_ERROR
+        if subtitles:
+            try:
+                write_subtitles(subtitles, Path(folder), self._split)
+            except OSError as error:  # the transcript is not lost for that
+                warnings.warn(f"The subtitles cannot be written: {error}", JobWarning, stacklevel=3)
+        return [Segment(*row) for row in self._timed(*names)]
+
     def vectors(self) -> Array:
         """Return float32 [rows, dimensions], with NaN in the rows that have no result."""
         found = np.full((len(self._errors), self._values[0][1].shape[1]), np.nan, np.float32)
@@ -278,7 +336,13 @@ class TaskRows:
         return found
 
     def embeddings(self, chunk: bool = False) -> Array:
-        """Return the vectors; with ``chunk``, as records that also say where each chunk is."""
+        """Return the vectors; with ``chunk`` or sound, as records that say where each is from."""
+        if self._task.splits:
+            vectors = np.concatenate([np.asarray(one["embedding"]) for one in self._split])
+            places = self._timed()
+            form = [("document", "i8"), ("file", f"U{max(len(one[1]) for one in places)}")]
+            form += [("start", "f8"), ("end", "f8"), ("embedding", f"({vectors.shape[1]},)f4")]
+            return np.array([(*one, row) for one, row in zip(places, vectors, strict=True)], form)
         vectors = self.vectors()
         if not chunk:
             return vectors
@@ -290,7 +354,14 @@ class TaskRows:
         return found
 
     def classifications(self, chunk: bool = False) -> list[Classification]:
-        """Return one result per row."""
+        """Return one result per row; for sound, one per detection."""
+        if self._task.splits:
+            return [
+                Classification(
+                    (label,) * (not error), (score,) * (not error), error, file, at, *span
+                )
+                for at, file, *span, label, score, error in self._timed("label", "score", ROW_ERROR)
+            ]
         best: dict[int, tuple[Any, Any]] = {}
         for rows, values in self._values:
             columns = self._task.columns(values).items()

@@ -36,7 +36,7 @@ from p2pfleet.api.files import Arrays, Files, Model, named
 from p2pfleet.api.job import JobWarning, TrioJob
 from p2pfleet.api.link import EmbeddedLink, open_link
 from p2pfleet.api.pending import Outputs, PendingUnit
-from p2pfleet.api.tasks import Classification, Status, TaskRows
+from p2pfleet.api.tasks import Classification, Segment, Status, TaskRows
 from p2pfleet.api.terms import Terms
 from p2pfleet.core.errors import P2pfleetError, for_caller, usage_error
 from p2pfleet.jobs.convert import Converter
@@ -53,6 +53,7 @@ from p2pfleet.jobs.tasks.classify import Classify
 from p2pfleet.jobs.tasks.embed import Embed
 from p2pfleet.jobs.tasks.generate import Generate
 from p2pfleet.jobs.tasks.rerank import Rerank
+from p2pfleet.jobs.tasks.transcribe import Transcribe
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.control import ControlMethod, Link
 from p2pfleet.ports.sandbox import ModelSignature
@@ -278,6 +279,9 @@ class TrioClient:
         chunk: bool = False,
         fast_decode: bool = False,
         pixel_range: str | tuple[float, float] | None = None,
+        window: float | None = None,
+        overlap: float = 0,
+        rate: int | None = None,
         sheet: str | None = None,
         header: int | str | None = None,
         install_converter: bool = False,
@@ -288,7 +292,7 @@ class TrioClient:
         """Compute one embedding per text or picture, exactly like :meth:`Client.embed`."""
         task = Embed(
             column, normalize, max_tokens, pooling, prefix, chunk, fast_decode, prompt_name,
-            pixel_range,
+            pixel_range, window, overlap, rate,
         )  # fmt: skip
         source = TaskSource(model, texts, sheet, install_converter, header=header)
         return (await self._run_task(task, source, progress, on_bound, terms)).embeddings(chunk)
@@ -299,7 +303,7 @@ class TrioClient:
         items: Items,
         *,
         column: str | None = None,
-        top: int = 1,
+        top: int | None = None,
         max_tokens: int | None = None,
         labels: str | Sequence[str] | None = None,
         template: str | None = None,
@@ -308,6 +312,10 @@ class TrioClient:
         chunk: bool = False,
         fast_decode: bool = False,
         pixel_range: str | tuple[float, float] | None = None,
+        window: float | None = None,
+        overlap: float = 0,
+        rate: int | None = None,
+        min_score: float | None = None,
         sheet: str | None = None,
         header: int | str | None = None,
         install_converter: bool = False,
@@ -318,12 +326,36 @@ class TrioClient:
         """Find the labels of each text or picture, exactly like :meth:`Client.classify`."""
         task = Classify(
             column, top, max_tokens, labels, template, multi_label, pair, chunk, fast_decode,
-            pixel_range,
+            pixel_range, window, overlap, rate, min_score,
         )  # fmt: skip
         source = TaskSource(model, items, sheet, install_converter, header=header)
         return (await self._run_task(task, source, progress, on_bound, terms)).classifications(
             chunk
         )
+
+    async def transcribe(
+        self,
+        model: str | os.PathLike[str],
+        recordings: Items,
+        *,
+        column: str | None = None,
+        language: str | None = None,
+        translate: bool = False,
+        subtitles: str | None = None,
+        subtitles_dir: str | os.PathLike[str] = "subtitles",
+        vad: bool = True,
+        sheet: str | None = None,
+        header: int | str | None = None,
+        install_converter: bool = False,
+        progress: bool | None = None,
+        on_bound: Callable[[ErrorBound], object] | None = None,
+        **terms: Unpack[Terms],
+    ) -> list[Segment]:
+        """Write down the speech in each recording, exactly like :meth:`Client.transcribe`."""
+        task = Transcribe(column, language, translate, subtitles, vad)
+        source = TaskSource(model, recordings, sheet, install_converter, header=header)
+        rows = await self._run_task(task, source, progress, on_bound, terms)
+        return await trio.to_thread.run_sync(rows.segments, subtitles, subtitles_dir)
 
     async def rerank(
         self,

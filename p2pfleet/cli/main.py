@@ -94,8 +94,12 @@ _GROUPS = {
             "dev.demo:demo",
             "Classify 1797 handwritten digits on a local network with one lying volunteer.",
         ),
-        "embed": ("tasks.embed:embed", "Compute a vector for each text or picture in INPUTS."),
-        "classify": ("tasks.classify:classify", "Label each picture or text in INPUTS."),
+        "embed": (
+            "tasks.embed:embed",
+            "Compute a vector for each text, picture or sound in INPUTS.",
+        ),
+        "classify": ("tasks.classify:classify", "Label each picture, text or sound in INPUTS."),
+        "transcribe": ("tasks.transcribe:transcribe", "Write down the speech in INPUTS."),
         "rerank": ("tasks.rerank:rerank", "Score each pair of a query and a passage in INPUTS."),
         "generate": (
             "tasks.generate:generate",

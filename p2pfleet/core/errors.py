@@ -162,6 +162,8 @@ def option(name: str, value: object = None) -> str:
     if uses_keywords():
         return name if value is None else f"{name}={value!r}"
     flag = "--window" if name == "window_s" else "--" + name.replace("_", "-")
+    if value is False:
+        return f"--no-{flag[2:]}"
     return flag if value is None or value is True else f"{flag} {shlex.quote(str(value))}"
 
 

@@ -36,6 +36,11 @@ ROW_DATA = "p2pfleet.data"
 ROW_ERROR = "p2pfleet.error"
 """A column of texts in a task's results: why a row's output, though checked, is no answer."""
 
+ROW_SOURCE = "p2pfleet.source"
+"""A column of a task that ``splits``: which of the given rows each row of results comes from."""
+HIDDEN = "p2pfleet."
+"""Files do not show the results whose names begin so."""
+
 ResultColumns = dict[str, Array | list[str | None]]
 """Columns by name, with one entry for each row: a list of texts, or an array of numbers, which is
 masked if some rows can lack one."""
@@ -67,7 +72,11 @@ class TaskResults:
             Returns why that output is malformed, or an empty string.
         json_lines: Yields the lines of a JSONL file, in place of the rows. It takes the rows, each
             with its ``ROW_DATA``, and the Unix time at which the job was published.
-        second: With ``fault``, another output that ``columns`` gets if the job has it.
+        second: With ``fault`` or ``splits``, another output that ``columns`` gets if there is one.
+        splits: A row gives any number of rows of results. ``columns`` then gets a
+            :class:`WithData` for every row, with an empty value if it has no result.
+        beside: Writes further files for the results file at a path, from the batches of
+            ``columns``. Returns where they are, by a word for them.
     """
 
     output: str
@@ -76,6 +85,8 @@ class TaskResults:
     fault: Callable[[Array], str] | None = None
     json_lines: Callable[[Iterable[Mapping[str, Any]], int], Iterable[object]] | None = None
     second: str = ""
+    splits: bool = False
+    beside: Callable[[Path, Iterable[ResultColumns]], Mapping[str, Path]] | None = None
 
     @property
     def whole(self) -> bool:
@@ -94,6 +105,16 @@ def printable(text: str) -> str:
         return text.encode("utf-8", "surrogateescape").decode("utf-8", "backslashreplace")
     except UnicodeEncodeError:
         return text.encode("utf-8", "backslashreplace").decode()
+
+
+def taken(column: pa.Array, rows: Sequence[int] | Array) -> pa.Array:
+    """Return the ``rows`` of a column of any type. Arrow's ``take`` lacks some, such as views."""
+    import pyarrow as pa
+
+    try:
+        return column.take(pa.array(rows, pa.int64()))
+    except pa.ArrowNotImplementedError:
+        return pa.concat_arrays([column.slice(0, 0), *(column.slice(at, 1) for at in rows)])
 
 
 class RowIndexWriter:

@@ -39,6 +39,7 @@ _COMPANIONS = frozenset((
     "processor_config.json", "sentence_bert_config.json", "special_tokens_map.json",
     "tokenizer.json", "tokenizer_config.json", "vocab.txt",
     "chat_template.jinja", "genai_config.json", "generation_config.json", "conversion.json",
+    "labels.txt", "whisper.json", "vad.onnx",
 ))  # fmt: skip
 _MODULE_FILE = re.compile(
     r"\d+_\w+/config\.json|\d+_Dense/model\.safetensors|(\d+_\w+/)?sentence_[\w-]+_config\.json"

@@ -7,7 +7,7 @@ import stat
 from collections.abc import Sequence
 from pathlib import Path
 
-from p2pfleet.adapters.models.editor import Edit, GraphEditor
+from p2pfleet.adapters.models.editor import Edit, GraphEditor, metadata
 from p2pfleet.adapters.models.protobuf import BadMessage, FileRange, Piece, size_of
 from p2pfleet.adapters.models.side_files import SideFiles, Weights
 from p2pfleet.adapters.models.tied_embeddings import gather_before_transpose
@@ -20,6 +20,7 @@ MAX_MODEL_BYTES = 2 * 2**30
 MAX_FOLDED_BYTES = MAX_MODEL_BYTES - 2**20
 """Larger models keep their weights outside. The margin is for the nodes that tasks add."""
 MAX_FOLDED_DECODER_BYTES = 32 * 2**20
+SEPARATE_WEIGHTS = metadata("p2pfleet.separate_weights", "1")
 MAX_WEIGHTS_BYTES = MAX_WEIGHT_BLOBS * MAX_WEIGHT_BLOB_BYTES
 
 _CHUNK_BYTES = 2**22
@@ -54,8 +55,8 @@ def read_parts(
     Args:
         fold: Refuse such a model instead.
         decoder: Further edits for a text decoder.
-        separate: Leave the weights of any but a small decoder outside. Children then load it
-            without two further copies.
+        separate: Leave the weights outside for any but a small decoder, and for a model with the
+            entry ``SEPARATE_WEIGHTS``. Children then load it without two further copies.
 
     Returns:
         The model, where its weights are if it does not hold them, and the notes.
@@ -73,6 +74,7 @@ def read_parts(
             notes += edit(editor) or ()
             changed = _join(path, editor.pieces()) if editor.changed else changed
         pieces = side_files.fold(changed)
+        separate = separate and bool(decoder or (side_files.used and SEPARATE_WEIGHTS in data))
         most = min(MAX_FOLDED_BYTES, MAX_FOLDED_DECODER_BYTES) if separate else MAX_FOLDED_BYTES
         if not fold and (side_files.used or decoder) and sum(map(size_of, pieces)) > most:
             pieces, weights = side_files.lay_out(changed)

@@ -210,8 +210,9 @@ class _Arrays:
         join = self._join
         if self._text:
             self._input_types = {name: self._input_type(name) for name in join.inputs}
-        for rows in join.batches():
-            failed = np.array([error is not None for error in rows.errors])
+        first = [join.no_rows()] if join.task and join.task.splits else []
+        for rows in chain(first, join.batches()):
+            failed = np.array([error is not None for error in rows.errors], bool)
             if join.task is not None:
                 self._add_results(rows)
                 self._texts(self._own, ERROR, rows.errors)

@@ -77,11 +77,14 @@ def write_joined(
             with io.BufferedWriter(_CheckedFile(part, check)) as stream:
                 _write(stream, form, join, path.parent)
             inspect(part, _result_columns(form, join))
+        if join.task and join.task.beside:
+            join.job.beside.update(join.task.beside(path, (rows.values for rows in join.batches())))
         if join.unusable:
             first = min(join.unusable)
+            place = "" if join.task and join.task.splits else f" is in row {first + 1}"
             note(
                 f"{len(join.unusable):,} of the answers cannot be used, and a retry would give the "
-                f"same ones. The first is in row {first + 1}: {join.unusable[first]}"
+                f"same ones. The first{place}: {join.unusable[first]}"
             )
         return Written(int(join.done.sum()), join.row_counts())
 

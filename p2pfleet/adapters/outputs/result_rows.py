@@ -4,6 +4,7 @@ A row of an input table is one row of the results. An output that has one row fo
 item is split among them; any other output is stored whole in the item's first row. If no output can
 be split and items have several rows, the results have the outputs' rows and none of the input's
 columns. So do the items of array files. An item without a result still has a row, with its error.
+A task that ``splits`` makes any number of rows of each.
 
 Files and messages call an item a unit, as the commands do.
 """
@@ -21,13 +22,17 @@ import numpy as np
 from p2pfleet.adapters.inputs.bundles import Array
 from p2pfleet.adapters.inputs.reading import Refused
 from p2pfleet.adapters.inputs.row_index import (
+    HIDDEN,
     ROW_ERROR,
+    ROW_SOURCE,
     IndexedRows,
     JsonTexts,
+    ResultColumns,
     TaskResults,
     WithData,
     printable,
     read_row_index,
+    taken,
 )
 from p2pfleet.adapters.outputs.misfits import row_misfits, task_misfits
 from p2pfleet.adapters.outputs.output_spool import Cells, Integers, Mask, SpooledOutput
@@ -60,6 +65,7 @@ class JobInputs:
         rejected: Receives each item whose output does not fit its rows, and why, before
             ``error_of`` is asked about it.
         later: For a task in parts, each further row index, and the task's number for its item 0.
+        beside: Receives what the task writes beside a results file.
     """
 
     items: int = 0
@@ -69,6 +75,7 @@ class JobInputs:
     task: TaskResults | None = None
     rejected: dict[int, str] = field(default_factory=dict)
     later: Sequence[tuple[Path, int]] = ()
+    beside: dict[str, Path] = field(default_factory=dict)
 
     def indexed_rows(self) -> Iterator[IndexedRows]:
         """Read the row indexes as one."""
@@ -111,7 +118,8 @@ class InputColumn:
 class Rows:
     """A batch of rows. ``numbers`` count the rows of all input tables, from 0.
 
-    ``values`` are what a task made its ``results`` from, for the rows that have a result.
+    ``values`` are what a task made its ``results`` from, for the rows that have a result. Of a
+    task that ``splits``, they are all its columns.
     """
 
     items: Integers
@@ -169,8 +177,9 @@ class Join:
         whole: The outputs that are stored whole in the first row of their item.
         by_input_row: Each row of an input table is exactly one row of the results.
         named: Rows need the name of their file to be told apart.
+        sent: The number of input rows of each item.
         gaps: Some cell of ``results`` is empty.
-        count: The number of rows.
+        count: The number of rows, before a task splits them.
         unusable: The task's reason for each row read so far whose output is no answer.
 
     Raises:
@@ -196,7 +205,7 @@ class Join:
         self.done: Mask = np.zeros(self.items + 1, bool)
         self.done[self._finished] = True
         self._input_rows: Integers = np.zeros(self.items + 1, np.int64)
-        self._sent: Integers = np.zeros(self.items + 1, np.int64)
+        self.sent: Integers = np.zeros(self.items + 1, np.int64)
         self._heights: Integers = np.ones(self.items + 1, np.int64)
         self._sources: list[str] = []
         self._first_items: list[int] = []
@@ -226,6 +235,7 @@ class Join:
         self.count = int(heights.sum()) + self._unsent
         self.gaps = bool(
             self._unsent
+            or (self.task and self.task.splits)
             or not self.done[:NONE].all()
             or (self.whole and heights.max(initial=0) > 1)
             or (self._attributed and not self._heights.all())
@@ -236,8 +246,8 @@ class Join:
 
         Call it after reading them.
         """
-        rows = int(self._sent.sum()) + self._unsent
-        answered = int(self._sent[self.done].sum()) - len(self.unusable)
+        rows = int(self.sent.sum()) + self._unsent
+        answered = int(self.sent[self.done].sum()) - len(self.unusable)
         return (rows, rows - answered) if self._sources else None
 
     # ---- planning ----------------------------------------------------------------------------
@@ -248,7 +258,7 @@ class Join:
         if items.max() >= self.items:
             raise self._misfit(f"it names unit {items.max()} of {self.items}")
         np.maximum.at(self._input_rows, items[sent], offsets[sent] + 1)
-        np.add.at(self._sent, items[sent], 1)
+        np.add.at(self.sent, items[sent], 1)
         self._unsent += int((~sent).sum())
         if self._sources[-1:] != [batch.source]:
             self._sources.append(batch.source)
@@ -347,12 +357,13 @@ class Join:
         if self.outputs and not self._fits(task):
             raise self._misfit(f"the job has no output {task.output!r} of the expected shape")
         nothing = np.zeros(0, np.int64)
+        values = [] if task.splits else self._values(task, nothing, nothing)
         return {
             name: ResultColumn(None, json=isinstance(one, JsonTexts))
             if isinstance(one, list)
             else ResultColumn(one.dtype, one.ndim - 1, one.shape[1:], optional=np.ma.isMA(one))
-            for name, one in task.columns(self._values(task, nothing, nothing)).items()
-            if name != ROW_ERROR
+            for name, one in task.columns(values).items()
+            if name != ROW_ERROR and not (task.splits and name.startswith(HIDDEN))
         }
 
     def _fits(self, task: TaskResults) -> bool:
@@ -422,12 +433,49 @@ class Join:
             if not self._attributed:
                 files = [name or batch.source or None for name in self._names(some)]
             errors = self._errors(some, batch.errors.take(at).to_pylist())
+            if self.task and self.task.splits:
+                whole = Rows(some, number + at, files, errors, inputs, {})
+                yield from self._split(self.task, whole, places, batch.data.take(at).to_pylist())
+                continue
             results, values = self._results(some, places, batch.data.take(at))
             if self.task and isinstance(reasons := results.pop(ROW_ERROR, None), list):
                 for row, reason in enumerate(reasons):
                     if reason is not None:
                         errors[row] = self.unusable[number + int(at[row])] = reason
             yield Rows(some, number + at, files, errors, inputs, results, values)
+
+    def _split(
+        self, task: TaskResults, rows: Rows, offsets: Integers, data: Texts
+    ) -> Iterator[Rows]:
+        """Yield the rows that ``task`` makes of ``rows``, if there are any."""
+        present = self.done[rows.items]
+        values, more = (
+            iter(self._values(replace(task, output=name), rows.items[present], offsets[present]))
+            for name in (task.output, task.second)
+        )
+        columns = task.columns([
+            WithData(next(values), text, next(more, None)) if done else WithData(np.zeros(0), text)
+            for done, text in zip(present.tolist(), data, strict=True)
+        ])  # fmt: skip
+        at = np.asarray(columns[ROW_SOURCE])
+        errors = columns[ROW_ERROR] = [
+            rows.errors[row] or own for row, own in zip(at, columns[ROW_ERROR], strict=True)
+        ]
+        for row, reason in zip(at, errors, strict=True):
+            if reason and present[row]:
+                self.unusable[int(rows.numbers[row])] = reason
+        if len(at):
+            files = [rows.files[row] for row in at]
+            inputs = {name: taken(one, at) for name, one in rows.inputs.items()}
+            results = _cells({name: columns[name] for name in self.results}, np.ones(len(at), bool))
+            yield Rows(rows.items[at], rows.numbers[at], files, errors, inputs, results, columns)
+
+    def no_rows(self) -> Rows:
+        """Return a batch without rows of a task that ``splits``, which may have no other."""
+        assert self.task is not None
+        columns, nothing = self.task.columns([]), np.zeros(0, np.int64)
+        results = _cells({name: columns[name] for name in self.results}, np.zeros(0, bool))
+        return Rows(nothing, nothing, [], [], {}, results, columns)
 
     def _names(self, items: Integers) -> Texts:
         names = {item: self.job.name_of(item) for item in np.unique(items).tolist()}
@@ -458,17 +506,7 @@ class Join:
             second = replace(self.task, output=self.task.second)
             more = list(self._values(second, items[present], offsets[present])) or repeat(None)
             values = list(map(WithData, values, data.filter(present).to_pylist(), more))
-        for name, column in self.task.columns(values).items():
-            if isinstance(column, list):
-                texts = iter(column)
-                results[name] = [next(texts) if one else None for one in present.tolist()]
-            else:
-                filled, numbers = present.copy(), column
-                if isinstance(column, np.ma.MaskedArray):
-                    filled[present], numbers = ~np.ma.getmaskarray(column), column.compressed()
-                shapes = np.tile(np.array(numbers.shape[1:], np.int64), (len(numbers), 1))
-                results[name] = Cells(filled, shapes, numbers.ravel())
-        return results, values
+        return _cells(self.task.columns(values), present), values
 
     def _values(self, task: TaskResults, items: Integers, offsets: Integers) -> Array | list[Array]:
         """Read the rows of finished items in the form that ``task.columns`` takes."""
@@ -479,6 +517,23 @@ class Join:
         if task.whole:
             return np.split(cells.elements, cells.shapes.prod(axis=1).cumsum())[:-1]
         return cells.elements.astype(_FLOAT, copy=False).reshape(len(items), output.shapes[0, 1])
+
+
+def _cells(columns: ResultColumns, present: Mask) -> dict[str, Cells | Texts]:
+    """Spread a task's ``columns`` over the rows that are ``present``."""
+    results: dict[str, Cells | Texts] = {}
+    for name, column in columns.items():
+        if isinstance(column, list):
+            texts = iter(column)
+            results[name] = [next(texts) if one else None for one in present.tolist()]
+            continue
+        filled, numbers = present.copy(), column
+        if isinstance(column, np.ma.MaskedArray):
+            given = ~np.ma.getmaskarray(column).any(axis=tuple(range(1, column.ndim)))
+            filled[present], numbers = given, column.data[given]
+        shapes = np.tile(np.array(numbers.shape[1:], np.int64), (len(numbers), 1))
+        results[name] = Cells(filled, shapes, numbers.ravel())
+    return results
 
 
 def expand(repeats: Integers, limit: int) -> Iterator[tuple[Integers, Integers]]:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -32,6 +33,8 @@ class Saved:
         rows: For a file joined to an input table, its rows and those without a result.
         evidence: For a file, the evidence beside it, unless that could not be written.
         error_file: The failed requests of an OpenAI batch, if there are any.
+        beside: What the task wrote beside the file, such as subtitles.
+        noun: What ``rows`` counts.
     """
 
     path: Path
@@ -41,6 +44,8 @@ class Saved:
     rows: tuple[int, int] | None = None
     evidence: Path | None = None
     error_file: Path | None = None
+    beside: Mapping[str, Path] = field(default_factory=dict)
+    noun: str = "row"
 
 
 async def save_results(
@@ -51,7 +56,7 @@ async def save_results(
 
     from p2pfleet.jobs.results.single_file import JobResults, ThreadLink
 
-    units = rows = evidence = error_file = None
+    of_file: tuple[Any, ...] = ()
     with output.while_busy(lambda: f"writing {to.path}"):
         if to.form is None:
             folder, retries = check_results_folder(to.path, job), []
@@ -63,15 +68,16 @@ async def save_results(
             here = ThreadLink(link)
             results = JobResults(here, data_dir, job, lambda text: output.note(f"note: {text}"))
             scratch, check = partial(scratch_folder, data_dir), trio.from_thread.check_cancelled
-            units, rows = await trio.to_thread.run_sync(
+            written = await trio.to_thread.run_sync(
                 results.save, to.path, to.form, scratch, to.stack, check
             )
-            retries, evidence, error_file = results.views[1:], results.evidence, results.error_file
+            retries = results.views[1:]
+            of_file = *written, results.evidence, results.error_file, results.beside, results.noun
     found = await JOB.call(link, job=job)
     with suppress(P2pfleetError):  # the data then stays on disk, which is no reason to fail
         for one in filter(is_over, (found, *retries)):
             await link.call("fetched", job=one["id"])
-    return Saved(to.path, found, retries, units, rows, evidence, error_file)
+    return Saved(to.path, found, retries, *of_file)
 
 
 def file_fields(saved: Saved | None) -> dict[str, Any]:
@@ -83,7 +89,7 @@ def file_fields(saved: Saved | None) -> dict[str, Any]:
         fields["rows"] = {"total": saved.rows[0], "failed": saved.rows[1]}
     if saved.error_file is not None:
         fields["error_file"] = str(saved.error_file)
-    return fields
+    return fields | {word: str(path) for word, path in saved.beside.items()}
 
 
 def missing_lines(saved: Saved) -> list[str]:
@@ -91,7 +97,8 @@ def missing_lines(saved: Saved) -> list[str]:
     if saved.rows is not None:
         rows, failed = saved.rows
         if failed:
-            return [f"{failed:,} of {rows:,} rows have no result; the column 'error' says why."]
+            missing = f"{failed:,} of {rows:,} {saved.noun}s"
+            return [f"{missing} have no result; the column 'error' says why."]
     elif saved.units is not None and saved.units < saved.job["units"]:
         missing = f"{saved.job['units'] - saved.units} of {saved.job['units']} units"
         return [f"{missing} have no final result."]
@@ -121,7 +128,7 @@ def saved_lines(saved: Saved, place: DataDir | None) -> list[str]:
         lines.append(f"to save them with their proof: {results_command(place, saved.job['id'])}")
     if saved.error_file is not None:
         lines.append(f"the failed requests are also in {saved.error_file}")
-    return lines
+    return lines + [f"{word}: {path}" for word, path in saved.beside.items()]
 
 
 def results_command(place: DataDir, job: str, to: Path | None = None) -> str:

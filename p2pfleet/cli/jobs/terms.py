@@ -92,7 +92,7 @@ _TEXT_FORMS: dict[str, dict[str, Any]] = {
 }
 
 
-def term_option(keyword: str, **settings: Any) -> Callable[[Command], Command]:
+def term_option(keyword: str, flag: str = "", **settings: Any) -> Callable[[Command], Command]:
     """Return the option for one of ``TERMS``; ``settings`` override those of ``click.option``."""
     term = TERMS[keyword]
     usual = {
@@ -108,7 +108,7 @@ def term_option(keyword: str, **settings: Any) -> Callable[[Command], Command]:
         usual["type"] = kind(term.low, term.high, term.above, term.below)
     if term.default:
         usual |= {"default": term.default, "show_default": True}
-    return click.option(option(keyword), keyword, **usual | settings)
+    return click.option(flag or option(keyword), keyword, **usual | settings)
 
 
 def table_options(command: Command) -> Command:
@@ -119,15 +119,23 @@ def table_options(command: Command) -> Command:
     return click.option("--sheet", metavar="NAME", help=sheet)(command)
 
 
-def job_options(brief: bool = False) -> Callable[[Command], Command]:
-    """Add the shared options to a command. With ``brief``, ``--help`` leaves out the terms."""
+def job_options(brief: bool = False, has_window: bool = False) -> Callable[[Command], Command]:
+    """Add the shared options to a command. With ``brief``, ``--help`` leaves out the terms.
+
+    If the command ``has_window`` among its own options, that term is called ``--reveal-window``.
+    """
+    flags = {"window_s": "--reveal-window"} if has_window else {}
     name = "Display name of the job (default: the model's file name)."
     line = "For --dry-run: your upload in Mbit/s (default: measured in earlier jobs, or else 20)."
     options = [
         *(click.option(flag, is_flag=True, help=text) for flag, text in _MODES.items()),
         click.option("--upload-mbit", type=click.FloatRange(0.001, 10**6), metavar="N", help=line),
         click.option("--name", help=name, hidden=brief),
-        *(term_option(word, hidden=brief) for word in TERMS if word != "resume"),
+        *(
+            term_option(word, flags.get(word, ""), hidden=brief)
+            for word in TERMS
+            if word != "resume"
+        ),
         *(click.option(f, is_flag=True, help=text, hidden=brief) for f, text in _FLAGS.items()),
     ]
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import click
+import msgspec
 
 from p2pfleet.cli.jobs.convert import converter, yes_option
 from p2pfleet.cli.jobs.destination import FORMAT_NAMES, unused_path
@@ -21,6 +22,7 @@ from p2pfleet.cli.jobs.terms import EXIT_CODES, PublishingCommand, job_options, 
 from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import usage_error
+from p2pfleet.core.model.job import WINDOW_MAX_MS, WINDOW_MIN_MS
 from p2pfleet.jobs.submit.request import SubmitRequest, refused_by_strict
 from p2pfleet.node.data_dir import DataDir, make_folder
 from p2pfleet.node.scratch import scratch_folder
@@ -50,6 +52,21 @@ max_tokens_option = click.option(
     help="Truncate texts to N tokens (default: the model's limit).",
 )  # fmt: skip
 
+window_option = click.option(
+    "--window", metavar="SECONDS",
+    type=click.FloatRange(WINDOW_MIN_MS / 1000, WINDOW_MAX_MS // 1000),
+    help="For sound: the length of a window (default: the model's).",
+)  # fmt: skip
+sound_options = (
+    window_option,
+    click.option(
+        "--overlap", metavar="SECONDS", type=float, default=0, help="How far windows overlap."
+    ),
+    click.option(
+        "--rate", metavar="HZ", type=int, help="The model's sample rate, if it states none."
+    ),
+)
+
 
 def task_command(
     kind: str, default: str, text: str, *options: Callable[[Any], Any]
@@ -74,7 +91,7 @@ def task_command(
     )  # fmt: skip
     @yes_option
     @table_options
-    @job_options(brief=True)
+    @job_options(brief=True, has_window=window_option in options)
     @located
     def run(
         output: Output, /, place: DataDir, model: str, inputs: tuple[Path, ...], **given: Any
@@ -139,6 +156,8 @@ def _run(
             )  # fmt: skip
         held.callback(parts.close)
         prepared = parts.first
+        if own.get("window") and prepared.noun != "window":  # the flag's meaning in submit
+            request = parts.request = msgspec.structs.replace(request, window_s=own["window"])
         submission.parts = None if prepared.last else parts
         if request.strict and prepared.warnings:
             raise refused_by_strict(prepared.warnings)

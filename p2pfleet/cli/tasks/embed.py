@@ -7,17 +7,18 @@ from p2pfleet.cli.tasks.command import (
     fast_decode_option,
     max_tokens_option,
     pixel_range_option,
+    sound_options,
     task_command,
 )
 
 embed = task_command(
     "embed",
     "embeddings.parquet",
-    """Compute a vector for each text or picture in INPUTS.
+    """Compute a vector for each text, picture or sound in INPUTS.
 
     MODEL is hf:ORG/NAME, a model folder, or an ONNX file with its tokenizer.json. INPUTS are a
-    table (CSV, TSV, JSONL, parquet), a text file with one text per line, or folders of text files
-    or pictures. The output has the input's rows and columns, and the column 'embedding'.
+    table (CSV, TSV, JSONL, parquet), a text file with one text per line, or folders of texts,
+    pictures or sound. The output has the input's rows and columns, and the column 'embedding'.
 
     \b
     p2pfleet embed hf:sentence-transformers/all-MiniLM-L6-v2 papers.csv --column abstract --local
@@ -40,4 +41,5 @@ embed = task_command(
     ),
     pixel_range_option,
     fast_decode_option,
+    *sound_options,
 )  # fmt: skip

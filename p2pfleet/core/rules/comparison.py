@@ -15,6 +15,11 @@ from p2pfleet.core.model.comparison import ABSOLUTE_UNIT, RELATIVE_UNIT, Toleran
 
 FLOATS = ("float16", "float32", "float64")
 
+TIED_CHOICES, TIE_MARGINS = "p2pfleet.choices", "p2pfleet.margins"
+"""Outputs [rows, steps] by which a model reports its choices, and by how much each one won."""
+TIE_MARGIN = 0.01
+"""A choice that won by no more than this may go the other way on another processor."""
+
 
 class Allowance(NamedTuple):
     """The tolerance of one output: ``absolute`` in units of 1e-12, ``relative`` of 1e-9."""

@@ -27,6 +27,9 @@ KINDS = {
     "picture classifier": "classify or embed",
     "picture encoder": "embed",
     "language model": "generate",
+    "sound classifier": "classify or embed",
+    "sound encoder": "embed",
+    "speech recogniser": "transcribe",
 }
 """The kinds of model, and the commands that take them."""
 
@@ -47,9 +50,12 @@ _OWN_CLASS = re.compile(
 )
 _WITH_TEXT_MODEL = ("Gemma3ForConditionalGeneration",)
 """These also take pictures. Only their language model is converted."""
+_OF_SOUND = ["sound classifier", "sound encoder"]
 _BY_NAME = {
     "ForSequenceClassification": ["text classifier"],
     "ForImageClassification": ["picture classifier", "picture encoder"],
+    "ForAudioClassification": _OF_SOUND,
+    "WhisperForConditionalGeneration": ["speech recogniser"],
     "ForCausalLM": ["language model"],
     "LMHeadModel": ["language model"],
 }
@@ -118,12 +124,15 @@ class Checkpoint:
         kinds = next((kinds for end, kinds in _BY_NAME.items() if name.endswith(end)), [])
         takes_texts = any(map(_VOCABULARY.fullmatch, files))
         steps = self._read("preprocessor_config.json")
+        steps = steps or self._read("processor_config.json").get("feature_extractor", {})
         if "modules.json" in files and kinds != ["text classifier"] and not steps:
             kinds = ["text encoder"]
         elif not kinds and name.endswith(_WITHOUT_HEAD) and not config.get("is_encoder_decoder"):
             kinds = ["picture encoder"] if steps else ["text encoder"]
-        # Speech models have a sampling rate, and models for pictures with texts have both inputs.
-        is_other = "sampling_rate" in steps or (takes_texts and steps) or "vision_config" in config
+        # Models for pictures with texts have both inputs.
+        is_other = (takes_texts and steps) or "vision_config" in config
+        if "sampling_rate" in steps:
+            kinds, is_other = _of_sound(name, kinds), False
         if name in _WITH_TEXT_MODEL:
             kinds, is_other = ["language model"], False
         if config.get("model_type") not in MODEL_TYPES.read_text("utf-8").split():
@@ -132,13 +141,14 @@ class Checkpoint:
         if not kinds or is_other:
             raise self._refusal(
                 f"no task supports its architecture {name:.80}",
-                "Tasks take encoders and classifiers of texts or pictures, rerankers, and "
-                "decoder-only language models. Export another model yourself and run it with "
-                "submit.",
+                "Tasks take encoders and classifiers of texts, pictures or sound, rerankers, "
+                "decoder-only language models and Whisper. Export another model yourself and run "
+                "it with submit.",
             )
-        if not (steps if kinds[0].startswith("picture") else takes_texts):
-            missing = "preprocessor_config.json" if kinds[0].startswith("picture") else "tokenizer"
-            raise self._refusal(f"it has no {missing}", ADVICE)
+        if not steps and kinds[0].startswith(("picture", "sound", "speech")):
+            raise self._refusal("it has no preprocessor_config.json", ADVICE)
+        if not takes_texts and not kinds[0].startswith(("picture", "sound")):
+            raise self._refusal("it has no tokenizer", ADVICE)
         return kinds
 
     def _refuse_code(self) -> None:
@@ -180,6 +190,15 @@ class Checkpoint:
 
     def _refusal(self, reason: str, advice: str = "Choose another model.") -> P2pfleetError:
         return usage_error(f"{self.repository.spec} cannot be converted: {reason}.", advice)
+
+
+def _of_sound(architecture: str, kinds: list[str]) -> list[str]:
+    """Return what a model with a sampling rate can be; ``kinds`` follow from its name alone."""
+    if architecture.endswith(("ForSequenceClassification", "ForAudioClassification")):
+        return _OF_SOUND
+    if kinds == ["picture encoder"] or architecture.endswith("ForCTC"):
+        return ["sound encoder"]
+    return kinds if kinds == ["speech recogniser"] else []
 
 
 def _names_code(key: str, value: object) -> bool:

@@ -42,6 +42,7 @@ RECORD = "conversion.json"
 LANGUAGE_MODEL = "language model"
 EXPORTER = Path(__file__).with_name("exporter.py")
 DECODER_EXPORTER = EXPORTER.with_name("decoder_exporter.py")
+SOUND_EXPORTER = EXPORTER.with_name("sound_exporter.py")
 EXPORT_S, EXPORT_S_PER_GB = 1200, 600
 """The time limit. A chat template is a stranger's program, and may never end."""
 
@@ -269,7 +270,7 @@ def run_exporter(
 
     The probes and ``settings`` go into ``work/probes.json``. Raises :class:`P2pfleetError`.
     """
-    from p2pfleet.jobs.convert.proof import write_probes
+    from p2pfleet.jobs.convert.proof import write_probes, write_sounds
 
     repository, probes = checkpoint.repository, work / "probes.json"
     source, target, log = work / "source", work / "target", cache_folder() / "conversion.log"
@@ -284,10 +285,12 @@ def run_exporter(
         if file in checkpoint.settings:
             (target / file).parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(path, target / file)
+    script = DECODER_EXPORTER if checkpoint.kind == LANGUAGE_MODEL else EXPORTER
+    if checkpoint.kind.startswith(("sound", "speech")):
+        script, settings["sounds"] = SOUND_EXPORTER, write_sounds(work)
     write_probes(probes, memory=usable_memory().total, **settings)
     variables = {name: os.environ[name] for name in _INHERITED if name in os.environ}
     variables |= _OFFLINE | dict.fromkeys(("HOME", "USERPROFILE", "TMPDIR", "TEMP"), str(work))
-    script = DECODER_EXPORTER if checkpoint.kind == LANGUAGE_MODEL else EXPORTER
     command = [python, "-I", "-Xutf8", script, checkpoint.kind, source, target, probes]
     limit_s = EXPORT_S + EXPORT_S_PER_GB * size / 1e9
     step, steps = f"converting {repository.spec} to ONNX", work / "step"

@@ -64,14 +64,17 @@ def export(
     OnnxExporter.save_program(program, target / "model.onnx")
 
 
-def load(auto: Any, source: Path) -> Any:
-    """Load the model. The library fills missing weights with random numbers, so refuse those."""
+def load(auto: Any, source: Path, unused: tuple[str, ...] = ()) -> Any:
+    """Load the model. The library fills missing weights with random numbers, so refuse those.
+
+    ``unused`` are the ends of the names of weights that only training needs.
+    """
     options = {"use_safetensors": True, "trust_remote_code": False, "output_loading_info": True}
     model, info = auto.from_pretrained(source, **options, **LOADING)
     check_own_code(model, info["unexpected_keys"])
     if not json.loads((source / "config.json").read_bytes()).get("id2label"):
         model.config.id2label = {n: str(n) for n in range(model.config.num_labels)}  # as the tasks
-    missing = sorted(info["missing_keys"])
+    missing = sorted(name for name in info["missing_keys"] if not name.endswith(unused))
     if missing and auto is transformers.AutoModel and all("pooler." in one for one in missing):
         model.pooler = None
     elif missing:

@@ -39,7 +39,7 @@ class LoadedModel:
                 file.write(blob)
                 return cid_of(blob)
 
-            data, blobs, _ = store(path, keep)
+            data, blobs, _ = store(path, keep, separate=True)
             file.flush()
             weights = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) if blobs else None
         options = RunOptions(decoding=decoding, weights=blobs)

@@ -19,9 +19,11 @@ from p2pfleet.adapters.inputs.row_index import read_row_index
 from p2pfleet.adapters.models import ModelSource
 from p2pfleet.adapters.sandbox.inside.generation.sampling import SKETCH_MAX
 from p2pfleet.adapters.sandbox.inside.model import ModelError
+from p2pfleet.core.rules.comparison import TIE_MARGIN, TIE_MARGINS, TIED_CHOICES
 from p2pfleet.jobs.convert import long_probes
 from p2pfleet.jobs.convert.loading import UNLIMITED, LoadedModel
 from p2pfleet.jobs.convert.loss import PASSAGE, logits_of, measure_loss
+from p2pfleet.jobs.convert.whisper_graph import CLEAR
 from p2pfleet.jobs.tasks import prepare_task, task_class, task_results
 from p2pfleet.jobs.tasks.texts import DEFAULT_MAX_TOKENS
 
@@ -57,6 +59,8 @@ PROMPTS = {
     "a long prompt": _LONG[:1200],
 }
 _PICTURES = {"a wide picture": (517, 301), "a tall picture": (333, 641), "a small one": (97, 83)}
+_SPEECH = Path(__file__).with_name("speech.opus")
+"""A sentence of "Sense and Sensibility", read for LibriVox, whose recordings are public domain."""
 _NEGLIGIBLE = 1e-4
 _GAP = 2e-3
 
@@ -77,6 +81,19 @@ def write_probes(path: Path, **settings: object) -> None:
     probes = {"texts": TEXTS, "pairs": PAIRS, "prompts": PROMPTS, "pictures": pictures}
     more = {"longest": DEFAULT_MAX_TOKENS, "passage": PASSAGE, **settings}
     path.write_text(json.dumps(probes | more), "utf-8")
+
+
+def write_sounds(folder: Path) -> dict[str, str]:
+    """Write the probes of a model for sound as WAV files, and return their paths by name."""
+    import soundfile
+
+    speech, rate = soundfile.read(_SPEECH, dtype="float32")
+    noise = np.random.default_rng(0).normal(0, 0.02, len(speech))
+    sounds = {"speech": speech, "a few words": speech[: 2 * rate], "noisy speech": speech + noise}
+    paths = {name: str(folder / f"sound{number}.wav") for number, name in enumerate(sounds)}
+    for name, samples in sounds.items():
+        soundfile.write(paths[name], samples, rate, "PCM_16")
+    return paths
 
 
 def prove(
@@ -106,6 +123,8 @@ def prove(
                     raise Mismatch(f"{name} is refused: {found}")
                 elif "answers" in check:
                     distances[name] = _follow(check, at, name, about, inputs, found, lossy)
+                elif "tokens" in check:
+                    distances[name] = _same_tokens(check, at, name, *found)
                 else:
                     distances[name] = _compare(check, at, name, about, found, lossy)
     with _refusal_as_mismatch():
@@ -158,6 +177,9 @@ def _run(
                 yield about, {}, error
             elif files.decoding:
                 yield about, units[unit], loaded.run
+            elif TIED_CHOICES in outputs(unit):
+                names = TIED_CHOICES, TIE_MARGINS, results.second
+                yield about, units[unit], [outputs(unit)[name][offset] for name in names]
             else:
                 found = outputs(unit)[results.output]
                 yield about, units[unit], found if results.whole else found[offset]
@@ -194,6 +216,21 @@ def _follow(
         if not apart <= LOGIT_TOLERANCE:
             raise Mismatch(f"for {name}, the logits differ by {apart:.2g}")
     return distance
+
+
+def _same_tokens(
+    check: Mapping[str, Any], at: int, name: str, tokens: Array, margins: Array, scores: Array
+) -> float:
+    """Compare a transcript up to any near tie; return the distance of the score for no speech."""
+    for ours, margin, theirs in zip(tokens, margins, check["tokens"][at], strict=False):
+        if ours != theirs:
+            if margin <= TIE_MARGIN:
+                break
+            raise Mismatch(f"{name} is transcribed with the token {ours}, not {theirs}")
+    apart = float(abs(scores[0] - max(check["silent"][at], -CLEAR)))
+    if not apart <= LOGIT_TOLERANCE:
+        raise Mismatch(f"for {name}, the logits differ by {apart:.2g}")
+    return apart
 
 
 def _compare(

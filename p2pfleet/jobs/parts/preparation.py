@@ -79,7 +79,7 @@ class Preparation:
         folder: Path,
         progress: Callable[[int], None],
     ) -> None:
-        self._request, self._source, self._preparer = request, _signature(source), folder / "lock"
+        self.request, self._source, self._preparer = request, _signature(source), folder / "lock"
         self._ready = queue.SimpleQueue[PreparedTask | BaseException]()
         self._taken, self._stopping = threading.Semaphore(0), False
         self._read, self.submitted = 0, False
@@ -138,7 +138,7 @@ class Preparation:
     async def submit(self, link: Link) -> SubmitReply:
         """Publish the first part, whose job names the task."""
         if self.first.last:
-            return await SUBMIT.call(link, **with_task(self._request, self.first).params())
+            return await SUBMIT.call(link, **with_task(self.request, self.first).params())
         reply = await self._submit(link, self.first, 0, "")
         self._told.update(reply["notes"], reply["warnings"])
         return reply
@@ -147,7 +147,7 @@ class Preparation:
         place = Place(
             number, part.last, part.count, self._source, str(self._preparer.absolute()), task
         )
-        request = with_task(self._request, part).params()
+        request = with_task(self.request, part).params()
         reply = await SUBMIT_PART.call(link, request=request, place=msgspec.to_builtins(place))
         self.submitted = part.last
         with suppress(OSError):  # the node has its own copy

@@ -69,6 +69,8 @@ class JobResults:
         views: The views of the job and of its retries, once their results have been read.
         evidence: The file that :meth:`save` wrote beside the results, if it could.
         error_file: Where it also wrote the failed requests of an OpenAI batch, if there are any.
+        beside: What the task wrote beside the results, such as subtitles.
+        noun: What the rows that :meth:`save` counts are.
     """
 
     def __init__(
@@ -81,6 +83,8 @@ class JobResults:
         self.views: list[JobView] = []
         self.evidence: Path | None = None
         self.error_file: Path | None = None
+        self.beside: dict[str, Path] = {}
+        self.noun = "row"
         self._link, self._data_dir, self._job, self._note = link, data_dir, job, note
         self._noted, self._is_batch = JobNote(), False
         self._names: Sequence[str] = ()
@@ -175,6 +179,7 @@ class JobResults:
         elif indexed:
             task = task_of(index)
             self._is_batch = bool(task and task.json_lines)
+            self.noun = "window" if task and task.splits else "row"
         elif not self._names if noted.request is None else noted.request.rows is not None:
             self._note(
                 "This data folder has no record of the job's inputs, so their names and columns "
@@ -183,8 +188,9 @@ class JobResults:
             )
         later = [(row_index_path(self._data_dir, job), start) for job, start in self._parts]
         return JobInputs(
-            items, self._names, self._error, index if indexed else None, task, self._rejected, later
-        )
+            items, self._names, self._error, index if indexed else None, task, self._rejected,
+            later, self.beside,
+        )  # fmt: skip
 
     def _outputs(self) -> Iterator[tuple[int, Mapping[str, Array]]]:
         """Yield the outputs of all jobs, by the items of the first; keep the failures' reasons."""

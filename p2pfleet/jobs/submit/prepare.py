@@ -394,8 +394,9 @@ async def _read_model(
 ) -> _Model:
     if stored is None:
         drafts = generation.drafts(request)
-        store = partial(store_decoder, separate=separate, repair=False) if drafts else store_model
-        model = _Model(*await trio.to_thread.run_sync(store, Path(request.model), job.keep))
+        store = partial(store_decoder, repair=False) if drafts else store_model
+        read = partial(store, Path(request.model), job.keep, separate=separate)
+        model = _Model(*await trio.to_thread.run_sync(read))
         if request.decoding is not None:
             model = await trio.to_thread.run_sync(_repaired, model, Path(request.model))
         if request.masks is not None:

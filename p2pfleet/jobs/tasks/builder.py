@@ -19,7 +19,7 @@ from p2pfleet.core.model.job import MAX_UNITS
 from p2pfleet.core.rules.terms import part_is_full
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.jobs.submit.request import MAX_NAME_CHARS
-from p2pfleet.jobs.tasks.sources import BadItem, Choose, Chunk, read_source
+from p2pfleet.jobs.tasks.sources import SOUNDS, BadItem, Choose, Chunk, read_source
 
 if TYPE_CHECKING:
     from p2pfleet.jobs.tasks.graph import Graph
@@ -51,7 +51,7 @@ class PreparedTask:
         decoding: How the job generates text, if it does.
         assumptions: Warnings about settings that the model does not state. Unlike ``warnings``,
             they do not make ``--strict`` refuse the job.
-        noun: What messages call a row: a picture, a prompt, or a row.
+        noun: What messages call a row: a picture, a prompt, a window, or a row.
         last: No part follows. The counts and warnings include those of earlier parts.
         masks: The file with the masks of a generation job.
     """
@@ -142,6 +142,7 @@ class JobBuilder:
         decoding: How the job generates text, if it does.
         masks: What ``Masks.encoded`` returns, if prompts name masks.
         count: The number of rows added so far.
+        progress: Takes the number of rows read so far. It raises if the user has cancelled.
     """
 
     def __init__(
@@ -163,7 +164,7 @@ class JobBuilder:
         self.decoding: Decoding | None = None
         self.masks = b""
         self.count = self._read = self._failed = self._units = 0
-        self._source, self._folder, self._progress = source, folder, progress
+        self._source, self._folder, self.progress = source, folder, progress
         self._onnx, self._sheet, self._header = model.onnx, sheet, header
         self.unfinished, self._word = unfinished, "item"
         self._first_fault, self._takes = "", "texts"
@@ -185,10 +186,10 @@ class JobBuilder:
                 f"This model takes {self._takes}: check the input.",
             )
         if self._failed:
-            self.warnings.append(
-                f"{self._failed:,} of {self.count:,} rows cannot be used and get no result; the "
-                f"first is {self._first_fault}."
-            )
+            lost = f"{self.count:,} rows cannot be used and get no result"
+            if self._takes == SOUNDS.plural:
+                lost = f"{self._read:,} recordings cannot be used, or not to their end"
+            self.warnings.append(f"{self._failed:,} of {lost}; the first is {self._first_fault}.")
         return self._prepared()
 
     def _begin_part(self) -> None:
@@ -200,7 +201,7 @@ class JobBuilder:
         self._part_units = self._part_bytes = self._part_length = 0
 
     def _prepared(self) -> PreparedTask:
-        noun = "picture" if self._takes == "pictures" else "row"
+        noun = {"pictures": "picture", SOUNDS.plural: "window"}.get(self._takes, "row")
         if self.decoding is not None and self.count == self._read:  # one answer for each
             noun = "prompt"
         masks = self._folder / "masks.txt" if self.masks else None
@@ -231,7 +232,7 @@ class JobBuilder:
         """Load the model's graph, to extend it and pass it to :meth:`write_batches`."""
         from p2pfleet.jobs.tasks.graph import Graph
 
-        data, self._weights, remarks = read_parts(self.model.onnx)
+        data, self._weights, remarks = read_parts(self.model.onnx, separate=True)
         self.notes += remarks[bool(self._weights) :]  # publishing repeats the note on weights
         return Graph(data, self.model.name)
 
@@ -240,19 +241,21 @@ class JobBuilder:
         columns: Mapping[str, str | None],
         *,
         pictures: bool = False,
+        sounds: bool = False,
         choose: Choose = lambda table: None,
         names: Sequence[str] = (),
     ) -> Iterator[Chunk]:
         """Yield the user's rows, reporting progress. The arguments are those of ``read_source``."""
-        self._takes = "pictures" if pictures else "texts"
+        self._takes = SOUNDS.plural if sounds else "pictures" if pictures else "texts"
         chunks = read_source(
             self._source, columns, self.notes, pictures=pictures, choose=choose, sheet=self._sheet,
-            header=self._header, names=names, warnings=self.warnings,
+            header=self._header, names=names, warnings=self.warnings, sounds=sounds,
         )  # fmt: skip
         for chunk in self._open.enter_context(closing(chunks)):
             self._read += len(chunk.items)
             yield chunk
-            self._progress(self._read)
+            if not sounds:  # their windows are counted
+                self.progress(self._read)
 
     def reread(
         self, columns: Mapping[str, str | None], *, pictures: bool
@@ -267,7 +270,7 @@ class JobBuilder:
             ):
                 yield chunk.items
                 done += len(chunk.items)
-                self._progress(done)
+                self.progress(done)
 
     def add_unit(self, bundle: bytes, name: str = "") -> int:
         """Append a unit and return its number, which is also its name by default."""

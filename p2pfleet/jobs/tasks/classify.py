@@ -22,10 +22,13 @@ from p2pfleet.core.errors import option, usage_error
 from p2pfleet.extras import require
 from p2pfleet.jobs.tasks.builder import JobBuilder
 from p2pfleet.jobs.tasks.chunking import split_documents
-from p2pfleet.jobs.tasks.class_scores import class_labels, class_logits
+from p2pfleet.jobs.tasks.class_scores import class_labels, class_logits, listed_labels
 from p2pfleet.jobs.tasks.model_config import read_json
 from p2pfleet.jobs.tasks.pixel_range import parse_range
 from p2pfleet.jobs.tasks.sentence_modules import check_no_modules, pair_activation
+from p2pfleet.jobs.tasks.sound.detections import detections
+from p2pfleet.jobs.tasks.sound.options import check_sound_options, takes_sound
+from p2pfleet.jobs.tasks.sound.waveforms import WaveformEncoder
 from p2pfleet.jobs.tasks.sources import BadItem, Chunk
 from p2pfleet.jobs.tasks.task import Task, check_count, register
 from p2pfleet.jobs.tasks.text_config import default_prompt
@@ -42,31 +45,38 @@ if TYPE_CHECKING:
     from p2pfleet.jobs.tasks.graph import Graph
 
 OUTPUT = "scores"
+_NOT_FOR_SOUND = "max_tokens", "template", "multi_label", "pair", "chunk", "pixel_range"
 
 
 @register
 @dataclass(frozen=True, slots=True)
 class Classify(Task):
-    """Find the most probable labels of each text or picture.
+    """Find the most probable labels of each text, picture or window of sound.
 
     Attributes:
-        column: The table's column of texts or picture paths. ``None`` takes the only plausible one.
-        top: Number of labels per row, at most all of the model's.
+        column: The table's column of texts or file paths. ``None`` takes the only plausible one.
+        top: Number of labels per row, at most all of the model's. ``None`` takes one, or all that
+            reach ``min_score``.
         max_tokens: Truncate texts to this many tokens. ``None`` takes the model's limit.
         labels: Your own labels for an entailment model, as a sequence or separated by commas.
+            For sound, the names of the model's classes, or a file that has one per line.
         template: The hypothesis for each of ``labels``. ``None`` takes ``TEMPLATE``.
         multi_label: Score each of ``labels`` independently of the others.
         pair: The table's column of second texts, for a model that takes pairs.
         chunk: Give a row for each chunk of a text instead of truncating it.
         fast_decode: Decode large JPEG files at a reduced size, which changes results slightly.
         pixel_range: Black and white in pictures of over 8 bits, or ``"each"``.
+        window: Seconds of sound that the model hears at once. ``None`` follows the model.
+        overlap: Seconds that consecutive windows share.
+        rate: The model's samples a second. ``None`` follows its configuration.
+        min_score: For sound, the lowest score of a detection.
     """
 
     kind = "classify"
-    models = ("text classifier", "picture classifier")
+    models = ("text classifier", "picture classifier", "sound classifier")
 
     column: str | None = None
-    top: int = 1
+    top: int | None = None
     max_tokens: int | None = None
     labels: str | Sequence[str] | None = None
     template: str | None = None
@@ -75,10 +85,16 @@ class Classify(Task):
     chunk: bool = False
     fast_decode: bool = False
     pixel_range: str | tuple[float, float] | None = None
+    window: float | None = None
+    overlap: float = 0
+    rate: int | None = None
+    min_score: float | None = None
 
     def __post_init__(self) -> None:
         parse_range(self.pixel_range)
-        check_count("top", self.top)
+        check_sound_options(self)
+        if self.top is not None:
+            check_count("top", self.top)
         if self.max_tokens is not None:
             check_count("max_tokens", self.max_tokens)
         if self.labels is not None:
@@ -105,6 +121,9 @@ class Classify(Task):
     def prepare(self, job: JobBuilder) -> None:
         """Compute probabilities in the graph, store the labels, and write batches."""
         graph = job.graph()
+        if takes_sound(graph, self, *_NOT_FOR_SOUND):
+            self._prepare_sound(graph, job)
+            return
         if len(graph.inputs[0].shape) == 4:
             require("PIL", "reading pictures")
             from p2pfleet.jobs.tasks.pictures import PictureEncoder
@@ -135,15 +154,28 @@ class Classify(Task):
         self._store(job, labels)
         job.write_batches(graph, texts, split_documents(rows, texts) if self.chunk else rows)
 
+    def _prepare_sound(self, graph: Graph, job: JobBuilder) -> None:
+        sound, beside = WaveformEncoder(graph, job, self), job.model.file("labels.txt")
+        listed = self.labels or ([str(beside)] if beside else [])
+        self._store(job, _extend(graph, job, sound=True, listed=listed))
+        job.about["min_score"] = float(self.min_score or 0)
+        sound.write(graph)
+
     def _store(self, job: JobBuilder, labels: list[str]) -> None:
-        if self.top > len(labels):
+        top = self.top or (1 if self.min_score is None else len(labels))
+        if top > len(labels):
             job.notes.append(f"there are only {len(labels)} labels")
-        job.about.update(labels=labels, top=min(int(self.top), len(labels)))
+        job.about.update(labels=labels, top=min(int(top), len(labels)))
 
     @staticmethod
     def results(about: Mapping[str, Any]) -> TaskResults:
-        """Give the columns ``label`` and ``score``, then ``label_2``, ``score_2`` and so on."""
+        """Give the columns ``label`` and ``score``, then ``label_2``, ``score_2`` and so on.
+
+        For sound, give a row for each detection instead.
+        """
         labels = [printable(label) for label in about["labels"]]
+        if "rate" in about:
+            return TaskResults(OUTPUT, partial(detections, about), len(labels), splits=True)
         return TaskResults(OUTPUT, partial(_best, labels, about.get("top", 1)), len(labels))
 
 
@@ -184,14 +216,16 @@ def _best(labels: Sequence[str], top: int, scores: Array) -> ResultColumns:
     return columns
 
 
-def _extend(graph: Graph, job: JobBuilder) -> list[str]:
+def _extend(
+    graph: Graph, job: JobBuilder, sound: bool = False, listed: Sequence[str] = ()
+) -> list[str]:
     """Make ``scores`` [rows, classes] the graph's only output, and return the labels.
 
     Raises:
         P2pfleetError: The model is no classifier, or its labels do not fit its output.
     """
-    problem = read_json(job.model, "config.json").get("problem_type")
-    logits = class_logits(graph)
+    config, logits = read_json(job.model, "config.json"), class_logits(graph, sound)
+    problem = config.get("problem_type")
     if problem == "regression":
         raise usage_error(
             f"{graph.name} is a regression model (problem_type in config.json).",
@@ -202,13 +236,22 @@ def _extend(graph: Graph, job: JobBuilder) -> list[str]:
             f"config.json of {graph.name} has the unknown problem_type {problem!r:.80}.",
             "Set it to single_label_classification or multi_label_classification.",
         )
-    labels = class_labels(graph, job.model, logits, job.notes)
+    if listed:
+        labels = listed_labels(graph, logits, listed)
+    else:
+        labels = class_labels(graph, job.model, logits, job.notes)
     scores = graph.cast(logits.name)
     if not graph.is_probability(logits.name):
         if re.search(r"(?i)^(?!.*log).*(prob|softmax|sigmoid)", logits.name):
             job.assumptions.append(
                 f"the output {logits.name!r} does not come from a softmax or sigmoid, so it is "
                 "taken for logits. If it holds probabilities, run the model with submit."
+            )
+        if sound and problem is None and "architectures" not in config:
+            problem = "multi_label_classification"
+            job.notes.append(
+                "several sounds can occur at once, so each class gets a sigmoid. For a softmax, "
+                "set problem_type to single_label_classification in a config.json beside the model"
             )
         if len(labels) == 1 or problem == "multi_label_classification":
             scores = graph.add("Sigmoid", scores)

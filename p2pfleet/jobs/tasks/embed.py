@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain, repeat
 from typing import TYPE_CHECKING, Any
 
@@ -28,6 +30,9 @@ from p2pfleet.jobs.tasks.sentence_modules import (
     normalized,
     read_modules,
 )
+from p2pfleet.jobs.tasks.sound.detections import vectors
+from p2pfleet.jobs.tasks.sound.options import check_sound_options, takes_sound
+from p2pfleet.jobs.tasks.sound.waveforms import WaveformEncoder
 from p2pfleet.jobs.tasks.task import Task, check_count, register
 from p2pfleet.jobs.tasks.text_config import check_prompt_name, named_prompt, transformer_config
 from p2pfleet.jobs.tasks.texts import TextEncoder, refuse_text_options
@@ -45,10 +50,10 @@ _POOLERS = ("vit", "deit")
 @register
 @dataclass(frozen=True, slots=True)
 class Embed(Task):
-    """Compute one vector per text or picture.
+    """Compute one vector per text, picture or window of sound.
 
     Attributes:
-        column: The table's column of texts or picture paths. ``None`` takes the only plausible one.
+        column: The table's column of texts or file paths. ``None`` takes the only plausible one.
         normalize: Scale each vector to unit length. ``None`` follows the model.
         max_tokens: Truncate texts to this many tokens. ``None`` takes the model's limit.
         pooling: One of ``POOLINGS``. ``None`` follows the model.
@@ -57,10 +62,13 @@ class Embed(Task):
         fast_decode: Decode large JPEG files at a reduced size, which changes results slightly.
         pixel_range: Black and white in pictures of over 8 bits, or ``"each"``.
         prompt_name: The model's prompt to put before each text. ``None`` takes its default.
+        window: Seconds of sound that the model hears at once. ``None`` follows the model.
+        overlap: Seconds that consecutive windows share.
+        rate: The model's samples a second. ``None`` follows its configuration.
     """
 
     kind = "embed"
-    models = ("text encoder", "picture encoder")
+    models = ("text encoder", "picture encoder", "sound encoder")
 
     column: str | None = None
     normalize: bool | None = None
@@ -71,9 +79,13 @@ class Embed(Task):
     fast_decode: bool = False
     prompt_name: str | None = None
     pixel_range: str | tuple[float, float] | None = None
+    window: float | None = None
+    overlap: float = 0
+    rate: int | None = None
 
     def __post_init__(self) -> None:
         parse_range(self.pixel_range)
+        check_sound_options(self)
         if self.max_tokens is not None:
             check_count("max_tokens", self.max_tokens)
         if self.pooling is not None and self.pooling not in POOLINGS:
@@ -93,6 +105,11 @@ class Embed(Task):
     def prepare(self, job: JobBuilder) -> None:
         """Pool and normalise in the graph, and write batches."""
         graph = job.graph()
+        if takes_sound(graph, self, "max_tokens", "prefix", "chunk", "prompt_name", "pixel_range"):
+            sound = WaveformEncoder(graph, job, self)
+            _embed_sound(graph, job, self)
+            sound.write(graph)
+            return
         if len(graph.inputs[0].shape) == 4:
             require("PIL", "reading pictures")
             from p2pfleet.jobs.tasks.pictures import PictureEncoder
@@ -111,7 +128,32 @@ class Embed(Task):
     @staticmethod
     def results(about: Mapping[str, Any]) -> TaskResults:
         """Give the column ``embedding``."""
-        return with_responses(TaskResults(OUTPUT, lambda vectors: {OUTPUT: vectors}), about)
+        if "rate" in about:
+            return TaskResults(OUTPUT, partial(vectors, about, OUTPUT), about["width"], splits=True)
+        return with_responses(TaskResults(OUTPUT, lambda found: {OUTPUT: found}), about)
+
+
+def _embed_sound(graph: Graph, job: JobBuilder, task: Embed) -> None:
+    """Make the vector that the model gives for a window the graph's only output."""
+    sized = [one for one in graph.outputs if one.dtype.kind == "f" and _width(one)]
+    named = [one for one in sized if "embed" in one.name or one.name == "last_hidden_state"]
+    if len(graph.outputs) == 1 and not re.search(
+        "logit|pred|prob|score|label", graph.outputs[0].name
+    ):
+        named = sized
+    ranks = (3,) if task.pooling else (2, 3)
+    found = next((one for rank in ranks for one in named if len(one.shape) == rank), None)
+    if found is None:
+        raise usage_error(
+            f"{graph.name} gives no embedding{' to pool' * bool(task.pooling)}: its outputs are "
+            f"{graph.outputs}.",
+            f"Omit {option('pooling')}." if task.pooling else "Use classify for a classifier.",
+        )
+    vector = graph.cast(found.name)
+    if len(found.shape) == 3:
+        vector = pool(graph, vector, None, [_mode(task.pooling or "mean")])
+    width = job.about["width"] = _width(found)
+    graph.finish(normalized(graph, vector) if task.normalize else vector, OUTPUT, found, width)
 
 
 def _embed_pictures(graph: Graph, job: JobBuilder, task: Embed) -> None:

@@ -216,6 +216,15 @@ class Graph:
         self._old_nodes = len(self._graph.node)
         self._sign()
 
+    def keep(self) -> None:
+        """Leave the published outputs as they are, instead of calling ``finish``."""
+        self._sign()
+
+    def add_input(self, value: Value) -> None:
+        """Declare an input of the finished graph that all rows of a unit share."""
+        self._graph.input.append(_declared(value))
+        self._sign()
+
     def _sign(self) -> None:
         inputs = _values(self._declared_inputs())
         specs = tuple(TensorSpec(one.name, one.dtype.name, one.shape) for one in inputs)

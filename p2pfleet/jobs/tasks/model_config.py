@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import base64
 import json
+import zlib
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
@@ -29,6 +31,11 @@ def read_json(source: ModelSource, name: str, kind: type = dict) -> Any:
     if not isinstance(content, kind):
         raise usage_error(f"{path} holds no JSON {'object' if kind is dict else 'array'}.", ADVICE)
     return content
+
+
+def packed_tokenizer(spec: Mapping[str, Any]) -> str:
+    """Compress the content of a tokenizer.json for the row index."""
+    return base64.b64encode(zlib.compress(json.dumps(spec).encode(), 1)).decode()
 
 
 def check_fields(

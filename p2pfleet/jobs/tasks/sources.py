@@ -11,7 +11,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Se
 from dataclasses import dataclass
 from itertools import chain, islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -35,6 +35,11 @@ PICTURE_SUFFIXES = (
     ".png", ".tif", *_PHOTO_SUFFIXES, ".webp", ".avif", ".jxl", ".jpe", ".jfif", ".mpo", ".tiff",
     ".gif", ".bmp", ".ppm", ".pgm", ".pbm", ".pnm", ".jp2", ".j2k", *RAW_SUFFIXES,
 )  # fmt: skip
+SOUND_SUFFIXES = (
+    ".wav", ".flac", ".mp3", ".ogg", ".opus", ".m4a", ".mp4", ".mkv", ".oga", ".aif", ".aiff",
+    ".aifc", ".au", ".w64", ".rf64", ".bwf", ".caf", ".aac", ".ac3", ".amr", ".wma", ".wv", ".m4b",
+    ".m4v", ".mka", ".mov", ".webm", ".avi", ".wmv", ".flv", ".mpg", ".mpeg", ".mts", ".3gp",
+)  # fmt: skip
 CHUNK_TEXTS, CHUNK_PICTURES = 256, 16
 SAMPLE_ROWS = 200
 MISSING = "the value is missing"
@@ -43,6 +48,16 @@ _DIGITS = re.compile(r"([0-9]{1,18})")
 # Two words, or a run of letters of a script that is written without spaces.
 _PROSE = re.compile(r"[^\W\d_]\S{0,40}\s+\S{0,40}[^\W\d_]|[\u0e00-\u0eff\u3040-\u9fff]{4}")
 
+
+class Medium(NamedTuple):
+    """What a task's items are, and the suffixes of their files."""
+
+    plural: str
+    suffixes: tuple[str, ...]
+
+
+TEXTS, PICTURES = Medium("texts", TEXT_SUFFIXES), Medium("pictures", PICTURE_SUFFIXES)
+SOUNDS = Medium("recordings", SOUND_SUFFIXES)
 
 Choose = Callable[[Table], str | list[str] | None]
 
@@ -81,6 +96,7 @@ def read_source(
     notes: list[str],
     *,
     pictures: bool,
+    sounds: bool = False,
     choose: Choose = lambda table: None,
     sheet: str | None = None,
     header: int | str | None = None,
@@ -95,6 +111,7 @@ def read_source(
             single column may be ``None``, which takes the only plausible one.
         notes: Receives the choices that were made for the user.
         pictures: The values are pictures or their paths, not texts.
+        sounds: They are recordings or their paths.
         choose: May name a table's single column, which is then read whatever its type. For a
             list of names, an item is the tuple of those cells, with ``None`` for an empty one.
         sheet: The sheet of an Excel workbook.
@@ -107,14 +124,15 @@ def read_source(
     """
     import pyarrow as pa
 
-    size = CHUNK_PICTURES if pictures else CHUNK_TEXTS
+    medium = SOUNDS if sounds else PICTURES if pictures else TEXTS
+    size = CHUNK_TEXTS if medium is TEXTS else CHUNK_PICTURES
     if isinstance(source, str | os.PathLike):
         source = _existing(source)
     if not (isinstance(source, Path) and source.is_dir()) and is_table(source):
         folder = source.parent if isinstance(source, Path) else Path()
         with open_table(source, sheet, header, [*names, *filter(None, columns.values())]) as table:
             doubts = [] if warnings is None else warnings
-            yield from _table(table, folder, columns, notes, doubts, pictures, size, choose)
+            yield from _table(table, folder, columns, notes, doubts, medium, size, choose)
         return
     check_no_table(sheet, header, "other files or lists")
     for word, column in columns.items():
@@ -130,7 +148,7 @@ def read_source(
                 f"this task reads {len(columns)} values for each row, but a file gives one.",
                 f"Give a table, and name its columns with {' and '.join(map(option, columns))}.",
             )
-        files = _files(source, PICTURE_SUFFIXES if pictures else TEXT_SUFFIXES, notes)
+        files = _files(source, medium.suffixes, notes)
         while some := list(islice(files, size)):
             shown = pa.record_batch({"file": [printable(name) for name, _ in some]})
             yield Chunk([path for _, path in some], shown, of_files=True)
@@ -281,7 +299,7 @@ def _table(
     asked: Mapping[str, str | None],
     notes: list[str],
     warnings: list[str],
-    pictures: bool,
+    medium: Medium,
     size: int,
     choose: Choose,
 ) -> Iterator[Chunk]:
@@ -298,18 +316,18 @@ def _table(
         )
     elif list(asked.values()) == [None]:
         sample = first.rows.slice(0, SAMPLE_ROWS)
-        names = [_only_column(table, sample, pictures, *asked)]
+        names = [_only_column(table, sample, medium, *asked)]
         if first.rows.num_columns > 1:
             notes.append(f"using the column {names[0]!r} of {table.name}")
     else:
-        names = [_named_column(table, *one, pictures) for one in asked.items()]
+        names = [_named_column(table, *one, medium) for one in asked.items()]
     warnings += table.warnings
     for batch in chain([first], batches):
         for start in range(0, batch.rows.num_rows, size):
             rows = batch.rows.slice(start, size)
             cells = [rows.column(name).to_pylist() for name in names]
-            if pictures:
-                cells = [[_picture(cell, folder) for cell in column] for column in cells]
+            if medium is not TEXTS:
+                cells = [[_file(cell, folder) for cell in column] for column in cells]
             items: list[object] = list(zip(*cells, strict=True)) or [()] * rows.num_rows
             if not isinstance(chosen, list):
                 values = cells[0] if len(names) == 1 else items
@@ -332,7 +350,7 @@ def is_batch_file(table: Table) -> bool:
     return nested + addressed + bool(table.find("custom_id")) > 1
 
 
-def _named_column(table: Table, word: str, asked: str | None, pictures: bool) -> str:
+def _named_column(table: Table, word: str, asked: str | None, medium: Medium) -> str:
     if asked is None:
         raise usage_error(
             f"{option(word)} is needed to read {table.name}; its columns are "
@@ -341,10 +359,10 @@ def _named_column(table: Table, word: str, asked: str | None, pictures: bool) ->
         )
     column = table.column(asked)
     kind = table.schema.field(column).type
-    if not _can_hold(kind, pictures):
+    if not _can_hold(kind, medium is not TEXTS):
         raise usage_error(
             f"the column {column!r} of {table.name} holds {kind}, not "
-            f"{'pictures or their paths' if pictures else 'texts'}.",
+            f"{medium.plural}{' or their paths' * (medium is not TEXTS)}.",
             f"Choose another with {option(word)}.",
         )
     return column
@@ -354,8 +372,8 @@ def _shown(schema: pa.Schema) -> str:
     return ", ".join(repr(name[:80]) for name in schema.names[:40])
 
 
-def _picture(cell: object, folder: Path) -> object:
-    """Resolve a cell: a path beside the table or from here, bytes, or the hub's image struct."""
+def _file(cell: object, folder: Path) -> object:
+    """Resolve a cell: a path beside the table or from here, bytes, or the hub's struct."""
     if isinstance(cell, dict):
         cell = cell.get("bytes") or cell.get("path")
     if not isinstance(cell, str):
@@ -366,39 +384,40 @@ def _picture(cell: object, folder: Path) -> object:
     return folder / name if os.path.exists(folder / name) else Path(name)
 
 
-def _can_hold(kind: pa.DataType, pictures: bool) -> bool:
+def _can_hold(kind: pa.DataType, files: bool) -> bool:
     import pyarrow as pa
 
     kind = kind.value_type if pa.types.is_dictionary(kind) else kind
     if pa.types.is_struct(kind):
-        return pictures and kind.get_field_index("bytes") >= 0
+        return files and kind.get_field_index("bytes") >= 0
     return str(kind) in ("string", "large_string", "string_view") or (
-        pictures and str(kind) in ("binary", "large_binary", "binary_view")
+        files and str(kind) in ("binary", "large_binary", "binary_view")
     )
 
 
-def _only_column(table: Table, sample: pa.RecordBatch, pictures: bool, word: str) -> str:
+def _only_column(table: Table, sample: pa.RecordBatch, medium: Medium, word: str) -> str:
     """Return the only column that can hold items, or the only one whose values look like them."""
+    files = medium is not TEXTS
 
     def is_item(cell: object) -> bool:
         if not isinstance(cell, str):
             return True
-        if pictures:
-            return cell.strip().lower().endswith(PICTURE_SUFFIXES)
+        if files:
+            return cell.strip().lower().endswith(medium.suffixes)
         return _PROSE.search(cell[:200]) is not None
 
     def is_plausible(name: str) -> bool:
         cells = [cell for cell in sample.column(name).to_pylist() if cell]
         # An empty column may be filled further down, so it cannot be ruled out for texts.
-        return 4 * sum(map(is_item, cells)) > len(cells) or not (cells or pictures)
+        return 4 * sum(map(is_item, cells)) > len(cells) or not (cells or files)
 
-    names: list[str] = [field.name for field in sample.schema if _can_hold(field.type, pictures)]
+    names: list[str] = [field.name for field in sample.schema if _can_hold(field.type, files)]
     if len(names) > 1:
         names = [name for name in names if is_plausible(name)]
     if len(names) != 1:
         raise usage_error(
             f"cannot tell which column of {table.name} holds the "
-            f"{'pictures' if pictures else 'texts'}; its columns are {_shown(sample.schema)}.",
+            f"{medium.plural}; its columns are {_shown(sample.schema)}.",
             " ".join([f"Choose one with {option(word)}.", *table.warnings]),
         )
     return names[0]

@@ -7,14 +7,25 @@ relative to the candidate, so all endorsers use the same reference; the comparis
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
+import msgspec
 import numpy as np
 
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.comparison import OutputTolerance, Tolerance
 from p2pfleet.core.model.job import Exact
-from p2pfleet.core.rules.comparison import DEFAULTS, FLOATS, Allowance, allowance, within
+from p2pfleet.core.rules.comparison import (
+    DEFAULTS,
+    FLOATS,
+    TIE_MARGIN,
+    TIE_MARGINS,
+    TIED_CHOICES,
+    Allowance,
+    allowance,
+    within,
+)
 from p2pfleet.core.wire.batches import decode_batch
 from p2pfleet.core.wire.tensors import Tensor, decode_bundle
 
@@ -84,8 +95,8 @@ def verdict(
     *near* means within :data:`NEAR` times the job's tolerance, or times the default tolerance if
     that is larger or the job is exact, and never beyond :data:`NEAR_MOST`. Integers, booleans, the
     positions of NaNs and infinities, names and shapes must still be equal. For a ``quantised``
-    model, an output is also near within :data:`QUANTISED_ERROR` or :data:`QUANTISED_SHARE`. A
-    malformed bundle is different, and raises nothing.
+    model, an output is also near within :data:`QUANTISED_ERROR` or :data:`QUANTISED_SHARE`. So
+    is a row from a near tie on. A malformed bundle is different, and raises nothing.
     """
     if same_answer(candidate, own, comparison):
         return "same"
@@ -135,11 +146,42 @@ def _within_tolerance(
         return Sameness(False, f"this node's own result is not a canonical bundle: {error}")
     if len(theirs) != len(ours):
         return Sameness(False, f"it has {len(theirs)} outputs instead of {len(ours)}")
-    for one, two in zip(theirs, ours, strict=True):
+    for one, two in zip(_without_ties(theirs, ours) if times > 1 else theirs, ours, strict=True):
         reason = _difference(one, two, tolerance, times)
         if reason and not (quantised and _quantised_near(one, two)):
             return Sameness(False, f"output {two.name!r}: {reason}")
     return SAME
+
+
+def _without_ties(theirs: Sequence[Tensor], ours: Sequence[Tensor]) -> Sequence[Tensor]:
+    """Return ``theirs``, with our values in each row from where a near tie went the other way."""
+    forms = [[(one.name, one.dtype, one.shape) for one in side] for side in (theirs, ours)]
+    shapes = {name: shape for name, _, shape in forms[1]}
+    shape = shapes.get(TIED_CHOICES, ())
+    if (
+        forms[0] != forms[1]
+        or len(shape) != 2
+        or not all(shape)
+        or shapes.get(TIE_MARGINS) != shape
+    ):
+        return theirs
+    their, our = (
+        {one.name: flat(one).reshape(shape[0], -1) for one in side if one.shape[:1] == shape[:1]}
+        for side in (theirs, ours)
+    )
+    differs = their[TIED_CHOICES] != our[TIED_CHOICES]
+    first = np.arange(shape[0]), differs.argmax(axis=1)
+    margin = np.maximum(their[TIE_MARGINS][first], our[TIE_MARGINS][first])
+    tied = (differs[first] & (margin <= TIE_MARGIN))[:, None]
+    after = tied & np.logical_or.accumulate(differs, axis=1)
+    data = {
+        name: np.where(after if name in (TIED_CHOICES, TIE_MARGINS) else tied, own, their[name])
+        for name, own in our.items()
+    }
+    return [
+        msgspec.structs.replace(one, data=data[one.name].tobytes()) if one.name in data else one
+        for one in theirs
+    ]
 
 
 def distance(reference: Tensor, other: Tensor) -> Distance | None:

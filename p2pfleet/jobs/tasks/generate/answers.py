@@ -50,11 +50,6 @@ class Answer(NamedTuple):
     error: str | None = None
 
 
-def packed_tokenizer(spec: Mapping[str, Any]) -> str:
-    """Compress the content of a tokenizer.json for the row index."""
-    return base64.b64encode(zlib.compress(json.dumps(spec).encode(), 1)).decode()
-
-
 class Detokenizer:
     """Turns tokens into text, and finds stop strings in it.
 

@@ -17,7 +17,7 @@ TAGS = (("<think>", "</think>"), ("[THINK]", "[/THINK]"), ("<|channel>thought", 
 
 def think_option(on: bool) -> str:
     """Name the option as the caller writes it."""
-    return option("think", on).replace("--think False", "--no-think")
+    return option("think", on)
 
 
 class Thinking:

@@ -1,0 +1,133 @@
+"""Give each window of a recording a row, and each part of its output a row of results."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from itertools import count, islice
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+
+from p2pfleet.adapters.inputs import Array
+from p2pfleet.adapters.inputs.row_index import (
+    ROW_DATA,
+    ROW_SOURCE,
+    ResultColumns,
+    printable,
+    taken,
+)
+from p2pfleet.extras import require
+from p2pfleet.jobs.tasks.sources import BadItem, Chunk
+
+if TYPE_CHECKING:
+    from p2pfleet.jobs.tasks.builder import JobBuilder
+
+PACKAGES = ("soundfile", "soxr")
+RATES = range(1_000, 1_000_001)
+RECORDING, NAME = "p2pfleet.recording", "p2pfleet.name"
+"""Results that files do not show: a recording's number in the input, and its file's name."""
+START, END = "start", "end"
+
+_CHUNK_WINDOWS = 8
+
+
+class Window(NamedTuple):
+    """The samples ``start`` to ``end`` of a recording.
+
+    ``item`` is for the task's encoder, and ``more`` is JSON for its results.
+    """
+
+    item: object
+    start: int
+    end: int | None
+    more: Any = None
+
+
+class Place(NamedTuple):
+    """A window as the row index has it. The row of a fault has no ``end``."""
+
+    recording: int
+    name: str
+    start: int
+    end: int | None
+    more: Any
+
+    @classmethod
+    def of(cls, data: str | None) -> Place:
+        """Read a row's ``ROW_DATA``."""
+        return cls(*json.loads(data or ""))
+
+
+Cut = Callable[[Iterator[Array]], Iterator[Window]]
+"""Cuts blocks of samples into windows, or raises :class:`BadItem` if none is worth sending."""
+
+
+def read_windows(job: JobBuilder, column: str | None, rate: int, cut: Cut) -> Iterator[Chunk]:
+    """Yield a row for each window of the job's recordings, and one for each damaged file."""
+    for module in PACKAGES:
+        require(module, "reading sound")
+    import pyarrow as pa
+
+    numbers, done = count(), 0
+    for chunk in job.read({"column": column}, sounds=True):
+        # A file's content is not repeated in each of its rows.
+        embedded = [name for name in chunk.read if "binary" in str(chunk.columns[name].type)]
+        carried = chunk.columns.drop_columns(embedded)
+        for (at, item), number in zip(enumerate(chunk.items), numbers, strict=False):
+            name = os.fspath(item) if isinstance(item, str | os.PathLike) else f"row {number + 1}"
+            name = printable(chunk.name(at, number) if chunk.of_files else name)
+            windows = _windows(item, rate, cut, lambda: job.progress(done))  # noqa: B023
+            while some := list(islice(windows, _CHUNK_WINDOWS)):
+                data = pa.array([json.dumps([number, name, *one[1:]]) for one in some])
+                arrays = [taken(one, [at] * len(some)) for one in carried.columns]
+                columns = pa.record_batch([*arrays, data], [*carried.schema.names, ROW_DATA])
+                items = [one.item for one in some]
+                done += len(some)
+                yield replace(chunk, items=items, columns=columns, numbers=[number] * len(some))
+
+
+def _windows(item: object, rate: int, cut: Cut, progress: Callable[[], None]) -> Iterator[Window]:
+    """Yield the windows before any damage, and then the fault."""
+    from p2pfleet.jobs.tasks.sound.reader import read_sound
+
+    faults, length = [item] if isinstance(item, BadItem) else [], 0
+
+    def blocks() -> Iterator[Array]:
+        nonlocal length
+        try:
+            for block in () if faults else read_sound(item, rate):
+                length += len(block)
+                progress()
+                yield block
+        except BadItem as fault:
+            read = f" (after {length / rate:.1f} s)" * bool(length)
+            faults.append(BadItem(f"{fault}{read}"))
+
+    try:
+        yield from cut(blocks())
+    except BadItem as fault:
+        faults.append(fault)
+        length *= len(faults) > 1
+    if faults:
+        yield Window(faults[0], length, None)
+
+
+def placed(
+    places: Sequence[Place], rows: Sequence[tuple[int, int, int | None]], about: Mapping[str, Any]
+) -> ResultColumns:
+    """Return the first columns of ``rows``: each has its window's index, a start and an end."""
+
+    def seconds(samples: Sequence[int | None]) -> Array:
+        times = np.array(samples, np.float64) / about["rate"]
+        return np.ma.masked_invalid(times.round(6))
+
+    return {
+        ROW_SOURCE: np.array([at for at, _, _ in rows], np.int64),
+        RECORDING: np.array([places[at].recording for at, _, _ in rows], np.int64),
+        NAME: [places[at].name for at, _, _ in rows],
+        START: seconds([start for _, start, _ in rows]),
+        END: seconds([end for _, _, end in rows]),
+    }

@@ -1,0 +1,78 @@
+"""Write a SubRip or WebVTT file for each recording."""
+
+from __future__ import annotations
+
+import html
+import re
+import textwrap
+from collections.abc import Iterable, Iterator
+from itertools import groupby
+from pathlib import Path
+from typing import Any
+
+from p2pfleet.adapters.inputs.row_index import ResultColumns
+from p2pfleet.durable_file import replacing
+from p2pfleet.jobs.tasks.sound.windows import END, NAME, RECORDING, START
+
+FORMATS = ("srt", "vtt")
+LINE, LINES = 42, 2
+"""The usual limits of a cue. A longer segment becomes several, timed by their lengths."""
+
+_RESERVED = re.compile(r"(?i)^(?=(con|prn|aux|nul|com\d|lpt\d)(\.|$))|[\x00-\x1f<>:\"|?*]")
+
+
+def write_subtitles(form: str, folder: Path, batches: Iterable[ResultColumns]) -> None:
+    """Write the segments that have a text into ``folder``. Raises :class:`OSError`."""
+    rows: Iterator[tuple[Any, ...]] = (
+        row
+        for batch in batches
+        for row in zip(
+            *(batch[name] for name in (RECORDING, NAME, START, END, "text")), strict=True
+        )
+        if row[-1]
+    )
+    used: set[str] = set()
+    folder.mkdir(exist_ok=True)
+    for (number, name), segments in groupby(rows, lambda row: row[:2]):
+        cues = (cue for *_, start, end, text in segments for cue in _cues(start, end, text))
+        blocks = [_block(form, count, *cue) for count, cue in enumerate(cues, 1)]
+        path = folder / _file_name(name, number, form, used)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with replacing(path) as part:
+            part.write_bytes(("WEBVTT\n\n" * (form == "vtt") + "".join(blocks)).encode())
+
+
+def _file_name(name: str, number: int, form: str, used: set[str]) -> str:
+    """Return a path below the folder that no other recording has, on any file system."""
+    parts = [_RESERVED.sub("_", part) for part in re.split(r"[/\\]", name) if part.strip(". ")]
+    if Path(name).anchor:
+        del parts[:-1]
+    whole = "/".join(parts) or "recording"
+    stems = re.sub(r"(?<=[^/])\.\w+$", "", whole), whole, f"{whole}.{number + 1}"
+    stem = next((one for one in stems if one.casefold() not in used), stems[-1])
+    used.add(stem.casefold())
+    return f"{stem}.{form}"
+
+
+def _cues(start: float, end: float, text: str) -> Iterator[tuple[float, float, list[str]]]:
+    lines = textwrap.wrap(" ".join(text.split()), LINE, break_on_hyphens=False)
+    pace = (end - start) / sum(map(len, lines))
+    for at in range(0, len(lines), LINES):
+        cue = lines[at : at + LINES]
+        yield start, (start := start + pace * sum(map(len, cue))), cue
+
+
+def _block(form: str, number: int, start: float, end: float, lines: list[str]) -> str:
+    def clock(time: float) -> str:
+        seconds, ms = divmod(round(time * 1000), 1000)
+        mark = "," if form == "srt" else "."
+        return f"{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}{mark}{ms:03}"
+
+    text = "\n".join(lines)
+    # SubRip has no escapes. A word joiner, which is invisible, keeps text from being markup.
+    text = (
+        re.sub(r"[<{\\]|-(?=->)", "\\g<0>\u2060", text)
+        if form == "srt"
+        else html.escape(text, False)
+    )
+    return f"{number}\n{clock(start)} --> {clock(end)}\n{text}\n\n"
