@@ -46,13 +46,19 @@ def find(program: str) -> tuple[str, dict[str, str]]:
     if installed:
         return installed, {}
     package = PACKAGES[program].split()[0]
-    unpacked = CACHE / package
-    folders = (unpacked / "usr/sbin", unpacked / "usr/bin")
+    root = CACHE / package
+    folders = (root / "usr/sbin", root / "usr/bin")
     found = shutil.which(program, path=":".join(map(str, folders)))
     if found is None:
         raise NoProgram(f"no {program}: run `make fetch`, or install the package {package}")
-    libraries = sorted({str(path.parent) for path in unpacked.rglob("*.so.*")})
+    libraries = sorted({str(path.parent) for path in root.rglob("*.so.*")})
     return found, {"LD_LIBRARY_PATH": ":".join(libraries)} if libraries else {}
+
+
+def unpacked(*packages: str) -> Path:
+    """Return the root of the files of ``packages``, downloading them if necessary."""
+    _unpack(CACHE / packages[0], packages)
+    return CACHE / packages[0]
 
 
 def _unpack(place: Path, packages: Sequence[str]) -> None:

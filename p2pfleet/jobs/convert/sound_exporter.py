@@ -126,12 +126,13 @@ def sound_model(source: Path, target: Path, probes: Mapping[str, Any], head: boo
     rate, kind = extractor.sampling_rate, type(extractor).__name__
     steps: Callable[[Any], Any] = torch.nn.Identity()
     longest = 0
+    stated = {**extractor.to_dict(), "feature_extractor_type": kind}
     if kind == "ASTFeatureExtractor":
         steps, longest = filter_bank(extractor), 160 * extractor.max_length + 240
         stated = {"sampling_rate": rate, "longest_window": longest}
-        exporter.write(target / "preprocessor_config.json", stated)
     elif kind != "Wav2Vec2FeatureExtractor":
         raise exporter.Refusal(f"its {kind} is not supported; those of Wav2Vec2 and AST are")
+    exporter.write(target / "preprocessor_config.json", stated)
 
     def call(inputs: Any) -> Any:
         found = model(inputs)

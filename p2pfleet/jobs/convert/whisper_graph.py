@@ -117,7 +117,19 @@ class _Whisper:
 
     def _linear(self, x: str, name: str, factor: float = 1) -> Any:
         bias = [self._weights[key] * factor for key in (f"{name}.bias",) if key in self._weights]
-        return self._g.Gemm(x, self._weights[f"{name}.weight"] * factor, *bias, transB=1)
+        weight = self._weights[f"{name}.weight"] * factor
+        if name.startswith("model.encoder"):
+            return self._g.Gemm(x, weight, *bias, transB=1)
+        return self._g.Transpose(self._columns(x, weight, *bias))
+
+    def _columns(self, x: str, weight: Array | str, *bias: Array) -> Any:
+        """Return the transpose of a linear layer's result.
+
+        With the weights first, ONNX Runtime reads them in place. As the second operand within
+        nested loops they would be packed anew in every step, which doubles the time for few rows.
+        """
+        product = self._g.Gemm(weight, x, *(one[:, None] for one in bias), transB=1)
+        return self._g.Flatten(product)  # or a Transpose after it would swap the operands back
 
     def _feed_forward(self, x: str, layer: str) -> Any:
         inner = self._linear(self._norm(x, f"{layer}.final_layer_norm"), f"{layer}.fc1")
@@ -152,12 +164,12 @@ class _Whisper:
 
     def cross_cache(self, encoded: str) -> list[str]:
         """Return each layer's keys and values, both [heads, head size, FRAMES / 2]."""
-        g, shape = self._g, [self._heads, -1, FRAMES // 2]
-        return [
-            g.Reshape(g.Transpose(self._linear(encoded, f"{layer}.encoder_attn.{n}_proj")), shape)
-            for layer in self._layers
-            for n in "kv"
-        ]
+        found = []
+        for name in (f"{layer}.encoder_attn.{n}_proj" for layer in self._layers for n in "kv"):
+            weights = (self._weights.get(f"{name}.{one}") for one in ("weight", "bias"))
+            columns = self._columns(encoded, *(one for one in weights if one is not None))
+            found.append(self._g.Reshape(columns, [self._heads, -1, FRAMES // 2]))
+        return found
 
     def empty_cache(self, rows: str) -> list[str]:
         shape = self._g.Concat(rows, [self._heads, 0, self._width // self._heads], axis=0)
@@ -192,8 +204,8 @@ class _Whisper:
             x = add(x, g.MatMul(cross[2 * at + 1], g.Reshape(scores, column)), name)
             x = self._feed_forward(x, layer)
         x = self._norm(x, "model.decoder.layer_norm")
-        logits = g.Gemm(x, tokens if np.array_equal(head, table) else head, transB=1)
-        return g.LogSoftmax(logits), present
+        logits = self._columns(x, tokens if np.array_equal(head, table) else head)
+        return g.LogSoftmax(g.Transpose(logits)), present
 
 
 def _choose(

@@ -89,6 +89,8 @@ def _decode(item: object) -> _Blocks:
             try:
                 sound = _Sound(file)
             except soundfile.LibsndfileError as error:  # perhaps a codec that ffmpeg has
+                if "No 'RIFF' chunk" in error.error_string:  # it has two; ffmpeg would read one
+                    raise BadItem(_FURTHER) from None
                 problem = f"the file is damaged ({error.error_string.rstrip('.')}), or its codec"
             else:
                 yield from sound.checked_blocks()
@@ -205,8 +207,8 @@ def _through_ffmpeg(ffmpeg: str, path: Path, log: Path) -> Iterator[tuple[int, A
     said = log.read_text("utf-8", "replace").replace(f"file:{path.absolute()}", "")
     if "matches no streams" in said:
         raise BadItem("the file has no sound")
-    if re.search("partial file|ended prematurely", said):
-        raise BadItem(_TRUNCATED)
+    if re.search("partial file|ended prematurely|corrupt input", said):
+        raise BadItem(f"{_TRUNCATED} or damaged")
     if process.returncode:
         reason = re.sub(r"^\[.*?\]", "", said.partition("\n")[0]).strip(": ")
         raise BadItem(f"ffmpeg cannot read the file: {reason:.200}")

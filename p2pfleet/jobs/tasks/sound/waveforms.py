@@ -32,7 +32,7 @@ LIBRARY_WINDOW_S = 10.0
 SHORTEST_S = 0.1
 """Convolutions need some samples, so a shorter window is padded in any model."""
 
-_EXTRACTORS = (None, "Wav2Vec2FeatureExtractor")
+_WAV2VEC2 = "Wav2Vec2FeatureExtractor"
 
 
 class WaveformEncoder(Encoder):
@@ -44,9 +44,10 @@ class WaveformEncoder(Encoder):
         self.notes: list[str] = []
         self._job, self._column, old = job, options.column, graph.inputs[0]
         config = read_json(job.model, "preprocessor_config.json")
-        extractor, *sizes = config.get("feature_extractor_type"), *old.shape[1:]
+        unnamed = _WAV2VEC2 if "do_normalize" in config else None  # as in its first releases
+        extractor, sizes = config.get("feature_extractor_type", unnamed), old.shape[1:]
         axes = [size for size in sizes if size != 1] if sizes else old.shape
-        if len(graph.inputs) > 1 or len(axes) != 1 or extractor not in _EXTRACTORS:
+        if len(graph.inputs) > 1 or len(axes) != 1 or extractor not in (None, _WAV2VEC2):
             raise usage_error(
                 f"{graph.name} does not take a plain waveform: its inputs are {graph.inputs}.",
                 "Use a model with one floating-point input [batch, samples], or give the "

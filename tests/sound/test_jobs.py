@@ -1,0 +1,178 @@
+"""Jobs with sound on real nodes: two numeric classes, a tab, a liar, and near ties."""
+
+from __future__ import annotations
+
+import csv
+import os
+import subprocess
+import sys
+from contextlib import ExitStack, closing
+
+import numpy as np
+import pysubs2
+import pytest
+
+from p2pfleet import Client
+from p2pfleet.core.model.comparison import Tolerance
+from p2pfleet.jobs.convert import Converter, find_model
+from p2pfleet.jobs.tasks import prepare_task
+from p2pfleet.jobs.tasks.classify import Classify
+from p2pfleet.jobs.tasks.transcribe import Transcribe
+from p2pfleet.runtime.executor.comparison import verdict
+from p2pfleet.testnet.fork_server import ForkServer
+from tests.e2e import local
+from tests.e2e.jobs.test_numeric_classes import CHECKOUT, MaskedNode, Network, masked_network
+from tests.e2e.tabs import gateway
+from tests.e2e.tabs.test_browsers import LOOP, items, meanwhile, tabs
+from tests.generation.test_long import older_cpu  # noqa: F401
+from tests.jobs.tasks.tiny import text_model
+from tests.masked_cpus.package import build
+from tests.masked_cpus.test_masked_cpus import here
+from tests.sound import recordings, tiny
+from tests.sound.test_waveforms import NAMES, SIZE, noise, plain
+from tests.sound.tiny import bursts, computed, wav
+
+pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore::p2pfleet.JobWarning")]
+
+
+def table(path):
+    return list(csv.DictReader(path.read_text("utf-8-sig").splitlines()))
+
+
+def clips(folder, count):
+    for number in range(count):
+        wav(folder / f"{number}.wav", bursts(2 + number % 5, number))
+    return folder
+
+
+def test_the_clients_return_rows_with_their_times(tmp_path):
+    model, birds = tiny.whisper(tmp_path / "whisper"), tiny.birds(tmp_path / "m" / "birds.onnx")
+    paths = [wav(tmp_path / "a.wav", bursts(50)), tmp_path / "missing.wav"]
+    calls = [str(wav(tmp_path / "b.wav", noise(10 * SIZE), 1_000)), str(paths[1])]
+    with Client.local(2) as client:
+        *said, lost = client.transcribe(model, paths, subtitles="vtt", subtitles_dir=tmp_path / "s")
+        found = client.classify(birds, calls, rate=1_000, overlap=1, min_score=0.5, labels=NAMES)
+        vectors = client.embed(birds, calls, rate=1_000)
+
+    expected = computed(Transcribe(), model, paths)[:-1]
+    assert [(s.start, s.end, s.text) for s in said] == [
+        (r["start"], r["end"], r["text"]) for r in expected
+    ]
+    assert (lost.document, lost.file, lost.end, "No such" in lost.error) == (
+        1,
+        str(paths[1]),
+        None,
+        True,
+    )
+    assert len(pysubs2.load(tmp_path / "s" / "a.vtt")) == sum(bool(one.text) for one in said)
+    expected = computed(Classify(rate=1_000, overlap=1, min_score=0.5, labels=NAMES), birds, calls)
+    assert [(one.start, one.label, one.error) for one in found] == [
+        (row["start"], row["label"], row["error"]) for row in expected
+    ]
+    assert (vectors["start"].tolist(), vectors["document"][-1]) == ([*range(0, 30, 3), 0], 1)
+    right = plain(birds, noise(10 * SIZE), SIZE, "embeddings")
+    np.testing.assert_allclose(vectors["embedding"], [*right, [np.nan] * 6], atol=1e-5)
+
+
+def test_window_is_the_length_of_a_sound_and_keeps_its_meaning_for_texts(tmp_path):
+    wav(tmp_path / "in" / "a.wav", noise(7_000), 1_000)
+    (tmp_path / "t.csv").write_text("text\nred cat\n")
+    sound = tiny.birds(tmp_path / "birds.onnx"), tmp_path / "in", "--rate", "1000"
+    texts = text_model(tmp_path / "m", pooled="logits"), tmp_path / "t.csv"
+    seconds = []
+    with local.running_testnet(tmp_path / "net", 2) as net:
+        where = "--data-dir", tmp_path / "data", "--network", net.network
+        for given in (sound, (*sound, "--reveal-window", "7"), texts):
+            done = local.document(
+                "classify",
+                *given,
+                "--window",
+                "3",
+                *where,
+                "--output",
+                tmp_path / "o.csv",
+                "--anew",
+            )
+            seconds.append(done["terms"]["window_s"])
+    assert (seconds[0] != 3, seconds[1:]) == (True, [7, 3])
+
+
+def outputs_on(package, files):
+    """Return each unit's output bundle, as computed with the onnxruntime in ``package``."""
+    program = (
+        "import sys, pathlib; from tests.sound.tiny import LoadedModel, read_bundles\n"
+        "model, inputs = map(pathlib.Path, sys.argv[1:]); run = LoadedModel(model).model.run\n"
+        "for _, one in read_bundles(inputs): print(bytes(run(memoryview(one), 2**30)).hex())"
+    )
+    command = [sys.executable, "-c", program, files.model, files.inputs]
+    variables = os.environ | {"PYTHONPATH": f"{package}:{CHECKOUT}"}
+    printed = subprocess.check_output(command, env=variables, text=True)
+    return list(map(bytes.fromhex, printed.split()))
+
+
+@here
+def test_near_ties_neither_stall_a_job_nor_lower_a_record(tmp_path, older_cpu):  # noqa: F811
+    """Every word has a twin that differs in the last digits, so the classes often disagree."""
+    model, folder = tiny.whisper(tmp_path / "whisper", twins=3e-7), clips(tmp_path / "in", 16)
+    packages = {"native": build("native", tmp_path / "native"), "avx": older_cpu}
+    files = prepare_task(Transcribe(), model, folder, tmp_path)
+    pairs = zip(*(outputs_on(one, files) for one in packages.values()), strict=True)
+    assert {verdict(*pair, Tolerance()) for pair in pairs} - {"same"} == {"near"}
+
+    with masked_network(tmp_path, packages, each=1) as network:
+        where = "--data-dir", network.owner.data_dir, "--own-cores", "0"
+        local.document("transcribe", model, folder, "--output", tmp_path / "t.csv", *where)
+        (job,) = network.owner.client.call("jobs")
+        assert (job["state"], job["failed"], len(network.voters(job))) == ("completed", 0, 2)
+        assert not any(network.contradicted().values())
+    rows, own = table(tmp_path / "t.csv"), computed(Transcribe(), model, folder)
+    texts = [{(row["file"], row["text"] or "") for row in side} for side in (rows, own)]
+    differing, bound = {file for file, _ in texts[0] ^ texts[1]}, job["basis"]["wrong_share_max"]
+    assert len(differing) <= 16 * (1 if bound is None else bound)
+
+
+@here
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    "name", ["random", "birds", pytest.param("whisper-tiny", marks=pytest.mark.long)]
+)
+def test_two_classes_and_a_tab_complete_a_job_and_a_liar_is_caught(tmp_path, older_cpu, name):  # noqa: F811
+    task, folder, words = Transcribe(), clips(tmp_path / "in", 8), ["transcribe"]
+    lie = {"bundle.js": (LOOP, f"{LOOP} data[{2 * (name == 'birds')}] ^= 33;")}
+    if name == "birds":
+        model, task = tiny.birds(tmp_path / "m" / "birds.onnx"), Classify(rate=1_000, overlap=1)
+        words = ["classify", "--rate", "1000", "--overlap", "1"]
+    elif name == "random":
+        model = tiny.whisper(tmp_path / "whisper")
+    else:
+        model = find_model(f"hf:openai/{name}", task, Converter(lambda _: True)).onnx.parent
+        folder = recordings.read_sentences()[0].parent
+    with gateway.project(tmp_path) as project, ExitStack() as stack:
+        node, starter = project.colleague, stack.enter_context(closing(ForkServer()))
+        older = MaskedNode(tmp_path / "older", project.network.network_file, older_cpu)
+        older.begin(starter)
+        stack.callback(older.stop)
+        local.wait_until("it has joined", lambda: len(Network(node, []).classes()) == 2)
+        classes = Network(node, []).classes()
+        assert len(set(classes.values())) == 2
+        honest, liar = stack.enter_context(tabs(project, [None, lie]))
+        where = "--output", tmp_path / "t.csv", "--data-dir", node.data_dir
+        terms = "--quorum", "3", "--own-cores", "0"
+        command = [*local.COMMAND, *words, model, folder, *where, *terms]
+        with subprocess.Popen(command) as process:
+            try:
+                # Until then the quorum needs the liar, so it does get work.
+                local.wait_until("a lie", lambda: liar.wait_for_timeout(100) or items(liar), 300)
+                project.network.ask(0, "resume")
+                assert meanwhile(honest, process.wait, 600) == 0
+            finally:
+                process.kill()
+        (job,) = (one for one in node.client.call("jobs") if one["own"])
+        assert items(honest)
+        assert Network(node, []).voters(job) >= classes.keys()
+        caught = {row["peer"] for row in node.client.call("reputation") if row["contradicted"]}
+        assert (len(caught), caught & classes.keys()) == (1, set())
+        local.document("verify", tmp_path / "t.csv", "--data-dir", node.data_dir)
+    column = "label" if name == "birds" else "text"
+    expected = [row[column] or "" for row in computed(task, model, folder)]
+    assert [row[column] for row in table(tmp_path / "t.csv")] == expected

@@ -1,0 +1,161 @@
+"""classify and embed on sound, against plain onnxruntime."""
+
+from __future__ import annotations
+
+import csv
+
+import numpy as np
+import onnxruntime
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from p2pfleet import P2pfleetError
+from p2pfleet.core.errors import for_caller
+from p2pfleet.jobs.tasks import prepare_task
+from p2pfleet.jobs.tasks.classify import Classify
+from p2pfleet.jobs.tasks.embed import Embed
+from tests.jobs.tasks.tiny import text_model, write
+from tests.sound.tiny import birds, computed, wav
+
+RATE, SIZE = 1_000, 3_000
+NAMES = ["robin", "wren", "=owl", "crow, hooded", "Grünfink"]
+
+
+def noise(count, seed=0):
+    return np.random.default_rng(seed).integers(-3000, 3000, count).astype(np.int16)
+
+
+def plain(model, samples, hop, output="predictions"):
+    """Return onnxruntime's output for each window, the last of which is padded."""
+    session = onnxruntime.InferenceSession(model)
+    starts = range(0, max(1, len(samples) - SIZE + hop), hop)
+    padded = np.pad(samples / np.float32(32768), (0, SIZE))
+    shape = [size if isinstance(size, int) else 1 for size in session.get_inputs()[0].shape]
+    feeds = ({"audio": np.resize(padded[at : at + SIZE], shape)} for at in starts)
+    return np.array([session.run([output], feed)[0][0] for feed in feeds])
+
+
+@pytest.fixture
+def model(tmp_path):
+    return birds(tmp_path / "model" / "birds.onnx")
+
+
+@pytest.mark.parametrize(
+    ("shape", "opset"), [(("n", SIZE), 17), ((1, SIZE), 11), ((4, SIZE), 13), (("n", 1, SIZE), 20)]
+)
+@pytest.mark.parametrize("overlap", [0, 1.3])
+def test_detections_are_those_of_plain_onnxruntime(tmp_path, shape, opset, overlap):
+    model, hop = birds(tmp_path / "m" / "birds.onnx", shape, opset), SIZE - round(overlap * RATE)
+    (tmp_path / "m" / "labels.txt").write_text("\r\n".join(NAMES) + "\r\n", "utf-8-sig")
+    sounds = {"a.wav": noise(100_500), "b.flac": noise(700, 1), "c/d.wav": noise(SIZE, 2) // 500}
+    expected = []
+    for name, samples in sounds.items():
+        wav(tmp_path / "in" / name, samples, RATE)
+        for at, scores in enumerate(1 / (1 + np.exp(-plain(model, samples, hop)))):
+            span = at * hop / RATE, min(len(samples), at * hop + SIZE) / RATE
+            best = [n for n in np.argsort(-scores) if scores[n] >= 0.4]
+            expected += [
+                (name, *span, NAMES[n], pytest.approx(scores[n], abs=1e-5), None) for n in best
+            ]
+
+    rows = computed(Classify(rate=RATE, overlap=overlap, min_score=0.4), model, tmp_path / "in")
+
+    assert list(rows[0]) == ["file", "start", "end", "label", "score", "error"]
+    assert [tuple(row.values()) for row in rows] == expected
+    assert 100.5 in {row["end"] for row in rows}
+
+
+def test_overlapping_windows_are_not_sent_twice(model, tmp_path):
+    path = wav(tmp_path / "a.wav", noise(2_000_000), RATE)
+    files = prepare_task(Classify(rate=RATE, overlap=2), model, path, tmp_path)
+    assert files.count == 1_998
+    assert files.inputs.stat().st_size < 1.1 * path.stat().st_size
+
+
+def test_a_softmax_needs_a_configuration_that_asks_for_it(model, tmp_path):
+    path, task = wav(tmp_path / "a.wav", noise(SIZE), RATE), Classify(rate=RATE, min_score=0)
+    assert sum(row["score"] for row in computed(task, model, path)) != pytest.approx(1, abs=0.1)
+    write(model.parent, {"config.json": {"problem_type": "single_label_classification"}})
+    assert sum(row["score"] for row in computed(task, model, path)) == pytest.approx(1)
+
+
+def test_embeddings_keep_a_tables_columns_and_a_damaged_file_costs_its_row(model, tmp_path):
+    samples = noise(7_000)
+    data = wav(tmp_path / "a.wav", samples, RATE).read_bytes()
+    (tmp_path / "cut.wav").write_bytes(data[: 44 + 2 * 3_500])
+    (tmp_path / "t.csv").write_text("site,start,path\n1,x,a.wav\n2,y,no.wav\n3,z,cut.wav\n")
+
+    rows = computed(Embed(rate=RATE), model, tmp_path / "t.csv")
+
+    np.testing.assert_allclose(
+        [row["embedding"] for row in rows[:3]], plain(model, samples, SIZE, "embeddings"), atol=1e-5
+    )
+    assert [(row["input_start"], row["start"], row["end"]) for row in rows[2:]] == [
+        ("x", 6, 7), ("y", 0, None), ("z", 0, 3), ("z", 3, 3.5), ("z", 3.5, None),
+    ]  # fmt: skip
+    assert "No such file" in rows[3]["error"]
+    assert (rows[6]["embedding"], rows[6]["error"]) == (None, "the file is truncated (after 3.5 s)")
+
+
+def test_a_data_sets_embedded_audio_is_read_and_not_repeated(model, tmp_path):
+    data = wav(tmp_path / "a.wav", noise(7_000), RATE).read_bytes()
+    table = pa.table(
+        {"id": pa.array(["x"], pa.string_view()), "audio": [{"bytes": data, "path": "a"}]}
+    )
+    rows = computed(Classify(rate=RATE), model, table)
+    assert [(row["id"], row["end"], "audio" in row) for row in rows] == [
+        ("x", n, False) for n in (3, 6, 7)
+    ]
+
+
+def test_a_window_without_a_result_has_a_row(model, tmp_path):
+    path = wav(tmp_path / "a.wav", noise(9_000), RATE)
+    (row,) = computed(Classify(rate=RATE, min_score=1), model, path, skip=[1])
+    assert (row["start"], row["end"], row["label"], row["error"]) == (
+        3,
+        6,
+        None,
+        "unit 1 has no result",
+    )
+
+
+@pytest.mark.parametrize(("least", "count"), [(1, 0), (0, 15)])
+@pytest.mark.parametrize("form", ["csv", "jsonl", "parquet", "npz"])
+def test_every_format_holds_any_number_of_detections(model, tmp_path, form, least, count):
+    path, to = wav(tmp_path / "a.wav", noise(9_000), RATE), tmp_path / f"out.{form}"
+    written = computed(Classify(rate=RATE, min_score=least, labels=NAMES), model, path, to)
+    assert written.rows == (3, 0)
+    read = {
+        "csv": lambda: [
+            row["label"] for row in csv.DictReader(to.read_text("utf-8-sig").splitlines())
+        ],
+        "jsonl": lambda: to.read_text().splitlines(),
+        "parquet": lambda: pq.read_table(to)["score"],
+        "npz": lambda: np.load(to)["score"],
+    }
+    assert len(read[form]()) == count
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ({}, "--rate 32000"), ({"rate": 5}, "--rate cannot be 5"),
+        ({"rate": RATE, "window": 2}, "takes 3 s at 1,000 Hz"),
+        ({"rate": RATE, "overlap": 3}, "--overlap"), ({"overlap": -1}, "--overlap cannot"),
+        ({"min_score": 25}, "between 0 and 1"), ({"min_score": np.nan}, "between 0 and 1"),
+        ({"rate": RATE, "labels": "a,b"}, "has 5 classes"),
+        ({"rate": RATE, "labels": "missing.txt"}, "has 5 classes"),
+        ({"rate": RATE, "chunk": True}, "takes sound"),
+    ],
+)  # fmt: skip
+def test_wrong_options_are_refused_with_the_remedy(model, tmp_path, options, words):
+    with pytest.raises(P2pfleetError, match=words):
+        computed(Classify(**options), model, wav(tmp_path / "a.wav", noise(SIZE), RATE))
+
+
+@pytest.mark.parametrize("name", ["rate", "overlap", "window", "min_score"])
+def test_a_model_for_texts_refuses_the_options_for_sound(tmp_path, name):
+    task = Classify(**{name: RATE if name == "rate" else 1})
+    with for_caller(keywords=True), pytest.raises(P2pfleetError, match=f"Omit {name}"):
+        prepare_task(task, text_model(tmp_path / "m", pooled="logits"), ["red"], tmp_path)
