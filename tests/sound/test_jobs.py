@@ -161,8 +161,12 @@ def test_two_classes_and_a_tab_complete_a_job_and_a_liar_is_caught(tmp_path, old
         command = [*local.COMMAND, *words, model, folder, *where, *terms]
         with subprocess.Popen(command) as process:
             try:
+                for page in (honest, liar) if name == "whisper-tiny" else ():
+                    page.get_by_text("more than you agreed to download").wait_for(timeout=120_000)
+                    page.reload()
+                    page.get_by_role("button", name="Start").click()
                 # Until then the quorum needs the liar, so it does get work.
-                local.wait_until("a lie", lambda: liar.wait_for_timeout(100) or items(liar), 300)
+                local.wait_until("a lie", lambda: liar.wait_for_timeout(100) or items(liar), 200)
                 project.network.ask(0, "resume")
                 assert meanwhile(honest, process.wait, 600) == 0
             finally:
