@@ -200,6 +200,32 @@ def quantised(setting: Setting) -> list[Row]:
     ]
 
 
+def speech(setting: Setting) -> list[Row]:
+    """whisper-tiny on real speech, beside faster-whisper in float32 and int8."""
+    found = _measured(
+        setting, "speech", *(("random", 1) if setting.quick else ("whisper-tiny", 54))
+    )
+    rounds = {key: tuple(each[key] for each in found) for key in found[0]}
+    rivals = [
+        Series(f"faster-whisper {one}, s", rounds[one])
+        for one in ("float32", "int8")
+        if one in rounds
+    ]
+    return [
+        Row(
+            f"speech, {who}: processor time for a minute over faster-whisper in float32",
+            ratios(rounds[who], rounds["float32"]) if rivals else (),
+            Target(most, False, CPU_NOISE),
+            peers=(
+                *(Series(f"{key}, s", rounds[key]) for key in rounds if key.startswith(who)),
+                *rivals,
+            ),
+            note="" if rivals else "faster-whisper is not measured",
+        )
+        for who, most in (("sandbox", 0.9), ("default terms", 2.1), ("quorum 1", 1.15))
+    ]
+
+
 def embedding(setting: Setting) -> list[Row]:
     """Sentences through MiniLM, beside the libraries that people would use instead."""
     if not PEERS_PYTHON.exists():
@@ -462,6 +488,7 @@ PARTS: dict[str, Callable[[Setting], list[Row]]] = {
     "data": data,
     "generation": generation,
     "quantised": quantised,
+    "speech": speech,
     "slots": slots,
     "million": million,
     "first": first,

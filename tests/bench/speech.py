@@ -5,7 +5,8 @@
 Figures are processor seconds for a minute of the recording, on one thread. The sandbox's figure
 includes the publisher's reading, voice detection and features, as faster-whisper's does, and
 neither includes loading the model. Jobs run on two volunteers that have it loaded; the publisher's
-loading, trial and audits count. ``--sandbox`` leaves the rest out.
+loading, trial and audits count. The recording has 18 minutes, and jobs get it as often as
+``MINUTES`` needs. ``--sandbox`` leaves out the jobs and faster-whisper.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ from p2pfleet.jobs.tasks.transcribe import Transcribe
 from tests.bench.accounting import SHARES, cpu_s
 from tests.sound import recordings, tiny
 
+MINUTE = 60 * recordings.RATE
 BATCH = 8
 """faster-whisper's batched pipeline takes three quarters of the time of its sequential mode."""
 
@@ -54,9 +56,9 @@ async def in_sandbox(task: PreparedTask) -> float:
         )
 
 
-def job(client: Client, model: Path, file: Path, **terms: Any) -> dict[str, float]:
+def job(client: Client, model: Path, files: list[Path], **terms: Any) -> dict[str, float]:
     before, bounds = cpu_s(os.getpid()), []
-    segments = client.transcribe(model, file, language="en", on_bound=bounds.append, **terms)
+    segments = client.transcribe(model, files, language="en", on_bound=bounds.append, **terms)
     spent = {SHARES[kind]: used - before[kind] for kind, used in cpu_s(os.getpid()).items()}
     assert any(one.text for one in segments)
     assert bounds[0].executed < bounds[0].units or bounds[0].units == 1, "volunteers computed it"
@@ -64,26 +66,26 @@ def job(client: Client, model: Path, file: Path, **terms: Any) -> dict[str, floa
 
 
 def measure(name: str, minutes: float, scratch: Path, alone: bool) -> dict[str, float]:
-    file, warm, frames = scratch / "speech.wav", scratch / "warm.wav", round(minutes * 60 * 16_000)
     if name == "random":
         model, samples = tiny.whisper(scratch / "model"), tiny.bursts(60 * minutes)
     else:
         model = find_model(f"hf:openai/{name}", Transcribe(), Converter(lambda _: True)).onnx.parent
-        samples, _ = soundfile.read(recordings.long_recording()[0], frames, dtype="int16")
-    soundfile.write(file, samples, 16_000)
-    soundfile.write(warm, samples[:48_000], 16_000)
+        samples, _ = soundfile.read(recordings.long_recording()[0], round(minutes * MINUTE))
+    copies = range(round(minutes * MINUTE / len(samples)))
+    files = [tiny.wav(scratch / f"{n}.wav", samples * 0.9**n) for n in copies]
     start = time.process_time()
-    task = prepare_task(Transcribe(language="en"), model, file, scratch)
+    task = prepare_task(Transcribe(language="en"), model, files[0], scratch)
     figures = {"preparing": time.process_time() - start, "MB": task.inputs.stat().st_size / 1e6}
     figures["sandbox"] = figures["preparing"] + trio.run(in_sandbox, task)
     if not alone:
         for precision in ("float32", "int8") * (name != "random"):
-            figures[precision] = recordings.rival(name, file, precision, BATCH)["s"]
+            figures[precision] = recordings.rival(name, files[0], precision, BATCH)["s"]
         with Client.local(2) as client:
-            client.transcribe(model, warm)
+            client.transcribe(model, tiny.wav(scratch / "warm.wav", samples[:48_000]))
             for terms, given in (("default terms", {}), ("quorum 1", {"quorum": 1})):
-                figures |= {terms + key: s for key, s in job(client, model, file, **given).items()}
-    return {key: value * 60 * 16_000 / len(samples) for key, value in figures.items()}
+                spent = job(client, model, files, **given)
+                figures |= {terms + key: used / len(files) for key, used in spent.items()}
+    return {key: value * MINUTE / len(samples) for key, value in figures.items()}
 
 
 if __name__ == "__main__":

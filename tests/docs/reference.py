@@ -326,7 +326,7 @@ def cli_page() -> str:
     parts += ["Every command takes these, unless it is named here."]
     parts += [_bullets((flag, text + others) for (flag, text), others in common.items())]
     parts += [
-        "`embed`, `classify`, `rerank` and `generate` also take the job options of "
+        "`embed`, `classify`, `rerank`, `generate` and `transcribe` also take the job options of "
         "[submit](#p2pfleet-submit), such as `--quorum`, `--private` and `--deadline`."
     ]
     explained = Explained()

@@ -43,7 +43,7 @@ def library(function, model, files):
         Converter(lambda _: True).python("the test"),
         Path(__file__).with_name("library.py"),
     )
-    variables = os.environ | {"USE_HUB_KERNELS": "NO"}
+    variables = os.environ | {"USE_HUB_KERNELS": "NO", "OMP_NUM_THREADS": "1"}
     return json.loads(
         subprocess.check_output([python, "-I", script, function, model, *files], env=variables)
     )
