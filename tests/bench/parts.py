@@ -217,7 +217,11 @@ def speech(setting: Setting) -> list[Row]:
             ratios(rounds[who], rounds["float32"]) if rivals else (),
             Target(most, False, CPU_NOISE),
             peers=(
-                *(Series(f"{key}, s", rounds[key]) for key in rounds if key.startswith(who)),
+                *(
+                    Series(f"{key}, s", rounds[key])
+                    for key in rounds
+                    if key.startswith((who, "preparing"))
+                ),
                 *rivals,
             ),
             note="" if rivals else "faster-whisper is not measured",

@@ -2,9 +2,10 @@
 
     python -m tests.bench.speech whisper-tiny|whisper-base|whisper-small MINUTES [--sandbox]
 
-Figures are processor seconds for a minute of the recording, on one thread. The sandbox's figure
-includes the publisher's reading, voice detection and features, as faster-whisper's does, and
-neither includes loading the model. Jobs run on two volunteers that have it loaded; the publisher's
+Figures are processor seconds for a minute of the recording, on one thread. ``preparing`` is the
+publisher's reading, voice detection and features, which faster-whisper's figure includes. Neither
+that nor the sandbox's includes loading the model.
+Jobs run on two volunteers that have it loaded; the publisher's
 loading, trial and audits count. The recording has 18 minutes, and jobs get it as often as
 ``MINUTES`` needs. ``--sandbox`` leaves out the jobs and faster-whisper.
 """
@@ -76,7 +77,7 @@ def measure(name: str, minutes: float, scratch: Path, alone: bool) -> dict[str, 
     start = time.process_time()
     task = prepare_task(Transcribe(language="en"), model, files[0], scratch)
     figures = {"preparing": time.process_time() - start, "MB": task.inputs.stat().st_size / 1e6}
-    figures["sandbox"] = figures["preparing"] + trio.run(in_sandbox, task)
+    figures["sandbox"] = trio.run(in_sandbox, task)
     if not alone:
         for precision in ("float32", "int8") * (name != "random"):
             figures[precision] = recordings.rival(name, files[0], precision, BATCH)["s"]

@@ -97,6 +97,27 @@ def test_window_is_the_length_of_a_sound_and_keeps_its_meaning_for_texts(tmp_pat
     assert (seconds[0] != 3, seconds[1:]) == (True, [7, 3])
 
 
+def test_a_long_recording_is_published_in_parts_and_gets_one_file_of_subtitles(tmp_path):
+    model, file = tiny.whisper(tmp_path / "whisper"), wav(tmp_path / "in" / "a.flac", bursts(5_600))
+    with local.running_testnet(tmp_path / "net", 2) as net:
+        where = "--data-dir", tmp_path / "data", "--network", net.network
+        options = "--output", tmp_path / "t.csv", "--subtitles", "srt", "--quorum", "1"
+        done = local.document("transcribe", model, file.parent, *options, *where)
+    assert (len(done["job"]["parts"]) > 1, done["subtitles"]) == (
+        True,
+        str(tmp_path / "t-subtitles"),
+    )
+    said = [row for row in table(tmp_path / "t.csv") if row["text"]]
+    starts, cues = (
+        [float(row["start"]) for row in said],
+        pysubs2.load(tmp_path / "t-subtitles/a.srt"),
+    )
+    assert (starts == sorted(starts), starts[0] < 30, starts[-1] > 5_500) == (True, True, True)
+    assert [w for cue in cues for w in cue.plaintext.split()] == " ".join(
+        r["text"] for r in said
+    ).split()
+
+
 def outputs_on(package, files):
     """Return each unit's output bundle, as computed with the onnxruntime in ``package``."""
     program = (

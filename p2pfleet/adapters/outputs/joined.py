@@ -77,7 +77,7 @@ def write_joined(
             with io.BufferedWriter(_CheckedFile(part, check)) as stream:
                 _write(stream, form, join, path.parent)
             inspect(part, _result_columns(form, join))
-        if join.task and join.task.beside:
+        if join.task and join.task.beside and join.job.beside is not None:
             join.job.beside.update(join.task.beside(path, (rows.values for rows in join.batches())))
         if join.unusable:
             first = min(join.unusable)

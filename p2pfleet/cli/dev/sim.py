@@ -72,7 +72,7 @@ ALL = "all"
     "--home",
     metavar="JOB,...",
     help="Measure the speed-up over a laptop on a home line: minilm, resnet, smollm2, smollm3, "
-    "'all', or a file with another job and network.",
+    "whisper-small, 'all', or a file with another job and network.",
 )
 @click.option(
     "--volunteers",

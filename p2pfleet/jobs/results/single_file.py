@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
+from dataclasses import replace
 from functools import partial
 from itertools import accumulate
 from pathlib import Path
@@ -69,7 +70,7 @@ class JobResults:
         views: The views of the job and of its retries, once their results have been read.
         evidence: The file that :meth:`save` wrote beside the results, if it could.
         error_file: Where it also wrote the failed requests of an OpenAI batch, if there are any.
-        beside: What the task wrote beside the results, such as subtitles.
+        beside: What it also wrote for the task, such as subtitles.
         noun: What the rows that :meth:`save` counts are.
     """
 
@@ -116,7 +117,7 @@ class JobResults:
             with suppress(OSError):  # it is of the file that is about to be replaced
                 evidence.unlink()
 
-        written = self.write(path, form, stack, check, inspect)
+        written = self.write(path, form, stack, check, inspect, self.beside)
         if self._is_batch and form == "jsonl":
             self.error_file = write_error_file(path, self._note)
         for columns, found in hashed:
@@ -144,9 +145,10 @@ class JobResults:
         stack: bool = False,
         check: Callable[[], None] = lambda: None,
         inspect: Callable[[Path, Columns], None] = lambda file, columns: None,
+        beside: dict[str, Path] | None = None,
     ) -> Written:
         """Write one file in input order; see :func:`write_joined`."""
-        inputs, outputs = self._inputs(), self._outputs()
+        inputs, outputs = replace(self._inputs(), beside=beside), self._outputs()
         written = write_joined(path, form, outputs, stack, inputs, self._note, check, inspect)
         self._tell_rejected()
         return written
@@ -188,9 +190,8 @@ class JobResults:
             )
         later = [(row_index_path(self._data_dir, job), start) for job, start in self._parts]
         return JobInputs(
-            items, self._names, self._error, index if indexed else None, task, self._rejected,
-            later, self.beside,
-        )  # fmt: skip
+            items, self._names, self._error, index if indexed else None, task, self._rejected, later
+        )
 
     def _outputs(self) -> Iterator[tuple[int, Mapping[str, Array]]]:
         """Yield the outputs of all jobs, by the items of the first; keep the failures' reasons."""

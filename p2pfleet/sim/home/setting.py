@@ -165,6 +165,22 @@ WORKLOADS: Final = {
         prepare_us=190,
         node_row_us=150,
     ),
+    "whisper-small": Workload(
+        name="whisper-small",
+        rows=1,
+        row_us=8_300_000,
+        item_rows=4,
+        first_part_rows=128,
+        input_bytes=404_000,
+        sent_bytes=404_000,
+        output_bytes=10_800,
+        received_bytes=10_800,
+        model_bytes=968_000_000,
+        start_ms=150_000,
+        load_ms=2_200,
+        prepare_us=135_000,
+        node_row_us=17_000,
+    ),
 }
 """The measured jobs. ``testnet/home.md`` gives the method of each figure."""
 
