@@ -4,10 +4,9 @@
 
 Figures are processor seconds for a minute of the recording, on one thread. ``preparing`` is the
 publisher's reading, voice detection and features, which faster-whisper's figure includes. Neither
-that nor the sandbox's includes loading the model.
-Jobs run on two volunteers that have it loaded; the publisher's
-loading, trial and audits count. The recording has 18 minutes, and jobs get it as often as
-``MINUTES`` needs. ``--sandbox`` leaves out the jobs and faster-whisper.
+that nor the sandbox's includes loading the model. Jobs run on two volunteers that have it loaded;
+the publisher's loading, trial and audits count. The recording has 18 minutes, and jobs get it as
+often as ``MINUTES`` needs. ``--sandbox`` leaves out the jobs and faster-whisper.
 """
 
 from __future__ import annotations

@@ -66,7 +66,7 @@ _NOT_THE_JOB = (
 )
 _NEWER = (
     "choices", "fast_decode", "hint", "precision", "prompt", "prompt_file", "prompt_name", "schema",
-    "think",
+    "think", "min_score", "overlap", "rate",
 )  # fmt: skip
 """Options that 0.3.0 lacks. Without them, a command finds the folder that it left."""
 
@@ -177,9 +177,13 @@ def _command_key() -> str:
     """Name what the user typed. The nodes start before the inputs are read and fingerprinted."""
     context = click.get_current_context()
     hours = context.params["expires_h"] or EXPIRES_H  # the default of 0.3.0
+    params = context.params | {"expires_h": hours}
+    params["window_s"] = params.pop("window", None) or params["window_s"]  # one flag in 0.3.0
+    if "top" in params and params["min_score"] is None:
+        params["top"] = params["top"] or 1  # its default
     given = sorted(
         (name, value)
-        for name, value in (context.params | {"expires_h": hours}).items()
+        for name, value in params.items()
         if name not in _NOT_THE_JOB
         and (name not in _NEWER or context.get_parameter_source(name) != ParameterSource.DEFAULT)
     )

@@ -29,7 +29,7 @@ PACK_BYTES = 32 * 2**20
 PACK_MEMBERS = 4_096
 SMALL_PACK_BYTES = 2**20
 
-GRAPH_BYTES = 200_000
+GRAPH_BYTES, ONE_FILE_BYTES = 200_000, 512 * 2**20
 TABLE_BYTES_A_UNIT = 48
 STOP = FixedQuorum(terms.QUORUM, terms.replicas_for_quorum(terms.QUORUM))
 
@@ -133,9 +133,10 @@ class HomeJob:
 
     @cached_property
     def graph(self) -> Blob:
-        """The model, without the weights if it is a decoder."""
+        """The model, without the weights if it is a decoder or large."""
         length = self.workload.model_bytes
-        length = length if self.workload.check_share is None else min(GRAPH_BYTES, length)
+        if self.workload.check_share is not None or length > ONE_FILE_BYTES:
+            length = min(GRAPH_BYTES, length)
         return Blob(_digest("graph"), "model", length, length)
 
     @cached_property

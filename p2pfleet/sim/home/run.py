@@ -35,6 +35,8 @@ TARGET_PEERS = 24
 DIAL_AGAIN_MS = 30_000
 TURNOVER_MS = 30_000
 """A full node gives a new peer the place of an old one this often."""
+LEASE_CALLS = 3
+"""The margin with which ``submit`` fits the lease to one long call."""
 COMMAND_AT_MS = 5_000
 """By then the nodes that are there before the command have met."""
 OFF_AFTER_MS = 1_000
@@ -247,6 +249,7 @@ class Home(Cluster, Witness):
 
     def _manifest(self, plan: HomeJob, audit_ppm: int) -> Manifest:
         issued, batch_ms = self.laptop.clock.wall(self.kernel.now), plan.unit_ms * (plan.batch > 1)
+        is_call = plan.batch == 1 and self.workload.check_share is None
         return Manifest(
             network=NETWORK,
             publisher=self.laptop.peer,
@@ -257,11 +260,11 @@ class Home(Cluster, Witness):
             table_bytes=plan.table.length,
             units=plan.units,
             total_bytes=plan.rows * self.workload.input_bytes,
-            limits=Limits(MEMORY_BYTES, terms.CPU_MS, terms.OUTPUT_BYTES),
+            limits=Limits(MEMORY_BYTES + plan.graph.length, terms.CPU_MS, terms.OUTPUT_BYTES),
             comparison=Tolerance(),
             stop=STOP,
             shards=plan.shards,
-            lease_ms=terms.lease_for(batch_ms),
+            lease_ms=max(terms.lease_for(batch_ms), LEASE_CALLS * plan.unit_ms * is_call),
             issued_ms=issued,
             expires_ms=issued + MAX_EXPIRY_MS,
             salt=plan.salt,

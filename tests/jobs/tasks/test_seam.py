@@ -98,7 +98,9 @@ def mentions(tree: ast.AST, kind: str, name: str) -> Iterator[ast.expr | ast.stm
     in_tensor_names = []
     for one in ast.walk(tree):
         match one:
-            case ast.Compare(ops=[ast.In()], comparators=[ast.Attribute(attr="name")]):
+            case ast.Compare(
+                ops=[ast.In() | ast.NotIn()], comparators=[ast.Attribute(attr="name")]
+            ):
                 in_tensor_names.append(one.left)  # as in: "embed" in output.name
             case ast.Name(id=word) | ast.Attribute(attr=word) if word == name:
                 yield one

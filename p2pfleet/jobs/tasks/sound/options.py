@@ -6,11 +6,11 @@ from numbers import Real
 from typing import TYPE_CHECKING, Protocol
 
 from p2pfleet.core.errors import option, usage_error, uses_keywords
-from p2pfleet.jobs.tasks.sound.windows import RATES
 
 if TYPE_CHECKING:
     from p2pfleet.jobs.tasks.graph import Graph
 
+RATES = range(1_000, 1_000_001)
 WINDOW_SAMPLES_MAX = 2**23
 _MOST = {"window": 3_600, "overlap": 3_600, "min_score": 1}
 

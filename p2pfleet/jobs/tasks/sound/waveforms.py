@@ -16,8 +16,8 @@ from p2pfleet.adapters.inputs import Array
 from p2pfleet.core.errors import option, usage_error
 from p2pfleet.jobs.tasks.builder import Encoder, JobBuilder
 from p2pfleet.jobs.tasks.model_config import interpreting, read_json
-from p2pfleet.jobs.tasks.sound.options import WINDOW_SAMPLES_MAX, SoundOptions
-from p2pfleet.jobs.tasks.sound.windows import RATES, Window, read_windows
+from p2pfleet.jobs.tasks.sound.options import RATES, WINDOW_SAMPLES_MAX, SoundOptions
+from p2pfleet.jobs.tasks.sound.windows import Window, read_windows
 from p2pfleet.jobs.tasks.sources import BadItem
 
 if TYPE_CHECKING:

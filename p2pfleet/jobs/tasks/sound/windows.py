@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from p2pfleet.jobs.tasks.builder import JobBuilder
 
 PACKAGES = ("soundfile", "soxr")
-RATES = range(1_000, 1_000_001)
 RECORDING, NAME = "p2pfleet.recording", "p2pfleet.name"
 """Results that files do not show: a recording's number in the input, and its file's name."""
 START, END = "start", "end"
