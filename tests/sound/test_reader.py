@@ -108,6 +108,38 @@ def test_the_second_half_of_a_joined_file_is_not_lost_in_silence(tmp_path, name,
         read(data)
 
 
+@needs_ffmpeg
+@pytest.mark.parametrize("name", ["a.flac", "a.mp3", "a.ogg", "a.opus"])
+def test_damage_in_the_middle_is_an_error_and_never_a_shift_of_the_times(tmp_path, name):
+    data, random = ffmpeg(tmp_path, name).read_bytes(), np.random.default_rng(0)
+    for at in np.linspace(0.3, 0.7, 9) * len(data):
+        with pytest.raises(BadItem):
+            read(data[: int(at)] + random.bytes(2_000) + data[int(at) + 2_000 :])
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("name", ["a.wav", "a.aiff", "a.w64", "a.flac", "a.mp3"])
+def test_a_damaged_header_gives_no_traceback(tmp_path, name, monkeypatch):
+    data, faults = wav(tmp_path / name, chord(RATE, 1), RATE, None).read_bytes(), 0
+    monkeypatch.setenv("PATH", str(tmp_path))
+    for at in range(72):
+        try:
+            read(data[:at] + b"\xf0" + data[at + 1 :])
+        except BadItem:
+            faults += 1
+    assert faults
+
+
+@pytest.mark.parametrize("subtype", ["VORBIS", "OPUS"])
+def test_nothing_after_a_damaged_ogg_page_is_given_at_a_wrong_time(tmp_path, subtype):
+    samples = np.random.default_rng(0).normal(0, 0.1, 40 * RATE)
+    data, blocks = wav(tmp_path / "a.ogg", samples, RATE, subtype).read_bytes(), []
+    assert len(read(data + b"TAG" + bytes(125))) == len(samples)
+    with pytest.raises(BadItem, match="damaged"):
+        blocks.extend(read_sound(data[: len(data) // 2] + data[len(data) // 2 + 99 :], RATE))
+    assert 10 < sum(map(len, blocks)) / RATE <= 20
+
+
 def test_bad_items_say_what_is_wrong(tmp_path):
     os.mkfifo(tmp_path / "pipe.wav")
     for item, words in (

@@ -109,24 +109,32 @@ def _decode(item: object) -> _Blocks:
         yield from _through_ffmpeg(ffmpeg, item, Path(folder, "log"))
 
 
-class _Longer:
-    """A file that claims to be longer than it is, and has zeros at its claimed end.
+class _File:
+    """A file for libsndfile's callbacks, which must not raise. It keeps a read's ``error``.
 
-    Without a header, libsndfile estimates an MP3's length from its first frame, and stops there.
+    A ``longer`` one claims more bytes than it has, and has zeros at its claimed end: without a
+    header, libsndfile estimates an MP3's length from its first frame, and stops there.
     """
 
-    def __init__(self, file: IO[bytes], size: int) -> None:
-        self._file, self._size, self._position = file, 64 * size + 256, 0
+    def __init__(self, file: IO[bytes], size: int, longer: bool) -> None:
+        self.error: OSError | None = None
+        self._file, self._real, self._position = file, size, 0
+        self._size = 64 * size + 256 if longer else size
 
     def tell(self) -> int:
         return self._position
 
     def seek(self, offset: int, whence: int = 0) -> None:
-        self._position = offset + (0, self._position, self._size)[whence]
+        self._position = min(2**62, max(0, offset + (0, self._position, self._size)[whence]))
 
     def read(self, count: int) -> bytes:
-        self._file.seek(self._position)
-        data = bytes(count) if self._position >= self._size - 128 else self._file.read(count)
+        data = bytes(count * (self._real < self._size - 128 <= self._position))
+        if self._position < self._real:
+            try:
+                self._file.seek(self._position)
+                data = self._file.read(count)
+            except OSError as error:
+                self.error = error
         self._position += len(data)
         return data
 
@@ -140,8 +148,8 @@ class _Sound(soundfile.SoundFile):  # type: ignore[misc]
         tag = sum(byte << 7 * at for at, byte in enumerate(start[:5:-1])) + 10
         first = self._at(tag * start.startswith(b"ID3"), 4096)
         self._estimated = bool(re.match(_MP3, start)) and not re.search(b"Xing|Info", first)
-        file.seek(0)
-        super().__init__(_Longer(file, self._size) if self._estimated else file)
+        self._view = _File(file, self._size, self._estimated)
+        super().__init__(self._view)
 
     def seekable(self) -> bool:
         return False  # soundfile would seek after each read, which garbles MP3
@@ -151,28 +159,33 @@ class _Sound(soundfile.SoundFile):  # type: ignore[misc]
         with self:
             try:
                 while len(block := self.read(size, "float32", always_2d=True)):
+                    if self.format == "OGG" and "reports a hole" in self.extra_info:
+                        raise BadItem("the file has a damaged part")  # which was skipped
                     count += len(block)
                     yield self.samplerate, block
             except soundfile.LibsndfileError as error:
                 reason = error.error_string.removeprefix("Error : ").rstrip(".")
                 raise BadItem(f"{_TRUNCATED} or damaged: {reason}") from None
             # libsndfile ends early without an error in all these cases.
-            if self._is_truncated(count):
+            if self._view.error:
+                raise self._view.error
+            if self._is_truncated():
                 raise BadItem(_TRUNCATED)
+            slack = 4608 * (self.format == "MP3")  # four frames
+            if not self._estimated and count + slack < self.frames < 2**62:
+                raise BadItem(f"{_TRUNCATED}, or has a damaged part that shifts later times")
             if self._goes_on():
                 raise BadItem(_FURTHER)
 
-    def _is_truncated(self, count: int) -> bool:
+    def _is_truncated(self) -> bool:
         log = self.extra_info
         for declared, real in ((int(one), int(other)) for one, other in _SIZE.findall(log)):
             if declared > real + 64 and not any(a <= declared < b for a, b in _UNKNOWN_SIZES):
                 return True
-        if "lacks an end-of-stream" in log and "Junk after" in log:
-            return True
-        return not self._estimated and count + 4608 < self.frames < 2**62  # four frames of MP3
+        return "lacks an end-of-stream" in log and "Junk after" in log
 
     def _goes_on(self) -> bool:
-        end = self._bytes.tell()
+        end = self._view.tell()
         if self.format == "OGG":  # a chained stream ends with another serial number
             serials = re.findall(rb"(?s)OggS\0[\0-\7].{8}(....)", self._at(self._size - 2**16))
             return bool(serials) and serials[-1] != self._at(14, 4)
