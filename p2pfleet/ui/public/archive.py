@@ -24,7 +24,7 @@ ARCHIVE_FILE: Final = "p2pfleet.zip"
 ARCHIVE_MAX_BYTES: Final = 8 * 2**20
 MARK: Final = b"Packed by p2pfleet for a project's page."
 _PACKAGE: Final = Path(__file__).resolve().parents[2]
-_SUFFIXES: Final = (".py", ".pyi", ".typed", ".js", ".ts", ".css", ".html", ".svg", ".txt")
+_SUFFIXES: Final = (".py", ".pyi", ".typed", ".js", ".ts", ".css", ".html", ".svg", ".txt", ".opus")
 
 
 @dataclass(frozen=True)
