@@ -30,6 +30,7 @@ from tests.e2e.machine import Machine
 from tests.e2e.static_site import static_site
 from tests.generation.tiny_model import write_model
 from tests.jobs.tasks.tiny import picture_model, text_model
+from tests.sound.tiny import bursts, wav, whisper
 
 pytestmark = [pytest.mark.e2e, wants_hosts]
 
@@ -144,7 +145,9 @@ def test_the_tasks_of_the_readme(machine):
     Path("photos").mkdir()
     Image.new("RGB", (8, 8), (0, 128, 255)).save("photos/sky.png")
     write_model(Path("smollm2"))
+    wav(Path("interviews/ada.wav"), bursts(5))
     models = {
+        "hf:openai/whisper-small": [whisper(Path("whisper"))],
         "hf:sentence-transformers/all-MiniLM-L6-v2": [text_model(Path("minilm"))],
         "hf:microsoft/resnet-50": [picture_model(Path("resnet50"))],
         "hf:HuggingFaceTB/SmolLM2-135M-Instruct": [Path("smollm2")],
@@ -155,6 +158,7 @@ def test_the_tasks_of_the_readme(machine):
     (photo,) = csv.DictReader(Path("labels.csv").read_text().splitlines())
     assert (photo["label"], photo["label_3"]) == ("blue", "red")
     assert json.loads(Path("answers.jsonl").read_text())["completion_tokens"] > 0
+    assert " --> " in Path("interviews-transcripts-subtitles/ada.srt").read_text()
 
 
 @pytest.mark.timeout(600)
