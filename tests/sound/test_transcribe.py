@@ -14,6 +14,7 @@ from p2pfleet.adapters.inputs.row_index import ROW_ERROR, WithData
 from p2pfleet.adapters.models import read_parts
 from p2pfleet.core.rules.comparison import TIE_MARGINS, TIED_CHOICES
 from p2pfleet.jobs.convert import whisper_graph
+from p2pfleet.jobs.convert.proof import Mismatch, _same_tokens
 from p2pfleet.jobs.tasks import prepare_task
 from p2pfleet.jobs.tasks.model_config import packed_tokenizer
 from p2pfleet.jobs.tasks.sound.windows import NAME, RECORDING
@@ -121,6 +122,16 @@ def test_only_a_large_model_keeps_its_weights_outside(model, tmp_path, monkeypat
     outside = [bool(read_parts(one / "model.onnx", separate=True)[1]) for one in (model, large)]
     assert outside == [False, True]
     assert computed(Transcribe(), large, path) == computed(Transcribe(), model, path)
+
+
+def test_the_proof_of_a_conversion_allows_other_tokens_only_after_a_near_tie():
+    check, sure = {"tokens": [[1, 2, 3]], "silent": [-4.0]}, [5, 5, 5]
+    assert _same_tokens(check, 0, "speech", [1, 2, 3], sure, [-4.0]) == 0
+    assert _same_tokens(check, 0, "speech", [1, 8, 9], [5, 0.001, 5], [-4.0]) == 0
+    with pytest.raises(Mismatch, match="token 8, not 2"):
+        _same_tokens(check, 0, "speech", [1, 8, 3], sure, [-4.0])
+    with pytest.raises(Mismatch, match="logits differ"):
+        _same_tokens(check, 0, "speech", [1, 2, 3], sure, [-4.1])
 
 
 def decoded(*passes, speech=((0, 20),), pieces=((0, 20),), scores=(-9, -0.2)):

@@ -16,6 +16,7 @@ from tests.jobs.tasks.tiny import write
 
 TEXT = {"tokenizer.json": {}}
 PICTURES = {"preprocessor_config.json": {"size": 224}}
+SOUND = {"preprocessor_config.json": {"sampling_rate": 16_000}}
 MODULES = [
     {"path": "", "type": "sentence_transformers.models.Transformer"},
     {"path": "1_Pooling", "type": "sentence_transformers.sentence_transformer.modules.Pooling"},
@@ -50,6 +51,10 @@ def checkpoint(folder, files, wanted=()):
         (config("Gemma3ForConditionalGeneration", "gemma3", vision_config={}) | TEXT | PICTURES, (),
          "language model"),
         (config("Dinov2Model", "dinov2") | PICTURES, (), "picture encoder"),
+        (config("WhisperForConditionalGeneration", "whisper") | TEXT | SOUND, (),
+         "speech recogniser"),
+        (config("HubertForSequenceClassification", "hubert") | SOUND, (), "sound classifier"),
+        (config("Wav2Vec2ForCTC", "wav2vec2") | TEXT | SOUND, (), "sound encoder"),
         (config("ViTForImageClassification", "vit") | PICTURES, (), "picture classifier"),
         (config("ViTForImageClassification", "vit") | PICTURES, Embed.models, "picture encoder"),
         ({"config.json": {"architecture": "resnet18"}}, (), "picture classifier"),

@@ -36,7 +36,7 @@ from p2pfleet.jobs.tasks.generate.requests import (
 )
 from p2pfleet.jobs.tasks.generate.responses import response_body
 from p2pfleet.jobs.tasks.generate.settings import ModelSettings
-from p2pfleet.jobs.tasks.generate.thinking import Thinking, think_option
+from p2pfleet.jobs.tasks.generate.thinking import Thinking
 from p2pfleet.jobs.tasks.generate.tokenizer import PromptEncoder
 from p2pfleet.jobs.tasks.generate.units import CHOICE, DEFAULT_ANSWER_TOKENS, UnitWriter
 from p2pfleet.jobs.tasks.openai_batch import (
@@ -112,7 +112,7 @@ class Generate(Task):
         for first, second, given in (
             (option("prompt"), prompt, None not in (self.prompt, self.prompt_file)),
             (prompt, option("column"), self.column and (self.prompt or self.prompt_file)),
-            (think_option(True), option("raw", True), self.think and self.raw),
+            (option("think", True), option("raw", True), self.think and self.raw),
         ):
             if given:
                 raise usage_error(f"{first} and {second} cannot be combined.", "Give one of them.")

@@ -15,11 +15,6 @@ TAGS = (("<think>", "</think>"), ("[THINK]", "[/THINK]"), ("<|channel>thought", 
 """What opens and closes the reasoning of most models, of Mistral's and of Gemma 4."""
 
 
-def think_option(on: bool) -> str:
-    """Name the option as the caller writes it."""
-    return option("think", on)
-
-
 class Thinking:
     """The thinking of the model ``name``. ``think`` is the task's option.
 
@@ -49,13 +44,13 @@ class Thinking:
         self._by_default = self.is_open(usual) or (self.switch and usual == on)
         if think and template is None:
             raise usage_error(
-                f"{think_option(True)} needs a chat template, and these prompts get none.",
+                f"{option('think', True)} needs a chat template, and these prompts get none.",
                 "Leave it out.",
             )
         if think is False and self.forced:
             raise usage_error(
                 f"{name} cannot stop thinking: its chat template always opens the reasoning.",
-                f"Give {think_option(True)} for a column with the reasoning, or use another model.",
+                f"Give {option('think', True)} for a column of reasoning, or use another model.",
             )
 
     def is_open(self, prompt: str) -> bool:
@@ -78,10 +73,10 @@ class Thinking:
             self._warn("cannot stop the model from thinking; see the column 'reasoning'")
             return True
         if think is None and self._by_default and not constrained:
-            remedy = "" if self.forced else f", or {think_option(False)} for the answer alone"
+            remedy = "" if self.forced else f", or {option('think', False)} for the answer alone"
             self._warn(
                 "makes the model think. The reasoning is part of the answer, and often fills its "
-                f"token limit. Give {think_option(True)} for a column of its own{remedy}"
+                f"token limit. Give {option('think', True)} for a column of its own{remedy}"
             )
         return False if think is None and constrained else think
 
