@@ -3,7 +3,7 @@
 ``task`` defines the protocol, and each task is the module that is named after its kind. Tasks share
 ``sources`` (reading rows), ``texts``, ``pictures`` and ``sound`` (encoding them), ``graph``
 (extending the model) and ``builder`` (writing the job's files).
-See tests/jobs/tasks/adding-a-task.md.
+See docs/adding-a-task.md.
 Importing this package or a task loads no optional dependency.
 """
 

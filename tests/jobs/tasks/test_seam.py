@@ -1,4 +1,4 @@
-"""A task is one module: the toy task of adding-a-task.md, and a guard for the package."""
+"""A task is one module: the toy task of docs/adding-a-task.md, and a guard for the package."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.jobs.tasks.tiny import TABLE, _save, info, node, picture_model, text_
 
 PACKAGE = Path(p2pfleet.__file__).parent
 TOY = Path(__file__).with_name("toy_task.py")
-PAGE = TOY.with_name("adding-a-task.md")
+PAGE = Path(__file__).parents[3] / "docs" / "adding-a-task.md"
 # A task has a command, and a method in each client, whose return value api/tasks.py builds.
 FRONT_ENDS = {
     "cli/main.py",
