@@ -358,7 +358,7 @@ class TaskRows:
         if self._task.splits:
             return [
                 Classification(
-                    (label,) * (not error), (score,) * (not error), error, file, at, *span
+                    () if error else (label,), () if error else (score,), error, file, at, *span
                 )
                 for at, file, *span, label, score, error in self._timed("label", "score", ROW_ERROR)
             ]
@@ -386,7 +386,7 @@ async def _show_progress(job: TrioJob, status: Status, counts_tokens: bool) -> N
             count = str(progress)
             if rows.update(view):
                 computed = rows.done == rows.total and not rows.more
-                checks = ", checking the results" * (computed and not progress.over)
+                checks = ", checking the results" if computed and not progress.over else ""
                 count = f"{rows}, {counted(progress.volunteers, 'volunteer')}{checks}"
             rate = await tokens.text() if counts_tokens else ""
             line = f"{count}{rate and ', '}{rate}{progress.reason and ': '}{progress.reason}"

@@ -40,8 +40,10 @@ def utc_text(wall_ms: int) -> str:
 
 def copy_remedy(folder: Path, closed: bool) -> str:
     """Return what to do about a copy of the identity in ``folder``."""
-    command = f"p2pfleet identity renew{' INVITATION' * closed}{folder_option(home_of(folder))}"
-    needs = ", with a new invitation from the network's owner" * closed
+    command = (
+        f"p2pfleet identity renew{' INVITATION' if closed else ''}{folder_option(home_of(folder))}"
+    )
+    needs = ", with a new invitation from the network's owner" if closed else ""
     return f"On the copy only{needs}, run: {command}"
 
 

@@ -81,8 +81,8 @@ class Settings:
             "subjects": list(SUBJECTS),
             "currency": config.meter.currency,
             "warnings": unheard(config)
-            + heat_warning(config) * ("max_cpu_celsius" in changed)
-            + sleep.problems * config.energy.keep_awake,
+            + (heat_warning(config) if "max_cpu_celsius" in changed else [])
+            + (sleep.problems if config.energy.keep_awake else []),
         }
 
     async def change(self, changes: Mapping[str, Any]) -> SettingsView:

@@ -125,7 +125,9 @@ def bound_text(share: float, unchecked: int, noun: str) -> str:
     """State a bound between 0 and 1, which includes ``unchecked`` results, each a ``noun``."""
     text = f"under {100 * share:g} % are wrong, with {100 * CONFIDENCE:g} % confidence"
     if unchecked:
-        text += f"; that counts {unchecked:,} unchecked {noun}{'s' * (unchecked > 1)} as wrong"
+        text += (
+            f"; that counts {unchecked:,} unchecked {noun}{'s' if unchecked > 1 else ''} as wrong"
+        )
     return text
 
 
@@ -134,13 +136,14 @@ def caveats_text(tally: AuditTally, token_gap: float, noun: str) -> str:
     text = ""
     if tally.one_gateway:
         text += (
-            f"; for {tally.one_gateway:,} {noun}{'s' * (tally.one_gateway > 1)} the whole quorum "
-            "came through one gateway for browser tabs"
+            f"; for {tally.one_gateway:,} {noun}{'s' if tally.one_gateway > 1 else ''} "
+            "the whole quorum came through one gateway for browser tabs"
         )
     if tally.one_block:
         text += (
-            f"; for {tally.one_block:,} {noun}{'s' * (tally.one_block > 1)} it took several tabs "
-            "from one address block, perhaps of one person, to reach the quorum"
+            f"; for {tally.one_block:,} {noun}{'s' if tally.one_block > 1 else ''} "
+            "it took several tabs from one address block, perhaps of one person, "
+            "to reach the quorum"
         )
     if tally.near:
         text += (

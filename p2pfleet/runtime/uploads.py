@@ -158,10 +158,11 @@ class UploadMeter(TrafficLimit):
         model = self._models.get(job) or _Model()
         active = self._clock.monotonic_ms() - model.reported_ms < QUIET_MS
         sent, size = f"{model.reported / 1e6:,.1f} MB", f"{model_bytes / 1e6:,.1f} MB"
+        summary = f"sending the model to volunteers ({sent} sent; a copy has {size})"
         return {
             "model_bytes": model_bytes,
             "sent_bytes": model.reported,
-            "summary": f"sending the model to volunteers ({sent} sent; a copy has {size})" * active,
+            "summary": summary if active else "",
         }
 
     def rate(self) -> LineRate:

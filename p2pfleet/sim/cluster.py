@@ -317,7 +317,7 @@ class Cluster:
 def _needs(plan: JobPlan, publisher: Machine) -> tuple[str, ...]:
     disagree = bool(plan.divergent and not plan.tolerance and _audit_ppm(plan))
     pinned = disagree if plan.pinned is None else plan.pinned
-    return (*plan.options.needs, *([class_need(publisher.numeric_class)] * pinned))
+    return (*plan.options.needs, *([class_need(publisher.numeric_class)] if pinned else []))
 
 
 def _audit_ppm(plan: JobPlan) -> int:

@@ -204,7 +204,7 @@ def exposure(path: Path, bits: int = 0o077) -> str:
 def restrict_command(path: Path) -> str:
     """Return the command by which a user closes ``path`` to all others."""
     if sys.platform == "win32":
-        rights = f'"*{windows.user_sid()}:{"(OI)(CI)" * path.is_dir()}F"'
+        rights = f'"*{windows.user_sid()}:{"(OI)(CI)" if path.is_dir() else ""}F"'
         removed = "".join(f' /remove:g "*{sid}"' for sid in windows.others_with_access(path))
         return f"icacls {quote(path)} /inheritance:r /grant:r {rights}{removed}"
     return f"chmod {700 if path.is_dir() else 600} {quote(path)}"

@@ -119,7 +119,7 @@ def limit_self(memory_bytes: int, cpu_s: int = 0) -> None:
     if sys.platform == "win32":
         flags = win32job.JOB_OBJECT_LIMIT_PROCESS_MEMORY
         flags |= win32job.JOB_OBJECT_LIMIT_DIE_ON_UNHANDLED_EXCEPTION
-        flags |= win32job.JOB_OBJECT_LIMIT_PROCESS_TIME * bool(cpu_s)
+        flags |= win32job.JOB_OBJECT_LIMIT_PROCESS_TIME if cpu_s else 0
         with suppress(OSError):
             job = _kept_job(flags, memory_bytes, PerProcessUserTimeLimit=cpu_s * 10_000_000)
             join_job(job, os.getpid())

@@ -143,7 +143,7 @@ else:
     def idle_s() -> tuple[float | None, str]:
         """Return the seconds since the last keyboard or mouse input, or ``None`` and why not."""
         seconds = mac_idle_s(output_of("/usr/sbin/ioreg", "-r", "-d", "1", "-c", "IOHIDSystem"))
-        return seconds, "The system does not report the last input." * (seconds is None)
+        return seconds, "The system does not report the last input." if seconds is None else ""
 
     def connection() -> Connection | None:
         """Describe the default IPv4 route; ``None`` without one."""

@@ -74,8 +74,8 @@ def _owner_only(folder: bool) -> Any:
 
 def open_file(path: Path, flags: int) -> int:
     """As ``os.open``, but others may rename or delete the open file."""
-    access = win32file.GENERIC_READ * (not flags & os.O_WRONLY)
-    access |= win32file.GENERIC_WRITE * bool(flags & (os.O_WRONLY | os.O_RDWR))
+    access = 0 if flags & os.O_WRONLY else win32file.GENERIC_READ
+    access |= win32file.GENERIC_WRITE if flags & (os.O_WRONLY | os.O_RDWR) else 0
     creation = win32file.OPEN_EXISTING
     if flags & os.O_CREAT:
         creation = win32file.CREATE_NEW if flags & os.O_EXCL else win32file.OPEN_ALWAYS

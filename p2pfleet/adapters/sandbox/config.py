@@ -107,7 +107,7 @@ class SandboxConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def load_wall_limit_ms(self, terms: ChildLimits) -> int:
         """The wall limit of loading a child's model."""
-        return max(self.load_wall_ms, self.wall_ms(terms.load_cpu_ms) * bool(terms.weights_bytes))
+        return max(self.load_wall_ms, self.wall_ms(terms.load_cpu_ms) if terms.weights_bytes else 0)
 
     def wall_ms(self, cpu_ms: int) -> int:
         """The wall limit of a unit that may use ``cpu_ms`` of CPU time."""

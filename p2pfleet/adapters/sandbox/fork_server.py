@@ -74,7 +74,7 @@ class ForkServer:
         cls, namespaces: Namespaces, config: SandboxConfig, self_test: bool
     ) -> ForkServer:
         """A server that is warm and obeys. Raises :class:`ServerGone` if it does not become so."""
-        flags = ["self_test"] * self_test + ["idle"] * config.idle
+        flags = (["self_test"] if self_test else []) + (["idle"] if config.idle else [])
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         log = memory_file("p2pfleet-server-log")
         home = tempfile.mkdtemp(prefix="p2pfleet-sandbox-")

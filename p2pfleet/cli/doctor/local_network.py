@@ -21,7 +21,7 @@ def permission(context: CheckContext, bootstrap: Finding) -> list[Finding]:
     on_lan = not entries or any(at_home(one) and not on_loopback(one) for one in entries)
     if on_lan and status is not None and not status["peers"]:
         reached = "this command reaches a bootstrap address, but "
-        seen = reached * (bool(entries) and bootstrap.level == "ok")
+        seen = reached if entries and bootstrap.level == "ok" else ""
         return [Finding(name, "warning", f"{seen}the running node has no peers", ADVICE)]
     if on_lan and entries and status is None and bootstrap.level != "ok":
         return [

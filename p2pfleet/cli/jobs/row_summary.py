@@ -36,7 +36,7 @@ def row_summary(job: JobView, saved: Saved | None = None, noun: str = ROW) -> li
         bound = error_bound_of([JobPart.of(one) for one in jobs])
         lines.append(f"checks: {plain_bound(bound.sentence, noun)}")
     reasons = [
-        jobs[0]["reason"] * (not jobs[0].get("prepared", True)),
+        "" if jobs[0].get("prepared", True) else jobs[0]["reason"],
         last["reason"],
         *(failure["reason"] for failure in last["failures"]),
     ]

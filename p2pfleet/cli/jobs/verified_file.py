@@ -74,7 +74,7 @@ def _grounds(file: CheckedFile) -> list[tuple[str, str]]:
     for number, job in enumerate(file.jobs):
         of = f"retry {job.job[:12]}" if number else "the job"
         own = ", or the publisher's own execution" if job.audited else ""
-        voters = f"{job.voters} volunteer{'s' * (job.voters != 1)}"
+        voters = f"{job.voters} volunteer{'s' if job.voters != 1 else ''}"
         held = f"hashes of the raw outputs of {of}, by {voters}; each needed {job.rule}{own}"
         if job.audited == job.certified and not job.voters:
             held = f"hashes of the raw outputs of {of}, by the publisher alone: nobody voted"

@@ -209,7 +209,7 @@ def _invite(
     addresses = document["addresses"]
     if addresses:
         shown = ", ".join(one.partition("/p2p/")[0] for one in addresses[:8])
-        output.note(f"the invitation leads to {shown}{', ...' * (len(addresses) > 8)}")
+        output.note(f"the invitation leads to {shown}{', ...' if len(addresses) > 8 else ''}")
     if warning := address_warning(addresses, folder):
         output.note(warning)
     often = "once" if uses == 1 else f"{uses} times"

@@ -118,7 +118,7 @@ def _show(output: Output, rows: list[Member], invitations: list[Issued], **more:
     ]
     for one in valid:
         left = duration((one.expires_ms - now_ms) / 1000)
-        terms = f"(for {one.uses} machine{'s' * (one.uses > 1)}, expires in {left})"
+        terms = f"(for {one.uses} machine{'s' if one.uses > 1 else ''}, expires in {left})"
         lines.append(f"{one.key}  invitation  {f'{one.name} {terms}'.lstrip()}")
     document = {"members": rows, "invitations": msgspec.to_builtins(valid), **more}
     output.result(document, lines or ["no members except the owner"])

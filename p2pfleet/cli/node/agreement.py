@@ -81,8 +81,8 @@ def summary_text(config: NodeConfig) -> list[str]:
         runs = f"Nothing, until the warning above is dealt with. Then: {runs}"
     if backend_for(config).in_browser:
         runs += " It downloads and starts browser software."
-    runs += " Models reach the GPU." * config.devices.gpu
-    runs += " Trusted publishers need no sandbox." * bool(config.trusted_publishers)
+    runs += " Models reach the GPU." if config.devices.gpu else ""
+    runs += " Trusted publishers need no sandbox." if config.trusted_publishers else ""
     heat, daily = _heat_limit(config), config.energy.daily_mb
     watts = cpu_w(config.meter, os.cpu_count() or 1) * config.slots + config.meter.awake_w
     rows = {
@@ -96,7 +96,7 @@ def summary_text(config: NodeConfig) -> list[str]:
         "to forward ports (UPnP). "
         + (f"At most {daily:,.10g} MB a day." if daily else "No daily traffic limit."),
         "To stop": "'p2pfleet pause' pauses. 'p2pfleet leave' or 'p2pfleet agreement withdraw' "
-        "ends it." + " Add your --data-dir to each." * bool(folder_option(config.data_dir)),
+        "ends it." + (" Add your --data-dir to each." if folder_option(config.data_dir) else ""),
     }
     return [line for label, text in rows.items() for line in row(label, text)]
 
@@ -106,6 +106,7 @@ def agreement_text(config: NodeConfig) -> list[str]:
     from p2pfleet.node.machine import backend_for
 
     backend = backend_for(config)
+    awake = " With keep_awake, computing keeps the machine from sleeping."
     folder, where = quote(config.data_dir), folder_option(config.data_dir)
     memory_mb = config.units_memory_mb + config.browser_mb
     rows = {
@@ -117,8 +118,7 @@ def agreement_text(config: NodeConfig) -> list[str]:
         "running models. The node itself, and its copies of the models, inputs and outputs in "
         "use, come on top.",
         "Heat": _heat_text(config),
-        "Power": _power_text(config)
-        + " With keep_awake, computing keeps the machine from sleeping." * config.energy.keep_awake,
+        "Power": _power_text(config) + (awake if config.energy.keep_awake else ""),
         "Disk": f"Up to {config.disk_mb} MiB in {folder}, apart from jobs that you publish.",
         "Network": _traffic_text(config),
         "Ports": UPNP_NOTE,
@@ -170,7 +170,7 @@ def _browser_text(config: NodeConfig, backend: Backend) -> str:
             "compute too."
         )
         gpu = " Models reach the GPU's driver. Its memory and power come on top of the figures."
-        return text + gpu * config.devices.gpu
+        return text + gpu if config.devices.gpu else text
     text = "On devices that you pair, models run in the browser's sandbox instead."
     if config.devices.gpu:
         text += (
@@ -196,14 +196,14 @@ def _heat_text(config: NodeConfig) -> str:
         return "No limit is set."
     text = f"Computing slows down as the processor gets hot, and pauses at {most:g} °C."
     lacking = " The node can read no sensor, so it stays paused unless [[telemetry]] has one."
-    return text + lacking * blind
+    return text + lacking if blind else text
 
 
 def _power_text(config: NodeConfig) -> str:
     meter, cap = config.meter, config.energy.daily_kwh_cap
     watts = cpu_w(meter, os.cpu_count() or 1) * config.slots
     source = "from [meter] in node.toml" if meter.full_w else "a guess; see [meter]"
-    awake = f", plus {meter.awake_w:g} W while the car is awake" * bool(meter.awake_w)
+    awake = f", plus {meter.awake_w:g} W while the car is awake" if meter.awake_w else ""
     stops = (
         "" if cap is None else f" Computing stops before the node's meter shows {cap:g} kWh a day."
     )

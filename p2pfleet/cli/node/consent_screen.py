@@ -18,7 +18,7 @@ COLUMNS: Final = 79
 def row(label: str, text: str, most: int | None = None, indent: int = 10) -> list[str]:
     """Wrap ``text`` beside ``label``. Text beyond ``most`` lines is replaced with dots."""
     wide = "".join(
-        char + "\0" * (unicodedata.east_asian_width(char) in "WF")
+        char + ("\0" if unicodedata.east_asian_width(char) in "WF" else "")
         for char in clean(" ".join(text.split()) if most else text)
     )
     width = COLUMNS - indent

@@ -76,7 +76,7 @@ def status(output: Output, place: DataDir) -> None:
     lines = [f"{key:<10}{value}" for key, value in rows.items()]
     if traffic := found.get("traffic_today"):
         most = "" if traffic["limit_mb"] is None else f" of {traffic['limit_mb']:,.10g}"
-        offline = "; offline until midnight" * traffic["offline"]
+        offline = "; offline until midnight" if traffic["offline"] else ""
         lines.append(f"{'traffic':<10}{traffic['used_mb']:,.1f}{most} MB today{offline}")
     if heat := found.get("heat_warning"):
         lines.append(f"{'heat':<10}{heat}")
@@ -93,7 +93,8 @@ def status(output: Output, place: DataDir) -> None:
     lines += [
         f"{'project':<10}{one['name']}: share {one['share']}, {one['peers']} peers, "
         f"{one['executed']} units since the start"
-        for one in helped * (len(helped) > 1)
+        for one in helped
+        if len(helped) > 1
     ]
     if found["paused"] and energy["code"] in ("unheard", "stale"):
         lines.insert(3, "to do     run 'p2pfleet doctor' to see which sensor data is missing")
@@ -135,7 +136,7 @@ def device_text(device: DeviceView | BrowserView) -> str:
     if problem := device.get("problem"):
         return f"not used: {problem}"
     if device["state"] == "computing":
-        return f"computing {device['job']}{' on its GPU' * device['gpu']}"
+        return f"computing {device['job']}{' on its GPU' if device['gpu'] else ''}"
     if device["state"] == "away" and isinstance(seen_ms := device.get("seen_ms"), int):
         return f"last seen {duration(time.time() - seen_ms / 1000)} ago"
     state = "starting" if device["state"] == "away" else device["state"]
@@ -159,7 +160,7 @@ def sandbox_text(sandbox: SandboxView) -> str:
     text = f"grade {sandbox['grade']}"
     if sandbox["numeric_class"]:
         text += f", numeric class {sandbox['numeric_class'][:8]}"
-    text += f", onnxruntime {sandbox['onnxruntime']}{'.' * bool(sandbox['reason'])}"
+    text += f", onnxruntime {sandbox['onnxruntime']}{'.' if sandbox['reason'] else ''}"
     return " ".join(part for part in (text, sandbox["reason"], sandbox["advice"]) if part)
 
 

@@ -48,7 +48,7 @@ def unit_text(config: NodeConfig, python: Path, *, system: bool, user: str | Non
     }
     if config.slots:
         changes["MemoryMax"] = f"{config.units_memory_mb + config.browser_mb + _NODE_MB}M"
-        changes["TasksMax"] = str(448 + 64 * config.slots + 512 * config.devices.gpu)
+        changes["TasksMax"] = str(448 + 64 * config.slots + (512 if config.devices.gpu else 0))
     if config.devices.gpu:  # the browser compiles at run time, and opens /dev/dri
         changes["MemoryDenyWriteExecute"] = None
         changes["PrivateDevices"] = "no"

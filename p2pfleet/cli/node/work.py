@@ -130,9 +130,10 @@ def _show(output: Output, found: WorkView) -> None:
     ]  # fmt: skip
     columns = ("job", "name", "subject", "purpose", "licence", "publisher", "units taken on")
     skipped = [(job["id"][:12], job["name"], job["reason"]) for job in found.get("skipped", ())]
-    lines += table(columns, jobs) if jobs else ["no jobs from other publishers"] * (not skipped)
+    if jobs or not skipped:
+        lines += table(columns, jobs) if jobs else ["no jobs from other publishers"]
     if skipped:
-        lines += [*[""] * bool(jobs), *table(("skipped job", "name", "why"), skipped)]
+        lines += [*([""] if jobs else []), *table(("skipped job", "name", "why"), skipped)]
     output.result(found, lines)
 
 

@@ -172,6 +172,7 @@ def join(
     if not config.slots:
         go_on = next_command(profile, folder)
     check = check_sandbox(chosen)
+    startable = config.slots > 0 and not running
     output.result(
         {
             "peer": peer,
@@ -185,15 +186,15 @@ def join(
             "next": go_on,
         },
         [
-            f"joined    {offer.name}{' (already)' * member}",
-            *["warning   this machine runs no jobs yet; see above"] * bool(check.problem),
+            f"joined    {offer.name}{' (already)' if member else ''}",
+            *(["warning   this machine runs no jobs yet; see above"] if check.problem else []),
             f"peer id   {peer}",
             f"folder    {folder}",
             f"next      {go_on}",
-            *[f"service   p2pfleet service install{where}"] * (bool(config.slots) and not running),
+            *([f"service   p2pfleet service install{where}"] if startable else []),
         ],
     )
-    if start is None and not running and config.slots and _asks(output):
+    if start is None and startable and _asks(output):
         start = may_start(config) and click.confirm("Start the node now?", default=True, err=True)
     if start and not running:
         from p2pfleet.cli.node.run import run
@@ -402,11 +403,11 @@ def _introduction(offer: _Offer, config: NodeConfig, room: int) -> list[str]:
         invited = row("Invited", f"to the closed network {offer.name}", 2)
         return [*invited, *row("By", peer_text(owner)), ""]
     about = offer.project.description
-    asks = [f"models of up to {about.download_mb:,} MiB"] * bool(about.download_mb)
-    asks += [f"{about.memory_mb:,} MiB of memory per unit"] * bool(about.memory_mb)
+    asks = [f"models of up to {about.download_mb:,} MiB"] if about.download_mb else []
+    asks += [f"{about.memory_mb:,} MiB of memory per unit"] if about.memory_mb else []
     if config.slots and about.memory_mb > config.memory_mb:
         asks = [f"{asks[-1]}; jobs above {config.memory_mb:,} MiB are skipped"]
-    changed = " (its key has changed; see details)" * bool(offer.project.changes)
+    changed = " (its key has changed; see details)" if offer.project.changes else ""
     rest = [
         *row("Contact", about.contact or "none given", 1),
         *row("Asks for", "; ".join(asks), 1),

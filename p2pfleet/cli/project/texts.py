@@ -99,8 +99,8 @@ def card(project: Project) -> list[str]:
     if len(purpose) > _LINES_SHOWN:
         purpose[_LINES_SHOWN:] = ["(the rest is on the project's page)"]
     asks = [
-        f"models of up to {about.download_mb:,} MiB, plus inputs" * bool(about.download_mb),
-        f"up to {about.memory_mb:,} MiB of memory per unit" * bool(about.memory_mb),
+        f"models of up to {about.download_mb:,} MiB, plus inputs" if about.download_mb else "",
+        f"up to {about.memory_mb:,} MiB of memory per unit" if about.memory_mb else "",
     ]
     rows = {
         "Project": [about.name],
@@ -108,7 +108,8 @@ def card(project: Project) -> list[str]:
         "Contact": [about.contact or "none given"],
         "Asks for": ["; ".join(filter(None, asks)) or "not stated"],
         "Jobs from": [
-            peer_text(one) + " (the owner)" * (one == about.owner) for one in about.publishers
+            peer_text(one) + (" (the owner)" if one == about.owner else "")
+            for one in about.publishers
         ],
         "Page": [about.page],
         "Fingerprint": [project.fingerprint],

@@ -69,7 +69,7 @@ class AuditTally(msgspec.Struct, frozen=True, array_like=True):
         return msgspec.structs.replace(
             self,
             executed=rows.executed,
-            checked=rows.executed * (rows.settled > rows.items),
+            checked=rows.executed if rows.settled > rows.items else 0,
             covered=rows.covered,
             one_gateway=rows.one_gateway,
             one_block=rows.one_block,

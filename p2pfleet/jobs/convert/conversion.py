@@ -147,7 +147,7 @@ def convert(
     revision = repository.revision or _digest((file, repository.fetch(file)) for file in files)
     config = json.loads(repository.fetch("config.json").read_bytes())
     # Releases up to 0.3.0 converted YaRN's frequencies inexactly, which long texts show.
-    again = " yarn" * (kind == LANGUAGE_MODEL and "'yarn'" in repr(config))
+    again = " yarn" if kind == LANGUAGE_MODEL and "'yarn'" in repr(config) else ""
     folder = _folder(kind + again if stored == "float32" else f"{kind} {stored}", revision)
     if not _is_whole(folder):
         need("models")

@@ -122,7 +122,7 @@ def tokenizer_of(source: Path, target: Path) -> Any:
 def export_text(model: Any, tokenizer: Any, output: str, target: Path) -> None:
     """Export a model that takes tokens."""
     names = ["input_ids", "attention_mask"]
-    names += ["token_type_ids"] * ("token_type_ids" in tokenizer.model_input_names)
+    names += ["token_type_ids"] if "token_type_ids" in tokenizer.model_input_names else []
     ids = torch.tensor([tokenizer("An example of some length.")["input_ids"]] * 2)
     inputs = dict(zip(names, (ids, torch.ones_like(ids), torch.zeros_like(ids)), strict=False))
     model.config.use_cache = False

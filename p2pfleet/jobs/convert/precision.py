@@ -33,7 +33,7 @@ def converted_bytes(config: Mapping[str, Any], file_bytes: int, precision: str) 
     if precision == "float32" or not (isinstance(sizes[0], int) and isinstance(sizes[1], int)):
         return int(weights * _BYTES[precision])
     head = sizes[0] * sizes[1]  # has 8 bits, and is stored apart from a tied embedding
-    return int((weights - head * (not is_tied)) * _BYTES[precision] + head * _BYTES["int8"])
+    return int((weights - (0 if is_tied else head)) * _BYTES[precision] + head * _BYTES["int8"])
 
 
 def report_loss(record: Mapping[str, Any], converter: Converter) -> None:

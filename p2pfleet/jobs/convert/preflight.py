@@ -43,10 +43,10 @@ class Preflight:
 
     def __call__(self, model: Footprint) -> None:
         """Describe a large ``model``. Raises :class:`P2pfleetError` if it is of no use."""
-        if max(model.download_bytes, model.weights_bytes * model.converts) < LARGE_BYTES:
+        if max(model.download_bytes, (model.weights_bytes if model.converts else 0)) < LARGE_BYTES:
             return
-        needs = [GENERATION] * model.generates
-        needs += [WEIGHTS] * (model.generates or model.weights_bytes > MAX_FOLDED_BYTES)
+        needs = [GENERATION] if model.generates else []
+        needs += [WEIGHTS] if model.generates or model.weights_bytes > MAX_FOLDED_BYTES else []
         found = None
         if self.ask is not None:
             found = self.ask({"needs": needs, "model_bytes": model.weights_bytes})
@@ -104,12 +104,12 @@ def _better(model: Footprint, limits: Sequence[int], most: int) -> list[str]:
 
 
 def _name(model: Footprint) -> str:
-    precision = model.precision or "float32" * bool(model.converts or model.smaller)
+    precision = model.precision or ("float32" if model.converts or model.smaller else "")
     return f"{model.spec} at {precision}" if precision else model.spec
 
 
 def _needs(model: Footprint) -> str:
-    download = f"a download of {_gb(model.download_bytes)}, " * bool(model.download_bytes)
+    download = f"a download of {_gb(model.download_bytes)}, " if model.download_bytes else ""
     return (
         f"{_name(model)} needs {download}{_gb(model.disk_bytes)} of disk and about "
         f"{_gb(model.unit_bytes())} of memory on each machine that runs it, including this one"

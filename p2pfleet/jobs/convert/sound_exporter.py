@@ -55,7 +55,7 @@ def speech_recogniser(source: Path, target: Path, probes: Mapping[str, Any]) -> 
     if form != (16_000, 400, 160, whisper_graph.FRAMES):
         raise exporter.Refusal("it does not take Whisper's windows of 30 s at 16 kHz")
     is_multilingual = rules.get("is_multilingual", config.vocab_size > 51_864)
-    needed = ("no_timestamps_token_id", *("lang_to_id", "task_to_id") * is_multilingual)
+    needed = ("no_timestamps_token_id", *(("lang_to_id", "task_to_id") if is_multilingual else ()))
     if missing := [name for name in needed if not rules.get(name)]:
         raise exporter.Refusal(
             f"its generation_config.json lacks {missing[0]}; copy that file from its base model"

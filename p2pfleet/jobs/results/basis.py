@@ -77,7 +77,7 @@ def checked_basis(
     tally = tally_of(claimed)
     for name in COUNTS:
         count = getattr(tally, name)
-        most = max(batching.items, _EVENTS_ALLOWED * (name in (*_EVENTS, "level")))
+        most = max(batching.items, _EVENTS_ALLOWED if name in (*_EVENTS, "level") else 0)
         if type(count) is not int or not 0 <= count <= most:
             raise Malformed(f"{name!r} is not a number from 0 to {most}")
     token_gap = claimed.get("token_gap", 0.0)

@@ -190,7 +190,8 @@ def _sentence(parts: Sequence[JobPart], results: int, share: float | None, noun:
         return "no result is settled yet"
     bases, tally = [part.basis for part in parts if part.basis is not None], _pooled(parts)
     settled, jobs = sum(basis["settled"] for basis in bases), len(parts)
-    text = executed_text(tally, settled, f"{noun}s{f' in {jobs:,} jobs' * (jobs > 1)}") + ": "
+    counted = f"{noun}s in {jobs:,} jobs" if jobs > 1 else f"{noun}s"
+    text = executed_text(tally, settled, counted) + ": "
     if not bases:
         text = "no audit is recorded, so nothing bounds the error"
     elif share == 0:
@@ -198,7 +199,7 @@ def _sentence(parts: Sequence[JobPart], results: int, share: float | None, noun:
     elif share is None or share >= 1:
         text += f"too few to bound the error of these {results:,} results"
     else:
-        text += f"of these {results:,} results, " * (results != settled or bool(tally.own))
+        text += f"of these {results:,} results, " if results != settled or tally.own else ""
         text += bound_text(share, sum(part.unchecked for part in parts), noun)
     token_gap = max((basis["token_gap"] for basis in bases), default=0.0)
     return text + caveats_text(tally, token_gap, noun)

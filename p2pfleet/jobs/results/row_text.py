@@ -44,7 +44,7 @@ class RowCount:
 
 def counted(count: int, noun: str) -> str:
     """Return a phrase such as ``1 row`` or ``2,000 rows``."""
-    return f"{count:,} {noun}{'s' * (count != 1)}"
+    return f"{count:,} {noun}{'s' if count != 1 else ''}"
 
 
 def plain_bound(sentence: str, noun: str = ROW) -> str:

@@ -390,9 +390,10 @@ class _Examiner:
             self.counts["audited"] += items
             return ""
         entries = (self.frames[vote.frame].frame.entries[vote.index] for vote in certificate.votes)
-        self.counts["single"] += items * (len(voters) == 1)
-        self.counts["newcomers"] += items * (not any(passed(used, voter) for voter in voters))
-        self.counts["endorsed"] += items * any(isinstance(entry, Endorse) for entry in entries)
+        self.counts["single"] += items if len(voters) == 1 else 0
+        self.counts["newcomers"] += 0 if any(passed(used, voter) for voter in voters) else items
+        if any(isinstance(entry, Endorse) for entry in entries):
+            self.counts["endorsed"] += items
         return ""
 
     def _output(self, line: UnitLine, certificate: Certificate) -> bytes | None:

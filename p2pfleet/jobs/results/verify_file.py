@@ -193,4 +193,4 @@ def _rows(rows: NDArray[np.int64]) -> str:
 
 
 def _columns(names: Sequence[str]) -> str:
-    return f"column{'s' * (len(names) > 1)} {', '.join(map(repr, names))}"
+    return f"column{'s' if len(names) > 1 else ''} {', '.join(map(repr, names))}"

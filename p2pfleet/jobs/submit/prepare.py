@@ -570,7 +570,7 @@ def _find_same(
         prompts, (cid, length) = generation.Prompts(request.decoding), model.unrepaired
         for number, named in enumerate(files.read()):
             prompts.add(Sample(number, *named))
-        cids += [cid] * (prompts.longest_text - 1 <= length)
+        cids += [cid] if prompts.longest_text - 1 <= length else []
     for cid in cids:
         for known in (files.marks.of(request, cid), files.marks.legacy(request, cid)):
             if known in unfinished:

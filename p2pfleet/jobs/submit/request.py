@@ -61,8 +61,8 @@ class Term:
         if ends or not self.low <= value <= self.high:
             raise usage_error(
                 f"{option(self.keyword, value)} is out of range.",
-                f"Give a number from {'above ' * self.above}{self.low:,} to "
-                f"{'below ' * self.below}{self.high:,}.",
+                f"Give a number from {'above ' if self.above else ''}{self.low:,} to "
+                f"{'below ' if self.below else ''}{self.high:,}.",
             )
 
 

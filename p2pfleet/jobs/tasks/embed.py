@@ -145,7 +145,7 @@ def _embed_sound(graph: Graph, job: JobBuilder, task: Embed) -> None:
     found = next((one for rank in ranks for one in named if len(one.shape) == rank), None)
     if found is None:
         raise usage_error(
-            f"{graph.name} gives no embedding{' to pool' * bool(task.pooling)}: its outputs are "
+            f"{graph.name} gives no embedding{' to pool' if task.pooling else ''}: its outputs are "
             f"{graph.outputs}.",
             f"Omit {option('pooling')}." if task.pooling else "Use classify for a classifier.",
         )
@@ -217,7 +217,7 @@ def _embed_texts(
     assumed: dict[str, str] = {}
     if pooled is not None and task.pooling is None and not again and not skip:
         like, vector, width = pooled, graph.cast(pooled.name), _width(pooled)
-        after = after[-1:] * normalize
+        after = after[-1:] if normalize else []
         if task.normalize is False:
             job.notes.append(f"the model's output {pooled.name!r} may already be normalised")
     else:

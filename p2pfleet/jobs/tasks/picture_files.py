@@ -237,7 +237,7 @@ def _jpeg_xl_size(data: bytes) -> tuple[int, int]:
         if size == 1:
             size, skip = int.from_bytes(data[at + 8 : at + 16]), 16
         if kind in (b"jxlc", b"jxlp"):
-            size = skip + 4 * (kind == b"jxlp")
+            size = skip + (4 if kind == b"jxlp" else 0)
         if size < skip:
             raise ValueError("it has no codestream")
         at += size

@@ -31,7 +31,7 @@ def read_pooling(source: ModelSource, name: str) -> tuple[list[str], bool]:
     check_fields(source, name, config, dict.fromkeys((*_FIELDS, *flags)))
     stated: Any = config.get("pooling_mode") or [m for key, m in flags.items() if config.get(key)]
     modes = [str(mode) for mode in (stated if isinstance(stated, list) else [stated])]
-    return modes or ["mean"] * bool(config), bool(config.get("include_prompt", True))
+    return modes or (["mean"] if config else []), bool(config.get("include_prompt", True))
 
 
 def pool(graph: Graph, tokens: str, given: Value | None, modes: list[str], skip: int = 0) -> str:

@@ -362,7 +362,7 @@ def _named_column(table: Table, word: str, asked: str | None, medium: Medium) ->
     if not _can_hold(kind, medium is not TEXTS):
         raise usage_error(
             f"the column {column!r} of {table.name} holds {kind}, not "
-            f"{medium.plural}{' or their paths' * (medium is not TEXTS)}.",
+            f"{medium.plural}{' or their paths' if medium is not TEXTS else ''}.",
             f"Choose another with {option(word)}.",
         )
     return column

@@ -148,7 +148,8 @@ def _resolve(who: str, names: Mapping[str, str], kind: str, listing: str) -> str
     if named:
         raise usage_error(
             f"{len(named)} {kind}s are called {who!r}.",
-            f"Give one of their peer ids: {', '.join(named[:10])}{', ...' * (len(named) > 10)}",
+            f"Give one of their peer ids: {', '.join(named[:10])}"
+            + (", ..." if len(named) > 10 else ""),
         )
     with suppress(ValueError):
         raise usage_error(

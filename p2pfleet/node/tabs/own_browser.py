@@ -303,9 +303,10 @@ class OwnBrowser:
         )
         advice = "Bring the loopback device up."
         with listen("The browser's server", "127.0.0.1", 0, advice) as socket:
-            page = f"http://127.0.0.1:{socket.getsockname()[1]}/#start{'&own' * config.in_browser}"
+            page = f"http://127.0.0.1:{socket.getsockname()[1]}/#start"
+            page += "&own" if config.in_browser else ""
             urls = [
-                f"{page}{'&gpu=off' * (number > 0 or not gpu)}&code={secret}"
+                f"{page}{'&gpu=off' if number > 0 or not gpu else ''}&code={secret}"
                 for number, secret in enumerate(secrets)
             ]
             async with (

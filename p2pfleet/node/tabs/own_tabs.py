@@ -51,7 +51,7 @@ class OwnTabs:
     def _explain(self) -> None:
         allowed = self._controller.permission
         reason = "" if allowed.action == "run" and allowed.takes_units else allowed.reason
-        reason = reason or "the node is paused" * self.slots.paused
+        reason = reason or ("the node is paused" if self.slots.paused else "")
         before, self._shown = self._shown, {}
         for slot in self.slots.present:
             skips = _skips(slot)

@@ -368,7 +368,7 @@ class TabRunner:
                 await self._check(inputs, done)
             use.calls += 1
             for unit, execution in done.items():
-                slot.executed += len(job.options.items_of(unit)) * (unit in step.units)
+                slot.executed += len(job.options.items_of(unit)) if unit in step.units else 0
                 await queue.finish(step, unit, execution)
         except ExecutionFault as fault:
             blamed = fault.kind != "killed"

@@ -349,7 +349,7 @@ class Fuzzer(Forger):
         batches = self.machine.world.batches
         rows, items = batches.rows(job, number), batches.size(job, number)
         greedy = self._least_rows and rows > items  # it spoils all rows of the large units only
-        rate = self._rate * (not greedy or rows >= self._least_rows * items)
+        rate = self._rate if not greedy or rows >= self._least_rows * items else 0
         if lie or self._chance.random() < rate:
             digest = Digest(self._chance.randbytes(32))
             batches.lie(digest, 0 if greedy else self._items, self._chance.choice(self._lies))

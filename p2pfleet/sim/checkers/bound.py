@@ -136,8 +136,8 @@ class Bound(Checker):
             if verdict != "same":
                 wrong_ones = batches.wrong_rows if in_rows else batches.falsified
                 falsified = len(wrong_ones(job, number, certificate.digest))
-                results -= falsified * (verdict == "incomplete")
-                wrong += falsified * (verdict != "incomplete")
+                results -= falsified if verdict == "incomplete" else 0
+                wrong += falsified if verdict != "incomplete" else 0
             settled += results
             if certificate.audit is None and number not in machine.disk.inputs.get(job, ()):
                 uncheckable += results

@@ -121,7 +121,7 @@ class HomeJob:
     def layout(self) -> RowLayout:
         """The rows of each item."""
         whole, rest = divmod(self.rows, self.workload.item_rows)
-        counts = (self.workload.item_rows,) * whole + (rest,) * bool(rest)
+        counts = (self.workload.item_rows,) * whole + ((rest,) if rest else ())
         return RowLayout(counts, counts, step=1, task=True)
 
     def rows_of(self, unit: int) -> int:

@@ -248,7 +248,8 @@ class Home(Cluster, Witness):
             laptop.tell(ev.OwnCoresSet(job, self.setting.computing_cores, plan.unit_ms))
 
     def _manifest(self, plan: HomeJob, audit_ppm: int) -> Manifest:
-        issued, batch_ms = self.laptop.clock.wall(self.kernel.now), plan.unit_ms * (plan.batch > 1)
+        issued = self.laptop.clock.wall(self.kernel.now)
+        batch_ms = plan.unit_ms if plan.batch > 1 else 0
         is_call = plan.batch == 1 and self.workload.check_share is None
         return Manifest(
             network=NETWORK,

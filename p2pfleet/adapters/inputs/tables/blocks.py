@@ -178,7 +178,7 @@ def _notes(table: Table, specs: Sequence[TensorSpec], choice: Choice, guessed: b
         names = choice[spec.name]
         if guessed and names != table.find(spec.name):
             notes.append(
-                f"input {spec.name!r} is read from the column{'s' * (len(names) > 1)} "
+                f"input {spec.name!r} is read from the column{'s' if len(names) > 1 else ''} "
                 f"{listed(names)}; {option('columns')} chooses others or another order"
             )
         kinds = {cells.element_type(table.schema.field(name).type) for name in names}

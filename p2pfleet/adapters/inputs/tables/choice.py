@@ -213,7 +213,7 @@ def _undecided(
         text = f"{example[0]}:{example[-1]}" if adjacent and example[6:] else ",".join(example)
         advice = f"Choose the columns in the model's order, as in {option('columns', text)}."
     return usage_error(
-        f"{table.name} has {len(names)} numeric column{'s' * (len(names) > 1)} "
+        f"{table.name} has {len(names)} numeric column{'s' if len(names) > 1 else ''} "
         f"({listed(names)}{sizes}), but {wants}.",
         advice,
     )

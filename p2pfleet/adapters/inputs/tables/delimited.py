@@ -167,7 +167,7 @@ def _rows(source: Iterator[str], layout: Layout) -> Iterator[_Row]:
         elif width / 2 < len(cells) < width:  # some programs omit empty cells at the end
             yield line, len(content) + width, cells
         else:
-            count = f"{len(cells)} cell{'s' * (len(cells) > 1)}"
+            count = f"{len(cells)} cell{'s' if len(cells) > 1 else ''}"
             fix = f"quote cells that contain {layout.delimiter!r}"
             fix = fix if len(cells) > width else "add the missing ones, even if empty"
             yield line, width, f"has {count}, but the table has {width} columns; {fix}"

@@ -199,7 +199,7 @@ class Workbook:
         if isinstance(value, timedelta):
             minutes, seconds = divmod(abs(value.total_seconds()), 60)
             clock = f"{minutes // 60:.0f}:{minutes % 60:02.0f}:{seconds:06.3f}"
-            return "-" * (value.days < 0) + clock.removesuffix(".000")
+            return ("-" if value.days < 0 else "") + clock.removesuffix(".000")
         if isinstance(value, datetime) and value.time() == time():
             return str(value.date())
         return cast("Value", value) if isinstance(value, int | float) else str(value)

@@ -154,7 +154,7 @@ def filter_program(machine: Machine, pid: int, *, merging: bool = False) -> list
         Instruction(_RETURN, 0, 0, KILL_PROCESS),
     ]
     numbers = machine.numbers
-    for guard in guards(pid) + (MOVE_BLOCK,) * merging:
+    for guard in guards(pid) + ((MOVE_BLOCK,) if merging else ()):
         program += _guarded(numbers[guard.name], guard)
     program += _group([numbers[name] for name in FREE], ALLOW)
     for number, names in FAILING.items():

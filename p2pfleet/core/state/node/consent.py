@@ -140,7 +140,7 @@ class Consent(msgspec.Struct):
         if asked.memory_bytes <= self.most.memory_bytes:
             return why
         needed_mb = -(-asked.memory_bytes >> 20)
-        total = " (and total_memory_mb, if it is less)" * (needed_mb > self.total_memory_mb)
+        total = " (and total_memory_mb, if it is less)" if needed_mb > self.total_memory_mb else ""
         return f"{why}; to allow it, set memory_mb{total} to {needed_mb} in node.toml"
 
     def serves(self, publisher: PeerId) -> bool:

@@ -123,7 +123,9 @@ class ItemChecks(msgspec.Struct):
         """Return the checks that were queued. Only a screening may ask ``sources`` for anything."""
         numbers, self.unsent = self.unsent, []
         return [
-            msgspec.structs.replace(self.running[n], sources=sources * (n in self.screenings))
+            msgspec.structs.replace(
+                self.running[n], sources=sources if n in self.screenings else ()
+            )
             for n in numbers
         ]
 

@@ -319,7 +319,7 @@ class Judge(JudgeState):
             unit, doubt = settlement.units[number], self._doubt(settlement, number, context)
             idle = not (self.under_way(number) or number in self.audited)
             if doubt and idle:
-                disputes.optional += self.settling.lots.size(number) * (doubt == "optional")
+                disputes.optional += self.settling.lots.size(number) if doubt == "optional" else 0
                 self._execute(number)
                 continue
             if idle and unit.state == "certified" and self._refuted(settlement, number):

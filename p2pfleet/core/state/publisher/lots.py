@@ -91,7 +91,7 @@ class Lots(msgspec.Struct):
 
     def keep(self, number: int, covered: bool) -> None:
         """Put a unit into the current lot."""
-        self.filled += self.size(number) * (number not in self.passed)
+        self.filled += self.size(number) if number not in self.passed else 0
         self.passed[number] = covered
 
     def add(self, number: int, checkable: bool = True) -> None:

@@ -126,7 +126,7 @@ class Settling(msgspec.Struct):
         self.layout, total = layout, sum(counts)
         if total > len(counts):
             sizes = tuple(sum(counts[at : at + step]) for at in range(0, len(counts), step))
-            self._recount(settlement, total, RunOptions(batch, len(counts) * bool(batch)), sizes)
+            self._recount(settlement, total, RunOptions(batch, len(counts) if batch else 0), sizes)
         if counts and self.tally.rows is None:
             self.tally = msgspec.structs.replace(self.tally, rows=RowTally(total))
 

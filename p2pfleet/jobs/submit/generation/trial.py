@@ -184,7 +184,7 @@ class GenerationTrial(Trial):
         short = prompt_bundle(prompts.tokens[:count], count)
         try:
             self.work = await bench.count(prompt_bundle([0] * (prompts.total // prompts.count)))
-            shared = len(prompts.common) * (prompts.count > 1)
+            shared = len(prompts.common) if prompts.count > 1 else 0
             shared_work = shared and await bench.count(prompt_bundle([0] * shared))
             steps = min(GROUP_TOKENS, count)
             text = np.resize(prompts.tokens, prompts.longest_text - steps).tolist()
@@ -246,7 +246,7 @@ class GenerationTrial(Trial):
         prompts, grouped = self.prompts, self._decoding.gap_ppm > 0
         text, answer = prompts.total // prompts.count, prompts.total_answers // prompts.count
         rows = usual_rows(prompts.count, text, pace.weights_bytes) if grouped else 1
-        read = text - answer - len(prompts.common) * (grouped and prompts.count > 1)
+        read = text - answer - (len(prompts.common) if grouped and prompts.count > 1 else 0)
         self.first_us = pace.usual_us(read, answer, rows)
         pass_us = (read + answer) * pace.token_us
         steps_us = answer * pace.step_us / (GROUP_GAIN if grouped else 1)

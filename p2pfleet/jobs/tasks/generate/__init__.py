@@ -199,7 +199,7 @@ class Generate(Task):
             )
         thinking = Thinking(job.model.name, encoder.template, self.think, job.assumptions)
         taken = ["error", PROMPT_TOKENS, FINISH_REASON, COMPLETION_TOKENS]
-        taken += [ANSWER, CUSTOM_ID, CHOICE] if batch else [CHOICE] * (reader.usual.n > 1)
+        taken += [ANSWER, CUSTOM_ID, CHOICE] if batch else ([CHOICE] if reader.usual.n > 1 else [])
         requests_may = batch and self.think is None and (thinking.switch or thinking.forced)
         if self.think or requests_may or (self._format and thinking.forced):
             job.about["tags"] = thinking.tags

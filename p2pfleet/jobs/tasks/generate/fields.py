@@ -48,7 +48,7 @@ def fields_of(schema: Mapping[str, Any], taken: Collection[str]) -> list[Field]:
     objects = [one.get("properties") for one in forms if one.get("type") != "null"]
     mixed = _kind([one for one in forms if "type" in one] or [{"type": "object"}]) != "object"
     if mixed or not objects or not all(objects):
-        return [Field(ANSWER, None, _kind(forms))] * (ANSWER not in taken)
+        return [Field(ANSWER, None, _kind(forms))] if ANSWER not in taken else []
     properties: dict[str, list[Mapping[str, Any]]] = {}
     for some in objects:
         for key, own in (some or {}).items():

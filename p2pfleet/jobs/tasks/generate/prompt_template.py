@@ -122,10 +122,11 @@ class PromptTemplate:
                     f"Choose from {listed(matches or columns)}. For plain braces, write {{{{ }}}}.",
                 )
         if not names:
+            hint = f" For a file, use {option('prompt_file')}."
             raise usage_error(
                 f"the prompt names no column of {source}, so all rows would get the same one.",
                 f"Put one of {listed(columns)} in single braces, such as {{{columns[-1]:.60}}}."
-                + f" For a file, use {option('prompt_file')}." * os.path.isfile(self._text),
+                + (hint if os.path.isfile(self._text) else ""),
             )
         texts[-1] += self._text[end:]
         self._texts, self._names = texts, names

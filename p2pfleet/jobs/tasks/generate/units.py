@@ -208,7 +208,7 @@ class UnitWriter:
         if mask is not None or thinks:
             is_own = limit == request.max_tokens
             reading["limit"] = CONTEXT if limit < asked else REQUEST if is_own else ""
-        self._shortened += request.n * (limit < asked)
+        self._shortened += request.n if limit < asked else 0
         self._longest = max(self._longest, limit)
         sampling = round(request.temperature * 10**6), max(1, round(request.top_p * 10**6))
         self._sampling = self._sampling or sampling

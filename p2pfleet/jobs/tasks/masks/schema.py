@@ -118,7 +118,7 @@ class _Translation:
         implied = [kind for kind, keys in _KEYWORDS.items() if schema.keys() & keys]
         kinds = schema.get("type") or implied
         if not kinds:
-            kinds, levels = _SCALARS + ["object", "array"] * bool(levels), levels - 1
+            kinds, levels = _SCALARS + (["object", "array"] if levels else []), levels - 1
         kinds = [kinds] if isinstance(kinds, str) else kinds
         return f"(?:{'|'.join(self._typed(schema, kind, path, levels) for kind in kinds)})"
 
@@ -160,7 +160,7 @@ class _Translation:
                 found = f"(?:{found}(?:{_COMMA}{member})?|{member})"
             may_be_empty &= name not in required
             _bounded(found, path)
-        return rf"\{{(?:{_SPACE}{found}{_SPACE}){'?' * may_be_empty}\}}"
+        return rf"\{{(?:{_SPACE}{found}{_SPACE}){'?' if may_be_empty else ''}\}}"
 
     def _target(self, reference: str, path: str) -> tuple[Any, str]:
         """Return the schema that a reference names, and its path."""

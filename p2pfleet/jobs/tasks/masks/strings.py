@@ -101,7 +101,7 @@ def _characters(atom: str) -> str:
     escapes = [_verbatim(json.dumps(one)[1:-1]) for one in '"\\\n\t' if both.match(one)]
     if not ranges and not escapes:
         raise ValueError(atom)
-    return f"(?:{'|'.join([f'[{ranges}]'] * bool(ranges) + escapes)})"
+    return f"(?:{'|'.join(([f'[{ranges}]'] if ranges else []) + escapes)})"
 
 
 @cache

@@ -128,7 +128,7 @@ class _File:
         self._position = min(2**62, max(0, offset + (0, self._position, self._size)[whence]))
 
     def read(self, count: int) -> bytes:
-        data = bytes(count * (self._real < self._size - 128 <= self._position))
+        data = bytes(count if self._real < self._size - 128 <= self._position else 0)
         if self._position < self._real:
             try:
                 self._file.seek(self._position)
@@ -146,7 +146,7 @@ class _Sound(soundfile.SoundFile):  # type: ignore[misc]
         self._bytes, self._size = file, file.seek(0, os.SEEK_END)
         start = self._at(0, 10)
         tag = sum(byte << 7 * at for at, byte in enumerate(start[:5:-1])) + 10
-        first = self._at(tag * start.startswith(b"ID3"), 4096)
+        first = self._at(tag if start.startswith(b"ID3") else 0, 4096)
         self._estimated = bool(re.match(_MP3, start)) and not re.search(b"Xing|Info", first)
         self._view = _File(file, self._size, self._estimated)
         super().__init__(self._view)
@@ -171,7 +171,7 @@ class _Sound(soundfile.SoundFile):  # type: ignore[misc]
                 raise self._view.error
             if self._is_truncated():
                 raise BadItem(_TRUNCATED)
-            slack = 4608 * (self.format == "MP3")  # four frames
+            slack = 4608 if self.format == "MP3" else 0  # four frames
             if not self._estimated and count + slack < self.frames < 2**62:
                 raise BadItem(f"{_TRUNCATED}, or has a damaged part that shifts later times")
             if self._goes_on():

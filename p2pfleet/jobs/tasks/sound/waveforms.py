@@ -62,7 +62,7 @@ class WaveformEncoder(Encoder):
             stated = int(config.get("sampling_rate") or 0)
             longest = int(config.get("longest_window") or 0)
         self._rate = int(_rate(graph, options.rate, stated))
-        usual = axes[0] or longest or round(LIBRARY_WINDOW_S * self._rate) * bool(extractor)
+        usual = axes[0] or longest or (round(LIBRARY_WINDOW_S * self._rate) if extractor else 0)
         self._size = round(options.window * self._rate) if options.window else usual
         self._hop = self._size - round(options.overlap * self._rate)
         self._check_window(graph, axes[0], longest or WINDOW_SAMPLES_MAX)

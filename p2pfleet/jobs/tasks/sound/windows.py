@@ -102,7 +102,7 @@ def _windows(item: object, rate: int, cut: Cut, progress: Callable[[], None]) ->
                 progress()
                 yield block
         except BadItem as fault:
-            read = f" (after {length / rate:.1f} s)" * bool(length)
+            read = f" (after {length / rate:.1f} s)" if length else ""
             faults.append(BadItem(f"{fault}{read}"))
 
     try:

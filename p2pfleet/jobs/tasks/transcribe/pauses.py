@@ -94,7 +94,7 @@ class SpeechCutter:
                 self.sent += int(group["count"].sum())
                 yield window
         if self.sent == before:
-            remedy = f"; {option('vad', False)} sends it anyway" * bool(self._detector)
+            remedy = f"; {option('vad', False)} sends it anyway" if self._detector else ""
             raise BadItem(f"no speech was found{remedy}")
 
     def _frames(self, blocks: Iterable[Array]) -> Iterator[Array]:

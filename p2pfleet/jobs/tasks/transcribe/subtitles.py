@@ -39,7 +39,7 @@ def write_subtitles(form: str, folder: Path, batches: Iterable[ResultColumns]) -
         path = folder / _file_name(name, number, form, used)
         path.parent.mkdir(parents=True, exist_ok=True)
         with replacing(path) as part:
-            part.write_bytes(("WEBVTT\n\n" * (form == "vtt") + "".join(blocks)).encode())
+            part.write_bytes((("WEBVTT\n\n" if form == "vtt" else "") + "".join(blocks)).encode())
 
 
 def _file_name(name: str, number: int, form: str, used: set[str]) -> str:

@@ -103,7 +103,9 @@ class Answer:
     def outputs(self) -> list[Array]:
         """Return the unit's output tensors."""
         found = [np.array(self.tokens, np.int32), np.array(self.sketch, np.float32)]
-        return found + [np.array(self._probabilities, np.float32)] * self.has_probabilities
+        if self.has_probabilities:
+            return [*found, np.array(self._probabilities, np.float32)]
+        return found
 
 
 class _Probe(Answer):

@@ -60,7 +60,8 @@ class Decoder(Model):
         session = self._session
         metadata = session.get_modelmeta().custom_metadata_map
         self._masks = read_masks(metadata.get(MASKS_KEY, ""))
-        self.needs += ("masks",) * bool(self._masks) + ("few_logits",) * (FEW_LOGITS in metadata)
+        self.needs += ("masks",) if self._masks else ()
+        self.needs += ("few_logits",) if FEW_LOGITS in metadata else ()
         self._layout = Layout(
             self.inputs,
             self.outputs,
@@ -72,7 +73,7 @@ class Decoder(Model):
         free = terms.memory_bytes - 3 * terms.model_bytes - self._packed_bytes
         free -= sum(mask.classes.nbytes + mask.moves.nbytes for mask in self._masks)
         self.group = Group(session, self._layout, self._texts, free, terms.cpu_ms)
-        self.inputs, self.outputs = INPUTS, OUTPUTS + (PROBABILITIES,) * bool(self._masks)
+        self.inputs, self.outputs = INPUTS, OUTPUTS + ((PROBABILITIES,) if self._masks else ())
         self._unranked = frozenset()
 
     def call_shapes(self, unit: list[Any]) -> list[Any]:
@@ -91,7 +92,11 @@ class Decoder(Model):
 
     def _expected(self, entries: list[Entry]) -> tuple[Spec, ...]:
         names = {one.name for one in entries}
-        unit = INPUTS + OWN_INPUTS * ("sampling" in names) + (MASK_INPUT,) * ("mask" in names)
+        unit = (
+            INPUTS
+            + (OWN_INPUTS if "sampling" in names else ())
+            + ((MASK_INPUT,) if "mask" in names else ())
+        )
         checking = unit + CHECK_INPUTS
         return checking if len(entries) == len(checking) else unit
 
