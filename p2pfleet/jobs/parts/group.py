@@ -1,0 +1,88 @@
+"""A job as its user sees it: its parts and their retries, with one numbering of the items."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from p2pfleet.adapters.inputs.unit_names import UnitNames
+from p2pfleet.core.model.ids import JobId
+from p2pfleet.runtime.job_note import SUBMITTED, JobNote
+from p2pfleet.runtime.replies.jobs import JobView
+
+
+class Member(NamedTuple):
+    """A published ``job``, in hexadecimal, and the group's number for each of its ``items``."""
+
+    job: str
+    items: Sequence[int]
+
+    @property
+    def id(self) -> JobId:
+        """The id of its job."""
+        return JobId(bytes.fromhex(self.job))
+
+
+@dataclass(frozen=True, slots=True)
+class JobGroup:
+    """The published jobs that make one set of results. The first part's id names them all.
+
+    Attributes:
+        parts: Consecutive ranges of the items. An ordinary job has one part.
+        retries: Each repeats all items that had no result before it.
+    """
+
+    parts: tuple[Member, ...]
+    retries: tuple[Member, ...] = ()
+
+    @classmethod
+    def of(cls, sizes: Iterable[tuple[str, int]]) -> JobGroup:
+        """Return the group of these parts, each given as its job and its number of items."""
+        parts, start = [], 0
+        for job, items in sizes:
+            parts.append(Member(job, range(start, start + items)))
+            start += items
+        return cls(tuple(parts))
+
+    @classmethod
+    def read(cls, data_dir: Path, view: JobView) -> JobGroup:
+        """Return the group of the job that ``view`` describes, from its publisher's notes."""
+        sizes = [(part["job"], part["units"]) for part in view.get("parts", ())]
+        group = cls.of(sizes or [(view["id"], view["units"])])
+        note = JobNote.read(data_dir / SUBMITTED, view["id"])
+        while (job := note.retry) is not None:
+            note = JobNote.read(data_dir / SUBMITTED, job)
+            if note.retry_of is not None:  # otherwise it was removed
+                group = group.retried(job, note.retry_of.items)
+        return group
+
+    def retried(self, job: str, items: Sequence[int]) -> JobGroup:
+        """Add a retry of these ``items`` of the last retry, or else of the parts."""
+        if self.retries:
+            items = [self.retries[-1].items[item] for item in items]
+        return JobGroup(self.parts, (*self.retries, Member(job, items)))
+
+    @property
+    def members(self) -> tuple[Member, ...]:
+        """The parts, then the retries. A later member's outcome replaces an earlier one's."""
+        return self.parts + self.retries
+
+    def locate(self, item: int) -> tuple[Member, int]:
+        """Return the part that has ``item``, or else the last one, and the item's number there."""
+        for part in self.parts[:-1]:
+            if item < len(part.items):
+                return part, item
+            item -= len(part.items)
+        return self.parts[-1], item
+
+
+def unit_names(data_dir: Path, job: str) -> UnitNames:
+    """Return the names of one published job's items; none if they are not known."""
+    try:
+        return UnitNames.of(msgspec.json.decode(JobNote.read(data_dir / SUBMITTED, job).unit_names))
+    except (ValueError, msgspec.MsgspecError):
+        return UnitNames()

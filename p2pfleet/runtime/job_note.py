@@ -1,0 +1,77 @@
+"""The file ``submitted/ID.json``: what only its publisher knows about a job."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import msgspec
+from msgspec import UNSET, Meta, UnsetType
+
+from p2pfleet.core.model.rows import StoredLayout
+from p2pfleet.durable_file import replace_file
+
+SUBMITTED: Final = "submitted"
+"""The subfolder of a data folder that holds the notes."""
+VERSION: Final = 1
+
+JobText = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
+
+
+class RetryOf(msgspec.Struct, frozen=True):
+    """The ``job`` that a retry repeats, and the number that each of the retry's items has there."""
+
+    job: JobText
+    items: tuple[Annotated[int, Meta(ge=0, lt=2**53)], ...] = msgspec.field(name="units")
+
+
+class JobNote(msgspec.Struct, frozen=True):
+    """A publisher's note on one job. It is durable before any peer hears of the job.
+
+    Attributes:
+        version: 0 for a note of the releases up to 0.3.0.
+        request: The fields of the ``SubmitRequest``, as ``comparable`` gives them.
+        fitted: The limits that the request left open. Release 0.1.0 did not record them.
+        fingerprint: Equal for equal requests; ``inputs`` is equal for equal inputs.
+        retry: The job that retries this one.
+        unit_names: What ``UnitNames.stored`` returned, as JSON. It can be large, and few need it.
+        ringers: The unit and digest of each, which stay secret until the job ends.
+        layout: Where the user's rows are. Without it, the job's bound counts units.
+        own_cores: The cores that compute the job here; ``own_cores_asked`` is the request's value.
+        unit_ms: About how long a unit takes on one of them.
+    """
+
+    version: int = 0
+    request: dict[str, Any] = {}
+    fitted: list[str] | None = None
+    fingerprint: str = ""
+    inputs: str = ""
+    retry_of: RetryOf | None = None
+    retry: JobText | None = None
+    unit_names: msgspec.Raw = msgspec.field(default_factory=lambda: msgspec.Raw(b"[]"))
+    ringers: list[tuple[int, str]] = []
+    ringers_secret: str = ""
+    layout: StoredLayout | None = None
+    own_cores: Annotated[int, Meta(ge=0)] | None = None
+    own_cores_asked: int | UnsetType | None = UNSET
+    unit_ms: Annotated[int, Meta(ge=0, lt=2**40)] = 1_000
+
+    @classmethod
+    def read(cls, notes: Path, job: str) -> JobNote:
+        """Return the note of ``job`` in the folder ``notes``; an empty one if it is gone."""
+        try:
+            note = msgspec.json.decode(note_path(notes, job).read_bytes(), type=cls)
+        except (OSError, UnicodeError, msgspec.MsgspecError):
+            return cls()
+        if not note.version and note.own_cores_asked is not UNSET:  # 0.4.0 wrote no number
+            return msgspec.structs.replace(note, version=1)
+        return note
+
+    def save(self, notes: Path, job: str) -> None:
+        """Write it durably."""
+        replace_file(note_path(notes, job), msgspec.json.encode(self))
+
+
+def note_path(notes: Path, job: str) -> Path:
+    """Return the file with the note of ``job``, a full id in hexadecimal."""
+    return notes / f"{job}.json"
