@@ -397,9 +397,19 @@ class Client:
         """
         with _in_python():
             task = Embed(
-                column, normalize, max_tokens, pooling, prefix, chunk, fast_decode, prompt_name,
-                pixel_range, window, overlap, rate,
-            )  # fmt: skip
+                column=column,
+                normalize=normalize,
+                max_tokens=max_tokens,
+                pooling=pooling,
+                prefix=prefix,
+                chunk=chunk,
+                fast_decode=fast_decode,
+                prompt_name=prompt_name,
+                pixel_range=pixel_range,
+                window=window,
+                overlap=overlap,
+                rate=rate,
+            )
             source = TaskSource(model, texts, sheet, install_converter, header=header)
             return self._run_task(task, source, progress, on_bound, terms).embeddings(chunk)
 
@@ -473,9 +483,21 @@ class Client:
         """
         with _in_python():
             task = Classify(
-                column, top, max_tokens, labels, template, multi_label, pair, chunk, fast_decode,
-                pixel_range, window, overlap, rate, min_score,
-            )  # fmt: skip
+                column=column,
+                top=top,
+                max_tokens=max_tokens,
+                labels=labels,
+                template=template,
+                multi_label=multi_label,
+                pair=pair,
+                chunk=chunk,
+                fast_decode=fast_decode,
+                pixel_range=pixel_range,
+                window=window,
+                overlap=overlap,
+                rate=rate,
+                min_score=min_score,
+            )
             source = TaskSource(model, items, sheet, install_converter, header=header)
             return self._run_task(task, source, progress, on_bound, terms).classifications(chunk)
 
@@ -528,7 +550,9 @@ class Client:
                 joined in time.
         """
         with _in_python():
-            task = Transcribe(column, language, translate, subtitles, vad)
+            task = Transcribe(
+                column=column, language=language, translate=translate, subtitles=subtitles, vad=vad
+            )
             source = TaskSource(model, recordings, sheet, install_converter, header=header)
             rows = self._run_task(task, source, progress, on_bound, terms)
             return rows.segments(subtitles, subtitles_dir)
@@ -578,7 +602,9 @@ class Client:
                 no volunteer joined in time.
         """
         with _in_python():
-            task = Rerank(query, passage, max_tokens, prompt_name)
+            task = Rerank(
+                query=query, passage=passage, max_tokens=max_tokens, prompt_name=prompt_name
+            )
             source = TaskSource(model, pairs, sheet, install_converter, header=header)
             return self._run_task(task, source, progress, on_bound, terms).vectors()[:, 0]
 
@@ -655,9 +681,21 @@ class Client:
         """
         with _in_python():
             task = Generate(
-                column, max_tokens, temperature, top_p, seed, system, raw, stop, n, prompt,
-                schema=schema, choices=choices, think=think, hint=hint,
-            )  # fmt: skip
+                column=column,
+                max_tokens=max_tokens,
+                temperature=temperature,
+                top_p=top_p,
+                seed=seed,
+                system=system,
+                raw=raw,
+                stop=stop,
+                n=n,
+                prompt=prompt,
+                schema=schema,
+                choices=choices,
+                think=think,
+                hint=hint,
+            )
             source = TaskSource(model, prompts, sheet, install_converter, precision, header)
             rows = self._run_task(task, source, progress, on_bound, terms)
             return completions(rows, schema)

@@ -32,9 +32,9 @@ from p2pfleet.jobs.results.row_text import ROW, RowCount, counted, is_plain
 from p2pfleet.jobs.results.single_file import task_of
 from p2pfleet.jobs.results.token_rate import TokenRate
 from p2pfleet.jobs.tasks import PreparedTask
-from p2pfleet.jobs.tasks.chunking import DOCUMENT, END, START
 from p2pfleet.jobs.tasks.openai_batch import CUSTOM_ID, PROMPT_TOKENS
 from p2pfleet.jobs.tasks.sound import windows
+from p2pfleet.jobs.tasks.text.chunking import DOCUMENT, END, START
 from p2pfleet.jobs.tasks.transcribe.subtitles import write_subtitles
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.runtime.replies.jobs import JOB, SubmitReply

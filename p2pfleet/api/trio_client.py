@@ -291,9 +291,19 @@ class TrioClient:
     ) -> Array:
         """Compute one embedding per text or picture, exactly like :meth:`Client.embed`."""
         task = Embed(
-            column, normalize, max_tokens, pooling, prefix, chunk, fast_decode, prompt_name,
-            pixel_range, window, overlap, rate,
-        )  # fmt: skip
+            column=column,
+            normalize=normalize,
+            max_tokens=max_tokens,
+            pooling=pooling,
+            prefix=prefix,
+            chunk=chunk,
+            fast_decode=fast_decode,
+            prompt_name=prompt_name,
+            pixel_range=pixel_range,
+            window=window,
+            overlap=overlap,
+            rate=rate,
+        )
         source = TaskSource(model, texts, sheet, install_converter, header=header)
         return (await self._run_task(task, source, progress, on_bound, terms)).embeddings(chunk)
 
@@ -325,9 +335,21 @@ class TrioClient:
     ) -> list[Classification]:
         """Find the labels of each text or picture, exactly like :meth:`Client.classify`."""
         task = Classify(
-            column, top, max_tokens, labels, template, multi_label, pair, chunk, fast_decode,
-            pixel_range, window, overlap, rate, min_score,
-        )  # fmt: skip
+            column=column,
+            top=top,
+            max_tokens=max_tokens,
+            labels=labels,
+            template=template,
+            multi_label=multi_label,
+            pair=pair,
+            chunk=chunk,
+            fast_decode=fast_decode,
+            pixel_range=pixel_range,
+            window=window,
+            overlap=overlap,
+            rate=rate,
+            min_score=min_score,
+        )
         source = TaskSource(model, items, sheet, install_converter, header=header)
         return (await self._run_task(task, source, progress, on_bound, terms)).classifications(
             chunk
@@ -352,7 +374,9 @@ class TrioClient:
         **terms: Unpack[Terms],
     ) -> list[Segment]:
         """Write down the speech in each recording, exactly like :meth:`Client.transcribe`."""
-        task = Transcribe(column, language, translate, subtitles, vad)
+        task = Transcribe(
+            column=column, language=language, translate=translate, subtitles=subtitles, vad=vad
+        )
         source = TaskSource(model, recordings, sheet, install_converter, header=header)
         rows = await self._run_task(task, source, progress, on_bound, terms)
         return await trio.to_thread.run_sync(rows.segments, subtitles, subtitles_dir)
@@ -374,7 +398,7 @@ class TrioClient:
         **terms: Unpack[Terms],
     ) -> Array:
         """Score each pair of a query and a passage, exactly like :meth:`Client.rerank`."""
-        task = Rerank(query, passage, max_tokens, prompt_name)
+        task = Rerank(query=query, passage=passage, max_tokens=max_tokens, prompt_name=prompt_name)
         source = TaskSource(model, pairs, sheet, install_converter, header=header)
         return (await self._run_task(task, source, progress, on_bound, terms)).vectors()[:, 0]
 
@@ -407,9 +431,21 @@ class TrioClient:
     ) -> list[Completion]:
         """Answer each prompt with a language model, exactly like :meth:`Client.generate`."""
         task = Generate(
-            column, max_tokens, temperature, top_p, seed, system, raw, stop, n, prompt,
-            schema=schema, choices=choices, think=think, hint=hint,
-        )  # fmt: skip
+            column=column,
+            max_tokens=max_tokens,
+            temperature=temperature,
+            top_p=top_p,
+            seed=seed,
+            system=system,
+            raw=raw,
+            stop=stop,
+            n=n,
+            prompt=prompt,
+            schema=schema,
+            choices=choices,
+            think=think,
+            hint=hint,
+        )
         source = TaskSource(model, prompts, sheet, install_converter, precision, header)
         rows = await self._run_task(task, source, progress, on_bound, terms)
         return await trio.to_thread.run_sync(completions, rows, schema)

@@ -111,7 +111,7 @@ def test_wrong_options_and_models_are_refused(model, tmp_path):
         prepare_task(Transcribe(language="klingon"), model, path, tmp_path)
     with pytest.raises(P2pfleetError, match="not a conversion of Whisper"):
         prepare_task(Transcribe(), tiny.birds(tmp_path / "m" / "birds.onnx"), path, tmp_path)
-    with pytest.raises(P2pfleetError, match="srt or vtt"):
+    with pytest.raises(P2pfleetError, match="srt, vtt"):
         Transcribe(subtitles="ass")
 
 

@@ -25,7 +25,7 @@ from p2pfleet.jobs.convert.loading import UNLIMITED, LoadedModel
 from p2pfleet.jobs.convert.loss import PASSAGE, logits_of, measure_loss
 from p2pfleet.jobs.convert.whisper_graph import CLEAR
 from p2pfleet.jobs.tasks import prepare_task, task_class, task_results
-from p2pfleet.jobs.tasks.texts import DEFAULT_MAX_TOKENS
+from p2pfleet.jobs.tasks.text.encoder import DEFAULT_MAX_TOKENS
 
 TOLERANCE = 1e-3
 """The largest relative difference of two vectors, scores or probabilities."""

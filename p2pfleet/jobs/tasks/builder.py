@@ -19,7 +19,9 @@ from p2pfleet.core.model.job import MAX_UNITS
 from p2pfleet.core.rules.terms import part_is_full
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.jobs.submit.request import MAX_NAME_CHARS
-from p2pfleet.jobs.tasks.sources import SOUNDS, BadItem, Choose, Chunk, read_source
+from p2pfleet.jobs.tasks.medium import Medium
+from p2pfleet.jobs.tasks.sources import BadItem, Choose, Chunk, read_source
+from p2pfleet.jobs.tasks.text import TEXTS
 
 if TYPE_CHECKING:
     from p2pfleet.jobs.tasks.graph import Graph
@@ -167,7 +169,7 @@ class JobBuilder:
         self._source, self._folder, self.progress = source, folder, progress
         self._onnx, self._sheet, self._header = model.onnx, sheet, header
         self.unfinished, self._word = unfinished, "item"
-        self._first_fault, self._takes = "", "texts"
+        self._first_fault, self._medium = "", TEXTS
         self._cuts, self._part = cuts, 0
         self._open, self._files = ExitStack(), ExitStack()
 
@@ -179,16 +181,16 @@ class JobBuilder:
             self._begin_part()
             prepare(self)
         if not self.count:
-            raise usage_error("the input has no rows.", f"Give one or more {self._takes}.")
+            raise usage_error("the input has no rows.", f"Give one or more {self._medium.plural}.")
         if not self._units:
             raise usage_error(
                 f"no row of the input can be used; {self._first_fault}.",
-                f"This model takes {self._takes}: check the input.",
+                f"This model takes {self._medium.plural}: check the input.",
             )
         if self._failed:
             lost = f"{self.count:,} rows cannot be used and get no result"
-            if self._takes == SOUNDS.plural:
-                lost = f"{self._read:,} recordings cannot be used, or not to their end"
+            if self._medium.windowed:
+                lost = f"{self._read:,} {self._medium.plural} cannot be used, or not to their end"
             self.warnings.append(f"{self._failed:,} of {lost}; the first is {self._first_fault}.")
         return self._prepared()
 
@@ -201,7 +203,7 @@ class JobBuilder:
         self._part_units = self._part_bytes = self._part_length = 0
 
     def _prepared(self) -> PreparedTask:
-        noun = {"pictures": "picture", SOUNDS.plural: "window"}.get(self._takes, "row")
+        noun = self._medium.noun
         if self.decoding is not None and self.count == self._read:  # one answer for each
             noun = "prompt"
         masks = self._folder / "masks.txt" if self.masks else None
@@ -239,34 +241,31 @@ class JobBuilder:
     def read(
         self,
         columns: Mapping[str, str | None],
+        medium: Medium = TEXTS,
         *,
-        pictures: bool = False,
-        sounds: bool = False,
         choose: Choose = lambda table: None,
         names: Sequence[str] = (),
     ) -> Iterator[Chunk]:
         """Yield the user's rows, reporting progress. The arguments are those of ``read_source``."""
-        self._takes = SOUNDS.plural if sounds else "pictures" if pictures else "texts"
+        self._medium = medium
         chunks = read_source(
-            self._source, columns, self.notes, pictures=pictures, choose=choose, sheet=self._sheet,
-            header=self._header, names=names, warnings=self.warnings, sounds=sounds,
+            self._source, columns, self.notes, medium=medium, choose=choose, sheet=self._sheet,
+            header=self._header, names=names, warnings=self.warnings,
         )  # fmt: skip
         for chunk in self._open.enter_context(closing(chunks)):
             self._read += len(chunk.items)
             yield chunk
-            if not sounds:  # their windows are counted
+            if not medium.windowed:
                 self.progress(self._read)
 
-    def reread(
-        self, columns: Mapping[str, str | None], *, pictures: bool
-    ) -> Iterator[list[object]]:
+    def reread(self, columns: Mapping[str, str | None], medium: Medium) -> Iterator[list[object]]:
         """Yield the items of all rows while :meth:`read` is under way; none of an iterator."""
         if isinstance(self._source, str | os.PathLike | Sized) and not isinstance(
             self._source, Iterator
         ):
             done = 0
             for chunk in read_source(
-                self._source, columns, [], pictures=pictures, sheet=self._sheet, header=self._header
+                self._source, columns, [], medium=medium, sheet=self._sheet, header=self._header
             ):
                 yield chunk.items
                 done += len(chunk.items)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
-from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any
@@ -20,20 +19,22 @@ from p2pfleet.adapters.inputs import Array
 from p2pfleet.adapters.inputs.row_index import ResultColumns, TaskResults, printable
 from p2pfleet.core.errors import option, usage_error
 from p2pfleet.extras import require
+from p2pfleet.jobs.task_options import ClassifyOptions
 from p2pfleet.jobs.tasks.builder import JobBuilder
-from p2pfleet.jobs.tasks.chunking import split_documents
 from p2pfleet.jobs.tasks.class_scores import class_labels, class_logits, listed_labels
 from p2pfleet.jobs.tasks.model_config import read_json
-from p2pfleet.jobs.tasks.pixel_range import parse_range
+from p2pfleet.jobs.tasks.pictures import PICTURES
+from p2pfleet.jobs.tasks.pictures.pixel_range import parse_range
 from p2pfleet.jobs.tasks.sentence_modules import check_no_modules, pair_activation
+from p2pfleet.jobs.tasks.sound import SOUNDS
 from p2pfleet.jobs.tasks.sound.detections import detections
-from p2pfleet.jobs.tasks.sound.options import check_sound_options, takes_sound
 from p2pfleet.jobs.tasks.sound.waveforms import WaveformEncoder
 from p2pfleet.jobs.tasks.sources import BadItem, Chunk
-from p2pfleet.jobs.tasks.task import Task, check_count, register
-from p2pfleet.jobs.tasks.text_config import default_prompt
-from p2pfleet.jobs.tasks.texts import TextEncoder, refuse_text_options
-from p2pfleet.jobs.tasks.zero_shot import (
+from p2pfleet.jobs.tasks.task import Task, register
+from p2pfleet.jobs.tasks.text.chunking import split_documents
+from p2pfleet.jobs.tasks.text.config import default_prompt
+from p2pfleet.jobs.tasks.text.encoder import TextEncoder
+from p2pfleet.jobs.tasks.text.zero_shot import (
     TEMPLATE,
     HypothesisEncoder,
     hypotheses,
@@ -45,58 +46,18 @@ if TYPE_CHECKING:
     from p2pfleet.jobs.tasks.graph import Graph
 
 OUTPUT = "scores"
-_NOT_FOR_SOUND = "max_tokens", "template", "multi_label", "pair", "chunk", "pixel_range"
 
 
 @register
-@dataclass(frozen=True, slots=True)
-class Classify(Task):
-    """Find the most probable labels of each text, picture or window of sound.
-
-    Attributes:
-        column: The table's column of texts or file paths. ``None`` takes the only plausible one.
-        top: Number of labels per row, at most all of the model's. ``None`` takes one, or all that
-            reach ``min_score``.
-        max_tokens: Truncate texts to this many tokens. ``None`` takes the model's limit.
-        labels: Your own labels for an entailment model, as a sequence or separated by commas.
-            For sound, the names of the model's classes, or a file that has one per line.
-        template: The hypothesis for each of ``labels``. ``None`` takes ``TEMPLATE``.
-        multi_label: Score each of ``labels`` independently of the others.
-        pair: The table's column of second texts, for a model that takes pairs.
-        chunk: Give a row for each chunk of a text instead of truncating it.
-        fast_decode: Decode large JPEG files at a reduced size, which changes results slightly.
-        pixel_range: Black and white in pictures of over 8 bits, or ``"each"``.
-        window: Seconds of sound that the model hears at once. ``None`` follows the model.
-        overlap: Seconds that consecutive windows share.
-        rate: The model's samples a second. ``None`` follows its configuration.
-        min_score: For sound, the lowest score of a detection.
-    """
+class Classify(ClassifyOptions, Task):
+    """Find the most probable labels of each text, picture or window of sound."""
 
     kind = "classify"
     models = ("text classifier", "picture classifier", "sound classifier")
 
-    column: str | None = None
-    top: int | None = None
-    max_tokens: int | None = None
-    labels: str | Sequence[str] | None = None
-    template: str | None = None
-    multi_label: bool = False
-    pair: str | None = None
-    chunk: bool = False
-    fast_decode: bool = False
-    pixel_range: str | tuple[float, float] | None = None
-    window: float | None = None
-    overlap: float = 0
-    rate: int | None = None
-    min_score: float | None = None
-
     def __post_init__(self) -> None:
+        super().__post_init__()
         parse_range(self.pixel_range)
-        check_sound_options(self)
-        if self.top is not None:
-            check_count("top", self.top)
-        if self.max_tokens is not None:
-            check_count("max_tokens", self.max_tokens)
         if self.labels is not None:
             object.__setattr__(self, "labels", _own_labels(self.labels))
             self._hypotheses()
@@ -121,15 +82,17 @@ class Classify(Task):
     def prepare(self, job: JobBuilder) -> None:
         """Compute probabilities in the graph, store the labels, and write batches."""
         graph = job.graph()
-        if takes_sound(graph, self, *_NOT_FOR_SOUND):
+        medium = graph.medium()
+        medium.check_options(graph.name, self)
+        if medium is SOUNDS:
             self._prepare_sound(graph, job)
             return
-        if len(graph.inputs[0].shape) == 4:
+        if medium is PICTURES:
             require("PIL", "reading pictures")
-            from p2pfleet.jobs.tasks.pictures import PictureEncoder
+            from p2pfleet.jobs.tasks.pictures.encoder import PictureEncoder
 
-            refuse_text_options(graph, self, "max_tokens", "labels", "pair", "chunk")
-            pictures = PictureEncoder(graph, job, self.column, self.fast_decode, self.pixel_range)
+            medium.check_options(graph.name, self, "labels")
+            pictures = PictureEncoder(graph, job, self)
             self._store(job, _extend(graph, job))
             pictures.write(graph)
             return

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
 from functools import partial
 from itertools import chain, repeat
 from typing import TYPE_CHECKING, Any
@@ -15,11 +14,12 @@ from p2pfleet.adapters.inputs.row_index import TaskResults
 from p2pfleet.adapters.models import ModelSource
 from p2pfleet.core.errors import option, usage_error
 from p2pfleet.extras import require
+from p2pfleet.jobs.task_options import EmbedOptions
 from p2pfleet.jobs.tasks.builder import JobBuilder
-from p2pfleet.jobs.tasks.chunking import split_documents
 from p2pfleet.jobs.tasks.embedding_batch import read_texts, with_responses
 from p2pfleet.jobs.tasks.model_config import ADVICE, read_json
-from p2pfleet.jobs.tasks.pixel_range import parse_range
+from p2pfleet.jobs.tasks.pictures import PICTURES
+from p2pfleet.jobs.tasks.pictures.pixel_range import parse_range
 from p2pfleet.jobs.tasks.pooling import pool, read_pooling
 from p2pfleet.jobs.tasks.sentence_modules import (
     AFTER_POOLING,
@@ -30,17 +30,17 @@ from p2pfleet.jobs.tasks.sentence_modules import (
     normalized,
     read_modules,
 )
+from p2pfleet.jobs.tasks.sound import SOUNDS
 from p2pfleet.jobs.tasks.sound.detections import vectors
-from p2pfleet.jobs.tasks.sound.options import check_sound_options, takes_sound
 from p2pfleet.jobs.tasks.sound.waveforms import WaveformEncoder
-from p2pfleet.jobs.tasks.task import Task, check_count, register
-from p2pfleet.jobs.tasks.text_config import check_prompt_name, named_prompt, transformer_config
-from p2pfleet.jobs.tasks.texts import TextEncoder, refuse_text_options
+from p2pfleet.jobs.tasks.task import Task, register
+from p2pfleet.jobs.tasks.text.chunking import split_documents
+from p2pfleet.jobs.tasks.text.config import named_prompt, transformer_config
+from p2pfleet.jobs.tasks.text.encoder import TextEncoder
 
 if TYPE_CHECKING:
     from p2pfleet.jobs.tasks.graph import Graph, Value
 
-POOLINGS = ("mean", "cls", "max", "last")
 OUTPUT = "embedding"
 
 _POOLERS = ("vit", "deit")
@@ -48,54 +48,15 @@ _POOLERS = ("vit", "deit")
 
 
 @register
-@dataclass(frozen=True, slots=True)
-class Embed(Task):
-    """Compute one vector per text, picture or window of sound.
-
-    Attributes:
-        column: The table's column of texts or file paths. ``None`` takes the only plausible one.
-        normalize: Scale each vector to unit length. ``None`` follows the model.
-        max_tokens: Truncate texts to this many tokens. ``None`` takes the model's limit.
-        pooling: One of ``POOLINGS``. ``None`` follows the model.
-        prefix: Text to put before each text, such as ``"query: "``.
-        chunk: Give a row for each chunk of a text instead of truncating it.
-        fast_decode: Decode large JPEG files at a reduced size, which changes results slightly.
-        pixel_range: Black and white in pictures of over 8 bits, or ``"each"``.
-        prompt_name: The model's prompt to put before each text. ``None`` takes its default.
-        window: Seconds of sound that the model hears at once. ``None`` follows the model.
-        overlap: Seconds that consecutive windows share.
-        rate: The model's samples a second. ``None`` follows its configuration.
-    """
+class Embed(EmbedOptions, Task):
+    """Compute one vector per text, picture or window of sound."""
 
     kind = "embed"
     models = ("text encoder", "picture encoder", "sound encoder")
 
-    column: str | None = None
-    normalize: bool | None = None
-    max_tokens: int | None = None
-    pooling: str | None = None
-    prefix: str = ""
-    chunk: bool = False
-    fast_decode: bool = False
-    prompt_name: str | None = None
-    pixel_range: str | tuple[float, float] | None = None
-    window: float | None = None
-    overlap: float = 0
-    rate: int | None = None
-
     def __post_init__(self) -> None:
+        super().__post_init__()
         parse_range(self.pixel_range)
-        check_sound_options(self)
-        if self.max_tokens is not None:
-            check_count("max_tokens", self.max_tokens)
-        if self.pooling is not None and self.pooling not in POOLINGS:
-            raise usage_error(
-                f"{option('pooling')} cannot be {self.pooling!r}.",
-                f"Choose one of {', '.join(POOLINGS)}.",
-            )
-        if not isinstance(self.prefix, str):
-            raise usage_error(f"{option('prefix')} cannot be {self.prefix!r}.", "Give a string.")
-        check_prompt_name(self.prompt_name)
         if self.prefix and self.prompt_name is not None:
             raise usage_error(
                 f"{option('prefix')} and {option('prompt_name')} both set what precedes each text.",
@@ -105,17 +66,18 @@ class Embed(Task):
     def prepare(self, job: JobBuilder) -> None:
         """Pool and normalise in the graph, and write batches."""
         graph = job.graph()
-        if takes_sound(graph, self, "max_tokens", "prefix", "chunk", "prompt_name", "pixel_range"):
+        medium = graph.medium()
+        medium.check_options(graph.name, self)
+        if medium is SOUNDS:
             sound = WaveformEncoder(graph, job, self)
             _embed_sound(graph, job, self)
             sound.write(graph)
             return
-        if len(graph.inputs[0].shape) == 4:
+        if medium is PICTURES:
             require("PIL", "reading pictures")
-            from p2pfleet.jobs.tasks.pictures import PictureEncoder
+            from p2pfleet.jobs.tasks.pictures.encoder import PictureEncoder
 
-            refuse_text_options(graph, self, "max_tokens", "prefix", "chunk", "prompt_name")
-            pictures = PictureEncoder(graph, job, self.column, self.fast_decode, self.pixel_range)
+            pictures = PictureEncoder(graph, job, self)
             _embed_pictures(graph, job, self)
             pictures.write(graph)
             return

@@ -24,8 +24,9 @@ from p2pfleet.jobs.tasks.openai_batch import (
     response_lines,
     texts_of,
 )
-from p2pfleet.jobs.tasks.sources import CHUNK_TEXTS, BadItem, Chunk, is_batch_file
-from p2pfleet.jobs.tasks.texts import TextEncoder, text_of
+from p2pfleet.jobs.tasks.sources import BadItem, Chunk, is_batch_file
+from p2pfleet.jobs.tasks.text import CHUNK_TEXTS
+from p2pfleet.jobs.tasks.text.encoder import TextEncoder, text_of
 
 INDEX = "index"
 _FORMATS = ("float", "base64")

@@ -14,6 +14,10 @@ from onnx import TensorProto, helper, numpy_helper
 
 from p2pfleet.adapters.models import with_weights_range
 from p2pfleet.core.errors import usage_error
+from p2pfleet.jobs.tasks.medium import Medium
+from p2pfleet.jobs.tasks.pictures import PICTURES
+from p2pfleet.jobs.tasks.sound import SOUNDS
+from p2pfleet.jobs.tasks.text import TEXTS
 from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
 
 OLDEST_OPSET = 7
@@ -85,6 +89,13 @@ class Graph:
     def most_rows(self) -> int | None:
         """The number of rows that one unit can hold at most; see ``finish``."""
         return self.batch if self.opset < SCAN_OPSET else None
+
+    def medium(self) -> Medium:
+        """Tell from the inputs what the model takes."""
+        first, has_tokens = self.inputs[0], any("ids" in one.name for one in self.inputs)
+        if first.dtype.kind == "f" and len(first.shape) in (1, 2, 3) and not has_tokens:
+            return SOUNDS
+        return PICTURES if len(first.shape) == 4 else TEXTS
 
     def output(self, *names: str) -> Value | None:
         """Return the first of the outputs ``names`` that exists."""

@@ -3,45 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import Any
 
 from p2pfleet.adapters.inputs.row_index import TaskResults
 from p2pfleet.core.errors import usage_error
+from p2pfleet.jobs.task_options import RerankOptions
 from p2pfleet.jobs.tasks.builder import JobBuilder
 from p2pfleet.jobs.tasks.class_scores import class_labels, class_logits
 from p2pfleet.jobs.tasks.sentence_modules import activate, check_no_modules, pair_activation
-from p2pfleet.jobs.tasks.task import Task, check_count, register
-from p2pfleet.jobs.tasks.text_config import check_prompt_name, named_prompt
-from p2pfleet.jobs.tasks.texts import TextEncoder
+from p2pfleet.jobs.tasks.task import Task, register
+from p2pfleet.jobs.tasks.text.config import named_prompt
+from p2pfleet.jobs.tasks.text.encoder import TextEncoder
 
 OUTPUT = "score"
 
 
 @register
-@dataclass(frozen=True, slots=True)
-class Rerank(Task):
-    """Score how well each passage answers its query, as ``CrossEncoder.predict`` does.
-
-    Attributes:
-        query: The table's column of queries.
-        passage: The table's column of passages.
-        max_tokens: Truncate pairs to this many tokens. ``None`` takes the model's limit.
-        prompt_name: The model's prompt to put before each query. ``None`` takes its default.
-    """
+class Rerank(RerankOptions, Task):
+    """Score how well each passage answers its query, as ``CrossEncoder.predict`` does."""
 
     kind = "rerank"
     models = ("text classifier",)
-
-    query: str | None = None
-    passage: str | None = None
-    max_tokens: int | None = None
-    prompt_name: str | None = None
-
-    def __post_init__(self) -> None:
-        if self.max_tokens is not None:
-            check_count("max_tokens", self.max_tokens)
-        check_prompt_name(self.prompt_name)
 
     def prepare(self, job: JobBuilder) -> None:
         """Apply the model's activation in the graph, and write batches of pairs."""

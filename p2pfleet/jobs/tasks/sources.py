@@ -11,7 +11,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Se
 from dataclasses import dataclass
 from itertools import chain, islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -19,45 +19,18 @@ from p2pfleet.adapters.inputs.row_index import printable
 from p2pfleet.adapters.inputs.tables import Table, is_table, open_table
 from p2pfleet.adapters.inputs.tables.opening import check_no_table
 from p2pfleet.core.errors import option, usage_error
+from p2pfleet.jobs.tasks.medium import Medium
+from p2pfleet.jobs.tasks.text import TEXTS
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
-TEXT_SUFFIXES = (".txt",)
-RAW_SUFFIXES = (
-    ".3fr", ".arw", ".cr2", ".cr3", ".crw", ".dcr", ".dng", ".erf", ".gpr", ".iiq", ".kdc", ".mef",
-    ".mos", ".mrw", ".nef", ".nrw", ".orf", ".pef", ".raf", ".rw2", ".rwl", ".sr2", ".srf", ".srw",
-    ".x3f",
-)  # fmt: skip
-_PHOTO_SUFFIXES = (".jpg", ".jpeg", ".heic", ".heif", ".hif")
-# A format whose package is missing gets an error with the remedy, instead of being skipped.
-PICTURE_SUFFIXES = (
-    ".png", ".tif", *_PHOTO_SUFFIXES, ".webp", ".avif", ".jxl", ".jpe", ".jfif", ".mpo", ".tiff",
-    ".gif", ".bmp", ".ppm", ".pgm", ".pbm", ".pnm", ".jp2", ".j2k", *RAW_SUFFIXES,
-)  # fmt: skip
-SOUND_SUFFIXES = (
-    ".wav", ".flac", ".mp3", ".ogg", ".opus", ".m4a", ".mp4", ".mkv", ".oga", ".aif", ".aiff",
-    ".aifc", ".au", ".w64", ".rf64", ".bwf", ".caf", ".aac", ".ac3", ".amr", ".wma", ".wv", ".m4b",
-    ".m4v", ".mka", ".mov", ".webm", ".avi", ".wmv", ".flv", ".mpg", ".mpeg", ".mts", ".3gp",
-)  # fmt: skip
-CHUNK_TEXTS, CHUNK_PICTURES = 256, 16
 SAMPLE_ROWS = 200
 MISSING = "the value is missing"
 
 _DIGITS = re.compile(r"([0-9]{1,18})")
 # Two words, or a run of letters of a script that is written without spaces.
 _PROSE = re.compile(r"[^\W\d_]\S{0,40}\s+\S{0,40}[^\W\d_]|[\u0e00-\u0eff\u3040-\u9fff]{4}")
-
-
-class Medium(NamedTuple):
-    """What a task's items are, and the suffixes of their files."""
-
-    plural: str
-    suffixes: tuple[str, ...]
-
-
-TEXTS, PICTURES = Medium("texts", TEXT_SUFFIXES), Medium("pictures", PICTURE_SUFFIXES)
-SOUNDS = Medium("recordings", SOUND_SUFFIXES)
 
 Choose = Callable[[Table], str | list[str] | None]
 
@@ -95,8 +68,7 @@ def read_source(
     columns: Mapping[str, str | None],
     notes: list[str],
     *,
-    pictures: bool,
-    sounds: bool = False,
+    medium: Medium = TEXTS,
     choose: Choose = lambda table: None,
     sheet: str | None = None,
     header: int | str | None = None,
@@ -110,8 +82,7 @@ def read_source(
         columns: The column that each option names, as in ``{"column": "abstract"}``. A
             single column may be ``None``, which takes the only plausible one.
         notes: Receives the choices that were made for the user.
-        pictures: The values are pictures or their paths, not texts.
-        sounds: They are recordings or their paths.
+        medium: What the values are.
         choose: May name a table's single column, which is then read whatever its type. For a
             list of names, an item is the tuple of those cells, with ``None`` for an empty one.
         sheet: The sheet of an Excel workbook.
@@ -124,15 +95,13 @@ def read_source(
     """
     import pyarrow as pa
 
-    medium = SOUNDS if sounds else PICTURES if pictures else TEXTS
-    size = CHUNK_TEXTS if medium is TEXTS else CHUNK_PICTURES
     if isinstance(source, str | os.PathLike):
         source = _existing(source)
     if not (isinstance(source, Path) and source.is_dir()) and is_table(source):
         folder = source.parent if isinstance(source, Path) else Path()
         with open_table(source, sheet, header, [*names, *filter(None, columns.values())]) as table:
             doubts = [] if warnings is None else warnings
-            yield from _table(table, folder, columns, notes, doubts, medium, size, choose)
+            yield from _table(table, folder, columns, notes, doubts, medium, choose)
         return
     check_no_table(sheet, header, "other files or lists")
     for word, column in columns.items():
@@ -148,13 +117,13 @@ def read_source(
                 f"this task reads {len(columns)} values for each row, but a file gives one.",
                 f"Give a table, and name its columns with {' and '.join(map(option, columns))}.",
             )
-        files = _files(source, medium.suffixes, notes)
-        while some := list(islice(files, size)):
+        files = _files(source, medium, notes)
+        while some := list(islice(files, medium.chunk)):
             shown = pa.record_batch({"file": [printable(name) for name, _ in some]})
             yield Chunk([path for _, path in some], shown, of_files=True)
         return
     values, start = _values(source), 0
-    while items := list(islice(values, size)):
+    while items := list(islice(values, medium.chunk)):
         rows = pa.record_batch({"row": np.arange(start, start + len(items), dtype=np.int64)})
         yield Chunk([_item(item, len(columns)) for item in items], rows, read=["row"])
         start += len(items)
@@ -230,23 +199,21 @@ def _present(item: object) -> object:
 # ---- files -------------------------------------------------------------------------------------
 
 
-def _files(
-    paths: Sequence[Path], suffixes: tuple[str, ...], notes: list[str]
-) -> Iterator[tuple[str, Path]]:
+def _files(paths: Sequence[Path], medium: Medium, notes: list[str]) -> Iterator[tuple[str, Path]]:
     """Yield each file's name for the results, and its path."""
     for path in paths:
         if os.path.isdir(path):
-            for name in _folder(path, suffixes, notes):
+            for name in _folder(path, medium, notes):
                 yield name if len(paths) == 1 else str(path / name), path / name
         elif not os.path.lexists(path) and (matches := _matches(str(path))):
             yield from ((str(match), match) for match in matches)
-        elif path.suffix.lower() not in suffixes and is_table(path):
+        elif path.suffix.lower() not in medium.suffixes and is_table(path):
             raise usage_error(f"the table {path} is given in a list of files.", "Name it alone.")
         else:
             yield str(path), path
 
 
-def _folder(folder: Path, suffixes: tuple[str, ...], notes: list[str]) -> list[str]:
+def _folder(folder: Path, medium: Medium, notes: list[str]) -> list[str]:
     def unreadable(error: OSError) -> None:
         raise usage_error(
             f"the folder {error.filename} cannot be read: {error.strerror}.",
@@ -266,23 +233,15 @@ def _folder(folder: Path, suffixes: tuple[str, ...], notes: list[str]) -> list[s
         for file in files:
             if not file.startswith("."):
                 name = os.path.relpath(os.path.join(parent, file), folder).replace(os.sep, "/")
-                (found if file.lower().endswith(suffixes) else others).append(name)
+                (found if file.lower().endswith(medium.suffixes) else others).append(name)
     if not found:
         raise usage_error(
             f"the folder {folder} has no file that this model can read.",
-            f"It takes {', '.join(suffixes[:8])} files, or a table.",
+            f"It takes {', '.join(medium.suffixes[:8])} files, or a table.",
         )
     if others:
         notes.append(f"skipped files of other types in {folder}: {len(others):,} ({min(others)})")
-    # A camera may save each shot twice.
-    parts = {name: os.path.splitext(name.lower()) for name in found}
-    shots = {stem for stem, suffix in parts.values() if suffix in _PHOTO_SUFFIXES}
-    twins = {name for name, (stem, end) in parts.items() if end in RAW_SUFFIXES and stem in shots}
-    if twins:
-        notes.append(
-            f"skipped raw files beside a photo of their name: {len(twins):,} ({min(twins)})"
-        )
-    return sorted(parts.keys() - twins, key=_natural)
+    return sorted(medium.select(found, notes), key=_natural)
 
 
 def _natural(name: str) -> tuple[list[str | int], str]:
@@ -300,7 +259,6 @@ def _table(
     notes: list[str],
     warnings: list[str],
     medium: Medium,
-    size: int,
     choose: Choose,
 ) -> Iterator[Chunk]:
     batches = table.batches()
@@ -323,10 +281,10 @@ def _table(
         names = [_named_column(table, *one, medium) for one in asked.items()]
     warnings += table.warnings
     for batch in chain([first], batches):
-        for start in range(0, batch.rows.num_rows, size):
-            rows = batch.rows.slice(start, size)
+        for start in range(0, batch.rows.num_rows, medium.chunk):
+            rows = batch.rows.slice(start, medium.chunk)
             cells = [rows.column(name).to_pylist() for name in names]
-            if medium is not TEXTS:
+            if medium.in_files:
                 cells = [[_file(cell, folder) for cell in column] for column in cells]
             items: list[object] = list(zip(*cells, strict=True)) or [()] * rows.num_rows
             if not isinstance(chosen, list):
@@ -359,10 +317,10 @@ def _named_column(table: Table, word: str, asked: str | None, medium: Medium) ->
         )
     column = table.column(asked)
     kind = table.schema.field(column).type
-    if not _can_hold(kind, medium is not TEXTS):
+    if not _can_hold(kind, medium.in_files):
         raise usage_error(
             f"the column {column!r} of {table.name} holds {kind}, not "
-            f"{medium.plural}{' or their paths' if medium is not TEXTS else ''}.",
+            f"{medium.plural}{' or their paths' if medium.in_files else ''}.",
             f"Choose another with {option(word)}.",
         )
     return column
@@ -397,7 +355,7 @@ def _can_hold(kind: pa.DataType, files: bool) -> bool:
 
 def _only_column(table: Table, sample: pa.RecordBatch, medium: Medium, word: str) -> str:
     """Return the only column that can hold items, or the only one whose values look like them."""
-    files = medium is not TEXTS
+    files = medium.in_files
 
     def is_item(cell: object) -> bool:
         if not isinstance(cell, str):

@@ -6,18 +6,17 @@ import os
 import pkgutil
 from collections.abc import Callable, Collection, Mapping
 from importlib import import_module
-from numbers import Integral
 from pathlib import Path
 from typing import Any, ClassVar, Protocol, TypeVar
 
 from p2pfleet.adapters.inputs.row_index import TaskResults
 from p2pfleet.adapters.models import ModelSource, resolve_model
-from p2pfleet.core.errors import P2pfleetError, option, usage_error
+from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.tasks.builder import Cuts, JobBuilder, PreparedTask
 
 
 class Task(Protocol):
-    """A computation on each row. Its fields are its options, which it checks on construction.
+    """A computation on each row. It inherits its options from a class of ``task_options``.
 
     Attributes:
         kind: The name of the task and of its module. Row indexes store it.
@@ -106,9 +105,3 @@ def prepare_task(
     found = model if isinstance(model, ModelSource) else resolve_model(model)
     builder = JobBuilder(found, source, folder, progress, unfinished, sheet, cuts, header)
     return builder.build(task.kind, task.prepare)
-
-
-def check_count(name: str, value: object) -> None:
-    """Raise :class:`P2pfleetError` unless the option ``name`` is a positive integer."""
-    if isinstance(value, bool) or not isinstance(value, Integral) or int(value) < 1:
-        raise usage_error(f"{option(name)} cannot be {value!r}.", "Give a whole number from 1 up.")

@@ -18,7 +18,7 @@ from p2pfleet.jobs.results.single_file import JobResults
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.tasks import PreparedTask
 from p2pfleet.jobs.tasks.classify import Classify
-from p2pfleet.jobs.tasks.embed import POOLINGS, Embed
+from p2pfleet.jobs.tasks.embed import Embed
 from p2pfleet.jobs.tasks.generate import DEFAULT_ANSWER_TOKENS
 from p2pfleet.node.data_dir import join_network
 from p2pfleet.testnet.cluster import LocalNetwork
@@ -147,7 +147,7 @@ def test_a_task_speaks_of_rows_unless_it_is_asked_for_more(
 
 
 def test_the_help_repeats_the_choices_and_defaults_of_the_tasks(invoke: Invoke) -> None:
-    assert f"--pooling [{'|'.join(POOLINGS)}]" in invoke("embed", "--help").stdout
+    assert "--pooling [mean|cls|max|last]" in invoke("embed", "--help").stdout
     assert f"or {DEFAULT_ANSWER_TOKENS})" in " ".join(invoke("generate", "--help").stdout.split())
 
 

@@ -56,8 +56,8 @@ def jobs(root):
     numbers = numbers.astype(np.float32)
     vectors = [bundle(embedding=one) for one in numbers]
     encoder, decoder = text_model(root / "encoder"), write_model(root / "decoder")
-    yield "embed", Embed("text"), encoder, table, vectors
-    yield "chunks", Embed("text", chunk=True), encoder, table, vectors
+    yield "embed", Embed(column="text"), encoder, table, vectors
+    yield "chunks", Embed(column="text", chunk=True), encoder, table, vectors
     classifier = text_model(root / "classifier", pooled="logits")
     scores = [bundle(scores=one) for one in numbers]
     yield "classify", Classify(column="text", top=2), classifier, table, scores
@@ -68,10 +68,16 @@ def jobs(root):
     scores = [bundle(scores=one[:, :3].copy()) for one in numbers]
     yield "pictures", Classify(), picture_model(root / "seer"), root / "photos", scores
     scores = [bundle(score=one[:, :1].copy()) for one in numbers]
-    yield "rerank", Rerank("id", "text"), pair_model(root / "pairs", ["a"]), table, scores
+    yield (
+        "rerank",
+        Rerank(query="id", passage="text"),
+        pair_model(root / "pairs", ["a"]),
+        table,
+        scores,
+    )
     tokens = (np.int32(tokenizer().encode(text).ids) for text in ANSWERS)
     answers = [bundle(tokens=one, sketch=np.zeros((len(one), 4), np.float32)) for one in tokens]
-    yield "generate", Generate("text", max_tokens=16), decoder, table, answers
+    yield "generate", Generate(column="text", max_tokens=16), decoder, table, answers
     for name, field, task, model, outputs in (
         ("embeddings-batch", "input", Embed(), encoder, vectors),
         ("completions-batch", "prompt", Generate(max_tokens=16), decoder, answers),

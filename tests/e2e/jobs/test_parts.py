@@ -20,7 +20,7 @@ from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.wire.tables import decode_table
 from p2pfleet.jobs.parts import publisher
 from p2pfleet.jobs.results.reader import read_manifest
-from p2pfleet.jobs.tasks import pictures
+from p2pfleet.jobs.tasks.pictures import encoder as pictures
 from tests.e2e.local import Testnet, node, p2pfleet, running_testnet, wait_until
 from tests.jobs.tasks.tiny import STEPS, picture_model, softmax
 

@@ -18,7 +18,7 @@ def test_each_chunk_has_its_vector_its_offsets_and_the_other_columns(tmp_path: P
     long = "\n " + "  ".join(WORDS[5 + at % 6] for at in range(2701)) + " "
     texts = [" red ", long, None, "cat"]
     table = pa.table({"document": list("abcd"), "text": texts})
-    found = run(Embed("text", prefix="dog ", chunk=True), text_model(tmp_path / "m"), table)
+    found = run(Embed(column="text", prefix="dog ", chunk=True), text_model(tmp_path / "m"), table)
     assert [row["document"] for row in found.columns] == [0, *[1] * 301, 2, 3]
     assert found.rows.pop(-2) == "the value is missing"
     assert found.columns.pop(-2)["chunk_start"] is None

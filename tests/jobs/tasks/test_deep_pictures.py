@@ -15,9 +15,9 @@ import pytest
 from PIL import Image
 
 from p2pfleet import P2pfleetError
-from p2pfleet.jobs.tasks import picture_files
 from p2pfleet.jobs.tasks.classify import Classify
-from p2pfleet.jobs.tasks.picture_files import load
+from p2pfleet.jobs.tasks.pictures import reader as picture_files
+from p2pfleet.jobs.tasks.pictures.reader import load
 from p2pfleet.jobs.tasks.sources import BadItem
 from tests.jobs.tasks.test_pictures import saved
 from tests.jobs.tasks.tiny import picture_model, run
@@ -64,7 +64,7 @@ def colour_png(pixels: Any) -> bytes:
 def test_a_folder_is_scaled_by_one_range_that_its_last_picture_may_set(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, white: float, dtype: str, form: str
 ) -> None:
-    monkeypatch.setattr("p2pfleet.jobs.tasks.pictures.PictureEncoder.at_once", 1)
+    monkeypatch.setattr("p2pfleet.jobs.tasks.pictures.encoder.PictureEncoder.at_once", 1)
     (tmp_path / "in").mkdir()
     for number, share in enumerate([0.2] * 20 + [1]):
         (tmp_path / "in" / f"{number}.tif").write_bytes(grey(white * share, dtype, form))
@@ -115,7 +115,7 @@ def test_pictures_that_stay_black_are_counted(tmp_path: Path) -> None:
 def test_an_iterator_is_read_once_and_no_picture_is_clipped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("p2pfleet.jobs.tasks.pictures.PictureEncoder.at_once", 1)
+    monkeypatch.setattr("p2pfleet.jobs.tasks.pictures.encoder.PictureEncoder.at_once", 1)
 
     rows, _ = seen(tmp_path, iter([grey(1023)] * 20 + [grey(4000)]))
 

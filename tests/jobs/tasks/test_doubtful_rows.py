@@ -48,7 +48,7 @@ def broken(folder: Path, form: str) -> object:
     "form", ["csv", "csv in UTF-16", "jsonl", "json", "parquet", "arrow", "frame"]
 )
 def test_a_broken_character_affects_only_its_cell(tmp_path: Path, form: str) -> None:
-    found = run(Embed("text"), text_model(tmp_path / "m"), broken(tmp_path, form))
+    found = run(Embed(column="text"), text_model(tmp_path / "m"), broken(tmp_path, form))
 
     assert [row["id"] for row in found.columns] == ["é", "b", "c"]
     assert [row["remark"] for row in found.columns] == ["one", "two", "th\ufffdree"]
@@ -60,7 +60,7 @@ def test_a_broken_character_affects_only_its_cell(tmp_path: Path, form: str) -> 
 def test_chosen_columns_may_be_empty_but_not_broken(tmp_path: Path) -> None:
     (path := tmp_path / "t.jsonl").write_text('{"a": "x"}\n{"a": "y", "b": "\\ud83d"}')
 
-    (chunk,) = read_source(path, {}, [], pictures=False, choose=lambda _: ["a", "b"])
+    (chunk,) = read_source(path, {}, [], choose=lambda _: ["a", "b"])
 
     assert chunk.items[0] == ("x", None)
     assert "'b' has a broken character" in str(chunk.items[1])

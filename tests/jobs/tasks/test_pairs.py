@@ -64,7 +64,7 @@ def test_classify_takes_pairs_from_tuples_or_two_columns(tmp_path: Path) -> None
     model = pair_model(tmp_path / "m", NLI)
     expected = [softmax(pair_logits(*one)[:3]) for one in PAIRS]
     table = pa.table({"b": [b for _, b in PAIRS], "a": [a for a, _ in PAIRS]})
-    found = run(Classify("a", pair="b"), model, table)
+    found = run(Classify(column="a", pair="b"), model, table)
     close(found.rows, expected)
     assert not found.files.assumptions
     *rows, single = run(Classify(), model, [*PAIRS, "ab"]).rows

@@ -17,7 +17,7 @@ from p2pfleet.jobs.task_request import TaskSource, start_task
 from p2pfleet.jobs.tasks import PreparedTask, prepare_task
 from p2pfleet.jobs.tasks.builder import Cuts
 from p2pfleet.jobs.tasks.embed import Embed
-from p2pfleet.jobs.tasks.texts import TextEncoder
+from p2pfleet.jobs.tasks.text.encoder import TextEncoder
 from tests.jobs.tasks.tiny import text_model
 
 WINDOW = 256

@@ -19,11 +19,11 @@ from sklearn.datasets import load_sample_image
 from p2pfleet import P2pfleetError
 from p2pfleet.adapters.models import ModelSource
 from p2pfleet.jobs.submit.local_model import LocalModel
-from p2pfleet.jobs.tasks import pictures
 from p2pfleet.jobs.tasks.classify import Classify
-from p2pfleet.jobs.tasks.picture_config import PictureConfig, read_picture_config
-from p2pfleet.jobs.tasks.picture_files import MAX_FILE_BYTES, load
-from p2pfleet.jobs.tasks.pictures import fit, flattened
+from p2pfleet.jobs.tasks.pictures import encoder as pictures
+from p2pfleet.jobs.tasks.pictures.config import PictureConfig, read_picture_config
+from p2pfleet.jobs.tasks.pictures.encoder import fit, flattened
+from p2pfleet.jobs.tasks.pictures.reader import MAX_FILE_BYTES, load
 from p2pfleet.jobs.tasks.sources import BadItem
 from tests.jobs.tasks.tiny import STEPS, picture_model, run, softmax, write
 
@@ -122,8 +122,8 @@ def black_png(width: int, height: int) -> bytes:
 CAPPED = """
 import resource, sys
 from pathlib import Path
-from p2pfleet.jobs.tasks.picture_config import PictureConfig
-from p2pfleet.jobs.tasks.pictures import BadItem, fit, flattened, load
+from p2pfleet.jobs.tasks.pictures.config import PictureConfig
+from p2pfleet.jobs.tasks.pictures.encoder import BadItem, fit, flattened, load
 used = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
 resource.setrlimit(resource.RLIMIT_AS, (used + 100 * 2**20,) * 2)
 for path in sys.argv[1:]:

@@ -89,7 +89,7 @@ def tasks_of_the_package() -> dict[str, str]:
     return {
         path.relative_to(PACKAGE / "jobs/tasks").parts[0].removesuffix(".py"): name
         for path in (PACKAGE / "jobs/tasks").rglob("*.py")
-        for name in re.findall(r"(?m)^class (\w+)\(Task\):", path.read_text("utf-8"))
+        for name in re.findall(r"(?m)^class (\w+)\(\w+, Task\):", path.read_text("utf-8"))
     }
 
 

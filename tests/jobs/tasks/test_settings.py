@@ -159,7 +159,9 @@ def test_only_what_no_option_states_is_assumed(tmp_path: Path) -> None:
     model = text_model(tmp_path / "m")
     (assumed,) = run(Embed(pooling="cls", max_tokens=9), model, ["red"]).files.assumptions
     assert "assumes vectors of unit length." in assumed
-    assert not run(Embed(None, False, 9, "cls"), model, ["red"]).files.assumptions
+    assert not run(
+        Embed(normalize=False, max_tokens=9, pooling="cls"), model, ["red"]
+    ).files.assumptions
     (assumed,) = run(Embed(), write(model, modules("Pooling")), ["red"]).files.assumptions
     assert f"no {POOLING}, so this job assumes mean pooling." in assumed
 
@@ -198,5 +200,5 @@ def test_a_picture_encoder_gives_its_own_vector(tmp_path: Path, output: str) -> 
     close(run(Embed(), model, pictures).rows, [expected])
     close(run(Embed(normalize=True), model, pictures).rows, [unit(expected)])
     for task in (Embed(prefix="a"), Embed(chunk=True), Embed(pooling="cls"), Classify()):
-        with pytest.raises(P2pfleetError, match=r"not texts|own pooling|no score"):
+        with pytest.raises(P2pfleetError, match=r"takes pictures|own pooling|no score"):
             run(task, model, pictures)

@@ -57,8 +57,8 @@ def test_an_ambiguous_column_must_be_named(model: Path, make: Any) -> None:
     with pytest.raises(P2pfleetError, match="'title', 'abstract', 'year'"):
         run(Embed(), model, table)
     with pytest.raises(P2pfleetError, match="holds int64"):
-        run(Embed("year"), model, table)
-    assert is_vector_of(run(Embed("ABSTRACT"), model, table).rows[0], "blue dog")
+        run(Embed(column="year"), model, table)
+    assert is_vector_of(run(Embed(column="ABSTRACT"), model, table).rows[0], "blue dog")
 
 
 @pytest.mark.parametrize(
@@ -123,7 +123,7 @@ UNNAMED = dict.fromkeys(PAIR)
 
 
 def items_of(source: object, columns: dict[str, Any]) -> list[object]:
-    chunks = read_source(source, columns, [], pictures=False)
+    chunks = read_source(source, columns, [])
     items = [item for chunk in chunks for item in chunk.items]
     return [str(item) if isinstance(item, BadItem) else item for item in items]
 
@@ -131,7 +131,7 @@ def items_of(source: object, columns: dict[str, Any]) -> list[object]:
 def test_several_columns_give_tuples_in_the_order_of_the_options() -> None:
     table = pa.table({"text": ["a", None, "c"], "id": [1, 2, 3], "question": ["x", "y", "z"]})
     assert items_of(table, PAIR) == [("x", "a"), "value 2 of 2 is missing", ("z", "c")]
-    (chunk,) = read_source(table, PAIR, [], pictures=False)
+    (chunk,) = read_source(table, PAIR, [])
     assert chunk.columns.schema.names == ["text", "id", "question"]
 
 

@@ -13,7 +13,7 @@ from p2pfleet import P2pfleetError
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.jobs.tasks.classify import Classify
 from p2pfleet.jobs.tasks.embed import Embed
-from p2pfleet.jobs.tasks.texts import MAX_CHARACTERS, TextEncoder
+from p2pfleet.jobs.tasks.text.encoder import MAX_CHARACTERS, TextEncoder
 from tests.jobs.tasks.tiny import (
     TABLE,
     WORDS,

@@ -18,7 +18,7 @@ from p2pfleet.jobs.tasks import builder, prepare_task
 from p2pfleet.jobs.tasks.classify import Classify
 from p2pfleet.jobs.tasks.embed import Embed
 from p2pfleet.jobs.tasks.graph import Graph
-from p2pfleet.jobs.tasks.texts import TextEncoder
+from p2pfleet.jobs.tasks.text.encoder import TextEncoder
 from tests.compat.released import Release
 from tests.jobs.tasks.tiny import picture_model, run, text_model, tokens_of, unit
 

@@ -13,7 +13,7 @@ from p2pfleet.cli.tasks.command import task_command
 from p2pfleet.core.errors import usage_error
 from p2pfleet.jobs.tasks import JobBuilder, Task, register
 from p2pfleet.jobs.tasks.sources import BadItem
-from p2pfleet.jobs.tasks.texts import TextEncoder
+from p2pfleet.jobs.tasks.text.encoder import TextEncoder
 
 
 class JoinedTexts(TextEncoder):

@@ -8,7 +8,7 @@ writes the job. ``answers`` decodes the results, for ``fields`` and ``responses`
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
@@ -17,6 +17,7 @@ from typing import Any
 from p2pfleet.adapters.inputs.row_index import TaskResults
 from p2pfleet.adapters.inputs.tables import is_table
 from p2pfleet.core.errors import option, usage_error
+from p2pfleet.jobs.task_options import GenerateOptions
 from p2pfleet.jobs.tasks.builder import JobBuilder
 from p2pfleet.jobs.tasks.generate.answers import (
     COMPLETION_TOKENS,
@@ -54,58 +55,23 @@ __all__ = ["DEFAULT_ANSWER_TOKENS", "Generate"]
 
 
 @register
-@dataclass(frozen=True, slots=True)
-class Generate(Task):
-    """Answer each prompt with a language model. ``None`` follows the requests of a batch file.
-
-    Attributes:
-        column: The table's column of prompts. ``None`` takes 'prompt', 'messages' or the only
-            plausible one.
-        max_tokens: The longest answer; by default ``DEFAULT_ANSWER_TOKENS``.
-        temperature: 0, the default, is greedy decoding.
-        top_p: Sample from the most probable tokens that together have this probability.
-        seed: The seed for sampling.
-        system: A system message for the prompts that have none.
-        raw: Continue each text as it is, without the chat template.
-        stop: End an answer before the first of these strings. By default, the model's own.
-        n: The number of answers to each prompt.
-        prompt: Makes each prompt from the columns that it names in braces; a path names its file.
-        prompt_file: The file of ``prompt``.
-        schema: The JSON schema of each answer: a dict, the path of its file, or a pydantic class.
-        choices: The possible answers, as a list or separated by commas.
-        think: Set the template's switch for thinking. If true, the reasoning gets a column.
-        hint: Describe the schema or the choices in each prompt.
-    """
+@dataclass(frozen=True, kw_only=True)
+class Generate(GenerateOptions, Task):
+    """Answer each prompt with a language model. ``None`` follows a batch file's requests."""
 
     kind = "generate"
     packages = ("pyarrow",)
     models = ("language model",)
 
-    column: str | None = None
-    max_tokens: int | None = None
-    temperature: float | None = None
-    top_p: float | None = None
-    seed: int = 0
-    system: str = ""
-    raw: bool = False
-    stop: str | Sequence[str] = ()
-    n: int | None = None
-    prompt: str | os.PathLike[str] | None = None
-    prompt_file: str | os.PathLike[str] | None = None
-    schema: object = None
-    choices: str | Sequence[str] | None = None
-    think: bool | None = None
-    hint: bool = True
     _format: AnswerFormat | None = field(init=False, repr=False, compare=False)
     _prompt: str | None = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         for name in RANGES:
             if (value := getattr(self, name)) is not None or name == "seed":
                 check_decoding(name, value, option(name))
         checked_stops(self.stop, option("stop"))
-        if not isinstance(self.system, str):
-            raise usage_error(f"{option('system')} cannot be {self.system!r}.", "Give a string.")
         if not isinstance(self.think, bool | None):
             raise usage_error(f"{option('think')} cannot be {self.think!r}.", "Give True or False.")
         prompt = option("prompt" if self.prompt_file is None else "prompt_file")
@@ -133,7 +99,7 @@ class Generate(Task):
             return
         reader, columns = self._reader((), []), {"column": self.column}
         chunks = read_source(
-            source, columns, [], pictures=False, choose=reader.column, sheet=sheet, header=header,
+            source, columns, [], choose=reader.column, sheet=sheet, header=header,
             names=reader.names,
         )  # fmt: skip
         with closing(chunks):

@@ -14,7 +14,7 @@ import numpy as np
 from p2pfleet.adapters.inputs.tables.table import Table, listed, matching
 from p2pfleet.core.errors import option, usage_error
 from p2pfleet.jobs.tasks.sources import BadItem, Chunk
-from p2pfleet.jobs.tasks.texts import text_of
+from p2pfleet.jobs.tasks.text.encoder import text_of
 
 if TYPE_CHECKING:
     import pyarrow as pa

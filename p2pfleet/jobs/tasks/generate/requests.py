@@ -28,7 +28,7 @@ from p2pfleet.jobs.tasks.openai_batch import (
     texts_of,
 )
 from p2pfleet.jobs.tasks.sources import BadItem, Chunk, is_batch_file
-from p2pfleet.jobs.tasks.texts import MAX_CHARACTERS, text_of
+from p2pfleet.jobs.tasks.text.encoder import MAX_CHARACTERS, text_of
 
 RANGES = {
     "max_tokens": (1, TOKENS_MAX, True),

@@ -19,8 +19,8 @@ from p2pfleet.jobs.tasks.generate.stops import StopSpeller
 from p2pfleet.jobs.tasks.masks import Masks
 from p2pfleet.jobs.tasks.model_config import interpreting, packed_tokenizer, read_json
 from p2pfleet.jobs.tasks.sources import BadItem
-from p2pfleet.jobs.tasks.text_config import tokenizer_spec
-from p2pfleet.jobs.tasks.texts import load_tokenizer, stated_limit
+from p2pfleet.jobs.tasks.text.config import tokenizer_spec
+from p2pfleet.jobs.tasks.text.encoder import load_tokenizer, stated_limit
 
 DEFAULT_CONTEXT = 2048
 

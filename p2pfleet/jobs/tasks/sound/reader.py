@@ -19,7 +19,7 @@ import soundfile
 import soxr
 
 from p2pfleet.adapters.inputs import Array
-from p2pfleet.jobs.tasks.sound.options import RATES
+from p2pfleet.jobs.task_options import RATES
 from p2pfleet.jobs.tasks.sources import BadItem, check_item_file
 
 BLOCK_SAMPLES = 2**18

@@ -14,9 +14,9 @@ import numpy as np
 
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.core.errors import option, usage_error
+from p2pfleet.jobs.task_options import RATES, MediaOptions
 from p2pfleet.jobs.tasks.builder import Encoder, JobBuilder
 from p2pfleet.jobs.tasks.model_config import interpreting, read_json
-from p2pfleet.jobs.tasks.sound.options import RATES, WINDOW_SAMPLES_MAX, SoundOptions
 from p2pfleet.jobs.tasks.sound.windows import Window, read_windows
 from p2pfleet.jobs.tasks.sources import BadItem
 
@@ -28,6 +28,7 @@ BLOCK = 256
 UNIT_S, UNIT_WINDOWS = 60, 64
 """A unit has at most so many seconds of new sound, and so many windows."""
 UNIT_SAMPLES = 2**21
+WINDOW_SAMPLES_MAX = 2**23
 LIBRARY_WINDOW_S = 10.0
 SHORTEST_S = 0.1
 """Convolutions need some samples, so a shorter window is padded in any model."""
@@ -38,7 +39,7 @@ _WAV2VEC2 = "Wav2Vec2FeatureExtractor"
 class WaveformEncoder(Encoder):
     """Turns recordings into the input of ``graph``, and prepends the cutting of windows to it."""
 
-    def __init__(self, graph: Graph, job: JobBuilder, options: SoundOptions) -> None:
+    def __init__(self, graph: Graph, job: JobBuilder, options: MediaOptions) -> None:
         from p2pfleet.jobs.tasks.graph import Value
 
         self.notes: list[str] = []

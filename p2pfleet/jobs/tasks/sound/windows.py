@@ -20,6 +20,7 @@ from p2pfleet.adapters.inputs.row_index import (
     taken,
 )
 from p2pfleet.extras import require
+from p2pfleet.jobs.tasks.sound import SOUNDS
 from p2pfleet.jobs.tasks.sources import BadItem, Chunk
 
 if TYPE_CHECKING:
@@ -71,7 +72,7 @@ def read_windows(job: JobBuilder, column: str | None, rate: int, cut: Cut) -> It
     import pyarrow as pa
 
     numbers, done = count(), 0
-    for chunk in job.read({"column": column}, sounds=True):
+    for chunk in job.read({"column": column}, SOUNDS):
         # A file's content is not repeated in each of its rows.
         embedded = [name for name in chunk.read if "binary" in str(chunk.columns[name].type)]
         carried = chunk.columns.drop_columns(embedded)

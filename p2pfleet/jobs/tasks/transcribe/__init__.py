@@ -8,7 +8,6 @@ rows, and ``subtitles`` into files.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -17,13 +16,14 @@ import numpy as np
 from p2pfleet.adapters.inputs.row_index import TaskResults
 from p2pfleet.core.errors import option, usage_error
 from p2pfleet.core.rules.comparison import TIED_CHOICES
+from p2pfleet.jobs.task_options import TranscribeOptions
 from p2pfleet.jobs.tasks.builder import JobBuilder
 from p2pfleet.jobs.tasks.model_config import interpreting, packed_tokenizer, read_json
 from p2pfleet.jobs.tasks.sound.windows import PACKAGES, read_windows
 from p2pfleet.jobs.tasks.task import Task, register
 from p2pfleet.jobs.tasks.transcribe.features import FeatureEncoder
 from p2pfleet.jobs.tasks.transcribe.segments import SegmentDecoder
-from p2pfleet.jobs.tasks.transcribe.subtitles import FORMATS, write_subtitles
+from p2pfleet.jobs.tasks.transcribe.subtitles import write_subtitles
 
 SETTINGS, DETECTOR = "whisper.json", "vad.onnx"
 """What a conversion has besides the model and its tokenizer."""
@@ -31,33 +31,12 @@ SKIPPED_SHARE = 0.1
 
 
 @register
-@dataclass(frozen=True, slots=True)
-class Transcribe(Task):
-    """Write down the speech in each recording.
-
-    Attributes:
-        column: The table's column of paths. ``None`` takes the only plausible one.
-        language: Its code or English name. ``None`` detects it in each window.
-        translate: Write English, whatever the language.
-        subtitles: One of ``FORMATS``, to write a file for each recording beside the results.
-        vad: Send only what the voice activity detector takes for speech.
-    """
+class Transcribe(TranscribeOptions, Task):
+    """Write down the speech in each recording."""
 
     kind = "transcribe"
     packages = ("onnx", "pyarrow", "tokenizers", *PACKAGES)
     models = ("speech recogniser",)
-
-    column: str | None = None
-    language: str | None = None
-    translate: bool = False
-    subtitles: str | None = None
-    vad: bool = True
-
-    def __post_init__(self) -> None:
-        if self.subtitles not in (None, *FORMATS):
-            raise usage_error(
-                f"{option('subtitles')} cannot be {self.subtitles!r}.", "Choose srt or vtt."
-            )
 
     def prepare(self, job: JobBuilder) -> None:
         """Cut the recordings at pauses, and write their features in batches."""

@@ -14,7 +14,6 @@ from p2pfleet.adapters.inputs.row_index import ResultColumns
 from p2pfleet.durable_file import replacing
 from p2pfleet.jobs.tasks.sound.windows import END, NAME, RECORDING, START
 
-FORMATS = ("srt", "vtt")
 LINE, LINES = 42, 2
 """The usual limits of a cue. A longer segment becomes several, timed by their lengths."""
 

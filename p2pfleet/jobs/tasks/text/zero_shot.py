@@ -13,7 +13,7 @@ from p2pfleet.core.errors import option, usage_error
 from p2pfleet.jobs.tasks.class_scores import class_labels, class_logits
 from p2pfleet.jobs.tasks.model_config import interpreting, read_json
 from p2pfleet.jobs.tasks.sources import BadItem
-from p2pfleet.jobs.tasks.texts import TextEncoder
+from p2pfleet.jobs.tasks.text.encoder import TextEncoder
 
 if TYPE_CHECKING:
     from p2pfleet.jobs.tasks.graph import Graph

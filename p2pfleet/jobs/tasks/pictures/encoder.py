@@ -17,11 +17,12 @@ from PIL import Image
 
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.core.errors import option, usage_error
+from p2pfleet.jobs.task_options import MediaOptions
 from p2pfleet.jobs.tasks.builder import Encoder, JobBuilder
 from p2pfleet.jobs.tasks.graph import Graph, Value
-from p2pfleet.jobs.tasks.picture_config import PictureConfig, read_picture_config
-from p2pfleet.jobs.tasks.picture_files import Admit, Pixels, load
-from p2pfleet.jobs.tasks.pixel_range import (
+from p2pfleet.jobs.tasks.pictures import PICTURES
+from p2pfleet.jobs.tasks.pictures.config import PictureConfig, read_picture_config
+from p2pfleet.jobs.tasks.pictures.pixel_range import (
     Range,
     brightest,
     fitted_white,
@@ -29,6 +30,7 @@ from p2pfleet.jobs.tasks.pixel_range import (
     to_8_bits,
     usual_white,
 )
+from p2pfleet.jobs.tasks.pictures.reader import Admit, Pixels, load
 from p2pfleet.jobs.tasks.sources import BadItem
 from p2pfleet.system import usable_cores
 
@@ -80,17 +82,11 @@ class PictureEncoder(Encoder):
 
     at_once = 4 * THREADS
 
-    def __init__(
-        self,
-        graph: Graph,
-        job: JobBuilder,
-        column: str | None,
-        fast_decode: bool,
-        pixel_range: object,
-    ) -> None:
+    def __init__(self, graph: Graph, job: JobBuilder, options: MediaOptions) -> None:
         self.notes: list[str] = []
-        self._fast_decode, self._budget = fast_decode, _PixelBudget()
-        self._job, self._columns, self._range = job, {"column": column}, parse_range(pixel_range)
+        self._fast_decode, self._budget = options.fast_decode, _PixelBudget()
+        self._job, self._columns = job, {"column": options.column}
+        self._range = parse_range(options.pixel_range)
         self._whites: dict[str, float] = {}
         self._dark: list[str] = []
         old = graph.inputs[0]
@@ -130,7 +126,7 @@ class PictureEncoder(Encoder):
 
     def write(self, graph: Graph) -> None:
         """Write the finished ``graph`` and the job's pictures."""
-        self._job.write_batches(graph, self, self._job.read(self._columns, pictures=True))
+        self._job.write_batches(graph, self, self._job.read(self._columns, PICTURES))
 
     def encode(self, items: Sequence[object]) -> list[Array | BadItem]:
         """Return each item as uint8 [height, width, channels], or its fault."""
@@ -196,7 +192,7 @@ class PictureEncoder(Encoder):
     def _choose_whites(self, dtypes: set[str], items: Sequence[object]) -> None:
         """Find the brightest pixel of each type in ``items`` and the whole input, and say so."""
         highs = dict.fromkeys(sorted(dtypes), 0.0)
-        for some in chain([items], self._job.reread(self._columns, pictures=True)):
+        for some in chain([items], self._job.reread(self._columns, PICTURES)):
             for found in self._map(_brightest, some):
                 if isinstance(found, tuple) and found[0] in highs:
                     highs[found[0]] = max(highs[found[0]], found[1])

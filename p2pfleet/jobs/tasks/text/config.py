@@ -93,12 +93,6 @@ def named_prompt(source: ModelSource, name: str | None, notes: list[str]) -> str
     return prompts[name]
 
 
-def check_prompt_name(name: object) -> None:
-    """Raise :class:`P2pfleetError` unless ``name`` is a string or ``None``."""
-    if not isinstance(name, str | None):
-        raise usage_error(f"{option('prompt_name')} cannot be {name!r}.", "Give a string.")
-
-
 def tokenizer_spec(source: ModelSource, config: Any, settings: Any, lower: bool) -> dict[str, Any]:
     """Return ``tokenizer.json`` with the changes that the libraries make when they load it.
 

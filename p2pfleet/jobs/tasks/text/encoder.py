@@ -18,8 +18,8 @@ from p2pfleet.extras import require
 from p2pfleet.jobs.tasks.builder import Encoder
 from p2pfleet.jobs.tasks.model_config import ADVICE, interpreting, read_json
 from p2pfleet.jobs.tasks.sources import BadItem, check_item_file
-from p2pfleet.jobs.tasks.text_config import GENERIC_TOKENIZERS, tokenizer_spec, transformer_config
-from p2pfleet.jobs.tasks.token_codes import TokenCodes
+from p2pfleet.jobs.tasks.text.config import GENERIC_TOKENIZERS, tokenizer_spec, transformer_config
+from p2pfleet.jobs.tasks.text.token_codes import TokenCodes
 
 if TYPE_CHECKING:
     from p2pfleet.jobs.tasks.graph import Graph, Value
@@ -257,13 +257,6 @@ def _classifier_position(config: Any) -> tuple[int | None, bool]:
     if config.get("is_encoder_decoder") or kind in ("bart", "mbart", "t5", "mt5"):
         return int((1 if kind in ("t5", "mt5") else 2) if end is None else end), False
     return None, kind == "xlnet" or (kind in _DECODERS and config.get("pad_token_id") is None)
-
-
-def refuse_text_options(graph: Graph, task: object, *names: str) -> None:
-    """Raise :class:`P2pfleetError` if a task on pictures has one of the options ``names``."""
-    for name in names:
-        if getattr(task, name):
-            raise usage_error(f"{graph.name} takes pictures, not texts.", f"Omit {option(name)}.")
 
 
 def _roles(graph: Graph) -> dict[str, Value]:

@@ -1,0 +1,197 @@
+"""The options of each task. A task inherits them, and its command is derived from them.
+
+An option is also a keyword of the task's method in the Python API. ``--help`` reads this module,
+which therefore stays outside ``tasks``: that package imports numpy.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, fields
+from functools import partial
+from numbers import Integral, Real
+from os import PathLike
+from typing import Annotated, Any, get_args
+
+from p2pfleet.core.errors import option, usage_error
+
+INPUT, RESULTS, PROMPTS, SAMPLING = "Input and output", "Results", "Prompts", "Sampling"
+FOR_TEXT, FOR_PICTURES, FOR_SOUND = "Text", "Pictures", "Sound"
+RATES = range(1_000, 1_000_001)
+
+
+@dataclass(frozen=True)
+class Option:
+    """Annotates a field of :class:`TaskOptions`. The command takes the first of the field's types.
+
+    Attributes:
+        group: Its heading in ``--help``. That of a medium also restricts it to models for it.
+        check: Returns the remedy if a value is invalid. It is not asked about the default.
+        flag: Its flag, if that does not follow from the name.
+    """
+
+    group: str
+    help: str
+    metavar: str | None = None
+    check: Callable[[Any], str | None] = lambda value: None
+    choices: Sequence[str] = ()
+    flag: str = ""
+
+
+@dataclass(frozen=True, kw_only=True)
+class TaskOptions:
+    """The base of each task's options. An invalid value raises :class:`P2pfleetError`."""
+
+    @classmethod
+    def declared(cls) -> dict[str, Option]:
+        """Return the options by name."""
+        return {field.name: get_args(field.type)[1] for field in fields(cls) if field.init}
+
+    def __post_init__(self) -> None:
+        for name, declared in self.declared().items():
+            if (value := getattr(self, name)) is getattr(type(self), name):
+                continue
+            remedy = declared.check(value)
+            if declared.choices and value not in declared.choices:
+                remedy = f"Choose one of {', '.join(declared.choices)}."
+            if remedy:
+                raise usage_error(f"{option(name)} cannot be {value!r}.", remedy)
+
+
+def check_count(value: object) -> str | None:
+    """Return the remedy unless ``value`` is a positive integer."""
+    is_valid = not isinstance(value, bool) and isinstance(value, Integral) and int(value) > 0
+    return None if is_valid else "Give a whole number from 1 up."
+
+
+def _string(value: object) -> str | None:
+    return None if isinstance(value, str) else "Give a string."
+
+
+def _up_to(most: int, unit: str, value: object, zero: bool = True) -> str | None:
+    is_valid = isinstance(value, Real) and 0 <= float(value) <= most and (zero or value)
+    return None if is_valid else f"Give {unit} between 0 and {most:,}."
+
+
+def _rate(value: object) -> str | None:
+    return None if value in RATES else f"Give samples a second, from {RATES[0]:,} to {RATES[-1]:,}."
+
+
+# fmt: off
+Column = Annotated[str | None, Option(
+    INPUT, "The table's column to read (default: the only plausible one).", "NAME")]
+MaxTokens = Annotated[int | None, Option(
+    FOR_TEXT, "Truncate texts to N tokens (default: the model's limit).", "N", check_count)]
+PromptName = Annotated[str | None, Option(
+    FOR_TEXT, "Apply one of the model's own prompts, such as 'query'.", "NAME", _string)]
+
+
+@dataclass(frozen=True, kw_only=True)
+class MediaOptions(TaskOptions):
+    """The options of a task whose model may take text, pictures or sound."""
+
+    column: Column = None
+    max_tokens: MaxTokens = None
+    chunk: Annotated[bool, Option(
+        FOR_TEXT, "Give a row for each chunk of a long text, with its offsets, instead of "
+        "truncating.")] = False
+    pixel_range: Annotated[str | tuple[float, float] | None, Option(
+        FOR_PICTURES, "The values of black and white in pictures of over 8 bits, or each picture's "
+        "own extremes (default: the bits that the whole input uses).", "LOW:HIGH|each")] = None
+    fast_decode: Annotated[bool, Option(
+        FOR_PICTURES, "Decode large JPEG photos at a reduced size. It is faster, but changes "
+        "results slightly.")] = False
+    window: Annotated[float | None, Option(
+        FOR_SOUND, "Cut recordings into windows of this length (default: the model's).", "SECONDS",
+        partial(_up_to, 3_600, "seconds", zero=False))] = None
+    overlap: Annotated[float, Option(
+        FOR_SOUND, "How far consecutive windows overlap (default: 0).", "SECONDS",
+        partial(_up_to, 3_600, "seconds"))] = 0
+    rate: Annotated[int | None, Option(
+        FOR_SOUND, "The model's sample rate, if it states none.", "HZ", _rate)] = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class EmbedOptions(MediaOptions):
+    normalize: Annotated[bool | None, Option(
+        RESULTS, "Scale vectors to unit length (default: as the model is configured).")] = None
+    pooling: Annotated[str | None, Option(
+        RESULTS, "How token vectors become one vector (default: as the model is configured).",
+        choices=("mean", "cls", "max", "last"))] = None
+    prefix: Annotated[str, Option(
+        FOR_TEXT, "Put TEXT before every text, such as 'query: ' for E5.", "TEXT", _string)] = ""
+    prompt_name: PromptName = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class ClassifyOptions(MediaOptions):
+    top: Annotated[int | None, Option(
+        RESULTS, "Number of labels for each row (default: 1, or all that reach --min-score).", "N",
+        check_count)] = None
+    labels: Annotated[str | Sequence[str] | None, Option(
+        RESULTS, "For text: choose among your own labels, with an entailment (NLI) model. For "
+        "sound: a file with the model's labels.", "A,B,...")] = None
+    template: Annotated[str | None, Option(
+        FOR_TEXT, "The hypothesis for each of --labels (default: 'This example is {}.').",
+        "TEXT")] = None
+    multi_label: Annotated[bool, Option(
+        FOR_TEXT, "Score each of --labels independently of the others.")] = False
+    pair: Annotated[str | None, Option(
+        FOR_TEXT, "The column of second texts, for a model that takes pairs.", "NAME")] = None
+    min_score: Annotated[float | None, Option(
+        FOR_SOUND, "Omit detections that score below X, from 0 to 1.", "X",
+        partial(_up_to, 1, "a number"))] = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class RerankOptions(TaskOptions):
+    query: Annotated[str | None, Option(INPUT, "The table's column of queries.", "NAME")] = None
+    passage: Annotated[str | None, Option(INPUT, "The table's column of passages.", "NAME")] = None
+    max_tokens: MaxTokens = None
+    prompt_name: PromptName = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class TranscribeOptions(TaskOptions):
+    column: Column = None
+    language: Annotated[str | None, Option(
+        FOR_SOUND, "The spoken language, as in de or German (default: detect it).", "CODE")] = None
+    translate: Annotated[bool, Option(RESULTS, "Translate the speech into English.")] = False
+    subtitles: Annotated[str | None, Option(
+        RESULTS, "Also write a subtitle file for each recording.", choices=("srt", "vtt"))] = None
+    vad: Annotated[bool, Option(
+        FOR_SOUND, "Transcribe only what a voice activity detector takes for speech (default), or "
+        "all sound.")] = True
+
+
+@dataclass(frozen=True, kw_only=True)
+class GenerateOptions(TaskOptions):
+    column: Column = None
+    prompt: Annotated[str | PathLike[str] | None, Option(
+        PROMPTS, 'Make prompts from columns, as in "Rate {title}: {text}".', "TEXT")] = None
+    prompt_file: Annotated[str | PathLike[str] | None, Option(
+        PROMPTS, "Read --prompt from a file.", "FILE")] = None
+    system: Annotated[str, Option(
+        PROMPTS, "A system message for prompts that have none.", "TEXT", _string)] = ""
+    raw: Annotated[bool, Option(
+        PROMPTS, "Continue each text as it is, without the chat template.")] = False
+    schema: Annotated[str | object, Option(RESULTS, "Answers fit this JSON schema.", "FILE")] = None
+    choices: Annotated[str | Sequence[str] | None, Option(
+        RESULTS, "Answers are one of these, each with its probability.", "A,B,C")] = None
+    hint: Annotated[bool, Option(
+        RESULTS, "Do not add the schema or choices to the prompts.", flag="--no-hint")] = True
+    think: Annotated[bool | None, Option(
+        RESULTS, "Switch a model's thinking on, which adds a column 'reasoning', or off.")] = None
+    max_tokens: Annotated[int | None, Option(
+        RESULTS, "The longest answer (default: a batch request's own limit, 2048 with --think, "
+        "or 256).", "N")] = None
+    stop: Annotated[str | Sequence[str], Option(
+        RESULTS, "End an answer before this text. May be repeated.", "TEXT")] = ()
+    temperature: Annotated[float | None, Option(
+        SAMPLING, "Sample at this temperature (default: that of a batch file, or 0 for greedy "
+        "decoding).", "T")] = None
+    top_p: Annotated[float | None, Option(
+        SAMPLING, "Sample from the most probable tokens that together have the probability P.",
+        "P")] = None
+    seed: Annotated[int, Option(SAMPLING, "The seed for sampling (default: 0).", "N")] = 0
+    n: Annotated[int | None, Option(
+        SAMPLING, "Answers per prompt, each in its own row (default: a batch request's own n, or "
+        "1).", "N")] = None
