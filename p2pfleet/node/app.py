@@ -25,7 +25,7 @@ from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.state.node.state import INCARNATION_STEP
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.verified import VerifiedAdmission
-from p2pfleet.jobs.submit.prepare import SubmitRequest
+from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.submit.submitter import SUBMITTED
 from p2pfleet.node.assembly.parts import Folder, Parts, open_parts
 from p2pfleet.node.assembly.services import Services, load_services

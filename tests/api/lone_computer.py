@@ -28,7 +28,13 @@ from p2pfleet.jobs.results.items import LETTERS
 from p2pfleet.jobs.results.outcomes import Answer, Changes
 from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate
 from p2pfleet.jobs.submit.packing import read_input
-from p2pfleet.jobs.submit.prepare import PreparedJob, prepare, read_signature
+from p2pfleet.jobs.submit.prepare import (
+    NodeServices,
+    PreparedJob,
+    PublisherContext,
+    prepare,
+    read_signature,
+)
 from p2pfleet.jobs.submit.submission import limits_of
 from p2pfleet.jobs.submit.submitter import answer, request_of, told_of
 from p2pfleet.node.data_dir import DataDir
@@ -114,15 +120,11 @@ class LoneComputer:
     async def _draft(self, params: dict[str, Any]) -> PreparedJob:
         request = request_of(params)
         return await prepare(
+            NodeServices(self._packs, self._sandbox, lambda salt: bytes(32)),
             request,
+            PublisherContext(NetworkId(bytes(32)), PeerId(bytes(32)), 1),
             rows=Path(request.rows or self._folder / secrets.token_hex(8)),
-            packs=self._packs,
-            sandbox=self._sandbox,
-            network=NetworkId(bytes(32)),
-            publisher=PeerId(bytes(32)),
-            wall_ms=1,
             pin=lambda cids: self._packs.pin(b"everything", cids),
-            secret_of=lambda salt: bytes(32),
         )
 
     async def _submit(self, **params: Any) -> Any:

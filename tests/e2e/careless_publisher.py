@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import secrets
 import sys
-from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -17,28 +16,18 @@ import trio
 
 from p2pfleet.cli.embedded import with_node
 from p2pfleet.config.node_file import load_config
-from p2pfleet.core.model.ids import Digest, JobId, NetworkId, PeerId, cid_of, sha256
+from p2pfleet.core.model.ids import Digest, cid_of, sha256
 from p2pfleet.core.model.job import Exact, UnitInput, UnitTable
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.jobs.submit.prepare import Pin, PreparedJob
+from p2pfleet.jobs.submit.prepare import Pin, PreparedJob, PublisherContext
 from p2pfleet.jobs.submit.submission import lease_ms, limits_of, stop_of
 from p2pfleet.node.app import RunningNode, SubmitRequest
 from p2pfleet.ports.bulk import Packs
 
 
 async def prepare_unseen(
-    request: SubmitRequest,
-    *,
-    packs: Packs,
-    network: NetworkId,
-    publisher: PeerId,
-    wall_ms: int,
-    pin: Pin,
-    crowd: Callable[[], int],
-    snapshot: bytes | None,
-    unfinished: Mapping[str, JobId],
-    **unused: object,
+    request: SubmitRequest, publisher: PublisherContext, *, packs: Packs, pin: Pin, **unused: object
 ) -> PreparedJob:
     """The manifest and its blobs, whatever is in them; a new job each time."""
     model, *members = _read([request.model, *request.inputs])
@@ -53,8 +42,8 @@ async def prepare_unseen(
     for blob in blobs:
         packs.add(blob)
     manifest = Manifest(
-        network=network,
-        publisher=publisher,
+        network=publisher.network,
+        publisher=publisher.peer,
         name=request.name,
         model=cid_of(model),
         model_bytes=len(model),
@@ -67,8 +56,8 @@ async def prepare_unseen(
         stop=stop_of(request),
         shards=1,
         lease_ms=lease_ms(request),
-        issued_ms=wall_ms,
-        expires_ms=wall_ms + 3600 * 1000,
+        issued_ms=publisher.wall_ms,
+        expires_ms=publisher.wall_ms + 3600 * 1000,
         salt=secrets.token_bytes(16),
     )
     return PreparedJob(manifest, tuple(map(cid_of, blobs)), tuple(map(str, range(len(units)))))

@@ -51,12 +51,7 @@ from p2pfleet.core.wire.names import MAX_TABLE_BYTES
 from p2pfleet.core.wire.tables import options_of, with_needs, with_options
 from p2pfleet.core.wire.weights_range import without_trailer
 from p2pfleet.durable_file import os_errors_explained
-from p2pfleet.jobs.submit.batching import (
-    FULL_OPTIMIZATION_GAIN,
-    Audience,
-    batch_size,
-    timed,
-)
+from p2pfleet.jobs.submit.batching import FULL_OPTIMIZATION_GAIN, Audience, batch_size, timed
 from p2pfleet.jobs.submit.effort import effort_of, too_little
 from p2pfleet.jobs.submit.fingerprint import SameJob
 from p2pfleet.jobs.submit.fitting_bench import DEFAULT_NODE, FittingBench, SpareBench
@@ -104,8 +99,6 @@ from p2pfleet.runtime.executor.unit_keys import SecretOf
 from p2pfleet.runtime.executor.worker_pool import WarmChild
 from p2pfleet.runtime.replies.jobs import TermsView
 from p2pfleet.runtime.uploads import ASSUMED_MBIT
-
-__all__ = ["Pin", "PreparedJob", "SubmitRequest", "prepare", "read_signature"]
 
 MAX_WORK = 2**53 - 1
 RETRY_CPU_MS = 300_000
@@ -167,50 +160,56 @@ class PreparedJob(msgspec.Struct, frozen=True):
 
 
 Pin = Callable[[list[Cid]], None]
-Survey = Callable[[StopRule, Sequence[PeerId]], Awaitable[Audience]]
+
+
+class NodeServices(NamedTuple):
+    """The parts of a node that preparing a job uses."""
+
+    packs: Packs
+    sandbox: Sandbox
+    secret_of: SecretOf
+    """Derives the secret of a private job, whose inputs are stored only encrypted."""
+    spare: SpareBench | None = None
+    """May hold a child that has already loaded the model."""
+    adopt: Callable[[Manifest, UnitTable, bytes, WarmChild], None] | None = None
+    """Takes over the trial's child, so that audits need not load the model again."""
+
+
+class PublisherContext(NamedTuple):
+    """Who publishes a job, when, and what that node knows about the network."""
+
+    network: NetworkId
+    peer: PeerId
+    wall_ms: int
+    crowd: Callable[[], int] = lambda: 1
+    """Estimates the number of volunteers. Called once the units are known."""
+    snapshot: bytes | None = None
+    """The hash of the publisher's trust snapshot for the request's model class."""
+    survey: Callable[[StopRule, Sequence[PeerId]], Awaitable[Audience]] | None = None
+    """Describes the connected volunteers, or only the chosen ones if the job has any."""
+    unit_limits: Limits = DEFAULT_NODE
+    upload_mbit: float = ASSUMED_MBIT
 
 
 async def prepare(
+    services: NodeServices,
     request: SubmitRequest,
+    publisher: PublisherContext,
     *,
-    packs: Packs,
-    sandbox: Sandbox,
-    network: NetworkId,
-    publisher: PeerId,
-    wall_ms: int,
     pin: Pin,
-    secret_of: SecretOf,
-    crowd: Callable[[], int] = lambda: 1,
-    snapshot: bytes | None = None,
     unfinished: Mapping[str, JobId] = MappingProxyType({}),
-    most: Limits = DEFAULT_NODE,
     rows: Path | None = None,
     stored: StoredUnits | None = None,
     known_rows: RowLayout | None = None,
-    survey: Survey | None = None,
-    spare: SpareBench | None = None,
-    adopt: Callable[[Manifest, UnitTable, bytes, WarmChild], None] | None = None,
-    upload_mbit: float = ASSUMED_MBIT,
 ) -> PreparedJob:
     """Read, check and store a job's model and inputs, and fit its limits.
 
     Args:
-        pin: Protects blobs as they are written.
-        secret_of: Makes the secret of a private job, whose inputs are stored only encrypted.
-        crowd: Tells how many volunteers there seem to be, once the units are known.
-        snapshot: The hash of the publisher's trust snapshot for the request's model class.
+        pin: Protects blobs from eviction as they are written.
         unfinished: The publisher's running jobs by fingerprint.
-        most: What this node's configuration gives one unit.
         rows: Where to write the row index of input tables, unless the request brings its own.
         stored: For a retry, the model and inputs to use instead of the request's files.
         known_rows: For a retry, the rows of its items.
-        survey: Tells who is connected, of the chosen volunteers if there are any.
-        spare: May have a child with the model loaded.
-        adopt: Takes over the trial's child, so that audits need not load the model again.
-        upload_mbit: The publisher's upload rate.
-
-    Returns:
-        The job, with the trial's warnings and notes.
 
     Raises:
         P2pfleetError: The request, the model or an input is invalid.
@@ -218,96 +217,53 @@ async def prepare(
     """
     check_complete(request)
     request = generation.checked(request)
-    if delegate_of(request) == publisher:
+    if delegate_of(request) == publisher.peer:
         raise usage_error(
             f"{option('key_delegate')} names this node itself.",
             "Name another machine that stays online while this one is offline.",
         )
-    keep = partial(_keep, packs, pin=pin)
-    job = _Job.of(request, wall_ms, packs, keep, secret_of)
-    warnings = _warning(request, shortage(job.stop)) if snapshot is None else ()
+    packs, sandbox, survey = services.packs, services.sandbox, publisher.survey
+    job = _Job.of(request, services, publisher, pin)
+    warnings = _warning(request, shortage(job.stop)) if publisher.snapshot is None else ()
     with ExitStack() as cleanup:
-        model = await _read_model(job, request, stored, WEIGHTS in sandbox.report.accepts(None))
+        model = await _read_model(job, request, stored)
+        notes = list(model.notes)
         audience = Audience() if survey is None else await survey(job.stop, job.chosen)
-        storing = cleanup.enter_context(ThreadPoolExecutor(1)).submit(keep, model.data)
-        try:
-            options = _trial_options(request, job.stop, model, audience)
-            bench = FittingBench(model.data, request, sandbox, most, options)
-            bench.allow_time(trial_cpu_ms(options.weights_bytes))
-            if stored is not None:
-                bench.allow_time(max(RETRY_CPU_MS, stored.retried.manifest.limits.cpu_ms))
-            loaded = await _load(bench, request, model, sandbox, spare, cleanup)
-            request, size_notes = await _sized(request, bench)
-        finally:
-            with trio.CancelScope(shield=True):  # the caller releases the pins afterwards
-                await trio.to_thread.run_sync(storing.exception)
-        cid = storing.result()
+        loaded = await _load(job, request, model, audience, stored, cleanup)
+        bench, cid = loaded.bench, loaded.cid
+        if measures(request):
+            found = await sized(request, bench, bench.child.signature)
+            request = replace(request, split=found.split)
+            notes.append(found.note)
         reading = partial(InputFiles, request, bench.child.signature, rows)
         if unfinished:
             await trio.to_thread.run_sync(_find_same, reading(), request, model, unfinished)
         files = reading()
-        source = files.read() if stored is None else stored.read(packs, secret_of)
+        source = files.read() if stored is None else stored.read(packs, services.secret_of)
         leading = 1 if stored is None else RETRY_SAMPLES
         packed = await _try_and_pack(job, request, loaded, source, audience, leading, cleanup)
         if isinstance(packed.samples, generation.Prompts):
             packed.samples.needs += needs_of(model.data, packed.samples.longest_text)
         trial, size, names = packed.trial, packed.size, packed.names
-
-        volunteers = min(max(1, crowd()), 1_000_000)
-        supply = Supply(volunteers, audience.slots, audience.own_cores, upload_mbit)
-        unit_ms = size * trial.first_us // 1000
-        cores = audience.own_cores or sum(audience.slots) // request.least_votes
-        shards, volunteers, step_ms = plan_of(request, packed.table, unit_ms, supply)
         warnings += _warning(request, too_little(job.effort, job.stop, len(names)))
-        table, needs, table_notes = await _finish_table(
-            job, request, loaded, packed, shards, audience
-        )
-        raw_table = _encoded(table)
+        plan = await _plan(job, request, loaded, packed, audience)
+        table = plan.table
         fingerprint = files.marks.of(request, cid)
         layout = await _find_rows(job, packed, table, rows, known_rows)
         if request.split or request.rows or files.were_cut:
             await trial.check_rows(loaded.quantised)
-        left_ms = None if job.effort.deadline_ms is None else job.effort.deadline_ms - wall_ms
+        deadline_ms = job.effort.deadline_ms
+        left_ms = None if deadline_ms is None else deadline_ms - publisher.wall_ms
         request = fitted(timed(request, size, trial.slowest_us), bench.usage, left_ms)
-        notes = [*model.notes, *size_notes, *packed.notes, *table_notes, *files.notes]
+        notes += [*packed.notes, *plan.notes, *files.notes]
         if size == 1 and request.decoding is None:
             notes += small_units(request, len(names), packed.first.cpu_ms)
-        ringers = await trial.ringers(request, packs, table, names, keep, job.lock)
-        manifest = Manifest(
-            network=network,
-            publisher=publisher,
-            name=request.name,
-            model=cid,
-            model_bytes=len(model.data),
-            table=await trio.to_thread.run_sync(keep, raw_table),
-            table_bytes=len(raw_table),
-            units=len(table.units),
-            total_bytes=sum(unit.length for unit in table.units),
-            limits=limits_of(request),
-            comparison=trial.comparison,
-            stop=job.stop,
-            shards=shards,
-            lease_ms=lease_ms(request),
-            issued_ms=wall_ms,
-            expires_ms=wall_ms + lifetime_ms(request, unit_ms * len(table.units), cores),
-            salt=job.salt,
-            trust=Trust(
-                model_class=request.model_class,
-                # Under a fixed quorum all votes count alike, so no snapshot is handed out.
-                snapshot=Digest(snapshot) if snapshot and request.confidence else None,
-                ringers=ringers.hash,
-                audit_ppm=audit_ppm(request, sum(layout.counts) or len(names)),
-                crowd=volunteers,
-                step_ms=step_ms,
-                window_ms=window_ms(request),
-            ),
-            work=min(trial.work * size, MAX_WORK),
-            labels=Labels(request.purpose, request.subject, request.licence),
-            effort=_per_batch(job.effort, size),
-        )
+        ringers = await trial.ringers(request, packs, table, names, job.keep, job.lock)
+        await trio.to_thread.run_sync(job.keep, plan.encoded)
+        manifest = _manifest(job, request, loaded, packed, plan, layout, ringers.hash)
         check_bounds(manifest)
-        if adopt is not None and (warm := bench.release()) is not None:
-            adopt(manifest, table, model.data, warm)
+        if services.adopt is not None and (warm := bench.release()) is not None:
+            services.adopt(manifest, table, model.data, warm)
     weights = (blob.cid for blob in model.weights)
     return PreparedJob(
         manifest,
@@ -322,33 +278,82 @@ async def prepare(
         files.marks.inputs if stored is None else stored.retried.inputs,
         request.split,
         packed.first,
-        needs,
+        plan.needs,
         request.max_wrong,
         layout,
         await sandbox.sharing(model.data, manifest.limits, options_of(table)),
     )
 
 
-class _Job(NamedTuple):
-    """What the request alone decides, and where the job's blobs go."""
+def _manifest(
+    job: _Job,
+    request: SubmitRequest,
+    loaded: _Loaded,
+    packed: _Packed,
+    plan: _Plan,
+    layout: RowLayout,
+    ringers: Digest | None,
+) -> Manifest:
+    """Build the manifest from a request whose limits have been fitted."""
+    publisher, units = job.publisher, plan.table.units
+    # Under a fixed quorum all votes count alike, so no snapshot is handed out.
+    snapshot = Digest(publisher.snapshot) if publisher.snapshot and request.confidence else None
+    batches = None if job.effort.budget is None else max(1, job.effort.budget // packed.size)
+    return Manifest(
+        network=publisher.network,
+        publisher=publisher.peer,
+        name=request.name,
+        model=loaded.cid,
+        model_bytes=len(loaded.model.data),
+        table=cid_of(plan.encoded),
+        table_bytes=len(plan.encoded),
+        units=len(units),
+        total_bytes=sum(unit.length for unit in units),
+        limits=limits_of(request),
+        comparison=packed.trial.comparison,
+        stop=job.stop,
+        shards=plan.shards,
+        lease_ms=lease_ms(request),
+        issued_ms=publisher.wall_ms,
+        expires_ms=publisher.wall_ms + plan.lifetime_ms,
+        salt=job.salt,
+        trust=Trust(
+            model_class=request.model_class,
+            snapshot=snapshot,
+            ringers=ringers,
+            audit_ppm=audit_ppm(request, sum(layout.counts) or len(packed.names)),
+            crowd=plan.crowd,
+            step_ms=plan.step_ms,
+            window_ms=window_ms(request),
+        ),
+        work=min(packed.trial.work * packed.size, MAX_WORK),
+        labels=Labels(request.purpose, request.subject, request.licence),
+        effort=replace(job.effort, budget=batches),
+    )
 
+
+class _Job(NamedTuple):
+    """The terms that are known before the model is read, and where the job's blobs go."""
+
+    publisher: PublisherContext
     effort: Effort
     stop: StopRule
     chosen: tuple[PeerId, ...]
     salt: bytes
     lock: JobCipher | None
-    packs: Packs
+    node: NodeServices
     keep: Keep
 
     @classmethod
     def of(
-        cls, request: SubmitRequest, wall_ms: int, packs: Packs, keep: Keep, secret_of: SecretOf
+        cls, request: SubmitRequest, node: NodeServices, publisher: PublisherContext, pin: Pin
     ) -> _Job:
-        effort = effort_of(request, wall_ms, wall_ms + lifetime_ms(request))
+        effort = effort_of(request, publisher.wall_ms, publisher.wall_ms + lifetime_ms(request))
         salt = secrets.token_bytes(16)
-        lock = JobCipher(secret_of(salt), salt) if request.private else None
+        lock = JobCipher(node.secret_of(salt), salt) if request.private else None
         stop, chosen = stop_of(request), chosen_of(request)
-        return cls(effort, stop, chosen, salt, lock, packs, keep)
+        keep = partial(_keep, node.packs, pin=pin)
+        return cls(publisher, effort, stop, chosen, salt, lock, node, keep)
 
 
 class _Model(NamedTuple):
@@ -361,7 +366,8 @@ class _Model(NamedTuple):
 
 class _Loaded(NamedTuple):
     bench: FittingBench
-    weights: tuple[WeightBlob, ...]
+    model: _Model
+    cid: Cid
     needs: tuple[str, ...]
     quantised: bool
     own_class: bytes
@@ -385,20 +391,33 @@ class _Packed(NamedTuple):
         return batched if self.size > 1 else first
 
 
+class _Plan(NamedTuple):
+    table: UnitTable
+    encoded: bytes
+    needs: tuple[str, ...]
+    notes: tuple[str, ...]
+    shards: int
+    crowd: int
+    step_ms: int
+    lifetime_ms: int
+
+
 def _warning(request: SubmitRequest, problem: str) -> tuple[str, ...]:
     return (warning(problem, "", request.strict),) if problem else ()
 
 
-async def _read_model(
-    job: _Job, request: SubmitRequest, stored: StoredUnits | None, separate: bool
-) -> _Model:
+async def _read_model(job: _Job, request: SubmitRequest, stored: StoredUnits | None) -> _Model:
     if stored is None:
         drafts = generation.drafts(request)
         store = partial(store_decoder, repair=False) if drafts else store_model
+        separate = WEIGHTS in job.node.sandbox.report.accepts(None)
         read = partial(store, Path(request.model), job.keep, separate=separate)
         model = _Model(*await trio.to_thread.run_sync(read))
         if request.decoding is not None:
-            model = await trio.to_thread.run_sync(_repaired, model, Path(request.model))
+            data, length = await trio.to_thread.run_sync(repaired, model.data, Path(request.model))
+            if length is not None:
+                before = await trio.to_thread.run_sync(cid_of, model.data)
+                model = model._replace(data=data, unrepaired=(before, length))
         if request.masks is not None:
             with os_errors_explained(Path(request.masks)):
                 masks = await trio.Path(request.masks).read_text("ascii", "replace")
@@ -406,38 +425,32 @@ async def _read_model(
         elif drafts:
             model = model._replace(data=with_few_logits(model.data, model.weights))
     else:
-        data = await trio.to_thread.run_sync(job.packs.read, stored.retried.manifest.model)
+        data = await trio.to_thread.run_sync(job.node.packs.read, stored.retried.manifest.model)
         model = _Model(data, options_of(stored.table).weights)
     _check_model_size(model.data, model.weights, request)
     return model
 
 
-def _repaired(model: _Model, path: Path) -> _Model:
-    data, length = repaired(model.data, path)
-    before = None if length is None else (cid_of(model.data), length)
-    return model._replace(data=data, unrepaired=before)
-
-
-def _trial_options(
-    request: SubmitRequest, stop: StopRule, model: _Model, audience: Audience
-) -> RunOptions:
-    allowed = request.full_optimization and not request.exact
-    full = allowed and audience.gains(FULL_OPTIMIZATION_GAIN, stop)
-    options = generation.trial_options(request) or RunOptions(full_optimization=full)
-    return replace(options, weights=model.weights)
-
-
 async def _load(
-    bench: FittingBench,
+    job: _Job,
     request: SubmitRequest,
     model: _Model,
-    sandbox: Sandbox,
-    spare: SpareBench | None,
+    audience: Audience,
+    stored: StoredUnits | None,
     cleanup: ExitStack,
 ) -> _Loaded:
-    """Load the model as volunteers will."""
+    """Load the model as volunteers will, and store it meanwhile."""
+    allowed = request.full_optimization and not request.exact
+    full = allowed and audience.gains(FULL_OPTIMIZATION_GAIN, job.stop)
+    options = generation.trial_options(request) or RunOptions(full_optimization=full)
+    options = replace(options, weights=model.weights)
+    bench = FittingBench(model.data, request, job.node.sandbox, job.publisher.unit_limits, options)
+    bench.allow_time(trial_cpu_ms(options.weights_bytes))
+    if stored is not None:
+        bench.allow_time(max(RETRY_CPU_MS, stored.retried.manifest.limits.cpu_ms))
+    storing = cleanup.enter_context(ThreadPoolExecutor(1)).submit(job.keep, model.data)
     try:
-        await bench.start(spare)
+        await bench.start(job.node.spare)
         cleanup.callback(bench.kill)
         # Only an admitted model can be examined.
         quantised = await trio.to_thread.run_sync(is_quantised, model.data)
@@ -448,16 +461,11 @@ async def _load(
             await bench.renew()
     except ExecutionFault as fault:
         raise cannot_load(request.model, fault, bench) from fault
-    own_class = sandbox.report.capability.numeric_class
-    return _Loaded(bench, model.weights, bench.child.signature.needs, quantised, own_class)
-
-
-async def _sized(request: SubmitRequest, bench: FittingBench) -> tuple[SubmitRequest, list[str]]:
-    """Find the unit size if asked to. Returns the request with it, and a note."""
-    if not measures(request):
-        return request, []
-    found = await sized(request, bench, bench.child.signature)
-    return replace(request, split=found.split), [found.note]
+    finally:
+        with trio.CancelScope(shield=True):  # the caller releases the pins afterwards
+            await trio.to_thread.run_sync(storing.exception)
+    needs, own_class = bench.child.signature.needs, job.node.sandbox.report.capability.numeric_class
+    return _Loaded(bench, model, storing.result(), needs, quantised, own_class)
 
 
 async def _try_and_pack(
@@ -496,25 +504,24 @@ async def _try_and_pack(
     await trial.measure(samples)
     better, remark = choose()
     if _recut(request, size, better):
-        again = all_stored_items(job.packs, table, size > 1, job.lock)
+        again = all_stored_items(job.node.packs, table, size > 1, job.lock)
         table = await trio.to_thread.run_sync(pack_items, again, better, job.keep, job.lock)
         size, note = better, remark
     return _Packed(trial, samples, table, size, items.names, (note,) if note else ())
 
 
-async def _finish_table(
-    job: _Job,
-    request: SubmitRequest,
-    loaded: _Loaded,
-    packed: _Packed,
-    shards: int,
-    audience: Audience,
-) -> tuple[UnitTable, tuple[str, ...], tuple[str, ...]]:
-    """Return the table in shards and with needs and run options, then those needs, and notes."""
+async def _plan(
+    job: _Job, request: SubmitRequest, loaded: _Loaded, packed: _Packed, audience: Audience
+) -> _Plan:
+    """Choose shards, lottery and lifetime, and complete the table with needs and run options."""
+    crowd = min(max(1, job.publisher.crowd()), 1_000_000)
+    supply = Supply(crowd, audience.slots, audience.own_cores, job.publisher.upload_mbit)
+    unit_ms = packed.size * packed.trial.first_us // 1000
+    shards, crowd, step_ms = plan_of(request, packed.table, unit_ms, supply)
     table = await trio.to_thread.run_sync(
-        parted, packed.table, job.salt, shards, job.packs, job.keep
+        parted, packed.table, job.salt, shards, job.node.packs, job.keep
     )
-    options = replace(packed.trial.options, weights=loaded.weights)
+    options = replace(packed.trial.options, weights=loaded.model.weights)
     if packed.size > 1:
         options = replace(options, batch=packed.size, items=len(packed.names))
     prompts = packed.samples.needs if isinstance(packed.samples, generation.Prompts) else ()
@@ -524,17 +531,16 @@ async def _finish_table(
     if request.private:
         table = PrivateTable(table.packs, table.units, job.chosen, delegate_of(request))
         notes = (PRIVATE_NOTE if request.key_delegate is None else DELEGATE_NOTE, *notes)
-    return with_options(with_needs(table, needs + pinned), options), needs + pinned, notes
-
-
-def _encoded(table: UnitTable) -> bytes:
+    table = with_options(with_needs(table, needs + pinned), options)
     encoded = encode(table)
     if len(encoded) > MAX_TABLE_BYTES:
         raise P2pfleetError(
             f"The job has {len(table.units)} units, too many for one unit table.",
             f"Make larger units with {option('split', 'AXIS:SIZE')}, or publish several jobs.",
         )
-    return encoded
+    cores = audience.own_cores or sum(audience.slots) // request.least_votes
+    lifetime = lifetime_ms(request, unit_ms * len(table.units), cores)
+    return _Plan(table, encoded, needs + pinned, notes, shards, crowd, step_ms, lifetime)
 
 
 async def _find_rows(
@@ -546,16 +552,9 @@ async def _find_rows(
 
     def read_item(item: int) -> bytes:
         unit, place = divmod(item, packed.size)
-        return stored_items(job.packs, table, unit, packed.size > 1, job.lock)[place]
+        return stored_items(job.node.packs, table, unit, packed.size > 1, job.lock)[place]
 
     return await packed.trial.row_layout(known, packed.samples, read_item)
-
-
-def _per_batch(effort: Effort, size: int) -> Effort:
-    """Convert a budget in items to one in batches of ``size``."""
-    if effort.budget is None:
-        return effort
-    return replace(effort, budget=max(1, effort.budget // size))
 
 
 def _find_same(
@@ -567,10 +566,10 @@ def _find_same(
     if request.decoding is None or model.unrepaired is None:
         deque(files.read(), maxlen=0)
     else:
-        prompts, (cid, length) = generation.Prompts(request.decoding), model.unrepaired
+        prompts, (old, length) = generation.Prompts(request.decoding), model.unrepaired
         for number, named in enumerate(files.read()):
             prompts.add(Sample(number, *named))
-        cids += [cid] if prompts.longest_text - 1 <= length else []
+        cids += [old] if prompts.longest_text - 1 <= length else []
     for cid in cids:
         for known in (files.marks.of(request, cid), files.marks.legacy(request, cid)):
             if known in unfinished:

@@ -33,7 +33,7 @@ from p2pfleet.jobs.project_terms import check_listed, project_warnings
 from p2pfleet.jobs.submit.batching import LARGE_JOB, Audience, first_replicas
 from p2pfleet.jobs.submit.fingerprint import SameJob
 from p2pfleet.jobs.submit.input_files import input_files
-from p2pfleet.jobs.submit.prepare import PreparedJob
+from p2pfleet.jobs.submit.prepare import PreparedJob, PublisherContext
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.submit.retry import Retried, Source, StoredUnits
 from p2pfleet.jobs.submit.rows.staging import StagedRows
@@ -224,25 +224,28 @@ class Submitter:
         await self._check_listed()
         snapshot = node.snapshot_for(request.model_class)
         rate = await trio.to_thread.run_sync(self._rate)
-        draft: PreparedJob = await self.prepare(
-            request,
-            network=self._network,
-            publisher=node.me,
-            wall_ms=self._clock.wall_ms(),
-            pin=partial(self._packs.pin, holder),
+        publisher = PublisherContext(
+            self._network,
+            node.me,
+            self._clock.wall_ms(),
             crowd=node.crowd,
             snapshot=None if snapshot is None else snapshot.hash,
+            survey=partial(self._survey, request),
+            unit_limits=self._most,
+            upload_mbit=rate.upload_mbit or ASSUMED_MBIT,
+        )
+        draft: PreparedJob = await self.prepare(
+            request,
+            publisher,
+            pin=partial(self._packs.pin, holder),
             unfinished={
                 note.get("fingerprint", ""): job
                 for job, note in notes.items()
                 if note.get("request", {}).get("name") == request.name
             },
-            most=self._most,
             rows=rows.path,
             stored=stored,
             known_rows=known_rows,
-            survey=partial(self._survey, request),
-            upload_mbit=rate.upload_mbit or ASSUMED_MBIT,
         )
         await self._check_listed()  # a description may have arrived meanwhile
         if draft.manifest.trust.step_ms != EVERYBODY and not self._neighbours_can_run(draft):

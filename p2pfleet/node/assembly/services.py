@@ -12,7 +12,7 @@ from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.verified import VerifiedAdmission
 from p2pfleet.jobs.submit.fitting_bench import SpareBench
-from p2pfleet.jobs.submit.prepare import prepare, read_signature
+from p2pfleet.jobs.submit.prepare import NodeServices, prepare, read_signature
 from p2pfleet.jobs.submit.submitter import SUBMITTED, Submitter
 from p2pfleet.node.assembly.parts import Parts
 from p2pfleet.node.ban_service import BanService
@@ -86,14 +86,8 @@ async def _job_service(parts: Parts, visitors: Visitors, spare: SpareBench) -> J
     clock, sandbox = parts.machine.clock, parts.machine.executors.own
     finished = FinishedJobs(store, packs, config.data_dir / SUBMITTED)
     await trio.to_thread.run_sync(finished.tidy)
-    prepare_job = partial(
-        prepare,
-        packs=packs,
-        sandbox=sandbox,
-        secret_of=parts.signer.job_secret,
-        spare=spare,
-        adopt=parts.executor.adopt,
-    )
+    services = NodeServices(packs, sandbox, parts.signer.job_secret, spare, parts.executor.adopt)
+    prepare_job = partial(prepare, services)
     return JobService(
         config=config,
         driver=parts.driver,

@@ -27,7 +27,8 @@ from p2pfleet.jobs.submit.conditioning import (
     examine,
     perturb,
 )
-from p2pfleet.jobs.submit.prepare import PreparedJob, SubmitRequest, prepare
+from p2pfleet.jobs.submit.prepare import NodeServices, PreparedJob, PublisherContext, prepare
+from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature
 from tests.adapters.sandbox import models
 from tests.adapters.sandbox.models import arrays, bundle
@@ -314,14 +315,10 @@ async def prepared(folder: Path, model: bytes, given: dict[str, Any], **terms: A
     async with open_sandbox(CONFIG) as sandbox:
         packs = FilePacks(folder / "packs", 2**30, 0)
         draft = await prepare(
+            NodeServices(packs, sandbox, lambda salt: salt + salt),
             request,
-            packs=packs,
-            sandbox=sandbox,
-            network=NetworkId(bytes(32)),
-            publisher=PeerId(bytes(32)),
-            wall_ms=1_800_000_000_000,
+            PublisherContext(NetworkId(bytes(32)), PeerId(bytes(32)), 1_800_000_000_000),
             pin=lambda _: None,
-            secret_of=lambda salt: salt + salt,
         )
         with trio.fail_after(10):
             while sandbox.children:  # noqa: ASYNC110

@@ -40,7 +40,8 @@ from p2pfleet.jobs.submit import ringers as ringing
 from p2pfleet.jobs.submit.fingerprint import Fingerprint, SameJob
 from p2pfleet.jobs.submit.keywords import request_from
 from p2pfleet.jobs.submit.packing import read_input
-from p2pfleet.jobs.submit.prepare import PreparedJob, SubmitRequest, prepare
+from p2pfleet.jobs.submit.prepare import NodeServices, PreparedJob, PublisherContext, prepare
+from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.submit.ringers import Bench, Ringers, compute, how_many
 from p2pfleet.jobs.submit.submission import (
     audit_ppm,
@@ -392,16 +393,12 @@ async def prepared(
     )
     async with open_sandbox(CONFIG) as sandbox:
         draft = await prepare(
+            NodeServices(FilePacks(folder / "packs", 2**30, 0), sandbox, lambda salt: salt + salt),
             asked,
-            packs=FilePacks(folder / "packs", 2**30, 0),
-            sandbox=sandbox,
-            network=NetworkId(bytes(32)),
-            publisher=PeerId(bytes(32)),
-            wall_ms=1_800_000_000_000,
+            PublisherContext(
+                NetworkId(bytes(32)), PeerId(bytes(32)), 1_800_000_000_000, lambda: crowd, snapshot
+            ),
             pin=lambda _: None,
-            secret_of=lambda salt: salt + salt,
-            crowd=lambda: crowd,
-            snapshot=snapshot,
             unfinished=dict(unfinished),
         )
         with trio.fail_after(10):

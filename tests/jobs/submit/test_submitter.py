@@ -68,7 +68,7 @@ class Desk:
         job = JobId(sha256(encode(manifest)))
         self.node.jobs[job] = SimpleNamespace(id=job, own=True)
 
-    async def prepare(self, request: SubmitRequest, **how: Any) -> PreparedJob:
+    async def prepare(self, request: SubmitRequest, _: object, **how: Any) -> PreparedJob:
         await trio.lowlevel.checkpoint()
         self.looked_at.append(request)
         mark = f"{request.name} {request.memory_mb}"

@@ -34,7 +34,7 @@ from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate
 from p2pfleet.jobs.submit.fitting_bench import DEFAULT_NODE, SpareBench
 from p2pfleet.jobs.submit.limits import MIB
 from p2pfleet.jobs.submit.packing import read_input
-from p2pfleet.jobs.submit.prepare import PreparedJob, prepare, read_signature
+from p2pfleet.jobs.submit.prepare import NodeServices, PreparedJob, prepare, read_signature
 from p2pfleet.jobs.submit.submission import SubmitRequest, limits_of
 from p2pfleet.jobs.submit.submitter import Submitter
 from p2pfleet.jobs.submit.trial import Trial
@@ -96,7 +96,7 @@ class Publisher:
             cast("Any", driver),
             self.packs,
             cast("Any", SimpleNamespace(wall_ms=lambda: 1)),
-            partial(prepare, packs=self.packs, sandbox=sandbox, secret_of=sha256),
+            partial(prepare, NodeServices(self.packs, sandbox, sha256)),
         )
 
     def connect(
@@ -448,7 +448,8 @@ def test_the_trial_takes_over_the_child_that_gave_the_signature(running, tmp_pat
             spare = SpareBench(nursery)
             first = publisher.request(models.doubling())
             await read_signature(first.model, limits_of(first), sandbox, spare=spare)
-            publisher.submitter.prepare = partial(publisher.submitter.prepare, spare=spare)
+            services = NodeServices(publisher.packs, sandbox, sha256, spare)
+            publisher.submitter.prepare = partial(prepare, services)
             await publisher.submitter.draft(publisher.request(model, ROWS[0], **terms))
         return len(sandbox.full)
 
