@@ -19,9 +19,8 @@ from p2pfleet.core.model.job import MAX_UNITS
 from p2pfleet.core.rules.terms import part_is_full
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.jobs.submit.request import MAX_NAME_CHARS
-from p2pfleet.jobs.tasks.medium import Medium
+from p2pfleet.jobs.tasks.medium import TEXTS, Medium
 from p2pfleet.jobs.tasks.sources import BadItem, Choose, Chunk, read_source
-from p2pfleet.jobs.tasks.text import TEXTS
 
 if TYPE_CHECKING:
     from p2pfleet.jobs.tasks.graph import Graph

@@ -22,11 +22,10 @@ from p2pfleet.extras import require
 from p2pfleet.jobs.task_options import ClassifyOptions
 from p2pfleet.jobs.tasks.builder import JobBuilder
 from p2pfleet.jobs.tasks.class_scores import class_labels, class_logits, listed_labels
+from p2pfleet.jobs.tasks.medium import PICTURES, SOUNDS
 from p2pfleet.jobs.tasks.model_config import read_json
-from p2pfleet.jobs.tasks.pictures import PICTURES
 from p2pfleet.jobs.tasks.pictures.pixel_range import parse_range
 from p2pfleet.jobs.tasks.sentence_modules import check_no_modules, pair_activation
-from p2pfleet.jobs.tasks.sound import SOUNDS
 from p2pfleet.jobs.tasks.sound.detections import detections
 from p2pfleet.jobs.tasks.sound.waveforms import WaveformEncoder
 from p2pfleet.jobs.tasks.sources import BadItem, Chunk

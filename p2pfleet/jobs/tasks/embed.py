@@ -17,8 +17,8 @@ from p2pfleet.extras import require
 from p2pfleet.jobs.task_options import EmbedOptions
 from p2pfleet.jobs.tasks.builder import JobBuilder
 from p2pfleet.jobs.tasks.embedding_batch import read_texts, with_responses
+from p2pfleet.jobs.tasks.medium import PICTURES, SOUNDS
 from p2pfleet.jobs.tasks.model_config import ADVICE, read_json
-from p2pfleet.jobs.tasks.pictures import PICTURES
 from p2pfleet.jobs.tasks.pictures.pixel_range import parse_range
 from p2pfleet.jobs.tasks.pooling import pool, read_pooling
 from p2pfleet.jobs.tasks.sentence_modules import (
@@ -30,7 +30,6 @@ from p2pfleet.jobs.tasks.sentence_modules import (
     normalized,
     read_modules,
 )
-from p2pfleet.jobs.tasks.sound import SOUNDS
 from p2pfleet.jobs.tasks.sound.detections import vectors
 from p2pfleet.jobs.tasks.sound.waveforms import WaveformEncoder
 from p2pfleet.jobs.tasks.task import Task, register

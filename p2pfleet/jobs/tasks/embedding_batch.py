@@ -13,6 +13,7 @@ from p2pfleet.adapters.inputs.row_index import ROW_DATA, TaskResults
 from p2pfleet.adapters.inputs.tables import Table
 from p2pfleet.core.errors import option, usage_error
 from p2pfleet.jobs.tasks.builder import JobBuilder
+from p2pfleet.jobs.tasks.medium import CHUNK_TEXTS
 from p2pfleet.jobs.tasks.openai_batch import (
     EMBEDDINGS,
     PROMPT_TOKENS,
@@ -25,7 +26,6 @@ from p2pfleet.jobs.tasks.openai_batch import (
     texts_of,
 )
 from p2pfleet.jobs.tasks.sources import BadItem, Chunk, is_batch_file
-from p2pfleet.jobs.tasks.text import CHUNK_TEXTS
 from p2pfleet.jobs.tasks.text.encoder import TextEncoder, text_of
 
 INDEX = "index"

@@ -14,10 +14,7 @@ from onnx import TensorProto, helper, numpy_helper
 
 from p2pfleet.adapters.models import with_weights_range
 from p2pfleet.core.errors import usage_error
-from p2pfleet.jobs.tasks.medium import Medium
-from p2pfleet.jobs.tasks.pictures import PICTURES
-from p2pfleet.jobs.tasks.sound import SOUNDS
-from p2pfleet.jobs.tasks.text import TEXTS
+from p2pfleet.jobs.tasks.medium import PICTURES, SOUNDS, TEXTS, Medium
 from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
 
 OLDEST_OPSET = 7

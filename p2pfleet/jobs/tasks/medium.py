@@ -1,10 +1,29 @@
-"""Describe what a model takes. ``text``, ``pictures`` and ``sound`` each define one medium."""
+"""The media that a model can take. Their decoders are in ``text``, ``pictures`` and ``sound``."""
 
+import os
 from collections.abc import Callable
 from dataclasses import dataclass
 
 from p2pfleet.core.errors import option, usage_error, uses_keywords
 from p2pfleet.jobs.task_options import FOR_PICTURES, FOR_SOUND, FOR_TEXT, TaskOptions
+
+RAW_SUFFIXES = (
+    ".3fr", ".arw", ".cr2", ".cr3", ".crw", ".dcr", ".dng", ".erf", ".gpr", ".iiq", ".kdc", ".mef",
+    ".mos", ".mrw", ".nef", ".nrw", ".orf", ".pef", ".raf", ".rw2", ".rwl", ".sr2", ".srf", ".srw",
+    ".x3f",
+)  # fmt: skip
+_PHOTO_SUFFIXES = (".jpg", ".jpeg", ".heic", ".heif", ".hif")
+# A format whose package is missing gets an error with the remedy, instead of being skipped.
+PICTURE_SUFFIXES = (
+    ".png", ".tif", *_PHOTO_SUFFIXES, ".webp", ".avif", ".jxl", ".jpe", ".jfif", ".mpo", ".tiff",
+    ".gif", ".bmp", ".ppm", ".pgm", ".pbm", ".pnm", ".jp2", ".j2k", *RAW_SUFFIXES,
+)  # fmt: skip
+SOUND_SUFFIXES = (
+    ".wav", ".flac", ".mp3", ".ogg", ".opus", ".m4a", ".mp4", ".mkv", ".oga", ".aif", ".aiff",
+    ".aifc", ".au", ".w64", ".rf64", ".bwf", ".caf", ".aac", ".ac3", ".amr", ".wma", ".wv", ".m4b",
+    ".m4v", ".mka", ".mov", ".webm", ".avi", ".wmv", ".flv", ".mpg", ".mpeg", ".mts", ".3gp",
+)  # fmt: skip
+CHUNK_TEXTS = 256
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,3 +61,25 @@ class Medium:
         for name in (*refused, *foreign):
             if name not in ignored and getattr(task, name):
                 raise usage_error(f"{model} takes {self.options.lower()}.", f"Omit {option(name)}.")
+
+
+def _without_raw_twins(found: list[str], notes: list[str]) -> list[str]:
+    # A camera may save each shot twice.
+    parts = {name: os.path.splitext(name.lower()) for name in found}
+    shots = {stem for stem, suffix in parts.values() if suffix in _PHOTO_SUFFIXES}
+    twins = {name for name, (stem, end) in parts.items() if end in RAW_SUFFIXES and stem in shots}
+    if twins:
+        notes.append(
+            f"skipped raw files beside a photo of their name: {len(twins):,} ({min(twins)})"
+        )
+    return [name for name in found if name not in twins]
+
+
+TEXTS = Medium(
+    "texts", "row", FOR_TEXT, (".txt",), in_files=False, chunk=CHUNK_TEXTS,
+    ignores=("fast_decode", "pixel_range"),
+)  # fmt: skip
+PICTURES = Medium("pictures", "picture", FOR_PICTURES, PICTURE_SUFFIXES, _without_raw_twins)
+SOUNDS = Medium(
+    "recordings", "window", FOR_SOUND, SOUND_SUFFIXES, windowed=True, ignores=("fast_decode",)
+)

@@ -19,8 +19,7 @@ from p2pfleet.adapters.inputs.row_index import printable
 from p2pfleet.adapters.inputs.tables import Table, is_table, open_table
 from p2pfleet.adapters.inputs.tables.opening import check_no_table
 from p2pfleet.core.errors import option, usage_error
-from p2pfleet.jobs.tasks.medium import Medium
-from p2pfleet.jobs.tasks.text import TEXTS
+from p2pfleet.jobs.tasks.medium import TEXTS, Medium
 
 if TYPE_CHECKING:
     import pyarrow as pa

@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 
 from p2pfleet.adapters.models import ModelSource
 from p2pfleet.core.errors import P2pfleetError, option, usage_error
+from p2pfleet.jobs.tasks.medium import CHUNK_TEXTS
 from p2pfleet.jobs.tasks.model_config import ADVICE, interpreting, read_json
 from p2pfleet.jobs.tasks.sources import BadItem
-from p2pfleet.jobs.tasks.text import CHUNK_TEXTS
 
 CPU_S, WALL_S, MEMORY_BYTES = 10, 120, 2**29
 """The limits of one process. It gets ``CPU_S`` for each ``CHUNK_TEXTS`` conversations."""

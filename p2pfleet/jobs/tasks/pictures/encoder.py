@@ -20,7 +20,7 @@ from p2pfleet.core.errors import option, usage_error
 from p2pfleet.jobs.task_options import MediaOptions
 from p2pfleet.jobs.tasks.builder import Encoder, JobBuilder
 from p2pfleet.jobs.tasks.graph import Graph, Value
-from p2pfleet.jobs.tasks.pictures import PICTURES
+from p2pfleet.jobs.tasks.medium import PICTURES
 from p2pfleet.jobs.tasks.pictures.config import PictureConfig, read_picture_config
 from p2pfleet.jobs.tasks.pictures.pixel_range import (
     Range,

@@ -16,7 +16,7 @@ import numpy as np
 from PIL import Image, ImageOps, UnidentifiedImageError
 
 from p2pfleet.adapters.inputs import Array
-from p2pfleet.jobs.tasks.pictures import RAW_SUFFIXES
+from p2pfleet.jobs.tasks.medium import RAW_SUFFIXES
 from p2pfleet.jobs.tasks.sources import BadItem, check_item_file
 
 MAX_PIXELS = 120_000_000

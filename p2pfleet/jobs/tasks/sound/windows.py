@@ -20,7 +20,7 @@ from p2pfleet.adapters.inputs.row_index import (
     taken,
 )
 from p2pfleet.extras import require
-from p2pfleet.jobs.tasks.sound import SOUNDS
+from p2pfleet.jobs.tasks.medium import SOUNDS
 from p2pfleet.jobs.tasks.sources import BadItem, Chunk
 
 if TYPE_CHECKING:

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from p2pfleet.core.errors import option, usage_error
+from p2pfleet.jobs.tasks.medium import CHUNK_TEXTS
 from p2pfleet.jobs.tasks.sources import BadItem, Chunk
-from p2pfleet.jobs.tasks.text import CHUNK_TEXTS
 from p2pfleet.jobs.tasks.text.encoder import TextEncoder, text_of
 
 DOCUMENT, START, END, TEXT = "document", "chunk_start", "chunk_end", "chunk"
