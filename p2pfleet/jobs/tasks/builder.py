@@ -31,7 +31,7 @@ SMALL_UNITS_MAX = MAX_UNITS // 2
 """Further units are large ones, so that the rows of a very large job fit into ``MAX_UNITS``."""
 WINDOW_BYTES = 64 * 2**20
 
-Place = tuple[int, int] | BadItem
+RowLocation = tuple[int, int] | BadItem
 """A row's unit and its position in that unit, or why the row is not sent."""
 
 
@@ -278,7 +278,7 @@ class JobBuilder:
         self._part_bytes += len(bundle)
         return self._part_units - 1
 
-    def add_rows(self, chunk: Chunk, places: Sequence[Place]) -> None:
+    def add_rows(self, chunk: Chunk, places: Sequence[RowLocation]) -> None:
         """Record where each row of ``chunk`` went. Chunks are added in input order."""
         errors = {at: str(one) for at, one in enumerate(places) if isinstance(one, BadItem)}
         if errors and not self._failed:
@@ -316,7 +316,7 @@ class JobBuilder:
         self, graph: Graph, encoder: Encoder, chunks: list[Chunk], rows: list[Array | BadItem]
     ) -> None:
         usable = {at: row for at, row in enumerate(rows) if not isinstance(row, BadItem)}
-        places: list[Place] = [row if isinstance(row, BadItem) else (0, 0) for row in rows]
+        places: list[RowLocation] = [row if isinstance(row, BadItem) else (0, 0) for row in rows]
         if usable and not self._units:
             self._write_model(graph, encoder, usable)
         large = self._word == "batch" or self._part_units >= SMALL_UNITS_MAX

@@ -40,7 +40,7 @@ _BUSY_MS = 500
 _NEWS_S = 2.0
 _MORE_NEWS_S = 0.05
 
-Place = tuple[int, int]
+FilePosition = tuple[int, int]
 """A descriptor, and the position in it where a range begins."""
 
 
@@ -115,7 +115,7 @@ class BlobResponder:
     @asynccontextmanager
     async def opened(
         self, peer: PeerId, requests: Sequence[BlobRequest]
-    ) -> AsyncIterator[list[Place | None]]:
+    ) -> AsyncIterator[list[FilePosition | None]]:
         """Open each range for the duration of the block; ``None`` if it is absent or denied.
 
         All are opened at once. Otherwise a peer could read the first slowly and get an output that
@@ -125,7 +125,7 @@ class BlobResponder:
             (each, self._wanted(peer if each.network == self._network else None, each.cid))
             for each in requests
         ]
-        places: list[Place | None] = []
+        places: list[FilePosition | None] = []
 
         def open_all() -> None:
             for request, cid in wanted:
@@ -151,7 +151,7 @@ class BlobResponder:
             return False
         return True
 
-    def _open(self, request: BlobRequest, cid: Cid) -> Place | None:
+    def _open(self, request: BlobRequest, cid: Cid) -> FilePosition | None:
         found = self._blobs.locate(cid)
         if found is None:
             return self._arriving.open(cid, request.offset, request.length)

@@ -19,7 +19,7 @@ from p2pfleet.adapters.network.bulk.certificate import OwnCertificate
 from p2pfleet.adapters.network.bulk.responder import (
     MAX_REQUEST_BYTES,
     BlobResponder,
-    Place,
+    FilePosition,
     encoded,
 )
 from p2pfleet.adapters.network.bulk.stream_transport import Report
@@ -223,7 +223,7 @@ def _give(
     connection: TlsSocket,
     requests: Sequence[BlobRequest],
     compressed: Sequence[bool],
-    places: Sequence[Place | None],
+    places: Sequence[FilePosition | None],
 ) -> None:
     for request, in_blocks, place in zip(requests, compressed, places, strict=True):
         if place is None:

@@ -57,7 +57,7 @@ class Refused(NoMapping):
 
 
 @dataclass(frozen=True, slots=True)
-class Gateway:
+class WanConnection:
     """One connection service of a router. ``lan_host`` is this machine's address towards it."""
 
     host: str
@@ -95,21 +95,21 @@ class Gateway:
         raise NoMapping("the router has no public address; it is offline or behind another NAT")
 
 
-def find_gateway() -> Gateway:
+def find_connection() -> WanConnection:
     """Search the LAN, and prefer a service that is online. Raises :class:`NoMapping`. Blocks."""
     for targets in _SEARCHES:
         found = []
         for host, location in _search(targets):
-            for gateway in _services(host, location):
-                found.append(gateway)
+            for service in _services(host, location):
+                found.append(service)
                 with suppress(NoMapping):
-                    gateway.public_host()
-                    if gateway.invoke("GetStatusInfo").get("ConnectionStatus") in (
+                    service.public_host()
+                    if service.invoke("GetStatusInfo").get("ConnectionStatus") in (
                         "Connected",
                         "Up",
                     ):
-                        return gateway
-                    found.insert(0, gateway)
+                        return service
+                    found.insert(0, service)
         if found:
             return found[0]
     raise NoMapping("no router offers UPnP")
@@ -144,7 +144,7 @@ def _search(targets: tuple[str, ...]) -> Iterator[tuple[str, str]]:
                 yield device
 
 
-def _services(host: str, location: str) -> list[Gateway]:
+def _services(host: str, location: str) -> list[WanConnection]:
     try:
         _, elements, lan_host = _request(host, "GET", location)
         origin = "http://" + urlsplit(dict(elements).get("URLBase") or location).netloc
@@ -160,7 +160,7 @@ def _services(host: str, location: str) -> list[Gateway]:
         if _SERVICE.fullmatch(one.get("serviceType", "")) and (url := one.get("controlURL")):
             # As in miniupnpc, for which routers are made, a relative URL starts at the root.
             url = url if url.startswith("http://") else f"{origin}/{url.removeprefix('/')}"
-            found.append(Gateway(host, url, one["serviceType"], lan_host))
+            found.append(WanConnection(host, url, one["serviceType"], lan_host))
     return found[:_MAX_SERVICES]
 
 

@@ -15,7 +15,7 @@ from functools import partial
 import trio
 
 from p2pfleet.adapters.network.addresses import endpoint
-from p2pfleet.adapters.network.nat.gateway import NoMapping, Refused, find_gateway
+from p2pfleet.adapters.network.nat.gateway import NoMapping, Refused, find_connection
 from p2pfleet.core.rules.backoff import backoff
 
 __all__ = ["NoMapping", "PortMapper", "Published", "Router"]
@@ -45,16 +45,16 @@ class Router:
 
     def __init__(self, owner: str) -> None:
         self._label = f"p2pfleet {owner[-8:]}"
-        self._gateway = find_gateway()
+        self._connection = find_connection()
 
     @property
     def lan_host(self) -> str:
         """This machine's address on the router's LAN."""
-        return self._gateway.lan_host
+        return self._connection.lan_host
 
     def public_host(self) -> str:
         """Return the router's public IPv4 address."""
-        return self._gateway.public_host()
+        return self._connection.public_host()
 
     def is_free(self, port: int) -> bool:
         """Whether the external ``port`` is unmapped, or mapped for this node."""
@@ -108,7 +108,7 @@ class Router:
 
     def _call(self, action: str, external: int, **more: object) -> dict[str, str]:
         # Routers need the arguments in the order of the specification.
-        return self._gateway.invoke(
+        return self._connection.invoke(
             action, RemoteHost="", ExternalPort=external, Protocol="TCP", **more
         )
 

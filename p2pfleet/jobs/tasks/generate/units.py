@@ -12,7 +12,7 @@ from p2pfleet.adapters.inputs.row_index import ROW_DATA
 from p2pfleet.adapters.inputs.tables.table import add_note
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.wire.generation import UnitDecoding, prompt_bundle
-from p2pfleet.jobs.tasks.builder import JobBuilder, Place
+from p2pfleet.jobs.tasks.builder import JobBuilder, RowLocation
 from p2pfleet.jobs.tasks.generate.answers import ASKED, CONTEXT, OPENED, REQUEST, USUAL
 from p2pfleet.jobs.tasks.generate.chat_template import Conversation, Messages
 from p2pfleet.jobs.tasks.generate.formats import AnswerFormat
@@ -112,7 +112,7 @@ class UnitWriter:
         encoded: Iterator[tuple[_Prompt, list[int] | BadItem]],
     ) -> None:
         job = self._job
-        places: list[Place] = []
+        places: list[RowLocation] = []
         own: dict[str, list[int | str | None]] = {CHOICE: [], PROMPT_TOKENS: [], ROW_DATA: []}
         counts = [len(request.prompts) * request.n for request in requests]
         for number, (request, count) in enumerate(zip(requests, counts, strict=True)):
@@ -193,7 +193,7 @@ class UnitWriter:
 
     def _units(
         self, request: Request, tokens: list[int], reading: dict[str, Any], streams: Iterator[int]
-    ) -> Sequence[Place]:
+    ) -> Sequence[RowLocation]:
         """Add the units of one prompt, and return the place of each of its answers."""
         encoder, thinks = self._encoder, bool(reading["thinking"])
         mask = self._mask(request, thinks)

@@ -8,14 +8,14 @@ from typing import Any
 import numpy as np
 
 from p2pfleet.adapters.inputs.row_index import ROW_ERROR, ResultColumns, WithData, printable
-from p2pfleet.jobs.tasks.sound.windows import Place, placed
+from p2pfleet.jobs.tasks.sound.windows import WindowSpan, placed
 
 NOT_FINITE = "the model's output is not a finite number; digital silence can cause that"
 
 
 def detections(about: Mapping[str, Any], windows: Sequence[WithData]) -> ResultColumns:
     """Give a row for each of a window's ``top`` labels that has at least ``min_score``."""
-    places = [Place.of(one.data) for one in windows]
+    places = [WindowSpan.of(one.data) for one in windows]
     found: list[tuple[int, str | None, float, str | None]] = []
     for at, (scores, _, _) in enumerate(windows):
         if not len(scores) or not np.isfinite(scores).all():
@@ -34,7 +34,7 @@ def detections(about: Mapping[str, Any], windows: Sequence[WithData]) -> ResultC
 
 def vectors(about: Mapping[str, Any], name: str, windows: Sequence[WithData]) -> ResultColumns:
     """Give a row for each window, with its vector in the column ``name``."""
-    places = [Place.of(one.data) for one in windows]
+    places = [WindowSpan.of(one.data) for one in windows]
     found = np.full((len(windows), about["width"]), np.nan, np.float32)
     errors: list[str | None] = [None] * len(windows)
     for at, (vector, _, _) in enumerate(windows):

@@ -46,7 +46,7 @@ class Window(NamedTuple):
     more: Any = None
 
 
-class Place(NamedTuple):
+class WindowSpan(NamedTuple):
     """A window as the row index has it. The row of a fault has no ``end``."""
 
     recording: int
@@ -56,7 +56,7 @@ class Place(NamedTuple):
     more: Any
 
     @classmethod
-    def of(cls, data: str | None) -> Place:
+    def of(cls, data: str | None) -> WindowSpan:
         """Read a row's ``ROW_DATA``."""
         return cls(*json.loads(data or ""))
 
@@ -116,7 +116,9 @@ def _windows(item: object, rate: int, cut: Cut, progress: Callable[[], None]) ->
 
 
 def placed(
-    places: Sequence[Place], rows: Sequence[tuple[int, int, int | None]], about: Mapping[str, Any]
+    places: Sequence[WindowSpan],
+    rows: Sequence[tuple[int, int, int | None]],
+    about: Mapping[str, Any],
 ) -> ResultColumns:
     """Return the first columns of ``rows``: each has its window's index, a start and an end."""
 

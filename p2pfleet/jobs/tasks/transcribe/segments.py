@@ -14,7 +14,7 @@ import numpy as np
 
 from p2pfleet.adapters.inputs.row_index import ROW_ERROR, ResultColumns, WithData
 from p2pfleet.extras import require
-from p2pfleet.jobs.tasks.sound.windows import Place, placed
+from p2pfleet.jobs.tasks.sound.windows import WindowSpan, placed
 
 # The format of protocol/transcription.md.
 FRAMES, HOP, PASSES = 3000, 160, 3
@@ -56,7 +56,7 @@ class SegmentDecoder:
 
     def columns(self, windows: Sequence[WithData]) -> ResultColumns:
         """Give a row for each segment, and one for each window that has none."""
-        places = [Place.of(one.data) for one in windows]
+        places = [WindowSpan.of(one.data) for one in windows]
         rows: list[tuple[int, int, int | None]] = []
         cells: list[tuple[str | None, ...]] = []
         for at, ((tokens, _, scores), place) in enumerate(zip(windows, places, strict=True)):
@@ -74,7 +74,7 @@ class SegmentDecoder:
         columns = {name: [row[at] for row in cells] for at, name in enumerate(names)}
         return {**placed(places, rows, self._about), **columns}
 
-    def _segments(self, passes: list[Any], scores: list[Any], place: Place) -> list[Segment]:
+    def _segments(self, passes: list[Any], scores: list[Any], place: WindowSpan) -> list[Segment]:
         length, speech = sum(size for _, size in place.more["pieces"]), place.more["speech"]
         found: list[Segment] = []
         seek = 0

@@ -131,7 +131,7 @@ OK = b"HTTP/1.1 200 OK\r\n\r\n"
 def test_a_bad_reply_gives_no_address(
     device: Device, reply: Iterable[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    found = gateway.find_gateway()
+    found = gateway.find_connection()
     monkeypatch.setattr(gateway, "_REQUEST_S", 0.5)
     device.reply = lambda _: reply
 

@@ -13,14 +13,14 @@ import trio
 import trio.testing
 
 from p2pfleet.adapters.network.nat import upnp
-from p2pfleet.adapters.network.nat.gateway import Gateway, Refused
+from p2pfleet.adapters.network.nat.gateway import Refused, WanConnection
 from tests.adapters.network.harness import QUICK, identity, node, parts, trio_test, until
 
 ENTRY = "InternalClient", "InternalPort", "PortMappingDescription", "Enabled", "LeaseDuration"
 
 
 class Router:
-    """Stands in for a Gateway."""
+    """Stands in for a WanConnection."""
 
     lanaddr = "192.168.1.7"
 
@@ -34,7 +34,7 @@ class Router:
     def lan_host(self) -> str:
         return self.lanaddr
 
-    public_host = Gateway.public_host
+    public_host = WanConnection.public_host
 
     def invoke(self, action: str, **given: Any) -> dict[str, str]:
         port = given.get("ExternalPort")
@@ -66,7 +66,7 @@ class Router:
 @pytest.fixture(autouse=True)
 def router(monkeypatch: pytest.MonkeyPatch) -> Router:
     found = Router()
-    monkeypatch.setattr(upnp, "find_gateway", lambda: found)
+    monkeypatch.setattr(upnp, "find_connection", lambda: found)
     return found
 
 
@@ -261,7 +261,7 @@ def test_mappings_are_removed_from_a_router_that_restarted_with_them(
     async def scenario() -> None:
         async with mapping():
             restarted.entries, router.entries, router.public = router.entries, {}, ""
-            monkeypatch.setattr(upnp, "find_gateway", lambda: restarted)
+            monkeypatch.setattr(upnp, "find_connection", lambda: restarted)
 
     simulate(scenario)
     assert restarted.entries == {}
