@@ -11,6 +11,7 @@ from pathlib import Path
 from p2pfleet.adapters.inputs.tables.header import parse_header
 from p2pfleet.jobs.convert import Converter, find_model
 from p2pfleet.jobs.parts.preparation import Preparation, needs_all_rows
+from p2pfleet.jobs.submit.input_files import check_exists
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.tasks import PreparedTask, Task, prepare_task
 from p2pfleet.jobs.tasks.builder import Cuts
@@ -29,6 +30,8 @@ class TaskSource:
 
     def __post_init__(self) -> None:
         parse_header(self.header)  # before the model is downloaded
+        if isinstance(self.items, str | os.PathLike):
+            check_exists(self.items)
 
 
 def start_task(

@@ -118,6 +118,26 @@ def test_a_long_recording_is_published_in_parts_and_gets_one_file_of_subtitles(t
     ).split()
 
 
+def test_a_local_job_leaves_its_text_and_errors_under_any_name(tmp_path):
+    model, file = tiny.whisper(tmp_path / "whisper"), wav(tmp_path / "a.flac", bursts(20))
+    file.write_bytes(file.read_bytes()[:-50_000])
+    expected, out = computed(Transcribe(), model, file), tmp_path / "new" / "er"
+    words = " ".join(row["text"] or "" for row in expected).split()
+    assert words
+    assert expected[-1]["error"]
+    for name, options, subtitles in (
+        ("a.vtt", (), "a.vtt"),
+        ("all", ("--subtitles", "srt"), "all-subtitles/a.srt"),
+    ):
+        done = local.p2pfleet(
+            "transcribe", model, file, "--output", out / name, *options, "--local"
+        )
+        assert done.returncode == 0, done.stderr
+        assert [w for cue in pysubs2.load(out / subtitles) for w in cue.plaintext.split()] == words
+        assert table(out / f"{name}.table.csv")[-1]["error"] == expected[-1]["error"]
+        assert f"an error; see {out / name}.table.csv" in done.stderr
+
+
 def outputs_on(package, files):
     """Return each unit's output bundle, as computed with the onnxruntime in ``package``."""
     program = (

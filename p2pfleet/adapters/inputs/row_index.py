@@ -75,8 +75,8 @@ class TaskResults:
         second: With ``fault`` or ``splits``, another output that ``columns`` gets if there is one.
         splits: A row gives any number of rows of results. ``columns`` then gets a
             :class:`WithData` for every row, with an empty value if it has no result.
-        beside: Writes further files for the results file at a path, from the batches of
-            ``columns``. Returns where they are, by a word for them.
+        table_format: The format of the table that is saved beside a results folder.
+        write_subtitles: For a transcript, its function of that name.
     """
 
     output: str
@@ -86,7 +86,8 @@ class TaskResults:
     json_lines: Callable[[Iterable[Mapping[str, Any]], int], Iterable[object]] | None = None
     second: str = ""
     splits: bool = False
-    beside: Callable[[Path, Iterable[ResultColumns]], Mapping[str, Path]] | None = None
+    table_format: str = "csv"
+    write_subtitles: Callable[[str, Path, Iterable[ResultColumns], bool], int] | None = None
 
     @property
     def whole(self) -> bool:

@@ -49,6 +49,7 @@ def write_joined(
     note: Callable[[str], None] = lambda text: None,
     check: Callable[[], None] = lambda: None,
     inspect: Callable[[Path, Columns], None] = lambda file, columns: None,
+    then: Callable[[Join], None] = lambda join: None,
 ) -> Written:
     """Write the results of a job to one file, which replaces an earlier one atomically.
 
@@ -61,6 +62,7 @@ def write_joined(
         note: Receives remarks for the user, such as a renamed column.
         check: Called before each write to the disk. It may raise, which leaves no file.
         inspect: Receives the finished file under its temporary name, and its result columns.
+        then: Receives the joined rows once the file is written, to make further files of them.
 
     Raises:
         P2pfleetError: The file cannot be written, or there is nothing to write.
@@ -77,8 +79,7 @@ def write_joined(
             with io.BufferedWriter(_CheckedFile(part, check)) as stream:
                 _write(stream, form, join, path.parent)
             inspect(part, _result_columns(form, join))
-        if join.task and join.task.beside and join.job.beside is not None:
-            join.job.beside.update(join.task.beside(path, (rows.values for rows in join.batches())))
+        then(join)
         if join.unusable:
             first = min(join.unusable)
             place = "" if join.task and join.task.splits else f" is in row {first + 1}"
@@ -142,6 +143,7 @@ def _joining(
 ) -> Iterator[Join]:
     """Spool the outputs, and explain errors that occur in the block."""
     try:
+        scratch.mkdir(parents=True, exist_ok=True)
         with closing(OutputSpools(scratch)) as spools:
             for item, outputs in items:
                 spools.add(item, outputs)

@@ -65,8 +65,6 @@ class JobInputs:
         rejected: Receives each item whose output does not fit its rows, and why, before
             ``error_of`` is asked about it.
         later: For a task in parts, each further row index, and the task's number for its item 0.
-        beside: If given, the task writes its further files beside a results file, and this
-            receives where they are.
     """
 
     items: int = 0
@@ -76,7 +74,6 @@ class JobInputs:
     task: TaskResults | None = None
     rejected: dict[int, str] = field(default_factory=dict)
     later: Sequence[tuple[Path, int]] = ()
-    beside: dict[str, Path] | None = None
 
     def indexed_rows(self) -> Iterator[IndexedRows]:
         """Read the row indexes as one."""

@@ -7,14 +7,23 @@ import itertools
 import os
 import re
 from collections.abc import Iterable
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from p2pfleet.core.errors import P2pfleetError, usage_error
-from p2pfleet.jobs.results.folder import FORMATS, destination
+from p2pfleet.core.errors import usage_error
+from p2pfleet.extras import require
+from p2pfleet.jobs.results.folder import FORMAT_NAMES as FORMAT_NAMES  # noqa: PLC0414
+from p2pfleet.jobs.results.folder import (
+    FORMATS,
+    check_results_folder,
+    check_writable,
+    destination,
+    evidence_path,
+    subtitles_path,
+    table_path,
+)
 
-FORMAT_NAMES = f"{', '.join(f'.{form}' for form in FORMATS[:-1])} or .{FORMATS[-1]}"
 MAX_STEM_CHARS = 48
 
 
@@ -33,36 +42,70 @@ class Destination:
 
 
 def checked_destination(
-    to: Path, reads: Iterable[Path] = (), form: str | None = None, stack: bool = False
+    to: Path,
+    reads: Iterable[Path] = (),
+    form: str | None = None,
+    stack: bool = False,
+    *,
+    job: str | None = None,
+    transcript: bool = False,
 ) -> Destination:
-    """Interpret ``--output``. A results folder is checked when it is created.
+    """Interpret and check ``--output``, without creating anything.
 
     Args:
         to: The option's value.
         reads: Files and folders that the command reads, and must not overwrite.
         form: A format that overrides the file's suffix.
         stack: Stack units along a new first axis.
+        job: A folder may hold earlier results of a job whose id starts so.
+        transcript: The name may ask for subtitles.
 
     Returns:
         The absolute path and its format.
 
     Raises:
-        P2pfleetError: The file cannot be written, or is an input.
+        P2pfleetError: It cannot be written, or is an input.
     """
-    path, form = destination(to, form)
-    if form is None:
-        if stack:
-            raise usage_error(
-                "--stack applies only to a single output file, not to a folder.",
-                "Name a file, e.g. --output results.npz, or omit --stack.",
-            )
-        return Destination(path)
-    if os.path.exists(path):
-        if not path.is_file():
-            raise _unusable(f"{path} is not a regular file.")
-        if any(_contains(read, path) for read in reads):
-            raise _unusable(f"--output {to} would overwrite an input.")
+    path, form = destination(to, form, transcript)
+    if form is not None:
+        _check_no_input(path, reads)
+    elif stack:
+        raise usage_error(
+            "--stack applies only to a single output file, not to a folder.",
+            "Name a file, e.g. --output results.npz, or omit --stack.",
+        )
+    else:
+        check_results_folder(path, job, create=False)
     return Destination(path, form, stack)
+
+
+def check_beside(to: Destination, reads: Iterable[Path], subtitles: bool) -> None:
+    """Check the places of a task's table and ``subtitles``, where they go beside ``to``."""
+    if subtitles:
+        check_writable(subtitles_path(to.path, to.form), folder=True)
+    # The table's format is known only once the input has been read.
+    for form in () if to.form in FORMATS else ("csv", "jsonl", "parquet"):
+        table = table_path(to.path, form)
+        check_writable(table)
+        check_writable(evidence_path(table))
+        _check_no_input(table, reads)
+
+
+def check_one_recording(
+    to: Destination, source: object, column: str | None, sheet: str | None, header: int | str | None
+) -> None:
+    """Refuse a file of subtitles if ``source``, the input of a task, has several recordings."""
+    from p2pfleet.jobs.tasks.medium import SOUNDS
+    from p2pfleet.jobs.tasks.sources import read_source
+
+    require("pyarrow", "reading a task's input")
+    chunks = read_source(source, {"column": column}, [], medium=SOUNDS, sheet=sheet, header=header)
+    with closing(chunks):
+        if any(count > 1 for count in itertools.accumulate(len(one.items) for one in chunks)):
+            raise usage_error(
+                f"{to.path.name} can hold the subtitles of one recording, but there are several.",
+                f"For a file each, use --subtitles {to.form} --output transcripts.csv.",
+            )
 
 
 def unused_path(stem: str, suffix: str = "", parent: Path = Path()) -> Path:
@@ -87,5 +130,6 @@ def _contains(read: Path, file: Path) -> bool:
     return False
 
 
-def _unusable(message: str) -> P2pfleetError:
-    return usage_error(message, "Choose another --output.")
+def _check_no_input(file: Path, reads: Iterable[Path]) -> None:
+    if os.path.exists(file) and any(_contains(read, file) for read in reads):
+        raise usage_error(f"writing {file} would overwrite an input.", "Choose another --output.")

@@ -182,11 +182,14 @@ def results(
     concatenated along the first axis, and y.unit with each row's unit number. A file gets its
     evidence beside it, in FILE.evidence. 'p2pfleet verify' checks a folder or a file.
 
+    The transcript of one recording can also go to a .srt or .vtt file. Beside that file, or beside
+    a folder, a task also gets its table, such as DIR.table.csv.
+
     If no node is running, this command acts as the publisher while it collects. A new data folder
     with only the publisher's identity.key is enough to find what volunteers store. The input names
     (replaced by numbers) and the list of hidden test units are then lost.
     """
-    target = checked_destination(to, (), asked, stack)
+    target = checked_destination(to, (), asked, stack, job="", transcript=True)
 
     async def body(link: Link) -> Saved:
         job = await reattach.collectable_job(link, output, job_id)

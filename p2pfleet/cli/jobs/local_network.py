@@ -248,7 +248,7 @@ def rescue_results(
         for choice in choices:
             with suppress(P2pfleetError):
                 saved = await submission.save(link, output, run.place, choice)
-                if is_over(found):
+                if is_over(found) and not saved.lacks_table:
                     run.folder.release()
                 return [saved]
         return []

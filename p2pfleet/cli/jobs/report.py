@@ -13,6 +13,7 @@ from p2pfleet.cli.jobs.waiting import verify_command
 from p2pfleet.cli.options import located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest, usage_error
+from p2pfleet.jobs.results.folder import check_writable
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.scratch import scratch_folder
 from p2pfleet.ports.control import Link
@@ -65,6 +66,7 @@ def report(
 
             page = make_page(with_job_node(output, place, body), outputs=False)
     try:
+        file.parent.mkdir(parents=True, exist_ok=True)
         octets = file.write_bytes(page.encode())
     except OSError as error:
         raise _unwritable(file, error.strerror or str(error)) from error
@@ -77,8 +79,7 @@ def report(
 def _check_place(file: Path) -> None:
     if file.suffix.lower() not in (".html", ".htm"):
         raise usage_error(f"{file} does not end in .html.", "Choose a name that does.")
-    if not file.absolute().parent.is_dir():
-        raise _unwritable(file, "there is no such folder")
+    check_writable(file)
 
 
 def _unwritable(file: Path, reason: str) -> P2pfleetError:

@@ -11,12 +11,12 @@ import msgspec
 
 from p2pfleet.cli.jobs.destination import FORMAT_NAMES, checked_destination
 from p2pfleet.cli.jobs.publication import Submission, finish, publish
+from p2pfleet.cli.jobs.saving import check_for_job
 from p2pfleet.cli.jobs.session import check_used
 from p2pfleet.cli.jobs.terms import term_option
 from p2pfleet.cli.options import located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.core.errors import ExitCode
-from p2pfleet.jobs.results.folder import check_results_folder
 from p2pfleet.jobs.submit.keywords import request_from
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from p2pfleet.node.data_dir import DataDir
@@ -67,14 +67,14 @@ def retry(
         changes["max_wrong"] = request_from(
             {w: limits[w] for w in ("max_wrong", "audit")}
         ).max_wrong
-    target = None if to is None else checked_destination(to)
+    target = None if to is None else checked_destination(to, job="", transcript=True)
     check_used(place)
     submission = Submission(output=to)
 
     async def start(link: Link) -> SubmitReply:
         submission.first = _first_job(place.folder, (await JOB.call(link, job=job_id))["id"])
-        if target is not None and target.form is None:
-            check_results_folder(target.path, submission.first)
+        if target is not None:
+            await check_for_job(link, place.folder, submission.first, target)
         return await RETRY.call(link, job=job_id, changes=changes)
 
     found = publish(

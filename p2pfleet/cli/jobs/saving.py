@@ -30,11 +30,12 @@ class Saved:
         job: The job's state.
         retries: The states of its retries, in order.
         units: Number of units in a file; ``None`` for a folder.
-        rows: For a file joined to an input table, its rows and those without a result.
-        evidence: For a file, the evidence beside it, unless that could not be written.
+        rows: The rows of a task or of an input table, and those without a result.
+        evidence: The evidence beside the file or the task's table, unless it could not be written.
         error_file: The failed requests of an OpenAI batch, if there are any.
-        beside: What the task wrote beside the file, such as subtitles.
+        beside: What a task got beside ``path``: its ``table`` and its ``subtitles``.
         noun: What ``rows`` counts.
+        lacks_table: The table could not be written beside a folder, so the job is still needed.
     """
 
     path: Path
@@ -46,6 +47,18 @@ class Saved:
     error_file: Path | None = None
     beside: Mapping[str, Path] = field(default_factory=dict)
     noun: str = "row"
+    lacks_table: bool = False
+
+
+async def check_for_job(link: Link, data_dir: Path, job: str, to: Destination) -> None:
+    """Raise :class:`P2pfleetError` unless ``to`` suits the job with the full id ``job``."""
+    import trio
+
+    from p2pfleet.jobs.results.single_file import JobResults, ThreadLink
+
+    await trio.to_thread.run_sync(
+        JobResults(ThreadLink(link), data_dir, job).check, to.path, to.form
+    )
 
 
 async def save_results(
@@ -56,7 +69,10 @@ async def save_results(
 
     from p2pfleet.jobs.results.single_file import JobResults, ThreadLink
 
-    of_file: tuple[Any, ...] = ()
+    results = JobResults(ThreadLink(link), data_dir, job, lambda text: output.note(f"note: {text}"))
+    scratch, check = partial(scratch_folder, data_dir), trio.from_thread.check_cancelled
+    save = partial(results.save, to.path, to.form, scratch, to.stack, check)
+    units, rows, lacks_table = None, None, False
     with output.while_busy(lambda: f"writing {to.path}"):
         if to.form is None:
             folder, retries = check_results_folder(to.path, job), []
@@ -64,25 +80,26 @@ async def save_results(
             while "retry" in report:
                 report = report["retry"]
                 retries.append(report["job"])
+            try:
+                if await trio.to_thread.run_sync(results.about):
+                    rows = (await trio.to_thread.run_sync(save)).rows
+            except P2pfleetError as error:  # a folder is the way out for outputs that fit no table
+                output.note(f"warning: only the results folder is complete: {error.message}")
+                lacks_table, results.beside = True, {}
         else:
-            here = ThreadLink(link)
-            results = JobResults(here, data_dir, job, lambda text: output.note(f"note: {text}"))
-            scratch, check = partial(scratch_folder, data_dir), trio.from_thread.check_cancelled
-            written = await trio.to_thread.run_sync(
-                results.save, to.path, to.form, scratch, to.stack, check
-            )
+            units, rows = await trio.to_thread.run_sync(save)
             retries = results.views[1:]
-            of_file = *written, results.evidence, results.error_file, results.beside, results.noun
     found = await JOB.call(link, job=job)
     with suppress(P2pfleetError):  # the data then stays on disk, which is no reason to fail
-        for one in filter(is_over, (found, *retries)):
+        for one in () if lacks_table else filter(is_over, (found, *retries)):
             await link.call("fetched", job=one["id"])
-    return Saved(to.path, found, retries, *of_file)
+    files = results.evidence, results.error_file, results.beside
+    return Saved(to.path, found, retries, units, rows, *files, results.noun, lacks_table)
 
 
 def file_fields(saved: Saved | None) -> dict[str, Any]:
     """Return the JSON fields of a file: ``evidence``, and ``rows`` if it has an input table's."""
-    if saved is None or saved.units is None:
+    if saved is None or (saved.units is None and saved.rows is None):
         return {}
     fields: dict[str, Any] = {"evidence": saved.evidence and str(saved.evidence)}
     if saved.rows is not None:
@@ -121,6 +138,8 @@ def saved_lines(saved: Saved, place: DataDir | None) -> list[str]:
     if saved.units is None:
         publisher = saved.job["publisher"] if place is None else None
         lines.append(f"check them: {verify_command(saved.path, place, publisher)}")
+    elif saved.evidence is not None and "table" in saved.beside:
+        lines.append(f"check their table: {verify_command(saved.beside['table'], place)}")
     elif saved.evidence is not None:
         lines[-1] += f" (keep {saved.evidence.name} with it)"
         lines.append(f"check them: {verify_command(saved.path, place)}")

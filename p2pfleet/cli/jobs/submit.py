@@ -36,7 +36,7 @@ from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output
 from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.config.node_file import NODE_FILE
-from p2pfleet.core.errors import ExitCode, usage_error
+from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.jobs.results.folder import check_results_folder, clear_results_folder
 from p2pfleet.jobs.submit.input_files import input_files
 from p2pfleet.jobs.submit.keywords import check_complete, request_from, with_files
@@ -62,12 +62,14 @@ class JobSource:
         reads: Inputs that ``--output`` must not overwrite.
         default_output: Where results go if they must be saved and ``--output`` is missing.
         always_saves: Wait and save the results even without ``--output`` or ``--local``.
+        destination: Interprets and checks ``--output``, given ``reads``.
     """
 
     prepare: Callable[[ExitStack, Path, SubmitRequest, Submission], SubmitRequest]
     reads: Sequence[Path]
     default_output: Path
     always_saves: bool = False
+    destination: Callable[[Path, Sequence[Path]], Destination] = checked_destination
 
 
 @click.command(cls=PublishingCommand, epilog=EXIT_CODES)
@@ -174,7 +176,7 @@ def launch(
     saves = (local or source.always_saves) and not detach
     target = None
     if to is not None or saves:
-        target = checked_destination(to or source.default_output, source.reads)
+        target = source.destination(to or source.default_output, source.reads)
     if not local:
         _check_network(place)
     suggested = source.default_output if source.always_saves else None
@@ -228,6 +230,11 @@ def launch(
                 rescue_results(output, run, submission, target, interrupted)
             raise
         if run is not None:
+            if submission.saved is not None and submission.saved.lacks_table:
+                raise P2pfleetError(
+                    f"{submission.saved.path} has the model's raw outputs, but not your rows.",
+                    "Choose another --output.",
+                )
             run.folder.release()
     return finish(output, found, submission, place)
 

@@ -6,7 +6,7 @@ defaults in the help with theirs.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -15,14 +15,22 @@ import click
 import msgspec
 
 from p2pfleet.cli.jobs.convert import converter, yes_option
-from p2pfleet.cli.jobs.destination import FORMAT_NAMES, unused_path
+from p2pfleet.cli.jobs.destination import (
+    FORMAT_NAMES,
+    Destination,
+    check_beside,
+    check_one_recording,
+    checked_destination,
+    unused_path,
+)
 from p2pfleet.cli.jobs.publication import Submission
 from p2pfleet.cli.jobs.submit import JobSource, launch
 from p2pfleet.cli.jobs.terms import EXIT_CODES, PublishingCommand, job_options, table_options
 from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output
-from p2pfleet.core.errors import usage_error
 from p2pfleet.core.model.job import WINDOW_MAX_MS, WINDOW_MIN_MS
+from p2pfleet.jobs.results.folder import SUBTITLES
+from p2pfleet.jobs.submit.input_files import check_exists
 from p2pfleet.jobs.submit.request import SubmitRequest, refused_by_strict
 from p2pfleet.node.data_dir import DataDir, make_folder
 from p2pfleet.node.scratch import scratch_folder
@@ -32,8 +40,6 @@ _EPILOG = (
     "code stays 0 unless --strict is given. The job options of 'p2pfleet submit --help', such as "
     f"--quorum, --private and --deadline, also work here.\n\n{EXIT_CODES}"
 )
-# With one of these, --output surely does not mean a results folder.
-_OTHER_FORMATS = (".arrow", ".feather", ".h5", ".json", ".npy", ".pkl", ".txt", ".xls", ".xlsx")
 
 column_option = click.option(
     "--column", metavar="NAME", help="The table's column to read, if there is a choice."
@@ -119,15 +125,20 @@ def _run(
     options: dict[str, Any],
 ) -> int:
     """Publish a task with its ``own`` options and the ``options`` of the job."""
-    to, sheet, yes = options["to"], options.pop("sheet"), options.pop("yes")
+    sheet, yes = options.pop("sheet"), options.pop("yes")
     verbose, precision = options.pop("verbose"), options.pop("precision", None)
     header = options.pop("header")
-    if to is not None and to.suffix.lower() in _OTHER_FORMATS and not to.is_dir():
-        raise usage_error(
-            f"results cannot be written as {to.suffix}.",
-            f"Name a {FORMAT_NAMES} file, or a folder.",
-        )
     inputs = tuple(path.expanduser() for path in inputs)
+    items = inputs[0] if len(inputs) == 1 else list(inputs)
+    for path in inputs:
+        check_exists(path)
+
+    def destination(to: Path, reads: Sequence[Path]) -> Destination:
+        target = checked_destination(to, reads, transcript="subtitles" in own)
+        check_beside(target, reads, bool(own.get("subtitles")))
+        if target.form in SUBTITLES:
+            check_one_recording(target, items, own["column"], sheet, header)
+        return target
 
     def prepare(
         held: ExitStack, data_dir: Path, request: SubmitRequest, submission: Submission
@@ -147,7 +158,6 @@ def _run(
             read = rows
 
         output.note(f"loading the model {model}")
-        items = inputs[0] if len(inputs) == 1 else list(inputs)
         source = TaskSource(model, items, sheet, yes, precision, header)
         with output.while_busy(lambda: f"preparing: {read:,} rows read" if read else ""):
             parts = start_task(
@@ -171,5 +181,5 @@ def _run(
 
     stem = inputs[0].absolute().stem if len(inputs) == 1 else ""
     unused = unused_path(f"{stem}-{default.stem}", default.suffix)
-    source = JobSource(prepare, inputs, unused, always_saves=True)
+    source = JobSource(prepare, inputs, unused, always_saves=True, destination=destination)
     return launch(output, place, source, **options)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import secrets
 import shutil
 from contextlib import suppress
 from pathlib import Path
@@ -12,6 +13,17 @@ from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.extras import require
 
 FORMATS = ("npz", "safetensors", "parquet", "csv", "tsv", "jsonl")
+FORMAT_NAMES = f"{', '.join(f'.{form}' for form in FORMATS[:-1])} or .{FORMATS[-1]}"
+SUBTITLES = ("srt", "vtt")
+OTHER_FORMATS = (
+    "7z", "arrow", "ass", "avro", "bin", "bz2", "dat", "db", "doc", "docx", "dta", "duckdb",
+    "evidence", "feather", "gz", "h5", "hdf", "hdf5", "htm", "html", "ipc", "jpeg", "jpg", "json",
+    "log", "lrc", "lz4", "mat", "md", "mp3", "mp4", "nc", "npy", "ods", "odt", "onnx", "orc", "pdf",
+    "pickle", "pkl", "png", "pq", "pt", "pth", "rar", "rdata", "rds", "rtf", "sav", "sbv", "sql",
+    "sqlite", "sqlite3", "ssa", "tab", "tar", "tgz", "toml", "ttml", "txt", "wav", "xls", "xlsb",
+    "xlsm", "xlsx", "xml", "xz", "yaml", "yml", "zarr", "zip", "zst",
+)  # fmt: skip
+"""Suffixes of formats that are not written. Such a name surely does not mean a results folder."""
 MAX_REPORT_BYTES = 256 * 2**20
 EVIDENCE_SUFFIX = ".evidence"
 
@@ -28,12 +40,32 @@ def evidence_path(file: Path) -> Path:
     return file.with_name(file.name + EVIDENCE_SUFFIX)
 
 
-def destination(to: str | os.PathLike[str], asked: str | None) -> tuple[Path, str | None]:
-    """Interpret the name of a results file or folder.
+def table_path(output: Path, form: str) -> Path:
+    """Return where a task's table is saved if ``output`` is a results folder or subtitles.
+
+    It is not inside the folder, which is signed and can be shared without the input's columns.
+    """
+    return _beside(output, f".table.{form}")
+
+
+def subtitles_path(output: Path, form: str | None) -> Path:
+    """Return the folder for the subtitles that accompany ``output``, which has that format."""
+    return _beside(output if form is None else output.with_suffix(""), "-subtitles")
+
+
+def _beside(path: Path, ending: str) -> Path:
+    return Path(f"{path.resolve() if path.name in ('', '..') else path}{ending}")
+
+
+def destination(
+    to: str | os.PathLike[str], asked: str | None, transcript: bool = False
+) -> tuple[Path, str | None]:
+    """Interpret the name of a results file or folder, and check that it can be written.
 
     Args:
         to: A file or a folder.
         asked: The file's format; ``None`` takes it from the name.
+        transcript: The results may be a transcript, so a name can ask for subtitles.
 
     Returns:
         The absolute path and the format, which is ``None`` for a results folder.
@@ -42,36 +74,73 @@ def destination(to: str | os.PathLike[str], asked: str | None) -> tuple[Path, st
         P2pfleetError: Such a file cannot be written.
     """
     path = Path(to).expanduser().absolute()
-    form = asked or (None if path.is_dir() else format_of(path))
+    suffix = "" if asked or os.path.isdir(path) else path.suffix.lower().removeprefix(".")
+    if suffix in SUBTITLES and transcript:
+        check_writable(path)
+        return path, suffix
+    if suffix in (*OTHER_FORMATS, *SUBTITLES):
+        raise unsupported_format(path, suffix)
+    form = asked or (format_of(path) if suffix else None)
     if form is None:
+        check_writable(path, folder=True)
         return path, None
     if form not in FORMATS:
         raise usage_error(
             f"unknown results format {form!r}.", f"Choose one of {', '.join(FORMATS)}."
         )
-    if path.is_dir():
-        raise usage_error(f"{path} is a folder.", f"Name a file, as in results.{form}.")
     if form not in ("npz", "safetensors"):
         require("pyarrow", f"writing {path.name}")
-    if not path.parent.is_dir():
-        raise usage_error(f"the folder {path.parent} does not exist.", "Create it first.")
-    if not os.access(path.parent, os.W_OK | os.X_OK):
-        raise usage_error(f"{path} cannot be written: permission denied.", "Choose another folder.")
+    check_writable(path)
+    check_writable(evidence_path(path))
     return path, form
 
 
-def check_results_folder(folder: Path, job: str | None = None) -> Path:
-    """Create ``folder`` if it is missing, and return its absolute path.
+def unsupported_format(path: Path, suffix: str) -> P2pfleetError:
+    """Return the error for a file name whose format these results do not have."""
+    why = ": only the command transcribe gives subtitles" if suffix in SUBTITLES else ""
+    return usage_error(
+        f"{path.name}: these results cannot be written as .{suffix}{why}.",
+        f"Name a {FORMAT_NAMES} file, or a folder.",
+    )
 
-    It must be empty, or hold earlier results of the job whose full id is ``job``: outputs of two
+
+def check_writable(path: Path, folder: bool = False) -> None:
+    """Raise :class:`P2pfleetError` unless a file or a ``folder`` can be written at ``path``.
+
+    Folders above it may be missing. Whoever writes it creates them.
+    """
+    path = path.absolute()
+    try:
+        if not folder and path.exists() and not path.is_file():
+            raise OSError("it is a folder" if path.is_dir() else "it is not a regular file")
+        places = (path, *path.parents) if folder else tuple(path.parents)
+        nearest = next(filter(os.path.lexists, places), places[-1])
+        if not nearest.is_dir():
+            raise OSError(f"{nearest} is not a folder")
+        for name in path.relative_to(nearest).parts:
+            with suppress(FileNotFoundError):
+                (nearest / name).lstat()  # fails for a name that is too long
+        # Permissions do not tell what a network share or a special file system accepts.
+        probe = nearest / f".p2pfleet-{secrets.token_hex(8)}"
+        probe.touch(exist_ok=False)
+        probe.unlink()
+    except OSError as error:
+        raise usage_error(
+            f"{path} cannot be written: {error.strerror or error}.", "Choose another path."
+        ) from error
+
+
+def check_results_folder(folder: Path, job: str | None = None, create: bool = True) -> Path:
+    """Return the absolute path of ``folder``, and ``create`` it if it is missing.
+
+    It must be empty, or hold earlier results of a job whose id starts with ``job``: outputs of two
     jobs in one folder would prove nothing. Raises :class:`P2pfleetError`.
     """
     folder = folder.expanduser().absolute()
     try:
-        folder.mkdir(parents=True, exist_ok=True)
-        names = sorted(entry.name for entry in folder.iterdir())
-        if not os.access(folder, os.W_OK | os.X_OK):
-            raise PermissionError("permission denied")
+        if create:
+            folder.mkdir(parents=True, exist_ok=True)
+        names = sorted(os.listdir(folder)) if folder.exists() else []
     except OSError as error:
         raise usage_error(
             f"results cannot be written to {folder}: {error.strerror or error}.",
@@ -111,6 +180,6 @@ def _holds_nothing_else(folder: Path, names: list[str], job: str) -> bool:
     try:
         if report.stat().st_size > MAX_REPORT_BYTES:
             return False
-        return bool(json.loads(report.read_bytes())["job"]["id"] == job)
+        return str(json.loads(report.read_bytes())["job"]["id"]).startswith(job)
     except (OSError, ValueError, KeyError, TypeError, RecursionError):
         return False

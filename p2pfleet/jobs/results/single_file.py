@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
-from dataclasses import replace
 from functools import partial
 from itertools import accumulate
 from pathlib import Path
@@ -16,17 +15,29 @@ import trio
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.adapters.inputs.row_index import TaskResults, read_row_index, row_index_path
 from p2pfleet.adapters.outputs.joined import Written, joined_table, write_joined
-from p2pfleet.adapters.outputs.result_rows import JobInputs
+from p2pfleet.adapters.outputs.result_rows import JobInputs, Join
 from p2pfleet.adapters.outputs.row_digests import Columns, FileDigests, digest_file
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.jobs.results.answers import AnswerStream, JobNote, Value
 from p2pfleet.jobs.results.failures import failure_text, name_of
 from p2pfleet.jobs.results.file_evidence import SignedFile, write_evidence
-from p2pfleet.jobs.results.folder import evidence_path
+from p2pfleet.jobs.results.folder import (
+    FORMATS,
+    SUBTITLES,
+    check_results_folder,
+    check_writable,
+    destination,
+    evidence_path,
+    subtitles_path,
+    table_path,
+    unsupported_format,
+)
 from p2pfleet.jobs.results.outcomes import CHANGES
+from p2pfleet.jobs.results.row_text import counted
 from p2pfleet.jobs.results.writer import evicted
 from p2pfleet.jobs.tasks import task_results
 from p2pfleet.jobs.tasks.openai_batch import write_error_file
+from p2pfleet.jobs.tasks.sound.windows import Place
 from p2pfleet.ports.control import BlockingLink, Link
 from p2pfleet.runtime.replies.jobs import SCAN, JobView
 
@@ -52,6 +63,11 @@ def task_of(index: Path) -> TaskResults | None:
     """Return how the task that a row index names makes its columns, if it names one."""
     about = next((rows.task for rows in read_row_index(index)), None)
     return None if about is None else task_results(about)
+
+
+def _table_format(about: Mapping[str, Any]) -> str:
+    task = task_results(about)
+    return "jsonl" if task.json_lines else task.table_format
 
 
 class JobResults:
@@ -93,19 +109,54 @@ class JobResults:
         self._reasons: dict[int, str] = {}
         self._rejected: dict[int, str] = {}
 
+    def about(self) -> Mapping[str, Any] | None:
+        """Return the description of the job's task, if this data folder has one."""
+        index = row_index_path(self._data_dir, self._job)
+        if not index.is_file() or JobNote.read(self._data_dir, self._job).retry_of is not None:
+            return None
+        return next((rows.task for rows in read_row_index(index)), None)
+
+    def check(self, path: Path, form: str | None) -> None:
+        """Raise :class:`P2pfleetError` unless the results can go to ``path``, and beside it."""
+        about = self.about() or {}
+        if form is None:
+            check_results_folder(path, self._job, create=False)
+        elif form in SUBTITLES:
+            if "subtitles" not in about:
+                raise unsupported_format(path, form)
+            if any(
+                Place.of(rows.data[-1].as_py()).recording for rows in self._inputs().indexed_rows()
+            ):
+                raise usage_error(
+                    f"{path.name} can hold the subtitles of one recording, but there are several.",
+                    "Name a table, such as transcripts.csv. If the job was started with "
+                    "--subtitles, each recording gets its file beside that.",
+                )
+        if about and form not in FORMATS:
+            destination(table_path(path, _table_format(about)), None)
+        if about.get("subtitles"):
+            check_writable(subtitles_path(path, form), folder=True)
+
     def save(
         self,
         path: Path,
-        form: str,
+        form: str | None,
         scratch: Callable[[], AbstractContextManager[Path]],
         stack: bool = False,
         check: Callable[[], None] = lambda: None,
     ) -> Written:
         """Write one file like :meth:`write`, and the publisher's signed evidence beside it.
 
+        If ``path`` is a results folder or subtitles, that file is the task's table beside it.
         ``scratch`` gives an empty folder that the node can write to, which is in its data folder.
         If only the evidence cannot be written, a note says so and the results are kept.
         """
+        self.check(path, form)
+        about = self.about() or {}
+        subtitles = partial(self._write_subtitles, path, form, about.get("subtitles"))
+        if form is None or form in SUBTITLES:
+            form = _table_format(about)
+            path = self.beside["table"] = table_path(path, form)
         hashed: list[tuple[Columns, FileDigests]] = []
         evidence, faults = evidence_path(path), list[str]()
 
@@ -117,7 +168,7 @@ class JobResults:
             with suppress(OSError):  # it is of the file that is about to be replaced
                 evidence.unlink()
 
-        written = self.write(path, form, stack, check, inspect, self.beside)
+        written = self.write(path, form, stack, check, inspect, subtitles)
         if self._is_batch and form == "jsonl":
             self.error_file = write_error_file(path, self._note)
         for columns, found in hashed:
@@ -145,11 +196,11 @@ class JobResults:
         stack: bool = False,
         check: Callable[[], None] = lambda: None,
         inspect: Callable[[Path, Columns], None] = lambda file, columns: None,
-        beside: dict[str, Path] | None = None,
+        then: Callable[[Join], None] = lambda join: None,
     ) -> Written:
         """Write one file in input order; see :func:`write_joined`."""
-        inputs, outputs = replace(self._inputs(), beside=beside), self._outputs()
-        written = write_joined(path, form, outputs, stack, inputs, self._note, check, inspect)
+        inputs, outputs = self._inputs(), self._outputs()
+        written = write_joined(path, form, outputs, stack, inputs, self._note, check, inspect, then)
         self._tell_rejected()
         return written
 
@@ -159,6 +210,22 @@ class JobResults:
         table = joined_table(self._data_dir, self._outputs(), inputs, self._note)
         self._tell_rejected()
         return table
+
+    def _write_subtitles(self, path: Path, form: str | None, each: str | None, join: Join) -> None:
+        """Write ``path`` if it names subtitles, and a file of the format ``each`` per recording."""
+        if join.task is None or (write := join.task.write_subtitles) is None:
+            return
+        omitted = 0
+        if form in SUBTITLES:
+            omitted = write(form, path, (rows.values for rows in join.batches()), True)
+        if each:
+            folder = self.beside["subtitles"] = subtitles_path(path, form)
+            omitted = write(each, folder, (rows.values for rows in join.batches()), False)
+        if omitted:
+            self._note(
+                f"The subtitles leave out {counted(omitted, 'segment')} with a flag or an error; "
+                f"see {self.beside.get('table', path)}"
+            )
 
     def _inputs(self) -> JobInputs:
         self.views = [SCAN.call_sync(self._link, job=self._job)]

@@ -37,6 +37,18 @@ def input_files(given: Iterable[Path]) -> list[Path]:
     return files
 
 
+def check_exists(given: str | os.PathLike[str]) -> None:
+    """Raise :class:`P2pfleetError` unless a task's input exists, or is a pattern that matches."""
+    name = os.path.expanduser(given)
+    matches = () if "\0" in name else glob.iglob(name, recursive=True)
+    if not os.path.exists(name) and not any(map(os.path.isfile, matches)):
+        raise usage_error(
+            f"the input {name[:200]!r} does not exist.",
+            "Name a table, a folder or a file."
+            + (" To pass one text, put it in a list." if isinstance(given, str) else ""),
+        )
+
+
 def check_file(path: Path, what: str) -> None:
     """Raise :class:`P2pfleetError` unless ``path``, which is ``what``, is a file with something in
     it that we may read."""

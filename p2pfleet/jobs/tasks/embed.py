@@ -90,8 +90,10 @@ class Embed(EmbedOptions, Task):
     def results(about: Mapping[str, Any]) -> TaskResults:
         """Give the column ``embedding``."""
         if "rate" in about:
-            return TaskResults(OUTPUT, partial(vectors, about, OUTPUT), about["width"], splits=True)
-        return with_responses(TaskResults(OUTPUT, lambda found: {OUTPUT: found}), about)
+            columns = partial(vectors, about, OUTPUT)
+            return TaskResults(OUTPUT, columns, about["width"], splits=True, table_format="parquet")
+        results = TaskResults(OUTPUT, lambda found: {OUTPUT: found}, table_format="parquet")
+        return with_responses(results, about)
 
 
 def _embed_sound(graph: Graph, job: JobBuilder, task: Embed) -> None:

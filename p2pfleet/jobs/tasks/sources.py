@@ -19,6 +19,7 @@ from p2pfleet.adapters.inputs.row_index import printable
 from p2pfleet.adapters.inputs.tables import Table, is_table, open_table
 from p2pfleet.adapters.inputs.tables.opening import check_no_table
 from p2pfleet.core.errors import option, usage_error
+from p2pfleet.jobs.submit.input_files import check_exists
 from p2pfleet.jobs.tasks.medium import TEXTS, Medium
 
 if TYPE_CHECKING:
@@ -142,16 +143,9 @@ def check_item_file(path: Path, limit: int) -> None:
 
 
 def _existing(given: str | os.PathLike[str]) -> Path | list[Path]:
+    check_exists(given)
     name = os.path.expanduser(given)
-    if os.path.exists(name):
-        return Path(name)
-    if matches := _matches(name):
-        return matches
-    raise usage_error(
-        f"the input {name[:200]!r} does not exist.",
-        "Name a table, a folder or a file."
-        + (" To pass one text, put it in a list." if isinstance(given, str) else ""),
-    )
+    return Path(name) if os.path.exists(name) else _matches(name)
 
 
 def _matches(pattern: str) -> list[Path]:

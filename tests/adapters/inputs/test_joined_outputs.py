@@ -149,5 +149,6 @@ def test_rows_may_be_empty(tmp_path: Path, form: str) -> None:
 
 
 def test_a_place_that_cannot_be_written_is_told(tmp_path: Path) -> None:
-    with pytest.raises(P2pfleetError, match="cannot be written: No such file"):
+    (tmp_path / "gone").touch()
+    with pytest.raises(P2pfleetError, match="cannot be written: File exists"):
         write(tmp_path / "gone" / "out.npz", {0: {"y": np.zeros(1)}})

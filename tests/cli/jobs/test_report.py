@@ -79,7 +79,7 @@ def test_a_changed_page_fails_and_one_of_another_version_says_what_was_not_check
         (("--html", "a.html"), "one job"),
         ((JOB, "--results", "results", "--html", "a.html"), "one job"),
         (("--results", "results", "--html", "a.pdf"), "does not end in .html"),
-        (("--results", "results", "--html", "none/a.html"), "there is no such folder"),
+        (("--results", "results", "--html", "a" * 300 + "/a.html"), "cannot be written"),
         (("--results", "nothing", "--html", "a.html"), "not a results folder"),
     ],
 )

@@ -80,9 +80,9 @@ def test_a_name_says_whether_it_is_a_file(tmp_path: Path) -> None:
     (tmp_path / "old.npz").mkdir()
     for name, asked, form in (
         ("a.npz", None, "npz"), ("a.SafeTensors", None, "safetensors"), ("a", None, None),
-        ("a.txt", None, None), ("a", "parquet", "parquet"), ("old.npz", None, None),
+        ("a.v2", None, None), ("a", "parquet", "parquet"), ("old.npz", None, None),
     ):  # fmt: skip
         assert destination(tmp_path / name, asked) == (tmp_path / name, form)
-    for name, asked in (("old.npz", "npz"), ("gone/a.npz", None), ("a", "xlsx")):
+    for name, asked in (("old.npz", "npz"), ("a.txt", None), ("a.srt", None), ("a", "xlsx")):
         with pytest.raises(P2pfleetError):
             destination(tmp_path / name, asked)

@@ -65,7 +65,14 @@ def prepared(home: Path, monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...
         (("--output", "texts.csv"), "would overwrite an input"),
         (("--output", "link.csv"), "would overwrite an input"),
         (("*.tsv", "--output", "more.tsv"), "would overwrite an input"),
-        (("--output", "missing/out.csv"), "does not exist"),
+        (("--output", "texts.csv/new/out.csv"), "texts.csv is not a folder"),
+        (("--output", f"new/{'a' * 250}.csv"), ".csv.evidence cannot be written"),
+        (("--output", "taken.csv"), "taken.csv.evidence cannot be written"),
+        (("--output", "taken"), "taken.table.parquet cannot be written"),
+        (("--output", "out.csv.gz"), "cannot be written as .gz"),
+        (("--output", "out.SRT"), "cannot be written as .srt"),
+        (("--output", ".", "--dry-run"), "not empty"),
+        (("missing.txt",), "'missing.txt' does not exist"),
         (("--output", "out.xlsx"), "cannot be written as .xlsx"),
         (("--output", "."), "not empty"),
         (("--quorum", "3", "--confidence", "0.9"), "cannot be combined"),
@@ -79,11 +86,34 @@ def test_mistakes_are_refused_before_any_work(
     invoke: Invoke, node: FakeNode, prepared: list[Any], arguments: tuple[str, ...], said: str
 ) -> None:
     Path("link.csv").symlink_to("texts.csv")
+    Path("taken.csv.evidence").mkdir()
+    Path("taken.table.parquet").mkdir()
     Path("more.tsv").write_text("text\nb\n")
     result = invoke("embed", "hf:a/b", "texts.csv", *arguments)
     assert result.exit_code == ExitCode.USAGE
     assert said in result.stderr
     assert (prepared, node.requests) == ([], [])
+
+
+@pytest.mark.parametrize(
+    ("arguments", "said"),
+    [
+        (("talks", "--output", "t.srt"), "use --subtitles srt"),
+        (("talks/*.wav", "--output", "t.vtt"), "use --subtitles vtt"),
+        (("talks.csv", "--output", "t.srt"), "there are several"),
+        (("talks", "--output", "t.csv", "--subtitles", "srt"), "t-subtitles is not a folder"),
+    ],
+)
+def test_subtitles_without_a_place_are_refused_before_any_work(
+    invoke: Invoke, node: FakeNode, prepared: list[Any], arguments: tuple[str, ...], said: str
+) -> None:
+    Path("talks").mkdir()
+    for name in ("talks/a.wav", "talks/b.wav", "t-subtitles"):
+        Path(name).touch()
+    Path("talks.csv").write_text("path\ntalks/a.wav\ntalks/b.wav\n")
+    result = invoke("transcribe", "hf:a/b", *arguments)
+    assert (result.exit_code, prepared, node.requests) == (ExitCode.USAGE, [], [])
+    assert said in result.stderr
 
 
 @pytest.mark.parametrize("name", ["embed", "classify", "submit"])
@@ -154,7 +184,9 @@ def test_the_help_repeats_the_choices_and_defaults_of_the_tasks(invoke: Invoke) 
 def test_a_dry_run_publishes_and_writes_nothing(
     invoke: Invoke, node: FakeNode, prepared: list[Any]
 ) -> None:
-    options = ("--top", 3, "--output", "out", "--dry-run", "--json")
+    Path("a.jpg").touch()
+    Path("b.jpg").touch()
+    options = ("--top", 3, "--output", "out/labels.csv", "--dry-run", "--json")
     assert document(invoke("classify", "m", "a.jpg", "b.jpg", *options)) == ESTIMATE
     assert prepared == [(Classify(top=3), "m", [Path("a.jpg"), Path("b.jpg")])]
     assert node.of("submit") == []
@@ -271,6 +303,20 @@ def test_local_results_survive_a_file_that_cannot_be_written(
     assert Path("y-results/report.json").exists()
     assert "y-results" in result.stderr
     assert "p2pfleet job" not in result.stderr
+
+
+def test_a_local_task_is_kept_if_its_folder_gets_no_table(
+    invoke: Invoke, local: FakeApp, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_: object) -> None:
+        raise P2pfleetError("the disk is full.")
+
+    monkeypatch.setattr(JobResults, "about", refuse)
+    result = invoke("submit", "model.onnx", "in.npz", "--local", "--output", "out")
+    assert result.exit_code == ExitCode.FAILED
+    assert "the disk is full" in result.stderr
+    assert Path("out/report.json").exists()
+    assert local.configs[0].data_dir.exists()
 
 
 def test_an_interrupted_local_job_keeps_its_nodes_for_the_same_command(

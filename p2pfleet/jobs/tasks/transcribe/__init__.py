@@ -8,7 +8,6 @@ rows, and ``subtitles`` into files.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -92,12 +91,8 @@ class Transcribe(TranscribeOptions, Task):
 
     @staticmethod
     def results(about: Mapping[str, Any]) -> TaskResults:
-        """Give a row for each segment, and subtitles in a folder that is named after the file."""
-
-        def beside(file: Path, batches: Any) -> dict[str, Path]:
-            folder = file.with_name(f"{file.stem}-subtitles")
-            write_subtitles(about["subtitles"], folder, batches)
-            return {"subtitles": folder}
-
-        columns, more = SegmentDecoder(about).columns, beside if about["subtitles"] else None
-        return TaskResults(TIED_CHOICES, columns, second="scores", splits=True, beside=more)
+        """Give a row for each segment."""
+        columns = SegmentDecoder(about).columns
+        return TaskResults(
+            TIED_CHOICES, columns, second="scores", splits=True, write_subtitles=write_subtitles
+        )

@@ -20,25 +20,32 @@ LINE, LINES = 42, 2
 _RESERVED = re.compile(r"(?i)^(?=(con|prn|aux|nul|com\d|lpt\d)(\.|$))|[\x00-\x1f<>:\"|?*]")
 
 
-def write_subtitles(form: str, folder: Path, batches: Iterable[ResultColumns]) -> None:
-    """Write the segments that have a text into ``folder``. Raises :class:`OSError`."""
+def write_subtitles(
+    form: str, to: Path, batches: Iterable[ResultColumns], single: bool = False
+) -> int:
+    """Write the segments that have a text, and count the others. Raises :class:`OSError`.
+
+    ``to`` is a folder for the recordings that have any text, or the file of a ``single`` recording.
+    """
+    names = RECORDING, NAME, START, END, "text"
     rows: Iterator[tuple[Any, ...]] = (
-        row
-        for batch in batches
-        for row in zip(
-            *(batch[name] for name in (RECORDING, NAME, START, END, "text")), strict=True
-        )
-        if row[-1]
+        row for batch in batches for row in zip(*(batch[name] for name in names), strict=True)
     )
-    used: set[str] = set()
-    folder.mkdir(exist_ok=True)
-    for (number, name), segments in groupby(rows, lambda row: row[:2]):
-        cues = (cue for *_, start, end, text in segments for cue in _cues(start, end, text))
+    used, omitted = set[str](), 0
+    if not single:
+        to.mkdir(parents=True, exist_ok=True)
+    for (number, name), group in groupby(rows, lambda row: row[:2]):
+        segments = [row[2:] for row in group]
+        omitted += sum(not text for *_, text in segments)
+        cues = (cue for start, end, text in segments if text for cue in _cues(start, end, text))
         blocks = [_block(form, count, *cue) for count, cue in enumerate(cues, 1)]
-        path = folder / _file_name(name, number, form, used)
+        if not blocks and not single:
+            continue
+        path = to if single else to / _file_name(name, number, form, used)
         path.parent.mkdir(parents=True, exist_ok=True)
         with replacing(path) as part:
             part.write_bytes((("WEBVTT\n\n" if form == "vtt" else "") + "".join(blocks)).encode())
+    return omitted
 
 
 def _file_name(name: str, number: int, form: str, used: set[str]) -> str:
