@@ -37,7 +37,7 @@ from p2pfleet.jobs.results.row_text import counted
 from p2pfleet.jobs.results.writer import evicted
 from p2pfleet.jobs.tasks import task_results
 from p2pfleet.jobs.tasks.openai_batch import write_error_file
-from p2pfleet.jobs.tasks.sound.windows import Place
+from p2pfleet.jobs.tasks.sound.windows import WindowSpan
 from p2pfleet.ports.control import BlockingLink, Link
 from p2pfleet.runtime.replies.jobs import SCAN, JobView
 
@@ -125,7 +125,8 @@ class JobResults:
             if "subtitles" not in about:
                 raise unsupported_format(path, form)
             if any(
-                Place.of(rows.data[-1].as_py()).recording for rows in self._inputs().indexed_rows()
+                WindowSpan.of(rows.data[-1].as_py()).recording
+                for rows in self._inputs().indexed_rows()
             ):
                 raise usage_error(
                     f"{path.name} can hold the subtitles of one recording, but there are several.",
