@@ -12,10 +12,9 @@ from __future__ import annotations
 
 import math
 import os
-import warnings
 import weakref
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence, Sized
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sized
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from functools import partial
@@ -28,28 +27,27 @@ import trio
 
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.api.background import Background, wait_for_all
-from p2pfleet.api.completions import Completion, completions
 from p2pfleet.api.errors import checked_terms, fresh
 from p2pfleet.api.files import Arrays, Model, named
 from p2pfleet.api.fit import TrainStep, Volunteers, step_of
-from p2pfleet.api.job import JobWarning, Progress, TrioJob, UnitResult
+from p2pfleet.api.job import Progress, TrioJob, UnitResult
 from p2pfleet.api.local import local_client
 from p2pfleet.api.pending import MapCall, MapFutures, PendingUnit
-from p2pfleet.api.tasks import Classification, Segment, Status, TaskRows
+from p2pfleet.api.task_methods import (
+    Items,
+    Reader,
+    Result,
+    TaskCall,
+    TaskMethods,
+    warn_caller,
+)
 from p2pfleet.api.terms import Terms
-from p2pfleet.api.trio_client import Items, Job, KnownModel, TrioClient, open_client
+from p2pfleet.api.trio_client import Job, KnownModel, TrioClient, open_client
 from p2pfleet.core.errors import P2pfleetError, for_caller
-from p2pfleet.jobs.convert.precision import Precision
 from p2pfleet.jobs.results.error_bound import ErrorBound, error_bound_of
 from p2pfleet.jobs.submit.keywords import merged
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
-from p2pfleet.jobs.task_request import TaskSource
 from p2pfleet.jobs.tasks import Task
-from p2pfleet.jobs.tasks.classify import Classify
-from p2pfleet.jobs.tasks.embed import Embed
-from p2pfleet.jobs.tasks.generate import Generate
-from p2pfleet.jobs.tasks.rerank import Rerank
-from p2pfleet.jobs.tasks.transcribe import Transcribe
 from p2pfleet.ports.sandbox import ModelSignature
 from p2pfleet.training import ADAM, Fitted, Optimizer, Plan, Round, fit
 
@@ -60,7 +58,7 @@ AHEAD, AHEAD_MAX = 4_096, 32_768
 AHEAD_BYTES = 128 * 2**20
 
 
-class Client:
+class Client(TaskMethods):
     """Run ONNX models on a volunteer network.
 
     All methods are thread-safe and work in a notebook. Leaving a ``with`` block waits for all
@@ -304,8 +302,7 @@ class Client:
         with _in_python():
             client = self._background.resource()
             published = self._background.call(client.publish, job, self._terms)
-        for text in published.warnings:
-            warnings.warn(text, JobWarning, stacklevel=2)
+        warn_caller(published.warnings)
         return PublishedJob(self, published)
 
     def estimate(self, job: Job) -> dict[str, Any]:
@@ -331,398 +328,21 @@ class Client:
 
     # ---- tasks -------------------------------------------------------------------------------
 
-    def embed(
-        self,
-        model: str | os.PathLike[str],
-        texts: Items,
-        *,
-        column: str | None = None,
-        normalize: bool | None = None,
-        max_tokens: int | None = None,
-        pooling: str | None = None,
-        prefix: str = "",
-        prompt_name: str | None = None,
-        chunk: bool = False,
-        fast_decode: bool = False,
-        pixel_range: str | tuple[float, float] | None = None,
-        window: float | None = None,
-        overlap: float = 0,
-        rate: int | None = None,
-        sheet: str | None = None,
-        header: int | str | None = None,
-        install_converter: bool = False,
-        progress: bool | None = None,
-        on_bound: Callable[[ErrorBound], object] | None = None,
-        **terms: Unpack[Terms],
-    ) -> Array:
-        """Compute one embedding per text or picture on the volunteer network.
-
-        After an interruption, the same call continues the same job.
-
-        Args:
-            model: An ONNX file, a model folder, or ``"hf:org/name"``.
-            texts: Strings, a DataFrame or Arrow table, or the path of a table or of a folder of
-                ``.txt`` files. Texts longer than the model's limit are truncated, with a warning.
-                Other encoders take pictures or sound, as :meth:`classify` does.
-            column: A table's column of texts. The default is the only plausible one.
-            normalize: Scale each vector to unit length. The default follows the model.
-            max_tokens: Truncate texts to this many tokens instead of the model's limit.
-            pooling: ``"mean"``, ``"cls"``, ``"max"`` or ``"last"``. The default follows the model.
-            prefix: Text to put before each text, such as ``"query: "`` for E5 models.
-            prompt_name: The model's prompt to use instead.
-            chunk: Embed each chunk of a long text instead of truncating it.
-            fast_decode: Decode large JPEG files at a reduced size, which changes results slightly.
-            pixel_range: Black and white in pictures of over 8 bits, or ``"each"``.
-            window: For sound, the seconds that the model hears at once; by default the model's.
-            overlap: Seconds that consecutive windows share.
-            rate: The model's sample rate, if it states none.
-            sheet: The sheet of an Excel workbook.
-            header: A table's header line from 1, ``"1-2"`` or ``"none"``.
-            install_converter: Agree to install the converter, to convert or check the model.
-            progress: Show progress on standard error. The default does in terminals and notebooks.
-            on_bound: Called once with the results' :class:`ErrorBound`, before they are returned.
-            **terms: :class:`Terms` that override the client's defaults.
-
-        Returns:
-            A float32 array of shape ``[len(texts), dimensions]``, in input order. A text that is
-            empty or whose unit failed has a row of NaN, and a :class:`JobWarning` is issued.
-            With ``chunk``, a structured array with one record per chunk: its ``embedding`` is that
-            of ``texts[document][start:end]``. Likewise for each window of sound, with its ``file``,
-            and times in seconds.
-
-        Raises:
-            UnitFailed: Volunteers could compute none of the texts.
-            P2pfleetError: The model is no encoder or has no tokenizer, the input cannot be
-                read, or no volunteer joined in time.
-        """
-        with _in_python():
-            task = Embed(
-                column=column,
-                normalize=normalize,
-                max_tokens=max_tokens,
-                pooling=pooling,
-                prefix=prefix,
-                chunk=chunk,
-                fast_decode=fast_decode,
-                prompt_name=prompt_name,
-                pixel_range=pixel_range,
-                window=window,
-                overlap=overlap,
-                rate=rate,
-            )
-            source = TaskSource(model, texts, sheet, install_converter, header=header)
-            return self._run_task(task, source, progress, on_bound, terms).embeddings(chunk)
-
-    def classify(
-        self,
-        model: str | os.PathLike[str],
-        items: Items,
-        *,
-        column: str | None = None,
-        top: int | None = None,
-        max_tokens: int | None = None,
-        labels: str | Sequence[str] | None = None,
-        template: str | None = None,
-        multi_label: bool = False,
-        pair: str | None = None,
-        chunk: bool = False,
-        fast_decode: bool = False,
-        pixel_range: str | tuple[float, float] | None = None,
-        window: float | None = None,
-        overlap: float = 0,
-        rate: int | None = None,
-        min_score: float | None = None,
-        sheet: str | None = None,
-        header: int | str | None = None,
-        install_converter: bool = False,
-        progress: bool | None = None,
-        on_bound: Callable[[ErrorBound], object] | None = None,
-        **terms: Unpack[Terms],
-    ) -> list[Classification]:
-        """Find the most probable labels of each text or picture on the volunteer network.
-
-        After an interruption, the same call continues the same job.
-
-        Args:
-            model: An ONNX file, a model folder, or ``"hf:org/name"``.
-            items: Texts, or pictures as paths, PIL images or arrays ``[height, width, channels]``;
-                a DataFrame or Arrow table; or the path of a table, a folder or a picture. Tuples
-                of two texts are pairs. Recordings are given as for :meth:`transcribe`.
-            column: A table's column of texts or picture paths. The default is the only plausible
-                one.
-            top: Number of labels per item. The default is one, or all that reach ``min_score``.
-            max_tokens: Truncate texts to this many tokens instead of the model's limit.
-            labels: Your own labels, for zero-shot classification with an entailment model. For
-                sound, the names of the model's classes, or a file that has one per line.
-            template: The hypothesis for each label. The default is ``"This example is {}."``.
-            multi_label: Score each of ``labels`` independently of the others.
-            pair: A table's column of second texts, for a model that takes pairs.
-            chunk: Give a result for each chunk of a long text instead of truncating it.
-            fast_decode: Decode large JPEG files at a reduced size, which changes results slightly.
-            pixel_range: Black and white in pictures of over 8 bits, or ``"each"``.
-            window: For sound, the seconds that the model hears at once; by default the model's.
-            overlap: Seconds that consecutive windows share.
-            rate: The model's sample rate, if it states none.
-            min_score: For sound, the lowest score of a detection.
-            sheet: The sheet of an Excel workbook.
-            header: A table's header line from 1, ``"1-2"`` or ``"none"``.
-            install_converter: Agree to install the converter, to convert or check the model.
-            progress: Show progress on standard error. The default does in terminals and notebooks.
-            on_bound: Called once with the results' :class:`ErrorBound`, before they are returned.
-            **terms: :class:`Terms` that override the client's defaults.
-
-        Returns:
-            One :class:`Classification` per item, in input order. An item that cannot be read or
-            whose unit failed has an ``error``, and a :class:`JobWarning` is issued. For sound, one
-            per detection.
-
-        Raises:
-            UnitFailed: Volunteers could compute none of the items.
-            P2pfleetError: The model is no classifier or lacks its configuration, the input cannot
-                be read, or no volunteer joined in time.
-        """
-        with _in_python():
-            task = Classify(
-                column=column,
-                top=top,
-                max_tokens=max_tokens,
-                labels=labels,
-                template=template,
-                multi_label=multi_label,
-                pair=pair,
-                chunk=chunk,
-                fast_decode=fast_decode,
-                pixel_range=pixel_range,
-                window=window,
-                overlap=overlap,
-                rate=rate,
-                min_score=min_score,
-            )
-            source = TaskSource(model, items, sheet, install_converter, header=header)
-            return self._run_task(task, source, progress, on_bound, terms).classifications(chunk)
-
-    def transcribe(
-        self,
-        model: str | os.PathLike[str],
-        recordings: Items,
-        *,
-        column: str | None = None,
-        language: str | None = None,
-        translate: bool = False,
-        subtitles: str | None = None,
-        subtitles_dir: str | os.PathLike[str] = "subtitles",
-        vad: bool = True,
-        sheet: str | None = None,
-        header: int | str | None = None,
-        install_converter: bool = False,
-        progress: bool | None = None,
-        on_bound: Callable[[ErrorBound], object] | None = None,
-        **terms: Unpack[Terms],
-    ) -> list[Segment]:
-        """Write down the speech in each recording with Whisper, on the volunteer network.
-
-        After an interruption, the same call continues the same job.
-
-        Args:
-            model: A model folder, or ``"hf:org/name"``.
-            recordings: Paths of sound files or videos, a DataFrame or Arrow table, or the path of
-                a table, a folder or a file.
-            column: A table's column of paths. The default is the only plausible one.
-            language: Its code or English name. The default detects it in each window.
-            translate: Write English, whatever the language.
-            subtitles: ``"srt"`` or ``"vtt"``, to also write a file for each recording.
-            subtitles_dir: The folder for those.
-            vad: Send only what seems to be speech.
-            sheet: The sheet of an Excel workbook.
-            header: A table's header line from 1, ``"1-2"`` or ``"none"``.
-            install_converter: Agree to install the converter, to convert the model.
-            progress: Show progress on standard error. The default does in terminals and notebooks.
-            on_bound: Called once with the results' :class:`ErrorBound`, before they are returned.
-            **terms: :class:`Terms` that override the client's defaults.
-
-        Returns:
-            Each :class:`Segment`, in input order. A file that is damaged or has no speech gives
-            one with an ``error``, and a :class:`JobWarning` is issued.
-
-        Raises:
-            UnitFailed: Volunteers could compute nothing.
-            P2pfleetError: The model is not Whisper, no recording has speech, or no volunteer
-                joined in time.
-        """
-        with _in_python():
-            task = Transcribe(
-                column=column, language=language, translate=translate, subtitles=subtitles, vad=vad
-            )
-            source = TaskSource(model, recordings, sheet, install_converter, header=header)
-            rows = self._run_task(task, source, progress, on_bound, terms)
-            return rows.segments(subtitles, subtitles_dir)
-
-    def rerank(
-        self,
-        model: str | os.PathLike[str],
-        pairs: Items,
-        *,
-        query: str | None = None,
-        passage: str | None = None,
-        max_tokens: int | None = None,
-        prompt_name: str | None = None,
-        sheet: str | None = None,
-        header: int | str | None = None,
-        install_converter: bool = False,
-        progress: bool | None = None,
-        on_bound: Callable[[ErrorBound], object] | None = None,
-        **terms: Unpack[Terms],
-    ) -> Array:
-        """Score each pair of a query and a passage with a cross-encoder on the volunteer network.
-
-        After an interruption, the same call continues the same job.
-
-        Args:
-            model: An ONNX file, a model folder, or ``"hf:org/name"``.
-            pairs: Tuples ``(query, passage)``, a DataFrame or Arrow table, or the path of a table.
-            query: A table's column of queries.
-            passage: A table's column of passages.
-            max_tokens: Truncate pairs to this many tokens instead of the model's limit.
-            prompt_name: The model's prompt to put before each query.
-            sheet: The sheet of an Excel workbook.
-            header: A table's header line from 1, ``"1-2"`` or ``"none"``.
-            install_converter: Agree to install the converter, to convert or check the model.
-            progress: Show progress on standard error. The default does in terminals and notebooks.
-            on_bound: Called once with the results' :class:`ErrorBound`, before they are returned.
-            **terms: :class:`Terms` that override the client's defaults.
-
-        Returns:
-            A float32 array with one score per pair, in input order, as ``CrossEncoder.predict``
-            gives it. A pair that has an empty text or whose unit failed has NaN, and a
-            :class:`JobWarning` is issued.
-
-        Raises:
-            UnitFailed: Volunteers could compute none of the pairs.
-            P2pfleetError: The model does not give one score per pair, the input cannot be read, or
-                no volunteer joined in time.
-        """
-        with _in_python():
-            task = Rerank(
-                query=query, passage=passage, max_tokens=max_tokens, prompt_name=prompt_name
-            )
-            source = TaskSource(model, pairs, sheet, install_converter, header=header)
-            return self._run_task(task, source, progress, on_bound, terms).vectors()[:, 0]
-
-    def generate(
-        self,
-        model: str | os.PathLike[str],
-        prompts: Items,
-        *,
-        column: str | None = None,
-        max_tokens: int | None = None,
-        temperature: float | None = None,
-        top_p: float | None = None,
-        seed: int = 0,
-        system: str = "",
-        raw: bool = False,
-        stop: str | Sequence[str] = (),
-        n: int | None = None,
-        prompt: str | os.PathLike[str] | None = None,
-        schema: Mapping[str, Any] | str | os.PathLike[str] | type | None = None,
-        choices: Sequence[str] | None = None,
-        think: bool | None = None,
-        hint: bool = True,
-        precision: Precision | None = None,
-        sheet: str | None = None,
-        header: int | str | None = None,
-        install_converter: bool = False,
-        progress: bool | None = None,
-        on_bound: Callable[[ErrorBound], object] | None = None,
-        **terms: Unpack[Terms],
-    ) -> list[Completion]:
-        """Answer each prompt with a language model on the volunteer network.
-
-        After an interruption, the same call continues the same job.
-
-        Args:
-            model: A decoder with a key-value cache and its tokenizer: an ONNX file, a model folder,
-                or ``"hf:org/name"``.
-            prompts: Texts, or lists of messages with ``role`` and ``content``; a DataFrame or Arrow
-                table; or the path of a table, an OpenAI batch file or a folder of text files.
-            column: A table's column of prompts. The default is ``prompt``, ``messages`` or the only
-                plausible one.
-            max_tokens: The longest answer. The default is a batch request's own limit, or 256;
-                2048 with ``think``.
-            temperature: From 0 (greedy) to 10. The default is that of a batch file, or 0.
-            top_p: Sample from the most probable tokens that together have this probability.
-            seed: The seed for sampling.
-            system: A system message for the prompts that have none.
-            raw: Continue each text as it is, without the chat template.
-            stop: End an answer before the first of these strings, which it does not include.
-            n: Answers per prompt. The default is a batch request's own number, or 1.
-            prompt: Makes each prompt from a table's columns or a dict's keys, as in
-                ``"Rate {title}: {text}"``. A ``Path`` names its file.
-            schema: The answers' JSON schema: a dict, a file or a pydantic class.
-            choices: The possible answers.
-            think: Switch thinking on, which gives ``reasoning``, or off.
-            hint: Add the schema or choices to the prompts.
-            precision: Store the weights in fewer bits; the loss is reported.
-            sheet: The sheet of an Excel workbook.
-            header: A table's header line from 1, ``"1-2"`` or ``"none"``.
-            install_converter: Agree to install the converter, to convert or check the model.
-            progress: Show progress on standard error. The default does in terminals and notebooks.
-            on_bound: Called once with the results' :class:`ErrorBound`, before they are returned.
-            **terms: :class:`Terms` that override the client's defaults.
-
-        Returns:
-            One :class:`Completion` per answer, in input order; the ``n`` answers to a prompt are
-            consecutive. If a prompt is empty or too long, or a unit failed, the answer has an
-            ``error``, and a :class:`JobWarning` is issued.
-
-        Raises:
-            UnitFailed: Volunteers could answer none of the prompts.
-            P2pfleetError: The model is no such decoder, the input cannot be read or has an option
-                that is not supported, or no volunteer joined in time.
-        """
-        with _in_python():
-            task = Generate(
-                column=column,
-                max_tokens=max_tokens,
-                temperature=temperature,
-                top_p=top_p,
-                seed=seed,
-                system=system,
-                raw=raw,
-                stop=stop,
-                n=n,
-                prompt=prompt,
-                schema=schema,
-                choices=choices,
-                think=think,
-                hint=hint,
-            )
-            source = TaskSource(model, prompts, sheet, install_converter, precision, header)
-            rows = self._run_task(task, source, progress, on_bound, terms)
-            return completions(rows, schema)
-
     def _run_task(
-        self,
-        task: Task,
-        source: TaskSource,
-        progress: bool | None,
-        on_bound: Callable[[ErrorBound], object] | None,
-        terms: Mapping[str, Any],
-    ) -> TaskRows:
+        self, task: type[Task], items: Items, given: Mapping[str, Any], read: Reader[Result]
+    ) -> Result:
         # Two calls, so that warnings come from the caller's thread, the first ones before the wait.
-        terms, status = merged(self._terms, checked_terms(terms)), Status(progress)
-        client, call = self._background.resource(), self._background.call
-        job, rows, concerns = call(client._publish_task, task, source, terms, status)
-        try:
-            for text in concerns:
-                warnings.warn(text, JobWarning, stacklevel=3)
-            bound, concerns = call(client._finish_task, job, rows, status)
-        finally:
-            rows.close()
-        for text in concerns:
-            warnings.warn(text, JobWarning, stacklevel=3)
-        if on_bound is not None:
-            on_bound(bound)
-        return rows
+        with _in_python():
+            asked = TaskCall(task, items, given, self._terms)
+            client, call = self._background.resource(), self._background.call
+            job, rows, concerns = call(client._publish_task, asked)
+            try:
+                warn_caller(concerns)
+                bound, concerns = call(client._finish_task, job, rows, asked.status)
+            finally:
+                rows.close()
+            asked.report(bound, concerns)
+            return read(rows)
 
     # ---- training ----------------------------------------------------------------------------
 
@@ -806,7 +426,7 @@ class PublishedJob:
     def __init__(self, client: Client, job: TrioJob) -> None:
         self._client = client
         self._job = job
-        self._call = client._background.call
+        self._call = _in_python()(client._background.call)
         self.id = job.id
         self.warnings = job.warnings
         self.notes = job.notes
@@ -817,16 +437,14 @@ class PublishedJob:
 
     def progress(self) -> Progress:
         """Return the job's current :class:`Progress`."""
-        with _in_python():
-            return self._call(self._job.progress)
+        return self._call(self._job.progress)
 
     def error_bound(self) -> ErrorBound:
         """Return the :class:`ErrorBound` of the results that are settled now.
 
         It does not cover results that are only certified, or those of a ``job retry``.
         """
-        with _in_python():
-            return self._call(self._job.error_bound)
+        return self._call(self._job.error_bound)
 
     def results(self, *, final: bool = False) -> Iterator[UnitResult]:
         """Iterate over results as they arrive, until the job ends.
@@ -855,11 +473,7 @@ class PublishedJob:
                 await results.aclose()
 
         try:
-            while True:
-                with _in_python():
-                    group = self._call(following)
-                if group is None:
-                    return
+            while (group := self._call(following)) is not None:
                 yield from group
         finally:
             with suppress(P2pfleetError):
@@ -868,8 +482,7 @@ class PublishedJob:
     @property
     def certificates(self) -> dict[int, dict[str, Any]]:
         """The output digest and vote references of each certified unit, by unit index."""
-        with _in_python():
-            return self._call(self._job.certificates)
+        return self._call(self._job.certificates)
 
     def wait(self, timeout_s: float | None = None) -> Progress:
         """Block until the job ends.
@@ -890,8 +503,7 @@ class PublishedJob:
                 return await self._job.wait()
             raise TimeoutError(f"job {self.id[:12]} has not ended after {timeout_s} s")
 
-        with _in_python():
-            return self._call(waiting)
+        return self._call(waiting)
 
     def save(
         self,
@@ -921,8 +533,7 @@ class PublishedJob:
         Raises:
             P2pfleetError: The destination is unusable, or no volunteer joined in time.
         """
-        with _in_python():
-            return self._call(partial(self._job.save, to, format=format, stack=stack, wait=wait))
+        return self._call(partial(self._job.save, to, format=format, stack=stack, wait=wait))
 
     def table(self, *, wait: bool = True) -> pa.Table:
         """Wait for the job and return its results as an Arrow table.
@@ -936,13 +547,11 @@ class PublishedJob:
         Raises:
             P2pfleetError: No volunteer joined in time, or pyarrow is not installed.
         """
-        with _in_python():
-            return self._call(partial(self._job.table, wait=wait))
+        return self._call(partial(self._job.table, wait=wait))
 
     def cancel(self) -> None:
         """Cancel the job. Certified results are kept."""
-        with _in_python():
-            self._call(self._job.cancel)
+        self._call(self._job.cancel)
 
     def remove(self) -> None:
         """Delete the job's inputs and results from the data folder. Saved copies are kept.
@@ -952,8 +561,7 @@ class PublishedJob:
         Raises:
             P2pfleetError: The job is still active.
         """
-        with _in_python():
-            self._call(self._job.remove)
+        self._call(self._job.remove)
 
 
 @contextmanager

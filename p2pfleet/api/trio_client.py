@@ -6,7 +6,6 @@ async with open_client(network="network.toml") as client:
 
 from __future__ import annotations
 
-import inspect
 import os
 import warnings
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
@@ -20,7 +19,7 @@ from contextlib import (
 from functools import partial
 from itertools import chain, islice
 from pathlib import Path
-from typing import Any, Protocol, TypeVar, Unpack, cast
+from typing import Any, TypeVar, Unpack, cast
 
 import numpy as np
 import trio
@@ -30,30 +29,33 @@ from p2pfleet.adapters.inputs.bundle_file import lent
 from p2pfleet.adapters.inputs.bundles import BundleEncoder
 from p2pfleet.adapters.inputs.tables import is_table, write_table_input
 from p2pfleet.api.batching import SubmitBatcher
-from p2pfleet.api.completions import Completion, completions
 from p2pfleet.api.errors import checked_terms, fresh
 from p2pfleet.api.files import Arrays, Files, Model, named
 from p2pfleet.api.job import JobWarning, TrioJob
 from p2pfleet.api.link import EmbeddedLink, open_link
 from p2pfleet.api.pending import Outputs, PendingUnit
-from p2pfleet.api.tasks import Classification, Segment, Status, TaskRows
+from p2pfleet.api.task_methods import (
+    Items,
+    Reader,
+    Result,
+    Table,
+    TaskCall,
+    TaskMethods,
+    asynchronous,
+    warn_caller,
+)
+from p2pfleet.api.tasks import Status, TaskRows
 from p2pfleet.api.terms import Terms
 from p2pfleet.core.errors import P2pfleetError, for_caller, usage_error
 from p2pfleet.jobs.convert import Converter
-from p2pfleet.jobs.convert.precision import Precision
 from p2pfleet.jobs.convert.preflight import Preflight
 from p2pfleet.jobs.results.error_bound import ErrorBound
 from p2pfleet.jobs.results.row_text import is_plain, plain_bound
 from p2pfleet.jobs.submit.keywords import check_complete, merged, request_from, with_files
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from p2pfleet.jobs.submit.request import Series, SubmitRequest
-from p2pfleet.jobs.task_request import TaskSource, start_task
+from p2pfleet.jobs.task_request import start_task
 from p2pfleet.jobs.tasks import Task
-from p2pfleet.jobs.tasks.classify import Classify
-from p2pfleet.jobs.tasks.embed import Embed
-from p2pfleet.jobs.tasks.generate import Generate
-from p2pfleet.jobs.tasks.rerank import Rerank
-from p2pfleet.jobs.tasks.transcribe import Transcribe
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.control import ControlMethod, Link
 from p2pfleet.ports.sandbox import ModelSignature
@@ -75,14 +77,7 @@ Checked = TypeVar("Checked", bound=Findings)
 AnyPath = str | os.PathLike[str]
 
 
-class Table(Protocol):
-    """A pandas DataFrame or an Arrow table, without a need for either package."""
-
-    def __arrow_c_stream__(self) -> object: ...
-
-
 Inputs = AnyPath | Iterable[AnyPath] | Table | Arrays | Array | Iterable[Arrays] | Iterable[Array]
-Items = AnyPath | Table | Iterable[object]
 
 
 class Job:
@@ -152,7 +147,7 @@ class KnownModel:
     def _warn(self, text: str) -> None:
         if text not in self._warned:
             self._warned.add(text)
-            warnings.warn(text, JobWarning, stacklevel=_callers_level())
+            warn_caller([text])
 
 
 class TrioClient:
@@ -265,224 +260,31 @@ class TrioClient:
 
     # ---- tasks -------------------------------------------------------------------------------
 
-    async def embed(
-        self,
-        model: str | os.PathLike[str],
-        texts: Items,
-        *,
-        column: str | None = None,
-        normalize: bool | None = None,
-        max_tokens: int | None = None,
-        pooling: str | None = None,
-        prefix: str = "",
-        prompt_name: str | None = None,
-        chunk: bool = False,
-        fast_decode: bool = False,
-        pixel_range: str | tuple[float, float] | None = None,
-        window: float | None = None,
-        overlap: float = 0,
-        rate: int | None = None,
-        sheet: str | None = None,
-        header: int | str | None = None,
-        install_converter: bool = False,
-        progress: bool | None = None,
-        on_bound: Callable[[ErrorBound], object] | None = None,
-        **terms: Unpack[Terms],
-    ) -> Array:
-        """Compute one embedding per text or picture, exactly like :meth:`Client.embed`."""
-        task = Embed(
-            column=column,
-            normalize=normalize,
-            max_tokens=max_tokens,
-            pooling=pooling,
-            prefix=prefix,
-            chunk=chunk,
-            fast_decode=fast_decode,
-            prompt_name=prompt_name,
-            pixel_range=pixel_range,
-            window=window,
-            overlap=overlap,
-            rate=rate,
-        )
-        source = TaskSource(model, texts, sheet, install_converter, header=header)
-        return (await self._run_task(task, source, progress, on_bound, terms)).embeddings(chunk)
-
-    async def classify(
-        self,
-        model: str | os.PathLike[str],
-        items: Items,
-        *,
-        column: str | None = None,
-        top: int | None = None,
-        max_tokens: int | None = None,
-        labels: str | Sequence[str] | None = None,
-        template: str | None = None,
-        multi_label: bool = False,
-        pair: str | None = None,
-        chunk: bool = False,
-        fast_decode: bool = False,
-        pixel_range: str | tuple[float, float] | None = None,
-        window: float | None = None,
-        overlap: float = 0,
-        rate: int | None = None,
-        min_score: float | None = None,
-        sheet: str | None = None,
-        header: int | str | None = None,
-        install_converter: bool = False,
-        progress: bool | None = None,
-        on_bound: Callable[[ErrorBound], object] | None = None,
-        **terms: Unpack[Terms],
-    ) -> list[Classification]:
-        """Find the labels of each text or picture, exactly like :meth:`Client.classify`."""
-        task = Classify(
-            column=column,
-            top=top,
-            max_tokens=max_tokens,
-            labels=labels,
-            template=template,
-            multi_label=multi_label,
-            pair=pair,
-            chunk=chunk,
-            fast_decode=fast_decode,
-            pixel_range=pixel_range,
-            window=window,
-            overlap=overlap,
-            rate=rate,
-            min_score=min_score,
-        )
-        source = TaskSource(model, items, sheet, install_converter, header=header)
-        return (await self._run_task(task, source, progress, on_bound, terms)).classifications(
-            chunk
-        )
-
-    async def transcribe(
-        self,
-        model: str | os.PathLike[str],
-        recordings: Items,
-        *,
-        column: str | None = None,
-        language: str | None = None,
-        translate: bool = False,
-        subtitles: str | None = None,
-        subtitles_dir: str | os.PathLike[str] = "subtitles",
-        vad: bool = True,
-        sheet: str | None = None,
-        header: int | str | None = None,
-        install_converter: bool = False,
-        progress: bool | None = None,
-        on_bound: Callable[[ErrorBound], object] | None = None,
-        **terms: Unpack[Terms],
-    ) -> list[Segment]:
-        """Write down the speech in each recording, exactly like :meth:`Client.transcribe`."""
-        task = Transcribe(
-            column=column, language=language, translate=translate, subtitles=subtitles, vad=vad
-        )
-        source = TaskSource(model, recordings, sheet, install_converter, header=header)
-        rows = await self._run_task(task, source, progress, on_bound, terms)
-        return await trio.to_thread.run_sync(rows.segments, subtitles, subtitles_dir)
-
-    async def rerank(
-        self,
-        model: str | os.PathLike[str],
-        pairs: Items,
-        *,
-        query: str | None = None,
-        passage: str | None = None,
-        max_tokens: int | None = None,
-        prompt_name: str | None = None,
-        sheet: str | None = None,
-        header: int | str | None = None,
-        install_converter: bool = False,
-        progress: bool | None = None,
-        on_bound: Callable[[ErrorBound], object] | None = None,
-        **terms: Unpack[Terms],
-    ) -> Array:
-        """Score each pair of a query and a passage, exactly like :meth:`Client.rerank`."""
-        task = Rerank(query=query, passage=passage, max_tokens=max_tokens, prompt_name=prompt_name)
-        source = TaskSource(model, pairs, sheet, install_converter, header=header)
-        return (await self._run_task(task, source, progress, on_bound, terms)).vectors()[:, 0]
-
-    async def generate(
-        self,
-        model: str | os.PathLike[str],
-        prompts: Items,
-        *,
-        column: str | None = None,
-        max_tokens: int | None = None,
-        temperature: float | None = None,
-        top_p: float | None = None,
-        seed: int = 0,
-        system: str = "",
-        raw: bool = False,
-        stop: str | Sequence[str] = (),
-        n: int | None = None,
-        prompt: str | os.PathLike[str] | None = None,
-        schema: Mapping[str, Any] | str | os.PathLike[str] | type | None = None,
-        choices: Sequence[str] | None = None,
-        think: bool | None = None,
-        hint: bool = True,
-        precision: Precision | None = None,
-        sheet: str | None = None,
-        header: int | str | None = None,
-        install_converter: bool = False,
-        progress: bool | None = None,
-        on_bound: Callable[[ErrorBound], object] | None = None,
-        **terms: Unpack[Terms],
-    ) -> list[Completion]:
-        """Answer each prompt with a language model, exactly like :meth:`Client.generate`."""
-        task = Generate(
-            column=column,
-            max_tokens=max_tokens,
-            temperature=temperature,
-            top_p=top_p,
-            seed=seed,
-            system=system,
-            raw=raw,
-            stop=stop,
-            n=n,
-            prompt=prompt,
-            schema=schema,
-            choices=choices,
-            think=think,
-            hint=hint,
-        )
-        source = TaskSource(model, prompts, sheet, install_converter, precision, header)
-        rows = await self._run_task(task, source, progress, on_bound, terms)
-        return await trio.to_thread.run_sync(completions, rows, schema)
+    embed = asynchronous(TaskMethods.embed)
+    classify = asynchronous(TaskMethods.classify)
+    transcribe = asynchronous(TaskMethods.transcribe)
+    rerank = asynchronous(TaskMethods.rerank)
+    generate = asynchronous(TaskMethods.generate)
 
     async def _run_task(
-        self,
-        task: Task,
-        source: TaskSource,
-        progress: bool | None,
-        on_bound: Callable[[ErrorBound], object] | None,
-        terms: Mapping[str, Any],
-    ) -> TaskRows:
-        terms, status = merged(self._terms, checked_terms(terms)), Status(progress)
-        job, rows, concerns = await self._publish_task(task, source, terms, status)
+        self, task: type[Task], items: Items, given: Mapping[str, Any], read: Reader[Result]
+    ) -> Result:
+        asked = TaskCall(task, items, given, self._terms)
+        job, rows, concerns = await self._publish_task(asked)
         try:
-            for text in concerns:
-                warnings.warn(text, JobWarning, stacklevel=3)
-            bound, concerns = await self._finish_task(job, rows, status)
+            warn_caller(concerns)
+            bound, concerns = await self._finish_task(job, rows, asked.status)
         finally:
             await _closed(rows.close)
-        for text in concerns:
-            warnings.warn(text, JobWarning, stacklevel=3)
-        if on_bound is not None:
-            on_bound(bound)
-        return rows
+        asked.report(bound, concerns)
+        return await trio.to_thread.run_sync(read, rows)
 
-    async def _publish_task(
-        self,
-        task: Task,
-        source: TaskSource,
-        terms: Mapping[str, Any],
-        status: Status,
-    ) -> tuple[TrioJob, TaskRows, list[str]]:
-        """Publish ``task``; return its job, its empty rows and its warnings. Used by ``Client``.
+    async def _publish_task(self, asked: TaskCall) -> tuple[TrioJob, TaskRows, list[str]]:
+        """Publish a task; return its job, its empty rows and its warnings. Used by ``Client``.
 
         Of a long input, only the first part is published yet. The caller must close the rows.
         """
+        task, source, terms, status = asked.task, asked.source, asked.terms, asked.status
         if not isinstance(source.model, _PATHS):
             raise usage_error(
                 f"the model of a task cannot be of type {type(source.model).__name__}.",
@@ -691,14 +493,6 @@ async def open_client(
 async def _closed(close: Callable[[], None]) -> None:
     with trio.CancelScope(shield=True):
         await trio.to_thread.run_sync(close)
-
-
-def _callers_level() -> int:
-    """Return the ``stacklevel`` that attributes a warning to the code that called p2pfleet."""
-    level, frame = 0, inspect.currentframe()
-    while frame is not None and frame.f_globals.get("__name__", "").startswith("p2pfleet."):
-        level, frame = level + 1, frame.f_back
-    return level
 
 
 def _path(given: str | os.PathLike[str] | None) -> Path | None:

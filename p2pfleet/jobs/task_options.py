@@ -15,6 +15,7 @@ from p2pfleet.core.errors import option, usage_error
 
 INPUT, RESULTS, PROMPTS, SAMPLING = "Input and output", "Results", "Prompts", "Sampling"
 FOR_TEXT, FOR_PICTURES, FOR_SOUND = "Text", "Pictures", "Sound"
+GROUPS = INPUT, PROMPTS, RESULTS, SAMPLING, FOR_TEXT, FOR_PICTURES, FOR_SOUND
 RATES = range(1_000, 1_000_001)
 
 
@@ -25,7 +26,7 @@ class Option:
     Attributes:
         group: Its heading in ``--help``. That of a medium also restricts it to models for it.
         check: Returns the remedy if a value is invalid. It is not asked about the default.
-        flag: Its flag, if that does not follow from the name.
+        flag: For a switch, the only flag, which gives the opposite of the default.
     """
 
     group: str
@@ -77,7 +78,7 @@ def _rate(value: object) -> str | None:
 
 # fmt: off
 Column = Annotated[str | None, Option(
-    INPUT, "The table's column to read (default: the only plausible one).", "NAME")]
+    INPUT, "The table's column to read, if there is a choice.", "NAME")]
 MaxTokens = Annotated[int | None, Option(
     FOR_TEXT, "Truncate texts to N tokens (default: the model's limit).", "N", check_count)]
 PromptName = Annotated[str | None, Option(

@@ -20,6 +20,7 @@ from typing import Any
 import click
 
 from p2pfleet import api, export, resources, training
+from p2pfleet.api.task_methods import TaskMethods
 from p2pfleet.cli.main import _GROUPS, cli
 from p2pfleet.jobs.submit.request import TERMS
 from tests.docs.privacy import privacy_page
@@ -191,7 +192,14 @@ def _source(value: Any) -> Function | ast.ClassDef:
 
 
 def _methods(node: Function | ast.ClassDef) -> dict[str, Function]:
-    return {item.name: item for item in node.body if isinstance(item, Function)}
+    """Return the methods by name. A client has those of the tasks where it runs them."""
+    methods = {}
+    for item in (item for item in node.body if isinstance(item, Function)):
+        if item.name == "_run_task" and node.name != TaskMethods.__name__:
+            for name, method in _methods(_source(TaskMethods)).items():
+                methods[name] = type(item)(**vars(method))  # async if ``_run_task`` is
+        methods[item.name] = item
+    return methods
 
 
 def _mirrored(name: str, methods: dict[str, Function]) -> list[str]:
@@ -210,7 +218,7 @@ def _mirrored(name: str, methods: dict[str, Function]) -> list[str]:
 def _class(name: str, node: ast.ClassDef, explained: Explained) -> Iterator[str]:
     methods = _methods(node)
     init = [methods["__init__"]] if "__init__" in methods else []
-    bases = ", ".join(map(ast.unparse, node.bases))
+    bases = ", ".join(one for one in map(ast.unparse, node.bases) if one != TaskMethods.__name__)
     code = [f"class {name}({bases})"] if bases else []
     code += [_signature(name, item, method=True) for item in init]
     types = _types(init[0]) if init else {}
@@ -327,7 +335,7 @@ def cli_page() -> str:
     parts += [_bullets((flag, text + others) for (flag, text), others in common.items())]
     parts += [
         "`embed`, `classify`, `rerank`, `generate` and `transcribe` also take the job options of "
-        "[submit](#p2pfleet-submit), such as `--quorum`, `--private` and `--deadline`."
+        "[submit](#p2pfleet-submit), such as `--deadline`; `--help-all` lists them."
     ]
     explained = Explained()
     for context in commands:

@@ -3,25 +3,28 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from copy import copy
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
 import click
 
-from p2pfleet.cli.options import Command
+from p2pfleet.cli.options import Command, stacked
 from p2pfleet.cli.output import exit_codes
 from p2pfleet.core.errors import ExitCode, option, suggest, usage_error
 from p2pfleet.jobs.submit.input_files import check_file
 from p2pfleet.jobs.submit.keywords import NUMBER
 from p2pfleet.jobs.submit.request import TERMS
+from p2pfleet.jobs.task_options import GROUPS, INPUT
 
 EXIT_CODES = exit_codes(ExitCode.NO_PEERS, ExitCode.DAMAGED, ExitCode.UNKEPT)
 _TOLERANCE_TEXT = re.compile(rf"(.+)={NUMBER},{NUMBER}", re.ASCII)
 _PEER_TEXT = re.compile(r"12D3Koo[1-9A-HJ-NP-Za-km-z]{45}")
 _MODES = {
-    "--local": "Compute the job on this machine's cores. Needs no set-up.",
+    "--local": "Compute the job on this machine's cores. Needs no set-up. Without it, the inputs "
+    "are sent to the volunteers of your network.",
     "--dry-run": "Run all checks and estimate cost and time without publishing.",
     "--detach": "Return once three volunteers store the model and every input. This machine can "
     "then go offline and fetch the results later.",
@@ -31,6 +34,20 @@ _FLAGS = {
     "--wait": "Wait until the job ends.",
     "--wait-for-peers": "Wait for volunteers without a time limit.",
 }
+_GROUPS = {
+    INPUT: "to columns sheet header split unit_seconds",
+    "Model": "precision yes",
+    "Where to run": "local own_cores detach dry_run upload_mbit network data_dir",
+    "Checking": "quorum confidence assume_faulty audit max_wrong ringers exact tolerance strict",
+    "Privacy": "private volunteers key_delegate",
+    "What volunteers are told": "name purpose subject licence model_class",
+    "Limits": "deadline budget replicas_max memory_mb cpu_s output_mb",
+    "Scheduling": "anew wait wait_for_peers priority batch shards lease_s window_s expires_h",
+    "Other options": "verbose json debug help_all",
+}
+"""The headings of ``--help``, each with the names of its parameters. The last takes the rest."""
+_BRIEF_TERMS = ("quorum", "own_cores", "strict", "private")
+_FLAG_WIDTH = 20
 
 
 def parse_tolerances(texts: Sequence[str]) -> dict[str, tuple[Decimal, Decimal]] | bool | None:
@@ -106,6 +123,7 @@ def term_option(keyword: str, flag: str = "", **settings: Any) -> Callable[[Comm
     elif term.low is not None:
         kind: Any = click.IntRange if term.type is int else click.FloatRange
         usual["type"] = kind(term.low, term.high, term.above, term.below)
+        usual["metavar"] = term.metavar or ("N" if term.type is int else "NUMBER")
     if term.default:
         usual |= {"default": term.default, "show_default": True}
     return click.option(flag or option(keyword), keyword, **usual | settings)
@@ -120,7 +138,7 @@ def table_options(command: Command) -> Command:
 
 
 def job_options(brief: bool = False, has_window: bool = False) -> Callable[[Command], Command]:
-    """Add the shared options to a command. With ``brief``, ``--help`` leaves out the terms.
+    """Add the shared options to a command. With ``brief``, ``--help`` leaves out most terms.
 
     If the command ``has_window`` among its own options, that term is called ``--reveal-window``.
     """
@@ -132,25 +150,47 @@ def job_options(brief: bool = False, has_window: bool = False) -> Callable[[Comm
         click.option("--upload-mbit", type=click.FloatRange(0.001, 10**6), metavar="N", help=line),
         click.option("--name", help=name, hidden=brief),
         *(
-            term_option(word, flags.get(word, ""), hidden=brief)
+            term_option(word, flags.get(word, ""), hidden=brief and word not in _BRIEF_TERMS)
             for word in TERMS
             if word != "resume"
         ),
         *(click.option(f, is_flag=True, help=text, hidden=brief) for f, text in _FLAGS.items()),
     ]
+    if brief:
+        text = "Also show the job's limits, audits, scheduling and other options, and exit."
+        options.append(click.help_option("--help-all", help=text, callback=_help_all))
+    return stacked(*options)
 
-    def add(command: Command) -> Command:
-        for decorator in reversed(options):
-            command = decorator(command)
-        return command
 
-    return add
+def _help_all(context: click.Context, _: click.Parameter, asked: bool) -> None:
+    if asked and not context.resilient_parsing:
+        context.meta["help_all"] = True
+        click.echo(context.get_help())
+        context.exit()
 
 
 class PublishingCommand(click.Command):
-    """A command whose ``--tolerance`` has a value only if the next word looks like NAME=ABS,REL."""
+    """A command that lists its options in groups. ``groups`` has those of a task's own options."""
+
+    groups: Mapping[str, str] = {}
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        shared = {name: title for title, names in _GROUPS.items() for name in names.split()}
+        titles = {**self.groups, **shared}
+        options = {str(x.name): x for x in self.get_params(ctx) if isinstance(x, click.Option)}
+        sections: dict[str, list[tuple[str, str]]] = {title: [] for title in (*GROUPS, *_GROUPS)}
+        for name in filter(options.get, titles | options):
+            shown = copy(options[name])
+            shown.hidden = shown.hidden and "help_all" not in ctx.meta
+            if record := shown.get_help_record(ctx):
+                row = record[0].ljust(_FLAG_WIDTH), record[1]
+                sections[titles.get(name, "Other options")].append(row)
+        for title in filter(sections.get, sections):
+            with formatter.section(title):
+                formatter.write_dl(sections[title], col_max=_FLAG_WIDTH)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Give ``--tolerance`` a value only if the next word looks like NAME=ABS,REL."""
         words = list(args)
         end = words.index("--") if "--" in words else len(words)
         for index, (word, following) in enumerate(zip(args[:end], [*args[1:], ""], strict=False)):

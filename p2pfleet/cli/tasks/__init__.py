@@ -1,1 +1,1 @@
-"""The commands of tasks, one module for each, and ``convert``."""
+"""The commands of tasks."""

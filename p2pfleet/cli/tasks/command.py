@@ -1,15 +1,15 @@
 """Build the command of a task: prepare the job here, then publish it like ``submit``.
 
-Tasks import numpy, so they are imported only when a command runs. A test compares the choices and
-defaults in the help with theirs.
+Tasks import numpy, so they are imported only when a command runs.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack
+from dataclasses import Field, fields
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import click
 import msgspec
@@ -32,60 +32,56 @@ from p2pfleet.core.model.job import WINDOW_MAX_MS, WINDOW_MIN_MS
 from p2pfleet.jobs.results.folder import SUBTITLES
 from p2pfleet.jobs.submit.input_files import check_exists
 from p2pfleet.jobs.submit.request import SubmitRequest, refused_by_strict
+from p2pfleet.jobs.task_options import TaskOptions, check_count
 from p2pfleet.node.data_dir import DataDir, make_folder
 from p2pfleet.node.scratch import scratch_folder
 
 _EPILOG = (
     "Rows that cannot be read are counted in a warning and marked in the column 'error'; the exit "
-    "code stays 0 unless --strict is given. The job options of 'p2pfleet submit --help', such as "
-    f"--quorum, --private and --deadline, also work here.\n\n{EXIT_CODES}"
-)
-
-column_option = click.option(
-    "--column", metavar="NAME", help="The table's column to read, if there is a choice."
-)
-fast_decode_option = click.option(
-    "--fast-decode", is_flag=True,
-    help="Decode large JPEG photos at a reduced size. It is faster, but changes results slightly.",
-)  # fmt: skip
-pixel_range_option = click.option(
-    "--pixel-range", metavar="LOW:HIGH|each",
-    help="Black and white in pictures of over 8 bits, or each picture's own extremes (default: "
-    "the bits that the whole input uses).",
-)  # fmt: skip
-max_tokens_option = click.option(
-    "--max-tokens", metavar="N", type=click.IntRange(1),
-    help="Truncate texts to N tokens (default: the model's limit).",
-)  # fmt: skip
-
-window_option = click.option(
-    "--window", metavar="SECONDS",
-    type=click.FloatRange(WINDOW_MIN_MS / 1000, WINDOW_MAX_MS // 1000),
-    help="For sound: the length of a window (default: the model's).",
-)  # fmt: skip
-sound_options = (
-    window_option,
-    click.option(
-        "--overlap", metavar="SECONDS", type=float, default=0, help="How far windows overlap."
-    ),
-    click.option(
-        "--rate", metavar="HZ", type=int, help="The model's sample rate, if it states none."
-    ),
+    f"code stays 0 unless --strict is given.\n\n{EXIT_CODES}"
 )
 
 
-def task_command(
-    kind: str, default: str, text: str, *options: Callable[[Any], Any]
-) -> click.Command:
+def _option(field: Field[Any]) -> click.Option:
+    """Derive an option from a field of a task's options."""
+    types, declared = get_args(field.type)
+    kind, word = (*get_args(types), types)[0], field.name.replace("_", "-")
+    flag = f"--{word}"
+    settings = {"default": field.default, "help": declared.help, "metavar": declared.metavar}
+    if kind is bool:
+        settings["is_flag"] = True
+        if declared.flag:
+            settings["flag_value"] = not field.default
+        elif field.default is not False:
+            flag += f"/--no-{word}"
+    elif declared.choices:
+        settings["type"] = click.Choice(declared.choices)
+    elif declared.check is check_count:
+        settings["type"] = click.IntRange(1)
+    elif field.name == "window":  # a term of the job, unless the model takes sound
+        settings["type"] = click.FloatRange(WINDOW_MIN_MS / 1000, WINDOW_MAX_MS // 1000)
+    else:
+        settings.update(type=kind, multiple=field.default == ())
+    return click.Option([declared.flag or flag, field.name], **settings)
+
+
+def task_command(kind: str, default: str, text: str, options: type[TaskOptions]) -> click.Command:
     """Build the command of a task, with the arguments and job options that all tasks have.
 
     Args:
         kind: The task's kind, which is the command's name.
         default: The end of the default output's name, such as ``"labels.csv"``.
         text: The command's help.
-        *options: A click option for each field of the task.
+        options: The class that declares the task's own options.
     """
+    groups = {name: one.group for name, one in options.declared().items()}
 
+    @click.command(
+        kind, PublishingCommand, help=text, epilog=_EPILOG,
+        params=list(map(_option, fields(options))),
+    )  # fmt: skip
+    @click.argument("model", metavar="MODEL")
+    @click.argument("inputs", type=click.Path(path_type=Path), nargs=-1, required=True)
     @click.option(
         "--output", "to", metavar="FILE|DIR", type=click.Path(path_type=Path),
         help=f"A {FORMAT_NAMES} file, or a results folder with certificates (default: "
@@ -97,21 +93,16 @@ def task_command(
     )  # fmt: skip
     @yes_option
     @table_options
-    @job_options(brief=True, has_window=window_option in options)
+    @job_options(brief=True, has_window="window" in groups)
     @located
     def run(
         output: Output, /, place: DataDir, model: str, inputs: tuple[Path, ...], **given: Any
     ) -> int:
-        own = {name: given.pop(name) for name in names}
+        own = {name: given.pop(name) for name in groups}
         return _run(output, place, kind, model, inputs, Path(default), own, given)
 
-    model = click.argument("model", metavar="MODEL")
-    inputs = click.argument("inputs", type=click.Path(path_type=Path), nargs=-1, required=True)
-    for option in reversed((model, inputs, *options)):
-        option(run)
-    command = click.command(kind, PublishingCommand, help=text, epilog=_EPILOG)(run)
-    names = [str(one.name) for one in command.params[2 : 2 + len(options)]]
-    return command
+    run.groups = groups
+    return run
 
 
 def _run(

@@ -124,8 +124,8 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
 
     # fmt: off
     quorum: Annotated[int | None, Term(
-        f"Number of volunteers that must agree on a unit (default: {QUORUM}). 1 is the fast "
-        "choice: the audits give the same error bound for about half the work, but a broken "
+        f"Number of volunteers that must agree on a unit (default: {QUORUM}). 1 takes about half "
+        "the work and gives the same error bound, but only while the audits find nothing. A broken "
         "machine's errors get through up to that bound.", 1, 32,
     )] = None
     confidence: Annotated[float | None, Term(

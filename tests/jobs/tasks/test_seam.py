@@ -32,7 +32,8 @@ PAGE = Path(__file__).parents[3] / "docs" / "adding-a-task.md"
 FRONT_ENDS = {
     "cli/main.py",
     "api/completions.py",
-    "api/client.py",
+    "api/task_methods.py",
+    "cli/tasks/commands.py",
     "api/trio_client.py",
     "api/tasks.py",
 }
@@ -120,9 +121,7 @@ def test_only_its_module_its_command_and_its_client_methods_name_a_task() -> Non
     for path in sorted(PACKAGE.rglob("*.py")):
         where, text = path.relative_to(PACKAGE).as_posix(), path.read_text("utf-8")
         for kind, name in tasks.items():
-            is_own = where.startswith(
-                (f"jobs/tasks/{kind}.py", f"jobs/tasks/{kind}/", f"cli/tasks/{kind}.py")
-            )
+            is_own = where.startswith((f"jobs/tasks/{kind}.py", f"jobs/tasks/{kind}/"))
             # The converter says which task takes a model, and what that task must give for it.
             is_own |= where.startswith("jobs/convert/")
             if is_own or not re.search(rf"\b({kind}|{name})\b", text):

@@ -2,18 +2,24 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
-
-import click
+from typing import Annotated, Any
 
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.adapters.inputs.row_index import ResultColumns, TaskResults
 from p2pfleet.cli.main import cli, main
 from p2pfleet.cli.tasks.command import task_command
 from p2pfleet.core.errors import usage_error
+from p2pfleet.jobs.task_options import INPUT, RESULTS, Option, TaskOptions
 from p2pfleet.jobs.tasks import JobBuilder, Task, register
 from p2pfleet.jobs.tasks.sources import BadItem
 from p2pfleet.jobs.tasks.text.encoder import TextEncoder
+
+
+@dataclass(frozen=True, kw_only=True)
+class MatchOptions(TaskOptions):
+    left: Annotated[str | None, Option(INPUT, "The column of first texts.", "NAME")] = None
+    right: Annotated[str | None, Option(INPUT, "The column of second texts.", "NAME")] = None
+    threshold: Annotated[float, Option(RESULTS, "The lowest score of a match.", "X")] = 0.5
 
 
 class JoinedTexts(TextEncoder):
@@ -22,13 +28,8 @@ class JoinedTexts(TextEncoder):
 
 
 @register
-@dataclass(frozen=True)
-class Match(Task):
+class Match(MatchOptions, Task):
     kind = "match"
-
-    left: str | None = None
-    right: str | None = None
-    threshold: float = 0.5
 
     def prepare(self, job: JobBuilder) -> None:
         graph = job.graph()
@@ -50,14 +51,7 @@ class Match(Task):
         return TaskResults("match", columns)
 
 
-match = task_command(
-    "match",
-    "matches.csv",
-    "Score the pairs of texts in INPUTS.",
-    click.option("--left", metavar="NAME"),
-    click.option("--right", metavar="NAME"),
-    click.option("--threshold", default=0.5),
-)
+match = task_command("match", "matches.csv", "Score the pairs of texts in INPUTS.", MatchOptions)
 
 if __name__ == "__main__":
     cli.add_command(match)

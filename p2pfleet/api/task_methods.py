@@ -1,0 +1,405 @@
+"""The method of each task. ``Client`` inherits them, and ``TrioClient`` makes them async."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import warnings
+from collections.abc import (
+    Awaitable,
+    Callable,
+    Coroutine,
+    Iterable,
+    Mapping,
+    Sequence,
+)
+from functools import wraps
+from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, Unpack, cast
+
+from p2pfleet.adapters.inputs import Array
+from p2pfleet.api.completions import Completion, completions
+from p2pfleet.api.errors import checked_terms
+from p2pfleet.api.job import JobWarning
+from p2pfleet.api.tasks import Classification, Segment, Status, TaskRows
+from p2pfleet.api.terms import Terms
+from p2pfleet.jobs.convert.precision import Precision
+from p2pfleet.jobs.results.error_bound import ErrorBound
+from p2pfleet.jobs.submit.keywords import merged
+from p2pfleet.jobs.task_request import TaskSource
+from p2pfleet.jobs.tasks import Task
+from p2pfleet.jobs.tasks.classify import Classify
+from p2pfleet.jobs.tasks.embed import Embed
+from p2pfleet.jobs.tasks.generate import Generate
+from p2pfleet.jobs.tasks.rerank import Rerank
+from p2pfleet.jobs.tasks.transcribe import Transcribe
+
+
+class Table(Protocol):
+    """A pandas DataFrame or an Arrow table, without a need for either package."""
+
+    def __arrow_c_stream__(self) -> object: ...
+
+
+Items = str | os.PathLike[str] | Table | Iterable[object]
+Arguments = ParamSpec("Arguments")
+Result = TypeVar("Result")
+Reader = Callable[[TaskRows], Result]
+
+
+class TaskMethods:
+    """A method's body must only return what ``_run_task`` does: in trio, that is a coroutine."""
+
+    def embed(
+        self,
+        model: str | os.PathLike[str],
+        texts: Items,
+        *,
+        column: str | None = None,
+        normalize: bool | None = None,
+        max_tokens: int | None = None,
+        pooling: str | None = None,
+        prefix: str = "",
+        prompt_name: str | None = None,
+        chunk: bool = False,
+        fast_decode: bool = False,
+        pixel_range: str | tuple[float, float] | None = None,
+        window: float | None = None,
+        overlap: float = 0,
+        rate: int | None = None,
+        sheet: str | None = None,
+        header: int | str | None = None,
+        install_converter: bool = False,
+        progress: bool | None = None,
+        on_bound: Callable[[ErrorBound], object] | None = None,
+        **terms: Unpack[Terms],
+    ) -> Array:
+        """Compute one embedding per text or picture on the volunteer network.
+
+        After an interruption, the same call continues the same job.
+
+        Args:
+            model: An ONNX file, a model folder, or ``"hf:org/name"``.
+            texts: Strings, a DataFrame or Arrow table, or the path of a table or of a folder of
+                ``.txt`` files. Texts longer than the model's limit are truncated, with a warning.
+                Other encoders take pictures or sound, as :meth:`classify` does.
+            column: A table's column of texts. The default is the only plausible one.
+            normalize: Scale each vector to unit length. The default follows the model.
+            max_tokens: Truncate texts to this many tokens instead of the model's limit.
+            pooling: ``"mean"``, ``"cls"``, ``"max"`` or ``"last"``. The default follows the model.
+            prefix: Text to put before each text, such as ``"query: "`` for E5 models.
+            prompt_name: The model's prompt to use instead.
+            chunk: Embed each chunk of a long text instead of truncating it.
+            fast_decode: Decode large JPEG files at a reduced size, which changes results slightly.
+            pixel_range: Black and white in pictures of over 8 bits, or ``"each"``.
+            window: For sound, the seconds that the model hears at once; by default the model's.
+            overlap: Seconds that consecutive windows share.
+            rate: The model's sample rate, if it states none.
+            sheet: The sheet of an Excel workbook.
+            header: A table's header line from 1, ``"1-2"`` or ``"none"``.
+            install_converter: Agree to install the converter, to convert or check the model.
+            progress: Show progress on standard error. The default does in terminals and notebooks.
+            on_bound: Called once with the results' :class:`ErrorBound`, before they are returned.
+            **terms: :class:`Terms` that override the client's defaults.
+
+        Returns:
+            A float32 array of shape ``[len(texts), dimensions]``, in input order. A text that is
+            empty or whose unit failed has a row of NaN, and a :class:`JobWarning` is issued.
+            With ``chunk``, a structured array with one record per chunk: its ``embedding`` is that
+            of ``texts[document][start:end]``. Likewise for each window of sound, with its ``file``,
+            and times in seconds.
+
+        Raises:
+            UnitFailed: Volunteers could compute none of the texts.
+            P2pfleetError: The model is no encoder or has no tokenizer, the input cannot be
+                read, or no volunteer joined in time.
+        """
+        return self._run_task(Embed, texts, locals(), lambda rows: rows.embeddings(chunk))
+
+    def classify(
+        self,
+        model: str | os.PathLike[str],
+        items: Items,
+        *,
+        column: str | None = None,
+        top: int | None = None,
+        max_tokens: int | None = None,
+        labels: str | Sequence[str] | None = None,
+        template: str | None = None,
+        multi_label: bool = False,
+        pair: str | None = None,
+        chunk: bool = False,
+        fast_decode: bool = False,
+        pixel_range: str | tuple[float, float] | None = None,
+        window: float | None = None,
+        overlap: float = 0,
+        rate: int | None = None,
+        min_score: float | None = None,
+        sheet: str | None = None,
+        header: int | str | None = None,
+        install_converter: bool = False,
+        progress: bool | None = None,
+        on_bound: Callable[[ErrorBound], object] | None = None,
+        **terms: Unpack[Terms],
+    ) -> list[Classification]:
+        """Find the most probable labels of each text or picture on the volunteer network.
+
+        After an interruption, the same call continues the same job.
+
+        Args:
+            model: An ONNX file, a model folder, or ``"hf:org/name"``.
+            items: Texts, or pictures as paths, PIL images or arrays ``[height, width, channels]``;
+                a DataFrame or Arrow table; or the path of a table, a folder or a picture. Tuples
+                of two texts are pairs. Recordings are given as for :meth:`transcribe`.
+            column: A table's column of texts or picture paths. The default is the only plausible
+                one.
+            top: Number of labels per item. The default is one, or all that reach ``min_score``.
+            max_tokens: Truncate texts to this many tokens instead of the model's limit.
+            labels: Your own labels, for zero-shot classification with an entailment model. For
+                sound, the names of the model's classes, or a file that has one per line.
+            template: The hypothesis for each label. The default is ``"This example is {}."``.
+            multi_label: Score each of ``labels`` independently of the others.
+            pair: A table's column of second texts, for a model that takes pairs.
+            chunk: Give a result for each chunk of a long text instead of truncating it.
+            fast_decode: Decode large JPEG files at a reduced size, which changes results slightly.
+            pixel_range: Black and white in pictures of over 8 bits, or ``"each"``.
+            window: For sound, the seconds that the model hears at once; by default the model's.
+            overlap: Seconds that consecutive windows share.
+            rate: The model's sample rate, if it states none.
+            min_score: For sound, the lowest score of a detection.
+            sheet: The sheet of an Excel workbook.
+            header: A table's header line from 1, ``"1-2"`` or ``"none"``.
+            install_converter: Agree to install the converter, to convert or check the model.
+            progress: Show progress on standard error. The default does in terminals and notebooks.
+            on_bound: Called once with the results' :class:`ErrorBound`, before they are returned.
+            **terms: :class:`Terms` that override the client's defaults.
+
+        Returns:
+            One :class:`Classification` per item, in input order. An item that cannot be read or
+            whose unit failed has an ``error``, and a :class:`JobWarning` is issued. For sound, one
+            per detection.
+
+        Raises:
+            UnitFailed: Volunteers could compute none of the items.
+            P2pfleetError: The model is no classifier or lacks its configuration, the input cannot
+                be read, or no volunteer joined in time.
+        """
+        return self._run_task(Classify, items, locals(), lambda rows: rows.classifications(chunk))
+
+    def transcribe(
+        self,
+        model: str | os.PathLike[str],
+        recordings: Items,
+        *,
+        column: str | None = None,
+        language: str | None = None,
+        translate: bool = False,
+        subtitles: str | None = None,
+        subtitles_dir: str | os.PathLike[str] = "subtitles",
+        vad: bool = True,
+        sheet: str | None = None,
+        header: int | str | None = None,
+        install_converter: bool = False,
+        progress: bool | None = None,
+        on_bound: Callable[[ErrorBound], object] | None = None,
+        **terms: Unpack[Terms],
+    ) -> list[Segment]:
+        """Write down the speech in each recording with Whisper, on the volunteer network.
+
+        After an interruption, the same call continues the same job.
+
+        Args:
+            model: A model folder, or ``"hf:org/name"``.
+            recordings: Paths of sound files or videos, a DataFrame or Arrow table, or the path of
+                a table, a folder or a file.
+            column: A table's column of paths. The default is the only plausible one.
+            language: Its code or English name. The default detects it in each window.
+            translate: Write English, whatever the language.
+            subtitles: ``"srt"`` or ``"vtt"``, to also write a file for each recording.
+            subtitles_dir: The folder for those.
+            vad: Send only what seems to be speech.
+            sheet: The sheet of an Excel workbook.
+            header: A table's header line from 1, ``"1-2"`` or ``"none"``.
+            install_converter: Agree to install the converter, to convert the model.
+            progress: Show progress on standard error. The default does in terminals and notebooks.
+            on_bound: Called once with the results' :class:`ErrorBound`, before they are returned.
+            **terms: :class:`Terms` that override the client's defaults.
+
+        Returns:
+            Each :class:`Segment`, in input order. A file that is damaged or has no speech gives
+            one with an ``error``, and a :class:`JobWarning` is issued.
+
+        Raises:
+            UnitFailed: Volunteers could compute nothing.
+            P2pfleetError: The model is not Whisper, no recording has speech, or no volunteer
+                joined in time.
+        """
+        return self._run_task(
+            Transcribe, recordings, locals(), lambda rows: rows.segments(subtitles, subtitles_dir)
+        )
+
+    def rerank(
+        self,
+        model: str | os.PathLike[str],
+        pairs: Items,
+        *,
+        query: str | None = None,
+        passage: str | None = None,
+        max_tokens: int | None = None,
+        prompt_name: str | None = None,
+        sheet: str | None = None,
+        header: int | str | None = None,
+        install_converter: bool = False,
+        progress: bool | None = None,
+        on_bound: Callable[[ErrorBound], object] | None = None,
+        **terms: Unpack[Terms],
+    ) -> Array:
+        """Score each pair of a query and a passage with a cross-encoder on the volunteer network.
+
+        After an interruption, the same call continues the same job.
+
+        Args:
+            model: An ONNX file, a model folder, or ``"hf:org/name"``.
+            pairs: Tuples ``(query, passage)``, a DataFrame or Arrow table, or the path of a table.
+            query: A table's column of queries.
+            passage: A table's column of passages.
+            max_tokens: Truncate pairs to this many tokens instead of the model's limit.
+            prompt_name: The model's prompt to put before each query.
+            sheet: The sheet of an Excel workbook.
+            header: A table's header line from 1, ``"1-2"`` or ``"none"``.
+            install_converter: Agree to install the converter, to convert or check the model.
+            progress: Show progress on standard error. The default does in terminals and notebooks.
+            on_bound: Called once with the results' :class:`ErrorBound`, before they are returned.
+            **terms: :class:`Terms` that override the client's defaults.
+
+        Returns:
+            A float32 array with one score per pair, in input order, as ``CrossEncoder.predict``
+            gives it. A pair that has an empty text or whose unit failed has NaN, and a
+            :class:`JobWarning` is issued.
+
+        Raises:
+            UnitFailed: Volunteers could compute none of the pairs.
+            P2pfleetError: The model does not give one score per pair, the input cannot be read, or
+                no volunteer joined in time.
+        """
+        return self._run_task(Rerank, pairs, locals(), lambda rows: rows.vectors()[:, 0])
+
+    def generate(
+        self,
+        model: str | os.PathLike[str],
+        prompts: Items,
+        *,
+        column: str | None = None,
+        max_tokens: int | None = None,
+        temperature: float | None = None,
+        top_p: float | None = None,
+        seed: int = 0,
+        system: str = "",
+        raw: bool = False,
+        stop: str | Sequence[str] = (),
+        n: int | None = None,
+        prompt: str | os.PathLike[str] | None = None,
+        schema: Mapping[str, Any] | str | os.PathLike[str] | type | None = None,
+        choices: Sequence[str] | None = None,
+        think: bool | None = None,
+        hint: bool = True,
+        precision: Precision | None = None,
+        sheet: str | None = None,
+        header: int | str | None = None,
+        install_converter: bool = False,
+        progress: bool | None = None,
+        on_bound: Callable[[ErrorBound], object] | None = None,
+        **terms: Unpack[Terms],
+    ) -> list[Completion]:
+        """Answer each prompt with a language model on the volunteer network.
+
+        After an interruption, the same call continues the same job.
+
+        Args:
+            model: A decoder with a key-value cache and its tokenizer: an ONNX file, a model folder,
+                or ``"hf:org/name"``.
+            prompts: Texts, or lists of messages with ``role`` and ``content``; a DataFrame or Arrow
+                table; or the path of a table, an OpenAI batch file or a folder of text files.
+            column: A table's column of prompts. The default is ``prompt``, ``messages`` or the only
+                plausible one.
+            max_tokens: The longest answer. The default is a batch request's own limit, or 256;
+                2048 with ``think``.
+            temperature: From 0 (greedy) to 10. The default is that of a batch file, or 0.
+            top_p: Sample from the most probable tokens that together have this probability.
+            seed: The seed for sampling.
+            system: A system message for the prompts that have none.
+            raw: Continue each text as it is, without the chat template.
+            stop: End an answer before the first of these strings, which it does not include.
+            n: Answers per prompt. The default is a batch request's own number, or 1.
+            prompt: Makes each prompt from a table's columns or a dict's keys, as in
+                ``"Rate {title}: {text}"``. A ``Path`` names its file.
+            schema: The answers' JSON schema: a dict, a file or a pydantic class.
+            choices: The possible answers.
+            think: Switch thinking on, which gives ``reasoning``, or off.
+            hint: Add the schema or choices to the prompts.
+            precision: Store the weights in fewer bits; the loss is reported.
+            sheet: The sheet of an Excel workbook.
+            header: A table's header line from 1, ``"1-2"`` or ``"none"``.
+            install_converter: Agree to install the converter, to convert or check the model.
+            progress: Show progress on standard error. The default does in terminals and notebooks.
+            on_bound: Called once with the results' :class:`ErrorBound`, before they are returned.
+            **terms: :class:`Terms` that override the client's defaults.
+
+        Returns:
+            One :class:`Completion` per answer, in input order; the ``n`` answers to a prompt are
+            consecutive. If a prompt is empty or too long, or a unit failed, the answer has an
+            ``error``, and a :class:`JobWarning` is issued.
+
+        Raises:
+            UnitFailed: Volunteers could answer none of the prompts.
+            P2pfleetError: The model is no such decoder, the input cannot be read or has an option
+                that is not supported, or no volunteer joined in time.
+        """
+        return self._run_task(Generate, prompts, locals(), lambda rows: completions(rows, schema))
+
+    def _run_task(
+        self, task: type[Task], items: Items, given: Mapping[str, Any], read: Reader[Result]
+    ) -> Result:
+        raise NotImplementedError
+
+
+class TaskCall:
+    """Sorts and checks the arguments that a method was ``given``, by their names."""
+
+    def __init__(
+        self, task: type[Task], items: Items, given: Mapping[str, Any], usual: Mapping[str, Any]
+    ) -> None:
+        options = inspect.signature(task).parameters
+        self.task = task(**{name: given[name] for name in options if name in given})
+        self.source = TaskSource(
+            given["model"], items, given["sheet"], given["install_converter"],
+            given.get("precision"), given["header"],
+        )  # fmt: skip
+        self.terms = merged(usual, checked_terms(given["terms"]))
+        self.status, self._on_bound = Status(given["progress"]), given["on_bound"]
+
+    def report(self, bound: ErrorBound, concerns: Iterable[str]) -> None:
+        """Give the caller the finished job's warnings and bound."""
+        warn_caller(concerns)
+        if self._on_bound is not None:
+            self._on_bound(bound)
+
+
+def asynchronous(
+    method: Callable[Concatenate[TaskMethods, Arguments], Result],
+) -> Callable[Concatenate[Any, Arguments], Coroutine[Any, Any, Result]]:
+    """Return ``method`` for a class whose ``_run_task`` is async."""
+
+    @wraps(method)
+    async def run(self: Any, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
+        return await cast("Awaitable[Result]", method(self, *args, **kwargs))
+
+    return run
+
+
+def warn_caller(concerns: Iterable[str]) -> None:
+    """Issue each as a :class:`JobWarning` from the line that called p2pfleet."""
+    level, frame = 1, inspect.currentframe()
+    while frame is not None and frame.f_globals.get("__name__", "").startswith("p2pfleet."):
+        level, frame = level + 1, frame.f_back
+    for text in concerns:
+        warnings.warn(text, JobWarning, stacklevel=level)
