@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING
 
 from p2pfleet.cli.output import Output, duration
-from p2pfleet.jobs.results.row_text import ROW, RowCount, counted
+from p2pfleet.jobs.results.row_text import ROW, RowCount, counted, expected_units
 from p2pfleet.jobs.results.throughput import Throughput
 from p2pfleet.jobs.submit.no_volunteer_timeout import (
     done_units,
@@ -72,7 +72,7 @@ class JobProgress:
 
     def update(self, job: JobView) -> None:
         """Show the state in ``job``."""
-        now, units = time.monotonic(), job["units"]
+        now, units = time.monotonic(), expected_units(job)
         if self._rows is not None and self._rows.update(job):
             if is_over(job):  # the summary follows, with the same count
                 if self.rate:
@@ -85,7 +85,8 @@ class JobProgress:
             # Results are settled in a few large lots.
             done, total = min(units, done_units(job) + job["certified"]), units
             count, text = f"{done}/{units} units", self._unit_facts(job, done, now)
-            line = f"{job['settled']} of {units} units done, {text}"
+            about = "about " if units > job["units"] else ""
+            line = f"{job['settled']} of {about}{units} units done, {text}"
             text, last = f"{job['settled']} done, {text}", done_units(job) == units
         if self._bar is not None:
             if not self._bar.task_ids:
@@ -100,7 +101,7 @@ class JobProgress:
     def _row_facts(self, job: JobView, done: int, total: int, now: float) -> str:
         # The time before the first result goes into loading the model, so it is left out.
         left = self._pace.update(done, total, now) if done else None
-        if job.get("preparing"):  # the end is not in sight
+        if self._rows is not None and self._rows.more:  # the end is not in sight
             left, total = None, done + 1
         volunteers = job["volunteers"]
         nobody = "" if upload_summary(job) or _here(job) else "waiting for volunteers"
@@ -116,7 +117,7 @@ class JobProgress:
         )
 
     def _unit_facts(self, job: JobView, done: int, now: float) -> str:
-        units, blocked, here = job["units"], _blocked(job), _here(job)
+        units, blocked, here = expected_units(job), _blocked(job), _here(job)
         running, volunteers = job["running"], job["volunteers"]
         if is_over(job) and not volunteers:
             here = "no volunteer took part"

@@ -26,7 +26,6 @@ from p2pfleet.core.state.node.state import INCARNATION_STEP
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.verified import VerifiedAdmission
 from p2pfleet.jobs.submit.request import SubmitRequest
-from p2pfleet.jobs.submit.submitter import SUBMITTED
 from p2pfleet.node.assembly.parts import Folder, Parts, open_parts
 from p2pfleet.node.assembly.services import Services, load_services
 from p2pfleet.node.ban_service import BanService
@@ -45,6 +44,7 @@ from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.executor import checked_table
 from p2pfleet.runtime.executor.inputs import packs_known
 from p2pfleet.runtime.inbound import receive
+from p2pfleet.runtime.job_note import SUBMITTED
 from p2pfleet.runtime.offers import watch_offers
 from p2pfleet.runtime.restore import restore
 from p2pfleet.system.processes import lift_open_files_limit, tune_malloc

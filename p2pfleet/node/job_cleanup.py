@@ -21,6 +21,7 @@ from p2pfleet.jobs.submit.rows.staging import discard_staged
 from p2pfleet.node.owner.public_figures import remember_public
 from p2pfleet.ports.store import Store, StoredJob
 from p2pfleet.runtime.crypto.signing import stored_manifest
+from p2pfleet.runtime.job_note import note_path
 
 JOB_BYTES: Final = 32
 
@@ -72,7 +73,7 @@ class FinishedJobs:
         """Delete the files of a job that is marked as removed; return the blob bytes freed."""
         remember_public(self._notes.parent, self._store, self._packs, job)
         rows = row_index_path(self._notes.parent, job.hex())
-        for note in (self._notes / f"{job.hex()}.json", rows, failures_path(self._notes, job)):
+        for note in (note_path(self._notes, job.hex()), rows, failures_path(self._notes, job)):
             with os_errors_explained(note):
                 note.unlink(missing_ok=True)
         return self._packs.remove(bytes(job))
@@ -87,7 +88,7 @@ class FinishedJobs:
             stored = self._store.job(JobId(owner))
             if stored is None:
                 # With a note, the store may have been lost while peers still know the job.
-                if not (self._notes / f"{owner.hex()}.json").exists():
+                if not note_path(self._notes, owner.hex()).exists():
                     self._packs.unpin(owner)
             elif stored.state == REMOVED:
                 self.clear(stored.job)

@@ -7,8 +7,6 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
-from itertools import chain
 from pathlib import Path
 from typing import Annotated, Any, cast
 
@@ -28,9 +26,9 @@ from p2pfleet.core.state.job.job import FAILURES_KEPT, REMOVED, Ended
 from p2pfleet.core.state.node.survey import JobNeeds
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.jobs.parts.preparation import needs_all_rows
-from p2pfleet.jobs.parts.publisher import TaskPublisher
-from p2pfleet.jobs.parts.record import Place
-from p2pfleet.jobs.parts.view import task_account
+from p2pfleet.jobs.parts.publisher import JobGroups
+from p2pfleet.jobs.parts.record import PartInfo
+from p2pfleet.jobs.parts.view import joint_account
 from p2pfleet.jobs.results.items import JobItems
 from p2pfleet.jobs.results.outcomes import (
     ANSWERS_MAX,
@@ -43,7 +41,17 @@ from p2pfleet.jobs.results.outcomes import (
 )
 from p2pfleet.jobs.results.reader import signed_retry
 from p2pfleet.jobs.results.summary import Account, account_at
-from p2pfleet.jobs.results.writer import REPORT, RETRY, Parts, WholeTask, part_folder, write_results
+from p2pfleet.jobs.results.writer import (
+    PARTS,
+    REPORT,
+    RETRY,
+    ROWS_FORMAT,
+    Parts,
+    PublishedJob,
+    RowCounts,
+    part_folder,
+    write_results,
+)
 from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate, with_offers
 from p2pfleet.jobs.submit.estimate.figures import MODEL_COPIES
 from p2pfleet.jobs.submit.estimate.line import Line, Shrinking
@@ -52,7 +60,7 @@ from p2pfleet.jobs.submit.no_volunteer_timeout import alone_text, is_summary, wo
 from p2pfleet.jobs.submit.prepare import PreparedJob
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.submit.submission import limits_of
-from p2pfleet.jobs.submit.submitter import SUBMITTED, Submitter, answer, told_of
+from p2pfleet.jobs.submit.submitter import Submitter, answer, told_of
 from p2pfleet.node.job_cleanup import FinishedJobs
 from p2pfleet.node.owner.public_figures import PublicFigures
 from p2pfleet.node.projects import name_and_link
@@ -68,6 +76,7 @@ from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.executor import Executor
 from p2pfleet.runtime.executor.unit_keys import delegate_of, own_lock
 from p2pfleet.runtime.executor.unit_run import UNIT_RUN, decided_unit
+from p2pfleet.runtime.job_note import SUBMITTED, JobNote
 from p2pfleet.runtime.offers import refresh_offers
 from p2pfleet.runtime.replies.jobs import (
     Capacity,
@@ -124,13 +133,19 @@ class JobService:
         self._link: tuple[JobId, str | None] | None = None
         self._energy_awaited: set[JobId] = set()
         self._custody_cache: dict[JobId, tuple[float, CustodyView]] = {}
-        self._tasks = TaskPublisher(
+        self._groups = JobGroups(
             self.config.data_dir / SUBMITTED, self.submitter, self.outcomes, self.packs,
             self._is_stored, self._manifest,
             lambda job: self.driver.carry_out(ev.CancelRequested(job)),
         )  # fmt: skip
         self._public = PublicFigures(
-            self.config.data_dir, self._node, self.store, self.packs, self.executor.fetch, self._one
+            self.config.data_dir,
+            self._node,
+            self.store,
+            self.packs,
+            self.executor.fetch,
+            self.job,
+            self._groups.folded,
         )
 
     # ---- publishing --------------------------------------------------------------------------
@@ -142,9 +157,9 @@ class JobService:
         return answer(await self.submitter.submit(request, prepared.append), prepared)
 
     @rpc
-    async def submit_part(self, request: SubmitRequest, place: Place) -> SubmitReply:
-        """See :meth:`TaskPublisher.submit`. The other methods treat the parts as one job."""
-        return await self._tasks.submit(request, place)
+    async def submit_part(self, request: SubmitRequest, place: PartInfo) -> SubmitReply:
+        """See :meth:`JobGroups.submit`. The other methods treat the parts as one job."""
+        return await self._groups.submit(request, place)
 
     @rpc
     async def retry(self, job: JobId, changes: dict[str, Any]) -> SubmitReply:
@@ -152,15 +167,7 @@ class JobService:
 
         ``changes`` replaces fields of the original ``SubmitRequest``.
         """
-        prepared: list[PreparedJob] = []
-        parts = self._tasks.retriable(job)
-        items = await self.outcomes.unanswered(*self._tasks.jobs(job))
-        if (record := self._tasks.record(job)) is not None:
-            changes = {"name": record.name, **changes}
-        manifest = self._manifest(job)
-        new = await self.submitter.retry(job, manifest, items, changes, prepared.append, parts)
-        await self._tasks.close(job)
-        return answer(new, prepared)
+        return await self._groups.retry(job, changes)
 
     @rpc
     async def estimate(self, request: EstimateRequest, /) -> Estimate:
@@ -236,7 +243,7 @@ class JobService:
 
     def views(self) -> list[JobView]:
         """Describe the jobs that the core knows: ended ones, then open ones, each oldest first."""
-        return [self._tasks.view(job) for job in self._tasks.folded(self._known())]
+        return [self._groups.view(job) for job in self._groups.folded(self._known())]
 
     def own_jobs(self) -> tuple[list[JobView], int]:
         """Describe the known own jobs, and count the unknown ones in this node's jobs record."""
@@ -246,8 +253,8 @@ class JobService:
     @rpc
     async def jobs(self) -> list[JobView]:
         """Return :meth:`views`, once the state that they show is durable."""
-        for job in self._tasks.folded(self._known()):
-            await self._tasks.refresh(job)
+        for job in self._groups.folded(self._known()):
+            await self._groups.refresh(job)
         views = self.views()
         await self.driver.durable()
         return views
@@ -255,17 +262,10 @@ class JobService:
     @rpc
     async def job(self, job: JobId, leaving: bool = False) -> JobView:
         """Describe a job. With ``leaving``, first ask its volunteers to copy its inputs now."""
-        for part in self._tasks.jobs(job) if leaving else ():
+        for part in self._groups.parts(job) if leaving else ():
             await self.driver.submit(ev.PublisherLeaving(part, self._node.me))
-        await self._tasks.refresh(job)
-        view = self._tasks.view(job)
-        await self.driver.durable()
-        return view
-
-    async def _one(self, job: JobId) -> JobView:
-        """Describe a job by itself, also if it is the first part of a task."""
-        await self.outcomes.refresh(job)
-        view = self.outcomes.view(job)
+        await self._groups.refresh(job)
+        view = self._groups.view(job)
         await self.driver.durable()
         return view
 
@@ -279,12 +279,15 @@ class JobService:
     @rpc
     async def account(self, job: JobId) -> Account | None:
         """Report who computed a job, where answers differed and how it progressed."""
-        record, found = self._tasks.record(job), []
-        for part in self._tasks.jobs(job):
-            batching = self.outcomes.batching(part)
-            await self.driver.durable()
-            found.append(await trio.to_thread.run_sync(account_at, self.store, part, batching))
-        return found[0] if record is None else task_account(record, [*filter(None, found)])
+        group, accounts = self._groups.group(job), []
+        await self.driver.durable()
+        for member in group.members:
+            batching = self.outcomes.batching(member.id)
+            found = await trio.to_thread.run_sync(account_at, self.store, member.id, batching)
+            if found is None:
+                return None
+            accounts.append(found)
+        return joint_account(group, accounts, (await self.job(job)).get("prepared", True))
 
     @rpc
     async def recall(self) -> None:
@@ -401,10 +404,9 @@ class JobService:
 
     @rpc
     async def ended(self, job: JobId, wait_s: float = 0) -> JobView:
-        """See :meth:`Outcomes.ended`."""
-        if self._tasks.record(job) is None:
-            return await self.outcomes.ended(job, wait_s)
+        """Return an own job's view when all its parts have ended, or after ``wait_s`` seconds."""
         deadline = trio.current_time() + min(wait_s, WAIT_MAX_S)
+        await self.outcomes.ended(job, wait_s)
         while True:  # no event says that a client has stopped preparing
             view = await self.job(job)
             if view["state"] != "active" or trio.current_time() >= deadline:
@@ -412,16 +414,18 @@ class JobService:
             await trio.sleep(TASK_POLL_S)
 
     @rpc
-    async def follow(self, job: JobId) -> Followed:
-        """See :meth:`Outcomes.follow`."""
-        followed = await self.outcomes.follow(job)
-        for part in self._tasks.jobs(job)[1:]:  # ``batching`` stays that of the first
-            followed["letters"] += await self.outcomes.letters(part)
-        return (
-            followed
-            if self._tasks.record(job) is None
-            else {**followed, "job": await self.job(job)}
-        )
+    async def follow(self, job: JobId, retries: bool = False) -> Followed:
+        """Like :meth:`Outcomes.follow`, for all parts. With ``retries``, their items count too."""
+        followed, group = await self.outcomes.follow(job), self._groups.group(job)
+        letters = bytearray(followed["letters"], "ascii")
+        for part in group.parts[1:]:  # ``batching`` stays that of the first
+            letters += (await self.outcomes.letters(part.id)).encode()
+        for retry in group.retries if retries else ():
+            for item, letter in zip(
+                retry.items, await self.outcomes.letters(retry.id), strict=True
+            ):
+                letters[item] = ord(letter)
+        return {**followed, "letters": letters.decode(), "job": self._groups.view(job)}
 
     @rpc
     async def answers(self, job: JobId, units: Annotated[list[int], FEW]) -> list[Answer]:
@@ -430,100 +434,84 @@ class JobService:
 
     @rpc
     async def results(
-        self, job: JobId, output: str, outputs: bool = True, file: dict[str, Any] | None = None
+        self,
+        job: JobId,
+        output: str,
+        outputs: bool = True,
+        file: dict[str, Any] | None = None,
+        rows: RowCounts | None = None,
     ) -> WrittenResults:
-        """Write and sign a results folder with what is decided so far; see :func:`write_results`.
+        """Write and sign a results folder with what all parts and retries have decided so far.
 
-        Without ``outputs``, only the proofs are written. A retry's results go to ``output/retry``.
-        With ``file``, the folder is the evidence of a results file with these hashes.
-        Returns the views of the job and its retries.
+        Args:
+            outputs: With ``False``, only the evidence is written.
+            file: Makes the folder the evidence of a results file with these hashes.
+            rows: The counts of the user's rows, which only a reader of the results knows.
+
+        Returns:
+            The views of the job and its retries.
         """
-        return await self._write_results(job, Path(output), outputs, file)
+        folder, view, group = Path(output), await self.scan(job), self._groups.group(job)
+        written: WrittenResults = {"job": view}
+        inner: dict[str, Any] = {} if file is None else {"file": None}
+        # The other members come first, because the first part's signature covers their reports.
+        if group.retries:
+            again = group.retries[0].id, str(folder / RETRY), outputs
+            written["retry"] = await self.results(*again, None if file is None else {})
+        parts = [await self._published(part.id) for part in group.parts]
+
+        def write() -> None:
+            names, reports = list[str](), list[str]()
+            for number, (part, published) in enumerate(zip(group.parts, parts, strict=True)):
+                own = list(self.submitter.unit_names(part.id)) if file is None else []
+                names += own
+                if number:
+                    into, to = part_folder(folder, number), (folder, part.items[0])
+                    write_results(into, published, to if outputs else None, unit_names=own, **inner)
+                    reports.append(sha256((into / REPORT).read_bytes()).hex())
+            fields: dict[str, Any] = {
+                "job": view,
+                "retry_of": JobNote.read(self.config.data_dir / SUBMITTED, job.hex()).retry_of,
+                "retry_report": signed_retry(folder, self._node.me, job),
+                **({"file": file} if file else inner),
+                **({"rows": rows} if rows else {}),
+            }
+            if "parts" in view:
+                listed = Parts(len(parts), view["prepared"], tuple(reports))
+                fields |= {"format": ROWS_FORMAT, PARTS: listed}
+            fields = {**msgspec.to_builtins(fields), "unit_names": names}
+            write_results(folder, parts[0], (folder, 0) if outputs else None, **fields)
+
+        await trio.to_thread.run_sync(write)
+        return written
 
     @rpc
     async def scan(self, job: JobId) -> JobView:
         """Screen an own job's settled outputs; return its view, which counts malformed items."""
-        for part in self._tasks.jobs(job):
-            await self._own_view(part)
-            await self._cipher(part, self._manifest(part))  # fetches a lost table
-            await self.outcomes.scan(part)
-        await self._tasks.refresh(job, everything=True)
-        return self._tasks.view(job)
+        for member in self._groups.group(job).members:
+            await self._published(member.id)
+        await self._groups.refresh(job, everything=True)
+        return self._groups.view(job)
 
-    async def _own_view(self, job: JobId) -> JobView:
+    async def _published(self, job: JobId) -> PublishedJob:
+        """Screen the outputs of one part or retry, and gather what its results folder needs."""
         await self._await_energy_reports(job)
-        await self.outcomes.refresh(job)
-        view = self.outcomes.view(job)
-        if not view["own"]:
-            raise usage_error(
-                "This node did not publish that job, so it does not have its results.",
-                f"Use the publisher's {option('data_dir')}.",
-            )
-        return view
-
-    async def _write_results(
-        self, job: JobId, output: Path, outputs: bool, file: dict[str, Any] | None
-    ) -> WrittenResults:
-        """Write the folder of a job. That of a task holds the evidence of its later parts."""
-        if self._tasks.record(job) is None:
-            return await self._write_job(job, output, outputs, file)
-        view, reports = await self.scan(job), []
-        jobs = [JobId(bytes.fromhex(part["job"])) for part in view["parts"]]
-        start = view["parts"][0]["units"]
-        for number, part in enumerate(jobs[1:], 1) if outputs or file is not None else ():
-            folder, inner = part_folder(output, number), None if file is None else dict[str, Any]()
-            await self._write_job(part, folder, outputs, inner, outputs_at=(output, start))
-            reports.append(sha256(await trio.Path(folder / REPORT).read_bytes()).hex())
-            start += view["parts"][number]["units"]
-        names = chain.from_iterable(map(self.submitter.unit_names, jobs))
-        parts = Parts(len(jobs), view["prepared"], tuple(reports))
-        whole = WholeTask(parts, view, names) if outputs or file is not None else None
-        return {**await self._write_job(job, output, outputs, file, task=whole), "job": view}
-
-    async def _write_job(
-        self, job: JobId, output: Path, outputs: bool, file: dict[str, Any] | None, **part: Any
-    ) -> WrittenResults:
-        view = await self._own_view(job)
+        view = await self.outcomes.own_view(job)
         # What follows reads the disk, which lags a moment behind the core.
         await self.driver.durable()
         stored = await trio.to_thread.run_sync(self._stored, job)
         manifest = stored_manifest(stored.manifest)
-        lock = await self._cipher(job, manifest)
+        lock, delegate = await self._cipher(job, manifest), None
         expected, failures_of = await self.outcomes.scan(job)
         if view["batch"] is None or view["state"] != "active":
             view = self.outcomes.view(job)  # the table may be new, or an item malformed
-        delegate = None
         if lock is not None:
             delegate = await trio.to_thread.run_sync(delegate_of, self.packs, manifest)
-        retry_of, again = await trio.to_thread.run_sync(self.submitter.retries, job)
-        # The retry comes first, because this job's signature covers its report.
-        written: WrittenResults = {"job": view}  # not the report, which names every item
-        if again is not None and (outputs or file is not None):
-            inner: dict[str, Any] | None = None if file is None else {}
-            written["retry"] = await self._write_results(again, output / RETRY, outputs, inner)
-        write = partial(
-            write_results,
-            output,
-            stored=stored,
-            names=self.submitter.unit_names(job),
-            view=view,
-            network=self.config.network.parameters,
-            store=self.store,
-            packs=self.packs,
-            lock=lock,
-            delegate=delegate,
-            outputs=outputs,
-            batching=self.outcomes.batching(job),
-            failures_of=failures_of,
-            expected=expected,
-            file=file,
-            retry_of=retry_of,
-            signer=self.signer,
-            retry_report=await trio.to_thread.run_sync(signed_retry, output, self._node.me, job),
-            **part,
-        )
-        await trio.to_thread.run_sync(write)
-        return written
+        return PublishedJob(
+            stored=stored, view=view, batching=self.outcomes.batching(job),
+            network=self.config.network.parameters, store=self.store, packs=self.packs, lock=lock,
+            delegate=delegate, signer=self.signer, failures_of=failures_of, expected=expected,
+        )  # fmt: skip
 
     async def _await_energy_reports(self, job: JobId) -> None:
         """Wait briefly, once per ended own job, for its volunteers to report their energy use."""
@@ -548,8 +536,8 @@ class JobService:
     @rpc
     async def unit_run(self, job: JobId, unit: int) -> UnitRun:
         """Run one item in the local sandbox without telling peers. Calls run one at a time."""
-        job, start = self._tasks.part_with(job, unit)
-        unit -= start
+        part, unit = self._groups.group(job).locate(unit)
+        job = part.id
         known = self._node.jobs.get(job) or self._ended(job)
         publisher = known.manifest.publisher
         sources = sorted(self._node.membership.present(), key=lambda peer: peer != publisher)
@@ -586,15 +574,15 @@ class JobService:
                 "Only its publisher can cancel a job.",
                 f"Use the publisher's {option('data_dir')}.",
             )
-        await self._tasks.cancel(job)
+        await self._groups.cancel(job)
 
     @rpc
     async def fetched(self, job: JobId) -> None:
         """Record that the user has saved a finished job's results, so they may be evicted."""
         await self.driver.durable()
-        if job not in self._tasks.folded([job]) or not await self._tasks.close(job):
+        if job not in self._groups.folded([job]) or not await self._groups.close(job):
             return  # the results of the whole task are still to be fetched
-        for part in self._tasks.jobs(job):
+        for part in self._groups.parts(job):
             ledger = await self.outcomes.refresh(part)
             if ledger is None or ledger.saved:  # otherwise only the outputs say which items failed
                 await trio.to_thread.run_sync(self.finished.fetched, part)
@@ -606,9 +594,9 @@ class JobService:
         An active or foreign job is an error. Results that were never fetched need ``unfetched``.
         """
         found = list(dict.fromkeys(map(self.find_job, jobs)))
-        parts = [part for job in found for part in self._tasks.removable(job)]
+        parts = [part for job in found for part in self._groups.removable(job)]
         await self.driver.durable()
-        unsaved = self._tasks.folded(await trio.to_thread.run_sync(self.finished.unfetched, parts))
+        unsaved = self._groups.folded(await trio.to_thread.run_sync(self.finished.unfetched, parts))
         if unsaved and not unfetched:
             return Removal(removed=[], unfetched=[job.hex() for job in unsaved], freed_bytes=0)
         freed = 0
@@ -616,7 +604,7 @@ class JobService:
             await self.driver.carry_out(ev.RemovalRequested(job))
             self.outcomes.forget(job)
             freed += await trio.to_thread.run_sync(self.finished.clear, job)
-            await self._tasks.forget(job)
+            await self._groups.forget(job)
         return Removal(removed=[job.hex() for job in found], unfetched=[], freed_bytes=freed)
 
 

@@ -10,7 +10,7 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import TypeVar
 
 import msgspec
 import trio
@@ -20,7 +20,7 @@ from p2pfleet.core.effects import UnitRow
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.ids import Digest, JobId, PeerId
 from p2pfleet.core.model.network import NetworkFile
-from p2pfleet.core.model.rows import NO_ROWS, StoredLayout
+from p2pfleet.core.model.rows import NO_ROWS
 from p2pfleet.core.rules.admission import ringers_hash
 from p2pfleet.core.rules.closed import acceptance_order
 from p2pfleet.core.state.peers.roster import Roster
@@ -44,6 +44,7 @@ from p2pfleet.ports.store import Store, StoredJob
 from p2pfleet.runtime.crypto.membership import opened_pages
 from p2pfleet.runtime.crypto.requirements import opened_requirement
 from p2pfleet.runtime.crypto.signing import open_sealed
+from p2pfleet.runtime.job_note import JobNote
 
 log = logging.getLogger(__name__)
 
@@ -79,11 +80,9 @@ async def restore(
             if job.state == "active":
                 jobs[stored.job] = job
             if job.state == "active" and job.own:
-                note = notes / f"{stored.job.hex()}.json"
-                for event in await trio.to_thread.run_sync(_rows, note, stored.job):
+                note = await trio.to_thread.run_sync(JobNote.read, notes, stored.job.hex())
+                for event in await trio.to_thread.run_sync(_noted, note, stored.job):
                     await submit(event)
-                for share in await trio.to_thread.run_sync(_own_cores, note, stored.job):
-                    await submit(share)
     frames = [frame for of, frame in await trio.to_thread.run_sync(store.frames) if of in jobs]
     for start in range(0, len(frames), FRAMES_AT_ONCE):
         chunk = frames[start : start + FRAMES_AT_ONCE]
@@ -91,9 +90,7 @@ async def restore(
             await submit(ev.FrameRestored(frame))
     for known, job in jobs.items():
         if job.own and job.manifest.manifest.trust.ringers is not None:
-            ringers = await trio.to_thread.run_sync(
-                _ringers, notes / f"{known.hex()}.json", known, job.manifest.manifest
-            )
+            ringers = await trio.to_thread.run_sync(_ringers, notes, known, job.manifest.manifest)
             if ringers is not None:
                 await submit(ringers)
 
@@ -196,49 +193,20 @@ def _job(store: Store, stored: StoredJob) -> ev.JobRestored | None:
     )
 
 
-class _RowsNote(msgspec.Struct):
-    """The part of a publisher's note on a job that says where its rows are."""
-
-    layout: StoredLayout
-
-
-def _rows(note: Path, job: JobId) -> list[ev.RowsKnown]:
-    """Read a job's layout from its note. Without one, the job's bound counts units."""
-    try:
-        stored = msgspec.json.decode(note.read_bytes(), type=_RowsNote).layout
-    except (OSError, msgspec.MsgspecError):
-        return []
-    layout = stored.layout()
-    return [] if layout == NO_ROWS else [ev.RowsKnown(job, layout, stored.batch)]
+def _noted(note: JobNote, job: JobId) -> list[ev.Event]:
+    """Return the events that say where a job's rows are, and how much of it is computed here."""
+    events: list[ev.Event] = []
+    if note.layout is not None and (layout := note.layout.layout()) != NO_ROWS:
+        events.append(ev.RowsKnown(job, layout, note.layout.batch))
+    if note.own_cores:
+        events.append(ev.OwnCoresSet(job, note.own_cores, note.unit_ms))
+    return events
 
 
-class _ShareNote(msgspec.Struct):
-    """The part of a publisher's note on a job that says how much of it is computed here."""
-
-    own_cores: Annotated[int, msgspec.Meta(ge=1)]
-    unit_ms: Annotated[int, msgspec.Meta(ge=0, lt=2**40)] = 1_000
-
-
-def _own_cores(note: Path, job: JobId) -> list[ev.OwnCoresSet]:
-    """Read a job's own share from its note. A job that a release stored has none."""
-    try:
-        share = msgspec.json.decode(note.read_bytes(), type=_ShareNote)
-    except (OSError, msgspec.MsgspecError):
-        return []
-    return [ev.OwnCoresSet(job, share.own_cores, share.unit_ms)]
-
-
-class _RingerNote(msgspec.Struct):
-    """The part of a publisher's note on a job that lists its ringers, as (unit, digest)."""
-
-    ringers: list[tuple[int, str]]
-    ringers_secret: str
-
-
-def _ringers(note: Path, job: JobId, manifest: Manifest) -> ev.RingersKnown | None:
+def _ringers(notes: Path, job: JobId, manifest: Manifest) -> ev.RingersKnown | None:
     """Read a job's ringers from its note; ``None`` unless they match the manifest's hash."""
     try:
-        known = msgspec.json.decode(note.read_bytes(), type=_RingerNote)
+        known = JobNote.read(notes, job.hex())
         opened = OpenRingers(
             secret=bytes.fromhex(known.ringers_secret),
             ringers=tuple(
@@ -247,7 +215,7 @@ def _ringers(note: Path, job: JobId, manifest: Manifest) -> ev.RingersKnown | No
         )
         # Decoding checks the bounds that the types declare.
         opened = decode(encode(opened), OpenRingers, MAX_FRAME_BYTES)
-    except (OSError, ValueError, OverflowError, msgspec.MsgspecError, Malformed) as error:
+    except (ValueError, OverflowError, msgspec.MsgspecError, Malformed) as error:
         log.warning("the ringers of job %s are lost: %s", job.hex()[:12], error)
         return None
     if ringers_hash(opened) != manifest.trust.ringers:

@@ -15,10 +15,11 @@ from typing import Any, Final
 
 from p2pfleet.core.errors import usage_error
 from p2pfleet.jobs.results.outcomes import FOLLOW
+from p2pfleet.jobs.results.row_text import expected_units
 from p2pfleet.jobs.results.summary import ACCOUNT
 from p2pfleet.jobs.results.throughput import Throughput
 from p2pfleet.ports.control import ControlMethod, Reply
-from p2pfleet.runtime.replies.jobs import JOB, JOBS, JobView
+from p2pfleet.runtime.replies.jobs import JOB, JOBS, JobView, fold_retries, with_retries
 from p2pfleet.runtime.replies.peers import REPUTATION
 from p2pfleet.ui.pages import LIVE_S
 from p2pfleet.ui.reader import Entry, NodeReader
@@ -44,8 +45,12 @@ class _Watch:
 
 
 class PacedJob(JobView):
-    """A job's view, with the units done a second and the time left."""
+    """A job's view, with the units done a second and the time left.
 
+    ``expected`` is the number of its units, with those of the parts that are still to come.
+    """
+
+    expected: int
     rate: float | None
     left_s: float | None
 
@@ -61,7 +66,7 @@ class JobPages:
     def jobs(self, reader: NodeReader) -> list[PacedJob]:
         """Return the node's jobs, newest first, each with its ``rate`` and ``left_s``."""
         every_s = LARGE_LIVE_S if reader in self._with_large_job else LIVE_S
-        jobs = reader.read(JOBS, every_s) or []
+        jobs = fold_retries(reader.read(JOBS, every_s) or [])
         with self._lock:
             self._with_large_job.discard(reader)
             if any(job["state"] == "active" and job["units"] >= LARGE_UNITS for job in jobs):
@@ -81,12 +86,14 @@ class JobPages:
             older = reader.entry(JOB, 60, job=job_id)
             if older.value is None:
                 return {"job": None, "problem": str(older.error)}
-            job = _paced(older.value, None)
+            job = _paced(with_retries(older.value), None)
         active = job["state"] == "active"
         version = job["state"], job["votes"], job["certified"], job["settled"], job["failed"]
 
-        def slowly(method: ControlMethod[Reply], every_s: float, at_most_s: float) -> Entry[Reply]:
-            fetch = partial(method.call_sync, reader, job=job["id"])
+        def slowly(
+            method: ControlMethod[Reply], every_s: float, at_most_s: float, **params: Any
+        ) -> Entry[Reply]:
+            fetch = partial(method.call_sync, reader, job=job["id"], **params)
             key = (method.name, job["id"])
             return reader.in_background(key, fetch, every_s if active else 0, version, at_most_s)
 
@@ -94,7 +101,7 @@ class JobPages:
         batch = job["batch"] or 1
         if job["own"]:
             every_s = max(LIVE_S, job["units"] / min(batch, MAP_BATCH_GAIN) / MAP_UNITS_PER_S)
-            followed = slowly(FOLLOW, every_s, 2).value
+            followed = slowly(FOLLOW, every_s, 2, retries=True).value
             reputation = reader.read(REPUTATION, 5)
         # Last, because it keeps the node busy.
         account = slowly(ACCOUNT, max(2, (job["done"] or 0) / batch / ACCOUNT_UNITS_PER_S), 0.05)
@@ -112,17 +119,19 @@ class JobPages:
 
 
 def _paced(job: JobView, watch: _Watch | None) -> PacedJob:
-    units = job["units"]
+    units, whole = job["units"], expected_units(job)
     done = min(units, job["certified"] + job["settled"] + job["failed"])
     if watch is None:
         rate = done / job["seconds"] if job["seconds"] and done else None
-        return {**job, "done": done, "rate": rate, "left_s": None}
+        return {**job, "expected": whole, "done": done, "rate": rate, "left_s": None}
     left_s = watch.throughput.update(done, units, time.monotonic())
     now_ms = round(time.time() * 1000)
     if not watch.samples or now_ms - watch.samples[-1][0] >= LIVE_S * 1000:
         watch.samples.append((now_ms, done))
     rate = (units - done) / left_s if left_s else None
-    return {**job, "done": done, "rate": rate, "left_s": left_s}
+    if not job.get("prepared", True):  # the later parts take time too
+        left_s = (whole - done) / rate if rate and whole > units else None
+    return {**job, "expected": whole, "done": done, "rate": rate, "left_s": left_s}
 
 
 def unit_map(letters: str, start: int, end: int | None) -> dict[str, Any]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -32,11 +31,17 @@ from p2pfleet.core.wire.messages import (
 )
 from p2pfleet.core.wire.tensors import Tensor, digest_of, encode_bundle
 from p2pfleet.core.wire.verified import VerifiedFrame, VerifiedSnapshot
+from p2pfleet.jobs.results.batches import Batching
 from p2pfleet.jobs.results.reader import read_manifest
 from p2pfleet.jobs.results.verify import Verification, verify_results
-from p2pfleet.jobs.results.writer import REPORT, SIGNATURE, SignatureText, write_results
-from p2pfleet.ports.bulk import Packs
-from p2pfleet.ports.store import Store, StoredJob
+from p2pfleet.jobs.results.writer import (
+    REPORT,
+    SIGNATURE,
+    PublishedJob,
+    SignatureText,
+    write_results,
+)
+from p2pfleet.ports.store import StoredJob
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.crypto.signing import Signer
 from tests.votes import Booth
@@ -183,19 +188,21 @@ class Folder:
         return self.outputs[cid]
 
     def write(self, folder: Path, **changes: Any) -> dict[str, Any]:
-        """The results folder of all this; ``changes`` are other arguments of ``write_results``."""
-        write = partial(
-            write_results,
-            stored=StoredJob(self.job, self.sealed, True, "completed", None),
-            names=tuple(f"unit {number}" for number in range(UNITS)),
-            view={"id": self.job.hex()},
-            network=self.parameters,
-            store=cast("Store", self),
-            packs=cast("Packs", self),
-            lock=self.lock,
-            signer=SIGNERS["publisher"],
-        )
-        return write(folder, **changes)
+        """Write the results folder. ``changes`` replace fields of the job or of its report."""
+        outputs = (folder, 0) if changes.pop("outputs", True) else None
+        names = list(changes.pop("names", (f"unit {number}" for number in range(UNITS))))
+        job = {
+            "stored": StoredJob(self.job, self.sealed, True, "completed", None),
+            "view": {"id": self.job.hex()},
+            "batching": changes.pop("batching", None) or Batching(self.manifest.units),
+            "network": self.parameters,
+            "store": self,
+            "packs": self,
+            "lock": self.lock,
+            "signer": SIGNERS["publisher"],
+        }
+        job |= {one: changes.pop(one) for one in PublishedJob.__annotations__ if one in changes}
+        return write_results(folder, PublishedJob(**job), outputs, unit_names=names, **changes)
 
     def verified(self, folder: Path, trust: VerifiedSnapshot | None = None) -> Verification:
         """Written, and verified."""

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import click
-import msgspec
 
 from p2pfleet.cli.jobs.destination import FORMAT_NAMES, checked_destination
 from p2pfleet.cli.jobs.publication import Submission, finish, publish
@@ -72,7 +70,9 @@ def retry(
     submission = Submission(output=to)
 
     async def start(link: Link) -> SubmitReply:
-        submission.first = _first_job(place.folder, (await JOB.call(link, job=job_id))["id"])
+        from p2pfleet.jobs.parts.group import first_job
+
+        submission.first = first_job(place.folder, (await JOB.call(link, job=job_id))["id"])
         if target is not None:
             await check_for_job(link, place.folder, submission.first, target)
         return await RETRY.call(link, job=job_id, changes=changes)
@@ -83,18 +83,3 @@ def retry(
         wait=wait or wait_for_peers or target is not None,
     )  # fmt: skip
     return finish(output, found, submission, place)
-
-
-def _first_job(data_dir: Path, job: str) -> str:
-    """Follow a chain of retries back to the earliest job that is still stored."""
-    from p2pfleet.jobs.submit.submitter import SUBMITTED
-
-    def note(job: str) -> Path:
-        return data_dir / SUBMITTED / f"{job}.json"
-
-    with suppress(OSError, KeyError, msgspec.MsgspecError):
-        while earlier := msgspec.json.decode(note(job).read_bytes())["retry_of"]:
-            if not note(earlier["job"]).exists():
-                break
-            job = earlier["job"]
-    return job

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from p2pfleet.core.model.ids import peer_text
-from p2pfleet.jobs.results.row_text import plain_bound
+from p2pfleet.jobs.results.row_text import counted, plain_bound
 from p2pfleet.runtime.basis import for_others
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ def file_document(file: CheckedFile) -> dict[str, Any]:
 
 def file_lines(file: CheckedFile, problems: Sequence[str], root: str | None) -> list[str]:
     """Return the text for people."""
-    job, signed = file.jobs[0], file.signed
+    job, signed = file.job, file.signed
     facts = [
         ("job", job.job),
         ("publisher", peer_text(job.publisher) + (f" ({root})" if root else "")),
@@ -70,15 +70,13 @@ def _coverage(file: CheckedFile) -> list[tuple[str, str]]:
 
 def _grounds(file: CheckedFile) -> list[tuple[str, str]]:
     """Say what rests on the volunteers' certificates, and what on the publisher's signature."""
-    facts = []
-    for number, job in enumerate(file.jobs):
-        of = f"retry {job.job[:12]}" if number else "the job"
-        own = ", or the publisher's own execution" if job.audited else ""
-        voters = f"{job.voters} volunteer{'s' if job.voters != 1 else ''}"
-        held = f"hashes of the raw outputs of {of}, by {voters}; each needed {job.rule}{own}"
-        if job.audited == job.certified and not job.voters:
-            held = f"hashes of the raw outputs of {of}, by the publisher alone: nobody voted"
-        facts.append(("certified", held if job.certified else f"no output of {of}"))
+    job = file.job.with_retries()
+    own = ", or the publisher's own execution" if job.audited else ""
+    by = f"{counted(job.voters, 'volunteer')}; each needed {job.rule}{own}"
+    if job.audited == job.certified and not job.voters:
+        by = "the publisher alone: nobody voted"
+    held = f"hashes of the raw outputs of the job, by {by}"
+    facts = [("certified", held if job.certified else "no output of the job")]
     facts.append(
         (
             "on trust",
@@ -86,11 +84,8 @@ def _grounds(file: CheckedFile) -> list[tuple[str, str]]:
             "which row each belongs to, why any is missing, and that its checks were random",
         )
     )
-    if file.signed.units != sum(job.settled for job in file.jobs):
+    if file.signed.units != job.settled:
         return [*facts, ("error bound", "none for this file, which has only some of the results")]
-    for number, job in enumerate(file.jobs):
-        if job.basis is not None and job.settled:
-            of = f"of retry {job.job[:12]}: " if number else ""
-            sentence = for_others(plain_bound(job.basis["sentence"]))
-            facts.append(("error bound", of + sentence))
+    if job.basis is not None and job.settled:
+        facts.append(("error bound", for_others(plain_bound(job.basis["sentence"]))))
     return facts

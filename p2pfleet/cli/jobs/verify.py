@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -24,12 +25,9 @@ from p2pfleet.node.own_publishers import is_remembered
 from p2pfleet.runtime.basis import for_others
 
 if TYPE_CHECKING:
-    from p2pfleet.core.wire.verified import VerifiedSnapshot
     from p2pfleet.jobs.report.build import CheckedPage
     from p2pfleet.jobs.results.verify import Verification
     from p2pfleet.jobs.results.verify_file import CheckedFile
-
-RETRIES_MAX = 16
 
 
 @click.command(epilog=exit_codes(ExitCode.UNTRUSTED, ExitCode.DAMAGED))
@@ -93,24 +91,25 @@ def verify(
         evidence = evidence or evidence_path(results_dir)
         with output.while_busy(lambda: f"checking {results_dir}"):
             file = check_file(results_dir, evidence, own_trust)
-        found, *retries = file.jobs
+        found = file.job
         problems += file.problems
     elif results_dir.is_file():
         from p2pfleet.jobs.report.build import check_page
+        from p2pfleet.jobs.report.page import FORMAT as REPORT_FORMAT
 
         page = check_page(results_dir, outputs, own_trust)
-        found, retries = page.verification, []
+        found = page.verification
     else:
         from p2pfleet.jobs.results.verify import verify_results
 
         found = verify_results(results_dir, own_trust)
-        retries = _retries(results_dir, own_trust, problems)
     problems += found.problems
-    for number, again in enumerate(retries, 1):
-        problems += [f"in {'retry/' * number}: {problem}" for problem in again.problems]
-        if again.publisher != found.publisher:
-            problems.append(f"in {'retry/' * number}: another publisher's job")
-    unsigned = _unsigned([found, *retries], problems)
+    if not found.prepared:
+        problems.append(
+            "these are the results of only the first rows: the job was interrupted or cancelled "
+            "before the rest of its input was published"
+        )
+    unsigned = _unsigned(found, problems)
     if page is not None and page.text is False and not problems:
         problems.append("the report's text does not match its evidence: do not trust it")
     if named is not None and found.publisher != named:
@@ -129,8 +128,11 @@ def verify(
     document["untrusted"] = doubts
     document["retries"] = [
         {"job": again.job, "units": again.units, "certified": again.certified, "basis": again.basis}
-        for again in retries
+        for again in found.retries
     ]
+    whole = found.with_retries()
+    counts = "units", "certified", "settled", "failed", "open"
+    document["with_retries"] = {name: getattr(whole, name) for name in counts}
     if page is not None:
         document["page"] = {
             "version": page.version, "text_checked": page.text is not None, "outputs": page.outputs,
@@ -138,14 +140,19 @@ def verify(
         }  # fmt: skip
     document["unsigned_files"] = unsigned
     if file is None:
-        output.result(document, _lines(found, problems, root, page, retries, unsigned))
+        output.result(document, _lines(whole, problems, root, page, found.retries, unsigned))
     else:
         document["file"] = {"evidence": str(evidence), **file_document(file)}
         output.result(document, file_lines(file, problems, root))
     for doubt in doubts:
         output.note(doubt)
-    if outputs is not None and (outputs / RETRY).exists():
-        output.note(f"A report covers one job. To check {RETRY}/ too, run verify on {outputs}.")
+    if page is not None and page.format < REPORT_FORMAT:
+        output.note(
+            f"A report of format {page.format} covers only a job's first part, without retries. "
+            "If the job has more, make the report again."
+        )
+    elif outputs is not None and (outputs / (f"{RETRY}/" * (len(found.retries) + 1))).exists():
+        output.note(f"The report is older than the last retry. To check that, verify {outputs}.")
     return code
 
 
@@ -167,20 +174,17 @@ def _is_results_file(path: Path, evidence: Path | None) -> bool:
     return True
 
 
-def _unsigned(jobs: Sequence[Verification], problems: list[str]) -> list[str]:
+def _unsigned(found: Verification, problems: list[str]) -> list[str]:
     """Return the paths that no signature covers. Those that look like results are problems."""
     from p2pfleet.adapters.inputs.row_index import printable
 
-    paths = []
-    for depth, job in enumerate(jobs):
-        for path, like_result in job.unsigned:
-            paths.append("retry/" * depth + printable(path))
-            if like_result and not path.startswith("outputs/"):  # the job names those itself
-                problems.append(
-                    f"{paths[-1]} is not signed, but could be taken for a result: move it out of "
-                    "the folder"
-                )
-    return paths
+    problems += [
+        f"{printable(path)} is not signed, but could be taken for a result: move it out of the "
+        "folder"
+        for path, like_result in found.unsigned
+        if like_result and not re.match("(retry/)*outputs/", path)  # the job names those itself
+    ]
+    return [printable(path) for path, _ in found.unsigned]
 
 
 def _doubts(
@@ -208,22 +212,6 @@ def _doubts(
             f"Its publisher can regenerate it: {again}"
         )
     return doubts
-
-
-def _retries(
-    folder: Path, trust: VerifiedSnapshot | None, problems: list[str]
-) -> list[Verification]:
-    """Verify the nested ``retry/`` folders, outermost first."""
-    from p2pfleet.jobs.results.verify import verify_results
-    from p2pfleet.jobs.results.writer import RETRY
-
-    found: list[Verification] = []
-    while (folder := folder / RETRY).is_dir():
-        if len(found) == RETRIES_MAX:
-            problems.append(f"more than {RETRIES_MAX} nested retries: verify {folder} by itself")
-            break
-        found.append(verify_results(folder, trust))
-    return found
 
 
 def _root(publisher: PeerId, data_dir: Path | None) -> str | None:
@@ -296,7 +284,7 @@ def _lines(
         f"decided by  the publisher's execution: {found.audited}; a single vote: "
         f"{found.single}; newcomers' votes only: {found.newcomers}",
     ]
-    lines += _basis_lines(found, "basis       ")
+    lines += _basis_lines(found)
     if found.ringers is not None:
         told = f"{found.ringers} revealed" if found.ringers else "hidden: the job had not ended"
         lines.append(f"test units  {told}")
@@ -305,7 +293,6 @@ def _lines(
         lines.append(
             f"retry       job {again.job[:12]}: {again.certified} of {again.units} units certified"
         )
-        lines += _basis_lines(again, " " * 12)
     lines += [f"not signed  {path}" for path in unsigned]
     if problems:
         lines.append(f"PROBLEMS    {len(problems)}")
@@ -324,12 +311,12 @@ def _authors(found: Verification) -> str:
     return "by the publisher " + (f"and {found.voters} volunteers" if found.voters else "alone")
 
 
-def _basis_lines(found: Verification, label: str) -> list[str]:
+def _basis_lines(found: Verification) -> list[str]:
     if found.basis is None:
         return []
     source = " (signed by the publisher)" if found.signed else ""
     sentence = found.basis["sentence"]
-    return [f"{label}{for_others(sentence) if found.basis.get('own') else sentence}{source}"]
+    return [f"basis       {for_others(sentence) if found.basis.get('own') else sentence}{source}"]
 
 
 def _page_lines(page: CheckedPage) -> list[str]:

@@ -11,7 +11,7 @@ import msgspec
 
 from p2pfleet.adapters.inputs.unit_names import UnitNames
 from p2pfleet.core.model.ids import JobId
-from p2pfleet.runtime.job_note import SUBMITTED, JobNote
+from p2pfleet.runtime.job_note import SUBMITTED, JobNote, note_path
 from p2pfleet.runtime.replies.jobs import JobView
 
 
@@ -53,12 +53,7 @@ class JobGroup:
         """Return the group of the job that ``view`` describes, from its publisher's notes."""
         sizes = [(part["job"], part["units"]) for part in view.get("parts", ())]
         group = cls.of(sizes or [(view["id"], view["units"])])
-        note = JobNote.read(data_dir / SUBMITTED, view["id"])
-        while (job := note.retry) is not None:
-            note = JobNote.read(data_dir / SUBMITTED, job)
-            if note.retry_of is not None:  # otherwise it was removed
-                group = group.retried(job, note.retry_of.items)
-        return group
+        return cls(group.parts, read_retries(data_dir / SUBMITTED, view["id"]))
 
     def retried(self, job: str, items: Sequence[int]) -> JobGroup:
         """Add a retry of these ``items`` of the last retry, or else of the parts."""
@@ -78,6 +73,24 @@ class JobGroup:
                 return part, item
             item -= len(part.items)
         return self.parts[-1], item
+
+
+def read_retries(notes: Path, job: str) -> tuple[Member, ...]:
+    """Follow the chain of a job's retries through its publisher's ``notes``."""
+    group, note = JobGroup(()), JobNote.read(notes, job)
+    while (retry := note.retry) is not None:
+        note = JobNote.read(notes, retry)
+        if note.retry_of is not None:  # otherwise it was removed
+            group = group.retried(retry, note.retry_of.items)
+    return group.retries
+
+
+def first_job(data_dir: Path, job: str) -> str:
+    """Follow a chain of retries back to the earliest job that is still stored."""
+    notes = data_dir / SUBMITTED
+    while (earlier := JobNote.read(notes, job).retry_of) and note_path(notes, earlier.job).exists():
+        job = earlier.job
+    return job
 
 
 def unit_names(data_dir: Path, job: str) -> UnitNames:

@@ -17,7 +17,7 @@ import trio
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.core.rules.terms import OPEN_PARTS
-from p2pfleet.jobs.parts.record import SUBMIT_PART, Place
+from p2pfleet.jobs.parts.record import SUBMIT_PART, PartInfo
 from p2pfleet.jobs.submit.keywords import with_files
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.jobs.submit.request import SubmitRequest
@@ -144,7 +144,7 @@ class Preparation:
         return reply
 
     async def _submit(self, link: Link, part: PreparedTask, number: int, task: str) -> SubmitReply:
-        place = Place(
+        place = PartInfo(
             number, part.last, part.count, self._source, str(self._preparer.absolute()), task
         )
         request = with_task(self.request, part).params()

@@ -1,14 +1,13 @@
-"""The node's side of tasks in parts: publish or resume each part, and keep the records."""
+"""The node's job groups: publish parts and retries, and describe and end them together."""
 
 from __future__ import annotations
 
 import secrets
-from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from itertools import takewhile
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import trio
 from msgspec.structs import replace
@@ -19,20 +18,22 @@ from p2pfleet.core.model.ids import JobId, cid_from_sha256, sha256
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.tables import decode_table
-from p2pfleet.jobs.parts.record import Part, Place, Record, stored_records
-from p2pfleet.jobs.parts.view import task_view
+from p2pfleet.jobs.parts.group import JobGroup, Member, read_retries
+from p2pfleet.jobs.parts.record import Part, PartInfo, Record, part_name, stored_records
+from p2pfleet.jobs.parts.view import retried_view, task_view
 from p2pfleet.jobs.results.outcomes import Outcomes
 from p2pfleet.jobs.submit.prepare import PreparedJob
-from p2pfleet.jobs.submit.request import MAX_NAME_CHARS, Series, SubmitRequest
+from p2pfleet.jobs.submit.request import Series, SubmitRequest
 from p2pfleet.jobs.submit.submitter import Submitter, answer
 from p2pfleet.runtime.replies.jobs import JobView, SubmitReply
 
 KEPT_INPUT_BYTES: Final = 128 * 2**20
 """The inputs of a larger part are deleted once all its items have settled."""
+_RETRIES_CACHED: Final = 10_000
 
 
-class TaskPublisher:
-    """Knows which of a node's jobs are the parts of one task. Methods take any job's id.
+class JobGroups:
+    """Knows which of a node's jobs are parts or retries of another. Methods take any job's id.
 
     Args:
         notes: The folder of the publisher's notes on its jobs.
@@ -55,6 +56,7 @@ class TaskPublisher:
         self._packs, self._manifest_of, self._cancel = packs, manifest_of, cancel
         self._records: dict[JobId, Record] = {}
         self._ended: dict[JobId, JobView] = {}  # a long task has many, and is polled often
+        self._retries: dict[JobId, tuple[Member, ...]] = {}  # so that each note is read once
         self._is_stored, self._freed = is_stored, set[JobId]()
         self._changing = trio.Lock()
         for record in stored_records(notes):
@@ -64,44 +66,53 @@ class TaskPublisher:
                 prepared = record.prepared and parts == record.parts
                 self._records[parts[0].id] = replace(record, parts=parts, prepared=prepared)
 
-    def record(self, job: JobId) -> Record | None:
-        """Return the record of the task whose first part is ``job``, if it is one."""
-        return self._records.get(job)
+    def group(self, job: JobId) -> JobGroup:
+        """Return the parts and retries of ``job``."""
+        sizes = ((part.hex(), self._outcomes.batching(part).items) for part in self.parts(job))
+        return JobGroup(JobGroup.of(sizes).parts, self._retries_of(job))
 
-    def jobs(self, job: JobId) -> list[JobId]:
-        """Return the parts of the task ``job``, or only that job."""
+    def parts(self, job: JobId) -> list[JobId]:
+        """Return the ids of the parts of ``job``."""
         return self._records[job].jobs if job in self._records else [job]
+
+    def _retries_of(self, job: JobId) -> tuple[Member, ...]:
+        if job not in self._retries:
+            if len(self._retries) >= _RETRIES_CACHED:
+                self._retries.clear()
+            self._retries[job] = read_retries(self._notes, job.hex())
+        return self._retries[job]
 
     def folded(self, jobs: Iterable[JobId]) -> list[JobId]:
         """Return ``jobs`` with each task once, in place of its parts."""
         tasks = {part: task for task, record in self._records.items() for part in record.jobs}
         return list(dict.fromkeys(tasks.get(job, job) for job in jobs))
 
-    def part_with(self, job: JobId, item: int) -> tuple[JobId, int]:
-        """Return the job that has ``item``, or else the last one, and the number of its first."""
-        if (record := self.record(job)) is None:
-            return job, 0
-        at = max(0, bisect_right(record.starts, item) - 1)
-        return record.jobs[at], record.starts[at]
-
-    def retriable(self, job: JobId) -> list[tuple[JobId, Manifest, range]]:
-        """Return the parts of a task with their items. Raises if further parts may follow."""
-        if (record := self._ended_task(job)) is None:
-            return []
-        if not record.prepared and not record.cancelled:
-            raise usage_error(
-                f"The job {job.hex()[:12]} was interrupted before all its rows were published.",
-                "Run the command that published it again: it continues the job.",
-            )
-        return [
-            (part.id, self._manifest_of(part.id), range(start, start + part.items))
-            for part, start in zip(record.parts, record.starts, strict=True)
-        ]
+    async def retry(self, job: JobId, changes: dict[str, Any]) -> SubmitReply:
+        """Publish the items that have no result in a finished own job or in its retries."""
+        if (record := self._ended_task(job)) is not None:
+            if not record.prepared and not record.cancelled:
+                raise usage_error(
+                    f"The job {job.hex()[:12]} was interrupted before all its rows were published.",
+                    "Run the command that published it again: it continues the job.",
+                )
+            changes = {"name": record.name, **changes}
+        async with self._changing:
+            if (group := self.group(job)).retries:
+                group = self.group(group.retries[-1].id)
+            items = await self._outcomes.unanswered(*(part.id for part in group.parts))
+            parts = [(part, self._manifest_of(part.id)) for part in group.parts]
+            drafts: list[PreparedJob] = []
+            try:
+                new = await self._submitter.retry(parts, items, changes, drafts.append)
+            finally:
+                self._retries.clear()
+        await self.close(job)
+        return answer(new, drafts)
 
     def removable(self, job: JobId) -> list[JobId]:
         """Return the jobs to remove, the first part last. Raises if a task has not ended."""
         self._ended_task(job)
-        return self.jobs(job)[::-1]
+        return self.parts(job)[::-1]
 
     def _ended_task(self, job: JobId) -> Record | None:
         if (task := self.folded([job])[0]) != job:
@@ -114,19 +125,24 @@ class TaskPublisher:
                 f"The job {job.hex()[:12]} is not over.",
                 suggest("Wait, or cancel it first: {}", f"job cancel {job.hex()[:12]}"),
             )
-        return self.record(job)
+        return self._records.get(job)
 
     async def refresh(self, job: JobId, everything: bool = False) -> None:
         """Prepare for :meth:`view`. With ``everything``, look at the ended parts again too."""
-        for part in self.jobs(job):
+        for one in (*self.parts(job), *(retry.id for retry in self._retries_of(job))):
             if everything:
-                self._ended.pop(part, None)
-            if part not in self._ended:
-                await self._outcomes.refresh(part)
+                self._ended.pop(one, None)
+            if one not in self._ended:
+                await self._outcomes.refresh(one)
 
     def view(self, job: JobId) -> JobView:
-        """Describe a job, or all parts of a task as one."""
-        if (record := self.record(job)) is None:
+        """Describe all parts of a job as one, and add what its retries change."""
+        view, retries = self._parts_view(job), self._retries_of(job)
+        again = [self._outcomes.view(retry.id) for retry in retries]
+        return retried_view(view, retries, again) if retries else view
+
+    def _parts_view(self, job: JobId) -> JobView:
+        if (record := self._records.get(job)) is None:
             return self._outcomes.view(job)
         issued_ms = [self._manifest_of(part).issued_ms for part in record.jobs]
         delays_s = [(one - issued_ms[0]) / 1000 for one in issued_ms]
@@ -138,7 +154,7 @@ class TaskPublisher:
             self._ended[part] = view
         return view
 
-    async def submit(self, request: SubmitRequest, place: Place) -> SubmitReply:
+    async def submit(self, request: SubmitRequest, place: PartInfo) -> SubmitReply:
         """Publish a part, or resume the equal one that an earlier client has published.
 
         Raises:
@@ -167,8 +183,7 @@ class TaskPublisher:
                 record.save(self._notes)  # first, or a crash would leave a job that looks whole
                 drafts.append(draft)
 
-            label = f" (part {place.number + 1})"
-            name = request.name[: MAX_NAME_CHARS - len(label)] + label
+            name = part_name(request.name, place.number + 1)
             usable = [job for job in earlier if self._view(job)["state"] in ("active", "completed")]
             try:
                 job = await self._submitter.submit(
@@ -186,7 +201,7 @@ class TaskPublisher:
                 before = record = self._records[job]
             await self._placed(record, place, job)
             reply = answer(job, drafts)
-            kept = self.jobs(record.parts[0].id)
+            kept = self.parts(record.parts[0].id)
             for old in (one for one in before.jobs if one not in kept):
                 await self._cancel(old)
                 reply["notes"].append(
@@ -195,7 +210,7 @@ class TaskPublisher:
                 )
             return reply
 
-    async def _placed(self, record: Record, place: Place, job: JobId) -> None:
+    async def _placed(self, record: Record, place: PartInfo, job: JobId) -> None:
         """Record that the client has come as far as the part ``job``."""
         end = place.number + 1
         part = replace(record.parts[place.number], rows=place.rows)
@@ -207,11 +222,12 @@ class TaskPublisher:
                 parts=(*record.parts[: place.number], part, *later),
                 preparer=place.preparer,
                 preparing=not place.last,
+                expected=place.expected or record.expected,
                 prepared=place.last or (record.prepared and bool(later)),
             )
         )
 
-    def _continued(self, place: Place) -> Record:
+    def _continued(self, place: PartInfo) -> Record:
         record = next(
             (one for one in self._records.values() if one.parts[0].job == place.task), None
         )
@@ -226,7 +242,7 @@ class TaskPublisher:
             raise usage_error("The parts of a job must be submitted in order.", "Report this.")
         return record
 
-    def _may_resume(self, job: JobId, place: Place) -> bool:
+    def _may_resume(self, job: JobId, place: PartInfo) -> bool:
         record = self._records[job]
         over = record.closed or record.cancelled
         return record.source == place.source and not over and not record.is_held()
@@ -249,17 +265,17 @@ class TaskPublisher:
                 self._packs.remove(holder)
 
     async def cancel(self, job: JobId) -> None:
-        """Cancel a job, or all parts of a task, which then takes no more."""
+        """Cancel all parts and retries of a job, which then takes no more parts."""
         if job in self._records:
             async with self._changing:
                 if self.view(job)["state"] != "completed":
                     await self._keep(replace(self._records[job], cancelled=True))
-        for part in self.jobs(job):
-            await self._cancel(part)
+        for member in self.group(job).members:
+            await self._cancel(member.id)
 
     async def close(self, job: JobId) -> bool:
         """Keep the same command from resuming a task; return ``False`` if it still has to."""
-        if (record := self.record(job)) is None:
+        if (record := self._records.get(job)) is None:
             return True
         if self.view(job)["state"] == "active" or not (record.prepared or record.cancelled):
             return record.closed
@@ -267,7 +283,8 @@ class TaskPublisher:
         return True
 
     async def forget(self, job: JobId) -> None:
-        """Delete the record of a task whose parts were removed."""
+        """Forget a job that was removed. For a task's first part, delete the record."""
+        self._retries.clear()
         if (record := self._records.pop(job, None)) is not None:
             self._ended.clear()
             await trio.to_thread.run_sync(record.delete, self._notes)

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
-from itertools import accumulate
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.durable_file import os_errors_explained, replace_file
+from p2pfleet.jobs.submit.request import MAX_NAME_CHARS
 from p2pfleet.ports.control import ControlMethod
 from p2pfleet.runtime.replies.jobs import SubmitReply
 from p2pfleet.system.files import locked
@@ -19,8 +20,15 @@ SUBMIT_PART = ControlMethod[SubmitReply]("submit_part")
 _SUFFIX: Final = ".parts"
 
 
-class Place(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A part's place in its task.
+class ExpectedRows(NamedTuple):
+    """How many ``rows`` a task will have. Unless that is ``exact``, it is extrapolated."""
+
+    rows: int
+    exact: bool
+
+
+class PartInfo(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """What a client says about the part that it submits.
 
     Attributes:
         number: Its position, from 0.
@@ -29,6 +37,7 @@ class Place(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         source: Tells inputs apart that begin with the same rows.
         preparer: A folder that the client keeps locked while it publishes and awaits the task.
         task: The id of the first part, in hexadecimal; empty for that part itself.
+        expected: The rows of the whole task, if the size of its input is known.
     """
 
     number: Annotated[int, msgspec.Meta(ge=0)]
@@ -37,6 +46,7 @@ class Place(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     source: str
     preparer: str
     task: str = ""
+    expected: ExpectedRows | None = None
 
 
 class Part(msgspec.Struct, frozen=True):
@@ -57,7 +67,7 @@ class Record(msgspec.Struct, frozen=True):
 
     Attributes:
         name: The task's name, without the number of a part.
-        source: As in :class:`Place`, like ``preparer``.
+        source: As in :class:`PartInfo`, like ``preparer`` and ``expected``.
         preparing: That client has not submitted the last part.
         prepared: The parts have all rows of the input.
         cancelled: The user has cancelled it.
@@ -72,16 +82,12 @@ class Record(msgspec.Struct, frozen=True):
     prepared: bool = False
     cancelled: bool = False
     closed: bool = False
+    expected: ExpectedRows | None = None
 
     @property
     def jobs(self) -> list[JobId]:
         """The ids of the parts."""
         return [part.id for part in self.parts]
-
-    @property
-    def starts(self) -> list[int]:
-        """The task's number for the first item of each part."""
-        return [0, *accumulate(part.items for part in self.parts[:-1])]
 
     def is_preparing(self) -> bool:
         """Whether a living client may still submit parts."""
@@ -105,6 +111,18 @@ class Record(msgspec.Struct, frozen=True):
         """Undo :meth:`save`."""
         with os_errors_explained(notes):
             (notes / f"{self.parts[0].job}{_SUFFIX}").unlink(missing_ok=True)
+
+
+def part_name(task: str, number: int) -> str:
+    """Return the name of a task's part ``number``, from 1."""
+    label = f" (part {number})"
+    return task[: MAX_NAME_CHARS - len(label)] + label
+
+
+def split_part_name(name: str) -> tuple[str, int]:
+    """Undo :func:`part_name`. The number is 0 if ``name`` is not that of a part."""
+    found = re.fullmatch(r"(.*) \(part ([0-9]{1,6})\)", name)
+    return (found[1], int(found[2])) if found else (name, 0)
 
 
 def stored_records(notes: Path) -> Iterator[Record]:

@@ -1,4 +1,4 @@
-"""Describe the parts of a task as one job."""
+"""Describe the parts and retries of a job as one job."""
 
 from __future__ import annotations
 
@@ -9,15 +9,28 @@ from typing import Any, Final, cast
 from msgspec.structs import replace
 
 from p2pfleet.core.state.job.job import FAILURES_KEPT
+from p2pfleet.jobs.parts.group import JobGroup, Member
 from p2pfleet.jobs.parts.record import Record
 from p2pfleet.jobs.results.error_bound import joint_basis
-from p2pfleet.jobs.results.summary import DISPUTES_TOLD, POINTS_MAX, Account, Course, Share
-from p2pfleet.runtime.replies.jobs import JobView
+from p2pfleet.jobs.results.summary import (
+    DISPUTES_TOLD,
+    POINTS_MAX,
+    Account,
+    Course,
+    JobSummary,
+    Share,
+)
+from p2pfleet.runtime.replies.jobs import FailureView, JobView
 
 INTERRUPTED: Final = "interrupted"
 """The state of a task whose parts have ended, but whose last rows were never published."""
 
 _SUMS: Final = ("units", "open", "certified", "settled", "contested", "failed", "running", "votes")
+_RETRY_SUMS: Final = ("certified", "settled", "votes", "seconds")
+_RETRY_LAST: Final = (
+    "state", "reason", "waiting", "open", "contested", "failed", "running", "auditing",
+)  # fmt: skip
+"""A retry takes over all items without a result, so only the last one has open or failed ones."""
 
 
 def task_view(record: Record, views: Sequence[JobView], delays_s: Sequence[float]) -> JobView:
@@ -36,11 +49,7 @@ def task_view(record: Record, views: Sequence[JobView], delays_s: Sequence[float
     if not record.prepared and not preparing:
         reason = f"only the first {record.parts[-1].rows:,} rows of the input were published"
         reason += "" if record.cancelled or record.closed else "; the same command continues"
-    failures = [
-        {**failure, "unit": start + failure["unit"]}
-        for start, view in zip(record.starts, views, strict=True)
-        for failure in view["failures"]
-    ]
+    group = JobGroup.of((view["id"], view["units"]) for view in views)
     done, rows = [view["done"] for view in views], [view["rows"] for view in views]
     merged = {
         **lead,
@@ -57,22 +66,57 @@ def task_view(record: Record, views: Sequence[JobView], delays_s: Sequence[float
             view["seconds"] and view["seconds"] + delay_s
             for view, delay_s in zip(views, delays_s, strict=True)
         ),
-        "failures": failures[:FAILURES_KEPT],
+        "failures": _failures(group.parts, views),
         "basis": joint_basis([view["basis"] for view in views]),
         "rows": None if None in rows else _merged(rows),
         "custody": _merged(
             [view["custody"] for view in active], copies=min, keepers=max, recorded=all
         ),
-        "energy": _merged(
-            [view["energy"] for view in views], volunteers=max, earned=max, measured=max
-        ),
+        "energy": joint_energy([view["energy"] for view in views]),
         "parts": [
             {"job": view["id"], "units": view["units"], "state": view["state"]} for view in views
         ],
         "prepared": record.prepared,
         "preparing": preparing,
     }
+    if record.expected is not None and not record.prepared:
+        left = max(0, record.expected.rows - record.parts[-1].rows)
+        merged["unpublished"] = {"rows": left, "exact": record.expected.exact}
     return cast("JobView", merged)
+
+
+def retried_view(view: JobView, retries: Sequence[Member], again: Sequence[JobView]) -> JobView:
+    """Add to a job's ``view`` what holds for it and its ``retries``, whose views are ``again``."""
+    views: list[Any] = [view, *again]
+    rows, last = [one["rows"] for one in views], views[-1]
+    joint = {
+        **{name: sum(one[name] for one in views) for name in _RETRY_SUMS},
+        **{name: last[name] for name in _RETRY_LAST},
+        "volunteers": max(one["volunteers"] for one in views),
+        "failures": _failures(retries[-1:], [last]),
+        "basis": joint_basis([one["basis"] for one in views]),
+        "rows": None if None in rows else _merged(rows, total=max),
+        "energy": joint_energy([one["energy"] for one in views]),
+    }
+    joint["settled"] = min(view["units"], joint["settled"])  # a late result may be retried too
+    joint["done"] = joint["settled"] + joint["failed"]
+    if not view.get("prepared", True) and last["state"] != "active":  # a retry adds no rows
+        joint |= {"state": view["state"], "reason": view["reason"]}
+    return {**view, "retries": [one.job for one in retries], "with_retries": joint}
+
+
+def _failures(members: Sequence[Member], views: Sequence[JobView]) -> list[FailureView]:
+    failures: list[FailureView] = [
+        {**failure, "unit": member.items[failure["unit"]]}
+        for member, view in zip(members, views, strict=True)
+        for failure in view["failures"]
+    ]
+    return failures[:FAILURES_KEPT]
+
+
+def joint_energy(found: Sequence[Mapping[str, Any] | None]) -> dict[str, Any] | None:
+    """Sum the energy of several jobs, whose volunteers are taken to be the same."""
+    return _merged(found, volunteers=max, earned=max, measured=max)
 
 
 def _merged(found: Sequence[Mapping[str, Any] | None], **rules: Any) -> dict[str, Any] | None:
@@ -83,32 +127,42 @@ def _merged(found: Sequence[Mapping[str, Any] | None], **rules: Any) -> dict[str
     return {name: rules.get(name, sum)(one[name] for one in known) for name in known[0]}
 
 
-def task_account(record: Record, accounts: Sequence[Account]) -> Account:
-    """Merge the accounts of the parts."""
-    replicas, executed = Counter[int](), Counter[str]()
-    votes, against = Counter[str](), Counter[str]()
-    for account in accounts:
-        replicas.update(account.replicas)
-        executed.update(account.executed)
-        votes.update({share.peer: share.votes for share in account.shares})
-        against.update({share.peer: share.against for share in account.shares})
+def joint_summary(members: Sequence[Member], summaries: Sequence[JobSummary]) -> JobSummary:
+    """Merge the votes and disputes of a group's ``members``."""
+    if len(summaries) == 1:
+        return summaries[0]
+    replicas, votes, against = Counter[int](), Counter[str](), Counter[str]()
+    for summary in summaries:
+        replicas.update(summary.replicas)
+        votes.update({share.peer: share.votes for share in summary.shares})
+        against.update({share.peer: share.against for share in summary.shares})
     peers = sorted(votes, key=lambda peer: (-votes[peer], against[peer], peer))
     disputes = [
-        replace(dispute, unit=start + dispute.unit)
-        for start, account in zip(record.starts, accounts, strict=True)
-        for dispute in account.disputes
+        replace(dispute, unit=member.items[dispute.unit])
+        for member, summary in zip(members, summaries, strict=True)
+        for dispute in summary.disputes
     ]
-    return Account(
+    return JobSummary(
         replicas=dict(sorted(replicas.items())),
         shares=tuple(Share(peer, votes[peer], against[peer]) for peer in peers),
-        disputed=sum(account.disputed for account in accounts),
+        disputed=sum(summary.disputed for summary in summaries),
         disputes=tuple(disputes[:DISPUTES_TOLD]),
-        executed=dict(sorted(executed.items())),
-        course=_course([account.course for account in accounts], record.prepared),
     )
 
 
-def _course(courses: Sequence[Course], prepared: bool) -> Course:
+def joint_account(group: JobGroup, accounts: Sequence[Account], prepared: bool) -> Account:
+    """Merge the accounts of a group's members."""
+    made = joint_summary(group.members, accounts)
+    executed = sum((Counter(account.executed) for account in accounts), Counter[str]())
+    course = joint_course(group, [account.course for account in accounts], prepared)
+    return Account(made.replicas, made.shares, made.disputed, made.disputes, dict(executed), course)
+
+
+def joint_course(group: JobGroup, courses: Sequence[Course], prepared: bool) -> Course:
+    """Merge the timelines of a group's members."""
+    if len(courses) == 1 and prepared:
+        return courses[0]
+    items = sum(len(part.items) for part in group.parts)
     points = sorted(
         (point, part) for part, course in enumerate(courses) for point in course["progress"]
     )
@@ -116,7 +170,8 @@ def _course(courses: Sequence[Course], prepared: bool) -> Course:
     progress = []
     for point, part in points:
         latest[part] = point
-        progress.append([point[0], *(sum(one[at] for one in latest.values()) for at in (1, 2))])
+        sums = (sum(one[at] for one in latest.values()) for at in (1, 2))
+        progress.append([point[0], *(min(items, one) for one in sums)])  # a retried item ends twice
     firsts = filter(None, (course["first_certified_ms"] for course in courses))
     lasts = filter(None, (course["last_over_ms"] for course in courses))
     closed = [course["closed_ms"] for course in courses]

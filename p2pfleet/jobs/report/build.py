@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import io
 import re
 from pathlib import Path
 from typing import Final
@@ -15,8 +16,9 @@ from p2pfleet.core.wire.verified import VerifiedSnapshot
 from p2pfleet.jobs.report import evidence, format_1, format_2
 from p2pfleet.jobs.report.facts import facts_of
 from p2pfleet.jobs.report.page import FIRST_FORMAT, FORMAT, FORMAT_TAG, GENERATOR, page
-from p2pfleet.jobs.results.reader import newer_format, read_bounded, read_report
-from p2pfleet.jobs.results.verify import Examined, Verification, examine
+from p2pfleet.jobs.results.file_evidence import unpacked
+from p2pfleet.jobs.results.reader import newer_format, read_bounded
+from p2pfleet.jobs.results.verify import ExaminedGroup, Verification, examine
 from p2pfleet.jobs.results.writer import REPORT
 
 PAGE_MAX: Final = 64 * 2**20
@@ -40,12 +42,10 @@ def make_page(folder: Path, outputs: bool) -> str:
                 "job results",
             ),
         )
-    with evidence.without_keys(folder) as bare:
-        archive = evidence.packed(bare)
-        if archive is not None:
-            return _written(bare, examined, evidence.carrying(archive))
+    if (archive := evidence.packed(folder)) is not None:
+        return _written(examined, evidence.carrying(archive))
     if outputs:
-        return _written(folder, examined, evidence.naming(_sha256(folder / REPORT)))
+        return _written(examined, evidence.naming(_sha256(folder / REPORT)))
     job = examined.verification.job[:12]
     raise P2pfleetError(
         "The evidence for this job is too large for a page.",
@@ -86,13 +86,11 @@ def check_page(
             raise newer_format(file, form, FORMAT)
         element, found = evidence.find(text)
         if isinstance(found, str):
-            folder = _named(file, found, results)
-            examined = examine(folder, folder, trust)
-            written = _written(folder, examined, element, version, form)
+            examined = examine(_named(file, found, results), results, trust, form < FORMAT)
         else:
-            with evidence.unpacked(found) as folder:
-                examined = examine(folder, results, trust)
-                written = _written(folder, examined, element, version, form)
+            with unpacked(io.BytesIO(found)) as folder:
+                examined = examine(folder, results, trust, form < FORMAT)
+        written = _written(examined, element, version, form)
     except Malformed as error:
         raise usage_error(
             f"{file} is not a verifiable report: {error}.",
@@ -105,15 +103,15 @@ def check_page(
 
 
 def _written(
-    folder: Path, examined: Examined, element: str, version: str = __version__, form: int = FORMAT
+    examined: ExaminedGroup, element: str, version: str = __version__, form: int = FORMAT
 ) -> str:
     if examined.verification.problems:
         return ""  # what does not hold has no page
     if examined.verification.signed and not (
-        form == format_2.FORMAT and format_2.can_state(read_report(folder).fields["basis"])
+        form == format_2.FORMAT and format_2.can_state(examined.jobs[0].report.fields["basis"])
     ):
-        form = FORMAT  # an earlier format would leave out some of the signed basis
-    return page(facts_of(folder, examined), element, version, form)
+        form = max(form, format_2.FORMAT + 1)  # an earlier one would leave out some of the basis
+    return page(facts_of(examined), element, version, form)
 
 
 def _named(file: Path, report_sha256: str, results: Path | None) -> Path:

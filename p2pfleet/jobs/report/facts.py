@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from pathlib import Path
+from collections.abc import Sequence
 from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta
 
 from p2pfleet.core.model.ids import Digest
-from p2pfleet.core.wire.messages import Snapshot
-from p2pfleet.jobs.results.reader import read_report
+from p2pfleet.core.wire.messages import Manifest, Snapshot
+from p2pfleet.jobs.parts.group import JobGroup
+from p2pfleet.jobs.parts.view import joint_course, joint_energy, joint_summary
 from p2pfleet.jobs.results.summary import POINTS_MAX, JobSummary, account_of
-from p2pfleet.jobs.results.verify import Examined
+from p2pfleet.jobs.results.verify import Examined, ExaminedGroup, Verification
+from p2pfleet.jobs.results.writer import RowCounts
+from p2pfleet.runtime.job_note import RetryOf
 
 Count = Annotated[int, Meta(ge=0, lt=2**53)]
 Row = tuple[Count, Count, Count]
@@ -39,13 +42,6 @@ class Energy(msgspec.Struct, frozen=True):
     measured: Count
 
 
-class RetryOf(msgspec.Struct, frozen=True):
-    """These are ``units`` of another ``job``, which it left without an answer."""
-
-    job: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
-    units: tuple[Count, ...]
-
-
 class Noted(msgspec.Struct, frozen=True):
     """The publisher's notes in ``report.json``; each is left out if it is missing or makes no
     sense. ``names`` are those of the units."""
@@ -55,47 +51,73 @@ class Noted(msgspec.Struct, frozen=True):
     energy: Energy | None = None
     names: tuple[str, ...] = ()
     retry_of: RetryOf | None = None
+    rows: RowCounts | None = None
 
 
 class Facts(msgspec.Struct, frozen=True):
-    """All that the page tells. ``newest`` is the newest trust snapshot that weighed votes."""
+    """All that the page tells of a job's parts and retries together.
 
-    examined: Examined
+    ``jobs`` are those of the group's members. ``newest`` is the newest trust snapshot that weighed
+    votes.
+    """
+
+    verification: Verification
+    group: JobGroup
+    jobs: Sequence[Examined]
     account: JobSummary
     noted: Noted
     newest: Snapshot | None
 
+    @property
+    def manifest(self) -> Manifest:
+        """The manifest of the first part."""
+        return self.jobs[0].manifest.manifest
 
-def facts_of(folder: Path, examined: Examined) -> Facts:
-    """The facts of a results folder that was examined."""
-    answers = examined.answers
-    states = {line.unit: line.state for line in examined.lines}
-    frames = {name: one.frame for name, one in examined.frames.items()}
-    decided = ((states[unit], answers[unit]) for unit in sorted(answers))
-    account = account_of(decided, frames, examined.batching)
+
+def facts_of(examined: ExaminedGroup) -> Facts:
+    """Collect the facts of a results folder that has no problems."""
+    group, jobs, found = examined.group, examined.jobs, examined.verification.with_retries()
     used = [
-        examined.snapshots[Digest(bytes.fromhex(one.hash))].snapshot
-        for one in examined.verification.snapshots
+        job.snapshots[Digest(bytes.fromhex(one.hash))].snapshot
+        for job in jobs
+        for one in job.verification.snapshots
     ]
     newest = max(used, key=lambda each: each.number, default=None)
-    return Facts(examined, account, _noted(folder), newest)
+    account = joint_summary(group.members, [*map(_account, jobs)])
+    notes = [_noted(job.report.fields) for job in jobs]
+    rounds = [notes[0], *notes[len(group.parts) :]]  # the first part's view covers all parts
+    courses = [msgspec.to_builtins(one.course) for one in notes]
+    noted = msgspec.structs.replace(
+        notes[0],
+        state=rounds[-1 if found.prepared else 0].state,
+        course=_valid(all(courses) and joint_course(group, courses, found.prepared), Course),
+        energy=_valid(joint_energy([msgspec.to_builtins(one.energy) for one in rounds]), Energy),
+    )
+    return Facts(found, group, jobs, account, noted, newest)
 
 
-def _noted(folder: Path) -> Noted:
-    report = msgspec.json.decode(read_report(folder).data, type=dict[str, msgspec.Raw])
-    job = _part(report, "job", dict[str, msgspec.Raw]) or {}
+def _account(job: Examined) -> JobSummary:
+    states = {line.unit: line.state for line in job.lines}
+    frames = {name: one.frame for name, one in job.frames.items()}
+    decided = ((states[unit], job.answers[unit]) for unit in sorted(job.answers))
+    return account_of(decided, frames, job.batching)
+
+
+def _noted(report: dict[str, Any]) -> Noted:
+    job = _valid(report.get("job"), dict) or {}
     return Noted(
-        _part(job, "state", Literal["active", "completed", "cancelled", "expired"]) or "",
-        _part(report, "course", Course),
-        _part(job, "energy", Energy),
-        _part(report, "unit_names", tuple[str, ...]) or (),
-        _part(report, "retry_of", RetryOf),
+        _valid(job.get("state"), Literal["active", "completed", "cancelled", "expired"]) or "",
+        _valid(report.get("course"), Course),
+        _valid(job.get("energy"), Energy),
+        _valid(report.get("unit_names"), tuple[str, ...]) or (),
+        _valid(report.get("retry_of"), RetryOf),
+        _valid(report.get("rows"), RowCounts),
     )
 
 
-def _part(values: dict[str, msgspec.Raw], name: str, kind: Any) -> Any:
-    """One value, if it is there and makes sense."""
+def _valid(value: object, kind: Any) -> Any:
+    """Return ``value`` as a ``kind``, or ``None`` if it is not one."""
     try:
-        return msgspec.json.decode(values[name], type=kind)
-    except (KeyError, msgspec.MsgspecError, RecursionError):
+        return msgspec.convert(value, kind)
+    except msgspec.ValidationError:
         return None

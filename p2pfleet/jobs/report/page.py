@@ -10,25 +10,30 @@ from heapq import merge
 from itertools import islice
 from typing import Final
 
+from msgspec.structs import astuple
+
 from p2pfleet import __version__
 from p2pfleet.core.model.ids import cid_sha256, parse_peer, peer_text
-from p2pfleet.core.model.job import Confidence
+from p2pfleet.core.model.job import Confidence, Limits
 from p2pfleet.core.rules.certificate import passed
 from p2pfleet.core.rules.credibility import credibility
+from p2pfleet.jobs.parts.record import split_part_name
 from p2pfleet.jobs.report import format_1, format_2
 from p2pfleet.jobs.report.charts import Bar, bars, progress
 from p2pfleet.jobs.report.facts import Facts
 from p2pfleet.jobs.report.markup import moment, shown, size, span
 from p2pfleet.jobs.report.style import STYLE
 from p2pfleet.jobs.results.row_text import counted
-from p2pfleet.jobs.results.writer import REPORT, UnitLine
+from p2pfleet.jobs.results.verify import Examined
+from p2pfleet.jobs.results.writer import PARTS, REPORT, UnitLine
 from p2pfleet.runtime.basis import for_others
 
 GENERATOR: Final = '<meta name="generator" content="p2pfleet '
 FORMAT_TAG: Final = '<meta name="p2pfleet-format" content="'
 FIRST_FORMAT: Final = 1
 """Pages without a format tag. They must render exactly as released; see ``format_1``."""
-FORMAT: Final = 3
+FORMAT: Final = 4
+"""Earlier formats cover only a job's first part, and count no rows."""
 OPEN_ROWS: Final = 300
 ROWS_MAX: Final = 10_000
 PEERS_MAX: Final = 200
@@ -43,7 +48,6 @@ def page(facts: Facts, evidence: str, version: str = __version__, form: int = FO
     """The HTML document. ``evidence`` is the element that carries the evidence, or tells where it
     is (see ``evidence.py``); it stands there as it is. A verifier passes the p2pfleet ``version``
     and the format version ``form`` that an existing page names."""
-    manifest = facts.examined.manifest.manifest
     first = form == FIRST_FORMAT
     body = [
         *_head(facts, form),
@@ -67,7 +71,7 @@ def page(facts: Facts, evidence: str, version: str = __version__, form: int = FO
             *([] if first else [f'{FORMAT_TAG}{form}">']),
             '<meta http-equiv="Content-Security-Policy" '
             "content=\"default-src 'none'; style-src 'unsafe-inline'\">",
-            f"<title>{shown(manifest.name)}: job report</title>",
+            f"<title>{_title(facts, form)}: job report</title>",
             f"<style>\n{STYLE}\n</style>",
             "</head>",
             "<body>",
@@ -83,11 +87,29 @@ def page(facts: Facts, evidence: str, version: str = __version__, form: int = FO
 # ---- at a glance ---------------------------------------------------------------------------------
 
 
+def _title(facts: Facts, form: int) -> str:
+    name, in_parts = facts.manifest.name, PARTS in facts.jobs[0].report.fields
+    return shown(split_part_name(name)[0] if in_parts and form == FORMAT else name)
+
+
+def _rows(facts: Facts) -> Iterator[str]:
+    """Say how many of the user's rows have a result."""
+    found, rows = facts.verification, facts.noted.rows
+    if rows is not None:
+        done = f"{rows.total - rows.failed:,} of {shown(counted(rows.total, rows.noun))} done"
+        missing = f", {rows.failed:,} without a result" if rows.failed else ""
+        yield f"<p><strong>{done}{missing}.</strong></p>"
+    elif sent := (found.basis or {}).get("rows"):
+        yield f"<p><strong>{counted(sent['settled'], 'row')} computed.</strong></p>"
+    if not found.prepared:
+        yield "<p><strong>Incomplete:</strong> the input has further, unpublished rows.</p>"
+
+
 def _head(facts: Facts, form: int) -> Iterator[str]:
     first = form == FIRST_FORMAT
-    manifest, found = facts.examined.manifest.manifest, facts.examined.verification
+    manifest, found = facts.manifest, facts.verification
     state = STATES[facts.noted.state]
-    yield f"<h1><bdi>{shown(manifest.name)}</bdi></h1>"
+    yield f"<h1><bdi>{_title(facts, form)}</bdi></h1>"
     if manifest.labels.purpose:
         yield f"<p><bdi>{shown(manifest.labels.purpose)}</bdi></p>"
     told = f"{found.certified:,} of {counted(found.units, 'unit')} certified"
@@ -97,6 +119,8 @@ def _head(facts: Facts, form: int) -> Iterator[str]:
         f'<p class="soft">Report of a job that {_authors(facts)} computed with p2pfleet'
         f"{f', {state}' if state else ''}. {told}.</p>"
     )
+    if form == FORMAT:
+        yield from _rows(facts)
     if not first:
         yield from _basis(facts, form)
     yield '<dl class="facts">'
@@ -107,7 +131,7 @@ def _head(facts: Facts, form: int) -> Iterator[str]:
 
 def _own(facts: Facts) -> int:
     """Return how many units the publisher computed in place of volunteers."""
-    return int((facts.examined.verification.basis or {}).get("own", 0))
+    return int((facts.verification.basis or {}).get("own", 0))
 
 
 def _authors(facts: Facts) -> str:
@@ -117,14 +141,14 @@ def _authors(facts: Facts) -> str:
 
 
 def _basis(facts: Facts, form: int) -> Iterator[str]:
-    found = facts.examined.verification
+    found = facts.verification
     assert found.basis is not None, "only results that hold have a page"
     source = "Basis, as signed by the publisher" if found.signed else "Basis"
     sentence = found.basis["sentence"]
     if _own(facts):
         sentence = for_others(sentence)
     elif form == format_2.FORMAT:
-        sentence = format_2.sentence(facts.examined.manifest.manifest.stop, found.basis)
+        sentence = format_2.sentence(facts.manifest.stop, found.basis)
     yield f"<p><strong>{source}:</strong> {shown(sentence)}.</p>"
     if not found.signed:
         yield (
@@ -134,7 +158,7 @@ def _basis(facts: Facts, form: int) -> Iterator[str]:
 
 
 def _glance(facts: Facts) -> Iterator[tuple[str, str]]:
-    found, course = facts.examined.verification, facts.noted.course
+    found, course = facts.verification, facts.noted.course
     yield "units settled", f"{found.settled:,} of {found.units:,}"
     if found.failed:
         yield "units failed", f"{found.failed:,}"
@@ -166,7 +190,7 @@ def _charts(facts: Facts) -> Iterator[str]:
         start = course.published_ms
         points = [(at - start, certified, over) for at, certified, over in course.progress]
         end_ms = max(points[-1][0], 1)
-        drawn = progress(points, end_ms, facts.examined.verification.units)
+        drawn = progress(points, end_ms, facts.verification.units)
         yield _figure("Progress since publication", drawn)
     yield "<div>"
     if account.replicas and (account.shares or not _own(facts)):
@@ -209,29 +233,35 @@ def _figure(title: str, drawn: str) -> str:
 
 
 def _terms(facts: Facts) -> Iterator[str]:
-    sealed = facts.examined.manifest
-    manifest, limits = sealed.manifest, sealed.manifest.limits
+    manifest, parts = facts.manifest, facts.jobs[: len(facts.group.parts)]
+    each = (astuple(job.manifest.manifest.limits) for job in facts.jobs)
+    limits = Limits(*map(max, zip(*each, strict=True)))
+    inputs = size(sum(part.manifest.manifest.total_bytes for part in parts))
     course, energy = facts.noted.course, facts.noted.energy
-    batching = facts.examined.batching
-    batches = f" in batches of {batching.size:,}" if batching.size else ""
-    model = f"SHA-256 <code>{cid_sha256(manifest.model).hex()}</code>"
+    batches = f" in batches of {batch}" if (batch := _batch(facts)) else ""
+    models = dict.fromkeys(cid_sha256(job.manifest.manifest.model).hex() for job in facts.jobs)
+    model = "SHA-256 " + ", ".join(f"<code>{one}</code>" for one in models)
     alternative = ", or the publisher's own execution" if _own(facts) else ""
     rows = [
-        ("certification rule", shown(facts.examined.verification.rule + alternative)),
+        ("certification rule", shown(facts.verification.rule + alternative)),
         ("published", shown(moment(manifest.issued_ms))),
         ("by", f"<code>{shown(peer_text(manifest.publisher))}</code>"),
-        ("job", f"<code>{sealed.job.hex()}</code>"),
+        ("job", f"<code>{facts.verification.job}</code>"),
         ("model", f"{size(manifest.model_bytes)}, {model}"),
-        ("inputs", f"{counted(batching.items, 'unit')}{batches}, {size(manifest.total_bytes)}"),
+        ("inputs", f"{counted(facts.verification.units, 'unit')}{batches}, {inputs}"),
         (
             "limits per unit",
             f"{size(limits.memory_bytes)} of memory, {span(limits.cpu_ms / 1000)} of processor "
             f"time, {size(limits.output_bytes)} of outputs",
         ),
     ]
+    for word, members in (("parts", facts.group.parts), ("retries", facts.group.retries)):
+        if members and len(facts.jobs) > 1:
+            named = (f"<code>{job[:12]}</code> ({counted(len(n), 'unit')})" for job, n in members)
+            rows.append((word, ", ".join(named)))
     again = facts.noted.retry_of
     if again is not None:
-        told = f"{counted(len(again.units), 'unit')} that it left without an answer"
+        told = f"{counted(len(again.items), 'unit')} that it left without an answer"
         rows.insert(4, ("retry of", f"<code>{again.job}</code>: {told}"))
     labels = manifest.labels
     if labels.licence:
@@ -255,8 +285,14 @@ def _terms(facts: Facts) -> Iterator[str]:
     yield "</tbody></table>"
 
 
+def _batch(facts: Facts) -> str:
+    """Return the size of the batches; empty if there are none."""
+    sizes = {job.batching.size for job in facts.jobs}
+    return f"{'up to ' if len(sizes) > 1 else ''}{max(sizes):,}" if any(sizes) else ""
+
+
 def _rests_on(facts: Facts) -> Iterator[str]:
-    found = facts.examined.verification
+    found = facts.verification
     facts_told = [
         (found.audited, "the publisher's own execution"),
         (found.single, "the vote of one node"),
@@ -299,7 +335,7 @@ def _nodes(facts: Facts) -> Iterator[str]:
     shares = facts.account.shares
     if not shares:
         return
-    stop = facts.examined.manifest.manifest.stop
+    stop = facts.manifest.stop
     headings = ["node", "votes that count", "other answers"]
     if isinstance(stop, Confidence):
         headings += ["checks passed before", "credibility"]
@@ -359,19 +395,24 @@ def _disputes(facts: Facts) -> Iterator[str]:
         yield f'<p class="soft">and {more:,} more.</p>'
 
 
+def _failed_items(job: Examined) -> Iterable[tuple[int, str]]:
+    failed = (line for line in job.lines if line.state == "failed")
+    whole = ((item, line.reason or "") for line in failed for item in job.batching.span(line.unit))
+    return merge(whole, job.failures.items())
+
+
 def _failures(facts: Facts) -> Iterator[str]:
-    examined, total = facts.examined, facts.examined.verification.failed
-    if not total:
+    if not (total := facts.verification.failed):
         return
-    whole = (
-        (unit, line.reason or "")
-        for line in examined.lines
-        if line.state == "failed"
-        for unit in examined.batching.span(line.unit)
+    members = [*zip(facts.group.members, facts.jobs, strict=True)]
+    failed = (
+        (member.items[item], reason)
+        for member, job in (members[-1:] if facts.group.retries else members)
+        for item, reason in _failed_items(job)
     )
     rows = [
         [f"{unit:,}", _name(facts, unit), f"<bdi>{shown(reason)}</bdi>"]
-        for unit, reason in islice(merge(whole, examined.failures.items()), PEERS_MAX)
+        for unit, reason in islice(failed, PEERS_MAX)
     ]
     yield "<h2>Failed units</h2>"
     yield "<p>These have no answer. The reasons are stated by the publisher.</p>"
@@ -384,16 +425,21 @@ def _failures(facts: Facts) -> Iterator[str]:
 
 
 def _units(facts: Facts) -> Iterator[str]:
-    lines = sorted(facts.examined.lines, key=lambda line: line.unit)
+    lines = [
+        (line, member.items[items.start : items.stop])
+        for member, job in zip(facts.group.members, facts.jobs, strict=True)
+        for line in sorted(job.lines, key=lambda line: line.unit)
+        if line.state != "failed" or not facts.group.retries or job is facts.jobs[-1]
+        for items in [job.batching.span(line.unit)]
+    ]
     if not lines:
         return
     yield "<h2>Certificates</h2>"
     yield f"<details{' open' if len(lines) <= OPEN_ROWS else ''}>"
-    batching = facts.examined.batching
-    units = counted(sum(len(batching.span(line.unit)) for line in lines), "unit")
-    each = f", one certificate for each batch of {batching.size:,}" if batching.size else ""
+    units = counted(sum(len(items) for _, items in lines), "unit")
+    each = f", one certificate for each batch of {batch}" if (batch := _batch(facts)) else ""
     yield f"<summary>{units}{each}</summary>"
-    rows = (_unit_row(facts, line) for line in lines[:ROWS_MAX])
+    rows = (_unit_row(facts, *line) for line in lines[:ROWS_MAX])
     headings = ["unit", "input", "state", "answer (digest)", "for", "against"]
     yield from _table(headings, rows, numbers=(0, 4, 5))
     if len(lines) > ROWS_MAX:
@@ -404,9 +450,8 @@ def _units(facts: Facts) -> Iterator[str]:
     yield "</details>"
 
 
-def _unit_row(facts: Facts, line: UnitLine) -> list[str]:
+def _unit_row(facts: Facts, line: UnitLine, items: Sequence[int]) -> list[str]:
     answer = f"<code>{line.digest[:16]}</code>" if line.digest else ""
-    items = facts.examined.batching.span(line.unit)
     names = [_name(facts, unit) for unit in sorted({items[0], items[-1]})]
     return [
         _numbers(items),
@@ -418,7 +463,7 @@ def _unit_row(facts: Facts, line: UnitLine) -> list[str]:
     ]
 
 
-def _numbers(items: range) -> str:
+def _numbers(items: Sequence[int]) -> str:
     return f"{items[0]:,}\N{EN DASH}{items[-1]:,}" if len(items) > 1 else f"{items[0]:,}"
 
 
@@ -446,7 +491,7 @@ def _table(
 
 
 def _verify(facts: Facts, evidence: str, first: bool) -> Iterator[str]:
-    publisher = peer_text(facts.examined.manifest.manifest.publisher)
+    publisher = peer_text(facts.manifest.publisher)
     yield "<h2>Verify it yourself</h2>"
     yield (
         "<p>This page includes its evidence: the signed job, the trust snapshots, and every signed "
@@ -459,7 +504,7 @@ def _verify(facts: Facts, evidence: str, first: bool) -> Iterator[str]:
         "check them too.</p>"
     )
     yield f"<p>{evidence}</p>"
-    if facts.examined.verification.signed:
+    if facts.verification.signed:
         yield (
             "<p>The publisher signed the state and digest of every unit, the input names, the "
             "audit counts, the times and the energy. The signature does not show who owns the "

@@ -124,7 +124,7 @@ def error_bound_of(parts: Sequence[JobPart], noun: str = "unit") -> ErrorBound:
 
 
 def joint_basis(bases: Sequence[BasisView | None]) -> BasisView | None:
-    """Return the basis of all settled results of a task's parts, given the basis of each."""
+    """Return the basis of all settled results of several parts or retries, given that of each."""
     known = [basis for basis in bases if basis is not None]
     used = [one for one in known if one["settled"] or one["findings"] or one["skipped"]]
     if len(used) < 2:
@@ -146,7 +146,7 @@ def joint_basis(bases: Sequence[BasisView | None]) -> BasisView | None:
         "confidence": bound.confidence,
         "token_gap": max(one["token_gap"] for one in used),
         "rows": _sums(rows) if all(rows) else None,
-        "sentence": bound.sentence,
+        "sentence": bound.sentence.replace(f" in {len(used):,} jobs", ""),  # the user has one
     }
     return cast("BasisView", joint)
 

@@ -1,28 +1,41 @@
 """The evidence that is saved beside a results file (``protocol/results.md``).
 
 It is a ZIP archive of the job's results folder without outputs, and of a tag for each row. The
-folder's signed report has the hashes of the file, in its field ``file``.
+folder's signed report has the hashes of the file, in its field ``file``. An HTML report carries
+such an archive too, without the tags.
 """
 
 from __future__ import annotations
 
+import os
 import re
-import shutil
 import zipfile
 import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import chain
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import IO
 
 import msgspec
 
-from p2pfleet.adapters.inputs.reading import open_regular
 from p2pfleet.adapters.outputs.row_digests import TAG_BYTES, Columns, FileDigests
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.durable_file import replacing
-from p2pfleet.jobs.results.writer import BATCH_HASHED, PARTS, REPORT, RETRY, SIGNATURE
+from p2pfleet.jobs.results.reader import Problems, lines, read_report
+from p2pfleet.jobs.results.writer import (
+    BATCH_HASHED,
+    CERTIFICATES,
+    PARTS,
+    REPORT,
+    RETRY,
+    SIGNATURE,
+    UNSIGNED_FORMAT,
+    keyless,
+    part_folder,
+)
 
 FORMAT = 1
 TAGS = "rows.bin"
@@ -63,38 +76,66 @@ class SignedFile(msgspec.Struct, frozen=True):
 
 
 def write_evidence(path: Path, folder: Path, tags: bytes) -> None:
-    """Add ``tags`` to a results folder, and pack it into ``path`` atomically. Raises OSError."""
-    (folder / TAGS).write_bytes(tags)
+    """Pack a results folder and ``tags`` into ``path`` atomically. Raises OSError."""
     with replacing(path) as part, zipfile.ZipFile(part, "x") as archive:
-        for file in sorted(one for one in folder.rglob("*") if one.is_file()):
-            about = zipfile.ZipInfo(file.relative_to(folder).as_posix())
-            about.compress_type, about.file_size = zipfile.ZIP_DEFLATED, file.stat().st_size
-            about.external_attr = 0o100644 << 16
-            with file.open("rb") as source, archive.open(about, "w") as target:
-                shutil.copyfileobj(source, target)
+        for name, data in chain(evidence_files(folder), [(TAGS, tags)]):
+            add_member(archive, name, data)
+
+
+def evidence_files(folder: Path, prefix: str = "") -> Iterator[tuple[str, bytes]]:
+    """Yield the name and content of each file of evidence, with those of parts and retries.
+
+    The keys of a private job's outputs are left out, because evidence is passed on to others.
+    """
+    report = read_report(folder)
+    files = {name: (folder / name).read_bytes() for name in (*report.hashed, REPORT)}
+    if b'"key"' in files[CERTIFICATES]:
+        read = lines(folder / CERTIFICATES, report.line, Problems())
+        files[CERTIFICATES] = keyless(line for _, line in read)
+        if report.format == UNSIGNED_FORMAT:  # a signed report has both hashes
+            report.fields["files"][CERTIFICATES] = sha256(files[CERTIFICATES]).hex()
+            files[REPORT] = msgspec.json.encode(report.fields) + b"\n"
+    if (folder / SIGNATURE).exists():
+        files[SIGNATURE] = (folder / SIGNATURE).read_bytes()
+    yield from ((prefix + name, data) for name, data in files.items())
+    count = (report.fields.get(PARTS) or {"count": 1})["count"]
+    for inner in (*(part_folder(Path(), number) for number in range(1, count)), Path(RETRY)):
+        if (folder / inner).is_dir():
+            yield from evidence_files(folder / inner, f"{prefix}{inner.as_posix()}/")
+
+
+def add_member(archive: zipfile.ZipFile, name: str, data: bytes) -> None:
+    """Add a compressed file. It is dated 1980, so that the archive does not tell its time."""
+    about = zipfile.ZipInfo(name)
+    about.external_attr = 0o100644 << 16
+    archive.writestr(about, data, zipfile.ZIP_DEFLATED)
 
 
 @contextmanager
-def unpacked(path: Path) -> Iterator[Path]:
-    """Yield a temporary folder with the content of the archive ``path``.
+def unpacked(stream: IO[bytes], needed: str = REPORT) -> Iterator[Path]:
+    """Yield a temporary folder with the content of an archive that has the file ``needed``.
 
     Raises:
         Malformed: It is not such an archive.
         OSError: The folder cannot be written.
     """
-    with TemporaryDirectory(prefix="p2pfleet-evidence-") as made, open_regular(path) as stream:
+    with TemporaryDirectory(prefix="p2pfleet-evidence-") as made:
         try:
             with zipfile.ZipFile(stream) as archive:
-                _check_members(archive.infolist(), path.stat().st_size)
+                _check_members(archive.infolist(), stream.seek(0, os.SEEK_END), needed)
                 archive.extractall(made)
         except (zipfile.BadZipFile, zlib.error, EOFError, ValueError, RuntimeError) as error:
             raise Malformed("it is not a complete ZIP archive") from error
         yield Path(made)
 
 
-def _check_members(members: list[zipfile.ZipInfo], size: int) -> None:
+def _check_members(members: list[zipfile.ZipInfo], size: int, needed: str) -> None:
     names = [one.filename for one in members]
-    if not all(map(_MEMBER.fullmatch, names)) or len(set(names)) < len(names) or TAGS not in names:
+    if (
+        not all(map(_MEMBER.fullmatch, names))
+        or len(set(names)) < len(names)
+        or needed not in names
+    ):
         raise Malformed("it does not have the files of evidence")
     if any(one.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED) for one in members):
         raise Malformed("it uses an unsupported compression method")

@@ -18,7 +18,7 @@ import trio
 from msgspec.structs import replace
 
 from p2pfleet.core.effects import SaveUnits
-from p2pfleet.core.errors import suggest, usage_error
+from p2pfleet.core.errors import option, suggest, usage_error
 from p2pfleet.core.model.ids import Digest, JobId, cid_from_sha256
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Certificate, Manifest
@@ -209,13 +209,14 @@ class Outcomes:
         if saved.job in self._logs:
             self._logs[saved.job].units.extend(row.unit for row in saved.rows)
 
-    async def _own_view(self, job: JobId) -> JobView:
+    async def own_view(self, job: JobId) -> JobView:
+        """Describe an own job. Raises :class:`P2pfleetError` for another publisher's."""
         await self.refresh(job)
         view = self.view(job)
         if not view["own"]:
             raise usage_error(
                 "This node did not publish that job, so it does not have its results.",
-                "Run the command on the publisher's node.",
+                f"Use the publisher's {option('data_dir')}.",
             )
         return view
 
@@ -232,7 +233,7 @@ class Outcomes:
         log = await self._log(job)
         start = cursor[1] if cursor is not None and cursor[0] == log.name else 0
         await self._wait(job, wait_s, lambda: len(log.units) > start)
-        view = await self._own_view(job)
+        view = await self.own_view(job)
         end = min(len(log.units), start + ANSWERS_MAX)
         more, batching = end < len(log.units), self.batching(job)
         # A program may act on a result, and the power may fail.
@@ -250,7 +251,7 @@ class Outcomes:
     async def ended(self, job: JobId, wait_s: float) -> JobView:
         """Return the job's view when it has ended, or after ``wait_s`` seconds."""
         await self._wait(job, wait_s, lambda: False)
-        view = await self._own_view(job)
+        view = await self.own_view(job)
         await self._driver.durable()
         return view
 
@@ -279,7 +280,7 @@ class Outcomes:
 
     async def follow(self, job: JobId) -> Followed:
         """Return the view of an own job, its ``batching``, and the ``letters`` of its items."""
-        view, batching = await self._own_view(job), self.batching(job)
+        view, batching = await self.own_view(job), self.batching(job)
         return {"job": view, "batching": batching, "letters": await self.letters(job)}
 
     async def letters(self, job: JobId) -> str:

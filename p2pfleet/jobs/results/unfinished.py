@@ -9,13 +9,14 @@ from p2pfleet.adapters.inputs.row_index import read_row_index, row_index_path
 from p2pfleet.adapters.store.pack_index import spare_owners
 from p2pfleet.adapters.store.sqlite_store import active_own_jobs
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.jobs.results.answers import JobNote
+from p2pfleet.jobs.parts.group import unit_names
+from p2pfleet.runtime.job_note import SUBMITTED, JobNote
 
 
 def first_unit_names(data_dir: Path) -> set[str]:
     """Return the name of the first unit of each unfinished job published from ``data_dir``."""
-    notes = (JobNote.read(data_dir, job.hex()) for job in active_own_jobs(data_dir / "node.sqlite"))
-    return {names[0] for note in notes if (names := note.names())}
+    jobs = active_own_jobs(data_dir / "node.sqlite")
+    return {names[0] for job in jobs if (names := unit_names(data_dir, job.hex()))}
 
 
 def resume_marks(data_dir: Path) -> set[str]:
@@ -30,10 +31,10 @@ def resume_marks(data_dir: Path) -> set[str]:
 
 def has_longer_job(data_dir: Path, name: str, items: int) -> bool:
     """Whether a job ``name`` with more than ``items`` is active, or completed but not fetched."""
-    notes = (JobNote.read(data_dir, job) for job in _resumable(data_dir))
     return any(
-        note.request is not None and note.request.name == name and len(note.names()) > items
-        for note in notes
+        JobNote.read(data_dir / SUBMITTED, job).request.get("name") == name
+        and len(unit_names(data_dir, job)) > items
+        for job in _resumable(data_dir)
     )
 
 

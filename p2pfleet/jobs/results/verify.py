@@ -8,11 +8,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from p2pfleet.adapters.outputs.unit_file import outputs_path, read_outputs_file
 from p2pfleet.core.errors import Malformed, P2pfleetError, usage_error
@@ -23,11 +25,13 @@ from p2pfleet.core.wire.batches import Item
 from p2pfleet.core.wire.messages import Certificate, Endorse, Manifest, OpenRingers, Ringer
 from p2pfleet.core.wire.tensors import digest_of
 from p2pfleet.core.wire.verified import VerifiedFrame, VerifiedManifest, VerifiedSnapshot
+from p2pfleet.jobs.parts.group import JobGroup
 from p2pfleet.jobs.results.basis import checked_basis, restated
 from p2pfleet.jobs.results.batches import Batching
 from p2pfleet.jobs.results.error_bound import joint_basis
 from p2pfleet.jobs.results.reader import (
     Problems,
+    Report,
     check_files,
     check_retry,
     check_signature,
@@ -46,6 +50,7 @@ from p2pfleet.jobs.results.writer import (
     FAILURES,
     PARTS,
     REPORT,
+    RETRY,
     SIGNATURE,
     UNSIGNED_FORMAT,
     Parts,
@@ -54,6 +59,9 @@ from p2pfleet.jobs.results.writer import (
     part_folder,
 )
 from p2pfleet.runtime.crypto.private_jobs import encrypted_output
+from p2pfleet.runtime.job_note import RetryOf
+
+RETRIES_MAX = 64
 
 _STATES = ("settled", "certified", "contested", "failed")
 _COUNTS = (
@@ -86,7 +94,9 @@ class Verification(msgspec.Struct, frozen=True):
     signed audit tally, of an empty tally if unsigned, and ``None`` if there are problems.
     ``unsigned`` are the other files of the folder that has the outputs. Only those in ``outputs/``
     are among the ``problems``, because the rest cannot change what the folder proves.
-    A task may have been published as several jobs, its ``parts``; the counts then cover all.
+    A task may have been published as several jobs, its ``parts``; the counts then cover all. Its
+    ``retries`` have their own counts, but ``basis``, ``problems`` and ``unsigned`` cover them too.
+    Unless it is ``prepared``, the last rows of its input were never published.
     """
 
     job: str
@@ -113,10 +123,22 @@ class Verification(msgspec.Struct, frozen=True):
     basis: dict[str, Any] | None = None
     unsigned: tuple[Unsigned, ...] = ()
     parts: int = 1
+    retries: tuple[Verification, ...] = ()
+    prepared: bool = True
+
+    def with_retries(self) -> Verification:
+        """Return the counts of the job and its retries together."""
+        each = self, *self.retries
+        joint, failed = _summed(each), each[-1].failed
+        certified, settled = min(self.units, joint.certified), min(self.units, joint.settled)
+        return replace(
+            joint, units=self.units, certified=certified, settled=settled, failed=failed,
+            open=max(0, self.units - certified - failed), retries=(),
+        )  # fmt: skip
 
 
 class Examined(msgspec.Struct, frozen=True):
-    """A verified folder. ``answers`` are the valid certificates and ``lines`` the decided and
+    """One verified job. ``answers`` are the valid certificates and ``lines`` the decided and
     failed units; ``failures`` are the items that failed within settled batches."""
 
     verification: Verification
@@ -127,6 +149,15 @@ class Examined(msgspec.Struct, frozen=True):
     lines: Sequence[UnitLine]
     batching: Batching
     failures: Mapping[int, str]
+    report: Report
+
+
+class ExaminedGroup(msgspec.Struct, frozen=True):
+    """A verified folder: what it proves, and the ``jobs`` of the members of its ``group``."""
+
+    verification: Verification
+    group: JobGroup
+    jobs: Sequence[Examined]
 
 
 def verify_results(folder: Path, trust: VerifiedSnapshot | None = None) -> Verification:
@@ -136,48 +167,64 @@ def verify_results(folder: Path, trust: VerifiedSnapshot | None = None) -> Verif
     publisher's records and by these. Raises :class:`P2pfleetError` if the folder is no results
     folder at all, or ``trust`` is about another network.
     """
-    return verify_task(folder, folder, trust)
+    return examine(folder, folder, trust).verification
 
 
-def verify_task(folder: Path, outputs: Path | None, trust: VerifiedSnapshot | None) -> Verification:
-    """Verify ``folder`` like :func:`examine`, and count all parts of a task as one job."""
+def examine(
+    folder: Path, outputs: Path | None, trust: VerifiedSnapshot | None = None, alone: bool = False
+) -> ExaminedGroup:
+    """Verify ``folder`` with its parts and retries, and also return what was read.
+
+    Args:
+        outputs: The results folder that holds the outputs. With ``None``, neither they nor the
+            commitments to them are checked.
+        alone: Describe only the first part, as HTML reports up to format 3 do.
+    """
     first = _Examiner(folder, outputs, trust)
-    first.examine_parts(folder)
-    found = first.run().verification
-    if first.parts is None:
-        return found
-    each = [found, *(part for _, part in first.later)]
-    problems = found.problems
-    if not first.parts.prepared:
-        problems += (
-            "these are the results of only the first rows: the job was interrupted or cancelled "
-            "before the rest of its input was published",
-        )
+    if (holder := outputs if alone else folder) is not None:
+        first.examine_parts(holder)
+    jobs = [first.run(), *(examined for _, examined in first.later if not alone)]
+    group = JobGroup.of((one.verification.job, one.batching.items) for one in jobs)
+    found, problems = _summed([one.verification for one in jobs]), first.problems
+    bases: list[Any] = [one.verification.basis for one in jobs]
+    bases, unsigned, last, where = [joint_basis(bases)], list(found.unsigned), jobs[0], ""
+    voters, items = first.voters.union(*(part.voters for part, _ in first.later)), found.units
+    while not alone:
+        if last.verification.signed:
+            check_retry(folder / where, last.report, problems)
+        where += f"{RETRY}/"
+        if not (folder / where).is_dir():
+            break
+        if len(group.retries) == RETRIES_MAX:
+            problems.add(f"more than {RETRIES_MAX} nested retries: verify {where} by itself")
+            break
+        examiner = _Examiner(folder / where, outputs and outputs / where, trust)
+        retried, last = examiner.retried(last.verification, items), examiner.run()
+        again, items = last.verification, len(retried)
+        for problem in again.problems:
+            problems.add(f"in {where}: {problem}")
+        unsigned += [Unsigned(where + path, like_result) for path, like_result in again.unsigned]
+        group, voters = group.retried(again.job, retried), voters | examiner.voters
+        jobs.append(last)
+        bases.append(again.basis)
+    found = replace(
+        found,
+        voters=len(voters),
+        basis=None if problems.found else joint_basis(bases),
+        problems=tuple(problems.found),
+        unsigned=tuple(unsigned),
+        parts=1 if first.parts is None or alone else first.parts.count,
+        retries=tuple(one.verification for one in jobs[len(group.parts) :]),
+        prepared=alone or first.parts is None or first.parts.prepared,
+    )
+    return ExaminedGroup(found, group, jobs)
+
+
+def _summed(each: Sequence[Verification]) -> Verification:
     ringers = [one.ringers for one in each if one.ringers is not None]
     sums: dict[str, Any] = {name: sum(getattr(one, name) for one in each) for name in _COUNTS}
-    bases: list[Any] = [one.basis for one in each]
-    return msgspec.structs.replace(
-        found,
-        **sums,
-        voters=len(first.voters.union(*(part.voters for part, _ in first.later))),
-        ringers=sum(ringers) if ringers else None,
-        snapshots=tuple(used for one in each for used in one.snapshots),
-        basis=None if problems else joint_basis(bases),
-        problems=problems,
-        parts=first.parts.count,
-    )
-
-
-def examine(folder: Path, outputs: Path | None, trust: VerifiedSnapshot | None = None) -> Examined:
-    """Verify ``folder`` like :func:`verify_results`, and also return what was read.
-
-    ``outputs`` is the results folder that holds the outputs. With ``None``, neither they nor the
-    commitments to them are checked. Of a task's later parts, only the problems are returned.
-    """
-    examiner = _Examiner(folder, outputs, trust)
-    if outputs is not None:
-        examiner.examine_parts(outputs)
-    return examiner.run()
+    snapshots = tuple(used for one in each for used in one.snapshots)
+    return replace(each[0], **sums, ringers=sum(ringers) if ringers else None, snapshots=snapshots)
 
 
 def rule_in_words(manifest: Manifest) -> str:
@@ -209,7 +256,7 @@ class _Examiner:
     ) -> None:
         self.folder, self.trust, self.first = folder, trust, first
         self.parts: Parts | None = None
-        self.later: list[tuple[_Examiner, Verification]] = []
+        self.later: list[tuple[_Examiner, Examined]] = []
         problems = self.problems = Problems()
         report = self.report = read_report(folder)  # first: a newer format may have a new manifest
         self.sealed = read_manifest(folder)
@@ -262,13 +309,26 @@ class _Examiner:
                 )
                 return
             part = _Examiner(inner, self.outputs, self.trust, first)
-            found = part.run().verification
+            examined = part.run()
+            found = examined.verification
             if found.publisher != self.manifest.publisher or not found.signed:
                 self.problems.add(f"{where}/ is not signed by this job's publisher")
             for problem in found.problems:
                 self.problems.add(f"in {where}/: {problem}")
-            self.later.append((part, found))
+            self.later.append((part, examined))
             first += part.batching.items
+
+    def retried(self, earlier: Verification, items: int) -> Sequence[int]:
+        """Check that this job retries ``earlier``, and return which of its ``items``."""
+        if self.manifest.publisher != earlier.publisher:
+            self.problems.add("another publisher's job")
+        with suppress(msgspec.ValidationError):
+            of = msgspec.convert(self.report.fields.get("retry_of"), RetryOf)
+            fits = len(of.items) == self.batching.items and max(of.items) < items
+            if fits and of.job == earlier.job:
+                return of.items
+        self.problems.add(f"{REPORT} does not say which units of the job were retried")
+        return ()
 
     def run(self) -> Examined:
         manifest, problems, counts = self.manifest, self.problems, self.counts
@@ -283,8 +343,6 @@ class _Examiner:
                 problems.add(f"{FAILURES}: unit {item} is not in a settled batch")
         ringers = self._check_ringers()
         signed = check_signature(self.folder, manifest.publisher, self.job, self.report, problems)
-        if signed and self.outputs == self.folder:
-            check_retry(self.folder, self.report, problems)
         basis = None if problems.found else self._basis(signed, settled)
         certified = counts["certified"] + counts["settled"]
         used = ((name, self.snapshots[name].snapshot, n) for name, n in self.weighed.items())
@@ -317,7 +375,7 @@ class _Examiner:
             unsigned=tuple(unsigned),
         )
         evidence = self.sealed, self.frames, self.snapshots, self.answers, [*self.lines.values()]
-        return Examined(verification, *evidence, self.batching, self.failures)
+        return Examined(verification, *evidence, self.batching, self.failures, self.report)
 
     def _unsigned(self) -> list[Unsigned]:
         if self.outputs is None or self.first:
@@ -427,7 +485,7 @@ class _Examiner:
         key = self.keys.get(line.unit) if line.key is None else line.key
         if key is not None:
             try:
-                secret = msgspec.structs.replace(line, key=key).output_key()
+                secret = replace(line, key=key).output_key()
                 output = encrypted_output(secret, self.manifest.salt, line.unit, output)
             except Malformed as error:
                 self.problems.add(f"{where}: its key is {error}")

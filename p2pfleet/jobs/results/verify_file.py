@@ -10,6 +10,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfleet.adapters.inputs.reading import open_regular
 from p2pfleet.adapters.outputs.row_digests import (
     JSON,
     TAG_BYTES,
@@ -25,9 +26,8 @@ from p2pfleet.core.wire.verified import VerifiedSnapshot
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.jobs.results.file_evidence import FORMAT, TAGS, SignedFile, unpacked
 from p2pfleet.jobs.results.folder import FORMATS, format_of
-from p2pfleet.jobs.results.reader import Problems, check_retry, newer_format, read_report
-from p2pfleet.jobs.results.verify import Verification, verify_task
-from p2pfleet.jobs.results.writer import RETRY
+from p2pfleet.jobs.results.reader import newer_format, read_report
+from p2pfleet.jobs.results.verify import Verification, examine
 
 NAMED_MAX = 20
 """How many rows a sentence names."""
@@ -39,16 +39,16 @@ class CheckedFile:
     """A results file that was compared with its evidence.
 
     Attributes:
-        jobs: What the evidence proves of the job, and then of each of its retries.
+        job: What the evidence proves.
         signed: What the publisher signed of the file.
         identical: The file has the bytes that the publisher wrote.
         rows: The number of rows in the file; ``None`` if it was not read by rows.
         different: The rows whose results are not the signed ones, from 1 and without the header.
         unchecked: The file's other columns.
-        problems: Why the file is not the one that was signed; the jobs have their own.
+        problems: Why the file is not the one that was signed; ``job`` has its own.
     """
 
-    jobs: list[Verification]
+    job: Verification
     signed: SignedFile
     identical: bool = False
     rows: int | None = None
@@ -70,8 +70,12 @@ def check_file(file: Path, evidence: Path, trust: VerifiedSnapshot | None = None
             + _AGAIN.format("ID"),
         )
     try:
-        with os_errors_explained(evidence), unpacked(evidence) as folder:
-            jobs, signed, tags = _examine(evidence, folder, trust)
+        with (
+            os_errors_explained(evidence),
+            open_regular(evidence) as stream,
+            unpacked(stream, TAGS) as folder,
+        ):
+            job, signed, tags = _examine(evidence, folder, trust)
     except Malformed as error:
         raise P2pfleetError(
             f"{evidence} is not valid evidence: {error}.", f"Copy it again. {_AGAIN.format('ID')}"
@@ -85,16 +89,16 @@ def check_file(file: Path, evidence: Path, trust: VerifiedSnapshot | None = None
     except P2pfleetError as error:
         if error.code == ExitCode.USAGE:  # a package is missing
             raise
-        return CheckedFile(jobs, signed, problems=[error.message.rstrip(".")])
+        return CheckedFile(job, signed, problems=[error.message.rstrip(".")])
     if not columns:
         whole = (
             "the file is not the one that was saved; arrays of a plain job are signed as a whole"
         )
-        return CheckedFile(jobs, signed, identical, problems=[] if identical else [whole])
+        return CheckedFile(job, signed, identical, problems=[] if identical else [whole])
     here, there = np.frombuffer(found.tags, "<u8"), np.frombuffer(tags, "<u8")
     shared = min(len(here), len(there))
     different = np.r_[np.flatnonzero(here[:shared] != there[:shared]), shared : len(here)]
-    problems = _problems(signed, found, here, there, different, jobs[0].job)
+    problems = _problems(signed, found, here, there, different, job.job)
     if problems and form != signed.form:
         problems.append(
             f"the evidence is of a .{signed.form} file: it is of another output, or converting "
@@ -102,24 +106,18 @@ def check_file(file: Path, evidence: Path, trust: VerifiedSnapshot | None = None
         )
     others = [name for name in found.names if name not in columns]
     numbers = (different + 1).tolist()
-    return CheckedFile(jobs, signed, identical, len(here), numbers, others, problems)
+    return CheckedFile(job, signed, identical, len(here), numbers, others, problems)
 
 
 def _examine(
     evidence: Path, folder: Path, trust: VerifiedSnapshot | None
-) -> tuple[list[Verification], SignedFile, bytes]:
+) -> tuple[Verification, SignedFile, bytes]:
     """Verify the unpacked ``evidence``. Raises :class:`Malformed` if it signs no file."""
-    jobs, inner = [], folder
     try:
         claimed = read_report(folder).fields.get("file")
-        while inner.is_dir():
-            found, problems = verify_task(inner, None, trust), Problems()
-            if not found.signed:
-                raise Malformed("it lacks the publisher's signature, or was changed since")
-            check_retry(inner, read_report(inner), problems)
-            more = (*found.problems, *problems.found)
-            jobs.append(msgspec.structs.replace(found, problems=more))
-            inner /= RETRY
+        job = examine(folder, None, trust).verification
+        if not all(one.signed for one in (job, *job.retries)):
+            raise Malformed("it lacks the publisher's signature, or was changed since")
     except P2pfleetError as error:  # the user does not know the temporary folder
         message = error.message.replace(str(folder), str(evidence))
         raise P2pfleetError(message, error.suggestion, error.code) from error
@@ -136,7 +134,7 @@ def _examine(
     tags = (folder / TAGS).read_bytes()
     if sha256(tags).hex() != signed.rows_sha256 or len(tags) != signed.rows * TAG_BYTES:
         raise Malformed(f"its {TAGS} is not the one that the publisher signed")
-    return jobs, signed, tags
+    return job, signed, tags
 
 
 def _problems(

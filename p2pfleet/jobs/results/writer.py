@@ -18,7 +18,8 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -43,7 +44,6 @@ from p2pfleet.core.wire.messages import (
     Certificate,
     Endorse,
     Entry,
-    Manifest,
     OpenRingers,
     Reveal,
     Sealed,
@@ -59,7 +59,7 @@ from p2pfleet.jobs.results.summary import course_at, opened
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.store import Store, StoredJob
 from p2pfleet.runtime.crypto.private_jobs import KEY_BYTES, JobCipher
-from p2pfleet.runtime.crypto.signing import Signer
+from p2pfleet.runtime.crypto.signing import Signer, stored_manifest
 from p2pfleet.runtime.replies.jobs import JobView
 
 MANIFEST = "manifest.json"
@@ -84,7 +84,6 @@ FORMAT = 2
 BATCH_FORMAT = 3
 ROWS_FORMAT = 4
 """Format 2 or 3 whose error bound counts rows, or that has parts."""
-"""The version of the folder of a batched job, and the newest."""
 
 
 class Parts(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -99,12 +98,12 @@ class Parts(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     reports: tuple[str, ...]
 
 
-class WholeTask(NamedTuple):
-    """What the report of a task's first part says about all parts."""
+class RowCounts(msgspec.Struct, frozen=True):
+    """The field ``rows`` of a report: the user's rows, those without a result, and their name."""
 
-    parts: Parts
-    view: JobView
-    names: Iterable[str]
+    total: int
+    failed: int
+    noun: str
 
 
 def part_folder(folder: Path, number: int) -> Path:
@@ -297,71 +296,85 @@ def _from_hex(text: str) -> bytes:
 # ---- writing ---------------------------------------------------------------------------------
 
 
+@dataclass(frozen=True, kw_only=True)
+class PublishedJob:
+    """What a node has of one job that it published.
+
+    Attributes:
+        network: The parameters of the job's network, which a verifier needs for the puzzle.
+        lock: The cipher of a private job. Its outputs are written decrypted.
+        delegate: The peer that also gave out a private job's keys.
+        signer: The publisher's key. Without it the folder is unsigned.
+        failures_of: Returns the failed items of a settled unit, without reading its output.
+        expected: An item that does not have these outputs is written as a failure.
+    """
+
+    stored: StoredJob
+    view: JobView
+    batching: Batching
+    network: NetworkParameters
+    store: Store
+    packs: Packs
+    lock: JobCipher | None = None
+    delegate: PeerId | None = None
+    signer: Signer | None = None
+    failures_of: Callable[[int], list[Failure]] = lambda unit: []
+    expected: Expected = ()
+
+
+class _Decided(NamedTuple):
+    lines: list[UnitLine]
+    certificates: list[Certificate]
+    failures: list[Failure]
+
+
 def write_results(
-    folder: Path,
-    *,
-    stored: StoredJob,
-    names: Sequence[str],
-    view: JobView,
-    network: NetworkParameters,
-    store: Store,
-    packs: Packs,
-    lock: JobCipher | None = None,
-    delegate: PeerId | None = None,
-    outputs: bool = True,
-    retry_of: Mapping[str, Any] | None = None,
-    signer: Signer | None = None,
-    retry_report: str | None = None,
-    batching: Batching | None = None,
-    failures_of: Callable[[int], list[Failure]] | None = None,
-    expected: Expected = (),
-    file: Mapping[str, Any] | None = None,
-    task: WholeTask | None = None,
-    outputs_at: tuple[Path, int] | None = None,
+    folder: Path, job: PublishedJob, outputs: tuple[Path, int] | None, /, **fields: Any
 ) -> dict[str, Any]:
     """Write everything that is decided so far into ``folder``, and return the report.
 
     It may be called again later: files are replaced one by one, each atomically.
 
     Args:
-        network: The parameters of the job's network, which a verifier needs for the puzzle.
-        lock: The cipher of a private job. Its outputs are written decrypted.
-        delegate: The peer that also gave out a private job's keys.
-        outputs: With ``False``, write only the evidence, for an HTML report.
-        retry_of: The ``job`` that this one retries, and which of its ``units``.
-        signer: The publisher's key. Without it the folder is unsigned.
-        retry_report: The SHA-256 of the report in ``retry/``, which the signature then covers.
-        failures_of: Without ``outputs``, returns the failed items of a settled unit.
-        expected: An item that does not have these outputs is written as a failure.
-        file: The hashes of a results file whose evidence this is; empty for its retries. The report
-            then leaves out the inputs' names, the job's state and who was given keys.
-        task: Given for the first part of a task.
-        outputs_at: For a later part, the task's folder and its number for this job's first item.
+        outputs: The results folder that gets the outputs, and its number for the job's first item.
+            With ``None``, only the evidence is written.
+        **fields: Further fields of the report. With ``file``, the folder is the evidence of a
+            results file, and leaves out the inputs' names, the job's state and who was given keys.
 
     Raises:
         P2pfleetError: The folder cannot be written, or an output is missing or damaged.
     """
-    try:
+    with os_errors_explained(folder):
         folder.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise P2pfleetError(
-            f"The folder {folder} cannot be created: {error.strerror or error}.",
-            "Choose another --output.",
-        ) from error
+    decided = _write_outputs(job, outputs)
     # Frames after the ledger: a certificate is never saved before the frames that it rests on.
-    rows = store.units(stored.job)
-    frames = {frame_hash(sealed): sealed for sealed in store.job_frames(stored.job)}
-    manifest: Manifest = decode(stored.manifest.body, Manifest, MAX_FRAME_BYTES)
-    batching = batching or Batching(manifest.units)
-    home, first = outputs_at or (folder, 0)
+    frames = {frame_hash(sealed): sealed for sealed in job.store.job_frames(job.stored.job)}
+    texts = _evidence(job, decided, frames)
+    report = _report(job, decided, frames, texts) | fields
+    if "file" in fields:
+        left_out = ("course", "unit_names", "keys_given", "key_delegate")
+        report = {key: value for key, value in report.items() if key not in left_out}
+        report["job"] = {"id": job.stored.job.hex()}
+    # The standard library's indenting encoder would keep a string for each of a million names.
+    data = msgspec.json.format(json.dumps(report).encode(), indent=1) + b"\n"
+    if job.signer is not None:
+        signature = job.signer.sign_results(job.stored.job, data)
+        texts[SIGNATURE] = _json_lines([SignatureText(signature)])
+    for name, text in texts.items():
+        replace_file(folder / name, text)
+    replace_file(folder / REPORT, data)
+    return report
+
+
+def _write_outputs(job: PublishedJob, outputs: tuple[Path, int] | None) -> _Decided:
+    """Go through the decided units, and write each settled item if ``outputs`` are wanted."""
+    batching, lock, (home, first) = job.batching, job.lock, outputs or (Path(), 0)
     kind = BatchLine if batching.size else UnitLine
-    lines: list[UnitLine] = []
-    certificates: list[Certificate] = []
-    failures: list[Failure] = []
+    lines, certificates, failures = found = _Decided([], [], [])
 
     def collect() -> Iterator[tuple[int, bytes]]:
         """Fill the lists above, and yield the items that get a file of their own."""
-        for unit, state, detail in rows:
+        for unit, state, detail in job.store.units(job.stored.job):
             if state == "failed":
                 lines.append(kind(unit, state, reason=detail.decode(errors="replace")))
             elif detail:
@@ -371,19 +384,19 @@ def write_results(
         unit, key, failed = certificate.unit, None, list[Failure]()
         span = batching.span(unit)
         if state == "settled" and outputs:
-            data = _output(packs, batching.label(unit), certificate.digest)
+            data = _output(job.packs, batching.label(unit), certificate.digest)
             cipher = None if lock is None else lock.unit(unit)
             key = None if cipher is None else cipher.output_key.hex()
             records = opened_items(data, cipher, batching, unit)
-            items = screened(records, expected)
+            items = screened(records, job.expected)
             failed = failures_among(items, span)
             for index, record, item in zip(span, records, items, strict=True):
                 if isinstance(item, bytes):
                     yield first + index, item
                 elif isinstance(record, bytes):
                     _set_aside(home, first + index, record)
-        elif state == "settled" and failures_of is not None:
-            failed = failures_of(unit)
+        elif state == "settled":
+            failed = job.failures_of(unit)
         no_batch = sum(reason == NOT_A_BATCH for _, reason in failed) == len(span)
         if no_batch or (failed and not batching.size):
             lines.append(kind(unit, "failed", reason=failed[0].reason))  # it has no output to prove
@@ -397,57 +410,59 @@ def write_results(
     else:
         for unit, bundle in collect():
             write_outputs(home, unit, bundle)
+    return found
+
+
+def _evidence(
+    job: PublishedJob, decided: _Decided, frames: Mapping[FrameHash, Sealed]
+) -> dict[str, bytes]:
+    """Return the files whose hashes stand in the report."""
+    stored, (lines, certificates, failures) = job.stored, decided
     wanted = _frames_behind(certificates, frames)
     for hashed, sealed in frames.items():
         own = opened(sealed).entries if sealed.signer == stored.manifest.signer else ()
         if any(isinstance(entry, OpenRingers) for entry in own):
             wanted.add(hashed)
     named = {certificate.snapshot for certificate in certificates}
-    snapshots = {one.hash: one for one in store.snapshots(stored.job) if one.hash in named}
+    snapshots = {one.hash: one for one in job.store.snapshots(stored.job) if one.hash in named}
     texts = {
         MANIFEST: msgspec.json.encode(SealedText.of(stored.manifest)) + b"\n",
         SNAPSHOTS: _json_lines(map(SnapshotLine.of, snapshots.values())),
         FRAMES: _json_lines(FrameLine.of(frames[name]) for name in frames if name in wanted),
         CERTIFICATES: _json_lines(lines),
     }
-    form = UNSIGNED_FORMAT if signer is None else FORMAT
-    if batching.size:
-        form, texts[TABLE] = BATCH_FORMAT, packs.read(manifest.table)
+    if job.batching.size:
+        texts[TABLE] = job.packs.read(stored_manifest(stored.manifest).table)
         texts[FAILURES] = _json_lines(FailureLine(*failure) for failure in failures)
-    # A running job may have settled more units since ``view`` was taken.
-    spans = (batching.span(line.unit) for line in lines if line.state == "settled")
-    settled = sum(map(len, spans)) - len(failures)
-    basis = restated(view.get("basis"), manifest, batching, settled)
-    report = {
-        "format": ROWS_FORMAT if basis["rows"] and signer is not None else form,
+    return texts
+
+
+def _report(
+    job: PublishedJob,
+    decided: _Decided,
+    frames: Mapping[FrameHash, Sealed],
+    texts: Mapping[str, bytes],
+) -> dict[str, Any]:
+    store, stored, batching, private = job.store, job.stored, job.batching, job.lock is not None
+    # A running job may have settled more units since its view was taken.
+    spans = (batching.span(line.unit) for line in decided.lines if line.state == "settled")
+    settled = sum(map(len, spans)) - len(decided.failures)
+    basis = restated(job.view.get("basis"), stored_manifest(stored.manifest), batching, settled)
+    form = BATCH_FORMAT if batching.size else FORMAT if job.signer else UNSIGNED_FORMAT
+    return {
+        "format": ROWS_FORMAT if basis["rows"] and job.signer else form,
         **({"batch": batching.size} if batching.size else {}),
-        "job": dict(view),
+        "job": dict(job.view),
         "basis": basis,
-        "network": msgspec.to_builtins(NetworkText.of(network)),
+        "network": msgspec.to_builtins(NetworkText.of(job.network)),
         "course": course_at(store, stored, map(opened, frames.values()), batching),
-        "retry_of": retry_of,
-        "retry_report": retry_report,
-        "unit_names": list(names),
+        "retry_of": None,
+        "retry_report": None,
         "files": {name: sha256(text).hex() for name, text in texts.items()},
-        "certificates_without_keys": None if lock is None else sha256(keyless(lines)).hex(),
-        "keys_given": None if lock is None else _readers(store, stored.job, batching),
-        "key_delegate": None if delegate is None else _delegated(store, stored.job, delegate),
+        "certificates_without_keys": sha256(keyless(decided.lines)).hex() if private else None,
+        "keys_given": _readers(store, stored.job, batching) if private else None,
+        "key_delegate": job.delegate and _delegated(store, stored.job, job.delegate),
     }
-    if task is not None:
-        report |= {"format": ROWS_FORMAT, PARTS: msgspec.to_builtins(task.parts)}
-        report |= {"job": dict(task.view), "unit_names": list(task.names) if file is None else []}
-    if file is not None:
-        left_out = ("course", "unit_names", "keys_given", "key_delegate")
-        report = {key: value for key, value in report.items() if key not in left_out}
-        report |= {"job": {"id": stored.job.hex()}, "file": dict(file) or None}
-    # The standard library's indenting encoder would keep a string for each of a million names.
-    data = msgspec.json.format(json.dumps(report).encode(), indent=1) + b"\n"
-    if signer is not None:
-        texts[SIGNATURE] = _json_lines([SignatureText(signer.sign_results(stored.job, data))])
-    for name, text in texts.items():
-        replace_file(folder / name, text)
-    replace_file(folder / REPORT, data)
-    return report
 
 
 def keyless(lines: Iterable[UnitLine]) -> bytes:

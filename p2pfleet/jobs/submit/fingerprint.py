@@ -14,7 +14,7 @@ _NO_TERMS = ("model", "inputs", "resume")
 
 
 class SameJob(Exception):
-    """``job`` is what was asked for, and not finished."""
+    """The request equals that of the unfinished ``job``."""
 
     def __init__(self, job: JobId) -> None:
         super().__init__(job.hex())
@@ -28,28 +28,18 @@ class Fingerprint:
         self._inputs = hashlib.sha256()
 
     def add(self, name: str, bundle: bytes) -> None:
-        """The next input."""
+        """Hash the next input."""
         self._inputs.update(sha256(name.encode(errors="surrogatepass")) + sha256(bundle))
 
     @property
     def inputs(self) -> str:
-        """What stands for all inputs, in hexadecimal."""
+        """The hash of all inputs, in hexadecimal."""
         return self._inputs.hexdigest()
 
-    def of(self, request: SubmitRequest, model: Cid) -> str:
-        """The fingerprint, in hexadecimal."""
-        return self._hashed(request, model, "exact" if request.exact else "tolerance")
-
-    def legacy(self, request: SubmitRequest, model: Cid) -> str:
-        """The fingerprint that the same command had while exact comparison was the default.
-
-        Jobs stored with it are still resumed. No new job has it, so a new ``--exact`` job is not
-        taken for one with the default terms.
-        """
-        return self._hashed(request, model, bool(request.tolerance))
-
-    def _hashed(self, request: SubmitRequest, model: Cid, tolerance: str | bool) -> str:
-        terms = {**comparable(request), "tolerance": tolerance}
+    def of(self, request: SubmitRequest, model: Cid, **stored: object) -> str:
+        """Return the fingerprint in hexadecimal. ``stored`` has terms as a release wrote them."""
+        tolerance = "exact" if request.exact else "tolerance"
+        terms = {**comparable(request), "tolerance": tolerance, **stored}
         if isinstance(request.columns, tuple):  # 0.2.0 stored a list as its text
             terms["columns"] = ",".join(request.columns)
         if request.decoding is not None:  # releases never batched prompts, and stored that

@@ -51,6 +51,7 @@ from p2pfleet.core.wire.names import MAX_TABLE_BYTES
 from p2pfleet.core.wire.tables import options_of, with_needs, with_options
 from p2pfleet.core.wire.weights_range import without_trailer
 from p2pfleet.durable_file import os_errors_explained
+from p2pfleet.jobs import legacy
 from p2pfleet.jobs.submit.batching import FULL_OPTIMIZATION_GAIN, Audience, batch_size, timed
 from p2pfleet.jobs.submit.effort import effort_of, too_little
 from p2pfleet.jobs.submit.fingerprint import SameJob
@@ -571,7 +572,7 @@ def _find_same(
             prompts.add(Sample(number, *named))
         cids += [old] if prompts.longest_text - 1 <= length else []
     for cid in cids:
-        for known in (files.marks.of(request, cid), files.marks.legacy(request, cid)):
+        for known in legacy.fingerprints(files.marks, request, cid):
             if known in unfinished:
                 raise SameJob(unfinished[known])
 

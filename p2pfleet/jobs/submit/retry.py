@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Mapping
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.model.ids import JobId
@@ -30,6 +30,7 @@ class Retried:
     """The units of a job that are published again.
 
     Attributes:
+        manifest: That of the job's last part, whose model the retry takes.
         inputs: The fingerprint of the job's input files.
         sources: That job, or those of its parts that have some of ``units``.
         rows: The rows in each of ``units``, if the job counted them.
@@ -42,10 +43,6 @@ class Retried:
     sources: tuple[Source, ...]
     rows: RowLayout = NO_ROWS
 
-    def told(self) -> dict[str, Any]:
-        """Return what the job's note and the report of its results say about the retry."""
-        return {"job": self.job.hex(), "units": list(self.units)}
-
 
 @dataclass(frozen=True)
 class StoredUnits:
@@ -56,7 +53,7 @@ class StoredUnits:
 
     @property
     def table(self) -> UnitTable:
-        """The table of the first source. All have the same model."""
+        """The table of the first source. All have the same weights."""
         return self.tables[0]
 
     @classmethod

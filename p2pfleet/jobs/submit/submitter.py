@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from p2pfleet.adapters.inputs.row_index import row_index_path
 from p2pfleet.adapters.inputs.unit_names import UnitNames
@@ -28,7 +29,8 @@ from p2pfleet.core.state.job.neighbours import EVERYBODY, NEIGHBOURS_MIN
 from p2pfleet.core.state.node.survey import ABLE, JobNeeds, survey
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.durable_file import replace_file
+from p2pfleet.jobs import legacy
+from p2pfleet.jobs.parts.group import Member, unit_names
 from p2pfleet.jobs.project_terms import check_listed, project_warnings
 from p2pfleet.jobs.submit.batching import LARGE_JOB, Audience, first_replicas
 from p2pfleet.jobs.submit.fingerprint import SameJob
@@ -42,12 +44,12 @@ from p2pfleet.jobs.submit.submission import LEAST_LIMITS, comparable
 from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.inputs import packs_known
+from p2pfleet.runtime.job_note import SUBMITTED, VERSION, JobNote, RetryOf
 from p2pfleet.runtime.offers import refresh_offers
 from p2pfleet.runtime.replies.jobs import Findings, SubmitReply
 from p2pfleet.runtime.uploads import ASSUMED_MBIT, LineRate
 from p2pfleet.system import usable_cores
 
-SUBMITTED = "submitted"
 _FITTED = (*LEAST_LIMITS, "expires_h")
 DISCOVERY_S = 2.0
 """How long after its start a node waits for volunteers before it chooses a job's options."""
@@ -97,11 +99,15 @@ class Submitter:
         retried: Retried | None = None,
         among: Sequence[JobId] | None = None,
     ) -> JobId:
-        """Read, check and publish a job; when this returns the job is durable.
+        """Read, check and publish a job. It is durable when this returns.
 
-        ``drafted`` hears what the checks found, before the job is published. It hears nothing where
-        ``request.resume`` found the same job unfinished. Raises :class:`P2pfleetError` for whatever
-        is wrong with it. With ``among``, only those jobs can be resumed.
+        Args:
+            drafted: Receives the checked job before it is published. It is not called if an
+                unfinished job is resumed.
+            among: The only jobs that may be resumed.
+
+        Raises:
+            P2pfleetError: The request, the model or an input is invalid.
         """
         node = self._driver.node
         own = [job.id for job in node.jobs.values() if job.own] if request.resume else []
@@ -160,18 +166,16 @@ class Submitter:
         """Return on how many cores this node computes the job of a request."""
         return request.cores_here(usable_cores(), self._testnet)
 
-    async def _resume_share(self, job: JobId, request: SubmitRequest, note: dict[str, Any]) -> None:
-        """Apply ``own_cores`` to a resumed job. One that a release stored keeps 0 by default."""
+    async def _resume_share(self, job: JobId, request: SubmitRequest, note: JobNote) -> None:
+        """Apply ``own_cores`` to a resumed job. One of 0.3.0 or earlier keeps 0 by default."""
         cores = self.own_cores(request)
-        given = "own_cores" in note or request.own_cores is not None
-        if given and cores != note.get("own_cores", 0):
-            note = await trio.to_thread.run_sync(self._read, job) | {"own_cores": cores}
-            await trio.to_thread.run_sync(replace_file, self._place(job), msgspec.json.encode(note))
-            await self._driver.carry_out(ev.OwnCoresSet(job, cores, note.get("unit_ms", 1_000)))
+        given = note.own_cores is not None or request.own_cores is not None
+        if given and cores != (note.own_cores or 0):
+            await trio.to_thread.run_sync(partial(self._amend, job, own_cores=cores))
+            await self._driver.carry_out(ev.OwnCoresSet(job, cores, note.unit_ms))
 
     async def draft(self, request: SubmitRequest) -> PreparedJob:
-        """Read and check a job as :meth:`submit` does, and publish nothing. What was written down
-        for it may go whenever room is needed."""
+        """Read and check a job as :meth:`submit` does, without publishing or pinning it."""
         async with self._staging(request) as (holder, rows):
             return await self._draft(request, holder, rows, {})
 
@@ -213,11 +217,11 @@ class Submitter:
         request: SubmitRequest,
         holder: bytes,
         rows: StagedRows,
-        notes: Mapping[JobId, Mapping[str, Any]],
+        notes: Mapping[JobId, JobNote],
         stored: StoredUnits | None = None,
         known_rows: RowLayout | None = None,
     ) -> PreparedJob:
-        """``holder`` holds the blobs; ``notes`` are those of unfinished jobs, which it may be."""
+        """Prepare a job whose blobs ``holder`` pins. It may resume a job with one of ``notes``."""
         node = self._driver.node
         if node.clock_fault:  # the job would carry the wrong time for good
             raise P2pfleetError(f"{node.clock_fault}.", "Submit the job once the clocks agree.")
@@ -239,9 +243,9 @@ class Submitter:
             publisher,
             pin=partial(self._packs.pin, holder),
             unfinished={
-                note.get("fingerprint", ""): job
+                note.fingerprint: job
                 for job, note in notes.items()
-                if note.get("request", {}).get("name") == request.name
+                if note.request.get("name") == request.name
             },
             rows=rows.path,
             stored=stored,
@@ -249,16 +253,17 @@ class Submitter:
         )
         await self._check_listed()  # a description may have arrived meanwhile
         if draft.manifest.trust.step_ms != EVERYBODY and not self._neighbours_can_run(draft):
-            trust = msgspec.structs.replace(draft.manifest.trust, step_ms=EVERYBODY)
-            manifest = msgspec.structs.replace(draft.manifest, trust=trust)
-            draft = msgspec.structs.replace(draft, manifest=manifest)
-        draft = msgspec.structs.replace(
-            draft, warnings=(*draft.warnings, *_not_resumed(request, draft, notes))
+            trust = replace(draft.manifest.trust, step_ms=EVERYBODY)
+            manifest = replace(draft.manifest, trust=trust)
+            draft = replace(draft, manifest=manifest)
+        draft = replace(
+            draft,
+            warnings=(*draft.warnings, *legacy.not_resumed(request.name, draft.inputs, notes)),
         )
         if (project := node.consent.description) is None:
             return draft
         more = project_warnings(project.description, draft.manifest, draft.options.weights_bytes)
-        return msgspec.structs.replace(draft, warnings=(*draft.warnings, *more))
+        return replace(draft, warnings=(*draft.warnings, *more))
 
     def _neighbours_can_run(self, draft: PreparedJob) -> bool:
         """Whether at most half of the connected volunteers have a lasting obstacle to a job."""
@@ -315,69 +320,56 @@ class Submitter:
 
     async def retry(
         self,
-        job: JobId,
-        manifest: Manifest,
+        parts: Sequence[tuple[Member, Manifest]],
         units: Sequence[int],
         changes: Mapping[str, Any],
         drafted: Callable[[PreparedJob], None],
-        parts: Sequence[tuple[JobId, Manifest, range]] = (),
     ) -> JobId:
-        """Publish a job of these ``units`` of an own ``job`` that is over, with some terms changed.
+        """Publish these ``units`` of an ended job's ``parts`` again, with some terms changed.
 
-        Limits that neither the first request nor ``changes`` give are fitted again. A task that
-        was published in ``parts`` gives each with its range of items.
+        Limits that neither the first request nor ``changes`` give are fitted again.
 
         Raises:
-            P2pfleetError: The job was retried before, or its stored inputs were evicted and its
-                files are gone or have changed.
+            P2pfleetError: The stored inputs were evicted, and the files are gone or have changed.
         """
-        note = await trio.to_thread.run_sync(self._read, job)
+        # The last part has the token limit and the masks that suit the prompts of all parts.
+        job, (last, manifest) = parts[0][0].id, parts[-1]
+        note = await trio.to_thread.run_sync(self._read, last.id)
+        # The time may be over, and the budget was for all units.
+        over: dict[str, Any] = dict.fromkeys(
+            ("shards", "deadline", "budget", *legacy.fitted_limits(note))
+        )
+        over["resume"] = False
+        over["own_cores"] = None if note.own_cores_asked is msgspec.UNSET else note.own_cores_asked
+        # An item may have failed only because of its batch.
+        over["batch"] = 1 if len(units) < LARGE_JOB else None
+        if changes.keys() & {"audit", "max_wrong"}:  # either replaces the other
+            over |= {"audit": None, "max_wrong": None}
+        asked = {**note.request, **over, **changes}
         try:
-            # The time may be over, and the budget was for all units.
-            over: dict[str, Any] = {
-                "resume": False,
-                "shards": None,
-                "deadline": None,
-                "budget": None,
-                "own_cores": note.get("own_cores_asked"),
-            }
-            # An item may have failed only because of its batch.
-            over["batch"] = 1 if len(units) < LARGE_JOB else None
-            if changes.keys() & {"audit", "max_wrong"}:  # either replaces the other
-                over |= {"audit": None, "max_wrong": None}
-            asked = {**note["request"], **dict.fromkeys(_fitted(note)), **over, **changes}
             known = asked["units"] or range(max(units) + 1)
             asked["units"] = [known[unit] for unit in units]
-            whole = parts or [(job, manifest, range(max(units) + 1))]
-            found = await trio.to_thread.run_sync(self._retried, whole, units)
-            retried = Retried(job, manifest, tuple(units), note["inputs"], *found)
-        except (KeyError, IndexError, TypeError, ValueError) as error:
+            found = await trio.to_thread.run_sync(self._retried, parts, units)
+        except (KeyError, IndexError, TypeError) as error:
             raise P2pfleetError(
                 "This node no longer has the job's original request.",
                 suggest("Publish the failed units with '{}'.", "submit"),
             ) from error
-        _, before = await trio.to_thread.run_sync(self.retries, job)
-        if before is not None:
-            raise usage_error(
-                f"That job was retried before, as job {before.hex()[:12]}.",
-                suggest("When that job has ended: {}", f"job retry {before.hex()[:12]}"),
-            )
+        retried = Retried(job, manifest, tuple(units), note.inputs, *found)
         made = await self.submit(request_of(asked), drafted, retried)
-        note["retry"] = made.hex()
-        await trio.to_thread.run_sync(replace_file, self._place(job), msgspec.json.encode(note))
+        await trio.to_thread.run_sync(partial(self._amend, job, retry=made.hex()))
         return made
 
     def _retried(
-        self, parts: Sequence[tuple[JobId, Manifest, range]], units: Sequence[int]
+        self, parts: Sequence[tuple[Member, Manifest]], units: Sequence[int]
     ) -> tuple[tuple[Source, ...], RowLayout]:
         """Find ``units`` in the jobs that have them, and count their rows."""
         sources, layouts = [], []
-        for job, manifest, span in parts:
-            if items := [unit - span.start for unit in units if unit in span]:
-                note = self._read(job)
-                names = UnitNames.of(note["unit_names"])
+        for part, manifest in parts:
+            if items := [part.items.index(unit) for unit in units if unit in part.items]:
+                names = self.unit_names(part.id)
                 sources.append(Source(manifest, {item: names[item] for item in items}))
-                layouts.append(_rows_of(note, items))
+                layouts.append(_rows_of(self._read(part.id), items))
         counts = tuple(count for layout in layouts for count in layout.counts)
         return tuple(sources), RowLayout(
             counts, task=layouts[0].task, vocabulary=layouts[0].vocabulary
@@ -386,51 +378,32 @@ class Submitter:
     def _note(
         self, job: JobId, request: SubmitRequest, draft: PreparedJob, retried: Retried | None
     ) -> None:
-        """What only the publisher knows of a job, durable before anybody else hears of it: where it
-        came from, what its units are called, and its ringers until it opens them."""
         names = draft.names if isinstance(draft.names, UnitNames) else UnitNames(draft.names)
-        note = {
-            "request": {**comparable(request), "split": draft.split},
-            "fitted": [one for one in _FITTED if getattr(request, one) is None],
-            "fingerprint": draft.fingerprint,
-            "inputs": draft.inputs,
-            "retry_of": None if retried is None else retried.told(),
-            "unit_names": names.stored(),
-            "ringers": [[ringer.unit, ringer.digest.hex()] for ringer in draft.ringers],
-            "ringers_secret": draft.ringers_secret.hex(),
-            "layout": StoredLayout.of(draft.layout, draft.options.batch),
-            "own_cores": self.own_cores(request),
-            "own_cores_asked": request.own_cores,
-            "unit_ms": _unit_ms(draft),
-        }
-        replace_file(self._place(job), msgspec.json.encode(note))
+        JobNote(
+            version=VERSION,
+            request={**comparable(request), "split": draft.split},
+            fitted=[one for one in _FITTED if getattr(request, one) is None],
+            fingerprint=draft.fingerprint,
+            inputs=draft.inputs,
+            retry_of=None if retried is None else RetryOf(retried.job.hex(), retried.units),
+            unit_names=msgspec.Raw(msgspec.json.encode(names.stored())),
+            ringers=[(ringer.unit, ringer.digest.hex()) for ringer in draft.ringers],
+            ringers_secret=draft.ringers_secret.hex(),
+            layout=StoredLayout.of(draft.layout, draft.options.batch),
+            own_cores=self.own_cores(request),
+            own_cores_asked=request.own_cores,
+            unit_ms=_unit_ms(draft),
+        ).save(self._notes, job.hex())
 
     def unit_names(self, job: JobId) -> UnitNames:
-        """What the items of an own job are called; empty if that is not known any more."""
-        # Names are for people; a job without them is whole.
-        try:
-            return UnitNames.of(self._read(job).get("unit_names", []))
-        except ValueError:
-            return UnitNames()
+        """Return the names of an own job's items; none if they are not known."""
+        return unit_names(self._data_dir, job.hex())
 
-    def retries(self, job: JobId) -> tuple[dict[str, Any] | None, JobId | None]:
-        """What an own job is a retry of (``job``, and which of its ``units``, in order), if it is
-        one; and the job that retries it, if there is one."""
-        note = self._read(job)
-        again = None if note.get("retry") is None else JobId(bytes.fromhex(note["retry"]))
-        if again is not None and not self._place(again).exists():  # it was removed
-            again = None
-        return note.get("retry_of"), again
+    def _read(self, job: JobId) -> JobNote:
+        return JobNote.read(self._notes, job.hex())
 
-    def _read(self, job: JobId) -> dict[str, Any]:
-        """What was noted of an own job; empty if that is gone."""
-        try:
-            return msgspec.json.decode(self._place(job).read_bytes(), type=dict[str, Any])
-        except (OSError, msgspec.MsgspecError):
-            return {}
-
-    def _place(self, job: JobId) -> Path:
-        return self._notes / f"{job.hex()}.json"
+    def _amend(self, job: JobId, **fields: Any) -> None:
+        replace(self._read(job), **fields).save(self._notes, job.hex())
 
     def _rows_of(self, job: JobId) -> Path:
         return row_index_path(self._data_dir, job.hex())
@@ -454,46 +427,24 @@ def _unit_ms(draft: PreparedJob) -> int:
     return item_us * (draft.options.batch or 1) // 1000
 
 
-def _rows_of(note: Mapping[str, Any], items: Sequence[int]) -> RowLayout:
+def _rows_of(note: JobNote, items: Sequence[int]) -> RowLayout:
     """Return the rows of some items of the job with this note."""
-    layout = msgspec.convert(note["layout"], StoredLayout).layout() if "layout" in note else NO_ROWS
+    layout = NO_ROWS if note.layout is None else note.layout.layout()
     counts = tuple(layout.counts[item] for item in items if layout.counts)
     return RowLayout(counts, task=layout.task, vocabulary=layout.vocabulary)
 
 
-def _fitted(note: Mapping[str, Any]) -> list[str]:
-    """Return the limits that a job's request left open. Release 0.1.0 noted only their defaults."""
-    defaults = [name for name, least in LEAST_LIMITS.items() if note["request"].get(name) == least]
-    return list(note.get("fitted", defaults))
-
-
-def _not_resumed(
-    request: SubmitRequest, draft: PreparedJob, notes: Mapping[JobId, Mapping[str, Any]]
-) -> list[str]:
-    """Say why a job of this name that a release left unfinished is not resumed."""
-    return [
-        f"this is a new job, because the unfinished job {job.hex()[:12]} of an earlier release has "
-        "other inputs. If the files are the same, that release read them differently: their "
-        "header, a row of units, broken characters, or deep or newly supported pictures."
-        for job, note in notes.items()
-        if "own_cores_asked" not in note  # which no release stored
-        and note.get("request", {}).get("name") == request.name
-        and note.get("inputs") != draft.inputs
-    ]
-
-
-def _sized_before(request: SubmitRequest, notes: Iterable[Mapping[str, Any]]) -> SubmitRequest:
-    """The request with the split that was found for the same one before: a unit never takes
-    exactly as long again, and the job would be another."""
+def _sized_before(request: SubmitRequest, notes: Iterable[JobNote]) -> SubmitRequest:
+    """Reuse the split that was measured for an equal request, so that its job can be resumed."""
     if not measures(request):
         return request
     for note in notes:
-        found = note.get("request", {}).get("split") or ""
+        found = note.request.get("split") or ""
         if found.partition(":")[0] != (request.split or "0"):
             continue
-        again = msgspec.structs.replace(request, split=found)
+        again = replace(request, split=found)
         # The comparison does not affect a unit's duration, and older notes write it differently.
-        stored = {**note["request"], "resume": True, "tolerance": request.tolerance}
+        stored = {**note.request, "resume": True, "tolerance": request.tolerance}
         if msgspec.json.decode(msgspec.json.encode(comparable(again))) == stored:
             return again
     return request
@@ -510,13 +461,12 @@ def request_of(params: Mapping[str, Any]) -> SubmitRequest:
 
 
 def answer(job: JobId, drafts: list[PreparedJob]) -> SubmitReply:
-    """What whoever asked for a job over the control socket hears of it; without a draft it was
-    under way already."""
+    """Return the reply for a published job. Without a draft, the job was resumed."""
     return {"job": job.hex(), "resumed": not drafts, **told_of(drafts)}
 
 
 def told_of(drafts: Sequence[PreparedJob]) -> Findings:
-    """What the checks of a job found, and its terms; of one or none."""
+    """Return the warnings, notes and terms of one draft, or of none."""
     return {
         "warnings": [text for draft in drafts for text in draft.warnings],
         "notes": [text for draft in drafts for text in draft.notes],

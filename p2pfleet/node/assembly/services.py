@@ -13,7 +13,7 @@ from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.verified import VerifiedAdmission
 from p2pfleet.jobs.submit.fitting_bench import SpareBench
 from p2pfleet.jobs.submit.prepare import NodeServices, prepare, read_signature
-from p2pfleet.jobs.submit.submitter import SUBMITTED, Submitter
+from p2pfleet.jobs.submit.submitter import Submitter
 from p2pfleet.node.assembly.parts import Parts
 from p2pfleet.node.ban_service import BanService
 from p2pfleet.node.job_cleanup import FinishedJobs
@@ -24,6 +24,7 @@ from p2pfleet.node.project_keeper import ProjectKeeper
 from p2pfleet.node.service import NodeService
 from p2pfleet.node.tabs.visitors import Visitors
 from p2pfleet.runtime.executor.unit_run import run_unit
+from p2pfleet.runtime.job_note import SUBMITTED
 from p2pfleet.runtime.replies.sandbox import UnitRun
 
 

@@ -15,25 +15,31 @@ from pathlib import Path
 from typing import Final
 
 import trio
+from msgspec.structs import replace
 
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import JobId, PeerId, cid_sha256, peer_text
 from p2pfleet.core.model.job import BlobRef
+from p2pfleet.core.state.job.job import REMOVED
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.tables import START_BYTES, is_private
 from p2pfleet.durable_file import make_folder, os_errors_explained
+from p2pfleet.jobs.parts.record import split_part_name
+from p2pfleet.jobs.results.row_text import RowCount
 from p2pfleet.node.project import PROJECT_FILE
 from p2pfleet.node.receipts import stored_receipts
 from p2pfleet.ports.bulk import BlobNotFound, Packs
 from p2pfleet.ports.store import Store
 from p2pfleet.runtime.crypto.signing import stored_manifest
-from p2pfleet.runtime.replies.jobs import JobView
+from p2pfleet.runtime.replies.jobs import JobView, fold_retries
 from p2pfleet.runtime.replies.public import Progress, PublicView, Tabs
 
 REMOVED_PUBLIC: Final = "public-jobs"
 """The folder with an empty file for each removed job that was public."""
 ACTIVE_MAX, COMPLETED_MAX = 12, 5
+DESCRIBED_MAX: Final = 100
+"""The most published jobs that are looked at. The open ones have priority."""
 TABLE_TIMEOUT_S: Final = 1.0
 Fetch = Callable[[JobId, BlobRef, tuple[PeerId, ...]], Awaitable[None]]
 
@@ -54,7 +60,10 @@ def remember_public(folder: Path, store: Store, packs: Packs, job: JobId) -> Non
 
 
 class PublicFigures:
-    """The figures of the node in ``folder``. ``describe`` returns a job's view, in items."""
+    """The figures of the node in ``folder``.
+
+    ``describe`` returns a job's view, and ``folded`` replaces the parts of own jobs by the first.
+    """
 
     def __init__(
         self,
@@ -64,6 +73,7 @@ class PublicFigures:
         packs: Packs,
         fetch: Fetch,
         describe: Callable[[JobId], Awaitable[JobView]],
+        folded: Callable[[list[JobId]], list[JobId]],
     ) -> None:
         self._folder = folder
         self._node = node
@@ -71,6 +81,7 @@ class PublicFigures:
         self._packs = packs
         self._fetch = fetch
         self._describe = describe
+        self._folded = folded
         self._public: dict[JobId, bool] = {}
         self._work: dict[str, int] = {}
         self._work_until_s = -math.inf
@@ -87,16 +98,17 @@ class PublicFigures:
         """
         node = self._node
         active = [(job, one.manifest) for job, one in node.jobs.items()]
-        ended = [(job, one.manifest) for job, one in node.ended.items() if one.state == "completed"]
+        ended = [(job, one.manifest) for job, one in node.ended.items() if one.state != REMOVED]
         listed = [known for known in (*ended, *active) if known[1].publisher in publishers]
         await self._classify(listed)
-        shown = [job for job, _ in reversed(listed) if self._public.get(job)]
-        chosen = [job for job in shown if job in node.jobs][:ACTIVE_MAX]
-        chosen += [job for job in shown if job not in node.jobs][:COMPLETED_MAX]
-        views = [await self._describe(job) for job in chosen]
+        public = [known for known in listed if self._public.get(known[0])][-DESCRIBED_MAX:]
+        shown = self._folded([job for job, _ in sorted(public, key=lambda one: one[1].issued_ms)])
+        jobs = public_jobs([await self._describe(job) for job in shown])[::-1]
+        chosen = [job for job in jobs if not job.completed][:ACTIVE_MAX]
+        chosen += [job for job in jobs if job.completed][:COMPLETED_MAX]
         return {
             "online": len(node.membership.candidates()),
-            "jobs": tuple(_progress(v) for v in views if v["state"] in ("active", "completed")),
+            "jobs": tuple(chosen),
             "work": await self._recent_work() if node.me in publishers else None,
             "visitors": visitors,
         }
@@ -144,9 +156,36 @@ class PublicFigures:
         return (self._folder / REMOVED_PUBLIC / job.hex()).exists()
 
 
+def public_jobs(views: list[JobView]) -> list[Progress]:
+    """Return the open and completed jobs, each once with its parts and retries, oldest first.
+
+    Only its publisher has a record of a job's parts. Another node tells them by their names.
+    """
+    groups: list[list[JobView]] = []
+    awaited: dict[tuple[str, str, int], list[JobView]] = {}
+    for view in fold_retries(views):
+        name, number = split_part_name(view["name"])
+        group = awaited.pop((view["publisher"], name, number), [])
+        if not group:
+            groups.append(group)
+        group.append({**view, "name": name})
+        if number:
+            awaited[view["publisher"], name, number + 1] = group
+    jobs = []
+    for group in groups:
+        states, parts = {view["state"] for view in group}, [*map(_progress, group)]
+        if "active" in states or states == {"completed"}:
+            items, done = sum(part.items for part in parts), sum(part.done for part in parts)
+            jobs.append(replace(parts[0], completed="active" not in states, items=items, done=done))
+    return jobs
+
+
 def _progress(view: JobView) -> Progress:
     """Cut a job's view down. Unless it is ``exact``, ``done`` is a lower bound."""
     done, completed = view["certified"] + view["settled"], view["state"] == "completed"
     if not view["counted"]:  # the count of items assumes that the last batch is a full one
         done = max(0, done - ((view["batch"] or 1) - 1))
-    return Progress(view["name"], view["purpose"], completed, view["units"], done, view["counted"])
+    items, rows = view["units"], RowCount()
+    if rows.update(view):
+        items, done = rows.total, rows.done
+    return Progress(view["name"], view["purpose"], completed, items, done, view["counted"])

@@ -1,6 +1,6 @@
 """Replies that describe jobs."""
 
-from typing import NotRequired, TypedDict
+from typing import Any, NotRequired, TypedDict, cast
 
 from p2pfleet.ports.control import ControlMethod
 
@@ -178,21 +178,46 @@ class PartView(TypedDict):
     state: str
 
 
+class UnpublishedView(TypedDict):
+    """Unless ``exact``, the ``rows`` are extrapolated, as the windows of recordings are."""
+
+    rows: int
+    exact: bool
+
+
 class JobView(CoreView, total=False):
     """An active job adds ``not_for_tabs``, and the ``own_cores`` on which its publisher computes.
 
     ``Outcomes.view`` sets ``batch`` and failures' names. A task that was published as several jobs
     has ``parts``. It is ``prepared`` once they have all rows of its input, and ``preparing`` while
-    a client may publish more of them.
+    a client may publish more of them. Until then, ``unpublished`` counts the other rows, if the
+    size of the input is known.
+
+    A retried job lists its ``retries``. Its counts stay its own, and ``with_retries`` has the
+    fields that differ for all of them together.
     """
 
     parts: list[PartView]
     prepared: bool
     preparing: bool
+    unpublished: UnpublishedView
+    retries: list[str]
+    with_retries: dict[str, Any]
     own_cores: int
     not_for_tabs: str
     batch: int | None
     upload: UploadView | None
+
+
+def with_retries(job: JobView) -> JobView:
+    """Return the view of a job and its retries together."""
+    return cast("JobView", {**job, **job.get("with_retries", {})})
+
+
+def fold_retries(jobs: list[JobView]) -> list[JobView]:
+    """Return ``jobs`` with each retry merged into the job that it retries."""
+    retries = {retry for job in jobs for retry in job.get("retries", ())}
+    return [with_retries(job) for job in jobs if job["id"] not in retries]
 
 
 class WrittenResults(TypedDict):

@@ -11,7 +11,7 @@ const OTHERS_SHOWN = 50;
 export function jobState(job) {
   if (job.state === "active") {
     if (job.reason && !job.running) return ["paused", "Waiting"];
-    if (job.done >= job.units) return ["busy", "Checking the results"];
+    if (job.done >= job.expected) return ["busy", "Checking the results"];
     return ["busy", job.left_s == null ? "Running" : `About ${duration(job.left_s)} left${job.certified ? ", plus checks" : ""}`];
   }
   if (job.state !== "completed") return ["idle", sentence(job.state).slice(0, -1)];
@@ -19,14 +19,14 @@ export function jobState(job) {
 }
 
 export function progressBar(job) {
-  const part = (state) => h(`span.${state}`, { style: { width: `${(100 * job[state]) / job.units}%` } });
-  const range = { role: "progressbar", "aria-label": "Units done", "aria-valuemax": job.units, "aria-valuenow": job.done };
+  const part = (state) => h(`span.${state}`, { style: { width: `${(100 * job[state]) / job.expected}%` } });
+  const range = { role: "progressbar", "aria-label": "Units done", "aria-valuemax": job.expected, "aria-valuenow": job.done };
   return h("div.progress", range, ["settled", "certified", "failed"].map(part));
 }
 
 export function progressText(job) {
   const final = job.certified && `${number(job.settled)} final, ${number(job.certified)} not yet final`;
-  return [`${number(job.done)} of ${count(job.units, "unit")}`, final, job.rate && rate(job.rate), job.volunteers && count(job.volunteers, "volunteer")]
+  return [`${number(job.done)} of ${job.expected > job.units ? "about " : ""}${count(job.expected, "unit")}`, final, job.rate && rate(job.rate), job.volunteers && count(job.volunteers, "volunteer")]
     .filter(Boolean)
     .join(" · ");
 }

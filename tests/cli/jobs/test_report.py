@@ -106,8 +106,8 @@ def test_a_retry_is_verified_with_the_results_that_it_completes(
     made = Folder(parameters=NetworkParameters("another", True))
     made.settle(0)
     made.settle(1)
-    made.write(results / "retry")
     report = json.loads((results / "report.json").read_text())
+    made.write(results / "retry", retry_of={"job": report["job"]["id"], "units": [*range(6)]})
     retry_report = sha256((results / "retry" / "report.json").read_bytes()).hex()
     sign(results, report | {"retry_report": retry_report})
     shown = invoke("verify", "results", "--publisher", OWNER)
@@ -119,7 +119,8 @@ def test_a_retry_is_verified_with_the_results_that_it_completes(
     assert document(wrong)["problems"][0].startswith("in retry/: ")
 
 
-def test_a_folder_that_is_its_own_retry_comes_to_an_end(invoke: Invoke, results: Path) -> None:
+def test_a_folder_that_is_its_own_retry_comes_to_an_end(invoke, results, monkeypatch) -> None:
+    monkeypatch.setattr("p2pfleet.jobs.results.verify.RETRIES_MAX", 16)  # below the limit on links
     (results / "retry").symlink_to(results)
     found = document(invoke("verify", "results", "--publisher", OWNER, "--json"))
     assert len(found["retries"]) == 16

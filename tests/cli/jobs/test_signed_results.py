@@ -178,7 +178,9 @@ def test_a_publisher_that_cannot_be_remembered_is_a_warning(
 # ---- retry/ ----------------------------------------------------------------------------------
 
 
-def write_retry(results: Path, of: str, units: tuple[int, ...] = (3,), **changes: Any) -> None:
+def write_retry(
+    results: Path, of: str, units: tuple[int, ...] = (0, 1, 2, 3, 4, 5), **changes: Any
+) -> None:
     again = Folder(parameters=NetworkParameters("another", True))
     again.settle(0)
     again.write(results / RETRY, retry_of={"job": of, "units": units}, **changes)
@@ -191,10 +193,18 @@ def test_the_signature_covers_the_retry(invoke: Invoke, made: Folder, results: P
     assert verified(invoke, results)[0] == verified(invoke, page_of(invoke, results))[0] == 0
     (results / RETRY / SIGNATURE).unlink()
     assert verified(invoke, results)[0] == ExitCode.FAILED, "stripped"
-    write_retry(results, made.job.hex(), units=(4,))
+    write_retry(results, made.job.hex(), units=(5, 4, 3, 2, 1, 0))
     assert verified(invoke, results)[0] == ExitCode.FAILED, "replaced"
     shutil.rmtree(results / RETRY)
     assert verified(invoke, results)[0] == ExitCode.FAILED, "removed"
+
+
+@pytest.mark.parametrize("units", [(3,), (1, 2, 3, 4, 5, 6), (-1, 1, 2, 3, 4, 5)])
+def test_a_retry_must_name_a_unit_of_the_job_for_each_of_its_own(invoke, made, results, units):
+    write_retry(results, made.job.hex(), units)
+    made.write(results, retry_report=signed_retry(results, PUBLISHER, made.job))
+    code, found = verified(invoke, results)
+    assert (code, "which units" in found["problems"][0]) == (ExitCode.FAILED, True)
 
 
 def test_a_publisher_signs_only_its_own_retry_of_that_job(made: Folder, results: Path) -> None:
@@ -235,7 +245,7 @@ def test_damage_in_format_1_still_fails(invoke: Invoke, tmp_path: Path) -> None:
 
 def test_a_newer_format_asks_for_an_upgrade(invoke: Invoke, results: Path) -> None:
     file = page_of(invoke, results)
-    file.write_text(file.read_text().replace('format" content="3"', 'format" content="5"'))
+    file.write_text(file.read_text().replace('format" content="4"', 'format" content="5"'))
     sign(results, report_of(results) | {"format": 5})
     for path in (results, file):
         code, found = verified(invoke, path)
@@ -257,7 +267,7 @@ def test_a_signed_page_cannot_be_passed_off_as_an_earlier_format(
 ) -> None:
     file = page_of(invoke, results)
     element, _ = evidence.find(file.read_text())
-    file.write_text(page(facts_of(results, examine(results, results)), element, form=form))
+    file.write_text(page(facts_of(examine(results, results)), element, form=form))
     assert verified(invoke, file)[0] == ExitCode.FAILED
 
 

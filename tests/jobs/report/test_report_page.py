@@ -17,7 +17,8 @@ from p2pfleet.core.model.job import Confidence
 from p2pfleet.core.model.labels import Labels
 from p2pfleet.jobs.report import build, evidence, format_1
 from p2pfleet.jobs.report.build import CheckedPage, check_page, make_page
-from p2pfleet.jobs.results.writer import CERTIFICATES, FRAMES, REPORT
+from p2pfleet.jobs.results import file_evidence
+from p2pfleet.jobs.results.writer import CERTIFICATES, FRAMES, HASHED, REPORT, SIGNATURE
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from tests.spec.folders import (
     ALICE,
@@ -177,8 +178,8 @@ def test_results_that_do_not_hold_have_no_page(folder: Path) -> None:
 def test_the_evidence_is_a_results_folder_that_anybody_can_unpack(folder: Path, file: Path) -> None:
     (link,) = _Tags(file.read_text()).links
     archive = zipfile.ZipFile(io.BytesIO(base64.b64decode(link.partition(",")[2])))
-    assert archive.namelist() == list(evidence.SIGNED_FILES)
-    for name in evidence.SIGNED_FILES:
+    assert archive.namelist() == [*HASHED, REPORT, SIGNATURE]
+    for name in (*HASHED, REPORT, SIGNATURE):
         assert archive.read(name) == (folder / name).read_bytes()
 
 
@@ -203,7 +204,7 @@ def test_the_keys_of_a_private_job_stay_out_of_its_page(tmp_path: Path) -> None:
     file.write_text(make_page(tmp_path / "results", outputs=True))
     _, archive = evidence.find(file.read_text())
     assert isinstance(archive, bytes)
-    with evidence.unpacked(archive) as unpacked:
+    with file_evidence.unpacked(io.BytesIO(archive)) as unpacked:
         assert all(key not in found.read_text() for found in unpacked.iterdir())
     assert check_page(file).text is True
     both = check_page(file, tmp_path / "results")
@@ -296,7 +297,7 @@ def archive_of(files: dict[str, bytes], method: int = zipfile.ZIP_DEFLATED) -> b
     return buffer.getvalue()
 
 
-WHOLE = dict.fromkeys(evidence.FILES, b"{}\n")
+WHOLE = dict.fromkeys((*HASHED, REPORT), b"{}\n")
 
 
 @pytest.mark.parametrize(
@@ -322,10 +323,13 @@ def test_an_archive_that_is_no_evidence_is_refused(archive: bytes, tmp_path: Pat
 
 
 def test_an_archive_that_grows_without_end_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(evidence, "UNPACKED_MAX", 5 * 2**20)
+    monkeypatch.setattr(file_evidence, "_UNPACKED_MIN", 5 * 2**20)
     bomb = archive_of({**WHOLE, FRAMES: bytes(6 * 2**20)})
     assert len(bomb) < 20_000
-    with pytest.raises(Malformed, match="too large"), evidence.unpacked(bomb):
+    with (
+        pytest.raises(Malformed, match="unpacks to more"),
+        file_evidence.unpacked(io.BytesIO(bomb)),
+    ):
         pass
 
 

@@ -247,7 +247,7 @@ def test_evidence_without_outputs_lists_the_same_failures(tmp_path):
     known = {1: [Failure(4, REASON)]}
     write(batched(), tmp_path, outputs=False, failures_of=lambda batch: known.get(batch, []))
     examined = examine(tmp_path, None)
-    assert (examined.verification.problems, examined.failures) == ((), {4: REASON})
+    assert (examined.verification.problems, examined.jobs[0].failures) == ((), {4: REASON})
 
 
 def test_files_of_format_2_still_verify():

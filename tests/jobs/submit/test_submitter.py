@@ -16,6 +16,7 @@ from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import JobId, cid_of, sha256
 from p2pfleet.core.wire.codec import encode
+from p2pfleet.jobs.parts.group import Member, first_job, read_retries
 from p2pfleet.jobs.submit.fingerprint import SameJob
 from p2pfleet.jobs.submit.fitting_bench import DEFAULT_NODE
 from p2pfleet.jobs.submit.prepare import PreparedJob
@@ -87,7 +88,8 @@ class Desk:
 
     def retry(self, job: JobId, *units: int, **changes: Any) -> JobId:
         manifest = msgspec.structs.replace(Folder().manifest, model=self.model)
-        return trio.run(self.submitter.retry, job, manifest, units, changes, lambda _: None)
+        parts = [(Member(job.hex(), range(max(units) + 1)), manifest)]
+        return trio.run(self.submitter.retry, parts, units, changes, lambda _: None)
 
 
 @pytest.fixture
@@ -134,7 +136,7 @@ def test_a_job_of_a_release_whose_inputs_are_now_read_differently_is_named(desk:
     job = desk.submit()
     (path,) = desk.folder.rglob(f"{job.hex()}.json")
     note = json.loads(path.read_text()) | {"fingerprint": "with the row of units"}
-    del note["own_cores_asked"]
+    del note["own_cores_asked"], note["version"]
     path.write_text(json.dumps(note))
     desk.inputs, drafts = "without the row of units", list[PreparedJob]()
 
@@ -151,13 +153,12 @@ def test_what_failed_is_asked_for_again_with_other_limits_and_nothing_else(desk:
     assert asked == msgspec.structs.replace(
         desk.asked, memory_mb=2048, units=(2, 4, 5), shards=None, batch=1
     )
-    assert desk.submitter.retries(job) == (None, again)
-    assert desk.submitter.retries(again) == ({"job": job.hex(), "units": [2, 4, 5]}, None)
     # The units of a retry are counted from 0, the inputs as they always were.
     last = desk.retry(again, 1)
     assert desk.requests[-1].units == (4,)
-    assert desk.submitter.retries(last)[0] == {"job": again.hex(), "units": [1]}
-    assert again.hex()[:12] in refused(desk.retry, job, 2)
+    chain = read_retries(desk.folder / "submitted", job.hex())
+    assert [(one.id, list(one.items)) for one in chain] == [(again, [2, 4, 5]), (last, [4])]
+    assert first_job(desk.folder, last.hex()) == job.hex()
 
 
 def test_the_size_that_was_found_for_units_stays_with_the_job(desk: Desk) -> None:
@@ -184,7 +185,7 @@ def test_a_retry_without_stored_packs_needs_the_same_model_and_inputs(desk: Desk
     job = desk.submit()
     desk.inputs = "changed"
     assert "inputs have changed" in refused(desk.retry, job, 1)
-    assert desk.submitter.retries(job) == (None, None), "nothing was published"
+    assert not read_retries(desk.folder / "submitted", job.hex()), "nothing was published"
     desk.inputs = "as they were"
     again = desk.retry(job, 1)
     (desk.folder / "x.npz").unlink()
