@@ -37,6 +37,8 @@ _REQUEST_S = 10.0
 _MAX_ANSWERS, _MAX_DEVICES, _MAX_SERVICES, _MAX_BYTES = 256, 16, 8, 1 << 18
 _SERVICE = re.compile(rf"{_URN}service:WAN(IP|PPP)Connection:[0-9]")
 _ELEMENT = re.compile(r"<(?:[\w-]++:)?+(\w++)[^<>]*+>([^<]*+)(?=<)")
+# An unclosed section runs to the end of the reply, which keeps the search linear.
+_CDATA_OR_COMMENT = re.compile(r"<!\[CDATA\[(.*?)(?:]]>|\Z)|<!--.*?(?:-->|\Z)", re.DOTALL)
 _ENVELOPE = (
     '<?xml version="1.0"?>\r\n<s:Envelope xmlns:s="http://schemas.xmlsoap.org/soap/envelope/" '
     's:encodingStyle="http://schemas.xmlsoap.org/soap/encoding/"><s:Body>'
@@ -181,6 +183,7 @@ def _request(
                 text = reply.read(_MAX_BYTES).decode(errors="replace")
     except (OSError, ValueError, http.client.HTTPException) as error:
         raise NoMapping(f"the router does not answer ({type(error).__name__})") from error
+    text = _CDATA_OR_COMMENT.sub(lambda found: html.escape(found[1] or ""), text)
     elements = [(name, html.unescape(value.strip())) for name, value in _ELEMENT.findall(text)]
     return reply.status, elements, lan_host
 

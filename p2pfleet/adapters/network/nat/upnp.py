@@ -23,7 +23,8 @@ __all__ = ["NoMapping", "PortMapper", "Published", "Router"]
 logger = logging.getLogger(__name__)
 
 LEASE_S = 3600
-_ONLY_PERMANENT_LEASES = "725"
+# OnlyPermanentLeasesSupported, and Invalid Args, which some routers send in its place.
+_LEASE_REFUSALS = ("725", "402")
 _PORTS_TRIED = 8
 _RETRY_FIRST_S = 10.0
 _CHECK_S = 60.0
@@ -87,7 +88,7 @@ class Router:
         try:
             add(LeaseDuration=LEASE_S)
         except Refused as error:
-            if error.code != _ONLY_PERMANENT_LEASES:
+            if error.code not in _LEASE_REFUSALS:
                 raise
             add(LeaseDuration=0)
 

@@ -7,7 +7,7 @@ import socket
 import socketserver
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from itertools import chain, repeat
 
 import pytest
@@ -102,6 +102,37 @@ def test_the_connected_service_of_the_device_that_answered_gets_the_mapping(
     ]
 
 
+@pytest.mark.parametrize(("code", "leases"), [(725, [3600, 0]), (402, [3600, 0]), (718, [3600])])
+def test_only_a_refused_lease_is_asked_for_again_as_permanent(
+    device: Device, code: int, leases: list[int]
+) -> None:
+    refusal = chunked(f"<errorCode>{code}</errorCode>", 500)
+    device.reply = lambda one: refusal if "Duration>3600" in one else device.as_router(one)
+
+    with nullcontext() if 0 in leases else pytest.raises(upnp.NoMapping, match=str(code)):
+        upnp.Router("me").map(4741, 4741)
+
+    asked = re.findall(r"<NewLeaseDuration>(\d+)", "".join(device.requests))
+    assert list(map(int, asked)) == leases
+
+
+@pytest.mark.parametrize(
+    ("content", "value"),
+    [
+        ("\n <![CDATA[11.0.0.1]]>\n", "11.0.0.1"),
+        ("a&amp;<![CDATA[&amp;<b>\n]]><![CDATA[<!--c-->]]>", "a&&amp;<b>\n<!--c-->"),
+        ("<!-- <errorCode>1</errorCode> <![CDATA[ -->a", "a"),
+    ],
+)
+def test_cdata_is_literal_text_and_comments_are_skipped(
+    device: Device, content: str, value: str
+) -> None:
+    found = gateway.find_connection()
+    device.reply = lambda _: chunked(f"<NewValue>{content}</NewValue>")
+
+    assert found.invoke("Get") == {"Value": value}
+
+
 def test_a_device_that_is_no_router_is_not_used(
     device: Device, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -121,12 +152,22 @@ OK = b"HTTP/1.1 200 OK\r\n\r\n"
         [],
         [b"\xff\x00 nonsense\r\n"],
         [OK, ADDRESS.partition("</")[0].encode()],
+        chunked(ADDRESS.replace("11.", "<![CDATA[11.")),
         chunked(ADDRESS, 401),
         chunked(ADDRESS + NO_ENTRY),
         chain([OK, b"<"], repeat(b"a" * 65536)),
         repeat(b"HTTP/1.1 100 Continue\r\n\r\n"),
     ],
-    ids=["empty", "not HTTP", "cut off", "status", "fault", "endless body", "endless head"],
+    ids=[
+        "empty",
+        "not HTTP",
+        "cut off",
+        "CDATA",
+        "status",
+        "fault",
+        "endless body",
+        "endless head",
+    ],
 )
 def test_a_bad_reply_gives_no_address(
     device: Device, reply: Iterable[bytes], monkeypatch: pytest.MonkeyPatch
