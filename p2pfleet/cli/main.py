@@ -17,7 +17,7 @@ from typing import Any, NoReturn
 
 import click
 
-from p2pfleet import __version__
+from p2pfleet import __version__, system
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.system.console import arguments, escape_unprintable_output
@@ -277,6 +277,7 @@ def main() -> NoReturn:
     # Imports and frames make thousands of objects that need no collector. A program that uses
     # p2pfleet as a library keeps its own settings.
     gc.set_threshold(10_000, 4, 8)
+    system.owns_process = True
     escape_unprintable_output()
     ensure_home()
     try:

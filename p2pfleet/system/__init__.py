@@ -31,6 +31,9 @@ _MEMORY_FILES = (
     ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file"),
 )
 
+owns_process = False
+"""Set by the command line. Inside another program, p2pfleet leaves global settings alone."""
+
 OTHER_NODES: set[int] = set()
 """Children of this process that run a local network. Its nodes meter themselves."""
 

@@ -7,6 +7,7 @@ import http.server
 import re
 import socket
 import ssl
+import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -154,6 +155,7 @@ def ask_hub(url: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
     from p2pfleet.adapters.models import hub
 
+    monkeypatch.setattr("p2pfleet.system.owns_process", True)
     monkeypatch.setattr(constants, "ENDPOINT", url)
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
     monkeypatch.setattr(constants, "HF_ASSETS_CACHE", str(folder))
@@ -182,12 +184,13 @@ def test_each_client_uses_those_roots_and_explains_a_refusal(
             ask(f"https://{HOST}:{port}", tmp_path, monkeypatch)
 
 
-def test_a_program_keeps_the_client_that_it_gave_the_hub(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_command_line_keeps_a_customised_hub_client(monkeypatch: pytest.MonkeyPatch) -> None:
     from huggingface_hub import get_session
     from huggingface_hub.utils import _http
 
     from p2pfleet.adapters.models import hub
 
+    monkeypatch.setattr("p2pfleet.system.owns_process", True)
     own = _http.default_client_factory()
     monkeypatch.setattr(_http, "_GLOBAL_CLIENT", None)
     monkeypatch.setattr(_http, "_GLOBAL_CLIENT_FACTORY", lambda: own)
@@ -196,6 +199,31 @@ def test_a_program_keeps_the_client_that_it_gave_the_hub(monkeypatch: pytest.Mon
         monkeypatch.setattr(hub, "replace_file", lambda *_: None)
         hub.open_repository("hf:org/name", progress=False)
         assert get_session() is own
+
+
+HUB_CLIENT = """
+import sys
+from huggingface_hub import get_session
+from p2pfleet.adapters.models import hub
+from p2pfleet.cli.main import main
+
+def listing(_):
+    print(get_session() is before, before.is_closed)
+    sys.exit(0)
+
+before, hub._listing = get_session(), listing
+main() if sys.argv[1:] else hub.open_repository("hf:org/name", progress=False)
+"""
+
+
+@pytest.mark.parametrize(
+    ("words", "said"), [([], "True False"), (["convert", "hf:org/name", "out"], "False True")]
+)
+def test_only_the_command_line_replaces_the_client_of_the_hub(
+    words: list[str], said: str, tmp_path: Path
+) -> None:
+    command = [sys.executable, "-c", HUB_CLIENT, *words]
+    assert subprocess.check_output(command, text=True, cwd=tmp_path).strip() == said
 
 
 _MAKES_CONTEXT = re.compile(r"(ssl|truststore)\.(SSLContext|_?create_\w+_context)|.*\.tls_set")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import sys
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
@@ -12,7 +13,6 @@ from urllib.parse import quote, unquote
 
 from huggingface_hub import constants, errors, get_hf_file_metadata, hf_hub_download, hf_hub_url
 from huggingface_hub.utils import (
-    _http,
     build_hf_headers,
     hf_raise_for_status,
     http_backoff,
@@ -20,6 +20,7 @@ from huggingface_hub.utils import (
 )
 from huggingface_hub.utils.tqdm import tqdm
 
+from p2pfleet import system
 from p2pfleet.adapters.models.hub_errors import InvalidListing, outage, refusal
 from p2pfleet.adapters.models.layout import ModelSource, choose_file, listed, onnx_files
 from p2pfleet.adapters.models.reading import check_size, check_weights, read_file
@@ -73,7 +74,8 @@ class HubRepository:
         self.spec = reference.spec
         self._reference, self._progress = reference, progress
         self._outage: Exception | None = None
-        _use_our_roots()
+        if system.owns_process:
+            _use_our_roots()
         name = quote(f"{reference.repository}@{reference.revision}", safe="")
         record = Path(constants.HF_ASSETS_CACHE, "p2pfleet", f"{name}.json")
         try:
@@ -163,7 +165,8 @@ def open_repository(spec: str, *, progress: bool) -> HubRepository:
 
 
 def _use_our_roots() -> None:
-    """Give the hub's client our root certificates, unless the program has set its own client."""
+    """Replace the hub's default client, for the whole process, with one that has our roots."""
+    _http: Any = sys.modules.get("huggingface_hub.utils._http")
     in_use = getattr(_http, "_GLOBAL_CLIENT_FACTORY", None)
     if in_use is None or in_use is not getattr(_http, "default_client_factory", None):
         return
