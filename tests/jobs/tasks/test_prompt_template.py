@@ -10,6 +10,7 @@ import pytest
 
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.tasks.generate import Generate
+from tests.adapters.inputs.tables.test_excel import book, saved
 from tests.generation.tiny_model import END, START, tokenizer
 from tests.jobs.tasks.test_prompts import batch_file, errors, model, prepare, units  # noqa: F401
 
@@ -117,3 +118,10 @@ def test_a_prompt_file_is_read_as_editors_save_it(encoding):
 def test_options_that_do_not_go_together_are_refused(options, said):
     with pytest.raises(P2pfleetError, match=said):
         Generate(**options).check(batch_file({}), None, None)
+
+
+def test_the_columns_of_the_prompt_choose_the_sheet():
+    made = book([["a"], ["only one of them"]], Data=[["a", "b"], ["x", "y"]])
+    prepared = prepare(saved(made), prompt="{a}-{b}", raw=True)
+    assert list(map(tokenizer().decode, units(prepared))) == ["x-y"]
+    assert "using the sheet 'Data'" in " ".join(prepared.notes)

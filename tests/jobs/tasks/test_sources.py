@@ -17,6 +17,7 @@ from p2pfleet.jobs.tasks import prepare_task
 from p2pfleet.jobs.tasks.classify import Classify
 from p2pfleet.jobs.tasks.embed import Embed
 from p2pfleet.jobs.tasks.sources import BadItem, read_source
+from tests.adapters.inputs.tables.test_excel import book
 from tests.jobs.tasks.tiny import picture_model, run, text_model, tokens_of, unit
 
 
@@ -37,6 +38,18 @@ def test_a_task_reads_the_named_sheet_of_a_workbook(model: Path) -> None:
     assert prepare_task(Embed(), model, path, model.parent, sheet="new").count == 2
     with pytest.raises(P2pfleetError, match="only to an Excel workbook"):
         prepare_task(Embed(), model, ["red cat"], model.parent, sheet="new")
+
+
+def test_the_named_columns_choose_the_sheet_of_a_workbook(model: Path) -> None:
+    made = book(
+        [["Read me"], ["A survey."]], Data=[["q", "p"], ["red cat", "dog"], ["blue", "cat"]]
+    )
+    made.save(path := model.parent / "survey.xlsx")
+    prepared = prepare_task(Embed(column="q"), model, path, model.parent)
+    assert prepared.count == 2
+    assert "using the sheet 'Data'" in " ".join(prepared.notes)
+    (chunk,) = read_source(path, {"query": "q", "passage": "p"}, [])
+    assert chunk.items == [("red cat", "dog"), ("blue", "cat")]
 
 
 def test_a_table_keeps_its_columns_and_its_only_prose_is_embedded(model: Path) -> None:

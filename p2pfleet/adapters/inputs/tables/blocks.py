@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Sequence
 from itertools import chain
 from math import prod
@@ -27,9 +26,10 @@ _Shape = tuple[int, ...]
 
 def read_blocks(path: Path, request: Request) -> Iterator[Block]:
     """Yield a block for each batch of the table. Raises :class:`P2pfleetError`."""
-    asked = request.columns or ()
-    names = [*(re.split("[,:]", asked) if isinstance(asked, str) else asked)]
-    names += [spec.name for spec in request.inputs]
+    asked = request.columns or [spec.name for spec in request.inputs]
+    # A comma or a colon separates names, unless it is part of one.
+    parts = [asked, *asked.split(",")] if isinstance(asked, str) else asked
+    names = [*parts, *(end for part in parts if request.columns for end in part.split(":"))]
     with open_table(path, request.sheet, request.header, names) as table:
         batches = table.batches()
         first = next(batches, None)

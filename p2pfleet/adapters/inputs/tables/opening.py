@@ -64,7 +64,7 @@ def open_table(
         source: A path, a pandas DataFrame, or an object that exports an Arrow stream.
         sheet: The name of a sheet, if the source is an Excel workbook with several.
         header: The line of the column names, ``"1-2"`` to skip a second one, or ``"none"``.
-        names: Columns that the caller will look for. They settle which line is the header.
+        names: Columns that the caller will look for. They help to find the sheet and header.
 
     Yields:
         The table, to be read inside the block.

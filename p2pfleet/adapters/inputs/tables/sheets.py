@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
+from itertools import islice
 from pathlib import Path
 from typing import IO
 
@@ -36,7 +37,7 @@ from p2pfleet.adapters.inputs.tables.workbook import (
     cell_name,
     too_large,
 )
-from p2pfleet.core.errors import option, usage_error
+from p2pfleet.core.errors import P2pfleetError, option, usage_error
 
 MAX_CELLS = 100_000_000
 """Rows times columns. Empty cells take no room in the file, but they do in the table."""
@@ -47,9 +48,9 @@ _Cells = Mapping[int, Value]
 
 
 def open_sheet(path: Path, stream: IO[bytes], asked: str | None, hints: Hints) -> Table:
-    """Open the sheet named ``asked``, or the only visible one with data. Keep ``stream`` open."""
+    """Open the sheet named ``asked``, or the only visible one that fits. Keep ``stream`` open."""
     book, notes, warnings = Workbook(path, stream), list[str](), list[str]()
-    sheet = _only_sheet(book, notes) if asked is None else _named_sheet(book, asked)
+    sheet = _only_sheet(book, hints, notes) if asked is None else _named_sheet(book, asked)
     where = f"the sheet {sheet.name!r} of {path.name}"
     survey = _Survey(book, sheet, where, notes, hints.first)
     header, start = _header(survey, hints, where, notes, warnings)
@@ -120,13 +121,24 @@ def _named_sheet(book: Workbook, asked: str) -> Sheet:
     return book.sheets[names.index(found[0])]
 
 
-def _only_sheet(book: Workbook, notes: list[str]) -> Sheet:
+def _only_sheet(book: Workbook, hints: Hints, notes: list[str]) -> Sheet:
     filled = [one for one in book.sheets if isinstance(next(book.read(one), None), Row)]
     if not filled:
         raise usage_error(
             f"{book.path} has no sheet with data.", "Check that it is the right file."
         )
     visible = [sheet for sheet in filled if not sheet.hidden]
+    if len(visible) > 1 and hints.names:
+        found = {sheet: _named_columns(book, sheet, hints) for sheet in visible}
+        ranks = {sheet: (len(names), plain) for sheet, (names, plain) in found.items()}
+        best, second, *_ = sorted(visible, key=ranks.__getitem__, reverse=True)
+        if ranks[best] > ranks[second]:
+            others = [sheet.name for sheet in filled if sheet != best]
+            notes.append(
+                f"using the sheet {best.name!r} of {book.path.name}, whose header has "
+                f"{listed(found[best][0])}; {option('sheet')} can name another: {listed(others)}"
+            )
+            return best
     if len(visible) != 1:
         names = [sheet.name for sheet in visible or filled]
         raise usage_error(
@@ -140,6 +152,41 @@ def _only_sheet(book: Workbook, notes: list[str]) -> Sheet:
             f"a hidden one: {listed(hidden)}"
         )
     return visible[0]
+
+
+def _named_columns(book: Workbook, sheet: Sheet, hints: Hints) -> tuple[list[str], bool]:
+    """Look for ``hints.names`` in a sheet's header, reading only the first rows.
+
+    Returns:
+        The names that it has, and whether that row is taken as the header without their help.
+        This tells the data from a sheet that describes each column in a row of its own.
+    """
+    rows = (one for one in book.read(sheet) if isinstance(one, Row) and one.number >= hints.first)
+    head, size = [], 0
+    for row in islice((one for one in rows if one.cells), HEAD_ROWS):
+        head.append(row)
+        if (size := size + row.size + len(row.cells)) > HEAD_CHARS and len(head) >= 3:
+            break
+    if not head:
+        return [], False
+    records = _records(head)
+    try:
+        header = find_header(records, hints, sheet.name, "row")
+    except P2pfleetError:  # the sheet lacks the rows that --header names
+        return [], False
+    cells = header.top.cells if header.named else []
+    names = [name for name in dict.fromkeys(hints.names) if matching(name, cells)]
+    if not names:
+        return [], False
+    return names, find_header(records, Hints(hints.lines), sheet.name, "row").top == header.top
+
+
+def _records(head: Sequence[Row]) -> list[Record]:
+    used = sorted(set[int]().union(*(row.cells for row in head)))
+    return [
+        Record(row.number, row.number, [_text(row.cells.get(one, "")) for one in used])
+        for row in head
+    ]
 
 
 class _Survey:
@@ -231,12 +278,7 @@ def _header(
         titles = [wide[row.number, min(row.cells)] for row in head[: lone.index(False)]]
         end = max((title.bottom for title in titles), default=0)
         head = [row for row in head if row.number > end] or head
-    columns = sorted(set[int]().union(*(row.cells for row in head)))
-    records = [
-        Record(row.number, row.number, [_text(row.cells.get(one, "")) for one in columns])
-        for row in head
-    ]
-    found = find_header(records, hints, where, "row")
+    found = find_header(_records(head), hints, where, "row")
     top = next(row for row in head if row.number == found.top.first)
     if top is head[0] and top.number > first:
         notes.append(f"{where} starts at row {top.number}; the title above it was skipped")

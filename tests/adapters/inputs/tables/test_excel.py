@@ -106,6 +106,43 @@ def test_several_sheets_with_data_need_a_choice() -> None:
         sheet_named(Path("t.tsv"), "More")
 
 
+@pytest.mark.parametrize("title", [[], [["Report"], []]])
+@pytest.mark.parametrize(
+    "read_me",
+    [
+        [["Read me"], ["The text was collected in May."], ["=1+1"]],
+        [["column", "meaning"], ["id", "a key"], ["text", "the review"], ["score", "stars"]],
+    ],
+)
+def test_the_only_sheet_with_the_named_column_is_taken(read_me: Any, title: Any) -> None:
+    with open_table(saved(book(read_me, Data=[*title, *ROWS])), names=["Text"]) as table:
+        assert next(table.batches()).rows.to_pydict() == COLUMNS
+        assert "using the sheet 'Data'" in table.notes[0]
+
+
+def test_each_sheet_is_searched_at_the_given_header() -> None:
+    path = saved(book([["text"]], Gap=[["text"], [], ["a"]], Data=[["Report"], *ROWS]))
+    with open_table(path, header=2, names=["text"]) as table:
+        assert next(table.batches()).rows.to_pydict() == COLUMNS
+
+
+@pytest.mark.parametrize("name", ["text", "absent", "hidden"])
+def test_a_column_in_several_visible_sheets_or_in_none_chooses_no_sheet(name: str) -> None:
+    made = book(More=[["Report"], [], *ROWS], Old=[["hidden"], [1]])
+    made["Old"].sheet_state = "hidden"
+    with (
+        pytest.raises(P2pfleetError, match="several sheets"),
+        open_table(saved(made), names=[name]),
+    ):
+        pass
+
+
+@pytest.mark.parametrize("columns", ["a,b", "a:b", ("a:b",), None])
+def test_the_columns_or_else_the_inputs_of_a_model_choose_the_sheet(columns: Any) -> None:
+    path = saved(book([["a"], [0]], Data=[["a", "b"], [1, 2]], Own=[["x", "a"], ["[3, 4]", 0]]))
+    assert units.read(path, columns=columns).rows == [[1, 2] if columns else [3, 4]]
+
+
 def test_a_hidden_sheet_is_read_only_by_name() -> None:
     for rows in (ROWS, []):
         made = book(rows, Old=[["x"], [1]])
