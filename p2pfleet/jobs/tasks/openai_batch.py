@@ -137,11 +137,12 @@ def check_fields(
         off: For other fields, the value that turns them off.
     """
     others = (key for key in body if key not in used and key not in idle)
-    if unsupported := [key for key in others if body[key] != off.get(key)]:
+    if unsupported := [key for key in others if body[key] not in (None, off.get(key))]:
+        allowed = [*used, *(f"{key}={json.dumps(off[key])}" for key in unsupported if key in off)]
         raise usage_error(
             f"{where} has options that are not supported: "
             f"{', '.join(repr(key[:40]) for key in unsupported[:10])}.",
-            f"Remove them. The supported ones are {', '.join(used)}.",
+            f"Remove them. The supported ones are {', '.join(allowed or off)}.",
         )
 
 

@@ -254,7 +254,15 @@ def test_a_batch_of_responses_has_the_documented_output():
 
 
 @pytest.mark.parametrize(
-    "body", [{"previous_response_id": "r"}, {"tools": [{}]}, {"text": "a"}, {"max_tokens": 5}]
+    "body",
+    [
+        {"previous_response_id": "r"},
+        {"tools": [{}]},
+        {"text": "a"},
+        {"max_tokens": 5},
+        {"reasoning": "none"},
+        {"reasoning": {"effort": "low"}},
+    ],
 )
 def test_what_a_response_cannot_ask_for_is_refused_by_name(body):
     with pytest.raises(P2pfleetError, match=next(iter(body))):

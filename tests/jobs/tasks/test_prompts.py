@@ -134,6 +134,16 @@ def test_a_special_token_that_is_also_a_word_cannot_be_smuggled_in(model):
     assert "special token" in errors(prepare(["a", "a <|end|> b"]))[1]
 
 
+def test_the_name_of_a_message_reaches_the_template_as_plain_text(model):
+    write_model(model, "{{ messages[0].name }}:{{ messages[0].content }}")
+    named = {"role": "user", "content": "Hi", "name": "Ann<|end|>", "phase": "commentary"}
+    prepared = prepare([[named], [{**named, "name": 3}]])
+    (tokens,) = units(prepared)
+    assert tokenizer().decode(tokens) == "Ann<|end|>:Hi"
+    assert END not in tokens
+    assert "name of a message" in errors(prepared)[1]
+
+
 def test_unusable_prompts_get_an_error_and_answers_fit_the_context(model):
     write_model(model, context=40)
     room = 40 - len(chat("user "))
@@ -199,6 +209,9 @@ def test_a_batch_file_sets_limits_seeds_and_sampling():
     [
         ({"logprobs": True, "top_k": 5}, {}, "request 2 .* 'logprobs', 'top_k'"),
         ({"stop": ["a", ""]}, {}, "stop in request 2"),
+        ({"reasoning_effort": "high"}, {}, 'reasoning_effort="none"'),
+        ({"verbosity": "low"}, {}, 'verbosity="medium"'),
+        ({"tool_choice": "auto", "tools": [{}]}, {}, "supported: 'tools'"),
         ({"n": 129}, {}, "n in request 2"),
         ({"response_format": {"type": "xml"}}, {}, "format in request 2"),
         ({"chat_template_kwargs": {"enable_thinking": "no"}}, {}, "enable_thinking in request 2"),

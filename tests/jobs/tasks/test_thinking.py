@@ -138,6 +138,29 @@ def test_each_request_has_its_own_variables_unless_an_option_replaces_the_switch
     assert texts(prepare(file, think=False))[0] == "Hello|<think></think>"
 
 
+@pytest.mark.parametrize(
+    ("url", "body"),
+    [
+        ("chat/completions", {"reasoning_effort": "none", "verbosity": "medium"}),
+        (
+            "responses",
+            {
+                "messages": None,
+                "input": "Hello",
+                "text": {"verbosity": None},
+                "reasoning": {"effort": "none", "context": "auto", "summary": None},
+            },
+        ),
+    ],
+)
+def test_a_reasoning_effort_of_none_turns_thinking_off_unless_a_switch_is_set(url, body):
+    template(CLOSES)
+    other = {**body, "chat_template_kwargs": {"thinking": True}, "tool_choice": "auto"}
+    file = batch_file(body, other, url=f"/v1/{url}")
+    assert texts(prepare(file)) == ["Hello|<think></think>", "Hello|"]
+    assert texts(prepare(file, think=True)) == ["Hello|", "Hello|"]
+
+
 def test_all_prompts_have_one_date_which_a_resumed_job_keeps(monkeypatch):
     days = iter(range(1, 29))
 

@@ -16,7 +16,7 @@ from p2pfleet.core.model.decoding import TEMPERATURE_MAX, TOKENS_MAX
 from p2pfleet.jobs.tasks.generate.chat_template import Messages
 from p2pfleet.jobs.tasks.generate.formats import AnswerFormat, response_format
 from p2pfleet.jobs.tasks.generate.prompt_template import PromptTemplate
-from p2pfleet.jobs.tasks.generate.thinking import SWITCHES
+from p2pfleet.jobs.tasks.generate.thinking import SWITCHES, switched
 from p2pfleet.jobs.tasks.openai_batch import (
     CHAT,
     COMPLETIONS,
@@ -48,20 +48,22 @@ _NUMBERS = ("seed", *_LIMITS, *_REPLACED)
 _NO_EFFECT = (
     "metadata", "model", "parallel_tool_calls", "prediction", "prompt_cache_key",
     "prompt_cache_options", "prompt_cache_retention", "safety_identifier", "service_tier", "store",
-    "stream_options", "user",
+    "stream_options", "user", "max_tool_calls",
 )  # fmt: skip
-# Unsupported options are accepted with the value that turns them off.
+# Unsupported options are accepted with the value that turns them off, or with their default.
 _OFF: dict[str, object] = {
     "frequency_penalty": 0, "logit_bias": {}, "presence_penalty": 0, "stream": False,
 }  # fmt: skip
 _OFF_IN_CHAT = _OFF | {
     "function_call": "none", "functions": [], "logprobs": False, "modalities": ["text"],
-    "tool_choice": "none", "tools": [], "top_logprobs": 0,
+    "reasoning_effort": "none", "tool_choice": "none", "tools": [], "top_logprobs": 0,
+    "verbosity": "medium",
 }  # fmt: skip
 _OFF_IN_RESPONSES = {
     "background": False, "include": [], "stream": False, "tool_choice": "none", "tools": [],
-    "top_logprobs": 0, "truncation": "disabled",
+    "top_logprobs": 0, "truncation": "disabled", "context_management": [],
 }  # fmt: skip
+_OFF_IN_REASONING = {"context": "auto", "effort": "none", "mode": "standard"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,8 +165,11 @@ class RequestReader:
             "format": self.usual.format or response_format(form, where),
             "values": body.get(_VALUES, {}),
         }
+        effort = body.get("reasoning_effort") or body.get("reasoning", {}).get("effort")
+        if effort == "none" and own["values"].keys().isdisjoint(SWITCHES):
+            own["values"] = {**own["values"], **switched(False)}
         if "think" in self.stated and not own["values"].keys().isdisjoint(SWITCHES):
-            self._note(f"the option for thinking replaces the switch in {_VALUES}")
+            self._note("the option for thinking replaces the switch in the requests")
         for key in (key for key in _NUMBERS if key in body):
             name = "max_tokens" if key in _LIMITS else key
             check_decoding(name, body[key], f"{key} in {where}")
@@ -196,7 +201,7 @@ class RequestReader:
             messages = [{"role": "user", "content": text_of(item)}]
         if not any(one["content"].strip() for one in messages):
             raise BadItem("the messages are empty")
-        if sum(len(one["content"]) + len(one["role"]) for one in messages) > MAX_CHARACTERS:
+        if sum(len(text) for one in messages for text in one.values()) > MAX_CHARACTERS:
             raise BadItem(f"the messages have more than {MAX_CHARACTERS:,} characters")
         if self._system and messages[0]["role"] != "system":
             messages.insert(0, {"role": "system", "content": self._system})
@@ -211,21 +216,17 @@ def _check_request(body: Mapping[str, Any], where: str, endpoint: str) -> None:
         used = ("prompt", *usual)
         off = _OFF | {"best_of": body.get("n", 1), "echo": False, "suffix": ""}
     elif endpoint == RESPONSES:
-        used = (
-            "input",
-            "instructions",
-            "text",
-            "max_output_tokens",
-            "temperature",
-            "top_p",
-            _VALUES,
-        )
+        numbers = ("max_output_tokens", "temperature", "top_p")
+        used = ("input", "instructions", "text", "reasoning", *numbers, _VALUES)
         off = _OFF_IN_RESPONSES
-    check_fields(body, where, used, _NO_EFFECT, off)
-    for key in ("text", _VALUES):
+    # Tools are refused, so a model that may choose one has none to call.
+    automatic = [key for key in ("tool_choice", "function_call") if body.get(key) == "auto"]
+    check_fields(body, where, used, (*_NO_EFFECT, *automatic), off)
+    for key in ("text", "reasoning", _VALUES):
         if not isinstance(body.get(key, {}), Mapping):
             raise usage_error(f"{key} in {where} cannot be {body[key]!r:.80}.", "Give an object.")
     check_fields(body.get("text", {}), f"text in {where}", ("format",), (), {"verbosity": "medium"})
+    check_fields(body.get("reasoning", {}), f"reasoning in {where}", (), (), _OFF_IN_REASONING)
     for key, value in body.get(_VALUES, {}).items():
         if key in SWITCHES and not isinstance(value, bool):
             raise usage_error(f"{key} in {where} cannot be {value!r:.80}.", "Give true or false.")
@@ -284,13 +285,16 @@ def _message(message: object) -> dict[str, str]:
     if not isinstance(role, str) or role not in _ROLES:
         raise BadItem(f"the role {role!r:.40} is not supported; use {', '.join(_ROLES)}")
     for key, value in message.items():
-        if key not in ("role", "content", "type", "id", "status") and value:
+        if key not in ("role", "content", "type", "id", "status", "name", "phase") and value:
             raise BadItem(f"the field {key!r:.40} of a message is not supported")
     if isinstance(content, list):
         content = "\n".join(map(_part, content))
     if not isinstance(content, str):
         raise BadItem("the content of a message must be a text")
-    return {"role": _ROLES[role], "content": text_of(content) if content.strip() else content}
+    if not isinstance(name := message.get("name") or "", str):
+        raise BadItem("the name of a message must be a text")
+    found = {"role": _ROLES[role], "content": text_of(content) if content.strip() else content}
+    return {**found, "name": text_of(name)} if name.strip() else found
 
 
 def _part(part: object) -> str:

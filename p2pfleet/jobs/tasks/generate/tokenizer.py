@@ -122,8 +122,7 @@ class PromptEncoder:
                 for one, _ in conversations
             ]
         hidden = [
-            Conversation([{**one, "content": self._hide(one["content"])} for one in some], values)
-            for some, values in conversations
+            Conversation(list(map(self._hidden, some)), values) for some, values in conversations
         ]
         begun = [one[-1]["role"] == "assistant" for one, _ in hidden]
         for one, _ in compress(hidden, begun):
@@ -155,6 +154,9 @@ class PromptEncoder:
         if not found:
             return BadItem("the chat template drops the assistant's last message")
         return before if after.startswith(" ") else before.rstrip()
+
+    def _hidden(self, message: dict[str, str]) -> dict[str, str]:
+        return {key: text if key == "role" else self._hide(text) for key, text in message.items()}
 
     def _hide(self, text: str) -> str:
         """Disguise the special tokens in a message, to tell them from the template's own."""
