@@ -27,15 +27,15 @@ SMALL_JOB: Final = 100
 LARGE_JOB: Final = 10_000
 """From this many short items on, a job is batched even if no volunteer is known yet."""
 BUDGET_STEPS: Final = 1_000
-"""A budget is rounded down to whole batches, which must lose at most one part in this many."""
+"""Rounding a budget down to whole batches may lose at most ``1 / BUDGET_STEPS`` of it."""
 
 
 class Audience(NamedTuple):
     """The connected volunteers that accept run options, and those that do not.
 
-    ``checks`` has each one's number of checks in the publisher's trust snapshot, and ``classes``
-    the need of each one's numeric class, where it has offered one. ``slots`` has those of
-    each available one. The publisher computes the job too, on ``own_cores``.
+    ``checks`` has each volunteer's number of checks in the publisher's trust snapshot. ``classes``
+    has the numeric classes that they offered, as needs. ``slots`` has the slot count of each
+    available volunteer. The publisher computes the job too, on ``own_cores``.
     """
 
     current: int = 0

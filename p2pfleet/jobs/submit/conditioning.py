@@ -20,6 +20,7 @@ for a float16 input the relative bound therefore becomes ``100 * 2**-10 * max |r
 from __future__ import annotations
 
 from collections.abc import Iterator
+from math import prod
 from typing import Any, Literal
 
 import msgspec
@@ -37,26 +38,18 @@ STEP = 1e-6
 HALF_STEP = 2.0**-10
 AMPLIFICATION = 100
 LONG_UNIT_MS = 100_000
-"""A unit that runs longer than this is not run again: somebody is waiting for an answer."""
+"""A unit that takes longer than this runs only once, because the user is waiting."""
 
 Array = np.ndarray[Any, Any]
 Verdict = Literal["steady", "ill-conditioned", "not deterministic", "too long", "untested"]
 
 
-class OutputVerdict(msgspec.Struct, frozen=True):
-    """How one output took it; ``detail`` is empty if it is steady, else says what moved."""
-
-    name: str
-    steady: bool
-    detail: str
-
-
 class Conditioning(msgspec.Struct, frozen=True):
-    """What became of one unit when it was run again.
+    """The result of the sensitivity test.
 
-    ``sentence`` says what was found, for the person who publishes. ``shifted`` are the floating
-    outputs that moved with the input, however little. ``warm_us`` is the CPU time of the second
-    run. ``unsteady`` is the result for the perturbed input, if it moved too far.
+    ``sentence`` explains the verdict to the user. ``shifted`` names the floating-point outputs that
+    the perturbation changed at all. ``warm_us`` is the CPU time of the second run. ``unsteady`` is
+    the output for the perturbed input, if it is outside the tolerance.
     """
 
     verdict: Verdict
@@ -68,7 +61,7 @@ class Conditioning(msgspec.Struct, frozen=True):
 
 
 async def examine(child: SandboxJob, inputs: bytes) -> Conditioning:
-    """Run one unit three times in ``child``, the last time with an input moved a little.
+    """Run one unit three times in ``child``, the last time with a perturbed input.
 
     ``child`` has its model loaded, and may be dead afterwards. Costs three executions, each within
     the job's own limits; a unit longer than LONG_UNIT_MS runs once.
@@ -91,8 +84,8 @@ async def _perturbed(
     child: SandboxJob, inputs: bytes, first: Execution, again: Execution
 ) -> Conditioning:
     if again.outputs != first.outputs:
-        verdicts = await trio.to_thread.run_sync(_compare_exactly, first.outputs, again.outputs)
-        sentence = f"the same unit, run twice here, gave different outputs: {_named(verdicts)}"
+        changes = await trio.to_thread.run_sync(_compare_exactly, first.outputs, again.outputs)
+        sentence = f"the same unit, run twice here, gave different outputs: {_named(changes)}"
         return Conditioning("not deterministic", sentence, first)
     perturbed = await trio.to_thread.run_sync(perturb, inputs)
     if perturbed is None:
@@ -107,26 +100,28 @@ async def _perturbed(
             raise
         sentence = f"with the input {moved!r} perturbed by one millionth, the unit fails"
         return Conditioning("ill-conditioned", f"{sentence}: {fault.reason}", first)
-    verdicts = await trio.to_thread.run_sync(compare, first.outputs, third.outputs, step)
+    changes = await trio.to_thread.run_sync(compare, first.outputs, third.outputs, step)
     shifted = await trio.to_thread.run_sync(_shifted, first.outputs, third.outputs)
-    if all(verdict.steady for verdict in verdicts):
+    if not changes:
         sentence = f"perturbing the input {moved!r} changed no output significantly"
         return Conditioning("steady", sentence, first, shifted)
     how = "by one millionth" if step == STEP else "by one half-precision step"
-    sentence = f"perturbing the input {moved!r} {how} changes outputs: {_named(verdicts)}"
+    sentence = f"perturbing the input {moved!r} {how} changes outputs: {_named(changes)}"
     return Conditioning("ill-conditioned", sentence, first, shifted, unsteady=third.outputs)
 
 
 def perturb(inputs: bytes) -> tuple[str, float, bytes] | None:
-    """The bundle ``inputs`` with its largest floating tensor moved; its name, the step, the bundle.
+    """Perturb the largest floating-point tensor; return its name, the step and the new bundle.
 
-    ``None`` if there is none that a step would change. Of equally large ones the first is taken.
+    The first of equally large tensors is taken. Returns ``None`` if a step would change no tensor.
     """
     tensors = decode_bundle(inputs, len(inputs))
     floating = [i for i, tensor in enumerate(tensors) if tensor.dtype in FLOATS]
-    for index in sorted(floating, key=lambda i: (-_elements(tensors[i]), i)):
+    for index in sorted(floating, key=lambda i: (-prod(tensors[i].shape), i)):
         tensor = tensors[index]
-        data = _moved(_array(tensor)).tobytes()
+        data = _moved(
+            np.frombuffer(tensor.data, np.dtype(tensor.dtype).newbyteorder("<"))
+        ).tobytes()
         if data != tensor.data:
             other = msgspec.structs.replace(tensor, data=data)
             changed = (*tensors[:index], other, *tensors[index + 1 :])
@@ -135,13 +130,10 @@ def perturb(inputs: bytes) -> tuple[str, float, bytes] | None:
     return None
 
 
-def compare(reference: bytes, other: bytes, step: float = STEP) -> tuple[OutputVerdict, ...]:
-    """Each output of the bundle ``other`` against the same one of ``reference``, by the rule."""
-    return tuple(
-        OutputVerdict(one.name, not detail, detail)
-        for one, two in _paired(reference, other)
-        for detail in [_difference(one, two, step)]
-    )
+def compare(reference: bytes, other: bytes, step: float = STEP) -> dict[str, str]:
+    """Describe, by name, each output of ``other`` that is too far from that of ``reference``."""
+    pairs = _paired(reference, other)
+    return {one.name: change for one, two in pairs if (change := _difference(one, two, step))}
 
 
 def _paired(reference: bytes, other: bytes) -> Iterator[tuple[Tensor, Tensor]]:
@@ -149,40 +141,36 @@ def _paired(reference: bytes, other: bytes) -> Iterator[tuple[Tensor, Tensor]]:
     return zip(before, after, strict=True)
 
 
-def _compare_exactly(reference: bytes, other: bytes) -> tuple[OutputVerdict, ...]:
-    return tuple(
-        OutputVerdict(one.name, one == two, "" if one == two else "it differs")
-        for one, two in _paired(reference, other)
-    )
+def _compare_exactly(reference: bytes, other: bytes) -> dict[str, str]:
+    return {one.name: "it differs" for one, two in _paired(reference, other) if one != two}
 
 
 def _shifted(reference: bytes, other: bytes) -> tuple[str, ...]:
-    """The floating outputs whose bytes are not the same."""
+    """Return the names of the floating-point outputs whose bytes differ."""
     return tuple(
         one.name for one, two in _paired(reference, other) if one.dtype in FLOATS and one != two
     )
 
 
-def _moved(array: Array) -> Array:
-    """``array`` with every element one step away, where that is finite."""
-    flat = array.reshape(-1)
-    # The bits of a hash, spread over as many elements as there are: the same on every machine.
+def _moved(flat: Array) -> Array:
+    """Perturb each element by one step, unless it or the result is not finite."""
+    # The signs repeat the bits of a fixed hash, so they are the same on every machine.
     bits = np.frombuffer(
         b"".join(sha256(b"p2pfleet-perturbation" + bytes([i])) for i in range(128)), np.uint8
     )
     signs = np.resize(np.unpackbits(bits).astype(np.int8) * 2 - 1, flat.size)
     with np.errstate(over="ignore", invalid="ignore"):
-        if array.dtype == np.float16:
+        if flat.dtype == np.float16:
             towards = np.where(signs > 0, np.float16(np.inf), np.float16(-np.inf))
             moved = np.where(flat == 0, flat, np.nextafter(flat, towards))
         else:
-            moved = (flat * (1 + STEP * signs.astype(np.float64))).astype(array.dtype)
+            moved = (flat * (1 + STEP * signs.astype(np.float64))).astype(flat.dtype)
     kept: Array = np.where(np.isfinite(flat) & np.isfinite(moved), moved, flat)
     return kept
 
 
 def _difference(one: Tensor, two: Tensor, step: float) -> str:
-    """What is wrong with ``two``, measured against ``one``; empty if it is close enough."""
+    """Describe how ``two`` differs from ``one``; empty if it is within the tolerance."""
     if (one.name, one.dtype) != (two.name, two.dtype):
         return "its name or type changes"
     if one.shape != two.shape:
@@ -190,7 +178,7 @@ def _difference(one: Tensor, two: Tensor, step: float) -> str:
     if one.data == two.data:
         return ""
     if one.dtype not in FLOATS:
-        return f"{changed(one, two)} of {_elements(one)} elements change"
+        return f"{changed(one, two)} of {prod(one.shape)} elements change"
     found = distance(one, two)
     if found is None:
         return "NaNs or infinities appear or disappear"
@@ -200,9 +188,9 @@ def _difference(one: Tensor, two: Tensor, step: float) -> str:
 
 
 def _allowance(dtype: str, step: float) -> Allowance:
-    """What volunteers are allowed by default, or as much as ``step`` makes of it.
+    """Return the default tolerance between volunteers, widened for a larger ``step``.
 
-    Doubles are moved by as much as single precision, and so are allowed as much.
+    float64 inputs are perturbed as much as float32 ones, so both types get the same tolerance.
     """
     rule = DEFAULTS["float16" if dtype == "float16" else "float32"]
     if step == STEP:
@@ -211,17 +199,6 @@ def _allowance(dtype: str, step: float) -> Allowance:
     return Allowance(rule.absolute, max(rule.relative, amplified))
 
 
-def _named(verdicts: tuple[OutputVerdict, ...]) -> str:
-    bad = [verdict for verdict in verdicts if not verdict.steady]
-    shown = "; ".join(f"{verdict.name!r}: {verdict.detail}" for verdict in bad[:3])
-    return shown + (f"; and {len(bad) - 3} more" if len(bad) > 3 else "")
-
-
-def _elements(tensor: Tensor) -> int:
-    return len(tensor.data) // np.dtype(tensor.dtype).itemsize
-
-
-def _array(tensor: Tensor) -> Array:
-    return np.frombuffer(tensor.data, np.dtype(tensor.dtype).newbyteorder("<")).reshape(
-        tensor.shape
-    )
+def _named(changes: dict[str, str]) -> str:
+    bad = [f"{name!r}: {change}" for name, change in changes.items()]
+    return "; ".join(bad[:3]) + (f"; and {len(bad) - 3} more" if len(bad) > 3 else "")

@@ -19,8 +19,7 @@ _SPAN_TEXT = re.compile(
 
 
 def span_ms(text: str) -> int | None:
-    """Milliseconds in ``2h``, ``90m``, ``1h30m``, ``45s`` or ``2d``; ``None`` if it is no time
-    span, an empty one, or one of more than a year."""
+    """Parse a span such as ``1h30m`` or ``2d``; ``None`` if it is invalid, zero or over a year."""
     match = _SPAN_TEXT.fullmatch(text)
     if match is None:
         return None
@@ -30,8 +29,10 @@ def span_ms(text: str) -> int | None:
 
 
 def deadline_at(text: str, wall_ms: int) -> int:
-    """The wall clock (ms) at a deadline: a time span from ``wall_ms`` on, or a date and time, which
-    is this machine's local one unless it says otherwise. Raises :class:`P2pfleetError`."""
+    """Parse a deadline into wall-clock milliseconds. Raises :class:`P2pfleetError`.
+
+    A time span counts from ``wall_ms``. A date and time without a zone is in local time.
+    """
     span = span_ms(text)
     if span is not None:
         return wall_ms + span

@@ -48,12 +48,12 @@ class FittingBench(Bench):
 
     Args:
         request: Its limits are the ones to start with.
-        most: What this node's configuration gives one unit.
+        most: The limits per unit in this node's configuration.
 
     Attributes:
-        limits: Those of the next child.
-        options: Likewise.
-        usage: The most that was measured so far.
+        limits: The limits for the next child.
+        options: The run options for the next child.
+        usage: The peak resource use so far.
         exceeded: The given limits that had to be raised, in order.
     """
 
@@ -160,7 +160,7 @@ class FittingBench(Bench):
             execution = await self.run(inputs)
         except ExecutionFault as fault:
             self._running = None
-            # What earlier units left allocated may be in the way: a new child decides.
+            # Earlier units may have left memory allocated, so retry in a fresh child.
             if fault.kind != "memory" and (
                 fault.kind not in BY_FAULT or not self._raise(BY_FAULT[fault.kind])
             ):
@@ -184,7 +184,7 @@ class FittingBench(Bench):
             await self.renew()
 
     def explain(self, fault: ExecutionFault) -> tuple[str, str] | None:
-        """Return the problem and the remedy if ``fault`` is that of a limit at its highest."""
+        """Return the problem and the remedy if ``fault`` hit a limit that cannot be raised."""
         one = BY_FAULT.get(fault.kind)
         if one is None:
             return None

@@ -50,8 +50,7 @@ def check_exists(given: str | os.PathLike[str]) -> None:
 
 
 def check_file(path: Path, what: str) -> None:
-    """Raise :class:`P2pfleetError` unless ``path``, which is ``what``, is a file with something in
-    it that we may read."""
+    """Raise :class:`P2pfleetError` about ``what`` unless ``path`` is a readable, non-empty file."""
     try:
         status = path.stat()
     except (OSError, ValueError) as error:
@@ -99,6 +98,6 @@ def _is_table(file: Path, suffixes: tuple[str, ...]) -> bool:
 
 
 def _natural(path: Path) -> tuple[list[str | int], str]:
-    """Sorts by the numbers in a name, not by their digits; every second part is one."""
+    """Return a natural sort key, in which text and numbers alternate."""
     parts = _DIGITS.split(str(path))
     return [int(part) if odd % 2 else part for odd, part in enumerate(parts)], str(path)

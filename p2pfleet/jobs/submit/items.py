@@ -36,7 +36,7 @@ Named = Generator[tuple[str, bytes], None, None]
 
 
 class Sample(NamedTuple):
-    """One unit of the job, with its input in the clear."""
+    """One unit of the job, with its unencrypted input."""
 
     number: int
     name: str
@@ -94,11 +94,11 @@ class Samples:
 
 
 class InputFiles:
-    """Reads a request's files as items, and collects what else they yield.
+    """Reads a request's files as items, and collects their fingerprint, notes and warnings.
 
     Attributes:
-        marks: Sees every item of the files, also those that the request leaves out. It sees none
-            of the calls of ``submit`` and ``map`` in this process: nothing can ask for them again.
+        marks: The fingerprint of all items in the files, including those that the request omits.
+            Calls of ``submit`` and ``map`` in this process are not hashed: they cannot be resumed.
         were_cut: Whether a file of the user's gave more than one item.
     """
 
@@ -156,8 +156,8 @@ class Items:
         private: Whether inputs will be encrypted.
 
     Attributes:
-        names: Those of the items read so far.
-        total_bytes: Their size in all.
+        names: The names of the items read so far.
+        total_bytes: Their total size.
         largest_bytes: The size of the largest.
     """
 
@@ -177,7 +177,7 @@ class Items:
                 return
 
     def times_more(self, request: SubmitRequest) -> int:
-        """Estimate from the size of the files how many times the job exceeds what was read."""
+        """Estimate the ratio of all items to those read so far, from the size of the files."""
         unread = self.total_bytes >= AHEAD_BYTES or len(self._ahead) >= AHEAD_ITEMS
         if not unread or not request.inputs or request.units or request.columns:
             return 1

@@ -38,11 +38,11 @@ MAX_MODEL_BYTES = 2 * 2**30
 INPUTS_NAMED = 10_000
 MAX_OUTPUT_CHARS = 256
 HEADROOM = 2
-"""Other machines may be so many times slower than this one before a unit meets its time limit."""
+"""The factor by which a volunteer may be slower than this machine without a unit timing out."""
 NUMBER = r"([0-9]{1,20}(?:\.[0-9]{0,20})?(?:[eE][+-]?[0-9]{1,3})?)"
 _SHARE_TEXT = re.compile(rf"{NUMBER} ?(%?)", re.ASCII)
 AMBIGUOUS_SHARE = Decimal("0.1")
-"""From here on, a number without a per cent sign may well have been meant as a percentage."""
+"""A share of at least this value without a per cent sign may have been meant as a percentage."""
 _SPLIT_TEXT = re.compile(r"[0-9]{1,2}(:[1-9][0-9]{0,11})?", re.ASCII)
 _REPLACES = {
     "quorum": ("confidence", "assume_faulty"),
@@ -87,7 +87,7 @@ def request_from(terms: Mapping[str, Any], **fields: Any) -> SubmitRequest:
 
 
 def merged(usual: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the ``own`` terms, and those ``usual`` ones that they neither set nor replace."""
+    """Return the terms ``own``, plus the defaults in ``usual`` that they do not set or replace."""
     dropped = {word for given in own for word in _REPLACES.get(given, ())}
     return {**{word: usual[word] for word in usual if word not in dropped}, **own}
 
@@ -150,7 +150,7 @@ def with_files(
 
 
 def parse_share(text: str) -> float:
-    """Read a percentage or a fraction. Raises :class:`P2pfleetError` if it is neither, or both."""
+    """Read a percentage or a fraction. Raises :class:`P2pfleetError` if invalid or ambiguous."""
     match = _SHARE_TEXT.fullmatch(text.strip())
     if match is None:
         raise wrong_share(text)

@@ -1,7 +1,7 @@
 """Fit a job's limits to what its trial measured.
 
 A limit that the request gives is kept. Any other is the measured need times a margin, rounded up
-to a plain value, and never below ``LEAST_LIMITS``. The margin is cut short where it alone would
+to a round value, and never below ``LEAST_LIMITS``. The margin is reduced where it alone would
 exclude volunteers that give a unit 2 GiB and an hour.
 """
 
@@ -25,7 +25,7 @@ _TIMES_S: Final = (30, 60, 120, 180, 300, 600, 1200, 1800, 3600, 7200, 14400, 43
 
 
 class Usage(msgspec.Struct, frozen=True):
-    """The most that any of the tried units used."""
+    """The peak resource use over the units of the trial."""
 
     memory_bytes: int = 0
     cpu_ms: int = 0
@@ -48,7 +48,7 @@ class Resource(NamedTuple):
         noun: What it limits.
         margin: The factor between the measured need and a fitted limit.
         steps: The values that a fitted limit may take.
-        usual: What default volunteers give.
+        usual: The limit of a volunteer with the default configuration.
     """
 
     term: str
@@ -61,12 +61,12 @@ class Resource(NamedTuple):
     usual: int
 
     def of(self, values: Limits | Usage) -> int:
-        """Return its value in ``values``."""
+        """Return this resource's amount in ``values``."""
         value: int = getattr(values, self.field)
         return value
 
     def given(self, request: SubmitRequest) -> bool:
-        """Tell whether ``request`` sets it."""
+        """Tell whether ``request`` sets this limit."""
         return getattr(request, self.term) is not None
 
     def text(self, value: int) -> str:
@@ -108,7 +108,7 @@ def fitted(request: SubmitRequest, usage: Usage, left_ms: int | None = None) -> 
     }
     if MEMORY in chosen and usage.weights_bytes:
         weights_mb = -(-usage.weights_bytes // (64 * MIB)) * 64
-        # In small steps, since each slot of a volunteer counts this part again.
+        # Round in small steps, since a volunteer reserves this part once for each slot.
         own_mb = ceil((usage.memory_bytes - usage.weights_bytes) * MEMORY.margin / (64 * MIB)) * 64
         chosen[MEMORY] = weights_mb + max(own_mb, round(LEAST_LIMITS["memory_mb"]))
         if usage.memory_bytes <= MEMORY.usual * MIB:

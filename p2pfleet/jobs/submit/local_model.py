@@ -14,10 +14,10 @@ from p2pfleet.ports.sandbox import ExecutionFault, ModelSignature, TensorSpec
 
 
 class LocalModel:
-    """What the ONNX file ``data`` takes and gives (``signature``).
+    """The loaded ONNX model ``data``. ``signature`` describes its inputs and outputs.
 
     Raises :class:`ExecutionFault` if volunteers would refuse it, with the rule that it breaks.
-    ``full_optimization`` is as in the terms of the job to be compared with.
+    ``full_optimization`` must match the job whose results are compared with this model's.
     """
 
     def __init__(self, data: bytes, *, full_optimization: bool = False) -> None:
@@ -30,7 +30,7 @@ class LocalModel:
         )
 
     def run(self, arrays: Mapping[str, Array]) -> dict[str, Array]:
-        """The outputs for one unit by name, to the bit what volunteers with this processor give.
+        """Return a unit's outputs by name, bit-identical to a volunteer's on this processor.
 
         Raises :class:`P2pfleetError` for inputs that do not fit, :class:`ExecutionFault` for those
         on which the model fails.

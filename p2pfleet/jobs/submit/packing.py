@@ -19,17 +19,17 @@ PACK_BYTES = 32 * 2**20
 PACK_MEMBERS = 4_096
 OWN_PACK_BYTES = 4 * 2**20
 OWN_PACKS = 64
-"""A large input is a pack of its own, so that it is neither copied nor hashed a second time. Only
-the first ones are: a table can name few packs."""
+"""A large input becomes its own pack, which avoids a copy and a second hash. This applies only to
+the first ``OWN_PACKS`` packs, because a table can list a limited number."""
 SMALL_PACK_BYTES = 2**20
-"""A pack is not ended with its shard before it has so many bytes: a request for each of many tiny
-ones would cost more than the inputs of another shard beside one's own."""
+"""The minimum size at which a pack is closed at the end of a shard. Requesting many smaller packs
+would cost a volunteer more than downloading some inputs of another shard."""
 
 Keep = Callable[[bytes], Cid]
 
 
 class Packer:
-    """Puts inputs into packs, one after the other, and has each one kept when it is full."""
+    """Appends inputs to a pack, and stores it with ``keep`` when it is full."""
 
     def __init__(self, keep: Keep) -> None:
         self.packs: list[Cid] = []
@@ -38,8 +38,7 @@ class Packer:
         self._members: list[bytes] = []
 
     def add(self, number: int, data: bytes, into: dict[int, UnitInput]) -> None:
-        """The input of unit ``number``. Raises :class:`P2pfleetError` if there are too many packs,
-        or one cannot be kept."""
+        """Add a unit's input. Raises :class:`P2pfleetError` for too many packs or a write error."""
         if len(data) >= OWN_PACK_BYTES and len(self.packs) < OWN_PACKS:
             self.close()
             cid = self._keep(data)
@@ -66,7 +65,7 @@ class Packer:
 
 
 def pack(inputs: Iterable[bytes], keep: Keep) -> UnitTable:
-    """Pack the inputs of all units, in the order of their numbers; there must be one at least."""
+    """Pack the inputs of all units, in the order of their numbers; there must be at least one."""
     packer, units = Packer(keep), dict[int, UnitInput]()
     for number, data in enumerate(inputs):
         packer.add(number, data, units)
@@ -75,14 +74,15 @@ def pack(inputs: Iterable[bytes], keep: Keep) -> UnitTable:
 
 
 def parted(table: UnitTable, salt: bytes, shards: int, packs: Packs, keep: Keep) -> UnitTable:
-    """The same inputs, in packs that hold those of one shard each where they are large enough.
+    """Repack the inputs so that each pack holds one shard, unless shards are too small for that.
 
-    Reads them back one at a time. Raises :class:`P2pfleetError` if one is not as it was written.
+    Inputs are read back one at a time. Raises :class:`P2pfleetError` if one is damaged.
     """
-    if shards == 1 or (len(table.packs) == 1 and _size(table) <= SMALL_PACK_BYTES):
+    size = sum(unit.length for unit in table.units)
+    if shards == 1 or (len(table.packs) == 1 and size <= SMALL_PACK_BYTES):
         return table
-    # Half of the packs that a table may name, so that ends of shards do not use them up.
-    smallest = max(SMALL_PACK_BYTES, 2 * _size(table) // MAX_PACKS)
+    # Closing packs at the ends of shards may use at most half of MAX_PACKS.
+    smallest = max(SMALL_PACK_BYTES, 2 * size // MAX_PACKS)
     packer, units = Packer(keep), dict[int, UnitInput]()
     for shard in range(shards):
         for number in units_of(salt, len(table.units), shards, shard):
@@ -94,12 +94,8 @@ def parted(table: UnitTable, salt: bytes, shards: int, packs: Packs, keep: Keep)
     return UnitTable(tuple(packer.packs), ordered)
 
 
-def _size(table: UnitTable) -> int:
-    return sum(unit.length for unit in table.units)
-
-
 def read_input(packs: Packs, table: UnitTable, number: int) -> bytes:
-    """The input of one unit, out of its pack. Raises :class:`P2pfleetError` if it is damaged."""
+    """Read a unit's input from its pack. Raises :class:`P2pfleetError` if it is damaged."""
     unit = table.units[number]
     located = packs.locate(table.packs[unit.pack])
     data = b""

@@ -561,7 +561,7 @@ async def _find_rows(
 def _find_same(
     files: InputFiles, request: SubmitRequest, model: _Model, unfinished: Mapping[str, JobId]
 ) -> None:
-    """Raise :class:`SameJob` before anything is packed: other batches would take room again."""
+    """Raise :class:`SameJob` before anything is packed: new packs would duplicate its own."""
     # Releases up to 0.3.0 wrote no trailer, and did not declare few logits.
     cids = [cid_of(model.data), cid_of(without_trailer(model.data.removesuffix(FEW_LOGITS_ENTRY)))]
     if request.decoding is None or model.unrepaired is None:

@@ -29,12 +29,12 @@ from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.executor.batches import run_batch
 
 TIME_LIMIT_MS = 30_000
-"""So much sandbox time the ringers take at most that nobody asked for by number."""
+"""The limit on the total sandbox time of ringers, unless the user gives their number."""
 FAULTS_MAX = 3
 
 
 class Ringers(msgspec.Struct, frozen=True):
-    """What was computed. ``faults``: (item, why it cannot be run) of drawn units that failed."""
+    """A job's ringers. ``faults`` has the item and the reason for each drawn unit that failed."""
 
     ringers: tuple[Ringer, ...] = ()
     secret: bytes = b""
@@ -48,14 +48,14 @@ class Ringers(msgspec.Struct, frozen=True):
 
     @property
     def hash(self) -> Digest | None:
-        """What the manifest tells of them; ``None`` without any."""
+        """The manifest's commitment to the ringers; ``None`` if there are none."""
         if not self.ringers:
             return None
         return Digest(ringers_hash(OpenRingers(self.secret, self.ringers)))
 
 
 class Bench:
-    """The publisher's child, started anew after a unit that it died of."""
+    """Runs units in the publisher's sandbox, and restarts the child process if it has died."""
 
     def __init__(self, child: SandboxJob, load: Callable[[], Awaitable[SandboxJob]]) -> None:
         self.child = child
@@ -88,7 +88,7 @@ class Bench:
         return await run_batch(batch, count, lend, limits)
 
     async def renew(self) -> None:
-        """Start a new child, which has run nothing."""
+        """Replace the child with a fresh one."""
         self.child.kill()
         self.child = await self._load()
 
@@ -100,7 +100,7 @@ class Bench:
 def how_many(items: int, asked: int | None, item_ms: float, batch: int = 1) -> int:
     """Return how many units of ``batch`` items become ringers.
 
-    They hold the items ``asked`` for, as far as there are any. The default is about 2 % of the
+    They cover ``asked`` items, or all if there are fewer. The default is about 2 % of the
     items and at least one unit, but no more than can be run within ``TIME_LIMIT_MS``.
     """
     if asked is not None:
@@ -119,15 +119,15 @@ async def compute(
     lock: JobCipher | None = None,
     limits: Limits | None = None,
 ) -> Ringers:
-    """Draw ``count`` units of ``table``, run them, and ``keep`` what they gave.
+    """Draw ``count`` units of ``table``, run them, and ``keep`` their outputs.
 
-    The bytes are needed later: another answer may differ from ours in the last digits only. Those
-    of a private job, whose ``lock`` this is, are encrypted as volunteers encrypt theirs.
-    Batches need the job's ``limits``; one with a failed item is no ringer.
+    A digest is not enough, because a correct answer may differ in its last digits. The outputs of
+    a private job are encrypted with ``lock``, as volunteers encrypt theirs. Batches need the job's
+    ``limits``; a batch with a failed item does not become a ringer.
 
     Stops after ``limit_ms`` of sandbox time (``None``: never), and after ``FAULTS_MAX`` units
     that cannot be run. Raises :class:`P2pfleetError` if a pack cannot be read back, and
-    :class:`ExecutionFault` if no child can be had.
+    :class:`ExecutionFault` if no child can be started.
     """
     drawn = secrets.SystemRandom().sample(range(len(table.units)), count)
     found: list[Ringer] = []

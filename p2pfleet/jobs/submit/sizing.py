@@ -24,8 +24,8 @@ from p2pfleet.ports.sandbox import ExecutionFault, ModelSignature
 GROWTH = 8
 NEAR_ENOUGH, NEAR_REFUSED = 0.75, 1.5
 COST_MS, MANY = 30, 1_000
-"""What a unit costs each volunteer beside being run (``protocol/shards.md``), and from how many
-units on that is worth a word."""
+"""A unit's overhead on each volunteer (``protocol/shards.md``), and the number of units from which
+the user is told about it."""
 
 
 class Sized(msgspec.Struct, frozen=True):
@@ -36,13 +36,12 @@ class Sized(msgspec.Struct, frozen=True):
 
 
 def measures(request: SubmitRequest) -> bool:
-    """Whether the size of units is to be found out: a size that is given, or was found before,
-    stays."""
+    """Whether the unit size must be measured: it was neither given nor found by an earlier run."""
     return request.unit_seconds is not None and ":" not in (request.split or "")
 
 
 def small_units(request: SubmitRequest, units: int, cpu_ms: int) -> tuple[str, ...]:
-    """A note for whoever cuts inputs into many units that take next to no time."""
+    """Return a note if the inputs were split into many units that take less than their overhead."""
     if request.split is None or request.unit_seconds is not None:
         return ()
     if units < MANY or cpu_ms >= COST_MS:
@@ -54,10 +53,10 @@ def small_units(request: SubmitRequest, units: int, cpu_ms: int) -> tuple[str, .
 
 
 async def sized(request: SubmitRequest, bench: Bench, signature: ModelSignature) -> Sized:
-    """How to split the inputs of a request that names the seconds a unit should take.
+    """Choose the split whose units take about ``request.unit_seconds``.
 
-    ``bench`` has a child that runs the model; afterwards it has a new one. Raises
-    :class:`P2pfleetError` if the inputs cannot be split there, or not even the smallest unit runs.
+    The units run on ``bench``, whose child is restarted afterwards. Raises
+    :class:`P2pfleetError` if the inputs cannot be split on that axis, or a single row fails.
     """
     assert request.unit_seconds is not None
     axis = 0 if request.split is None else parse_split(request.split).axis
@@ -77,7 +76,7 @@ async def sized(request: SubmitRequest, bench: Bench, signature: ModelSignature)
     largest = max(files, key=lambda path: path.stat().st_size)
 
     def first_unit(size: int) -> tuple[bytes, int]:
-        """The first unit of the largest file, and how many rows it has."""
+        """Return the first unit of the largest file, and its number of rows."""
         units = units_from_files(
             [largest], signature, Split(axis, size), columns=request.columns, sheet=request.sheet,
             header=request.header,
@@ -111,9 +110,9 @@ async def sized(request: SubmitRequest, bench: Bench, signature: ModelSignature)
 
 
 def next_size(size: int, took_ms: int, wanted_ms: float, refused: int | None = None) -> int:
-    """How many rows to try after ``size``, which took so long; the same: it is good enough.
+    """Return the number of rows to try next, or ``size`` to end the search.
 
-    So many were ``refused`` before.
+    ``size`` rows ran in ``took_ms``. ``refused`` is the smallest size that exceeded a limit.
     """
     if took_ms >= NEAR_ENOUGH * wanted_ms:
         return size
@@ -126,7 +125,7 @@ def next_size(size: int, took_ms: int, wanted_ms: float, refused: int | None = N
 
 
 def _rounded(size: float) -> int:
-    """Two digits of it, rounded down; at least 1."""
+    """Round down to two significant digits, but not below 1."""
     whole = max(1, int(size))
     unit: int = 10 ** max(0, len(str(whole)) - 2)
     return whole // unit * unit

@@ -42,7 +42,7 @@ from p2pfleet.runtime.executor.comparison import same_answer
 
 
 class Trial:
-    """The test runs of one job, in the order of the methods. They raise :class:`P2pfleetError`.
+    """A job's test runs. Call the methods in order; they raise :class:`P2pfleetError`.
 
     Attributes:
         comparison: How the job's outputs are compared.
@@ -155,8 +155,8 @@ class Trial:
     ) -> Ringers:
         """Compute the job's ringers under the limits of ``request``, which are final.
 
-        Raises :class:`P2pfleetError` if no child can be had, a pack cannot be read back, or for
-        warnings with ``strict``.
+        Raises :class:`P2pfleetError` if no child can be started, a pack cannot be read back, or
+        there is a warning and the request is strict.
         """
         bench, found, asked = self._bench, self._found, request.ringers
         if asked == 0 or (asked is None and request.confidence is None):
@@ -235,7 +235,7 @@ def unconfined(report: SandboxReport) -> tuple[str, ...]:
 
 
 def _plain(reason: str) -> str:
-    """A fault's reason for the publisher, whose own child it is that speaks."""
+    """Return a fault's reason as a plain message: it comes from the publisher's own sandbox."""
     return reason.removeprefix('the child says: "').removesuffix('"')
 
 

@@ -174,17 +174,12 @@ def test_without_a_floating_value_there_is_nothing_to_move() -> None:
     ],
 )
 def test_outputs_are_compared_by_the_rule(before: Any, after: Any, steady: bool) -> None:
-    (verdict,) = compare(bundle(y=before), bundle(y=after))
-    assert verdict.steady is steady
-    assert verdict.name == "y"
-    assert bool(verdict.detail) is not steady
+    assert list(compare(bundle(y=before), bundle(y=after))) == ([] if steady else ["y"])
 
 
 def test_the_step_of_half_precision_allows_a_hundred_times_itself() -> None:
-    (verdict,) = compare(bundle(y=F32([1])), bundle(y=F32([1.09])), HALF_STEP)
-    assert verdict.steady
-    (verdict,) = compare(bundle(y=F32([1])), bundle(y=F32([1.11])), HALF_STEP)
-    assert not verdict.steady
+    assert not compare(bundle(y=F32([1])), bundle(y=F32([1.09])), HALF_STEP)
+    assert "changes by 0.11" in compare(bundle(y=F32([1])), bundle(y=F32([1.11])), HALF_STEP)["y"]
 
 
 # ---- one unit --------------------------------------------------------------------------------

@@ -1,7 +1,7 @@
 """Choose whether the prompts of a generation job go into batches.
 
 Volunteers of releases 0.2.0 and 0.3.0 skip such a job, so batches are used only where the publisher
-would otherwise hold the others back.
+would otherwise be the bottleneck.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from p2pfleet.jobs.submit.submission import stop_of
 LEAST_BATCH: Final = 4
 """Smaller batches save too little to exclude older volunteers that join later."""
 PROMPT_UNIT_US: Final = 9_000
-"""What a unit of a generation job costs the publisher's node, on its one thread."""
+"""The CPU time that the publisher's single-threaded node spends on a unit of a generation job."""
 VOLUNTEER_SLOTS: Final = 4
 
 

@@ -43,11 +43,11 @@ from p2pfleet.jobs.submit.generation.repeated_heads import stack_query_heads
 
 FEW_LOGITS_ENTRY = metadata(FEW_LOGITS, "1")
 FEW_LOGITS_BYTES = 3 * 2**29
-"""Larger weights fit no default volunteer of 0.2.0 or 0.3.0, so the need excludes few."""
+"""Default volunteers of 0.2.0 and 0.3.0 cannot load larger weights, so the need excludes few."""
 _OPSET_IMPORT = 8
 _AFTER_HEAD = ("Cast", "Identity")
 _TILED_HEAD = "p2pfleet/head_input"
-"""What all tiles of the output layer read in a model that was converted to int8."""
+"""The shared input of the output layer's tiles in a model that was converted to int8."""
 
 
 class _Quantised(Exception):
@@ -72,7 +72,7 @@ def store_decoder(
 
 
 def with_few_logits(model: bytes, weights: Sequence[WeightBlob]) -> bytes:
-    """Declare of a large prepared model that volunteers skip its unused logits, to save memory."""
+    """Mark a large prepared model so that volunteers skip its unused logits, to save memory."""
     large = sum(blob.length for blob in weights) > FEW_LOGITS_BYTES
     return model + FEW_LOGITS_ENTRY if large and LOGITS_FROM.encode() in model else model
 
@@ -141,7 +141,7 @@ def _grouping(editor: GraphEditor) -> str:
         return "none"
     if not editor.model.contains(b"GroupQueryAttention"):
         return PADDED if "position_ids" in inputs else "none"
-    # With one buffer, any other reader of the past would see the present.
+    # Past and present KV share a buffer, so any other reader of the past would see new values.
     reads = [name for node in editor.nodes() for name in node.inputs if name.startswith(PAST)]
     pairs = [
         pair for node in fused for pair in zip(node.inputs[3:5], node.outputs[1:], strict=False)

@@ -1,4 +1,4 @@
-"""Repair a decoder that would answer long texts otherwise than transformers does.
+"""Repair a decoder whose answers to long texts would differ from those of transformers.
 
 See ``protocol/generation.md``, *Long texts*. The other ways of scaling rotary embeddings need
 nothing: linear, YaRN and Llama 3 do not depend on the text's length, and dynamic NTK only beyond
@@ -44,7 +44,7 @@ class Repaired(NamedTuple):
 
 
 def repaired(model: bytes, path: Path) -> Repaired:
-    """Repair ``model``, which was read from ``path``, by the configuration beside that."""
+    """Repair ``model``, which was read from ``path``, using the configuration in its folder."""
     lengths = []
     config = _config(resolve_model(path))
     for repair in (_switch_factors, _slide_windows):
@@ -59,7 +59,7 @@ def repaired(model: bytes, path: Path) -> Repaired:
 
 
 def needs_of(model: bytes, longest_text: int) -> tuple[str, ...]:
-    """Return the need of a job whose longest prompt and answer have so many tokens, if any."""
+    """Return a job's needs, given the token count of its longest prompt plus answer."""
     length = _short_tokens(model)
     # The last token is never read.
     return (LONG_ROPE,) if length is not None and longest_text - 1 > length else ()

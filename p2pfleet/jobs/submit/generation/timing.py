@@ -13,7 +13,7 @@ DOUBLING_TOKENS: Final = 1024
 USUAL_SLOTS: Final = 8
 USUAL_CACHE_BYTES: Final = 512 * 2**20
 WEIGHTS_A_CACHED_TOKEN: Final = 10_000
-"""The weights are about so many times as large as one token's KV cache."""
+"""The approximate ratio of the weights' size to one token's KV cache."""
 
 
 def trial_tokens(weights_bytes: int) -> int:
@@ -35,9 +35,9 @@ class Pace(NamedTuple):
     weights_bytes: int = 0
 
     def worst_us(self, text: int, answer: int) -> int:
-        """Return the most time for a ``text`` of so many tokens, including its ``answer``.
+        """Return the worst-case time for ``text`` tokens, of which ``answer`` are generated.
 
-        At worst a checker makes the pass in vain, reads the prompt again and generates it all.
+        In that case the check fails, and the checker rereads the prompt and generates the answer.
         """
         doubling = max(DOUBLING_TOKENS, self.weights_bytes >> 20)
         steps_us = answer * self.step_us * (1 + (text - answer / 2) / doubling)

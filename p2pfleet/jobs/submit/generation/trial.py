@@ -39,7 +39,7 @@ GROUP_TOKENS: Final = 3
 GAP_MARGIN: Final = 4
 """A model's own check must be this many times more exact than the gap, for other processors."""
 GROUP_GAIN: Final = 8
-"""A token takes about so many times less in a group than alone."""
+"""The approximate speed-up per token of decoding in a group."""
 WORST_TIMES: Final = 2 * LEASE_BATCHES
 """A batch of the longest texts, run one by one, must end within two leases."""
 SKETCH_TOLERANCE: Final = Tolerance((OutputTolerance("sketch", 10**9, 100_000),))
@@ -190,7 +190,7 @@ class GenerationTrial(Trial):
             text = np.resize(prompts.tokens, prompts.longest_text - steps).tolist()
             long = prompt_bundle(text, steps)
             whole = await bench.measure(long)
-            # Now, while the child still has the long prompt's cache.
+            # Run the group while the child still has the long prompt's cache.
             group = [long, prompt_bundle(prompts.tokens[:count], steps)]
             grouped = await self._together(group) if drafts(self._request) else {}
             generated = await bench.measure(short)

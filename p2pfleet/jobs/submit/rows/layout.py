@@ -66,7 +66,7 @@ def with_shapes(
         {one.name: one.shape for one in decode_bundle(each.outputs, len(each.outputs))}
         for each in ran
     ]
-    entries = 1  # of the inputs for each row; only a task makes several
+    entries = 1  # input entries per row; above 1 only in tasks
     if layout.task:
         height = next(iter(shapes[0].values()), ())[axis : axis + 1] or (0,)
         entries = max(1, lengths[ran[0].item] // max(1, height[0]))
@@ -79,7 +79,7 @@ def with_shapes(
             outputs.append((name, tuple(fixed)))
     if not outputs:
         return layout if layout.task and all(layout.counts) else NO_ROWS
-    # The items of array files may stand among those of tables.
+    # The items of array files may be mixed with those of tables.
     counts = tuple(max(1, c or n) for c, n in zip(layout.counts, lengths, strict=False))
     inputs = row_inputs(signature, axis)
     if not (counts or inputs):  # the model declares these shapes
