@@ -631,14 +631,14 @@ class FakeDriver:
 async def test_ringers_are_noted_before_the_job_is_published_and_told_to_the_core_after(
     tmp_path: Path,
 ) -> None:
-    asked: list[dict[str, Any]] = []
+    asked: list[PublisherContext] = []
     draft = await prepared(
         tmp_path / "made", models.matmul(16), {"x": ROWS[:4]}, tolerance=True, ringers=2
     )
 
-    async def prepare_job(request: SubmitRequest, **terms: Any) -> PreparedJob:
+    async def prepare_job(request: SubmitRequest, publisher: Any, **_: Any) -> PreparedJob:
         await trio.lowlevel.checkpoint()
-        asked.append(terms)
+        asked.append(publisher)
         return draft
 
     driver = FakeDriver(tmp_path / "submitted")
@@ -656,8 +656,8 @@ async def test_ringers_are_noted_before_the_job_is_published_and_told_to_the_cor
     )
     job = await node.submit(request(model_class="faces"))
 
-    assert asked[0]["crowd"]() == 3
-    assert asked[0]["snapshot"] == bytes(31) + b"s"
+    assert asked[0].crowd() == 3
+    assert asked[0].snapshot == bytes(31) + b"s"
     assert [(what, noted) for what, noted, _ in driver.happened] == [
         ("publish", True), ("submit", True), ("submit", True), ("submit", True),
     ]  # fmt: skip
@@ -677,7 +677,7 @@ async def test_ringers_are_noted_before_the_job_is_published_and_told_to_the_cor
     driver.happened.clear()
     draft = await prepared(tmp_path / "plain", models.matmul(16), {"x": ROWS[:4]})
     await node.submit(request())
-    assert asked[0]["snapshot"] is None
+    assert asked[0].snapshot is None
     assert [what for what, _, _ in driver.happened] == ["publish", "submit", "submit"]
     assert isinstance(driver.happened[-1][2], ev.InputsKnown)
     assert RINGERS_MAX == 128
