@@ -6,9 +6,9 @@ import warnings
 from dataclasses import dataclass, field
 from typing import Any
 
+from p2pfleet.adapters.inputs.row_index import ROW_ERROR, ROW_VALUE
 from p2pfleet.api.job import JobWarning
-from p2pfleet.api.tasks import TaskRows
-from p2pfleet.jobs.tasks.generate.answers import AnswerDecoder
+from p2pfleet.api.tasks import TaskRows, cells, input_cells
 from p2pfleet.jobs.tasks.openai_batch import CUSTOM_ID, PROMPT_TOKENS
 
 
@@ -47,22 +47,12 @@ class Completion:
 
 def completions(result: TaskRows, schema: object = None) -> list[Completion]:
     """Return one result per answer, in the order of the prompts. ``schema`` is the caller's."""
-    decoder = result._task.columns
-    assert isinstance(decoder, AnswerDecoder)
-    outputs = {
-        row: one for rows, some in result._values for row, one in zip(rows, some, strict=True)
-    }
+    batches = result.batches
+    inputs = (input_cells(batches, name) for name in (PROMPT_TOKENS, CUSTOM_ID))
+    rows = zip(cells(batches, ROW_VALUE, ROW_ERROR), *inputs, strict=True)
     found, refused = [], []
-    for row in range(len(result._errors)):
-        error = result._errors[row]
-        length = result._input(PROMPT_TOKENS, row) or 0
-        name = result._input(CUSTOM_ID, row) if result._task.json_lines else None
-        name = None if name is None else str(name)
-        if row not in outputs:
-            found.append(Completion(None, None, length, (), error, name))
-            continue
-        one = decoder.answer(outputs[row])
-        parsed = one.value
+    for row, ((one, reason), length, custom_id) in enumerate(rows):
+        parsed, error, name = one.value, reason, None if custom_id is None else str(custom_id)
         if error is None and hasattr(schema, "model_validate_json"):
             try:
                 parsed = schema.model_validate_json(one.text)
@@ -71,7 +61,7 @@ def completions(result: TaskRows, schema: object = None) -> list[Completion]:
                 refused.append(f"the first has the index {row}: {error}")
         found.append(
             Completion(
-                one.text, one.finish_reason, length, tuple(one.tokens), error, name, parsed,
+                one.text, one.finish_reason, length or 0, tuple(one.tokens), error, name, parsed,
                 one.probabilities, one.reasoning,
             )
         )  # fmt: skip

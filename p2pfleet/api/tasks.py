@@ -7,9 +7,8 @@ import os
 import sys
 import time
 import warnings
-from collections import Counter
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, aclosing, closing, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -18,18 +17,15 @@ import numpy as np
 import trio
 
 from p2pfleet.adapters.inputs import Array
-from p2pfleet.adapters.inputs.reading import Refused
-from p2pfleet.adapters.inputs.row_index import ROW_ERROR, ResultColumns
-from p2pfleet.adapters.outputs.output_spool import OutputSpools
-from p2pfleet.adapters.outputs.result_rows import FILE, NONE, JobInputs, Join
+from p2pfleet.adapters.inputs.row_index import ROW_ERROR, taken
+from p2pfleet.adapters.outputs.result_rows import FILE, NONE, Rows
 from p2pfleet.api.errors import UnitFailed
-from p2pfleet.api.job import JobWarning, Progress, TrioJob, UnitResult
+from p2pfleet.api.job import JobWarning, Progress, TrioJob
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.parts.preparation import Preparation
 from p2pfleet.jobs.results.error_bound import ErrorBound, JobPart, error_bound_of
-from p2pfleet.jobs.results.failures import failure_text
 from p2pfleet.jobs.results.row_text import ROW, RowCount, counted, is_plain
-from p2pfleet.jobs.results.single_file import task_of
+from p2pfleet.jobs.results.single_file import JobResults, ThreadLink
 from p2pfleet.jobs.results.token_rate import TokenRate
 from p2pfleet.jobs.tasks import PreparedTask
 from p2pfleet.jobs.tasks.openai_batch import CUSTOM_ID, PROMPT_TOKENS
@@ -37,12 +33,15 @@ from p2pfleet.jobs.tasks.sound import windows
 from p2pfleet.jobs.tasks.text.chunking import DOCUMENT, END, START
 from p2pfleet.jobs.tasks.transcribe.subtitles import write_subtitles
 from p2pfleet.node.data_dir import folder_option
-from p2pfleet.runtime.replies.jobs import JOB, SubmitReply
+from p2pfleet.runtime.replies.jobs import JOB, JobView, SubmitReply
 
 log = logging.getLogger(__name__)
 
 STATUS_EVERY_S = 1.0
 _SPAN = (DOCUMENT, START, END)
+_PLACE = (windows.RECORDING, windows.NAME, windows.START, windows.END)
+
+Batches = Sequence[Rows]
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,21 +151,15 @@ class TaskRows:
         parts: The task's preparation.
         data_dir: The node's data folder.
         scratch: Holds the preparation and its folder. It is closed when ``collect`` ends.
+
+    Attributes:
+        batches: The joined rows, once ``collect`` has ended.
     """
 
     def __init__(self, parts: Preparation, data_dir: Path, scratch: ExitStack) -> None:
-        self._parts, self._index = parts, parts.first.rows
-        task = task_of(self._index)
-        assert task is not None
-        self._task, self._data_dir, self._scratch = task, data_dir, scratch
-        self._later: list[tuple[Path, int]] = []
-        self._states: dict[int, str] = {}  # by item
-        self._reasons: dict[int, str] = {}
-        self._rows = Counter[int]()
-        self._errors: list[str | None] = []  # by row
-        self._inputs: dict[str, list[Any]] = {}
-        self._values: list[tuple[list[int], Any]] = []
-        self._split: list[ResultColumns] = []  # of a task for sound
+        self._parts, self._data_dir, self._scratch = parts, data_dir, scratch
+        self._views: list[JobView] = []
+        self.batches: list[Rows] = []
 
     def close(self) -> None:
         """Stop preparing, and delete the task's files. Blocks."""
@@ -186,195 +179,163 @@ class TaskRows:
         """
         fault: Exception | None = None
         concerns: list[str] = []
-        with closing(OutputSpools(self._index.parent)) as spools:
-            async with trio.open_nursery() as nursery:
-                if status.shown:
-                    nursery.start_soon(_show_progress, job, status, self._task.output == "tokens")
-                try:
-                    for part, first in await self._jobs(job, status, job_of, concerns):
-                        async with aclosing(part.result_groups(final=True, names=False)) as groups:
-                            async for group in groups:
-                                await trio.to_thread.run_sync(self._take, group, first, spools)
-                except Exception as error:  # raised below, or the nursery would wrap it in a group
-                    fault = error
-                nursery.cancel_scope.cancel()
-            if fault is not None:
-                raise fault
-            lost = await trio.to_thread.run_sync(self._join, spools, await job.progress())
-        if not lost:
-            return concerns
-        reason = str(self._errors[lost[0]]).rstrip(".")
-        advice = f"While its data folder exists, see: p2pfleet job show {job.id[:12]}"
-        advice += folder_option(self._data_dir)
-        if not self._states:
-            raise UnitFailed(f"no row has a result: {reason}.", advice)
-        return [
-            *concerns,
-            f"{len(lost):,} of {len(self._errors):,} rows have no result; the first has the index "
-            f"{lost[0]}: {reason}. {advice}",
-        ]
-
-    async def _jobs(
-        self,
-        job: TrioJob,
-        status: Status,
-        job_of: Callable[[SubmitReply], TrioJob],
-        concerns: list[str],
-    ) -> list[tuple[TrioJob, int]]:
-        """Return each part's job with the number of its first item; several only once they end."""
-        jobs, units = [(job, 0)], self._parts.first.units
-        if self._parts.first.last:
-            return jobs
+        first = self._parts.first
+        indexes = {job.id: first.rows}
 
         def published(part: PreparedTask, reply: SubmitReply) -> None:
-            nonlocal units
-            jobs.append((job_of(reply), units))
-            self._later.append((part.rows, units))
-            units = part.units
+            indexes[reply["job"]] = part.rows
             concerns.extend(reply["warnings"])
             for text in reply["notes"]:
                 status.note(text, plain=is_plain(text))
 
-        await self._parts.alongside(job._link, job.id, job._ended, published)
-        if not self._parts.submitted:
+        async with trio.open_nursery() as nursery:
+            if status.shown:
+                nursery.start_soon(_show_progress, job, status, first.decoding is not None)
+            try:
+                await self._parts.alongside(job._link, job.id, job._ended, published)
+            except Exception as error:  # raised below, or the nursery would wrap it in a group
+                fault = error
+            nursery.cancel_scope.cancel()
+        if fault is not None:
+            raise fault
+        if not (first.last or self._parts.submitted):
             raise P2pfleetError(
                 f"the job {job.id[:12]} was cancelled before all its rows were published.",
                 f"For the results so far: p2pfleet job results {job.id[:12]} --output FILE"
                 + folder_option(self._data_dir),
             )
-        return jobs
+        results = JobResults(ThreadLink(job._link), self._data_dir, job.id, log.info, indexes)
+        self.batches = await trio.to_thread.run_sync(_read, results)
+        self._views = results.views
+        return concerns + self._missing(job, results)
+
+    def _missing(self, job: TrioJob, results: JobResults) -> list[str]:
+        """Return a warning if a row that was sent has no result. Unreadable rows had theirs."""
+        rows = (
+            row for one in self.batches for row in zip(one.items.tolist(), one.errors, strict=True)
+        )
+        lost = ((at, error) for at, (item, error) in enumerate(rows) if error and item != NONE)
+        index, error = next(lost, (0, ""))
+        if not error or results.counts.rows is None:
+            return []
+        (total, missing), reason = results.counts.rows, error.rstrip(".")
+        advice = f"While its data folder exists, see: p2pfleet job show {job.id[:12]}"
+        advice += folder_option(self._data_dir)
+        if not results.counts.items:
+            raise UnitFailed(f"no row has a result: {reason}.", advice)
+        return [
+            f"{missing:,} of {total:,} {results.noun}s have no result; the first of them that was "
+            f"sent has the index {index}: {reason}. {advice}"
+        ]
 
     async def error_bound(self, job: TrioJob) -> ErrorBound:
-        """Return the bound for the items whose results ``collect`` took from ``job``."""
-        settled = sum(state == "settled" for state in self._states.values())
-        rows = Counter[bool]()
-        for item, state in self._states.items():
-            rows[state == "settled"] += self._rows[item]
-        counts = settled, len(self._states) - settled, (rows[True], rows[False])
-        return error_bound_of([JobPart(await job._basis(), *counts)])
-
-    def _take(self, results: Sequence[UnitResult], first: int, spools: OutputSpools) -> None:
-        for result in results:
-            if result.state == "failed":
-                self._reasons[first + result.index] = result.reason
-            else:
-                self._states[first + result.index] = result.state
-                spools.add(first + result.index, result.outputs)
-
-    def _join(self, spools: OutputSpools, progress: Progress) -> list[int]:
-        """Match the outputs to the rows; return the rows that were sent but have no result."""
-
-        def error_of(item: int) -> str:
-            if item in self._reasons:
-                return failure_text(item, "", self._reasons[item])
-            return f"the job ended early: {progress.reason or f'it is {progress.state}'}"
-
-        # The columns of generated text also say which answers cannot be used.
-        raw = self._task
-        if not (raw.whole or raw.splits):
-            raw = replace(raw, columns=lambda values: {})
-        job = JobInputs(progress.units, (), error_of, self._index, raw, self._reasons, self._later)
-        outputs = spools.finish()
-        try:
-            join = Join(outputs, job, stack=False, parquet=False, note=log.info)
-        except Refused as refused:
-            shape = next(iter(outputs.values())).shapes[0].tolist()
-            raise P2pfleetError(
-                f"the model returned the shape {shape}, which does not fit its rows"
-                + (f" and {raw.width} labels." if raw.width else "."),
-                "Check that the model and its config.json belong together.",
-            ) from refused
-        self._states = {item: state for item, state in self._states.items() if join.done[item]}
-        self._rows.update(dict(enumerate(join.sent.tolist())))
-        lost: list[int] = []
-        for rows in join.batches():
-            first = len(self._errors)
-            self._errors += rows.errors
-            if raw.splits:
-                self._split.append(rows.values)
-                sent = np.flatnonzero(rows.items != NONE).tolist()
-                lost += [first + at for at in sent if rows.errors[at]]
-                continue
-            assert rows.numbers[0] == first, "every item is in the row index"
-            answered = rows.numbers[join.done[rows.items]]
-            self._values.append((answered.tolist(), rows.values))
-            for row in () if raw.whole else answered[~np.isfinite(rows.values).all(axis=1)]:
-                self._errors[row] = "the model's output is not a finite number"
-            sent = rows.numbers[rows.items != NONE].tolist()
-            lost += [row for row in sent if self._errors[row] is not None]
-            files = {FILE} if rows.files[0] is None else set()  # not a table's column
-            span = _SPAN if START in rows.inputs else ()
-            for name in rows.inputs.keys() & {*files, *span, PROMPT_TOKENS, CUSTOM_ID}:
-                self._inputs.setdefault(name, []).extend(rows.inputs[name].to_pylist())
-        return lost
-
-    def _input(self, name: str, row: int) -> Any:
-        return self._inputs[name][row] if name in self._inputs else None
-
-    def _timed(self, *names: str) -> list[tuple[Any, ...]]:
-        """Return each row's recording, file, start and end, and its columns ``names``."""
-        names = (windows.RECORDING, windows.NAME, windows.START, windows.END, *names)
-        parts = ([batch[name] for name in names] for batch in self._split)
-        lists = ([one if isinstance(one, list) else one.tolist() for one in part] for part in parts)
-        return [row for part in lists for row in zip(*part, strict=True)]
+        """Return the bound of the job and its retries, as the commands state it."""
+        return error_bound_of([JobPart.of(view) for view in self._views])
 
     def segments(self, subtitles: str | None, folder: str | os.PathLike[str]) -> list[Segment]:
-        """Return a transcript, and write its ``subtitles`` into ``folder`` if any are asked for."""
-        names = "language", "text", "flag", "flagged_text", ROW_ERROR
-        if subtitles:
-            try:
-                write_subtitles(subtitles, Path(folder), self._split)
-            except OSError as error:  # the transcript is not lost for that
-                warnings.warn(f"The subtitles cannot be written: {error}", JobWarning, stacklevel=3)
-        return [Segment(*row) for row in self._timed(*names)]
+        """See :func:`segments`."""
+        return segments(self.batches, subtitles, folder)
 
     def vectors(self) -> Array:
-        """Return float32 [rows, dimensions], with NaN in the rows that have no result."""
-        found = np.full((len(self._errors), self._values[0][1].shape[1]), np.nan, np.float32)
-        for rows, values in self._values:
-            found[rows] = values
-        return found
+        """Return the scores of ``rerank`` as one column."""
+        return numbers(self.batches, "score")[:, None]
 
     def embeddings(self, chunk: bool = False) -> Array:
-        """Return the vectors; with ``chunk`` or sound, as records that say where each is from."""
-        if self._task.splits:
-            vectors = np.concatenate([np.asarray(one["embedding"]) for one in self._split])
-            places = self._timed()
-            form = [("document", "i8"), ("file", f"U{max(len(one[1]) for one in places)}")]
-            form += [("start", "f8"), ("end", "f8"), ("embedding", f"({vectors.shape[1]},)f4")]
-            return np.array([(*one, row) for one, row in zip(places, vectors, strict=True)], form)
-        vectors = self.vectors()
-        if not chunk:
-            return vectors
-        fields = [(name, "i8") for name in ("document", "start", "end")]
-        found = np.zeros(len(vectors), [*fields, ("embedding", "f4", vectors.shape[1:])])
-        found["embedding"] = vectors
-        for (field, _), column in zip(fields, _SPAN, strict=True):
-            found[field] = [value or 0 for value in self._inputs[column]]
-        return found
+        """See :func:`embeddings`."""
+        return embeddings(self.batches, chunk)
 
     def classifications(self, chunk: bool = False) -> list[Classification]:
-        """Return one result per row; for sound, one per detection."""
-        if self._task.splits:
-            return [
-                Classification(
-                    () if error else (label,), () if error else (score,), error, file, at, *span
-                )
-                for at, file, *span, label, score, error in self._timed("label", "score", ROW_ERROR)
-            ]
-        best: dict[int, tuple[Any, Any]] = {}
-        for rows, values in self._values:
-            columns = self._task.columns(values).items()
-            labels = (one for name, one in columns if name.startswith("label"))
-            scores = (np.asarray(one).tolist() for name, one in columns if name.startswith("score"))
-            pairs = zip(zip(*labels, strict=True), zip(*scores, strict=True), strict=True)
-            best.update(zip(rows, pairs, strict=True))
-        found = []
-        for row, error in enumerate(self._errors):
-            top, probabilities = best[row] if error is None else ((), ())
-            span = [self._input(name, row) for name in _SPAN if chunk]
-            found.append(Classification(top, probabilities, error, self._input(FILE, row), *span))
-        return found
+        """See :func:`classifications`."""
+        return classifications(self.batches, chunk)
+
+
+def _read(results: JobResults) -> list[Rows]:
+    """Read all rows, without what only files need. An input's column can hold whole pictures."""
+    wanted, batches = {*_SPAN, PROMPT_TOKENS}, []
+    if (results.about() or {}).get("batch_file"):
+        wanted.add(CUSTOM_ID)
+    for rows in results.batches():
+        trio.from_thread.check_cancelled()
+        files = {FILE} if rows.files[0] is None else set()  # not a table's column
+        names = rows.inputs.keys() & (wanted | files)
+        # A copy, because the columns of a batch share one buffer.
+        inputs = {name: taken(rows.inputs[name], np.arange(len(rows.items))) for name in names}
+        batches.append(replace(rows, inputs=inputs, results={}))
+    return batches
+
+
+def cells(batches: Batches, *names: str) -> Iterator[tuple[Any, ...]]:
+    """Yield each row's values in these columns of the results."""
+    for rows in batches:
+        columns = (rows.values[name] for name in names)
+        yield from zip(
+            *(one if isinstance(one, list) else one.tolist() for one in columns), strict=True
+        )
+
+
+def input_cells(batches: Batches, name: str) -> Iterator[Any]:
+    """Yield each row's value in a column of the input; ``None`` if there is no such column."""
+    for rows in batches:
+        yield from (
+            rows.inputs[name].to_pylist() if name in rows.inputs else [None] * len(rows.items)
+        )
+
+
+def numbers(batches: Batches, name: str) -> Array:
+    """Return a column of the results as float32, with NaN in the rows that have no result."""
+    return np.concatenate([np.asarray(rows.values[name]) for rows in batches])
+
+
+def _is_sound(batches: Batches) -> bool:
+    return not batches or windows.RECORDING in batches[0].values
+
+
+def segments(
+    batches: Batches, subtitles: str | None, folder: str | os.PathLike[str]
+) -> list[Segment]:
+    """Return a transcript, and write its ``subtitles`` into ``folder`` if any are asked for."""
+    if subtitles:
+        try:
+            write_subtitles(subtitles, Path(folder), (rows.values for rows in batches))
+        except OSError as error:  # the transcript is not lost for that
+            warnings.warn(f"The subtitles cannot be written: {error}", JobWarning, stacklevel=3)
+    names = "language", "text", "flag", "flagged_text", ROW_ERROR
+    return [Segment(*row) for row in cells(batches, *_PLACE, *names)]
+
+
+def embeddings(batches: Batches, chunk: bool = False) -> Array:
+    """Return the vectors; with ``chunk`` or sound, as records that say where each is from."""
+    vectors = numbers(batches, "embedding")
+    if _is_sound(batches):
+        places = list(cells(batches, *_PLACE))
+        form = [("document", "i8"), ("file", f"U{max(len(one[1]) for one in places)}")]
+        form += [("start", "f8"), ("end", "f8"), ("embedding", f"({vectors.shape[1]},)f4")]
+        return np.array([(*one, row) for one, row in zip(places, vectors, strict=True)], form)
+    if not chunk:
+        return vectors
+    fields = [(name, "i8") for name in ("document", "start", "end")]
+    found = np.zeros(len(vectors), [*fields, ("embedding", "f4", vectors.shape[1:])])
+    found["embedding"] = vectors
+    for (field, _), column in zip(fields, _SPAN, strict=True):
+        found[field] = [value or 0 for value in input_cells(batches, column)]
+    return found
+
+
+def classifications(batches: Batches, chunk: bool = False) -> list[Classification]:
+    """Return one result per row; for sound, one per detection."""
+    names = batches[0].values if batches else ()
+    labels = cells(batches, *(name for name in names if name.startswith("label")))
+    scores = cells(batches, *(name for name in names if name.startswith("score")))
+    if _is_sound(batches):
+        places = cells(batches, windows.NAME, windows.RECORDING, windows.START, windows.END)
+    else:
+        columns = (FILE, *_SPAN) if chunk else (FILE,)
+        places = zip(*(input_cells(batches, name) for name in columns), strict=True)
+    rows = zip(labels, scores, cells(batches, ROW_ERROR), places, strict=True)
+    return [
+        Classification(() if error else best, () if error else shares, error, *place)
+        for best, shares, (error,), place in rows
+    ]
 
 
 async def _show_progress(job: TrioJob, status: Status, counts_tokens: bool) -> None:

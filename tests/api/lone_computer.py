@@ -194,11 +194,13 @@ class LoneComputer:
     async def _job(self, job: str) -> Any:
         return self._view(job)
 
+    _scan = _job
+
     async def _follow(self, job: str) -> Any:
         found = self.jobs[job]
         return {"job": self._view(job), "batching": found.batching, "letters": found.letters}
 
-    async def _changes(self, job: str, cursor: Any, wait_s: float, again: list[int]) -> Any:
+    async def _changes(self, job: str, cursor: Any, again: list[int], wait_s: float = 0) -> Any:
         found, start = self.jobs[job], 0 if cursor is None else cursor[1]
         with trio.move_on_after(wait_s):
             async with self._changed:

@@ -10,7 +10,7 @@ import pysubs2
 import pytest
 
 from p2pfleet import P2pfleetError
-from p2pfleet.adapters.inputs.row_index import ROW_ERROR, WithData
+from p2pfleet.adapters.inputs.row_index import ROW_ERROR, OutputRow
 from p2pfleet.adapters.models import read_parts
 from p2pfleet.core.rules.comparison import TIE_MARGINS, TIED_CHOICES
 from p2pfleet.jobs.convert import whisper_graph
@@ -146,7 +146,7 @@ def decoded(*passes, speech=((0, 20),), pieces=((0, 20),), scores=(-9, -0.2)):
         "speech": (RATE * np.array(speech)).tolist(),
         "pieces": (RATE * np.array(pieces)).tolist(),
     }
-    window = WithData(tokens.ravel(), json.dumps([0, "a", 0, 20 * RATE, more]), np.tile(scores, 3))
+    window = OutputRow(tokens.ravel(), json.dumps([0, "a", 0, 20 * RATE, more]), np.tile(scores, 3))
     columns = segments.SegmentDecoder(about).columns([window])
     names = "start", "end", "text", "flag"
     assert [bool(one) for one in columns[ROW_ERROR]] == [

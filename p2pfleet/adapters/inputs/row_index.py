@@ -36,10 +36,15 @@ ROW_DATA = "p2pfleet.data"
 ROW_ERROR = "p2pfleet.error"
 """A column of texts in a task's results: why a row's output, though checked, is no answer."""
 
+ROW_VALUE = "p2pfleet.value"
+"""A column of objects in a task's results, which only the Python API reads."""
+
 ROW_SOURCE = "p2pfleet.source"
 """A column of a task that ``splits``: which of the given rows each row of results comes from."""
 HIDDEN = "p2pfleet."
 """Files do not show the results whose names begin so."""
+
+NOT_FINITE = "the model's output is not a finite number"
 
 ResultColumns = dict[str, Array | list[str | None]]
 """Columns by name, with one entry for each row: a list of texts, or an array of numbers, which is
@@ -50,12 +55,37 @@ class JsonTexts(list[str | None]):
     """A column of nested values, each as JSON."""
 
 
-class WithData(NamedTuple):
-    """The whole output of a row, with its ``ROW_DATA`` and its second output if it has them."""
+class OutputRow(NamedTuple):
+    """One of :class:`OutputRows`. Without a result, ``value`` is empty and ``second`` missing."""
 
     value: Array
     data: str | None = None
     second: Array | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class OutputRows:
+    """Consecutive rows of a task's input, with their outputs.
+
+    Attributes:
+        values: Each row's output, as float32 [rows, width] with NaN in the rows that have no
+            result. Outputs that are ``whole`` differ in length, so they are an array of arrays.
+        answered: Which rows have a result.
+        data: Each row's ``ROW_DATA``.
+        second: The task's second output, like ``values``, if the job has it.
+    """
+
+    values: Array
+    answered: Array
+    data: Sequence[str | None]
+    second: Array | None = None
+
+    def __iter__(self) -> Iterator[OutputRow]:
+        for at, (value, data) in enumerate(zip(self.values, self.data, strict=True)):
+            if self.answered[at]:
+                yield OutputRow(value, data, None if self.second is None else self.second[at])
+            else:
+                yield OutputRow(value[:0], data)
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,28 +94,29 @@ class TaskResults:
 
     Attributes:
         output: The model's output that holds the results.
-        columns: Computes the columns of the rows that have a result, from float32 [rows, width],
-            or if ``whole`` from a list of arrays or :class:`WithData`. Without rows it gives their
-            names and types.
+        columns: Computes the results of some rows. What it gives for a row without a result is
+            left out of files. Without rows it gives the columns' names and types.
         width: The length of a row of the output, if the task knows it.
         fault: Given if each unit is one row, whose value is the whole output, of any length.
             Returns why that output is malformed, or an empty string.
         json_lines: Yields the lines of a JSONL file, in place of the rows. It takes the rows, each
             with its ``ROW_DATA``, and the Unix time at which the job was published.
-        second: With ``fault`` or ``splits``, another output that ``columns`` gets if there is one.
-        splits: A row gives any number of rows of results. ``columns`` then gets a
-            :class:`WithData` for every row, with an empty value if it has no result.
+        second: Another output that ``columns`` gets if there is one.
+        splits: A row gives any number of rows of results, which have a ``ROW_SOURCE``. A row
+            without a result must give one, and files show it as it is.
+        not_finite: The error of a row whose output is NaN or infinite.
         table_format: The format of the table that is saved beside a results folder.
         write_subtitles: For a transcript, its function of that name.
     """
 
     output: str
-    columns: Callable[[Any], ResultColumns]
+    columns: Callable[[OutputRows], ResultColumns]
     width: int | None = None
     fault: Callable[[Array], str] | None = None
     json_lines: Callable[[Iterable[Mapping[str, Any]], int], Iterable[object]] | None = None
     second: str = ""
     splits: bool = False
+    not_finite: str = NOT_FINITE
     table_format: str = "csv"
     write_subtitles: Callable[[str, Path, Iterable[ResultColumns], bool], int] | None = None
 
@@ -240,6 +271,11 @@ class IndexedRows:
     errors: pa.Array
     columns: pa.RecordBatch
     data: pa.Array
+
+    def slice(self, start: int, count: int) -> IndexedRows:
+        """Return up to ``count`` of the rows."""
+        arrays = self.units, self.offsets, self.errors, self.columns, self.data
+        return IndexedRows(self.source, self.task, *(one.slice(start, count) for one in arrays))
 
 
 def read_row_index(path: Path) -> Iterator[IndexedRows]:

@@ -34,6 +34,7 @@ from p2pfleet.adapters.outputs.result_rows import (
     Rows,
     expand,
 )
+from p2pfleet.adapters.outputs.task_join import TaskJoin
 
 ROW, FAILED = "row", "failed."
 
@@ -176,9 +177,9 @@ class _Arrays:
         join = self._join
         if join.job.row_index is not None:
             self._read_rows()
-        if self._text and join.job.names and not join.by_input_row:
+        if self._text and join.job.name_of and not join.by_input_row:
             items = range(join.items)
-            self._texts(self._own, f"{UNIT}.{FILE}", map(join.job.name_of, items))
+            self._texts(self._own, f"{UNIT}.{FILE}", map(join.name_of, items))
             errors = (None if join.done[u] else printable(join.job.error_of(u)) for u in items)
             self._texts(self._own, f"{UNIT}.{ERROR}", errors)
         names = Names(join.results, join.note)
@@ -210,7 +211,7 @@ class _Arrays:
         join = self._join
         if self._text:
             self._input_types = {name: self._input_type(name) for name in join.inputs}
-        first = [join.no_rows()] if join.task and join.task.splits else []
+        first = [join.no_rows()] if isinstance(join, TaskJoin) else []
         for rows in chain(first, join.batches()):
             failed = np.array([error is not None for error in rows.errors], bool)
             if join.task is not None:
@@ -235,7 +236,7 @@ class _Arrays:
             column = self._join.results[name]
             if not isinstance(cells, Cells):
                 self._texts(self._results, name, cells)
-            elif name in self._join.whole:
+            elif name in self._join.whole and self._join.task is None:
                 continue
             elif column.shape is None:
                 if name not in self._results:

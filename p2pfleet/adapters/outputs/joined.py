@@ -19,7 +19,9 @@ from p2pfleet.adapters.outputs.output_spool import OutputSpools
 from p2pfleet.adapters.outputs.result_rows import ERROR, UNIT, JobInputs, Join, Names
 from p2pfleet.adapters.outputs.row_digests import JSON, TEXT, Columns
 from p2pfleet.adapters.outputs.saved_cells import ARRAY_FORMATS
-from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
+from p2pfleet.adapters.outputs.submit_join import SubmitJoin
+from p2pfleet.adapters.outputs.task_join import TaskJoin
+from p2pfleet.core.errors import P2pfleetError, option, suggest, usage_error
 from p2pfleet.durable_file import replacing
 from p2pfleet.extras import require
 
@@ -69,7 +71,7 @@ def write_joined(
     """
     if form not in ARRAY_FORMATS:
         require("pyarrow", f"writing {path.name}")
-    with _joining(str(path), path.parent, items, job, stack, form == "parquet", note) as join:
+    with joining(path.parent, items, job, note, str(path), stack, form == "parquet") as join:
         if not join.outputs and not join.by_input_row and (form in ARRAY_FORMATS or not join.count):
             raise P2pfleetError(
                 "No unit has a final answer, so there is nothing to write.",
@@ -127,27 +129,36 @@ def joined_table(
     require("pyarrow", "a table of results")
     from p2pfleet.adapters.outputs.table_writers import arrow_table
 
-    with _joining("The table of results", scratch, items, job, False, False, note) as join:
+    with joining(scratch, items, job, note) as join:
         return arrow_table(join)
 
 
 @contextmanager
-def _joining(
-    subject: str,
+def joining(
     scratch: Path,
     items: Finished,
     job: JobInputs | None,
-    stack: bool,
-    parquet: bool,
     note: Callable[[str], None],
+    subject: str = "The table of results",
+    stack: bool = False,
+    parquet: bool = False,
 ) -> Iterator[Join]:
-    """Spool the outputs, and explain errors that occur in the block."""
+    """Spool the outputs in ``scratch`` and join them. Errors in the block name ``subject``."""
+    job = job or JobInputs()
+    if job.task and stack:
+        raise usage_error(
+            f"{subject} cannot be stacked: these results have one row per input row.",
+            f"Leave out {option('stack', True)}.",
+        )
     try:
         scratch.mkdir(parents=True, exist_ok=True)
         with closing(OutputSpools(scratch)) as spools:
             for item, outputs in items:
                 spools.add(item, outputs)
-            yield Join(spools.finish(), job or JobInputs(), stack=stack, parquet=parquet, note=note)
+            if job.task:
+                yield TaskJoin(spools.finish(), job, note)
+            else:
+                yield SubmitJoin(spools.finish(), job, note, stack=stack, parquet=parquet)
     except Refused as refused:
         raise usage_error(f"{subject} {refused.clause}.", refused.advice) from refused
     except OSError as error:

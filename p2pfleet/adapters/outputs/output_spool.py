@@ -7,6 +7,7 @@ Memory holds each item's shape, and the rows that were asked for.
 from __future__ import annotations
 
 import tempfile
+from array import array
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from math import prod
@@ -73,22 +74,23 @@ class SpooledOutput(Spool):
         self.shapes: Integers = np.zeros((0, 0), np.int64)
         self._starts: Integers = np.zeros(0, np.int64)
         self._ranks: Integers = np.zeros(0, np.int64)
-        self._added: list[tuple[int, ...]] = []
+        self._kinds: dict[tuple[int, ...], int] = {}  # a number for each distinct shape
+        self._added = array("q")
 
     def add(self, value: NDArray[Any]) -> None:
         """Append the output of one item."""
         self.file.write(value.tobytes())
-        self._added.append(value.shape)
+        self._added.append(self._kinds.setdefault(value.shape, len(self._kinds)))
 
     def finish(self, items: Integers, places: Integers) -> None:
         """Index the sorted ``items``; ``places`` says which call of :meth:`add` was for each."""
         self.file.flush()
-        added, self._added = self._added, []
-        ranks = np.fromiter(map(len, added), np.int64)
+        added = np.asarray(self._added)
+        ranks = np.fromiter(map(len, self._kinds), np.int64)[added]
         # A model that squeezes its output drops the batch axis in an item of one row.
         rank = int(ranks.max())
-        padded = [(1,) * (rank - len(shape)) + shape for shape in added]
-        shapes = np.array(padded, np.int64).reshape(len(added), rank)
+        padded = [(1,) * (rank - len(shape)) + shape for shape in self._kinds]
+        shapes = np.array(padded, np.int64).reshape(len(padded), rank)[added]
         sizes = shapes.prod(axis=1)
         self.items, self.shapes, self._ranks = items, shapes[places], ranks[places]
         self._starts = (sizes.cumsum() - sizes)[places]
@@ -99,14 +101,14 @@ class SpooledOutput(Spool):
 
     def values(self) -> Iterator[tuple[int, NDArray[Any]]]:
         """Read each finished item's output in its own shape."""
-        for (item, shape), start in zip(self.own_shapes().items(), self._starts, strict=True):
+        for (item, shape), start in zip(self.own_shapes(), self._starts, strict=True):
             data = b"".join(self._elements(np.array([start]), np.array([prod(shape)])))
             yield item, np.frombuffer(data, self.dtype).reshape(shape)
 
-    def own_shapes(self) -> dict[int, list[int]]:
-        """Return each finished item's shape with its own number of axes."""
-        found = zip(self.items.tolist(), self.shapes.tolist(), self._ranks.tolist(), strict=True)
-        return {item: shape[len(shape) - rank :] for item, shape, rank in found}
+    def own_shapes(self) -> Iterator[tuple[int, list[int]]]:
+        """Yield each finished item, and its shape with its own number of axes."""
+        for item, shape, rank in zip(self.items, self.shapes, self._ranks, strict=True):
+            yield int(item), shape[len(shape) - rank :].tolist()
 
     def keep(self, kept: Mask) -> None:
         """Forget the finished items that are not ``kept``; one at least must be."""
@@ -157,7 +159,7 @@ class OutputSpools:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._outputs: dict[str, SpooledOutput] = {}
-        self._items: list[int] = []
+        self._items = array("q")
 
     def add(self, item: int, outputs: Mapping[str, NDArray[Any]]) -> None:
         """Keep the outputs of ``item``, in place of any earlier ones. Raises :class:`Refused`."""

@@ -206,7 +206,7 @@ def results(
     for line in missing_lines(saved) if output.as_json or not by_row else ():
         output.note(line)
     if by_row:
-        lines = row_summary(saved.job, saved)
+        lines = row_summary(saved.job, saved, saved.noun)
     else:
         lines = outcome(saved.job)
         for again in saved.retries:

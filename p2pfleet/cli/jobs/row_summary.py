@@ -29,7 +29,9 @@ def row_summary(job: JobView, saved: Saved | None = None, noun: str = ROW) -> li
         rows = [one["rows"] for one in jobs if one["rows"]]
         total, why = rows[0]["total"], ""
         missing = total - sum(one["settled"] for one in rows)
-    lines = [f"{total - missing:,} of {counted(total, noun)} done{state}"]
+    # Only reading the outputs shows whether they are results.
+    verb = "computed" if saved is None else "done"
+    lines = [f"{total - missing:,} of {counted(total, noun)} {verb}{state}"]
     if missing and last["state"] != "active":
         lines[0] += f", {missing:,} without a result{why}"
     if any(one["settled"] for one in jobs):

@@ -76,16 +76,21 @@ async def save_results(
     with output.while_busy(lambda: f"writing {to.path}"):
         if to.form is None:
             folder, retries = check_results_folder(to.path, job), []
-            report = await RESULTS.call(link, job=job, output=str(folder), outputs=True)
-            while "retry" in report:
-                report = report["retry"]
-                retries.append(report["job"])
             try:
                 if await trio.to_thread.run_sync(results.about):
                     rows = (await trio.to_thread.run_sync(save)).rows
             except P2pfleetError as error:  # a folder is the way out for outputs that fit no table
-                output.note(f"warning: only the results folder is complete: {error.message}")
+                output.note(f"warning: files beside the folder are missing: {error.message}")
                 lacks_table, results.beside = True, {}
+            counts = (
+                {"rows": {"total": rows[0], "failed": rows[1], "noun": results.noun}}
+                if rows
+                else {}
+            )
+            report = await RESULTS.call(link, job=job, output=str(folder), outputs=True, **counts)
+            while "retry" in report:
+                report = report["retry"]
+                retries.append(report["job"])
         else:
             units, rows = await trio.to_thread.run_sync(save)
             retries = results.views[1:]

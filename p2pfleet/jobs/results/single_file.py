@@ -1,11 +1,12 @@
-"""Read the settled results of a job and of its retries into one file or table."""
+"""Read the settled results of a job and of its retries as rows, a table or a file."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, suppress
-from functools import partial
-from itertools import accumulate
+from dataclasses import replace
+from functools import cached_property, lru_cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -14,11 +15,12 @@ import trio
 
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.adapters.inputs.row_index import TaskResults, read_row_index, row_index_path
-from p2pfleet.adapters.outputs.joined import Written, joined_table, write_joined
-from p2pfleet.adapters.outputs.result_rows import JobInputs, Join
+from p2pfleet.adapters.outputs.joined import Written, joined_table, joining, write_joined
+from p2pfleet.adapters.outputs.result_rows import IndexedPart, JobInputs, Join, Rows
 from p2pfleet.adapters.outputs.row_digests import Columns, FileDigests, digest_file
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
-from p2pfleet.jobs.results.answers import AnswerStream, JobNote, Value
+from p2pfleet.jobs.parts.group import JobGroup, unit_names
+from p2pfleet.jobs.results.answers import AnswerStream, Value
 from p2pfleet.jobs.results.failures import failure_text, name_of
 from p2pfleet.jobs.results.file_evidence import SignedFile, write_evidence
 from p2pfleet.jobs.results.folder import (
@@ -39,6 +41,7 @@ from p2pfleet.jobs.tasks import task_results
 from p2pfleet.jobs.tasks.openai_batch import write_error_file
 from p2pfleet.jobs.tasks.sound.windows import WindowSpan
 from p2pfleet.ports.control import BlockingLink, Link
+from p2pfleet.runtime.job_note import SUBMITTED, JobNote
 from p2pfleet.runtime.replies.jobs import SCAN, JobView
 
 if TYPE_CHECKING:
@@ -59,9 +62,13 @@ class ThreadLink:
         return trio.from_thread.run(partial(self._link.call, method, **params))
 
 
+def _about(index: Path) -> Mapping[str, Any] | None:
+    return next((rows.task for rows in read_row_index(index)), None)
+
+
 def task_of(index: Path) -> TaskResults | None:
     """Return how the task that a row index names makes its columns, if it names one."""
-    about = next((rows.task for rows in read_row_index(index)), None)
+    about = _about(index)
     return None if about is None else task_results(about)
 
 
@@ -81,13 +88,16 @@ class JobResults:
         data_dir: The node's data folder, which has the outputs and the columns of input tables.
         job: The job's full id.
         note: Receives remarks for the user, such as a renamed column.
+        indexes: The caller's own row index of each part, by its job. The node keeps only that of
+            the last caller who published the same units, perhaps for other rows.
 
     Attributes:
         views: The views of the job and of its retries, once their results have been read.
         evidence: The file that :meth:`save` wrote beside the results, if it could.
         error_file: Where it also wrote the failed requests of an OpenAI batch, if there are any.
         beside: What it also wrote for the task, such as subtitles.
-        noun: What the rows that :meth:`save` counts are.
+        counts: What :meth:`batches` has yielded, once it has ended.
+        noun: What the counted rows are.
     """
 
     def __init__(
@@ -96,25 +106,23 @@ class JobResults:
         data_dir: Path,
         job: str,
         note: Callable[[str], None] = lambda text: None,
+        indexes: Mapping[str, Path] | None = None,
     ) -> None:
         self.views: list[JobView] = []
         self.evidence: Path | None = None
         self.error_file: Path | None = None
         self.beside: dict[str, Path] = {}
-        self.noun = "row"
+        self.counts, self.noun = Written(0, None), "row"
         self._link, self._data_dir, self._job, self._note = link, data_dir, job, note
-        self._noted, self._is_batch = JobNote(), False
-        self._names: Sequence[str] = ()
-        self._parts: list[tuple[str, int]] = []
+        self._indexes, self._group = indexes, JobGroup(())
+        self._names = lru_cache(1)(partial(unit_names, data_dir))  # of one part at a time
         self._reasons: dict[int, str] = {}
         self._rejected: dict[int, str] = {}
 
     def about(self) -> Mapping[str, Any] | None:
         """Return the description of the job's task, if this data folder has one."""
-        index = row_index_path(self._data_dir, self._job)
-        if not index.is_file() or JobNote.read(self._data_dir, self._job).retry_of is not None:
-            return None
-        return next((rows.task for rows in read_row_index(index)), None)
+        index = self._index(self._job)
+        return _about(index) if index.is_file() and self._noted.retry_of is None else None
 
     def check(self, path: Path, form: str | None) -> None:
         """Raise :class:`P2pfleetError` unless the results can go to ``path``, and beside it."""
@@ -170,7 +178,7 @@ class JobResults:
                 evidence.unlink()
 
         written = self.write(path, form, stack, check, inspect, subtitles)
-        if self._is_batch and form == "jsonl":
+        if about.get("batch_file") and form == "jsonl":
             self.error_file = write_error_file(path, self._note)
         for columns, found in hashed:
             signed = msgspec.to_builtins(SignedFile.of(form, written.items, columns, found))
@@ -212,6 +220,22 @@ class JobResults:
         self._tell_rejected()
         return table
 
+    def batches(self) -> Iterator[Rows]:
+        """Yield the rows of that table in input order, a few at a time."""
+        inputs = self._inputs()
+        with joining(self._data_dir, self._outputs(), inputs, self._note) as join:
+            yield from join.batches()
+            self.counts = Written(int(join.done.sum()), join.row_counts())
+
+    def row_counts(self) -> tuple[int, int, str] | None:
+        """Return the number of input rows, of those without a result, and their noun.
+
+        This reads all outputs. It returns ``None`` if the data folder has no rows of the job.
+        """
+        if self._index(self._job).is_file():
+            deque(self.batches(), 0)
+        return self.counts.rows and (*self.counts.rows, self.noun)
+
     def _write_subtitles(self, path: Path, form: str | None, each: str | None, join: Join) -> None:
         """Write ``path`` if it names subtitles, and a file of the format ``each`` per recording."""
         if join.task is None or (write := join.task.write_subtitles) is None:
@@ -228,57 +252,58 @@ class JobResults:
                 f"see {self.beside.get('table', path)}"
             )
 
+    @cached_property
+    def _noted(self) -> JobNote:
+        return JobNote.read(self._data_dir / SUBMITTED, self._job)
+
+    def _index(self, job: str) -> Path:
+        return self._indexes[job] if self._indexes else row_index_path(self._data_dir, job)
+
     def _inputs(self) -> JobInputs:
         self.views = [SCAN.call_sync(self._link, job=self._job)]
-        noted = self._noted = JobNote.read(self._data_dir, self._job)
-        self._names, items = noted.names(), self.views[0]["units"]
-        index, task = row_index_path(self._data_dir, self._job), None
-        parts = self.views[0].get("parts", [])
-        starts = accumulate(part["units"] for part in parts)
-        self._parts = [(part["job"], start) for part, start in zip(parts[1:], starts, strict=False)]
-        if self._parts:
-            notes = (JobNote.read(self._data_dir, part["job"]) for part in parts)
-            self._names = [name for note in notes for name in note.names()]
-        # A retry numbers its items anew, so no row index describes it.
-        indexed = noted.retry_of is None and index.is_file()
-        if noted.retry_of is not None:
+        self._group, noted = JobGroup.read(self._data_dir, self.views[0]), self._noted
+        names = self._name if self._names(self._job) else None
+        inputs = JobInputs(self.views[0]["units"], names, self._error, rejected=self._rejected)
+        if noted.retry_of is not None:  # it numbers its items anew, so no row index describes it
             self._note(
                 f"These are only the retried units of job {noted.retry_of.job[:12]}. The results "
                 "of that job include them, in input order."
             )
-        elif indexed:
-            task = task_of(index)
-            self._is_batch = bool(task and task.json_lines)
+        elif self._index(self._job).is_file():
+            (index, _, task), *later = self._parts()
             self.noun = "window" if task and task.splits else "row"
-        elif not self._names if noted.request is None else noted.request.rows is not None:
+            return replace(inputs, row_index=index, task=task, later=later)
+        elif noted.request.get("rows") if noted.request else not names:
             self._note(
                 "This data folder has no record of the job's inputs, so their names and columns "
                 "are missing. Rows are in the order of the units. That is not the input's order "
                 "for embed, classify, or a table with ragged or unreadable rows."
             )
-        later = [(row_index_path(self._data_dir, job), start) for job, start in self._parts]
-        return JobInputs(
-            items, self._names, self._error, index if indexed else None, task, self._rejected, later
-        )
+        return inputs
+
+    def _parts(self) -> Iterator[IndexedPart]:
+        if self._indexes and list(self._indexes) != [part.job for part in self._group.parts]:
+            raise P2pfleetError(
+                f"another caller has continued the job {self._job[:12]} with other rows.",
+                "Run the task again once that one has ended.",
+            )
+        before, task, first = None, None, 0
+        for part in self._group.parts:
+            index = self._index(part.job)
+            if (about := _about(index)) and about != before:  # equal ones share their tokenizer
+                before, task = about, task_results(about)
+            yield IndexedPart(index, first, task)
+            first += len(part.items)
 
     def _outputs(self) -> Iterator[tuple[int, Mapping[str, Array]]]:
-        """Yield the outputs of all jobs, by the items of the first; keep the failures' reasons."""
-        job, noted = self._job, self._noted
-        numbers: Sequence[int] = range(self.views[0]["units"])
-        while True:
-            for part, start in ((job, 0), *(self._parts if job == self._job else ())):
-                for item, value in self._final_values(part):
-                    if isinstance(value, str):
-                        self._reasons[numbers[start + item]] = value
-                    else:
-                        yield numbers[start + item], value
-            if noted.retry is None:
-                return
-            job, noted = noted.retry, JobNote.read(self._data_dir, noted.retry)
-            if noted.retry_of is None:  # the retry was removed
-                return
-            numbers = [numbers[item] for item in noted.retry_of.items]
-            self.views.append(SCAN.call_sync(self._link, job=job))
+        """Yield the outputs of all parts and retries, and keep the reasons of failures."""
+        self.views += [SCAN.call_sync(self._link, job=one.job) for one in self._group.retries]
+        for member in self._group.members:
+            for item, value in self._final_values(member.job):
+                if isinstance(value, str):
+                    self._reasons[member.items[item]] = value
+                else:
+                    yield member.items[item], value
 
     def _final_values(self, job: str) -> Iterator[tuple[int, Value]]:
         """Yield the items of ``job`` that are settled or failed now, one unit at a time."""
@@ -314,4 +339,8 @@ class JobResults:
         reason = self._rejected.get(item, self._reasons.get(item))
         if reason is None:
             return f"unit {item} is not finished: the job is {self.views[-1]['state']}"
-        return failure_text(item, name_of(self._names, item), reason)
+        return failure_text(item, self._name(item), reason)
+
+    def _name(self, item: int) -> str:
+        part, number = self._group.locate(item)
+        return name_of(self._names(part.job), number)

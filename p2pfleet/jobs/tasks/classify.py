@@ -15,8 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from p2pfleet.adapters.inputs import Array
-from p2pfleet.adapters.inputs.row_index import ResultColumns, TaskResults, printable
+from p2pfleet.adapters.inputs.row_index import OutputRows, ResultColumns, TaskResults, printable
 from p2pfleet.core.errors import option, usage_error
 from p2pfleet.extras import require
 from p2pfleet.jobs.task_options import ClassifyOptions
@@ -26,7 +25,7 @@ from p2pfleet.jobs.tasks.medium import PICTURES, SOUNDS
 from p2pfleet.jobs.tasks.model_config import read_json
 from p2pfleet.jobs.tasks.pictures.pixel_range import parse_range
 from p2pfleet.jobs.tasks.sentence_modules import check_no_modules, pair_activation
-from p2pfleet.jobs.tasks.sound.detections import detections
+from p2pfleet.jobs.tasks.sound.detections import NOT_FINITE_SOUND, detections
 from p2pfleet.jobs.tasks.sound.waveforms import WaveformEncoder
 from p2pfleet.jobs.tasks.sources import BadItem, Chunk
 from p2pfleet.jobs.tasks.task import Task, register
@@ -137,7 +136,10 @@ class Classify(ClassifyOptions, Task):
         """
         labels = [printable(label) for label in about["labels"]]
         if "rate" in about:
-            return TaskResults(OUTPUT, partial(detections, about), len(labels), splits=True)
+            columns = partial(detections, about)
+            return TaskResults(
+                OUTPUT, columns, len(labels), splits=True, not_finite=NOT_FINITE_SOUND
+            )
         return TaskResults(OUTPUT, partial(_best, labels, about.get("top", 1)), len(labels))
 
 
@@ -165,16 +167,14 @@ def _with_pairs(rows: Iterator[Chunk]) -> tuple[Iterator[Chunk], bool]:
     return chain([first], rows), isinstance(item, tuple | list) and len(item) == 2
 
 
-def _best(labels: Sequence[str], top: int, scores: Array) -> ResultColumns:
-    """Rank each row's classes. Equal scores keep the model's order, and NaN has no label."""
-    order = np.argsort(-scores, axis=1, kind="stable")
+def _best(labels: Sequence[str], top: int, rows: OutputRows) -> ResultColumns:
+    """Rank each row's classes. Equal scores keep the model's order."""
+    order = np.argsort(-rows.values, axis=1, kind="stable")
     columns: ResultColumns = {}
     for place, classes in enumerate(order.T[:top], 1):
         suffix = f"_{place}" if place > 1 else ""
-        best = scores[np.arange(len(scores)), classes]
-        ranked = zip(classes.tolist(), np.isnan(best).tolist(), strict=True)
-        columns[f"label{suffix}"] = [None if nan else labels[index] for index, nan in ranked]
-        columns[f"score{suffix}"] = best
+        columns[f"label{suffix}"] = [labels[index] for index in classes.tolist()]
+        columns[f"score{suffix}"] = rows.values[np.arange(len(classes)), classes]
     return columns
 
 

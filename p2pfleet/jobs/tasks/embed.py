@@ -30,7 +30,7 @@ from p2pfleet.jobs.tasks.sentence_modules import (
     normalized,
     read_modules,
 )
-from p2pfleet.jobs.tasks.sound.detections import vectors
+from p2pfleet.jobs.tasks.sound.detections import NOT_FINITE_SOUND, vectors
 from p2pfleet.jobs.tasks.sound.waveforms import WaveformEncoder
 from p2pfleet.jobs.tasks.task import Task, register
 from p2pfleet.jobs.tasks.text.chunking import split_documents
@@ -89,11 +89,11 @@ class Embed(EmbedOptions, Task):
     @staticmethod
     def results(about: Mapping[str, Any]) -> TaskResults:
         """Give the column ``embedding``."""
+        results = partial(TaskResults, OUTPUT, table_format="parquet")
         if "rate" in about:
             columns = partial(vectors, about, OUTPUT)
-            return TaskResults(OUTPUT, columns, about["width"], splits=True, table_format="parquet")
-        results = TaskResults(OUTPUT, lambda found: {OUTPUT: found}, table_format="parquet")
-        return with_responses(results, about)
+            return results(columns, about["width"], splits=True, not_finite=NOT_FINITE_SOUND)
+        return with_responses(results(lambda rows: {OUTPUT: rows.values}), about)
 
 
 def _embed_sound(graph: Graph, job: JobBuilder, task: Embed) -> None:

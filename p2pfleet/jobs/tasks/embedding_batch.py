@@ -127,8 +127,6 @@ def _response_body(model: str, column: str, rows: list[Row], name: str, created:
     data = []
     for row in rows:
         vector, elements = row[column], np.array(row[column], "<f4")
-        if not np.isfinite(elements).all():
-            raise BadItem("the model's output is not a finite number")
         if row[ROW_DATA] == "base64":
             vector = base64.b64encode(elements.tobytes()).decode()
         data.append({"object": "embedding", "index": row[INDEX], "embedding": vector})

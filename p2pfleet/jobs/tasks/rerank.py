@@ -46,4 +46,4 @@ class Rerank(RerankOptions, Task):
     @staticmethod
     def results(about: Mapping[str, Any]) -> TaskResults:
         """Give the column ``score``."""
-        return TaskResults(OUTPUT, lambda scores: {OUTPUT: scores[:, 0]}, 1)
+        return TaskResults(OUTPUT, lambda rows: {OUTPUT: rows.values[:, 0]}, 1)

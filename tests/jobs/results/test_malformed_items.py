@@ -185,7 +185,7 @@ def test_answers_that_cannot_be_decoded_fail_alone(tmp_path, monkeypatch):
             )
         rows = saved_rows(client, tmp_path / "all.jsonl")
         folder = client.publish(Job(doubler(), [np.zeros((1, 4), F32)])).save(tmp_path / "results")
-    assert bounds[0].units == 2
+    assert bounds[0].units == verify_results(folder).settled
     for sentence in (bounds[0].sentence, verify_results(folder).basis["sentence"]):
         assert "gap of 0.004 logits" in sentence
     answers = [None, "Hello", None, None, None, "Hello"]

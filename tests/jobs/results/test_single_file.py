@@ -149,6 +149,55 @@ def test_embeddings_in_arrays_have_nan_for_failed_rows(embedded: Job) -> None:
     assert found["error"] == [error or "" for error in ERRORS]
 
 
+@TABLES
+@pytest.mark.parametrize("bad", [np.nan, -np.inf, 1e300])
+def test_a_row_that_is_not_finite_has_an_error(job: Job, form: str, bad: float) -> None:
+    job.units({"embedding": [[1, 2], [3, bad]]})
+    job.rows(("a.csv", {"id": ["a", "b"]}, [(0, 1), (0, 0)]), task={"kind": "embed"})
+    found = job.read(form, "embedding")
+    assert found["embedding"] == [None, [1, 2]]
+    assert ["finite" in str(error) for error in found["error"]] == [True, False]
+    assert (job.row_counts(), job.results().row_counts()) == ((2, 1), (2, 1, "row"))
+    np.testing.assert_array_equal(job.arrays()["embedding"], [[np.nan] * 2, [1, 2]])
+
+
+def test_nan_in_the_padding_of_a_batch_is_no_error(job: Job) -> None:
+    job.units({"embedding": F32([[1, 2], [np.nan] * 2])})
+    job.rows(("a.csv", {"id": ["a"]}, [(0, 0)]), task={"kind": "embed"})
+    assert job.results().table()["embedding"].type == pa.list_(pa.float32(), 2)
+    assert job.row_counts() == (1, 0)
+
+
+def test_each_part_has_its_own_names_and_description(job: Job) -> None:
+    indexes = {}
+    for part, labels, top in ((JOB, "ab", 1), (RETRY, "cd", 2)):
+        job.node.add(part, [{"scores": F32([[0.25, 0.75]])}, "broken"], ["x", labels])
+        job.index = indexes[part] = row_index_path(job.root, part)
+        task = {"kind": "classify", "labels": list(labels), "top": top}
+        job.rows(("a.csv", {"id": list(labels)}, [(1, 0), (0, 0)]), task=task)
+    parts = [{"job": part, "units": 2, "state": "completed"} for part in indexes]
+    view = {**job.node.scan(JOB), "units": 4, "parts": parts}
+    job.node.scan = lambda job: view
+    found = job.read("parquet")
+    assert (found["label"], found["score_2"]) == ([None, "b", None, "d"], [None] * 3 + [0.25])
+    assert found["error"][::2] == ["ab: unit 1 failed: broken", "cd: unit 3 failed: broken"]
+
+    own = {JOB: indexes[RETRY], RETRY: indexes[JOB]}
+    assert JobResults(job.node, job.root, JOB, indexes=own).table()["id"].to_pylist() == [*"cdab"]
+    with pytest.raises(P2pfleetError, match="other rows"):
+        JobResults(job.node, job.root, JOB, indexes={JOB: indexes[JOB]}).table()
+
+
+def test_subtitles_are_refused_for_other_tasks_and_for_several_recordings(embedded: Job) -> None:
+    with pytest.raises(P2pfleetError, match="only the command transcribe"):
+        embedded.results().check(embedded.root / "a.srt", "srt")
+    data = {"p2pfleet.data": [json.dumps([at, "a.wav", 0, 1, None]) for at in range(2)]}
+    task = {"kind": "transcribe", "subtitles": None, "end": 1, "first_stamp": 2}
+    embedded.rows(("", data, [(0, 0), (1, 0)]), task=task)
+    with pytest.raises(P2pfleetError, match="there are several"):
+        embedded.results().check(embedded.root / "a.srt", "srt")
+
+
 def test_half_precision_embeddings_become_float32(job: Job) -> None:
     job.units({"embedding": np.array([[0.5, 2]], np.float16)})
     job.rows(("a.csv", {"id": ["a"]}, [(0, 0)]), task={"kind": "embed"})

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Annotated, Any
 
 from p2pfleet.adapters.inputs import Array
-from p2pfleet.adapters.inputs.row_index import ResultColumns, TaskResults
+from p2pfleet.adapters.inputs.row_index import OutputRows, ResultColumns, TaskResults
 from p2pfleet.cli.main import cli, main
 from p2pfleet.cli.tasks.command import task_command
 from p2pfleet.core.errors import usage_error
@@ -43,8 +43,8 @@ class Match(MatchOptions, Task):
 
     @staticmethod
     def results(about: Mapping[str, Any]) -> TaskResults:
-        def columns(values: Array) -> ResultColumns:
-            scores = values[:, :1].ravel()
+        def columns(rows: OutputRows) -> ResultColumns:
+            scores = rows.values[:, :1].sum(axis=1)
             verdicts = ["yes" if score >= about["threshold"] else "no" for score in scores]
             return {"match": scores, "verdict": [*verdicts]}
 

@@ -19,7 +19,14 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from p2pfleet.adapters.inputs import Array
-from p2pfleet.adapters.inputs.row_index import ROW_ERROR, ResultColumns, WithData, printable
+from p2pfleet.adapters.inputs.row_index import (
+    ROW_ERROR,
+    ROW_VALUE,
+    OutputRow,
+    OutputRows,
+    ResultColumns,
+    printable,
+)
 from p2pfleet.adapters.outputs.misfits import MALFORMED
 from p2pfleet.core.errors import ExitCode, P2pfleetError, option
 from p2pfleet.extras import require
@@ -41,7 +48,7 @@ class Answer(NamedTuple):
     """A decoded answer. With an ``error`` it has no ``text``. ``value`` is its parsed form."""
 
     tokens: list[int]
-    finish_reason: str
+    finish_reason: str | None
     reasoning: str | None
     reasoning_tokens: int
     text: str | None = None
@@ -150,9 +157,11 @@ class AnswerDecoder:
                 return f"{MALFORMED}: the tokenizer has no token {token}"
         return ""
 
-    def __call__(self, outputs: Sequence[Array | WithData]) -> ResultColumns:
+    def __call__(self, rows: OutputRows) -> ResultColumns:
         """Return the columns of the answers, among them why each ended and its number of tokens."""
-        answers = list(map(self.answer, outputs))
+        answers = [
+            self.answer(row) if len(row.value) else Answer([], None, None, 0) for row in rows
+        ]
         found: ResultColumns = {}
         if self._has_text:
             found[ANSWER] = [one.text for one in answers]
@@ -168,11 +177,12 @@ class AnswerDecoder:
             FINISH_REASON: [one.finish_reason for one in answers],
             COMPLETION_TOKENS: np.array([len(one.tokens) for one in answers], np.int64),
             ROW_ERROR: [one.error for one in answers],
+            ROW_VALUE: np.fromiter(answers, object, len(answers)),
         }
 
-    def answer(self, output: Array | WithData) -> Answer:
+    def answer(self, row: OutputRow) -> Answer:
         """Decode one row's output, and check it against its schema or choices."""
-        value, data, shares = output if isinstance(output, WithData) else WithData(output)
+        value, data, shares = row
         tokens, own = value.tolist(), self._usual | json.loads(data or "{}")
         ended = not self._ends.isdisjoint(tokens[-1:])
         words = tokens[: len(tokens) - ended]

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from p2pfleet.adapters.inputs.row_index import ROW_ERROR, ResultColumns, WithData
+from p2pfleet.adapters.inputs.row_index import ROW_ERROR, OutputRows, ResultColumns
 from p2pfleet.extras import require
 from p2pfleet.jobs.tasks.sound.windows import WindowSpan, placed
 
@@ -54,7 +54,7 @@ class SegmentDecoder:
 
         return Tokenizer.from_buffer(zlib.decompress(base64.b64decode(self._about["tokenizer"])))
 
-    def columns(self, windows: Sequence[WithData]) -> ResultColumns:
+    def columns(self, windows: OutputRows) -> ResultColumns:
         """Give a row for each segment, and one for each window that has none."""
         places = [WindowSpan.of(one.data) for one in windows]
         rows: list[tuple[int, int, int | None]] = []
