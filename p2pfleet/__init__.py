@@ -1,4 +1,4 @@
-"""p2pfleet: serverless volunteer computing for ONNX models.
+"""p2pfleet: peer-to-peer volunteer computing for ONNX models.
 
 Parked cars and idle machines find each other over libp2p, run researchers' work units in sandboxed
 processes, and certify the results with quorum signatures. Start with :class:`Client`; docs/api.md

@@ -71,8 +71,8 @@ ALL = "all"
 @click.option(
     "--home",
     metavar="JOB,...",
-    help="Measure the speed-up over a laptop on a home line: minilm, resnet, smollm2, smollm3, "
-    "whisper-small, 'all', or a file with another job and network.",
+    help="Simulate the speed-up over a laptop on a home line: minilm, resnet, smollm2, smollm3, "
+    "whisper-small, 'all', or a file with another job and network. Assumes Linux volunteers.",
 )
 @click.option(
     "--volunteers",
