@@ -5,12 +5,11 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
 from p2pfleet.adapters.inputs.tables.header import parse_header
 from p2pfleet.jobs.convert import Converter, find_model
-from p2pfleet.jobs.parts.preparation import Preparation, needs_all_rows
+from p2pfleet.jobs.parts.preparation import Preparation
 from p2pfleet.jobs.submit.input_files import check_exists
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.tasks import PreparedTask, Task, prepare_task
@@ -34,6 +33,18 @@ class TaskSource:
             check_exists(self.items)
 
 
+def in_parts(request: SubmitRequest, detached: bool = False) -> bool:
+    """Whether a long input is cut. It is not if a term concerns all rows or the client leaves."""
+    given = request.deadline, request.max_wrong
+    return not (detached or request.private or any(given) or _counts_all_rows(request))
+
+
+def _counts_all_rows(request: SubmitRequest) -> bool:
+    """Whether a term can be checked only against all rows, and so not on a sample."""
+    given = request.budget, request.shards, request.ringers
+    return request.strict or any(term is not None for term in given)
+
+
 def start_task(
     task: Task,
     source: TaskSource,
@@ -42,12 +53,13 @@ def start_task(
     folder: Path,
     converter: Converter,
     progress: Callable[[int], None],
-    whole: bool = False,
+    detached: bool = False,
+    dry_run: bool = False,
 ) -> Preparation:
     """Find the model, and write the task's files into ``folder`` until a first job is ready.
 
-    That job has all rows if the input is short, with ``whole``, or if the terms need it. Blocks.
-    For ``progress`` and the errors, see :func:`prepare_task`.
+    That job is the first part of a long input (see :func:`in_parts`), or a sample for a
+    ``dry_run``. Blocks. For ``progress`` and the errors, see :func:`prepare_task`.
     """
     # The store needs a POSIX system, and this module must import on any.
     from p2pfleet.jobs.results.unfinished import first_unit_names, has_longer_job, resume_marks
@@ -62,8 +74,10 @@ def start_task(
         return not (request.resume and has_longer_job(data_dir, name, units))
 
     def build(count: Callable[[int], None], ready: Callable[[PreparedTask], None]) -> PreparedTask:
-        cuts = None if whole or needs_all_rows(request) else Cuts(may_cut, ready)
-        prepare = partial(prepare_task, unfinished=unfinished, sheet=source.sheet, cuts=cuts)
-        return prepare(task, found, source.items, folder, count, header=source.header)
+        return prepare_task(
+            task, found, source.items, folder, count, unfinished=unfinished, sheet=source.sheet,
+            header=source.header, sample=dry_run and not _counts_all_rows(request),
+            cuts=Cuts(may_cut, ready) if in_parts(request, detached) and not dry_run else None,
+        )  # fmt: skip
 
     return Preparation(build, request, source.items, folder, progress)

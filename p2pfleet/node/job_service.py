@@ -25,7 +25,6 @@ from p2pfleet.core.rules.jobs_record import jobs_key
 from p2pfleet.core.state.job.job import FAILURES_KEPT, REMOVED, Ended
 from p2pfleet.core.state.node.survey import JobNeeds
 from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.jobs.parts.preparation import needs_all_rows
 from p2pfleet.jobs.parts.publisher import JobGroups
 from p2pfleet.jobs.parts.record import PartInfo
 from p2pfleet.jobs.parts.view import joint_account
@@ -186,10 +185,9 @@ class JobService:
         )
         shrinking = await trio.to_thread.run_sync(Shrinking.of, draft, self.packs, network.line)
         manifest, options, ratchet = draft.manifest, draft.options, request.max_wrong is not None
-        in_parts = request.rows is not None and not (request.local or needs_all_rows(request))
         figures = estimate(
             manifest, draft.first, network, options, ratchet, draft.layout, shrinking,
-            prepared_s, request.prepared_s if in_parts else 0.0,
+            prepared_s, request.overlapped_s, request.scale,
         )  # fmt: skip
         return with_offers(figures, told_of([draft]), manifest, network, options.weights_bytes)
 

@@ -13,7 +13,7 @@ from msgspec import Meta
 from p2pfleet.core.model.job import MAX_UNITS
 
 _RANGE = re.compile(r"(.*)\[([0-9]{1,18}):([0-9]{1,18})\]", re.ASCII | re.DOTALL)
-_NUMBER = re.compile(r"[0-9]{6}", re.ASCII)
+_NUMBER = re.compile(r"[0-9]{6,18}", re.ASCII)
 
 
 class _Run(msgspec.Struct, array_like=True, forbid_unknown_fields=True):

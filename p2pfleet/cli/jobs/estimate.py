@@ -4,25 +4,48 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
 
 from p2pfleet.cli.jobs.session import Result, with_embedded_node, with_running_node
 from p2pfleet.cli.output import Output, duration
 from p2pfleet.core.errors import ExitCode
-from p2pfleet.jobs.submit.request import SubmitRequest
+from p2pfleet.jobs.submit.request import Series, SubmitRequest
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.control import Link
 from p2pfleet.runtime.replies.jobs import CAPACITY, ESTIMATE, Capacity, Figures, Forecast
 
+if TYPE_CHECKING:
+    from p2pfleet.jobs.parts.preparation import Preparation
 
-def show_estimate(output: Output, place: DataDir, request: SubmitRequest, **known: Any) -> int:
+
+def show_estimate(
+    output: Output,
+    place: DataDir,
+    job: SubmitRequest | Preparation,
+    prepared_s: float,
+    detach: bool,
+    **known: Any,
+) -> int:
     """Print a job's estimated cost. ``known`` are further fields of ``EstimateRequest``."""
-    found = _ask(output, place, partial(ESTIMATE.call, **request.params(), **known))
+    if not isinstance(job, SubmitRequest):
+        from p2pfleet.jobs.parts.preparation import with_task
+        from p2pfleet.jobs.task_request import in_parts
+
+        sample = job.first
+        whole = Series(round((sample.count - sample.failed) * sample.scale), scale=sample.scale)
+        job = replace(with_task(job.request, sample), series=whole)
+        prepared_s += sample.rest_s
+        known["overlapped_s"] = sample.rest_s if in_parts(job, detach) else 0.0
+    ask = partial(ESTIMATE.call, **job.params(), prepared_s=prepared_s, **known)
+    found = _ask(output, place, ask)
     for text in found["warnings"]:
         output.note(f"warning: {text}")
     for text in found["notes"]:
         output.note(f"note: {text}")
-    output.result(found, estimate_lines(found))
+    sampled = {"sampled_share": 1 / job.scale} if job.scale > 1 else {}
+    output.result({**found, **sampled}, estimate_lines(found))
     output.note("Nothing was published.")
     return ExitCode.OK
 

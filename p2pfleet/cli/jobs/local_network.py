@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import click
@@ -21,7 +22,7 @@ from msgspec.structs import replace
 
 from p2pfleet.cli.hints import without_commands
 from p2pfleet.cli.jobs.destination import Destination, unused_path
-from p2pfleet.cli.jobs.publication import Submission
+from p2pfleet.cli.jobs.publication import Outcome, Start, Submission, publish
 from p2pfleet.cli.jobs.saving import Saved, saved_lines
 from p2pfleet.cli.jobs.session import with_job_node
 from p2pfleet.cli.output import Output
@@ -29,14 +30,15 @@ from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.config.toml_file import write_file
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import sha256
-from p2pfleet.jobs.results.row_text import counted
+from p2pfleet.jobs import legacy
+from p2pfleet.jobs.results.row_text import ROW, RowCount, counted
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.jobs.submit.request import VOLUNTEER_MEMORY_MB, SubmitRequest
-from p2pfleet.jobs.submit.submission import EXPIRES_H, LEAST_LIMITS
+from p2pfleet.jobs.submit.submission import LEAST_LIMITS
 from p2pfleet.node.data_dir import DataDir, make_folder
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.ports.control import Link
-from p2pfleet.runtime.replies.jobs import JOB, JOBS, SUBMIT, SubmitReply
+from p2pfleet.runtime.replies.jobs import JOB, JOBS, JobView, SubmitReply
 from p2pfleet.system import usable_cores, usable_memory
 from p2pfleet.system.signals import KILL
 from p2pfleet.testnet.cluster import LocalNetwork
@@ -64,11 +66,6 @@ _NOT_THE_JOB = (
     "header",
     "pixel_range",
 )
-_NEWER = (
-    "choices", "fast_decode", "hint", "precision", "prompt", "prompt_file", "prompt_name", "schema",
-    "think", "min_score", "overlap", "rate",
-)  # fmt: skip
-"""Options that 0.3.0 lacks. Without them, a command finds the folder that it left."""
 
 
 def wants_volunteers(request: SubmitRequest) -> bool:
@@ -109,23 +106,42 @@ class LocalRun:
     wait: Callable[[Output], None]
     own_cores: int
 
-    async def submit(self, link: Link, output: Output, request: SubmitRequest) -> SubmitReply:
-        """Publish the job, or resume that of the interrupted command; return the node's reply."""
-        hours = (
-            24.0 * KEPT_DAYS
-            if request.expires_h == SubmitRequest().expires_h
-            else request.expires_h
-        )
-        request = replace(request, expires_h=hours, resume_completed=True)
-        answer = await SUBMIT.call(link, **request.params())
+    def terms(self, request: SubmitRequest) -> SubmitRequest:
+        """Adapt a request to this network. Its job lives as long as the folder is kept."""
+        hours = request.expires_h or 24.0 * KEPT_DAYS
+        return replace(request, own_cores=self.own_cores, expires_h=hours, resume_completed=True)
+
+    def publish(
+        self, output: Output, asked: Submission, made: Outcome, start: Start, resume: bool
+    ) -> JobView:
+        """Run the job, or resume that of the interrupted command; then give up the folder."""
+        try:
+            found = publish(output, asked, made, partial(self._start, output, start, resume))
+        except BaseException as error:
+            if asked.task is not None:
+                asked.task.close()
+            if made.job:
+                interrupted = getattr(error, "code", None) == ExitCode.INTERRUPTED
+                _rescue_results(output, self.folder, asked, made, interrupted)
+            raise
+        if made.saved is not None and made.saved.lacks_table:
+            raise P2pfleetError(
+                f"{made.saved.path} has the model's raw outputs, but not your rows.",
+                "Choose another --output.",
+            )
+        self.folder.release()
+        return found
+
+    async def _start(self, output: Output, start: Start, resume: bool, link: Link) -> SubmitReply:
+        answer = await start(link)
         if self.folder.is_kept and not answer["resumed"]:
-            if request.resume:
+            if resume:
                 output.note(
                     "starting anew: the model, the inputs or how they are read have changed since "
                     "the interruption, or that job has expired"
                 )
             for job in await JOBS.call(link):
-                if job["id"] != answer["job"] and not is_over(job):
+                if job["id"] != answer["job"] and not _is_finished(job):
                     await link.call("cancel", job=job["id"])
         self.folder.keep(answer["job"])
         return answer
@@ -176,17 +192,10 @@ def local_run(interruptions: Interruptions, request: SubmitRequest) -> Iterator[
 def _command_key() -> str:
     """Name what the user typed. The nodes start before the inputs are read and fingerprinted."""
     context = click.get_current_context()
-    hours = context.params["expires_h"] or EXPIRES_H  # the default of 0.3.0
-    params = context.params | {"expires_h": hours}
-    params["window_s"] = params.pop("window", None) or params["window_s"]  # one flag in 0.3.0
-    if "top" in params and params["min_score"] is None:
-        params["top"] = params["top"] or 1  # its default
-    given = sorted(
-        (name, value)
-        for name, value in params.items()
-        if name not in _NOT_THE_JOB
-        and (name not in _NEWER or context.get_parameter_source(name) != ParameterSource.DEFAULT)
-    )
+    source = context.get_parameter_source
+    typed = [name for name in context.params if source(name) != ParameterSource.DEFAULT]
+    options = legacy.local_options(context.params, typed)
+    given = sorted(one for one in options.items() if one[0] not in _NOT_THE_JOB)
     return sha256(ascii((os.getcwd(), context.command.name, given)).encode()).hex()[:12]
 
 
@@ -224,40 +233,49 @@ def _running(
             network.down(interruptions)
 
 
-def rescue_results(
-    output: Output, run: LocalRun, submission: Submission, to: Destination, interrupted: bool
+def _is_finished(job: JobView) -> bool:
+    return is_over(job) and job.get("prepared", True)
+
+
+def _rescue_results(
+    output: Output, kept: KeptFolder, asked: Submission, made: Outcome, interrupted: bool
 ) -> None:
-    """Save what is settled beside ``to``, which stays free for the whole results, and say where.
+    """Save what is settled beside the output, which stays free for the whole results.
 
     If no file can be written, a results folder is, in the system's temporary folder as a last
-    resort. A job that has ended is saved only if ``to`` could not be written.
+    resort. A job that has ended is saved only if the output could not be written.
     """
+    to = asked.to
+    assert to is not None
 
     async def body(link: Link) -> list[Saved]:
-        found = await JOB.call(link, job=submission.job)
-        if not found["settled"] or (interrupted and is_over(found)):
+        found = await JOB.call(link, job=made.job)
+        if not found["settled"] or (interrupted and _is_finished(found)):
             return []
         stem, parent = to.path.name if to.form is None else to.path.stem, to.path.parent
         choices = [
             Destination(unused_path(f"{stem}-results", "", folder))
             for folder in (parent, Path(tempfile.gettempdir()))
         ]
-        if not is_over(found):
+        if not _is_finished(found):
             suffix = "" if to.form is None else to.path.suffix
             choices.insert(0, Destination(unused_path(f"{stem}-partial", suffix, parent), to.form))
         for choice in choices:
             with suppress(P2pfleetError):
-                saved = await submission.save(link, output, run.place, choice)
-                if is_over(found) and not saved.lacks_table:
-                    run.folder.release()
+                saved = await made.save(link, output, asked, choice)
+                if _is_finished(found) and not saved.lacks_table:
+                    kept.release()
                 return [saved]
         return []
 
     with suppress(P2pfleetError):  # the error that brought us here is the one to report
-        for saved in with_job_node(output, run.place, body):
-            done, total, noun = saved.job["settled"], saved.job["units"], "unit"
-            if submission.noun and (rows := saved.job["rows"]):
-                done, total, noun = rows["settled"], rows["total"], submission.noun
-            output.note(f"saved the {done:,} of {counted(total, noun)} that were done")
+        for saved in with_job_node(output, asked.place, body):
+            job, count = saved.job, RowCount(asked.noun or ROW)
+            done, total = job["settled"], counted(job["units"], "unit")
+            if asked.noun and count.update(job) and (rows := job["rows"]):
+                done, total = rows["settled"], count.size
+            if not job.get("prepared", True) and not (asked.noun and "unpublished" in job):
+                total = f"the first {total}"
+            output.note(f"saved the {done:,} of {total} that were done")
             for line in saved_lines(saved, None):
                 output.note(line)

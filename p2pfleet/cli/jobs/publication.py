@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from p2pfleet.cli.hints import command
 from p2pfleet.cli.jobs.custody import CUSTODY_TIMEOUT_S, CustodyWait
@@ -35,31 +35,64 @@ from p2pfleet.ports.control import Link
 from p2pfleet.runtime.replies.jobs import JOB, JobView, SubmitReply, TermsView
 
 if TYPE_CHECKING:
-    from p2pfleet.jobs.convert.footprint import Footprint
     from p2pfleet.jobs.parts.preparation import Preparation
 
 
 _CONTINUE = "The same command continues the job; finished rows are not computed again."
 
 
-@dataclass
+@dataclass(frozen=True, kw_only=True)
 class Submission:
-    """The progress of a command that publishes a job.
+    """What a command that publishes a job was asked to do.
+
+    Attributes:
+        place: The publisher's data folder.
+        to: Where to save the results once the job has ended.
+        suggested: The ``--output`` of suggested commands, if not a folder named after the job.
+        timeout_s: How long to wait for a first volunteer; ``None`` means no limit.
+        wait: Wait for the end of the job. An embedded node always does, unless it detaches.
+        detach: Let volunteers take over from this publisher.
+        local: The data folder and the network end with the command.
+        task: A task, whose later parts are published while the command waits.
+        verbose: For a task, also print the job's id and technical notes, and count units.
+    """
+
+    place: DataDir
+    to: Destination | None = None
+    suggested: Path | None = None
+    timeout_s: float | None = None
+    wait: bool = False
+    detach: bool = False
+    local: bool = False
+    task: Preparation | None = None
+    verbose: bool = False
+
+    @property
+    def plain(self) -> bool:
+        """Whether to leave out the technical details."""
+        return self.task is not None and not self.verbose
+
+    @property
+    def noun(self) -> str | None:
+        """What progress and summary call a row, if the job has rows; ``None`` counts units."""
+        return None if self.verbose else ROW if self.task is None else self.task.first.noun
+
+    @property
+    def is_preparing(self) -> bool:
+        """Whether some rows are not published yet, so that the job needs this command."""
+        return self.task is not None and not self.task.submitted
+
+
+@dataclass
+class Outcome:
+    """What has become of a submission so far.
 
     Attributes:
         job: The job's id, once it is published.
         first: For a retry, the original job, whose results include this one's.
-        detached: Volunteers take over from this publisher.
-        local: The data folder and the network end with the command.
-        output: The ``--output`` of suggested commands, if not a folder named after the job.
-        unfinished: The results folders whose writing has begun, but not ended.
+        detached: Volunteers have taken over from this publisher.
         saved: The results, once they are written.
-        counts_tokens: The job generates text, so progress shows tokens a second.
-        noun: What progress and summary call a row, if the job has rows; ``None`` counts units.
-        plain: Print no technical notes, and the job's id only if the command detaches.
-        whole: Prepare all rows of a task before publishing any.
-        announce: Says what a large model needs, before it is downloaded or converted.
-        parts: A task whose later rows are published while the command waits.
+        unfinished: The results folders whose writing has begun, but not ended.
     """
 
     job: str = ""
@@ -68,49 +101,8 @@ class Submission:
     terms: TermsView = field(default_factory=TermsView)
     resumed: bool = False
     detached: bool = False
-    local: bool = False
-    output: Path | None = None
     saved: Saved | None = None
-    counts_tokens: bool = False
-    noun: str | None = ROW
-    plain: bool = False
-    whole: bool = False
-    announce: Callable[[Footprint], None] = lambda model: None
-    parts: Preparation | None = None
     unfinished: set[Path] = field(default_factory=set)
-
-    def published(self, output: Output, answer: SubmitReply) -> None:
-        """Record the node's reply, and print the job's id and the findings of the checks."""
-        self.job, self.terms, self.resumed = answer["job"], answer["terms"], answer["resumed"]
-        if self.detached or not self.plain:
-            output.early(self.job)
-        if self.resumed:
-            output.note("resuming the identical job that was started earlier (--anew: a new one)")
-        self._findings(output, answer)
-
-    def _findings(self, output: Output, answer: SubmitReply) -> None:
-        notes = (note for note in answer["notes"] if not self.plain or is_plain(note))
-        self.tell(output, answer["warnings"], notes)
-
-    async def waiting(
-        self, link: Link, output: Output, wait: Callable[[], Awaitable[JobView | None]]
-    ) -> JobView | None:
-        """Run ``wait``, which returns ``None`` to detach, and publish a task's later parts."""
-        if self.parts is None:
-            return await wait()
-        found = await self.parts.alongside(
-            link, self.job, wait, lambda part, answer: self._findings(output, answer)
-        )
-        if found is None and not (await JOB.call(link, job=self.job))["prepared"]:
-            raise P2pfleetError(
-                "interrupted before all rows were published.", _CONTINUE, ExitCode.INTERRUPTED
-            )
-        return found
-
-    @property
-    def is_preparing(self) -> bool:
-        """Whether some rows are not published yet, so that the job needs this command."""
-        return self.parts is not None and not self.parts.submitted
 
     def tell(self, output: Output, warnings: Iterable[str], notes: Iterable[str]) -> None:
         """Print findings, and keep the warnings for the JSON document."""
@@ -120,142 +112,147 @@ class Submission:
         for text in notes:
             output.note(f"note: {text}")
 
-    async def save(self, link: Link, output: Output, place: DataDir, to: Destination) -> Saved:
+    async def save(self, link: Link, output: Output, asked: Submission, to: Destination) -> Saved:
         """Write the results, with those of any retries."""
-        if to.form is None:
-            self.unfinished.add(check_results_folder(to.path, self.first or self.job))
-        saved = await save_results(link, output, place.folder, self.first or self.job, to)
+        job = self.first or self.job
+        try:
+            if to.form is None:
+                self.unfinished.add(check_results_folder(to.path, job))
+            saved = await save_results(link, output, asked.place.folder, job, to)
+        except P2pfleetError as error:
+            if not asked.local:
+                error.suggestion += f"   The results are kept: {results_command(asked.place, job)}"
+            raise
         self.unfinished.discard(to.path.absolute())
-        if self.local and saved.evidence is not None:  # its identity is about to be deleted
+        if asked.local and saved.evidence is not None:  # its identity is about to be deleted
             remember_publisher(saved.job["publisher"])
         return saved
 
-    def fetch_command(self, place: DataDir) -> str:
+    def fetch_command(self, asked: Submission) -> str:
         """Return the command that saves the results later."""
-        return results_command(place, self.first or self.job, self.output)
+        return results_command(asked.place, self.first or self.job, asked.suggested)
 
 
-def publish(
-    output: Output,
-    place: DataDir,
-    start: Callable[[Link], Awaitable[SubmitReply]],
-    submission: Submission,
-    *,
-    to: Destination | None,
-    timeout_s: float | None,
-    wait: bool,
-) -> JobView:
-    """Publish a job through the running node, or through one embedded in this command.
+Start = Callable[[Link], Awaitable[SubmitReply]]
 
-    Args:
-        output: Receives the job's id and progress.
-        place: The publisher's data folder.
-        start: Makes the call that publishes the job, and returns the node's reply.
-        submission: Filled in as the job proceeds.
-        to: Where to save the results once the job has ended.
-        timeout_s: How long to wait for a first volunteer; ``None`` means no limit.
-        wait: Wait for the end of the job. An embedded node always does, unless it detaches.
+
+def publish(output: Output, asked: Submission, made: Outcome, start: Start) -> JobView:
+    """Publish a job with ``start``, through the running node or one embedded in this command.
 
     Returns:
-        The job's last state.
+        The job's last state. ``made`` is filled in as the job proceeds.
 
     Raises:
         P2pfleetError: The job was refused. Once it is published, errors are ``CommandFailed``.
     """
     from p2pfleet.api.link import node_is_running
 
-    embedded = not node_is_running(place)
-    prompt = InterruptPrompt(output)
-
-    def stay() -> str:
-        return command(place, "run") if embedded else "keep this node running until the job is over"
-
-    def kept() -> str:
-        if submission.local:
-            return ""
-        if submission.is_preparing:
-            return _CONTINUE
-        if not embedded:
-            return "The node keeps the job."
-        return f"The job is saved. Resume it with: {stay()}  "
-
-    async def body(link: Link) -> JobView:
-        with output.while_busy(lambda: "checking the model and the inputs"):
-            submission.published(output, await start(link))
-        job = submission.job
-
-        async def until_stored() -> JobView:
-            custody = CustodyWait(output, None if timeout_s is None else CUSTODY_TIMEOUT_S, stay())
-            return await poll(link, custody.done, JOB, job=job, leaving=True)
-
-        found = None
-        cancel = partial(link.call, "cancel", job=job)
-        until_over = partial(
-            wait_for_job,
-            link,
-            job,
-            output,
-            timeout_s,
-            kept(),
-            counts_tokens=submission.counts_tokens,
-            noun=submission.noun,
-            local=submission.local,
-        )
-        if submission.local:  # there is nobody to detach to
-            found = await until_over()
-        elif submission.detached:
-            found = None if embedded else await prompt.wait(until_stored, cancel)
-        elif wait or embedded:
-            found = await submission.waiting(link, output, partial(prompt.wait, until_over, cancel))
-        if found is None:
-            submission.detached |= embedded
-            found = await (until_stored() if embedded else JOB.call(link, job=job))
-        if to is not None and is_over(found) and (submission.first or _has_content(found, to)):
-            await save(link, to)
-            if submission.saved is not None and not submission.first:
-                found = submission.saved.job  # reading the outputs can reveal malformed ones
-        return found
-
-    async def save(link: Link, to: Destination) -> None:
-        job = submission.first or submission.job
-        try:
-            submission.saved = await submission.save(link, output, place, to)
-        except P2pfleetError as error:
-            if not submission.local:
-                error.suggestion += f"   The results are kept: {results_command(place, job)}"
-            raise
-
-    document: dict[str, Any] = {}
+    place, prompt = asked.place, InterruptPrompt(output)
+    run = _Publication(output, asked, made, prompt, embedded=not node_is_running(place))
+    body = partial(run.body, start)
     try:
-        if embedded:
+        if run.embedded:
             return with_embedded_node(output, place, body, "", on_interrupt=prompt.on_interrupt)
         return with_running_node(place.folder, body, prompt.on_interrupt)
-    except Stopped as stop:
-        if not submission.job:
+    except (P2pfleetError, KeyboardInterrupt) as error:
+        if made.job:
+            raise run.failure(error) from None
+        if isinstance(error, Stopped):
+            early = "interrupted before the job was published."
+            raise P2pfleetError(early, "Nothing was saved.", ExitCode.INTERRUPTED) from None
+        raise
+
+
+@dataclass(frozen=True)
+class _Publication:
+    output: Output
+    asked: Submission
+    made: Outcome
+    prompt: InterruptPrompt
+    embedded: bool
+
+    async def body(self, start: Start, link: Link) -> JobView:
+        output, asked, made = self.output, self.asked, self.made
+        with output.while_busy(lambda: "checking the model and the inputs"):
+            answer = await start(link)
+        made.job, made.terms, made.resumed = answer["job"], answer["terms"], answer["resumed"]
+        if asked.detach or not asked.plain:
+            output.early(made.job)
+        if made.resumed:
+            output.note("resuming the job that was started earlier (--anew: a new one)")
+        self._findings(answer)
+        found = None
+        if not asked.detach and (asked.wait or self.embedded):
+            found = await self._wait(link)
+        if found is None and (asked.detach or self.embedded):
+            found = await self._detach(link)
+        found = found or await JOB.call(link, job=made.job)
+        if asked.to and is_over(found) and (made.first or _has_content(found, asked.to)):
+            made.saved = await made.save(link, output, asked, asked.to)
+            if not made.first:
+                found = made.saved.job  # reading the outputs can reveal malformed ones
+        return found
+
+    async def _wait(self, link: Link) -> JobView | None:
+        """Publish the later parts and wait for all. Returns ``None`` if the user detaches."""
+        asked, job, task = self.asked, self.made.job, self.asked.task
+        ended = partial(
+            wait_for_job, link, job, self.output, asked.timeout_s, self._kept(), noun=asked.noun,
+            counts_tokens=bool(task and task.first.decoding), local=asked.local,
+        )  # fmt: skip
+        wait: Callable[[], Awaitable[JobView | None]] = ended
+        if not asked.local:  # otherwise there is nobody to detach to
+            wait = partial(self.prompt.wait, ended, partial(link.call, "cancel", job=job))
+        if task is None:
+            return await wait()
+        found = await task.alongside(link, job, wait, lambda _, answer: self._findings(answer))
+        if found is None and not (await JOB.call(link, job=job)).get("prepared", True):
             raise P2pfleetError(
-                "interrupted before the job was published.", "Nothing was saved.",
-                ExitCode.INTERRUPTED,
-            ) from None  # fmt: skip
-        message, code = stop.message, stop.code
-        fetch = f"{kept()} Then get its results: {submission.fetch_command(place)}"
-        advice: str | Advice = "" if submission.local else fetch
-    except KeyboardInterrupt:
-        if not submission.job:
-            raise
-        watch = command(place, "job", "watch", submission.job[:12])
+                "interrupted before all rows were published.", _CONTINUE, ExitCode.INTERRUPTED
+            )
+        return found
+
+    async def _detach(self, link: Link) -> JobView | None:
+        """Wait until volunteers store the job's inputs."""
+        self.made.detached, job = True, self.made.job
+        timeout_s = None if self.asked.timeout_s is None else CUSTODY_TIMEOUT_S
+        stay = "keep this node running until the job is over"
+        stay = command(self.asked.place, "run") if self.embedded else stay
+        custody = CustodyWait(self.output, timeout_s, stay)
+        stored = partial(poll, link, custody.done, JOB, job=job, leaving=True)
+        cancel = partial(link.call, "cancel", job=job)
+        return await (stored() if self.embedded else self.prompt.wait(stored, cancel))
+
+    def _findings(self, answer: SubmitReply) -> None:
+        notes = (note for note in answer["notes"] if not self.asked.plain or is_plain(note))
+        self.made.tell(self.output, answer["warnings"], notes)
+
+    def _kept(self) -> str:
+        """Say what happens to the job if this command ends."""
+        if self.asked.local:
+            return ""
+        if self.asked.is_preparing:
+            return _CONTINUE
+        if not self.embedded:
+            return "The node keeps the job."
+        return f"The job is saved. Resume it with: {command(self.asked.place, 'run')}  "
+
+    def failure(self, caught: BaseException) -> CommandFailed:
+        """Add the job's id and the next step to what ended the command."""
+        asked, made = self.asked, self.made
+        fetch = f"Then get its results: {made.fetch_command(asked)}"
+        watch = command(asked.place, "job", "watch", made.job[:12])
+        advice = f"The job continues on the node: {watch}" + (f"   {fetch}" if asked.to else "")
         message, code = "interrupted.", ExitCode.INTERRUPTED
-        advice = "" if submission.local else f"The job continues on the node: {watch}"
-        if to is not None and not submission.local:
-            advice += f"   Then get its results: {submission.fetch_command(place)}"
-    except P2pfleetError as error:
-        if not submission.job:
-            raise
-        message, advice, code = error.message, error.suggestion, error.code
-        document = getattr(error, "document", {})
-    if code == ExitCode.INTERRUPTED and submission.is_preparing:
-        advice = _CONTINUE
-    told = {"job": {"id": submission.job}, "warnings": submission.warnings}
-    raise CommandFailed(message, advice, code, {**told, "terms": submission.terms, **document})
+        if isinstance(caught, P2pfleetError):
+            message, code = caught.message, caught.code
+        stopped = isinstance(caught, Stopped)
+        if (stopped or code == ExitCode.INTERRUPTED) and (asked.local or asked.is_preparing):
+            step: str | Advice = self._kept()
+        else:
+            step = f"{self._kept()} {fetch}" if stopped else getattr(caught, "suggestion", advice)
+        told = {"job": {"id": made.job}, "warnings": made.warnings, "terms": made.terms}
+        return CommandFailed(message, step, code, told | getattr(caught, "document", {}))
 
 
 def _has_content(job: JobView, to: Destination) -> bool:
@@ -263,26 +260,26 @@ def _has_content(job: JobView, to: Destination) -> bool:
     return bool(to.form is None or job["settled"] or (job["failed"] and to.is_table))
 
 
-def finish(output: Output, found: JobView, submission: Submission, place: DataDir) -> int:
+def finish(output: Output, found: JobView, asked: Submission, made: Outcome) -> int:
     """Print the job's state and the next step, and return the command's exit code."""
-    saved = submission.saved
+    saved, place = made.saved, asked.place
     document = {
         "job": found,
         "output": None if saved is None else str(saved.path),
-        "warnings": submission.warnings,
-        "terms": submission.terms,
-        "resumed": submission.resumed,
+        "warnings": made.warnings,
+        "terms": made.terms,
+        "resumed": made.resumed,
         **file_fields(saved),
     }
-    noun = submission.noun if counts_rows(found, saved) else None
+    noun = asked.noun if counts_rows(found, saved) else None
     if not is_over(found):
         output.result(document, [])
         rows = found["rows"]
         size = counted(rows["total"], noun) if noun and rows else f"{found['units']} units"
         watch = command(place, "job", "watch", found["id"][:12])
         output.note(
-            f"This machine may go offline. Get the results: {submission.fetch_command(place)}"
-            if submission.detached
+            f"This machine may go offline. Get the results: {made.fetch_command(asked)}"
+            if made.detached
             else f"published {size}; see: {watch}"
         )
         return ExitCode.OK
@@ -296,12 +293,12 @@ def finish(output: Output, found: JobView, submission: Submission, place: DataDi
     for line in lines:
         output.note(line)
     if saved is not None:
-        for line in saved_lines(saved, None if submission.local else place):
+        for line in saved_lines(saved, None if asked.local else place):
             output.note(line)
-    elif found["settled"] and not submission.local:
-        output.note(f"get the results: {submission.fetch_command(place)}")
-    if found["failed"] and not submission.local:
-        again = () if submission.output is None else ("--output", submission.output)
+    elif found["settled"] and not asked.local:
+        output.note(f"get the results: {made.fetch_command(asked)}")
+    if found["failed"] and not asked.local:
+        again = () if asked.suggested is None else ("--output", asked.suggested)
         retry = command(place, "job", "retry", found["id"][:12], *again)
         output.note(f"to try the failed {noun or 'unit'}s again: {retry}")
     output.result(document, [])

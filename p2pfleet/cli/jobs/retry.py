@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from p2pfleet.cli.jobs.destination import FORMAT_NAMES, checked_destination
-from p2pfleet.cli.jobs.publication import Submission, finish, publish
+from p2pfleet.cli.jobs.publication import Outcome, Submission, finish, publish
 from p2pfleet.cli.jobs.saving import check_for_job
 from p2pfleet.cli.jobs.session import check_used
 from p2pfleet.cli.jobs.terms import term_option
@@ -67,19 +67,18 @@ def retry(
         ).max_wrong
     target = None if to is None else checked_destination(to, job="", transcript=True)
     check_used(place)
-    submission = Submission(output=to)
+    made = Outcome()
+    asked = Submission(
+        place=place, to=target, suggested=to, wait=wait or wait_for_peers or target is not None,
+        timeout_s=None if wait_for_peers else VOLUNTEER_TIMEOUT_S,
+    )  # fmt: skip
 
     async def start(link: Link) -> SubmitReply:
         from p2pfleet.jobs.parts.group import first_job
 
-        submission.first = first_job(place.folder, (await JOB.call(link, job=job_id))["id"])
+        made.first = first_job(place.folder, (await JOB.call(link, job=job_id))["id"])
         if target is not None:
-            await check_for_job(link, place.folder, submission.first, target)
+            await check_for_job(link, place.folder, made.first, target)
         return await RETRY.call(link, job=job_id, changes=changes)
 
-    found = publish(
-        output, place, start, submission, to=target,
-        timeout_s=None if wait_for_peers else VOLUNTEER_TIMEOUT_S,
-        wait=wait or wait_for_peers or target is not None,
-    )  # fmt: skip
-    return finish(output, found, submission, place)
+    return finish(output, publish(output, asked, made, start), asked, made)

@@ -1,18 +1,17 @@
-"""``submit``, and its path from options to results, which ``embed`` and ``classify`` share."""
+"""``submit``, and its path from options to results, which the tasks share."""
 
 from __future__ import annotations
 
 import os
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
-from msgspec.structs import replace
 
 from p2pfleet.adapters.control.socket_path import SOCKET_NAME
 from p2pfleet.cli.jobs.convert import converter, yes_option
@@ -23,7 +22,7 @@ from p2pfleet.cli.jobs.destination import (
     unused_path,
 )
 from p2pfleet.cli.jobs.estimate import ask_capacity, show_estimate
-from p2pfleet.cli.jobs.publication import Submission, finish, publish
+from p2pfleet.cli.jobs.publication import Outcome, Submission, finish, publish
 from p2pfleet.cli.jobs.terms import (
     EXIT_CODES,
     PublishingCommand,
@@ -36,7 +35,7 @@ from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output
 from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.config.node_file import NODE_FILE
-from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
+from p2pfleet.core.errors import usage_error
 from p2pfleet.jobs.results.folder import check_results_folder, clear_results_folder
 from p2pfleet.jobs.submit.input_files import input_files
 from p2pfleet.jobs.submit.keywords import check_complete, request_from, with_files
@@ -44,9 +43,12 @@ from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from p2pfleet.jobs.submit.request import TERMS, SubmitRequest
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.signals import Interruptions
-from p2pfleet.ports.control import Link
-from p2pfleet.runtime.replies.jobs import SUBMIT, SubmitReply
+from p2pfleet.runtime.replies.jobs import SUBMIT
 from p2pfleet.system.sleep import staying_awake
+
+if TYPE_CHECKING:
+    from p2pfleet.jobs.convert import Converter
+    from p2pfleet.jobs.parts.preparation import Preparation
 
 LOCAL_TIMEOUT_S = 120.0
 """Local volunteers are known to be there, but a busy machine may delay their first claim."""
@@ -57,15 +59,15 @@ class JobSource:
     """What differs between the commands that publish a job.
 
     Attributes:
-        prepare: Adds the files to a request. It gets a stack that holds them until the command
-            ends, the data folder, the request, and the submission that collects warnings.
+        prepare: Adds the files to a request, or starts a task. It gets a stack that holds them
+            until the command ends, the data folder, the request, and the model converter.
         reads: Inputs that ``--output`` must not overwrite.
         default_output: Where results go if they must be saved and ``--output`` is missing.
         always_saves: Wait and save the results even without ``--output`` or ``--local``.
         destination: Interprets and checks ``--output``, given ``reads``.
     """
 
-    prepare: Callable[[ExitStack, Path, SubmitRequest, Submission], SubmitRequest]
+    prepare: Callable[[ExitStack, Path, SubmitRequest, Converter], SubmitRequest | Preparation]
     reads: Sequence[Path]
     default_output: Path
     always_saves: bool = False
@@ -132,12 +134,12 @@ def submit(
     same command resumes the job. The results go to --output or to the folder MODEL-results.
     """
 
-    yes = options.pop("yes")
-
-    def prepare(_: ExitStack, __: Path, request: SubmitRequest, told: Submission) -> SubmitRequest:
+    def prepare(
+        _: ExitStack, __: Path, request: SubmitRequest, convert: Converter
+    ) -> SubmitRequest:
         from p2pfleet.jobs.convert import find_model
 
-        found = find_model(model, None, converter(output, yes, told.announce))
+        found = find_model(model, None, convert)
         return with_files(request, found.onnx, inputs, found.name)
 
     default = unused_path(f"{Path(model).name.removesuffix('.onnx')}-results")
@@ -156,6 +158,8 @@ def launch(
     wait: bool,
     detach: bool,
     wait_for_peers: bool,
+    yes: bool,
+    verbose: bool = False,
     upload_mbit: float | None = None,
     **options: Any,
 ) -> int:
@@ -180,9 +184,7 @@ def launch(
     if not local:
         _check_network(place)
     suggested = source.default_output if source.always_saves else None
-    submission = Submission(detached=detach, local=local, output=to or suggested)
-    submission.whole = detach or dry_run or local
-    interruptions = Interruptions()
+    made, interruptions = Outcome(), Interruptions()
     with interruptions.raised(), staying_awake(output.note), ExitStack() as held:
         if target is not None and not dry_run:
             if target.form is None:
@@ -191,52 +193,39 @@ def launch(
                 output.note(f"the results will be written to {source.default_output}")
         run = None
         if local:
-            from p2pfleet.cli.jobs.local_network import local_run, rescue_results
+            from p2pfleet.cli.jobs.local_network import local_run
 
-            held.callback(_remove_unfinished, submission, target)  # once the nodes have ended
+            held.callback(_remove_unfinished, made, target)  # once the nodes have ended
             run = held.enter_context(local_run(interruptions, request))
-            place, request = run.place, replace(request, own_cores=run.own_cores)
+            place, request = run.place, run.terms(request)
         from p2pfleet.jobs.convert.preflight import Preflight
 
         ask = None if local else partial(ask_capacity, output, place, upload_mbit)
-        tell = partial(submission.tell, output)
-        submission.announce = Preflight(request, ask, tell, wait_for_peers)
+        announce = Preflight(request, ask, partial(made.tell, output), wait_for_peers)
         began = time.monotonic()
-        request = source.prepare(held, place.folder, request, submission)
+        job = source.prepare(held, place.folder, request, converter(output, yes, announce))
         prepared_s = time.monotonic() - began
+        if isinstance(job, SubmitRequest):
+            task, start = None, partial(SUBMIT.call, **job.params())
+        else:
+            task, start = job, partial(job.submit)
+            made.tell(output, job.first.assumptions + job.first.warnings, job.first.notes)
         if run is not None:
             run.wait(output)
         if dry_run:
-            known = {"upload_mbit": upload_mbit, "prepared_s": prepared_s, "local": local}
-            return show_estimate(output, place, request, **known)
+            known: dict[str, Any] = {"upload_mbit": upload_mbit, "local": local}
+            return show_estimate(output, place, job, prepared_s, detach, **known)
         timeout_s = LOCAL_TIMEOUT_S if local else VOLUNTEER_TIMEOUT_S
-
-        def start(link: Link) -> Awaitable[SubmitReply]:
-            if submission.parts is not None:
-                return submission.parts.submit(link)
-            if run is None:
-                return SUBMIT.call(link, **request.params())
-            return run.submit(link, output, request)
-
-        try:
-            found = publish(
-                output, place, start, submission,
-                to=target, timeout_s=None if wait_for_peers else timeout_s,
-                wait=wait or wait_for_peers or target is not None,
-            )  # fmt: skip
-        except BaseException as error:
-            if run is not None and submission.job and target is not None:
-                interrupted = getattr(error, "code", None) == ExitCode.INTERRUPTED
-                rescue_results(output, run, submission, target, interrupted)
-            raise
-        if run is not None:
-            if submission.saved is not None and submission.saved.lacks_table:
-                raise P2pfleetError(
-                    f"{submission.saved.path} has the model's raw outputs, but not your rows.",
-                    "Choose another --output.",
-                )
-            run.folder.release()
-    return finish(output, found, submission, place)
+        asked = Submission(
+            place=place, to=target, suggested=to or suggested, detach=detach, local=local,
+            timeout_s=None if wait_for_peers else timeout_s, task=task, verbose=verbose,
+            wait=wait or wait_for_peers or target is not None,
+        )  # fmt: skip
+        if run is None:
+            found = publish(output, asked, made, start)
+        else:
+            found = run.publish(output, asked, made, start, request.resume)
+    return finish(output, found, asked, made)
 
 
 def _reserve_folder(held: ExitStack, folder: Path) -> None:
@@ -251,10 +240,10 @@ def _reserve_folder(held: ExitStack, folder: Path) -> None:
     check_results_folder(folder)
 
 
-def _remove_unfinished(submission: Submission, target: Destination | None) -> None:
+def _remove_unfinished(made: Outcome, target: Destination | None) -> None:
     """Delete half-written results folders. The same command would refuse such a ``target``."""
-    for folder in submission.unfinished:
-        clear_results_folder(folder, submission.job)
+    for folder in made.unfinished:
+        clear_results_folder(folder, made.job)
         if target is None or folder != target.path:
             with suppress(OSError):
                 folder.rmdir()

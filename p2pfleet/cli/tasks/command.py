@@ -9,12 +9,12 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import Field, fields
 from pathlib import Path
-from typing import Any, get_args
+from typing import TYPE_CHECKING, Any, get_args
 
 import click
 import msgspec
 
-from p2pfleet.cli.jobs.convert import converter, yes_option
+from p2pfleet.cli.jobs.convert import yes_option
 from p2pfleet.cli.jobs.destination import (
     FORMAT_NAMES,
     Destination,
@@ -23,7 +23,6 @@ from p2pfleet.cli.jobs.destination import (
     checked_destination,
     unused_path,
 )
-from p2pfleet.cli.jobs.publication import Submission
 from p2pfleet.cli.jobs.submit import JobSource, launch
 from p2pfleet.cli.jobs.terms import EXIT_CODES, PublishingCommand, job_options, table_options
 from p2pfleet.cli.options import located
@@ -35,6 +34,10 @@ from p2pfleet.jobs.submit.request import SubmitRequest, refused_by_strict
 from p2pfleet.jobs.task_options import TaskOptions, check_count
 from p2pfleet.node.data_dir import DataDir, make_folder
 from p2pfleet.node.scratch import scratch_folder
+
+if TYPE_CHECKING:
+    from p2pfleet.jobs.convert import Converter
+    from p2pfleet.jobs.parts.preparation import Preparation
 
 _EPILOG = (
     "Rows that cannot be read are counted in a warning and marked in the column 'error'; the exit "
@@ -116,9 +119,7 @@ def _run(
     options: dict[str, Any],
 ) -> int:
     """Publish a task with its ``own`` options and the ``options`` of the job."""
-    sheet, yes = options.pop("sheet"), options.pop("yes")
-    verbose, precision = options.pop("verbose"), options.pop("precision", None)
-    header = options.pop("header")
+    sheet, header, precision = (options.pop(one, None) for one in ("sheet", "header", "precision"))
     inputs = tuple(path.expanduser() for path in inputs)
     items = inputs[0] if len(inputs) == 1 else list(inputs)
     for path in inputs:
@@ -132,10 +133,9 @@ def _run(
         return target
 
     def prepare(
-        held: ExitStack, data_dir: Path, request: SubmitRequest, submission: Submission
-    ) -> SubmitRequest:
+        held: ExitStack, data_dir: Path, request: SubmitRequest, converter: Converter
+    ) -> Preparation:
         # Imported only now, so that the nodes of --local start meanwhile.
-        from p2pfleet.jobs.parts.preparation import with_task
         from p2pfleet.jobs.task_request import TaskSource, start_task
         from p2pfleet.jobs.tasks import task_class
 
@@ -149,26 +149,22 @@ def _run(
             read = rows
 
         output.note(f"loading the model {model}")
-        source = TaskSource(model, items, sheet, yes, precision, header)
+        source = TaskSource(model, items, sheet, options["yes"], precision, header)
         with output.while_busy(lambda: f"preparing: {read:,} rows read" if read else ""):
             parts = start_task(
                 task, source, request, data_dir, folder,
-                converter(output, yes, submission.announce), count, submission.whole,
+                converter, count, options["detach"], options["dry_run"],
             )  # fmt: skip
         held.callback(parts.close)
         prepared = parts.first
         if own.get("window") and prepared.noun != "window":  # the flag's meaning in submit
             request = parts.request = msgspec.structs.replace(request, window_s=own["window"])
-        submission.parts = None if prepared.last else parts
         if request.strict and prepared.warnings:
             raise refused_by_strict(prepared.warnings)
-        if verbose:
+        if options["verbose"]:
             first = "" if prepared.last else "the first "
             output.note(f"prepared {first}{prepared.count:,} rows as {prepared.units:,} units")
-        submission.noun, submission.plain = None if verbose else prepared.noun, not verbose
-        submission.tell(output, prepared.assumptions + prepared.warnings, prepared.notes)
-        submission.counts_tokens = prepared.decoding is not None
-        return with_task(request, prepared)
+        return parts
 
     stem = inputs[0].absolute().stem if len(inputs) == 1 else ""
     unused = unused_path(f"{stem}-{default.stem}", default.suffix)

@@ -40,12 +40,6 @@ class _Stopped(BaseException):
     """Unwinds the thread once nobody wants further parts."""
 
 
-def needs_all_rows(request: SubmitRequest) -> bool:
-    """Whether a term is about the whole job, so that all rows must be prepared first."""
-    given = request.budget, request.deadline, request.max_wrong, request.shards, request.ringers
-    return request.strict or request.private or any(term is not None for term in given)
-
-
 def with_task(request: SubmitRequest, files: PreparedTask) -> SubmitRequest:
     """Add the files of a task, or of one of its parts, to ``request``."""
     fields = {"rows": str(files.rows.absolute()), "decoding": files.decoding}
@@ -68,7 +62,7 @@ class Preparation:
 
     Attributes:
         first: The first part. If it is also the last, the task is an ordinary job.
-        submitted: The last of several parts was published.
+        submitted: The last part was published.
     """
 
     def __init__(
@@ -138,15 +132,16 @@ class Preparation:
     async def submit(self, link: Link) -> SubmitReply:
         """Publish the first part, whose job names the task."""
         if self.first.last:
-            return await SUBMIT.call(link, **with_task(self.request, self.first).params())
+            reply = await SUBMIT.call(link, **with_task(self.request, self.first).params())
+            self.submitted = True
+            return reply
         reply = await self._submit(link, self.first, 0, "")
         self._told.update(reply["notes"], reply["warnings"])
         return reply
 
     async def _submit(self, link: Link, part: PreparedTask, number: int, task: str) -> SubmitReply:
-        place = PartInfo(
-            number, part.last, part.count, self._source, str(self._preparer.absolute()), task
-        )
+        lock = str(self._preparer.absolute())
+        place = PartInfo(number, part.last, part.count, self._source, lock, task, part.expected)
         request = with_task(self.request, part).params()
         reply = await SUBMIT_PART.call(link, request=request, place=msgspec.to_builtins(place))
         self.submitted = part.last

@@ -9,8 +9,9 @@ import trio
 
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.results.answers import AnswerStream
-from p2pfleet.jobs.results.outcomes import CHANGES, Changes
+from p2pfleet.jobs.results.outcomes import CHANGES
 from p2pfleet.ports.control import Link
+from p2pfleet.runtime.replies.jobs import JOB
 
 
 class TokenRate:
@@ -18,21 +19,31 @@ class TokenRate:
 
     def __init__(self, link: Link, job: str) -> None:
         self._link, self._job = link, job
-        self._stream = AnswerStream(final=False)
-        self._tokens: dict[int, int] = {}
+        self._open: dict[str, tuple[AnswerStream, dict[int, int]]] = {}  # tokens by item
+        self._tokens: dict[str, int] = {}
 
     async def text(self) -> str:
         """Return the mean rate since publication; empty before the first answer."""
         with suppress(P2pfleetError):  # whoever waits for the job reports it
-            reply = await CHANGES.call(self._link, job=self._job, **self._stream.request())
-            found = self._stream.receive(reply)
-            await trio.to_thread.run_sync(self._count, found)
-            if self._tokens and found.job["seconds"]:
-                return f"{sum(self._tokens.values()) / found.job['seconds']:,.1f} tokens/s"
+            view = await JOB.call(self._link, job=self._job)
+            for part in [one["job"] for one in view.get("parts", ())] or [self._job]:
+                if part in self._open or part not in self._tokens:
+                    await self._count(part)
+            if any(self._tokens.values()) and view["seconds"]:
+                return f"{sum(self._tokens.values()) / view['seconds']:,.1f} tokens/s"
         return ""
 
-    def _count(self, found: Changes) -> None:
-        for answer in self._stream.due(found.answers, False):
-            for unit, outputs in self._stream.read(answer, found.batching):
-                if isinstance(outputs, Mapping) and "tokens" in outputs:
-                    self._tokens[unit] = outputs["tokens"].size
+    async def _count(self, part: str) -> None:
+        stream, tokens = self._open.setdefault(part, (AnswerStream(final=False), {}))
+        found = stream.receive(await CHANGES.call(self._link, job=part, **stream.request()))
+
+        def read() -> int:
+            for answer in stream.due(found.answers, False):
+                for item, outputs in stream.read(answer, found.batching):
+                    if isinstance(outputs, Mapping) and "tokens" in outputs:
+                        tokens[item] = outputs["tokens"].size
+            return sum(tokens.values())
+
+        self._tokens[part] = await trio.to_thread.run_sync(read)
+        if found.job["state"] != "active" and not found.more:
+            del self._open[part]

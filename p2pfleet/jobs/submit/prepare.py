@@ -494,6 +494,7 @@ async def _try_and_pack(
     await trial.begin(samples)
 
     def choose(times: int = 1) -> tuple[int, str]:
+        times = round(times * request.scale)
         sizes = times * items.total_bytes, items.largest_bytes, bench.usage.output_bytes
         load = Load(times * len(items.names), *sizes, trial.slowest_us, fixed)
         if isinstance(trial, generation.GenerationTrial):

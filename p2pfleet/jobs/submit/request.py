@@ -73,11 +73,13 @@ class Series(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         items: The items of the call, or as many as have been read.
         follows: The id of the job before this one, in hexadecimal.
         passed: The items of the call before and after that job.
+        scale: If the job is only a sample for an estimate, how many times larger the whole is.
     """
 
     items: int
     follows: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$")] | None = None
     passed: tuple[int, int] = (0, 0)
+    scale: Annotated[float, msgspec.Meta(ge=1, le=1e15)] = 1.0
 
 
 class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -280,6 +282,11 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     def exact(self) -> bool:
         """Whether outputs are compared byte for byte."""
         return self.tolerance is False and not self.tolerances
+
+    @property
+    def scale(self) -> float:
+        """How many times larger than these inputs the job is that an estimate is for."""
+        return 1.0 if self.series is None else self.series.scale
 
     @property
     def least_votes(self) -> int:

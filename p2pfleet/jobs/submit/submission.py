@@ -183,13 +183,13 @@ def audit_notes(request: SubmitRequest, layout: RowLayout, items: int) -> tuple[
     results, noun = sum(layout.counts) or items, "rows" if layout.counts else "units"
     if not (ppm := audit_ppm(request, results)):
         return ()
-    block = audit.block_units(ppm)
+    block, shown = audit.block_units(ppm), round(results * request.scale)
     if request.audit is None and results > items and not layout.step:
         executed = sum(count * min(1, count / block) for count in layout.counts) / results
         if executed >= 1 / 2 and items > 1:
             return (
                 f"rows cannot be checked one by one with this model and these options, so this "
-                f"machine checks whole groups: about {executed:.0%} of the {results:,} rows; a "
+                f"machine checks whole groups: about {executed:.0%} of the {shown:,} rows; a "
                 f"lower {option('audit')} saves work, and widens the error bound",
             )
     if request.max_wrong is None or block > 2:
@@ -197,7 +197,7 @@ def audit_notes(request: SubmitRequest, layout: RowLayout, items: int) -> tuple[
     part = "all" if block == 1 else "half"
     return (
         f"for a bound of {100 * request.max_wrong:g} %, this machine executes {part} of the "
-        f"{results:,} {noun} itself, so volunteers save it {'no' if block == 1 else 'little'} "
+        f"{shown:,} {noun} itself, so volunteers save it {'no' if block == 1 else 'little'} "
         f"work; a larger {option('max_wrong')} needs fewer audits",
     )
 

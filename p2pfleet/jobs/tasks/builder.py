@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import os
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Sized
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -13,14 +13,17 @@ from p2pfleet.adapters.inputs import Array, bundle_from_arrays
 from p2pfleet.adapters.inputs.bundle_file import SUFFIX, BundleWriter
 from p2pfleet.adapters.inputs.row_index import RowIndexWriter
 from p2pfleet.adapters.models import ModelSource, read_parts, write_weights
-from p2pfleet.core.errors import usage_error
+from p2pfleet.core.errors import option, usage_error
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import MAX_UNITS
 from p2pfleet.core.rules.terms import part_is_full
 from p2pfleet.durable_file import os_errors_explained
+from p2pfleet.jobs import legacy
+from p2pfleet.jobs.parts.record import ExpectedRows
 from p2pfleet.jobs.submit.request import MAX_NAME_CHARS
 from p2pfleet.jobs.tasks.medium import TEXTS, Medium
-from p2pfleet.jobs.tasks.sources import BadItem, Choose, Chunk, read_source
+from p2pfleet.jobs.tasks.sources import BadItem, Choose, Chunk
+from p2pfleet.jobs.tasks.task_input import Size, TaskInput
 
 if TYPE_CHECKING:
     from p2pfleet.jobs.tasks.graph import Graph
@@ -55,6 +58,9 @@ class PreparedTask:
         noun: What messages call a row: a picture, a prompt, a window, or a row.
         last: No part follows. The counts and warnings include those of earlier parts.
         masks: The file with the masks of a generation job.
+        expected: The ``count`` that the last part will have, if the size of the input is known.
+        scale: For a sample, how many times larger the input is.
+        rest_s: For a sample, how long preparing the other rows would take.
     """
 
     model: Path
@@ -71,6 +77,9 @@ class PreparedTask:
     noun: str = "row"
     last: bool = True
     masks: Path | None = None
+    expected: ExpectedRows | None = None
+    scale: float = 1.0
+    rest_s: float = 0.0
 
 
 class Cuts(NamedTuple):
@@ -149,13 +158,11 @@ class JobBuilder:
     def __init__(
         self,
         model: ModelSource,
-        source: object,
+        rows: TaskInput,
         folder: Path,
         progress: Callable[[int], None],
         unfinished: Collection[str] = (),
-        sheet: str | None = None,
         cuts: Cuts | None = None,
-        header: int | str | None = None,
     ) -> None:
         self.model = model
         self.about: dict[str, Any] = {}
@@ -164,11 +171,11 @@ class JobBuilder:
         self.assumptions: list[str] = []
         self.decoding: Decoding | None = None
         self.masks = b""
-        self.count = self._read = self._failed = self._units = 0
-        self._source, self._folder, self.progress = source, folder, progress
-        self._onnx, self._sheet, self._header = model.onnx, sheet, header
+        self.count = self._failed = self._units = 0
+        self._input, self._folder, self.progress = rows, folder, progress
+        self._onnx = model.onnx
         self.unfinished, self._word = unfinished, "item"
-        self._first_fault, self._medium = "", TEXTS
+        self._first_fault = ""
         self._cuts, self._part = cuts, 0
         self._open, self._files = ExitStack(), ExitStack()
 
@@ -179,19 +186,33 @@ class JobBuilder:
         with self._files, self._open:
             self._begin_part()
             prepare(self)
+        rows, medium = self._input, self._input.medium
         if not self.count:
-            raise usage_error("the input has no rows.", f"Give one or more {self._medium.plural}.")
+            raise usage_error("the input has no rows.", f"Give one or more {medium.plural}.")
         if not self._units:
+            tried = "sample" if rows.sample else "input"
             raise usage_error(
-                f"no row of the input can be used; {self._first_fault}.",
-                f"This model takes {self._medium.plural}: check the input.",
+                f"no row of the {tried} can be used; {self._first_fault}.",
+                f"This model takes {medium.plural}: check the input.",
             )
         if self._failed:
             lost = f"{self.count:,} rows cannot be used and get no result"
-            if self._medium.windowed:
-                lost = f"{self._read:,} {self._medium.plural} cannot be used, or not to their end"
+            if medium.windowed:
+                lost = f"{rows.done.items:,} {medium.plural} cannot be used, or not to their end"
             self.warnings.append(f"{self._failed:,} of {lost}; the first is {self._first_fault}.")
-        return self._prepared()
+        prepared = self._prepared(self.count == rows.done.items)
+        if not rows.sample or rows.size is None:
+            return prepared
+        scale = rows.size.weight / rows.done.weight
+        note = (
+            f"the estimate is scaled from a sample: {rows.done.items:,} of the {rows.size.items:,} "
+            f"{medium.plural}, from all over the input; {option('strict', True)} checks them all"
+        )
+        return replace(
+            prepared, notes=(*prepared.notes, note), scale=scale,
+            rest_s=max(0.0, rows.task_s) * (scale - 1),
+            warnings=tuple(f"in the sample, {text}" for text in prepared.warnings),
+        )  # fmt: skip
 
     def _begin_part(self) -> None:
         number = f"-{self._part}" if self._part else ""
@@ -201,31 +222,47 @@ class JobBuilder:
         self._index = self._files.enter_context(RowIndexWriter(rows, self.about))
         self._part_units = self._part_bytes = self._part_length = 0
 
-    def _prepared(self) -> PreparedTask:
-        noun = self._medium.noun
-        if self.decoding is not None and self.count == self._read:  # one answer for each
+    def _prepared(self, one_row_each: bool) -> PreparedTask:
+        noun = self._input.medium.noun
+        if self.decoding is not None and one_row_each:
             noun = "prompt"
-        masks = self._folder / "masks.txt" if self.masks else None
+        masks = self._inputs.with_suffix(".masks") if self.masks else None
         if masks is not None:
             with os_errors_explained(masks):
                 masks.write_bytes(self.masks)
         return PreparedTask(
-            self._onnx, self._inputs, self._index.path, self._title, self.count, tuple(self.notes),
-            tuple(self.warnings), self._failed, self._units, self.decoding, tuple(self.assumptions),
-            noun, masks=masks,
+            self._onnx, self._inputs, self._index.path, self._title, self.count,
+            tuple(dict.fromkeys(self.notes)), tuple(self.warnings), self._failed, self._units,
+            self.decoding, tuple(dict.fromkeys(self.assumptions)), noun, masks=masks,
         )  # fmt: skip
 
-    def _cut(self, encoder: Encoder) -> None:
-        """Hand over the current part if it is full. Only the rows decide, so a job can resume."""
-        size = self._part_length / encoder.first_part
+    def cut(self, first_part: int, read: Size, rows: int, describe: Callable[[], None]) -> None:
+        """Hand over the current part if it is full. Call it only if a further unit follows.
+
+        Only the rows decide, so that the same command makes the same parts and can resume them.
+
+        Args:
+            first_part: The summed ``length`` of the units of a first part.
+            read: Some of the input, which has given ``rows``. The others are extrapolated from it.
+            describe: Brings the builder's attributes up to date for the part.
+        """
+        size = self._part_length / first_part
         if not self._cuts or not part_is_full(self._part, size, self._part_bytes, self._part_units):
             return
         if not self._part and not self._cuts.allowed(self._title, self._units):
             self._cuts = None
             return
         self._files.close()
-        notes = (*encoder.notes, *self.notes)
-        self._cuts.ready(replace(self._prepared(), notes=notes, last=False))
+        describe()
+        expected, exact = None, rows == read.items == read.weight
+        # The first result does not wait for a table to be counted.
+        if (
+            rows
+            and (self._part or not self._input.is_slow_to_count)
+            and (whole := self._input.size)
+        ):
+            expected = ExpectedRows(rows * whole.weight // read.weight, exact)
+        self._cuts.ready(replace(self._prepared(exact), last=False, expected=expected))
         self._part += 1
         self._begin_part()
 
@@ -246,33 +283,33 @@ class JobBuilder:
         names: Sequence[str] = (),
     ) -> Iterator[Chunk]:
         """Yield the user's rows, reporting progress. The arguments are those of ``read_source``."""
-        self._medium = medium
-        chunks = read_source(
-            self._source, columns, self.notes, medium=medium, choose=choose, sheet=self._sheet,
-            header=self._header, names=names, warnings=self.warnings,
-        )  # fmt: skip
+        self._input.medium = medium
+        chunks = self._input.read(
+            columns, self.notes, choose=choose, names=names, warnings=self.warnings
+        )
         for chunk in self._open.enter_context(closing(chunks)):
-            self._read += len(chunk.items)
             yield chunk
             if not medium.windowed:
-                self.progress(self._read)
+                self.progress(self._input.done.items + len(chunk.items))
 
-    def reread(self, columns: Mapping[str, str | None], medium: Medium) -> Iterator[list[object]]:
-        """Yield the items of all rows while :meth:`read` is under way; none of an iterator."""
-        if isinstance(self._source, str | os.PathLike | Sized) and not isinstance(
-            self._source, Iterator
-        ):
-            done = 0
-            for chunk in read_source(
-                self._source, columns, [], medium=medium, sheet=self._sheet, header=self._header
-            ):
-                yield chunk.items
-                done += len(chunk.items)
-                self.progress(done)
+    def reread(self) -> Iterator[list[object]]:
+        """Yield the items of all rows during :meth:`read`; none of an iterator or for a sample."""
+        done = 0
+        for chunk in () if self._input.sample else self._input.reread():
+            yield chunk.items
+            done += len(chunk.items)
+            self.progress(done)
 
-    def add_unit(self, bundle: bytes, name: str = "") -> int:
-        """Append a unit and return its number, which is also its name by default."""
-        self._bundles.add(bundle, name)
+    def add_unit(self, bundle: bytes, name: str = "", length: int = 1) -> int:
+        """Append a unit and return its number in the part. By default its number names it."""
+        if self._part_units == MAX_UNITS:
+            raise usage_error(
+                f"the input needs more than {MAX_UNITS:,} units, the limit for a job in one part.",
+                "Leave out the options that keep a job in one part (docs/tasks.md, 'Long inputs'), "
+                "or split the input.",
+            )
+        self._bundles.add(bundle, name or f"{self._units:06d}")
+        self._part_length += length
         self._units += 1
         self._part_units += 1
         self._part_bytes += len(bundle)
@@ -283,7 +320,9 @@ class JobBuilder:
         errors = {at: str(one) for at, one in enumerate(places) if isinstance(one, BadItem)}
         if errors and not self._failed:
             at = min(errors)
-            self._first_fault = f"{chunk.name(at, self.count + at)}: {errors[at]}"
+            unnumbered = self._input.sample and not chunk.of_files
+            name = "this" if unnumbered else chunk.name(at, self.count + at)
+            self._first_fault = f"{name}: {errors[at]}"
         units = [None if isinstance(one, BadItem) else one[0] for one in places]
         offsets = [0 if isinstance(one, BadItem) else one[1] for one in places]
         self._index.add(chunk.columns, units, offsets, errors, source=chunk.source)
@@ -295,8 +334,14 @@ class JobBuilder:
         window: list[Chunk] = []
         rows: list[Array | BadItem] = []
         items: list[object] = []
-        size = 0
+        size, read, made = 0, Size(), 0
+
+        def describe() -> None:
+            self.notes[:0] = encoder.notes
+
         for chunk in chunks:
+            if read != self._input.done:
+                read, made = self._input.done, self.count + len(rows) + len(items)
             items += chunk.items
             window.append(replace(chunk, items=[]))
             size += chunk.columns.nbytes
@@ -305,11 +350,13 @@ class JobBuilder:
                 rows, items = rows + _encoded(encoder, items), []
             if full:
                 if not all(isinstance(row, BadItem) for row in rows):  # a part needs a unit
-                    self._cut(encoder)
+                    self.cut(encoder.first_part, read, made, describe)
                 self._write_window(graph, encoder, window, rows)
                 window, rows, size = [], [], 0
+        began = time.monotonic()
         self._write_window(graph, encoder, window, rows + _encoded(encoder, items))
-        self.notes[:0] = encoder.notes
+        self._input.task_s += time.monotonic() - began
+        describe()
         self.warnings += encoder.warnings()
 
     def _write_window(
@@ -318,14 +365,15 @@ class JobBuilder:
         usable = {at: row for at, row in enumerate(rows) if not isinstance(row, BadItem)}
         places: list[RowLocation] = [row if isinstance(row, BadItem) else (0, 0) for row in rows]
         if usable and not self._units:
+            began = time.monotonic()
             self._write_model(graph, encoder, usable)
-        large = self._word == "batch" or self._part_units >= SMALL_UNITS_MAX
-        self._part_length += sum(map(len, usable.values()))
+            self._input.task_s -= time.monotonic() - began  # it does not grow with the input
+        large = self._word == legacy.LARGE_UNITS or self._part_units >= SMALL_UNITS_MAX
         for group in _groups(usable, graph, encoder, large):
             filler = group[-1:] * (-len(group) % (graph.batch or 1))
             arrays = encoder.batch([usable[at] for at in group + filler])
-            name = self._name(self._word, group)
-            unit = self.add_unit(bundle_from_arrays(arrays, graph.signature), name)
+            name, length = self._name(self._word, group), sum(len(usable[at]) for at in group)
+            unit = self.add_unit(bundle_from_arrays(arrays, graph.signature), name, length)
             for offset, at in enumerate(group):
                 places[at] = unit, offset
         start = 0
@@ -335,10 +383,8 @@ class JobBuilder:
 
     def _write_model(self, graph: Graph, encoder: Encoder, rows: Mapping[int, Array]) -> None:
         """Write the model, in the form of a release if that began the job with these ``rows``."""
-        # Only an equal model and equal units resume a job. The releases narrowed no inputs. 0.2.0
-        # made large units and named them "batch"; 0.3.0 named its units "call".
-        for word in ("batch", "call"):
-            first = next(_groups(rows, graph, encoder, large=word == "batch"))
+        for word in legacy.UNIT_WORDS:
+            first = next(_groups(rows, graph, encoder, large=word == legacy.LARGE_UNITS))
             if self._name(word, first) in self.unfinished:
                 self._word = word
                 break

@@ -38,6 +38,7 @@ class Medium:
         select: Returns those of a folder's files to read, and adds a note on the others.
         in_files: A table's cell holds a file or its path, not the item itself.
         chunk: The number of items to read at a time.
+        sample: How many runs of consecutive items an estimate reads, and the items in each.
         windowed: An item becomes several rows, whose reader reports the progress.
         ignores: Options of other media that are accepted and have no effect.
     """
@@ -49,6 +50,7 @@ class Medium:
     select: Callable[[list[str], list[str]], list[str]] = lambda names, notes: names
     in_files: bool = True
     chunk: int = 16
+    sample: tuple[int, int] = (32, 4)
     windowed: bool = False
     ignores: tuple[str, ...] = ()
 
@@ -76,10 +78,11 @@ def _without_raw_twins(found: list[str], notes: list[str]) -> list[str]:
 
 
 TEXTS = Medium(
-    "texts", "row", FOR_TEXT, (".txt",), in_files=False, chunk=CHUNK_TEXTS,
+    "texts", "row", FOR_TEXT, (".txt",), in_files=False, chunk=CHUNK_TEXTS, sample=(32, 128),
     ignores=("fast_decode", "pixel_range"),
 )  # fmt: skip
 PICTURES = Medium("pictures", "picture", FOR_PICTURES, PICTURE_SUFFIXES, _without_raw_twins)
 SOUNDS = Medium(
-    "recordings", "window", FOR_SOUND, SOUND_SUFFIXES, windowed=True, ignores=("fast_decode",)
-)
+    "recordings", "window", FOR_SOUND, SOUND_SUFFIXES, chunk=1, sample=(6, 1), windowed=True,
+    ignores=("fast_decode",),
+)  # fmt: skip

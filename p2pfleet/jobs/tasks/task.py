@@ -13,6 +13,7 @@ from p2pfleet.adapters.inputs.row_index import TaskResults
 from p2pfleet.adapters.models import ModelSource, resolve_model
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.tasks.builder import Cuts, JobBuilder, PreparedTask
+from p2pfleet.jobs.tasks.task_input import TaskInput
 
 
 class Task(Protocol):
@@ -79,6 +80,7 @@ def prepare_task(
     sheet: str | None = None,
     header: int | str | None = None,
     cuts: Cuts | None = None,
+    sample: bool = False,
 ) -> PreparedTask:
     """Write the model, units and row index of a task. Equal arguments give equal files.
 
@@ -94,6 +96,7 @@ def prepare_task(
         sheet: The sheet to read, if ``source`` is an Excel workbook.
         header: Where a table's header is, as for ``open_table``.
         cuts: Cut a long input into parts. The last one is then returned.
+        sample: Prepare only a sample of a long input, for an estimate.
 
     Returns:
         The files to publish as an ordinary job.
@@ -103,5 +106,6 @@ def prepare_task(
             rows is usable.
     """
     found = model if isinstance(model, ModelSource) else resolve_model(model)
-    builder = JobBuilder(found, source, folder, progress, unfinished, sheet, cuts, header)
+    rows = TaskInput(source, sheet, header, sample)
+    builder = JobBuilder(found, rows, folder, progress, unfinished, cuts)
     return builder.build(task.kind, task.prepare)

@@ -16,7 +16,7 @@ from nacl.signing import VerifyKey
 
 from p2pfleet import __version__
 from p2pfleet.adapters.outputs.unit_file import write_outputs
-from p2pfleet.cli.jobs.publication import Submission, finish
+from p2pfleet.cli.jobs.publication import Outcome, Submission, finish
 from p2pfleet.cli.jobs.saving import Saved
 from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import BadSignature, ExitCode
@@ -341,7 +341,10 @@ def test_the_summary_of_submit_tells_the_basis_and_a_command_that_finds_the_key(
     basis = basis_view(made.manifest, AuditTally(executed=1), 10)
     over = job(state="completed", settled=10, open=0, basis=basis)
     finish(
-        Output(), over, Submission(saved=Saved(results, over, [])), DataDir(tmp_path / "data", None)
+        Output(),
+        over,
+        Submission(place=DataDir(tmp_path / "data", None)),
+        Outcome(saved=Saved(results, over, [])),
     )
     told = capsys.readouterr().err
     assert basis["sentence"] in told

@@ -270,7 +270,7 @@ def test_local_starts_volunteers_only_on_request_and_then_leaves_the_job_to_them
 def test_a_local_command_finds_the_folder_that_release_0_3_0_left(
     command: str, key: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The keys are that release's. After adding an option, name it in ``_NEWER``."""
+    """The keys are that release's."""
     module = "jobs.submit" if command == "submit" else "tasks.commands"
     found = getattr(import_module(f"p2pfleet.cli.{module}"), command)
     with found.make_context(command, ["m", "i", "--local"]), monkeypatch.context() as patch:

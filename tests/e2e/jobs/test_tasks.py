@@ -154,7 +154,7 @@ def test_local_needs_no_set_up_survives_ctrl_c_and_leaves_only_the_results(
     assert "p2pfleet job" not in done.stderr
     succeed("verify", "vectors.parquet")
     assert [path.name for path in (tmp_path / "my data").iterdir()] == ["own-publishers"]
-    assert "resuming the identical job" in done.stderr
+    assert "resuming the job" in done.stderr
     assert "2 of 2 rows computed here" in done.stderr
     assert "volunteer" not in first.stderr + done.stderr
     assert list(temporary.glob("p2pfleet/local/*")) == []

@@ -10,6 +10,7 @@ from functools import partial
 from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import Millis
@@ -135,8 +136,9 @@ def estimate(
     shrinking: Shrinking = Shrinking(),  # noqa: B008
     prepared_s: float = 0.0,
     overlapped_s: float = 0.0,
+    scale: float = 1.0,
 ) -> Figures:
-    """What the job would take, if every unit is like the ``first``, which has run here.
+    """Estimate a job ``scale`` times as large as this one, with every unit like the ``first``.
 
     ``executions`` without the audits, with ``cpu_hours`` in all: one for each unit of the
     publisher's ``own_share``, and ``replicas`` for the others. ``transfer_bytes`` over the network;
@@ -148,6 +150,12 @@ def estimate(
     these figures for quorum 2 and quorum 1. Units and executions count items. If ``layout`` counts
     ``rows``, the bound refers to them, and ``audits`` is the work of auditing them, in units.
     """
+    if scale != 1:
+        items = round((options.items or manifest.units) * scale)
+        units, size = -(-items // (options.batch or 1)), round(manifest.total_bytes * scale)
+        manifest = replace(manifest, units=units, total_bytes=size)
+        options = replace(options, items=items) if options.batch else options
+        layout = replace(layout, counts=(round(sum(layout.counts) * scale),))
     replicas = _replicas(manifest, network.checks)
     items, volunteers, line = options.items or manifest.units, len(network.slots), network.line
     # A model runs on one thread, so its processor time is what a unit takes on an idle machine.
@@ -343,7 +351,7 @@ def _reasons(manifest: Manifest, network: NetworkCapacity, short: bool) -> dict[
 
 
 def _digits(value: float) -> float:
-    """Two of them: more would say what nobody knows."""
+    """Round to two digits, since an estimate is no more precise."""
     return float(f"{value:.2g}")
 
 

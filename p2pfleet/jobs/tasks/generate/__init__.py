@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import islice
 from typing import Any
 
 from p2pfleet.adapters.inputs.row_index import TaskResults
@@ -40,6 +41,7 @@ from p2pfleet.jobs.tasks.generate.settings import ModelSettings
 from p2pfleet.jobs.tasks.generate.thinking import Thinking
 from p2pfleet.jobs.tasks.generate.tokenizer import PromptEncoder
 from p2pfleet.jobs.tasks.generate.units import CHOICE, DEFAULT_ANSWER_TOKENS, UnitWriter
+from p2pfleet.jobs.tasks.medium import CHUNK_TEXTS
 from p2pfleet.jobs.tasks.openai_batch import (
     CHAT,
     COMPLETIONS,
@@ -52,6 +54,9 @@ from p2pfleet.jobs.tasks.sources import read_source
 from p2pfleet.jobs.tasks.task import Task, register
 
 __all__ = ["DEFAULT_ANSWER_TOKENS", "Generate"]
+
+CHECKED_REQUESTS = 50_000
+"""So much of a batch file is checked before any work. It is the most that OpenAI takes."""
 
 
 @register
@@ -93,7 +98,7 @@ class Generate(GenerateOptions, Task):
         object.__setattr__(self, "_format", option_format(self.schema, self.choices))
 
     def check(self, source: object, sheet: str | None, header: int | str | None) -> None:
-        """Read the first rows, or all requests of a batch file, unless that would use them up."""
+        """Read the first rows, or ``CHECKED_REQUESTS``, unless that would use them up."""
         is_stored = isinstance(source, str | os.PathLike | list | tuple)
         if not is_stored and not (is_table(source) and hasattr(source, "__len__")):
             return
@@ -103,7 +108,7 @@ class Generate(GenerateOptions, Task):
             names=reader.names,
         )  # fmt: skip
         with closing(chunks):
-            for chunk in chunks:
+            for chunk in islice(chunks, CHECKED_REQUESTS // CHUNK_TEXTS + 1):
                 list(reader.read(chunk))
                 if reader.batch is None:
                     return
@@ -125,31 +130,37 @@ class Generate(GenerateOptions, Task):
         """Write one unit for each answer, and set the job's decoding. The model stays as it is."""
         settings = ModelSettings(job.model)
         reader = self._reader(settings.stop, job.notes)
-        stop = reader.usual.stop
         writer = None
         for chunk in job.read({"column": self.column}, choose=reader.column, names=reader.names):
             requests = list(reader.read(chunk))
             if writer is None:
-                writer = self._writer(job, reader)
+                writer = self._writer(job, reader, settings)
             writer.write(chunk, requests)
-        if writer is None:
-            return
-        writer.finish()
-        job.notes += reader.template.notes() if reader.template else ()
+        if writer is not None:
+            writer.finish()
+            job.notes += reader.template.notes() if reader.template else ()
+
+    def _remark(
+        self, job: JobBuilder, reader: RequestReader, settings: ModelSettings, sampled: bool
+    ) -> None:
+        """Name the options and the model's settings that do not work as a user may expect."""
+        job.notes += reader.template.notes(finished=False) if reader.template else ()
         job.notes += settings.notes(reader.stated)
-        job.assumptions += settings.warnings(writer.sampled)
-        if not writer.sampled and (self.top_p is not None or self.seed):
+        job.assumptions += settings.warnings(sampled)
+        if not sampled and (self.top_p is not None or self.seed):
             job.notes.append(
                 f"{option('top_p')} and {option('seed')} have no effect without a temperature "
                 "above 0"
             )
-        if any("\\n" in one for one in stop):
+        if any("\\n" in one for one in reader.usual.stop):
             job.notes.append(
                 f"\\n in {option('stop')} is a backslash and a letter; a shell writes a line break "
                 "as $'\\n'"
             )
 
-    def _writer(self, job: JobBuilder, reader: RequestReader) -> UnitWriter:
+    def _writer(
+        self, job: JobBuilder, reader: RequestReader, settings: ModelSettings
+    ) -> UnitWriter:
         """Describe the job and return its writer, once the first requests have been read."""
         job.about.update(model=job.model.name, batch_file=bool(reader.batch))
         job.about.update(stop=reader.usual.stop, n=reader.usual.n)
@@ -178,7 +189,8 @@ class Generate(GenerateOptions, Task):
                 for one in fields
                 if one.key not in (None, one.column)
             )
-        return UnitWriter(job, encoder, thinking, self.max_tokens, self.seed, self.hint)
+        remark = partial(self._remark, job, reader, settings)
+        return UnitWriter(job, encoder, thinking, self.max_tokens, self.seed, self.hint, remark)
 
     @staticmethod
     def results(about: Mapping[str, Any]) -> TaskResults:

@@ -72,9 +72,9 @@ class PromptTemplate:
             except BadItem as fault:
                 yield fault
 
-    def notes(self) -> Iterator[str]:
-        """Say what the user may want to change, once all rows were filled."""
-        if self._gaps:
+    def notes(self, finished: bool = True) -> Iterator[str]:
+        """Say what the user may want to change. Counts wait until all rows are ``finished``."""
+        if self._gaps and finished:
             yield f"an empty cell leaves a gap in {self._gaps:,} of the prompts"
         if (later := sum(map(len, self._texts[1:]))) > _LATER_CHARACTERS_MAX:
             yield (

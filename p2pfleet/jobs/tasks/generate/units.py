@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -21,9 +21,11 @@ from p2pfleet.jobs.tasks.generate.thinking import Thinking, switched
 from p2pfleet.jobs.tasks.generate.tokenizer import PromptEncoder
 from p2pfleet.jobs.tasks.openai_batch import PROMPT_TOKENS, custom_ids, repeated
 from p2pfleet.jobs.tasks.sources import BadItem, Chunk
+from p2pfleet.jobs.tasks.task_input import Size
 
 DEFAULT_ANSWER_TOKENS, DEFAULT_THINKING_TOKENS = 256, 2_048
 ENCODED_ROWS, ENCODED_BYTES = 4_096, 4 * 2**20
+FIRST_PART_ANSWERS = 4_096
 CHOICE = "choice"
 _STREAM_STEP = 0x9E3779B97F4A7C15
 """Keeps the streams of a request's answers apart from those of other rows and small seeds."""
@@ -38,10 +40,9 @@ class UnitWriter:
     """Writes one row for each answer. ``max_tokens``, ``seed`` and ``hint`` are the task's options.
 
     The job samples like its first unit. A unit that differs or has stop strings carries its own
-    decoding, which older volunteers cannot run.
-
-    Attributes:
-        sampled: Some unit has a temperature above 0.
+    decoding, which older volunteers cannot run. Each part has the token limit and the masks of all
+    prompts so far, so a retry can use those of the last one. ``remark`` adds the task's notes to
+    each part, given whether any unit has a temperature above 0.
     """
 
     def __init__(
@@ -52,8 +53,9 @@ class UnitWriter:
         max_tokens: int | None,
         seed: int,
         hint: bool,
+        remark: Callable[[bool], None],
     ) -> None:
-        self.sampled = False
+        self._sampled, self._remark = False, remark
         self._job, self._encoder, self._max_tokens, self._seed = job, encoder, max_tokens, seed
         self._thinking, self._hint = thinking, hint and encoder.template is not None
         self._sampling: tuple[int, int] | None = None
@@ -112,7 +114,7 @@ class UnitWriter:
         encoded: Iterator[tuple[_Prompt, list[int] | BadItem]],
     ) -> None:
         job = self._job
-        places: list[RowLocation] = []
+        answers: list[tuple[bytes | BadItem, int]] = []  # each with its number of rows
         own: dict[str, list[int | str | None]] = {CHOICE: [], PROMPT_TOKENS: [], ROW_DATA: []}
         counts = [len(request.prompts) * request.n for request in requests]
         for number, (request, count) in enumerate(zip(requests, counts, strict=True)):
@@ -125,12 +127,18 @@ class UnitWriter:
                     if isinstance(prompt, BadItem):
                         raise prompt
                     tokens, reading = self._finished(request, *next(encoded))
-                    places += self._units(request, tokens, reading, streams)
+                    answers += self._units(request, tokens, reading, streams)
                     length, data = len(tokens), self._data(reading)
                 except BadItem as fault:
-                    places += [fault.with_traceback(None)] * request.n
+                    answers.append((fault.with_traceback(None), request.n))
                 own[PROMPT_TOKENS] += [length] * request.n
                 own[ROW_DATA] += [data] * request.n
+        if any(isinstance(answer, bytes) for answer, _ in answers):
+            read = Size(self._requests, self._requests)
+            job.cut(FIRST_PART_ANSWERS, read, job.count, self._describe)
+        places: list[RowLocation] = []
+        for answer, rows in answers:
+            places += [answer if isinstance(answer, BadItem) else (job.add_unit(answer), 0)] * rows
         if job.about["batch_file"]:
             chunk = replace(chunk, columns=custom_ids(chunk.columns))
         job.add_rows(repeated(chunk, self._requests, counts, [], own), places)
@@ -152,6 +160,11 @@ class UnitWriter:
                 f"the model's context of {encoder.context:,} tokens lowers the token limit of "
                 f"{self._shortened:,} of the answers."
             )
+        self._describe()
+
+    def _describe(self) -> None:
+        job, encoder = self._job, self._encoder
+        self._remark(self._sampled)
         job.masks = encoder.masks.encoded()
         if self._sampling is not None:
             sampling = *self._sampling, int(self._seed)
@@ -193,8 +206,8 @@ class UnitWriter:
 
     def _units(
         self, request: Request, tokens: list[int], reading: dict[str, Any], streams: Iterator[int]
-    ) -> Sequence[RowLocation]:
-        """Add the units of one prompt, and return the place of each of its answers."""
+    ) -> Sequence[tuple[bytes, int]]:
+        """Return the units of one prompt, each with the number of answers that it gives."""
         encoder, thinks = self._encoder, bool(reading["thinking"])
         mask = self._mask(request, thinks)
         most = None if mask is None else encoder.masks.most_tokens(mask)
@@ -212,7 +225,7 @@ class UnitWriter:
         self._longest = max(self._longest, limit)
         sampling = round(request.temperature * 10**6), max(1, round(request.top_p * 10**6))
         self._sampling = self._sampling or sampling
-        self.sampled |= sampling[0] > 0
+        self._sampled |= sampling[0] > 0
         # Volunteers would also stop within the reasoning, where stop strings do not count.
         stop = () if thinks or mask is not None else request.stop
         stops = encoder.speller.sequences(stop, reading["continues"])
@@ -224,7 +237,7 @@ class UnitWriter:
             prompt_bundle(tokens, limit, next(streams), own, mask=mask)
             for _ in range(request.n // shared)
         )
-        return [(self._job.add_unit(bundle), 0) for bundle in bundles] * shared
+        return [(bundle, shared) for bundle in bundles]
 
     def _mask(self, request: Request, thinks: bool) -> int | None:
         """Return the number of the mask that gives answers the request's format."""

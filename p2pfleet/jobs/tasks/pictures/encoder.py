@@ -192,7 +192,7 @@ class PictureEncoder(Encoder):
     def _choose_whites(self, dtypes: set[str], items: Sequence[object]) -> None:
         """Find the brightest pixel of each type in ``items`` and the whole input, and say so."""
         highs = dict.fromkeys(sorted(dtypes), 0.0)
-        for some in chain([items], self._job.reread(self._columns, PICTURES)):
+        for some in chain([items], self._job.reread()):
             for found in self._map(_brightest, some):
                 if isinstance(found, tuple) and found[0] in highs:
                     highs[found[0]] = max(highs[found[0]], found[1])
