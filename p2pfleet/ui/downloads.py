@@ -55,16 +55,16 @@ class Downloads:
 
 
 def _write(reader: NodeReader, job: str, kind: str, folder: Path) -> Path:
-    from p2pfleet.jobs.report.build import make_page
+    from p2pfleet.jobs.report.build import page_of_job
     from p2pfleet.jobs.results.single_file import JobResults
 
     path = folder.with_suffix(f".{kind}")
     if kind not in ("html", "zip"):
         JobResults(reader, reader.folder, job).write(path, kind)
         return path
-    reader.call("results", job=job, output=str(folder), outputs=kind == "zip")
     if kind == "html":
-        path.write_bytes(make_page(folder, outputs=False).encode())
+        path.write_bytes(page_of_job(reader, reader.folder, job, folder).encode())
     else:
+        reader.call("results", job=job, output=str(folder), outputs=True)
         shutil.make_archive(str(folder), "zip", folder.parent, folder.name)
     return path

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
 from pathlib import Path
 
 import click
@@ -17,7 +16,6 @@ from p2pfleet.jobs.results.folder import check_writable
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.scratch import scratch_folder
 from p2pfleet.ports.control import Link
-from p2pfleet.runtime.replies.jobs import JOB
 
 
 @click.command(epilog=exit_codes(ExitCode.NO_NODE, ExitCode.NO_PEERS))
@@ -37,7 +35,8 @@ def report(
     """Write an HTML report of a job, with the evidence embedded.
 
     The report is one printable file without scripts or network requests. Readers can check it
-    offline with 'p2pfleet verify FILE'. It does not contain the outputs.
+    offline with 'p2pfleet verify FILE'. It covers all parts and retries of the job, and does not
+    contain the outputs.
     """
     if (job_id is None) == (results is None):
         raise usage_error(
@@ -47,24 +46,20 @@ def report(
             ),
         )
     _check_place(file)
-    from p2pfleet.jobs.report.build import make_page
+    from p2pfleet.jobs.report.build import make_page, page_of_job
 
-    if results is not None:
-        page = make_page(results, outputs=True)
-    else:
-        assert job_id is not None
-        with ExitStack() as held:
+    async def body(link: Link) -> str:
+        import trio
 
-            async def body(link: Link) -> Path:
-                job = await collectable_job(link, output, job_id)
-                folder = held.enter_context(scratch_folder(place.folder))
-                await link.call("results", job=job, output=str(folder), outputs=False)
-                if parts := (await JOB.call(link, job=job)).get("parts"):
-                    others = ", ".join(part["job"][:12] for part in parts[1:]) or "none yet"
-                    output.note(f"A report covers one part of this job. The others are: {others}")
-                return folder
+        from p2pfleet.jobs.results.single_file import ThreadLink
 
-            page = make_page(with_job_node(output, place, body), outputs=False)
+        job = await collectable_job(link, output, job_id or "")
+        with scratch_folder(place.folder) as scratch, output.while_busy(lambda: f"writing {file}"):
+            return await trio.to_thread.run_sync(
+                page_of_job, ThreadLink(link), place.folder, job, scratch
+            )
+
+    page = make_page(results, outputs=True) if results else with_job_node(output, place, body)
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
         octets = file.write_bytes(page.encode())

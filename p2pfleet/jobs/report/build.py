@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import io
 import re
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -19,15 +20,28 @@ from p2pfleet.jobs.report.page import FIRST_FORMAT, FORMAT, FORMAT_TAG, GENERATO
 from p2pfleet.jobs.results.file_evidence import unpacked
 from p2pfleet.jobs.results.reader import newer_format, read_bounded
 from p2pfleet.jobs.results.verify import ExaminedGroup, Verification, examine
-from p2pfleet.jobs.results.writer import REPORT
+from p2pfleet.jobs.results.writer import REPORT, RowCounts
+from p2pfleet.ports.control import BlockingLink
 
 PAGE_MAX: Final = 64 * 2**20
 _VERSION: Final = re.compile(re.escape(GENERATOR) + r'([0-9A-Za-z.+-]{1,40})">')
 _FORMAT: Final = re.compile(re.escape(FORMAT_TAG) + r'([1-9][0-9]{0,8})">')
 
 
+def page_of_job(link: BlockingLink, data_dir: Path, job: str, scratch: Path) -> str:
+    """Return the page of an own job. The node writes its evidence into the folder ``scratch``."""
+    from p2pfleet.jobs.results.single_file import JobResults
+
+    rows = {}
+    with suppress(P2pfleetError):  # the evidence outlives the outputs
+        if counts := JobResults(link, data_dir, job).row_counts():
+            rows["rows"] = msgspec.to_builtins(RowCounts(*counts))
+    link.call("results", job=job, output=str(scratch), outputs=False, **rows)
+    return make_page(scratch, outputs=False)
+
+
 def make_page(folder: Path, outputs: bool) -> str:
-    """The page of a results folder. Not ``outputs``: the folder is without them, and will be gone.
+    """Return the page of a results folder. One without ``outputs`` is temporary.
 
     Raises :class:`P2pfleetError` if something in the folder does not hold, or if the page cannot
     carry the evidence of a folder that will be gone.
