@@ -19,6 +19,7 @@ pytestmark = [pytest.mark.packaging, pytest.mark.long]
 
 MODEL = "hf:Xenova/all-MiniLM-L6-v2"
 FOLDERS = "HF_HOME", "HF_HUB_CACHE", "XDG_CACHE_HOME", "XDG_DATA_HOME"
+TEST_TOOLS = "pytest", "pytest-xdist", "hypothesis"
 TEXTS = ["A cat sleeps on the sofa.", "The kitten naps on a couch.", "Interest rates rose again."]
 
 
@@ -48,7 +49,7 @@ def oldest(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     venv, uv = tmp_path_factory.mktemp("lowest"), (sys.executable, "-m", "uv")
     run(*uv, "venv", "--python", "3.11", venv)
     wheels = "--only-binary=:all:", "--no-binary=varint", "--no-binary=python-baseconv"
-    run(*uv, "pip", "install", "--python", venv, *wheels, wheel, *lowest_pins())
+    run(*uv, "pip", "install", "--python", venv, *wheels, wheel, *lowest_pins(), *TEST_TOOLS)
     return venv / "bin"
 
 
@@ -71,3 +72,10 @@ def test_a_hub_model_gives_the_same_vectors_as_with_the_pinned_versions(
     assert vectors.shape == (3, 384)
     assert cat @ kitten > 0.5 > cat @ rates
     np.testing.assert_allclose(vectors, embed(Path(sys.executable).parent, "new"), atol=1e-4)
+
+
+def test_settings_pictures_and_commands_pass_their_own_tests(oldest: Path, tmp_path: Path) -> None:
+    """They use recent features of msgspec, Pillow and click, which embedding texts does not."""
+    suites = "tests/config", "tests/jobs/tasks/test_deep_pictures.py", "tests/cli/test_commands.py"
+    options = "-m", "not long", "-W", "ignore", "--basetemp", tmp_path
+    assert " passed" in run(oldest / "python", "-m", "pytest", *options, *suites)
