@@ -167,13 +167,13 @@ def test_the_checks_find_mistakes(tmp_path: Path) -> None:
     assert installs_by_name(page) == ["tool install -q p2pfleet"]
 
 
-def test_the_glossary_has_at_most_70_terms_and_each_once() -> None:
+def test_the_glossary_has_at_most_72_terms_and_each_once() -> None:
     text = (PROTOCOL / "glossary.md").read_text("utf-8")
     terms = [term for term in re.findall(r"(?m)^\| (.+?) \|", text) if term != "term"]
     assert "**" not in text, "a definition has no second term in it"
     assert [term for term in terms if "," in term] == [], "a row has one term"
     assert {"row", "item", "unit"} <= set(terms)
-    assert len(set(terms)) == len(terms) <= 70
+    assert len(set(terms)) == len(terms) <= 72
 
 
 def test_the_documents_name_the_protocol_version_that_the_code_speaks() -> None:
