@@ -106,7 +106,8 @@ def remedy_for(error: OSError, path: Path, choice: str = "folder") -> str:
     if owners := foreign_owner(path):
         place, theirs, ours = owners
         switch = f" or run as its owner (in a container: --user {theirs})"
-        switch *= theirs not in (0, 65534)  # root, or an owner outside of the user namespace
+        if theirs in (0, 65534):  # root, or an owner outside of the user namespace
+            switch = ""
         return (
             f"{place} belongs to uid {theirs}, and p2pfleet runs as uid {ours}. If it is meant for "
             f"p2pfleet, give it to uid {ours} with chown{switch}. Otherwise {another}."

@@ -130,7 +130,7 @@ class Line:
     def __init__(self, kernel: Kernel, up_mbit: float, down_mbit: float, headers: bool) -> None:
         self.up = Shared(kernel, up_mbit * BYTES_A_MS)
         self.down = Shared(kernel, down_mbit * BYTES_A_MS)
-        self.header_share = headers * PACKET_BYTES / SEGMENT_BYTES
+        self.header_share = PACKET_BYTES / SEGMENT_BYTES if headers else 0.0
         self.sent: Counter[str] = Counter()
         self.received: Counter[str] = Counter()
 

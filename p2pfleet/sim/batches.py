@@ -105,7 +105,7 @@ class Batches:
         for done, item in enumerate(failed if effect.failures else (), 1):
             if item in wrong:
                 return verdict, tuple(failed), done
-        executed = sum(len(spans[item]) for item in failed) * effect.failures
+        executed = sum(len(spans[item]) for item in failed) if effect.failures else 0
         if effect.layout.counts:
             wrong = self.wrong_rows(job, unit, digest) if wrong else wrong
             executed += len(effect.items)

@@ -460,7 +460,7 @@ class Compute:
             return
         self.busy_ms += wall_ms
         self.executed += self.batches.rows(*task)
-        self.audited += self.batches.rows(*task) * self._is_own(task)
+        self.audited += self.batches.rows(*task) if self._is_own(task) else 0
         if self.kernel.chance(self.host.kind.fails):
             kind = ("wall", "crash", "killed")[self.kernel.random.randrange(3)]
             del self._under_way[task]

@@ -19,6 +19,7 @@ from p2pfleet.jobs.submit.generation.decoder import store_decoder
 from p2pfleet.jobs.submit.generation.long_texts import repaired, usable_context
 from p2pfleet.jobs.tasks import prepare_task
 from p2pfleet.jobs.tasks.generate import Generate
+from p2pfleet.runtime.job_note import JobNote
 from tests.generation.test_groups import Grouped, steps  # noqa: F401
 from tests.generation.test_loop import Loop
 from tests.generation.tiny import LAYOUTS, VOCABULARY, Plain, decoder, prompt_files, tokens_of
@@ -188,7 +189,7 @@ def test_a_releases_job_is_resumed_unless_its_answers_are_wrong(
     with monkeypatch.context() as patch:
         patch.setattr(prepare, "repaired", lambda model, _: (model, None))
         fingerprint = publisher.run(submitter.draft, request).fingerprint
-    unfinished = {bytes(32): {"fingerprint": fingerprint, "request": {"name": request.name}}}
+    unfinished = {bytes(32): JobNote(fingerprint=fingerprint, request={"name": request.name})}
 
     async def draft():
         async with submitter._staging(request) as staged:
@@ -205,7 +206,7 @@ def test_a_large_model_has_few_logits_and_a_releases_job_with_it_is_resumed(publ
     monkeypatch.setattr("p2pfleet.jobs.submit.generation.decoder.FEW_LOGITS_BYTES", -1)
     large = publisher.run(submitter.draft, request)
     assert set(large.table.needs) - set(small.table.needs) == {"few_logits"}
-    known = {"fingerprint": small.fingerprint, "request": {"name": request.name}}
+    known = JobNote(fingerprint=small.fingerprint, request={"name": request.name})
 
     async def draft():
         async with submitter._staging(request) as staged:

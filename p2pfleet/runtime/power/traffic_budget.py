@@ -56,7 +56,9 @@ class DayCount(msgspec.Struct, frozen=True):
 
     def plus(self, count: int, metered: bool) -> DayCount:
         """Return the counts after ``count`` more bytes."""
-        return DayCount(self.day, self.all_bytes + count, self.metered_bytes + count * metered)
+        return DayCount(
+            self.day, self.all_bytes + count, self.metered_bytes + (count if metered else 0)
+        )
 
 
 class CountStore(Protocol):

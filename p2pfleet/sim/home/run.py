@@ -265,7 +265,7 @@ class Home(Cluster, Witness):
             comparison=Tolerance(),
             stop=STOP,
             shards=plan.shards,
-            lease_ms=max(terms.lease_for(batch_ms), LEASE_CALLS * plan.unit_ms * is_call),
+            lease_ms=max(terms.lease_for(batch_ms), LEASE_CALLS * plan.unit_ms if is_call else 0),
             issued_ms=issued,
             expires_ms=issued + MAX_EXPIRY_MS,
             salt=plan.salt,

@@ -366,7 +366,8 @@ class Swarm(Download):
             if arrived:
                 bulk.pieces[digest] = bulk.pieces.get(digest, 0) | piece
                 self._moved_at = bulk.kernel.now
-                self._in_vain_ms *= peer == self.sources[0]
+                if peer != self.sources[0]:
+                    self._in_vain_ms = 0
             self.advance()
 
         if self._refused and peer == self.sources[0]:  # nobody else had it, so wait less next time

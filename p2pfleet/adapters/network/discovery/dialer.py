@@ -67,7 +67,7 @@ class _Known:
     @property
     def promise(self) -> tuple[int, bool]:
         """The sort key of the dial queue; the smallest is dialled first."""
-        return max(0, self.failures - _PROVEN_IS_WORTH * self.proven), not self.proven
+        return max(0, self.failures - (_PROVEN_IS_WORTH if self.proven else 0)), not self.proven
 
     def add(self, address: str, proven: bool) -> bool:
         """Add an address, in front if it is proven; return whether it is new."""

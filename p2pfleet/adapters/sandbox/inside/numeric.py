@@ -41,7 +41,7 @@ def numeric_class(open_session: OpenSession = open_session) -> bytes:
     after the other, some tenths of a second and a few megabytes; whatever onnxruntime raises
     comes through, so that a suite that did not run never looks like a class.
     """
-    digest = hashlib.sha256(SUITE + WITHOUT_KLEIDIAI * ARM)
+    digest = hashlib.sha256(SUITE + WITHOUT_KLEIDIAI if ARM else SUITE)
     for name, value in probe_results(open_session):
         array = np.asarray(value, order="C")
         digest.update(f"\n{name} {array.dtype.name} {list(array.shape)}\n".encode())

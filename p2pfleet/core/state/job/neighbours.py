@@ -70,7 +70,7 @@ def plan(supply: Supply, units: int, unit_ms: int, replicas: int, total_bytes: i
         return Plan(SHARDS_MIN, connected, ONE_SLOT_EACH)
     short_alone = once_ms < SHORT_MS * supply.own_cores
     if short_alone or (judged and replicas * once_ms <= SHORT_MS * sum(supply.slots)):
-        shards = max(sharding.count_for(connected, units), SHARDS_MIN * many)
+        shards = max(sharding.count_for(connected, units), SHARDS_MIN if many else 0)
         return Plan(shards, min(supply.crowd, CONNECTIONS), NEIGHBOURS)
     return Plan(sharding.count_for(supply.crowd, units, unit_ms), supply.crowd)
 

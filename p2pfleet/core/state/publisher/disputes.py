@@ -82,7 +82,8 @@ class Disputes(msgspec.Struct):
         unit, lots = settlement.units[number], settling.lots
         limit = plan.optional_checks(lots.units, -(-lots.units // settlement.manifest.units))
         if unit.certificate is None:
-            limit *= bool(unit.votes_against and unit.used > settlement.of_newcomers)
+            if not unit.votes_against or unit.used <= settlement.of_newcomers:
+                limit = 0
         elif not refuted:
             disputing = self._disputing(settlement, number, unit.certificate.digest, context)
             if any(map(conduct.proven, disputing)):

@@ -225,7 +225,7 @@ class Settling(msgspec.Struct):
         else:
             checked = len(output.passed.difference(output.failed or ()))
         others = max(0, self._answered(number, output) - checked)
-        self.count(executed=checked, checked=checked, covered=covered * others)
+        self.count(executed=checked, checked=checked, covered=others if covered else 0)
         self._count_rows(spans, sum(passed), covered)
 
     def was_certified(self, settlement: Settlement, number: int) -> bool:
@@ -240,16 +240,16 @@ class Settling(msgspec.Struct):
         ``output`` is needed of a batch only.
         """
         answered, spans = self._answered(number, output), self._rows_of(number, output)
-        self.count(executed=answered, own=own * answered)
+        self.count(executed=answered, own=answered if own else 0)
         rows = sum(map(len, spans))
         self._count_rows(spans, rows, covered=False)
         if spans:
-            self._add_rows(own=own * rows)
+            self._add_rows(own=rows if own else 0)
 
     def _count_rows(self, spans: list[range], executed: int, covered: bool) -> None:
         if spans:
             rows = sum(map(len, spans))
-            others = covered * (rows - executed)
+            others = rows - executed if covered else 0
             self._add_rows(items=len(spans), settled=rows, executed=executed, covered=others)
 
     def _add_rows(self, **more: int) -> None:

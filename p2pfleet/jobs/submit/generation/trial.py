@@ -267,7 +267,7 @@ class GenerationTrial(Trial):
             )
             cpu_ms = usual_ms
         output_bytes = 128 + prompts.longest_answer * TOKEN_BYTES * (1 + SKETCH_COLUMNS)
-        output_bytes += (64 + 4 * CHOICES_MAX) * self._masked
+        output_bytes += 64 + 4 * CHOICES_MAX if self._masked else 0
         bench.usage |= Usage(0, cpu_ms, output_bytes)
         late = CPU.given(self._request) and bench.usage.cpu_ms > limits.cpu_ms
         if bench.exceeded or late:

@@ -110,7 +110,7 @@ def _windows(item: object, rate: int, cut: Cut, progress: Callable[[], None]) ->
         yield from cut(blocks())
     except BadItem as fault:
         faults.append(fault)
-        length *= len(faults) > 1
+        length = length if len(faults) > 1 else 0
     if faults:
         yield Window(faults[0], length, None)
 

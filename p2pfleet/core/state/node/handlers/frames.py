@@ -68,7 +68,7 @@ def on_frame(node: NodeState, event: ev.FrameReceived, now: Millis) -> list[Effe
         others = job.participants.mates(shard, node.membership.present())
         if others:
             effects.append(Send(others, Deliver(frame.sealed)))
-            node.pace.left(len(others) * own, now)
+            node.pace.left(len(others) if own else 0, now)
     else:
         if connected:
             job.participants.join(author, shard if source == author else None)
