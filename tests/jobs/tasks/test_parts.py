@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from p2pfleet.adapters.inputs.bundle_file import read_bundles
 from p2pfleet.adapters.inputs.row_index import read_row_index
 from p2pfleet.core.rules.terms import PART_BYTES, PART_UNITS, part_is_full
 from p2pfleet.jobs.convert import Converter
@@ -17,7 +18,11 @@ from p2pfleet.jobs.task_request import TaskSource, start_task
 from p2pfleet.jobs.tasks import PreparedTask, prepare_task
 from p2pfleet.jobs.tasks.builder import Cuts
 from p2pfleet.jobs.tasks.embed import Embed
+from p2pfleet.jobs.tasks.generate import Generate, units
+from p2pfleet.jobs.tasks.medium import SOUNDS
+from p2pfleet.jobs.tasks.task_input import TaskInput
 from p2pfleet.jobs.tasks.text.encoder import TextEncoder
+from tests.generation.tiny_model import write_model
 from tests.jobs.tasks.tiny import text_model
 
 WINDOW = 256
@@ -76,3 +81,51 @@ def test_a_term_about_the_whole_job_keeps_it_whole(
     parts = start_task(Embed(), source, request, tmp_path, tmp_path, converter, lambda _: None)
     with closing(parts):
         assert parts.first.count == (2 * WINDOW if terms else WINDOW)
+
+
+def cut(task, model, source, folder):
+    parts = []
+    last = prepare_task(task, model, source, folder, cuts=Cuts(lambda *_: True, parts.append))
+    return [*parts, last]
+
+
+@pytest.mark.parametrize(
+    ("form", "expected"),
+    [("list", [(1100, True)] * 2), ("table", [None, (1100, True)]), ("iterator", [None, None])],
+)
+def test_a_part_knows_the_size_of_the_whole_input(model, tmp_path, form, expected):
+    texts, table = ["red"] * 1100, tmp_path / "in.csv"
+    table.write_text("\n".join(["text", *texts]))
+    source = {"list": texts, "table": table, "iterator": iter(texts)}[form]
+    assert [part.expected for part in cut(Embed(), model, source, tmp_path)[:-1]] == expected
+
+
+def test_prompts_are_cut_and_keep_their_units(tmp_path, monkeypatch):
+    monkeypatch.setattr(units, "FIRST_PART_ANSWERS", 512)
+    model, task = write_model(tmp_path / "model"), Generate(temperature=1, n=2, max_tokens=4)
+    prompts = ["a"] * 1000 + [""] * 2000
+    (tmp_path / "whole").mkdir()
+    whole = prepare_task(task, model, prompts, tmp_path / "whole")
+    parts = cut(task, model, prompts, tmp_path)
+    assert [part.count for part in parts] == [512, 1536, 6000]
+    assert parts[0].expected == (6000, False)
+    assert {part.decoding for part in parts} == {whole.decoding}
+    found = [unit for part in parts for unit in read_bundles(part.inputs)]
+    assert found == list(read_bundles(whole.inputs))
+
+
+def test_a_sample_comes_from_all_over_the_input(model, tmp_path):
+    texts = ["red"] * 20_480 + [""] * 20_480
+    sample = prepare_task(Embed(), model, texts, tmp_path, sample=True)
+    assert (sample.count, sample.failed, sample.scale) == (4096, 2048, 10)
+    assert sample.warnings[0].startswith("in the sample, 2,048 of 4,096 rows")
+    short = prepare_task(Embed(), model, texts[:8192], tmp_path, sample=True)
+    assert (short.count, short.scale) == (8192, 1)
+
+
+def test_a_sample_of_recordings_is_scaled_by_their_size(tmp_path):
+    for number in range(20):
+        (tmp_path / f"{number}.wav").write_bytes(bytes(10 + number**2))
+    rows = TaskInput(tmp_path, sample=True, medium=SOUNDS)
+    files = [file for chunk in rows.read({"column": None}, []) for file in chunk.items]
+    assert (rows.size, rows.done) == ((20, 2670), (6, sum(one.stat().st_size for one in files)))

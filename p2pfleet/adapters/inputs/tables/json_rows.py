@@ -10,6 +10,8 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
+from contextlib import suppress
+from itertools import chain, filterfalse, islice
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +30,7 @@ from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.wire.tensors import MAX_RANK
 
 _CHUNK_CHARS = 2**16
+_SCANNED_ROWS = 64
 _BETWEEN_ROWS = re.compile(r"[\s,]*")
 _ARRAY_OF_ROWS = re.compile(r'\s*\[\s*[{"]|\s*\[[ \t]*[\r\n]')
 _INDENTED_OBJECT = re.compile(r"\s*\{[ \t]*[\r\n]")
@@ -47,21 +50,11 @@ _Row = tuple[int, int, dict[str, Any] | str]
 def open_json(path: Path, *, whole: bool) -> Table:
     """Open a file of JSON rows. With ``whole``, a leading ``[`` always opens the list of rows."""
     notes: list[str] = []
-    kinds: dict[str, _Kind] = {}
-    with_strings: set[str] = set()
-    first: _Row | None = None
-    count = 0
-    for count, row in enumerate(_rows(path, whole, notes), 1):  # noqa: B007
-        first = first or row
-        if isinstance(row[2], dict):
-            for key, value in row[2].items():
-                kind, known = _kind(value), kinds.get(key)
-                if kind != known:
-                    kinds[key] = kind if known is None else _merged(known, kind)
-                    if isinstance(value, str):
-                        with_strings.add(key)
-            text.check_width(path, len(kinds))
-    _check_is_table(path, kinds, first, single=whole and count == 1)
+    found = None
+    if not whole:
+        with suppress(P2pfleetError, msgspec.MsgspecError, UnicodeError, RecursionError):
+            found = _scan(path, _distinct_cells(path, notes), whole)
+    kinds, with_strings = found or _scan(path, _rows(path, whole, notes), whole)
     names = unique_names(kinds, path.name, notes)
     types = [
         pa.json_() if kind == _MIXED and key not in with_strings else _arrow_type(kind)
@@ -77,6 +70,45 @@ def open_json(path: Path, *, whole: bool) -> Table:
         return text_batches(rows, {}, convert)
 
     return Table(path.name, "json", schema, batches, notes)
+
+
+def _scan(path: Path, rows: Iterator[_Row], whole: bool) -> tuple[dict[str, _Kind], set[str]]:
+    """Return the type of each column, and the columns that have a string."""
+    kinds: dict[str, _Kind] = {}
+    with_strings: set[str] = set()
+    first: _Row | None = None
+    count = 0
+    for count, row in enumerate(rows, 1):  # noqa: B007
+        first = first or row
+        if isinstance(row[2], dict):
+            for key, value in row[2].items():
+                kind, known = _kind(value), kinds.get(key)
+                if kind != known:
+                    kinds[key] = kind if known is None else _merged(known, kind)
+                    if isinstance(value, str):
+                        with_strings.add(key)
+            text.check_width(path, len(kinds))
+    _check_is_table(path, kinds, first, single=whole and count == 1)
+    return kinds, with_strings
+
+
+def _distinct_cells(path: Path, notes: list[str]) -> Iterator[_Row]:
+    """Yield enough cells to show every column's type, several times faster than :func:`_rows`.
+
+    It raises at the first line that is not a strictly valid object.
+    """
+    decode = msgspec.json.Decoder(dict).decode
+    with text.open_text_file(path, notes) as file:
+        lines = filterfalse(str.isspace, file.lines())
+        while rows := [*map(decode, islice(lines, _SCANNED_ROWS))]:
+            for key in dict.fromkeys(chain.from_iterable(rows)):
+                cells = [row[key] for row in rows if key in row]
+                by_type = dict(zip(map(type, cells), cells, strict=True))
+                if by_type.keys() == {int}:
+                    cells = [min(cells), max(cells)]
+                elif by_type.keys().isdisjoint((int, list)):
+                    cells = [*by_type.values()]
+                yield from ((file.line, 0, {key: cell}) for cell in cells)
 
 
 def _check_is_table(
