@@ -18,7 +18,7 @@ from p2pfleet.api.errors import UnitFailed, fresh
 from p2pfleet.api.files import Files
 from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest
 from p2pfleet.extras import require
-from p2pfleet.jobs.parts.group import unit_names
+from p2pfleet.jobs.group import unit_names
 from p2pfleet.jobs.results.answers import AnswerStream, portions
 from p2pfleet.jobs.results.error_bound import ErrorBound, JobPart, error_bound_of
 from p2pfleet.jobs.results.failures import failure_text, name_of

@@ -12,6 +12,8 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
+import numpy as np
+
 from p2pfleet.adapters.inputs.bundles import Array
 from p2pfleet.adapters.inputs.reading import Refused
 from p2pfleet.adapters.outputs.array_writers import write_npz, write_tensors
@@ -150,11 +152,14 @@ def joining(
             f"{subject} cannot be stacked: these results have one row per input row.",
             f"Leave out {option('stack', True)}.",
         )
+    # Only some parts of a generation job may have masks, and with them the second output.
+    optional = job.task.second if job.task and job.task.whole and job.later else ""
+    absent = {optional: np.empty(0, np.float32)} if optional else {}
     try:
         scratch.mkdir(parents=True, exist_ok=True)
         with closing(OutputSpools(scratch)) as spools:
             for item, outputs in items:
-                spools.add(item, outputs)
+                spools.add(item, {**absent, **outputs})
             if job.task:
                 yield TaskJoin(spools.finish(), job, note)
             else:

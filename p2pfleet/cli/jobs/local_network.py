@@ -30,8 +30,8 @@ from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.config.toml_file import write_file
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import sha256
-from p2pfleet.jobs import legacy
 from p2pfleet.jobs.results.row_text import ROW, RowCount, counted
+from p2pfleet.jobs.submit import legacy
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.jobs.submit.request import VOLUNTEER_MEMORY_MB, SubmitRequest
 from p2pfleet.jobs.submit.submission import LEAST_LIMITS

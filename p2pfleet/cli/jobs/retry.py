@@ -74,7 +74,7 @@ def retry(
     )  # fmt: skip
 
     async def start(link: Link) -> SubmitReply:
-        from p2pfleet.jobs.parts.group import first_job
+        from p2pfleet.jobs.group import first_job
 
         made.first = first_job(place.folder, (await JOB.call(link, job=job_id))["id"])
         if target is not None:

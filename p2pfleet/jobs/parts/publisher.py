@@ -18,7 +18,7 @@ from p2pfleet.core.model.ids import JobId, cid_from_sha256, sha256
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.tables import decode_table
-from p2pfleet.jobs.parts.group import JobGroup, Member, read_retries
+from p2pfleet.jobs.group import JobGroup, Member, read_retries
 from p2pfleet.jobs.parts.record import Part, PartInfo, Record, part_name, stored_records
 from p2pfleet.jobs.parts.view import retried_view, task_view
 from p2pfleet.jobs.results.outcomes import Outcomes

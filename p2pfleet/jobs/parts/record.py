@@ -5,12 +5,13 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Annotated, Final, NamedTuple
+from typing import Annotated, Final
 
 import msgspec
 
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.durable_file import os_errors_explained, replace_file
+from p2pfleet.jobs.group import ExpectedRows
 from p2pfleet.jobs.submit.request import MAX_NAME_CHARS
 from p2pfleet.ports.control import ControlMethod
 from p2pfleet.runtime.replies.jobs import SubmitReply
@@ -18,13 +19,6 @@ from p2pfleet.system.files import locked
 
 SUBMIT_PART = ControlMethod[SubmitReply]("submit_part")
 _SUFFIX: Final = ".parts"
-
-
-class ExpectedRows(NamedTuple):
-    """How many ``rows`` a task will have. Unless that is ``exact``, it is extrapolated."""
-
-    rows: int
-    exact: bool
 
 
 class PartInfo(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -9,7 +9,7 @@ from typing import Any, Final, cast
 from msgspec.structs import replace
 
 from p2pfleet.core.state.job.job import FAILURES_KEPT
-from p2pfleet.jobs.parts.group import JobGroup, Member
+from p2pfleet.jobs.group import JobGroup, Member
 from p2pfleet.jobs.parts.record import Record
 from p2pfleet.jobs.results.error_bound import joint_basis
 from p2pfleet.jobs.results.summary import (

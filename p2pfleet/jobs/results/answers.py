@@ -8,16 +8,13 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import numpy as np
 
 from p2pfleet.adapters.inputs import Array
-from p2pfleet.adapters.inputs.unit_names import UnitNames
 from p2pfleet.adapters.sandbox.inside.bundle import ITEM_BYTES, BundleReader
 from p2pfleet.jobs.results.batches import Batching
 from p2pfleet.jobs.results.outcomes import ANSWERS_MAX, Answer, Changes, Cursor
@@ -31,42 +28,6 @@ _DTYPES = {name: np.dtype(name).newbyteorder("<") for name in ITEM_BYTES}
 
 Value = dict[str, Array] | str
 """An item's outputs, or why it failed."""
-
-
-class RetryOf(msgspec.Struct, frozen=True):
-    """The ``job`` that a retry repeats, and the number that each of the retry's items has there."""
-
-    job: str
-    items: tuple[int, ...] = msgspec.field(name="units")
-
-
-class _Request(msgspec.Struct, frozen=True):
-    rows: str | None = None
-    name: str = ""
-
-
-class JobNote(msgspec.Struct, frozen=True):
-    """What the submitter noted of an own job. ``retry`` is the id of the job that retries it."""
-
-    request: _Request | None = None
-    retry: str | None = None
-    retry_of: RetryOf | None = None
-    unit_names: Any = ()
-
-    @classmethod
-    def read(cls, data_dir: Path, job: str) -> JobNote:
-        """Return the note of ``job``; an empty one if it was removed or recalled."""
-        with suppress(OSError, msgspec.MsgspecError):
-            data = (data_dir / "submitted" / f"{job}.json").read_bytes()
-            return msgspec.json.decode(data, type=cls)
-        return cls()
-
-    def names(self) -> Sequence[str]:
-        """Return the names of the items; none if they are not known."""
-        try:
-            return UnitNames.of(self.unit_names)
-        except ValueError:
-            return ()
 
 
 class AnswerStream:

@@ -19,7 +19,7 @@ from p2pfleet.adapters.outputs.joined import Written, joined_table, joining, wri
 from p2pfleet.adapters.outputs.result_rows import IndexedPart, JobInputs, Join, Rows
 from p2pfleet.adapters.outputs.row_digests import Columns, FileDigests, digest_file
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
-from p2pfleet.jobs.parts.group import JobGroup, unit_names
+from p2pfleet.jobs.group import JobGroup, unit_names
 from p2pfleet.jobs.results.answers import AnswerStream, Value
 from p2pfleet.jobs.results.failures import failure_text, name_of
 from p2pfleet.jobs.results.file_evidence import SignedFile, write_evidence

@@ -9,7 +9,7 @@ from p2pfleet.adapters.inputs.row_index import read_row_index, row_index_path
 from p2pfleet.adapters.store.pack_index import spare_owners
 from p2pfleet.adapters.store.sqlite_store import active_own_jobs
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.jobs.parts.group import unit_names
+from p2pfleet.jobs.group import unit_names
 from p2pfleet.runtime.job_note import SUBMITTED, JobNote
 
 

@@ -25,7 +25,7 @@ from p2pfleet.core.wire.batches import Item
 from p2pfleet.core.wire.messages import Certificate, Endorse, Manifest, OpenRingers, Ringer
 from p2pfleet.core.wire.tensors import digest_of
 from p2pfleet.core.wire.verified import VerifiedFrame, VerifiedManifest, VerifiedSnapshot
-from p2pfleet.jobs.parts.group import JobGroup
+from p2pfleet.jobs.group import JobGroup
 from p2pfleet.jobs.results.basis import checked_basis, restated
 from p2pfleet.jobs.results.batches import Batching
 from p2pfleet.jobs.results.error_bound import joint_basis

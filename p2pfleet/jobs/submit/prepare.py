@@ -51,7 +51,7 @@ from p2pfleet.core.wire.names import MAX_TABLE_BYTES
 from p2pfleet.core.wire.tables import options_of, with_needs, with_options
 from p2pfleet.core.wire.weights_range import without_trailer
 from p2pfleet.durable_file import os_errors_explained
-from p2pfleet.jobs import legacy
+from p2pfleet.jobs.submit import legacy
 from p2pfleet.jobs.submit.batching import FULL_OPTIMIZATION_GAIN, Audience, batch_size, timed
 from p2pfleet.jobs.submit.effort import effort_of, too_little
 from p2pfleet.jobs.submit.fingerprint import SameJob

@@ -29,9 +29,9 @@ from p2pfleet.core.state.job.neighbours import EVERYBODY, NEIGHBOURS_MIN
 from p2pfleet.core.state.node.survey import ABLE, JobNeeds, survey
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.jobs import legacy
-from p2pfleet.jobs.parts.group import Member, unit_names
+from p2pfleet.jobs.group import Member, unit_names
 from p2pfleet.jobs.project_terms import check_listed, project_warnings
+from p2pfleet.jobs.submit import legacy
 from p2pfleet.jobs.submit.batching import LARGE_JOB, Audience, first_replicas
 from p2pfleet.jobs.submit.fingerprint import SameJob
 from p2pfleet.jobs.submit.input_files import input_files

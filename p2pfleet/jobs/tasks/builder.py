@@ -18,8 +18,8 @@ from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import MAX_UNITS
 from p2pfleet.core.rules.terms import part_is_full
 from p2pfleet.durable_file import os_errors_explained
-from p2pfleet.jobs import legacy
-from p2pfleet.jobs.parts.record import ExpectedRows
+from p2pfleet.jobs.group import ExpectedRows
+from p2pfleet.jobs.submit import legacy
 from p2pfleet.jobs.submit.request import MAX_NAME_CHARS
 from p2pfleet.jobs.tasks.medium import TEXTS, Medium
 from p2pfleet.jobs.tasks.sources import BadItem, Choose, Chunk

@@ -16,7 +16,7 @@ from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import JobId, cid_of, sha256
 from p2pfleet.core.wire.codec import encode
-from p2pfleet.jobs.parts.group import Member, first_job, read_retries
+from p2pfleet.jobs.group import Member, first_job, read_retries
 from p2pfleet.jobs.submit.fingerprint import SameJob
 from p2pfleet.jobs.submit.fitting_bench import DEFAULT_NODE
 from p2pfleet.jobs.submit.prepare import PreparedJob

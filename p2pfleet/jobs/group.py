@@ -15,6 +15,13 @@ from p2pfleet.runtime.job_note import SUBMITTED, JobNote, note_path
 from p2pfleet.runtime.replies.jobs import JobView
 
 
+class ExpectedRows(NamedTuple):
+    """How many ``rows`` a task will have. Unless that is ``exact``, it is extrapolated."""
+
+    rows: int
+    exact: bool
+
+
 class Member(NamedTuple):
     """A published ``job``, in hexadecimal, and the group's number for each of its ``items``."""
 
