@@ -23,7 +23,7 @@ from p2pfleet.api.errors import UnitFailed
 from p2pfleet.api.job import JobWarning, Progress, TrioJob
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.parts.preparation import Preparation
-from p2pfleet.jobs.results.error_bound import ErrorBound, JobPart, error_bound_of
+from p2pfleet.jobs.results.error_bound import ErrorBound, joint_bound
 from p2pfleet.jobs.results.row_text import ROW, RowCount, counted, is_plain
 from p2pfleet.jobs.results.single_file import JobResults, ThreadLink
 from p2pfleet.jobs.results.token_rate import TokenRate
@@ -230,7 +230,7 @@ class TaskRows:
 
     async def error_bound(self, job: TrioJob) -> ErrorBound:
         """Return the bound of the job and its retries, as the commands state it."""
-        return error_bound_of([JobPart.of(view) for view in self._views])
+        return joint_bound(self._views)
 
     def segments(self, subtitles: str | None, folder: str | os.PathLike[str]) -> list[Segment]:
         """See :func:`segments`."""

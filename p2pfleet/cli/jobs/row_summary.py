@@ -17,7 +17,7 @@ def row_summary(job: JobView, saved: Saved | None = None, noun: str = ROW) -> li
         saved: Its results. They may be those of an earlier job that ``job`` retries.
         noun: What a row is.
     """
-    from p2pfleet.jobs.results.error_bound import JobPart, error_bound_of
+    from p2pfleet.jobs.results.error_bound import joint_bound
 
     jobs = [job] if saved is None else [saved.job, *saved.retries]
     last = jobs[-1]
@@ -35,8 +35,7 @@ def row_summary(job: JobView, saved: Saved | None = None, noun: str = ROW) -> li
     if missing and last["state"] != "active":
         lines[0] += f", {missing:,} without a result{why}"
     if any(one["settled"] for one in jobs):
-        bound = error_bound_of([JobPart.of(one) for one in jobs])
-        lines.append(f"checks: {plain_bound(bound.sentence, noun)}")
+        lines.append(f"checks: {plain_bound(joint_bound(jobs).sentence, noun)}")
     reasons = [
         "" if jobs[0].get("prepared", True) else jobs[0]["reason"],
         last["reason"],

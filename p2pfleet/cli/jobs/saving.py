@@ -131,10 +131,9 @@ def joint_basis_lines(saved: Saved) -> list[str]:
     """State the bound of a job and its retries together, if it has any."""
     if not saved.retries:
         return []
-    from p2pfleet.jobs.results.error_bound import JobPart, error_bound_of
+    from p2pfleet.jobs.results.error_bound import joint_bound
 
-    together = error_bound_of([JobPart.of(job) for job in (saved.job, *saved.retries)])
-    return [f"basis of all results: {together}"]
+    return [f"basis of all results: {joint_bound([saved.job, *saved.retries])}"]
 
 
 def saved_lines(saved: Saved, place: DataDir | None) -> list[str]:

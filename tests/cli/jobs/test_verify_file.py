@@ -376,6 +376,8 @@ def test_the_evidence_of_a_private_job_has_no_keys_or_inputs(saved):
 @pytest.mark.filterwarnings("ignore:This data folder has no record")
 def test_results_are_kept_if_their_evidence_cannot_be_written(tmp_path, monkeypatch):
     data, outputs = tmp_path / "data", [bundle(y=np.zeros((1, 4), np.float32))] * 6
+    # The place becomes unusable only after it was checked.
+    monkeypatch.setattr("p2pfleet.jobs.results.folder.check_writable", lambda path: None)
     (tmp_path / "y.csv.evidence").mkdir()
     with resuming(data, store_job(data, outputs), monkeypatch) as client:
         job = client.publish(Job(doubler(), [np.zeros((1, 4), np.float32)]))

@@ -105,7 +105,7 @@ def test_nothing_is_claimed_of_no_results():
 def test_saved_results_of_a_job_and_its_retry_get_one_bound():
     first, retry = {"settled": 20_000, "basis": CLEAN}, {"settled": 4, "basis": None}
     line = joint_basis_lines(Saved(Path("all.npz"), first, [retry], units=20_004))[0]
-    assert "in 2 jobs" in line
+    assert "in 2 jobs" not in line, "the user has one"
     assert "under 0.77 %" in line
 
 
