@@ -9,7 +9,13 @@ import pytest
 
 from tests.archives import extract
 
-RELEASES = {"0.1.0": "163c5ea", "0.2.0": "14400b0", "0.3.0": "645a7a3"}
+RELEASES = {"0.1.0": "163c5ea", "0.2.0": "14400b0", "0.3.0": "645a7a3", "0.4.0": "150d2d1"}
+
+
+def with_version(*versions: str) -> pytest.MarkDecorator:
+    """Run a test for each release, with its code as ``old`` and its name as ``version``."""
+    pairs = [(one, one) for one in versions]
+    return pytest.mark.parametrize(("old", "version"), pairs, ids=versions, indirect=["old"])
 
 
 @pytest.fixture(scope="session")

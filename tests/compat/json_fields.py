@@ -1,10 +1,11 @@
 """List the ``--json`` fields of the p2pfleet that is on the import path, by running its commands.
 
-    PYTHONPATH=RELEASE_CHECKOUT python -P tests/compat/json_fields.py fields.json quick slow project
+    PYTHONPATH=RELEASE_CHECKOUT python -P tests/compat/json_fields.py fields.json GROUP...
 
-``quick`` uses two volunteers on loopback, ``project`` an owner and a member, and ``slow`` has the
-commands that start networks or simulations of their own. A command line that the release lacks is
-reported and left out. ``convert`` is not run, since it installs PyTorch.
+The groups ``quick`` and ``tasks`` use two volunteers on loopback, ``project`` an owner and a
+member, and ``slow`` has the commands that start networks or simulations of their own. A command
+line that the release lacks is reported and left out. ``convert`` is not run, since it installs
+PyTorch.
 ``test_json_fields.py`` runs this program on today's code and looks for each field of the release.
 """
 
@@ -28,6 +29,7 @@ from urllib.parse import urlsplit
 import numpy as np
 import trio
 from click.testing import CliRunner
+from PIL import Image
 
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.main import cli
@@ -36,7 +38,8 @@ from tests.adapters.browser.real_tab import CACHE
 from tests.adapters.browser.scripted_tab import ScriptedTab, onnx_compute
 from tests.e2e.local import affine_model, wait_until
 from tests.generation.tiny_model import write_model
-from tests.jobs.tasks.tiny import pair_model, text_model
+from tests.jobs.tasks.tiny import pair_model, picture_model, text_model
+from tests.sound.tiny import bursts, wav, whisper
 
 PASSPHRASE = "a passphrase for tests"
 TEXTS = ("red cat", "blue dog", "", "green é dog", "cat", "dog red")
@@ -81,6 +84,12 @@ def write_inputs() -> None:
     Path("texts.csv").write_text(f"number,text\n{texts}")
     pairs = "".join(f"red dog,{text}\n" for text in TEXTS if text)
     Path("pairs.csv").write_text(f"query,text\n{pairs}")
+    whisper(Path("whisper"))
+    wav(Path("talks/talk.wav"), bursts(2))
+    picture_model(Path("colours"), side=224)
+    Path("photos").mkdir()
+    for row in range(260):  # two parts
+        Image.new("RGB", (1, 1), (row % 256, row // 2, 90)).save(f"photos/{row}.bmp")
 
 
 def stay_on_loopback(folder: str | Path, port: int = 0) -> None:
@@ -220,6 +229,7 @@ def publishing(run: Session) -> None:
         "generate decoder texts.csv --column text --max-tokens 3 --output answers.jsonl",
         "rerank ranker pairs.csv --query query --passage text --output scores.jsonl",
         "embed embedder texts.csv --column text --dry-run",
+        "verify vectors.jsonl",
         "job list",
         "job show {job}",
         "job watch {job}",
@@ -295,6 +305,7 @@ def new_project(run: Session, name: str = "Birds") -> str:
             "--port {port} --page-port {page} --no-upnp --agree"
         )
     stay_on_loopback(os.environ["P2PFLEET_DATA_DIR"], int(run.names["port"]))
+    run.names["recovery"] = made["recovery_file"]
     run.names["address"] = f"/ip4/127.0.0.1/tcp/{run.names['port']}/p2p/{made['peer']}"
     run("project update --memory-mb 2048 --address {address}")
     return made["link"]
@@ -319,6 +330,27 @@ def project(run: Session) -> None:
             run(f"project {line}")
     for line in ("project list", "identity renew", "leave Birds"):
         run(f"{line} {member}")
+    run("project replace-key")
+    run("project recover {link} --recovery-file {recovery} --host 127.0.0.1 --no-upnp --agree")
+
+
+def tasks(run: Session) -> None:
+    """Run a transcription, labelling, ``--local``, a task in parts and a task with a retry."""
+    run("embed embedder texts.csv --column text --local --output local.jsonl")
+    with run.testnet(), run.running("run"):
+        run("transcribe whisper talks --subtitles srt --output said.jsonl")
+        run("generate decoder texts.csv --column text --choices yes,no --output chosen.jsonl")
+        run.names["parts"] = run("classify colours photos --output parts.jsonl")["job"]["id"]
+        short = run("embed embedder texts.csv --column text --budget 4 --output short.jsonl")
+        run.names["retried"] = short["job"]["id"]
+        run("job retry {retried} --output retried.jsonl")
+        for name in ("parts", "retried"):
+            run(f"job show {{{name}}}")
+            run(f"job results {{{name}}} --output {name}")
+            run(f"job report {{{name}}} --html {name}.html")
+            for suffix in ("", ".jsonl", ".html"):
+                run(f"verify {name}{suffix}")
+        run("job list")
 
 
 def slow(run: Session) -> None:
@@ -326,6 +358,7 @@ def slow(run: Session) -> None:
     run("sim honest")
     run("sim fleet --vehicles 100")
     run("sim --scale 8")
+    run("sim --home minilm --volunteers 2 --hours 0.01")
     run("sim --table credibility --quick")
 
 
@@ -333,6 +366,6 @@ if __name__ == "__main__":
     file, found = Path(sys.argv[1]).absolute(), {}
     for group in sys.argv[2:]:
         with session() as run:
-            {"quick": quick, "slow": slow, "project": project}[group](run)
+            {"quick": quick, "slow": slow, "project": project, "tasks": tasks}[group](run)
         found[group] = run.found
     file.write_text(json.dumps(found, indent=0) + "\n")

@@ -1,10 +1,11 @@
 """Write the files of a release that every later version must open.
 
-    PYTHONPATH=RELEASE_CHECKOUT python tests/compat/make_files.py tests/compat/data/0.3.0
+    PYTHONPATH=RELEASE_CHECKOUT python tests/compat/make_files.py tests/compat/data/0.4.0
 
 It starts a few nodes on loopback. All keys are made for this purpose and protect nothing. The
-files of 0.1.0 were written by this script as commit 14400b0 has it, and those of 0.2.0 as 645a7a3
-has it. Never replace the files of an existing release: add a folder for each new one.
+files of 0.1.0 were written by this script as commit 14400b0 has it, those of 0.2.0 as 645a7a3 has
+it, and those of 0.3.0 as 150d2d1 has it. Never replace the files of an existing release: add a
+folder for each new one.
 """
 
 from __future__ import annotations
@@ -17,10 +18,12 @@ import sqlite3
 import sys
 import tarfile
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 from json_fields import (
     PASSPHRASE,
@@ -37,6 +40,7 @@ from tests.adapters.browser.scripted_tab import onnx_compute
 from tests.e2e.local import wait_until
 from tests.e2e.tabs.gateway import scripted_tabs
 from tests.generation import tiny
+from tests.jobs.tasks.tiny import picture_model
 from tests.training.test_fit import learn
 
 ROWS = "affine.onnx rows.csv --columns a,b --split 0:1"
@@ -48,15 +52,21 @@ JOBS = {
     "classify": "classify classifier texts.csv --column text --top 2",
     "generate": "generate decoder texts.csv --column text --max-tokens 4",
     "rerank": "rerank ranker pairs.csv --query query --passage text",
+    "choices": "generate decoder texts.csv --column text --choices yes,no",
+    "transcribe": "transcribe whisper talks",
 }
 """The jobs of the open network. The third text is empty, which `generate` reports as an error."""
 
 
 def finished_job(run: Session, name: str, line: str) -> dict[str, Any]:
     """Run a job, and write its results in each form into ``written/NAME``."""
+    return written(run, name, run(f"{line} --output first-{name}")["job"]["id"])
+
+
+def written(run: Session, name: str, job: str) -> dict[str, Any]:
     folder = f"written/{name}"
     Path(folder).mkdir(parents=True)
-    job = run(f"{line} --output {folder}/results")["job"]["id"]
+    run(f"job results {job} --output {folder}/results")
     for form in ("jsonl", "csv", "npz", "parquet"):
         run(f"job results {job} --output {folder}/rows.{form}")
     run(f"job report {job} --html {folder}/report.html")
@@ -65,10 +75,62 @@ def finished_job(run: Session, name: str, line: str) -> dict[str, Any]:
 
 def open_network(run: Session) -> dict[str, Any]:
     """Fill ``data`` with the finished ``JOBS``, and with one whose quorum is out of reach."""
-    with run.testnet(), run.running("run") as node:
-        jobs = {name: finished_job(run, name, line) for name, line in JOBS.items()}
-        unfinished = run(f"submit {ROWS} --batch 4 --quorum 3 --name waiting")["job"]["id"]
-    return {"publisher": node["peer"], "jobs": jobs, "unfinished": unfinished}
+    with run.testnet():
+        with run.running("run") as node:
+            jobs = {name: finished_job(run, name, line) for name, line in JOBS.items()}
+            unfinished = run(f"submit {ROWS} --batch 4 --quorum 3 --name waiting")["job"]["id"]
+        groups = job_groups(run)
+    return {"publisher": node["peer"], "jobs": jobs, "groups": groups, "unfinished": unfinished}
+
+
+def job_groups(run: Session) -> dict[str, Any]:
+    """Fill ``groups`` with a task in parts, a task with a retry, and a task with both."""
+    os.environ["P2PFLEET_DATA_DIR"] = os.path.abspath("groups")
+    run("init --profile publisher --network net/network.toml")
+    stay_on_loopback("groups")
+    picture_model(Path("small"))
+    Path("photos/1x.bmp").write_text("no picture")
+    classify, client = "classify small photos/[1-4]?.bmp", ControlClient(Path("groups"))
+    small_parts = {"FIRST_PART_PICTURES": 15, "LARGE_UNIT_PIXELS": 8**2}
+
+    def cancel_once_prepared() -> None:
+        def prepared() -> list[Any]:
+            return [x for x in client.call("jobs") if x["name"] == "both" and x.get("prepared")]
+
+        client.call("cancel", job=wait_until("all parts are published", prepared)[0]["id"])
+
+    with run.running("run"), patch.multiple("p2pfleet.jobs.tasks.pictures", **small_parts):
+        whole = run(f"{classify} --output parts.csv")["job"]
+        assert len(whole["parts"]) > 1
+        jobs = {"parts": whole["id"]}
+        jobs["retried"] = run(f"{JOBS['embed']} --budget 4 --output short.csv")["job"]["id"]
+        run(f"job retry {jobs['retried']} --wait")
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(cancel_once_prepared)
+            both = run(f"{classify} --quorum 3 --name both --output both.csv")["job"]["id"]
+        run(f"job retry {both} --own-cores 1 --wait")
+        jobs["retried-parts"] = both
+        groups = {name: written(run, name, job) for name, job in jobs.items()}
+    for name, group in groups.items():
+        forms = ("results", "rows.jsonl", "report.html")
+        group["verify"] = {form: run(f"verify written/{name}/{form}") for form in forms}
+    return groups
+
+
+def changed_key(run: Session, to: Path) -> dict[str, Any]:
+    """Write a closed project's recovery key, and its description and an invitation in format 2."""
+    os.environ["P2PFLEET_DATA_DIR"] = os.path.abspath("moths")
+    link = new_project(run, "Moths --closed")
+    owner = run("project replace-key")["owner"]
+    for address in run("project show")["addresses"]:  # tests must not dial them
+        run(f"project update --remove-address {address}")
+    network = Path("moths/network.toml")
+    network.write_text(re.sub(r'"/ip4/127[^"]*",?', "", network.read_text()))
+    run(f"network invite {network} --name guest --output invitation-2.txt")
+    shutil.copyfile("invitation-2.txt", to / "invitation-2.txt")
+    shutil.copyfile("moths/project.json", to / "project-2.json")
+    shutil.copyfile(run.names["recovery"], to / "recovery-key")
+    return {"link": link, "owner": owner, "network": run("identity show")["network"]}
 
 
 def closed_network(run: Session, to: Path) -> dict[str, Any]:
@@ -85,7 +147,7 @@ def closed_network(run: Session, to: Path) -> dict[str, Any]:
         joined = run(f"network join invitation.txt --profile publisher --bootstrap {address}")
         stay_on_loopback("closed")
         with run.running("run"):
-            job = finished_job(run, "closed", f"submit {ROWS} --batch 4 --quorum 1")
+            job = finished_job(run, "closed", f"submit {ROWS} --batch 4 --quorum 1 --own-cores 0")
     run(f"identity export {to}/identity.export --passphrase-file passphrase")
     return {"member": joined["peer"], "network": joined["network"], "job": job}
 
@@ -109,9 +171,10 @@ def project(run: Session, to: Path) -> dict[str, Any]:
     stay_on_loopback("ann")
     with run.running("run"):
         with scripted_tabs(SimpleNamespace(gateway=owner), [onnx_compute()] * 2):
-            job = finished_job(run, "visited", f"submit {ROWS} --batch 2")
+            job = finished_job(run, "visited", f"submit {ROWS} --batch 2 --own-cores 0")
         with run.running("run --data-dir ann") as member:
-            run("submit affine.onnx rows.npz --split 0:1 --quorum 1 --wait")  # a name needs credit
+            # A name needs credit.
+            run("submit affine.onnx rows.npz --split 0:1 --quorum 1 --own-cores 0 --wait")
             made = run("devices pair --name phone --data-dir ann")
             secret = connect_device("ann", made["code"])
             wait_until("the name is saved", Path("birds/names.json").exists)
@@ -140,21 +203,23 @@ def archive(file: Path, *folders: str) -> None:
 
 def main(to: Path) -> None:
     to.mkdir(parents=True, exist_ok=True)
-    tiny.POSITIONS = 64  # the decoder's tables of angles would be most of the data folder
+    tiny.POSITIONS = 80  # the decoder's tables of angles would be most of the data folder
     with session() as run:
         facts = open_network(run) | closed_network(run, to) | project(run, to)
+        facts["changed_key"] = changed_key(run, to)
         facts["jobs"] |= {"closed": facts.pop("job"), "visited": facts.pop("visited")}
         for name, job in facts["jobs"].items():
             folder = {"closed": "closed", "visited": "birds"}.get(name, "data")
             job["show"] = run(f"job show {job['id']} --data-dir {folder}")
         # Tests must not dial the port of a node that is gone, or see paths of this machine.
-        for folder in map(Path, ("data", "closed", "birds", "ann")):
+        for folder in map(Path, ("data", "groups", "closed", "birds", "ann")):
             with closing(sqlite3.connect(folder / "node.sqlite")) as store, store:
                 store.execute("DELETE FROM addresses")
-            for file in (folder / "network.toml", *(folder / "submitted").glob("*.json")):
+            notes = [*folder.glob("submitted/*.json"), *folder.glob("submitted/*.parts")]
+            for file in (folder / "network.toml", *notes):
                 text = re.sub(r'"/ip4/127[^"]*",?', "", file.read_text())
                 file.write_text(text.replace(os.getcwd(), "/example"))
-        archive(to / "data-folder.tar.xz", "data", "closed", "birds", "ann")
+        archive(to / "data-folder.tar.xz", "data", "groups", "closed", "birds", "ann")
         archive(to / "results.tar.xz", "written")
         facts = json.loads(json.dumps(facts).replace(os.getcwd(), "/example"))
     for profile in ("bootstrap", "publisher", "vehicle", "volunteer"):

@@ -26,9 +26,7 @@ class Release:
 
     def set_clock(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """Go back to the day of writing, because jobs and invitations expire."""
-        offset, time_ns = self.facts["written_ns"] - time.time_ns(), time.time_ns
-        monkeypatch.setattr(time, "time_ns", lambda: time_ns() + offset)
-        monkeypatch.setattr(time, "time", lambda: time.time_ns() / 1e9)
+        set_clock(monkeypatch, self.facts["written_ns"])
 
     def unpack(self, to: Path) -> None:
         """Extract the data folders and any results. A node in them stays on loopback."""
@@ -39,6 +37,19 @@ class Release:
             text = re.sub(r"(?m)^(listen|announce|mdns|visitors) =.*$", "", config.read_text())
             config.write_text(f'listen = ["/ip4/127.0.0.1/tcp/0"]\nmdns = false\n{text}')
             (config.parent / "network.toml").chmod(0o600)
+
+
+def set_clock(monkeypatch: pytest.MonkeyPatch, now_ns: int) -> None:
+    """Let the clock of this process run on from ``now_ns``."""
+    offset, time_ns = now_ns - time.time_ns(), time.time_ns
+    monkeypatch.setattr(time, "time_ns", lambda: time_ns() + offset)
+    monkeypatch.setattr(time, "time", lambda: time.time_ns() / 1e9)
+
+
+def machine_paths(folder: Path) -> list[Path]:
+    """Return the files in ``folder`` that name a path of the machine that wrote them."""
+    files = filter(Path.is_file, folder.rglob("*"))
+    return [file for file in files if re.search(rb"/(tmp|root|work)/", file.read_bytes())]
 
 
 def folder_of(job: str) -> str:

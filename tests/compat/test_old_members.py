@@ -17,7 +17,7 @@ from p2pfleet.config.network_file import save_network
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.node.project import read_project, sign_project
 from p2pfleet.runtime.crypto.signing import Signer
-from tests.compat.conftest import RELEASES
+from tests.compat.conftest import RELEASES, with_version
 from tests.compat.json_fields import free_port
 from tests.compat.released import Release
 from tests.compat.test_old_nodes import run
@@ -87,11 +87,11 @@ def test_a_project_spreads_and_an_older_volunteer_keeps_working(old: Path, tmp_p
         assert owner.client.call("names") == named
 
 
-@pytest.mark.parametrize("old", ["0.3.0"], indirect=True)
+@with_version("0.3.0", "0.4.0")
 def test_a_member_follows_and_computes_for_an_owner_of_an_older_release(
-    old: Path, tmp_path: Path
+    old: Path, version: str, tmp_path: Path
 ) -> None:
-    release = Release("0.3.0")
+    release = Release(version)
     release.unpack(tmp_path)
     own, ann = tmp_path / "birds", tmp_path / "ann"
     config = own / "node.toml"
@@ -102,11 +102,14 @@ def test_a_member_follows_and_computes_for_an_owner_of_an_older_release(
         command, environment = [*COMMAND, "run", "--data-dir", own], {"PYTHONPATH": str(old)}
         process = subprocess.Popen(command, env=os.environ | environment)
         stack.callback(stack.enter_context(process).terminate)
-        wait_until("it lists its address", lambda: read_project(own).description.addresses)
+        wait_until(
+            "it lists its address", lambda: "/tcp/" in str(read_project(own).description.addresses)
+        )
         document("join", own / "project.json", "--agree", "--no-start", "--data-dir", ann)
         member = stack.enter_context(node(ann, "run", "--data-dir", ann))
         run(old, "project", "update", "--name", "Songs", "--data-dir", own)
         wait_until("the update", lambda: read_project(ann).description.name == "Songs")
         model, files = affine_model(tmp_path / "m.onnx"), inputs(tmp_path / "in", 4)
-        run(old, "submit", model, *files, "--quorum", 1, "--wait", "--data-dir", own)
+        cores = () if version == "0.3.0" else ("--own-cores", 0)
+        run(old, "submit", model, *files, *cores, "--quorum", 1, "--wait", "--data-dir", own)
         assert member.client.call("status")["executed"] > 0

@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tests.compat.conftest import RELEASES
+from tests.compat.conftest import RELEASES, with_version
 from tests.e2e.local import COMMAND, affine_model, inputs
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
@@ -32,9 +32,7 @@ def run(code: Path, *arguments, codes=(0,)) -> str:
     return done.stdout
 
 
-@pytest.mark.parametrize(
-    ("old", "version"), [(one, one) for one in RELEASES], ids=list(RELEASES), indirect=["old"]
-)
+@with_version(*RELEASES)
 @pytest.mark.parametrize("released", ["publisher", "volunteers"])
 def test_a_job_with_a_liar_completes_across_versions(old, version, released, tmp_path):
     audits = version != "0.1.0"
@@ -54,7 +52,9 @@ def test_a_job_with_a_liar_completes_across_versions(old, version, released, tmp
     report = json.loads((results / "report.json").read_text())
     assert ("basis" in report) == (audits or released == "volunteers")
     recent = "skipped" in report.get("basis", ())
-    assert recent == (released == "volunteers" or version == "0.3.0"), "who published"
+    assert recent == (released == "volunteers" or version not in ("0.1.0", "0.2.0")), (
+        "who published"
+    )
     assert run(old, "--version") != run(CHECKOUT, "--version"), "PYTHONPATH chooses the code"
     outputs = [np.load(path)["y"] for path in sorted((results / "outputs").iterdir())]
     assert len(outputs) == UNITS

@@ -18,7 +18,7 @@ from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.jobs.results.reader import read_manifest
 from tests.adapters.browser.real_tab import CACHE
-from tests.compat.conftest import RELEASES
+from tests.compat.conftest import RELEASES, with_version
 from tests.compat.test_old_nodes import CHECKOUT, run
 from tests.e2e import local
 from tests.e2e.local import COMMAND, wait_until
@@ -84,10 +84,10 @@ def test_an_older_publisher_uses_a_volunteer_that_computes_in_its_browser(
         assert client.call("status")["devices"]["browser"]["units"] > 0
 
 
-@pytest.mark.parametrize("old", ["0.3.0"], indirect=True)
+@with_version("0.3.0", "0.4.0")
 @pytest.mark.parametrize("released", ["gateway", "colleague"])
 def test_visitors_compute_for_a_publisher_of_another_release(
-    old: Path, released: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    old: Path, version: str, released: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     start = local.NodeProcess.start
 
@@ -99,7 +99,7 @@ def test_visitors_compute_for_a_publisher_of_another_release(
     monkeypatch.setattr(local.NodeProcess, "start", start_in_its_release)
     monkeypatch.setattr(control, "STABLE_METHODS", (*control.STABLE_METHODS, "public"))
     with gateway.project(tmp_path) as project, gateway.scripted_tabs(project, [HONEST] * 3) as tabs:
-        assert getattr(project, released).client.call("ping")["version"] == "0.3.0.dev0"
+        assert getattr(project, released).client.call("ping")["version"] == f"{version}.dev0"
         model, files = local.affine_model(tmp_path / "m.onnx"), local.inputs(tmp_path / "in", 24)
         run(
             old if released == "colleague" else CHECKOUT, "submit", model, *files,

@@ -1,4 +1,4 @@
-"""Run the examples of release 0.1.0 and the job scripts of 0.3.0, unchanged, against this code."""
+"""Run the examples of 0.1.0 and the job scripts of later releases, unchanged, against this code."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 CHECKOUT = Path(__file__).parents[2]
-BOTH = pytest.mark.parametrize("old", ["0.1.0", "0.3.0"], indirect=True)
+WITH_SCRIPTS = pytest.mark.parametrize("old", ["0.1.0", "0.3.0", "0.4.0"], indirect=True)
 
 
 def python(folder: Path, *arguments: object) -> str:
@@ -35,12 +35,12 @@ def test_readme_example(old: Path, tmp_path: Path, number: int, printed: str) ->
     assert printed in python(tmp_path, "-c", examples[number])
 
 
-@BOTH
+@WITH_SCRIPTS
 def test_scikit_learn_script(old: Path, tmp_path: Path) -> None:
     assert "1000 of 1000" in python(tmp_path, old / "nodes/publisher/scikit_learn.py")
 
 
-@BOTH
+@WITH_SCRIPTS
 @pytest.mark.parametrize(
     ("command", "key", "value"),
     [

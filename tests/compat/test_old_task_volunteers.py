@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from p2pfleet import Client
+from tests.compat.conftest import RELEASES
 from tests.compat.test_old_volunteers import released_volunteer
 from tests.e2e import small_network as small
 from tests.e2e.local import wait_until
@@ -16,7 +17,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 
 @pytest.mark.filterwarnings("ignore:m has no modules.json")
-@pytest.mark.parametrize("old", ["0.1.0", "0.2.0", "0.3.0"], indirect=True)
+@pytest.mark.parametrize("old", RELEASES, indirect=True)
 def test_a_released_volunteer_embeds_beside_a_current_one(old, tmp_path):
     texts = ["red", "green cat", "blue dog dog", "cat"] * 4
     with small.small_network(tmp_path / "net") as net:

@@ -163,6 +163,20 @@ def test_a_release_skips_a_job_with_masks(net: small.SmallNetwork, old: Path) ->
     assert owner.call("bans") == released.client.call("bans") == []
 
 
+@pytest.mark.parametrize("old", ["0.4.0"], indirect=True)
+def test_a_release_agrees_with_a_current_volunteer_on_masks_and_batches_of_prompts(
+    net: small.SmallNetwork, old: Path
+) -> None:
+    owner, released = net.owner.client, released_volunteer(net, old)
+    net.volunteer()
+    prompts, masks = [[number] for number in range(UNITS)], [masked.JSON, masked.CHOSEN, None] * 4
+    job = publish(net, decoder(), prompts, Decoding(40, masked.ENDS), masks, quorum=2, batch=4)
+    over = finished(owner, job)
+    assert (over["settled"], over["batch"]) == (UNITS, 4)
+    assert released.status()["executed"] >= UNITS
+    assert [contradicted for _, contradicted in net.records().values()] == [0, 0]
+
+
 def test_an_exact_job_is_pinned_only_once_it_can_do_without_the_release(
     net: small.SmallNetwork, old: Path, tmp_path: Path
 ) -> None:

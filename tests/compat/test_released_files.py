@@ -20,7 +20,7 @@ from p2pfleet.config.node_file import load_config
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from tests.compat.conftest import RELEASES
 from tests.compat.json_fields import connect_device, free_port
-from tests.compat.released import Release, command, folder_of, restricted
+from tests.compat.released import Release, command, folder_of, machine_paths, restricted
 from tests.e2e import local
 from tests.training.test_fit import learn
 
@@ -58,7 +58,7 @@ def test_the_data_folder_keeps_its_identity_and_both_jobs(release: Release, tmp_
     }
 
 
-@only("0.2.0", "0.3.0")
+@only("0.2.0", "0.3.0", "0.4.0")
 def test_the_data_folder_keeps_its_identity_and_all_jobs(release: Release, tmp_path: Path) -> None:
     release.unpack(tmp_path)
     assert command("identity", "show")["peer"] == release.facts["publisher"]
@@ -72,7 +72,7 @@ def test_the_data_folder_keeps_its_identity_and_all_jobs(release: Release, tmp_p
     }
 
 
-@only("0.2.0", "0.3.0")
+@only("0.2.0", "0.3.0", "0.4.0")
 def test_training_resumes_from_the_checkpoint(release: Release, tmp_path: Path) -> None:
     file = Path(shutil.copy(release.files / "checkpoint.safetensors", tmp_path))
     assert list(learn(1, file).losses) == release.facts["losses"][:2]
@@ -90,7 +90,7 @@ def test_the_finished_job_gives_signed_results(release: Release, tmp_path: Path)
     assert [each["snr"].tolist() for each in outputs] == [[16 * 9 - 16]] * 3
 
 
-@only("0.3.0")
+@only("0.3.0", "0.4.0")
 def test_a_projects_owner_keeps_its_link_and_names_and_can_update_it(
     release: Release, tmp_path: Path
 ) -> None:
@@ -109,7 +109,7 @@ def test_a_projects_owner_keeps_its_link_and_names_and_can_update_it(
     assert (shown["name"], shown["link"]) == ("Songs", old["link"])
 
 
-@only("0.3.0")
+@only("0.3.0", "0.4.0")
 def test_the_saved_project_json_joins_the_same_project(release: Release) -> None:
     command("join", release.files / "project.json", "--agree", "--no-start")
     old = shown_project(release)
@@ -117,7 +117,7 @@ def test_the_saved_project_json_joins_the_same_project(release: Release) -> None
 
 
 @pytest.mark.e2e
-@only("0.3.0")
+@only("0.3.0", "0.4.0")
 def test_a_member_keeps_its_projects_its_credit_and_its_paired_device(
     release: Release, tmp_path: Path
 ) -> None:
@@ -137,6 +137,26 @@ def test_a_member_keeps_its_projects_its_credit_and_its_paired_device(
         local.wait_until("both run", lambda: len(node.client.call("status")["projects"]) == 2)
         (credit,) = node.client.call("credit")["publishers"]
         assert credit["publisher"] == facts["show"]["owner"]
+
+
+@only("0.4.0")
+def test_a_member_joins_after_a_key_change_and_follows_a_recovery(
+    release: Release, tmp_path: Path
+) -> None:
+    facts, member = release.facts["changed_key"], ("--data-dir", tmp_path / "member")
+    joined = command("network", "join", release.files / "invitation-2.txt", *member)
+    assert restricted(joined["network"], facts["network"]) == facts["network"]
+    command("join", release.files / "project-2.json", "--agree", "--no-start", *member)
+    assert command("project", "show", *member)["owner"] == facts["owner"]
+
+    key = Path(shutil.copy(release.files / "recovery-key", tmp_path))
+    key.chmod(0o600)
+    link = re.sub(r":\d+", f":{free_port()}", facts["link"])
+    place = ("--host", "127.0.0.1", "--port", free_port(), "--page-port", free_port(), "--no-upnp")
+    recovered = command("project", "recover", link, "--recovery-file", key, *place, "--agree")
+    assert (recovered["name"], recovered["link"]) == ("Moths", link)
+    command("join", tmp_path / "data" / "project.json", "--agree", "--no-start", *member)
+    assert command("project", "show", *member)["owner"] == recovered["owner"] != facts["owner"]
 
 
 def test_the_identity_export_imports_with_its_network(release: Release, tmp_path: Path) -> None:
@@ -198,5 +218,4 @@ def test_the_files_name_no_path_of_the_machine_that_wrote_them(
     release: Release, tmp_path: Path
 ) -> None:
     release.unpack(tmp_path)
-    for file in filter(Path.is_file, [*release.files.rglob("*"), *tmp_path.rglob("*")]):
-        assert not any(top in file.read_bytes() for top in (b"/tmp/", b"/root/", b"/work/")), file
+    assert machine_paths(release.files) + machine_paths(tmp_path) == []

@@ -1,4 +1,4 @@
-"""Verify the results that 0.2.0 and 0.3.0 wrote, and write them again from their data folders.
+"""Verify the results of each release from 0.2.0 on, and write them again from their data folders.
 
 ``results.tar.xz`` has each job of ``make_files.py`` in every form. ``closed-network`` of 0.2.0 is
 from
@@ -18,17 +18,23 @@ from typing import Any
 import numpy as np
 import pyarrow.parquet
 import pytest
+from click.testing import CliRunner
 
 from p2pfleet import Client
+from p2pfleet.cli.main import cli
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.jobs.results.reader import read_manifest
 from tests.compat.released import Release, command, folder_of, restricted, text_of
 
 RELEASE = Release("0.2.0")
-RELEASES = {"0.2.0": RELEASE, "0.3.0": Release("0.3.0")}
+RELEASES = {"0.2.0": RELEASE, "0.3.0": Release("0.3.0"), "0.4.0": Release("0.4.0")}
 EACH_JOB = pytest.mark.parametrize(
     ("version", "name"), [(key, job) for key, one in RELEASES.items() for job in one.facts["jobs"]]
 )
+GROUPS = RELEASES["0.4.0"].facts["groups"]
+"""Tasks of several jobs: in parts, with a retry, and with both."""
+WITH_EVIDENCE = RELEASES["0.4.0"].facts["jobs"] | GROUPS
+FILES = ("rows.jsonl", "rows.csv", "rows.npz", "rows.parquet")
 
 
 @pytest.fixture(autouse=True)
@@ -93,7 +99,7 @@ def test_a_stored_job_gives_the_same_results(
     monkeypatch.setenv("P2PFLEET_DATA_DIR", str(home))
     job, old = RELEASES[version].facts["jobs"][name], home.parent / "written" / name
     assert restricted(command("job", "show", job["id"]), job["show"]) == job["show"]
-    for file in ("rows.jsonl", "rows.csv", "rows.npz", "rows.parquet"):
+    for file in FILES:
         command("job", "results", job["id"], "--output", tmp_path / file)
         assert content(tmp_path / file) == content(old / file), file
 
@@ -108,6 +114,53 @@ def test_a_stored_job_gives_the_same_results(
     report, released = (json.loads(content(each / "report.json")) for each in (folder, old))
     del released["job"]  # as in `job show`, and counters that a restart resets
     assert restricted(report, released) == released
+
+
+@pytest.mark.parametrize("name", WITH_EVIDENCE)
+def test_the_evidence_verifies_its_file_but_not_a_changed_one(
+    name: str, unpacked: Path, tmp_path: Path
+) -> None:
+    old = unpacked / "0.4.0" / "written" / name
+    signer = ("--publisher", WITH_EVIDENCE[name]["publisher"])
+    for file in FILES:
+        assert command("verify", old / file, *signer)["verified"], file
+
+    first, *others = (old / "rows.jsonl").read_bytes().splitlines()
+    changed = tmp_path / "rows.jsonl"
+    first = json.dumps(json.loads(first) | {"error": "changed"}).encode()
+    changed.write_bytes(b"\n".join([first, *others, b""]))
+    words = ["verify", str(changed), "--evidence", str(old / "rows.jsonl.evidence"), *signer]
+    result = CliRunner().invoke(cli, [*words, "--json"])
+    assert (result.exit_code, json.loads(result.stdout)["verified"]) == (1, False)
+
+
+@pytest.mark.parametrize("name", GROUPS)
+def test_the_results_of_parts_and_retries_verify_with_as_many_units(
+    name: str, unpacked: Path
+) -> None:
+    old, group = unpacked / "0.4.0" / "written" / name, GROUPS[name]
+    for form, released in group["verify"].items():
+        found = command("verify", old / form, "--publisher", group["publisher"])
+        assert (found["verified"], found["job"]) == (True, released["job"]), form
+        assert found["settled"] >= released["settled"], form
+
+
+@pytest.mark.parametrize("name", GROUPS)
+def test_stored_parts_and_retries_give_the_same_results(
+    name: str, node: Any, tmp_path: Path
+) -> None:
+    home = node("0.4.0", "groups")
+    old, place = home.parent / "written" / name, ("--data-dir", home)
+    for file in (*FILES, "results"):
+        command("job", "results", GROUPS[name]["id"], "--output", tmp_path / file, *place)
+        assert command("verify", tmp_path / file, *place)["verified"], file
+    for file in FILES:
+        assert content(tmp_path / file) == content(old / file), file
+
+    def outputs(folder: Path) -> dict[Path, Any]:
+        return {file.relative_to(folder): content(file) for file in folder.rglob("outputs/*")}
+
+    assert outputs(tmp_path / "results") == outputs(old / "results") != {}
 
 
 def test_a_folder_of_a_closed_network_verifies_and_gives_a_report(tmp_path: Path) -> None:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.compat.conftest import RELEASES
 from tests.compat.test_old_volunteers import model, released_volunteer
 from tests.e2e import small_network as small
 from tests.e2e.local import finished, inputs, wait_until
@@ -15,7 +16,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.long]
 UNITS = 12
 
 
-@pytest.mark.parametrize("old", ["0.1.0", "0.2.0", "0.3.0"], indirect=True)
+@pytest.mark.parametrize("old", RELEASES, indirect=True)
 def test_a_job_whose_inputs_are_fetched_one_by_one_needs_all_three(
     old: Path, tmp_path: Path
 ) -> None:

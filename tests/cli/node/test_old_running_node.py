@@ -11,7 +11,7 @@ from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.core.errors import ExitCode
 from tests.cli.conftest import Invoke
 from tests.cli.fake_node import JOB, OTHER
-from tests.compat.conftest import old  # noqa: F401
+from tests.compat.conftest import RELEASES, old  # noqa: F401
 from tests.compat.test_old_nodes import run
 from tests.e2e.local import affine_model, inputs, wait_until
 
@@ -25,7 +25,7 @@ WORKING = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize("old", ["0.1.0", "0.2.0", "0.3.0"], indirect=True)
+@pytest.mark.parametrize("old", RELEASES, indirect=True)
 def test_the_owner_can_inspect_and_stop_it_but_job_commands_ask_for_a_restart(
     old: Path,  # noqa: F811
     invoke: Invoke,
