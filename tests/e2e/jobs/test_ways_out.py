@@ -9,6 +9,7 @@ import csv
 import html
 import json
 from collections.abc import Callable
+from contextvars import Context
 from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -171,7 +172,8 @@ def way_in(request, home, tmp_path, monkeypatch):
 
 
 def command(*arguments, code=0):
-    done = CliRunner().invoke(cli, list(map(str, arguments)), catch_exceptions=False)
+    # Inside a client's call, options would get the names that they have in Python.
+    done = Context().run(CliRunner().invoke, cli, list(map(str, arguments)), catch_exceptions=False)
     assert done.exit_code == code, done.output
     return json.loads(done.stdout) if "--json" in arguments else done.output
 
