@@ -342,7 +342,7 @@ class Client(TaskMethods):
             finally:
                 rows.close()
             asked.report(bound, concerns)
-            return read(rows)
+            return read(rows.batches)
 
     # ---- training ----------------------------------------------------------------------------
 

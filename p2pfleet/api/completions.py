@@ -8,7 +8,7 @@ from typing import Any
 
 from p2pfleet.adapters.inputs.row_index import ROW_ERROR, ROW_VALUE
 from p2pfleet.api.job import JobWarning
-from p2pfleet.api.tasks import TaskRows, cells, input_cells
+from p2pfleet.api.tasks import Batches, cells, input_cells
 from p2pfleet.jobs.tasks.openai_batch import CUSTOM_ID, PROMPT_TOKENS
 
 
@@ -45,9 +45,8 @@ class Completion:
         return len(self.tokens)
 
 
-def completions(result: TaskRows, schema: object = None) -> list[Completion]:
+def completions(batches: Batches, schema: object = None) -> list[Completion]:
     """Return one result per answer, in the order of the prompts. ``schema`` is the caller's."""
-    batches = result.batches
     inputs = (input_cells(batches, name) for name in (PROMPT_TOKENS, CUSTOM_ID))
     rows = zip(cells(batches, ROW_VALUE, ROW_ERROR), *inputs, strict=True)
     found, refused = [], []

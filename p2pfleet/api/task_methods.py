@@ -14,16 +14,27 @@ from collections.abc import (
     Sequence,
 )
 from functools import wraps
+from pathlib import Path
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, Unpack, cast
 
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.api.completions import Completion, completions
 from p2pfleet.api.errors import checked_terms
 from p2pfleet.api.job import JobWarning
-from p2pfleet.api.tasks import Classification, Segment, Status, TaskRows
+from p2pfleet.api.tasks import (
+    Batches,
+    Classification,
+    Segment,
+    Status,
+    classifications,
+    embeddings,
+    numbers,
+    segments,
+)
 from p2pfleet.api.terms import Terms
 from p2pfleet.jobs.convert.precision import Precision
 from p2pfleet.jobs.results.error_bound import ErrorBound
+from p2pfleet.jobs.results.folder import check_writable
 from p2pfleet.jobs.submit.keywords import merged
 from p2pfleet.jobs.task_request import TaskSource
 from p2pfleet.jobs.tasks import Task
@@ -43,7 +54,7 @@ class Table(Protocol):
 Items = str | os.PathLike[str] | Table | Iterable[object]
 Arguments = ParamSpec("Arguments")
 Result = TypeVar("Result")
-Reader = Callable[[TaskRows], Result]
+Reader = Callable[[Batches], Result]
 
 
 class TaskMethods:
@@ -113,7 +124,7 @@ class TaskMethods:
             P2pfleetError: The model is no encoder or has no tokenizer, the input cannot be
                 read, or no volunteer joined in time.
         """
-        return self._run_task(Embed, texts, locals(), lambda rows: rows.embeddings(chunk))
+        return self._run_task(Embed, texts, locals(), lambda rows: embeddings(rows, chunk))
 
     def classify(
         self,
@@ -183,7 +194,7 @@ class TaskMethods:
             P2pfleetError: The model is no classifier or lacks its configuration, the input cannot
                 be read, or no volunteer joined in time.
         """
-        return self._run_task(Classify, items, locals(), lambda rows: rows.classifications(chunk))
+        return self._run_task(Classify, items, locals(), lambda rows: classifications(rows, chunk))
 
     def transcribe(
         self,
@@ -234,7 +245,7 @@ class TaskMethods:
                 joined in time.
         """
         return self._run_task(
-            Transcribe, recordings, locals(), lambda rows: rows.segments(subtitles, subtitles_dir)
+            Transcribe, recordings, locals(), lambda rows: segments(rows, subtitles, subtitles_dir)
         )
 
     def rerank(
@@ -281,7 +292,7 @@ class TaskMethods:
             P2pfleetError: The model does not give one score per pair, the input cannot be read, or
                 no volunteer joined in time.
         """
-        return self._run_task(Rerank, pairs, locals(), lambda rows: rows.vectors()[:, 0])
+        return self._run_task(Rerank, pairs, locals(), lambda rows: numbers(rows, "score"))
 
     def generate(
         self,
@@ -374,6 +385,8 @@ class TaskCall:
             given["model"], items, given["sheet"], given["install_converter"],
             given.get("precision"), given["header"],
         )  # fmt: skip
+        if given.get("subtitles"):
+            check_writable(Path(given["subtitles_dir"]), folder=True)
         self.terms = merged(usual, checked_terms(given["terms"]))
         self.status, self._on_bound = Status(given["progress"]), given["on_bound"]
 

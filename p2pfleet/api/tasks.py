@@ -7,7 +7,7 @@ import os
 import sys
 import time
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -33,7 +33,7 @@ from p2pfleet.jobs.tasks.sound import windows
 from p2pfleet.jobs.tasks.text.chunking import DOCUMENT, END, START
 from p2pfleet.jobs.tasks.transcribe.subtitles import write_subtitles
 from p2pfleet.node.data_dir import folder_option
-from p2pfleet.runtime.replies.jobs import JOB, JobView, SubmitReply
+from p2pfleet.runtime.replies.jobs import JOB, SubmitReply
 
 log = logging.getLogger(__name__)
 
@@ -158,20 +158,18 @@ class TaskRows:
 
     def __init__(self, parts: Preparation, data_dir: Path, scratch: ExitStack) -> None:
         self._parts, self._data_dir, self._scratch = parts, data_dir, scratch
-        self._views: list[JobView] = []
         self.batches: list[Rows] = []
 
     def close(self) -> None:
         """Stop preparing, and delete the task's files. Blocks."""
         self._scratch.close()
 
-    async def collect(
-        self, job: TrioJob, status: Status, job_of: Callable[[SubmitReply], TrioJob]
-    ) -> list[str]:
+    async def collect(self, job: TrioJob, status: Status) -> tuple[ErrorBound, list[str]]:
         """Publish the other parts of ``job``, wait for all, and take in their results.
 
         Returns:
-            The warnings of those parts, and one if some rows that were sent have no result.
+            The bound of the job and its retries, as the commands state it; and the warnings of
+            those parts, with one more if some rows that were sent have no result.
 
         Raises:
             UnitFailed: No row has a result.
@@ -206,8 +204,8 @@ class TaskRows:
             )
         results = JobResults(ThreadLink(job._link), self._data_dir, job.id, log.info, indexes)
         self.batches = await trio.to_thread.run_sync(_read, results)
-        self._views = results.views
-        return concerns + self._missing(job, results)
+        bound = joint_bound(results.views)
+        return bound, concerns + self._missing(job, results)
 
     def _missing(self, job: TrioJob, results: JobResults) -> list[str]:
         """Return a warning if a row that was sent has no result. Unreadable rows had theirs."""
@@ -227,26 +225,6 @@ class TaskRows:
             f"{missing:,} of {total:,} {results.noun}s have no result; the first of them that was "
             f"sent has the index {index}: {reason}. {advice}"
         ]
-
-    async def error_bound(self, job: TrioJob) -> ErrorBound:
-        """Return the bound of the job and its retries, as the commands state it."""
-        return joint_bound(self._views)
-
-    def segments(self, subtitles: str | None, folder: str | os.PathLike[str]) -> list[Segment]:
-        """See :func:`segments`."""
-        return segments(self.batches, subtitles, folder)
-
-    def vectors(self) -> Array:
-        """Return the scores of ``rerank`` as one column."""
-        return numbers(self.batches, "score")[:, None]
-
-    def embeddings(self, chunk: bool = False) -> Array:
-        """See :func:`embeddings`."""
-        return embeddings(self.batches, chunk)
-
-    def classifications(self, chunk: bool = False) -> list[Classification]:
-        """See :func:`classifications`."""
-        return classifications(self.batches, chunk)
 
 
 def _read(results: JobResults) -> list[Rows]:

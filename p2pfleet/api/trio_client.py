@@ -51,6 +51,7 @@ from p2pfleet.jobs.convert import Converter
 from p2pfleet.jobs.convert.preflight import Preflight
 from p2pfleet.jobs.results.error_bound import ErrorBound
 from p2pfleet.jobs.results.row_text import is_plain, plain_bound
+from p2pfleet.jobs.submit.input_files import input_files
 from p2pfleet.jobs.submit.keywords import check_complete, merged, request_from, with_files
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from p2pfleet.jobs.submit.request import Series, SubmitRequest
@@ -277,7 +278,7 @@ class TrioClient:
         finally:
             await _closed(rows.close)
         asked.report(bound, concerns)
-        return await trio.to_thread.run_sync(read, rows)
+        return await trio.to_thread.run_sync(read, rows.batches)
 
     async def _publish_task(self, asked: TaskCall) -> tuple[TrioJob, TaskRows, list[str]]:
         """Publish a task; return its job, its empty rows and its warnings. Used by ``Client``.
@@ -323,7 +324,7 @@ class TrioClient:
                 )  # fmt: skip
                 scratch.callback(parts.close)
                 task_files = parts.first
-                rows = await trio.to_thread.run_sync(TaskRows, parts, data_dir, scratch)
+                rows = TaskRows(parts, data_dir, scratch)
                 status.noun = task_files.noun
                 status.update(f"{task_files.count:,} rows read; testing the model", now=True)
                 answer = await parts.submit(self._link)
@@ -344,10 +345,9 @@ class TrioClient:
     ) -> tuple[ErrorBound, list[str]]:
         """Wait for a task's job and fill ``rows``; return their bound and any warnings."""
         try:
-            concerns = await rows.collect(job, status, self._job)
+            bound, concerns = await rows.collect(job, status)
         finally:
             status.clear()
-        bound = await rows.error_bound(job)
         status.note(plain_bound(bound.sentence, status.noun))
         await self._link.call("fetched", job=job.id)
         return bound, concerns
@@ -362,13 +362,14 @@ class TrioClient:
     ) -> Checked:
         """Write the job's inputs to disk if necessary, and call the node's ``method``."""
         terms = merged(self._terms if terms is None else terms, job.terms)
+        inputs: Any = [job.inputs] if isinstance(job.inputs, _PATHS) else job.inputs
+        if isinstance(inputs, list | tuple) and all(isinstance(one, _PATHS) for one in inputs):
+            with self._plain():  # before the model is downloaded
+                await trio.to_thread.run_sync(input_files, map(_expanded, inputs))
         path = await trio.to_thread.run_sync(self._files.model, job.model)
         name = self._files.model_name(job.model) if job.name is None else job.name
         request = self._request(terms, name=name, **job._fields())
-        inputs: Any = job.inputs
-        if isinstance(inputs, str | os.PathLike):
-            inputs = [inputs]
-        elif is_table(inputs):
+        if is_table(inputs):
             with self._files.folder() as folder, self._plain():
                 table = await trio.to_thread.run_sync(write_table_input, inputs, folder)
                 return await self._ask_files(method, request, path, [table])

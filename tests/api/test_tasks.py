@@ -173,6 +173,20 @@ def test_mistakes_name_the_argument(client: Client, model: Path) -> None:
         client.embed(b"onnx", TEXTS)  # type: ignore[arg-type]
 
 
+def test_inputs_and_destinations_are_checked_before_a_download(
+    client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("p2pfleet.jobs.task_request.find_model", lambda *_: 1 / 0)
+    monkeypatch.setattr("p2pfleet.api.files.resolve_model", lambda *_, **__: 1 / 0)
+    (file := tmp_path / "a.wav").touch()
+    with pytest.raises(P2pfleetError, match="does not exist"):
+        client.embed("hf:org/tiny", tmp_path / "missing.csv")
+    with pytest.raises(P2pfleetError, match=r"missing\.npy cannot be read"):
+        client.publish(Job("hf:org/tiny", [tmp_path / "missing.npy"]))
+    with pytest.raises(P2pfleetError, match=r"a\.wav is not a folder"):
+        client.transcribe("hf:org/tiny", file, subtitles="srt", subtitles_dir=file / "new")
+
+
 def test_a_job_takes_a_model_folder_and_a_data_frame(
     client: Client, computers: list[LoneComputer], tmp_path: Path
 ) -> None:

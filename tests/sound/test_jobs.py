@@ -103,6 +103,8 @@ def test_a_long_recording_is_published_in_parts_and_gets_one_file_of_subtitles(t
         where = "--data-dir", tmp_path / "data", "--network", net.network
         options = "--output", tmp_path / "t.csv", "--subtitles", "srt", "--quorum", "1"
         done = local.document("transcribe", model, file.parent, *options, *where)
+        local.document("job", "results", done["job"]["id"], "--output", tmp_path / "a.srt", *where)
+    assert (tmp_path / "a.srt").read_bytes() == (tmp_path / "t-subtitles/a.srt").read_bytes()
     assert (len(done["job"]["parts"]) > 1, done["subtitles"]) == (
         True,
         str(tmp_path / "t-subtitles"),
