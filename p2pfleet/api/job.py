@@ -28,7 +28,7 @@ from p2pfleet.jobs.results.single_file import JobResults, ThreadLink
 from p2pfleet.jobs.submit.no_volunteer_timeout import NoVolunteerTimeout, is_over
 from p2pfleet.node.own_publishers import remember_publisher
 from p2pfleet.ports.control import Link
-from p2pfleet.runtime.replies.jobs import ENDED, JOB, RESULTS, BasisView, JobView, SubmitReply
+from p2pfleet.runtime.replies.jobs import ENDED, JOB, BasisView, JobView, SubmitReply
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -255,11 +255,8 @@ class TrioJob:
             await trio.to_thread.run_sync(check_results_folder, path, self.id)
         if wait:
             await self._ended()
-        if form is None:
-            view = (await RESULTS.call(self._link, job=self.id, output=str(path)))["job"]
-        else:
-            await self._joined(lambda results: results.save(path, form, self._files.folder, stack))
-            view = await JOB.call(self._link, job=self.id)
+        await self._joined(lambda results: results.save(path, form, self._files.folder, stack))
+        view = await JOB.call(self._link, job=self.id)
         await trio.to_thread.run_sync(remember_publisher, view["publisher"])
         await self._link.call("fetched", job=self.id)
         return path

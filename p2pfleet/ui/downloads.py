@@ -6,6 +6,7 @@ import secrets
 import shutil
 import threading
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -59,12 +60,12 @@ def _write(reader: NodeReader, job: str, kind: str, folder: Path) -> Path:
     from p2pfleet.jobs.results.single_file import JobResults
 
     path = folder.with_suffix(f".{kind}")
-    if kind not in ("html", "zip"):
-        JobResults(reader, reader.folder, job).write(path, kind)
-        return path
+    results = JobResults(reader, reader.folder, job)
     if kind == "html":
         path.write_bytes(page_of_job(reader, reader.folder, job, folder).encode())
+    elif kind == "zip":  # a task's table lies beside its results folder
+        results.save(folder / folder.name, None, partial(scratch_folder, reader.folder))
+        shutil.make_archive(str(folder), "zip", folder)
     else:
-        reader.call("results", job=job, output=str(folder), outputs=True)
-        shutil.make_archive(str(folder), "zip", folder.parent, folder.name)
+        results.write(path, kind)
     return path

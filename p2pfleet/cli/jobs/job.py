@@ -18,21 +18,21 @@ from p2pfleet.cli.jobs.row_summary import counts_rows, row_summary
 from p2pfleet.cli.jobs.saving import (
     Saved,
     file_fields,
-    joint_basis_lines,
     missing_lines,
     save_results,
     saved_lines,
 )
 from p2pfleet.cli.jobs.session import is_embedded, with_job_node
-from p2pfleet.cli.jobs.waiting import basis_lines, outcome, succeeded, wait_for_job
+from p2pfleet.cli.jobs.waiting import outcome, succeeded, wait_for_job
 from p2pfleet.cli.options import located, parse_job_text
 from p2pfleet.cli.output import CommandFailed, Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.jobs.results.folder import FORMATS
+from p2pfleet.jobs.results.row_text import expected_units
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S, is_over
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.control import Link
-from p2pfleet.runtime.replies.jobs import JOB, JobView, SpentView
+from p2pfleet.runtime.replies.jobs import JOB, JobView, SpentView, fold_retries, with_retries
 
 _EXIT_CODES = exit_codes(ExitCode.NO_NODE, ExitCode.NO_PEERS)
 _job_argument = click.argument("job_id", metavar="ID", type=parse_job_text)
@@ -67,7 +67,7 @@ def list_jobs(output: Output, place: DataDir, own: bool, refresh: bool) -> None:
             one["failed"] if one["counted"] else None,
             *((None, None) if _restored(one) else (one["volunteers"], duration(one["seconds"]))),
         )
-        for one in found
+        for one in fold_retries(found)
     ]  # fmt: skip
     headings = ("job", "name", "subject", "state", "own", "done", "failed", "volunteers", "since")
     output.result(found, table(headings, rows) if rows else ["no jobs"])
@@ -80,8 +80,8 @@ def _restored(job: JobView) -> bool:
 
 def _done_text(job: JobView) -> str:
     """Format the units that need no more work; "-" if this node cannot know their number."""
-    done = job["done"]
-    return f"{'-' if done is None else done}/{job['units']}"
+    done, units = job["done"], expected_units(job)
+    return f"{'-' if done is None else done}/{'~' if units > job['units'] else ''}{units}"
 
 
 @job.command(epilog=_EXIT_CODES)
@@ -99,10 +99,12 @@ def show(output: Output, place: DataDir, job_id: str) -> None:
         found = await reattach.current_job(link, output, job_id)
         return found, await ACCOUNT.call(link, job=found["id"])
 
-    found, account = with_job_node(output, place, body)
+    view, account = with_job_node(output, place, body)
+    found = with_retries(view)
     hidden = [
         "failures", "reason", "custody", "energy", "priority", "deadline_ms", "budget", "basis",
-        "counted", "done", "waiting", "auditing", "parts", "prepared", "preparing",
+        "counted", "done", "waiting", "auditing", "parts", "prepared", "preparing", "unpublished",
+        "retries", "with_retries",
     ]  # fmt: skip
     if not found["counted"]:
         hidden += ["open", "certified", "settled", "contested", "failed"]
@@ -111,11 +113,13 @@ def show(output: Output, place: DataDir, job_id: str) -> None:
     lines = [f"{key:<14}{value}" for key, value in found.items() if key not in hidden]
     if parts := found.get("parts"):
         lines.append(f"{'parts':<14}{', '.join(part['job'][:12] for part in parts)}")
+    if retries := found.get("retries"):
+        lines.append(f"{'retries':<14}{', '.join(retry[:12] for retry in retries)}")
     lines += [f"{'effort':<14}{effort_text(found)}"]
     lines += [f"{'custody':<14}{custody_text(found['custody'])}"] if found["custody"] else []
     lines += [f"{'energy':<14}{energy_text(found['energy'])}"] if found["energy"] else []
     lines += account_lines(account, found["units"]) if account else []
-    output.result({**found, "account": account}, lines + outcome(found)[1:])
+    output.result({**view, "account": account}, lines + outcome(found)[1:])
 
 
 def effort_text(job: JobView) -> str:
@@ -155,7 +159,7 @@ def watch(output: Output, place: DataDir, job_id: str, wait_for_peers: bool) -> 
 
     found = with_job_node(output, place, body, kept)
     output.result(found, row_summary(found) if counts_rows(found) else outcome(found))
-    return ExitCode.OK if succeeded(found) else ExitCode.FAILED
+    return ExitCode.OK if succeeded(with_retries(found)) else ExitCode.FAILED
 
 
 @job.command(epilog=_EXIT_CODES)
@@ -205,16 +209,12 @@ def results(
     by_row = counts_rows(saved.job, saved)
     for line in missing_lines(saved) if output.as_json or not by_row else ():
         output.note(line)
-    if by_row:
-        lines = row_summary(saved.job, saved, saved.noun)
-    else:
-        lines = outcome(saved.job)
-        for again in saved.retries:
-            lines += [f"retried as {again['id'][:12]}: {outcome(again)[0]}", *basis_lines(again)]
-        lines += joint_basis_lines(saved)
+    lines = row_summary(saved.job, saved) if by_row else outcome(saved.job)
+    if not by_row:
+        lines += [f"retried as {one['id'][:12]}: {outcome(one)[0]}" for one in saved.retries]
     document = {
         "output": str(saved.path), "complete": complete, "job": saved.job,
-        "retries": saved.retries, **file_fields(saved),
+        "retries": saved.retries, "basis": with_retries(saved.job)["basis"], **file_fields(saved),
     }  # fmt: skip
     output.result(document, [*lines, *saved_lines(saved, place)])
     return ExitCode.OK if complete else ExitCode.FAILED
@@ -231,12 +231,12 @@ def cancel(output: Output, place: DataDir, job_id: str) -> None:
 
         before = await reattach.find_job(link, output, job_id)
         heard = True
-        if is_embedded(link) and not is_over(before):
+        if is_embedded(link) and not is_over(with_retries(before)):
             heard = await reattach.connected(link, reattach.CONNECT_S)
             before = await JOB.call(link, job=before["id"])
-        if is_over(before):
+        if is_over(with_retries(before)):
             raise CommandFailed(
-                f"the job has already ended ({before['state']}).",
+                f"the job has already ended ({with_retries(before)['state']}).",
                 "There is nothing to cancel.",
                 ExitCode.FAILED,
                 {"job": before},

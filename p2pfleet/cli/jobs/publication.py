@@ -16,7 +16,6 @@ from p2pfleet.cli.jobs.row_summary import counts_rows, row_summary
 from p2pfleet.cli.jobs.saving import (
     Saved,
     file_fields,
-    joint_basis_lines,
     missing_lines,
     results_command,
     save_results,
@@ -32,7 +31,7 @@ from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.own_publishers import remember_publisher
 from p2pfleet.ports.control import Link
-from p2pfleet.runtime.replies.jobs import JOB, JobView, SubmitReply, TermsView
+from p2pfleet.runtime.replies.jobs import JOB, JobView, SubmitReply, TermsView, with_retries
 
 if TYPE_CHECKING:
     from p2pfleet.jobs.parts.preparation import Preparation
@@ -269,6 +268,7 @@ def finish(output: Output, found: JobView, asked: Submission, made: Outcome) -> 
         "warnings": made.warnings,
         "terms": made.terms,
         "resumed": made.resumed,
+        "basis": with_retries(found if saved is None else saved.job)["basis"],
         **file_fields(saved),
     }
     noun = asked.noun if counts_rows(found, saved) else None
@@ -286,8 +286,8 @@ def finish(output: Output, found: JobView, asked: Submission, made: Outcome) -> 
     if noun is not None:
         lines = row_summary(found, saved, noun)
     else:
-        lines = [] if output.as_json else outcome(found)
-        lines += [] if saved is None else [*missing_lines(saved), *joint_basis_lines(saved)]
+        lines = [] if output.as_json else outcome(found if saved is None else saved.job)
+        lines += [] if saved is None else missing_lines(saved)
     if precision := output.fields.get("precision"):
         lines.append(f"precision: {precision}")
     for line in lines:
@@ -299,7 +299,7 @@ def finish(output: Output, found: JobView, asked: Submission, made: Outcome) -> 
         output.note(f"get the results: {made.fetch_command(asked)}")
     if found["failed"] and not asked.local:
         again = () if asked.suggested is None else ("--output", asked.suggested)
-        retry = command(place, "job", "retry", found["id"][:12], *again)
+        retry = command(place, "job", "retry", (made.first or found["id"])[:12], *again)
         output.note(f"to try the failed {noun or 'unit'}s again: {retry}")
     output.result(document, [])
     no_row = saved is not None and saved.rows is not None and saved.rows[0] == saved.rows[1]

@@ -18,7 +18,7 @@ from p2pfleet.cli.progress import JobProgress
 from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.ports.control import Link
-from p2pfleet.runtime.replies.jobs import JOB, JOBS, JobView
+from p2pfleet.runtime.replies.jobs import JOB, JOBS, JobView, with_retries
 from p2pfleet.runtime.replies.peers import PEERS, PeerView
 
 if TYPE_CHECKING:
@@ -96,8 +96,8 @@ async def current_job(link: Link, output: Output, job_id: str) -> JobView:
 async def collectable_job(link: Link, output: Output, job_id: str) -> str:
     """Return a job's full id, once an embedded publisher has collected what volunteers store."""
     found = await find_job(link, output, job_id)
-    if is_embedded(link) and not is_over(found):
-        await _catch_up(link, found["id"], output)
+    if is_embedded(link) and not is_over(with_retries(found)):
+        await _catch_up(link, found.get("retries", [found["id"]])[-1], output)
     return found["id"]
 
 

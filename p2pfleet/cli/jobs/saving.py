@@ -14,12 +14,11 @@ from p2pfleet.cli.jobs.destination import Destination, results_folder
 from p2pfleet.cli.jobs.waiting import verify_command
 from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.jobs.results.folder import check_results_folder
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.scratch import scratch_folder
 from p2pfleet.ports.control import Link
-from p2pfleet.runtime.replies.jobs import JOB, RESULTS, JobView
+from p2pfleet.runtime.replies.jobs import JOB, JobView
 
 
 @dataclass(frozen=True)
@@ -72,28 +71,9 @@ async def save_results(
     results = JobResults(ThreadLink(link), data_dir, job, lambda text: output.note(f"note: {text}"))
     scratch, check = partial(scratch_folder, data_dir), trio.from_thread.check_cancelled
     save = partial(results.save, to.path, to.form, scratch, to.stack, check)
-    units, rows, lacks_table = None, None, False
     with output.while_busy(lambda: f"writing {to.path}"):
-        if to.form is None:
-            folder, retries = check_results_folder(to.path, job), []
-            try:
-                if await trio.to_thread.run_sync(results.about):
-                    rows = (await trio.to_thread.run_sync(save)).rows
-            except P2pfleetError as error:  # a folder is the way out for outputs that fit no table
-                output.note(f"warning: files beside the folder are missing: {error.message}")
-                lacks_table, results.beside = True, {}
-            counts = (
-                {"rows": {"total": rows[0], "failed": rows[1], "noun": results.noun}}
-                if rows
-                else {}
-            )
-            report = await RESULTS.call(link, job=job, output=str(folder), outputs=True, **counts)
-            while "retry" in report:
-                report = report["retry"]
-                retries.append(report["job"])
-        else:
-            units, rows = await trio.to_thread.run_sync(save)
-            retries = results.views[1:]
+        items, rows = await trio.to_thread.run_sync(save)
+    units, retries, lacks_table = items if to.form else None, results.views[1:], results.lacks_table
     found = await JOB.call(link, job=job)
     with suppress(P2pfleetError):  # the data then stays on disk, which is no reason to fail
         for one in () if lacks_table else filter(is_over, (found, *retries)):
@@ -127,19 +107,12 @@ def missing_lines(saved: Saved) -> list[str]:
     return []
 
 
-def joint_basis_lines(saved: Saved) -> list[str]:
-    """State the bound of a job and its retries together, if it has any."""
-    if not saved.retries:
-        return []
-    from p2pfleet.jobs.results.error_bound import joint_bound
-
-    return [f"basis of all results: {joint_bound([saved.job, *saved.retries])}"]
-
-
 def saved_lines(saved: Saved, place: DataDir | None) -> list[str]:
     """Say where the results are and how to check them. ``place`` is ``None`` if it is deleted."""
     lines = [f"results: {saved.path}"]
-    if saved.units is None:
+    if not saved.job.get("prepared", True):
+        lines.append("they end with the last published row, so verify calls them incomplete")
+    elif saved.units is None:
         publisher = saved.job["publisher"] if place is None else None
         lines.append(f"check them: {verify_command(saved.path, place, publisher)}")
     elif saved.evidence is not None and "table" in saved.beside:

@@ -15,7 +15,7 @@ from p2pfleet.jobs.results.row_text import ROW
 from p2pfleet.jobs.submit.no_volunteer_timeout import ALONE, NoVolunteerTimeout, is_over
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.control import ControlMethod, Link, Reply
-from p2pfleet.runtime.replies.jobs import JOB, JobView
+from p2pfleet.runtime.replies.jobs import JOB, JobView, with_retries
 
 POLL_S = 0.25
 EARLY_POLLS = 100
@@ -62,7 +62,8 @@ async def wait_for_job(
     with JobProgress(output, noun) as progress:
         polls, told = 0, local
         while True:
-            state = await JOB.call(link, job=job)
+            view = await JOB.call(link, job=job)
+            state = with_retries(view)
             if tokens is not None:
                 progress.rate = await tokens.text()
             if not told and state["reason"].startswith(ALONE):
@@ -70,7 +71,7 @@ async def wait_for_job(
                 told = True
             progress.update(state)
             if is_over(state):
-                return state
+                return view
             try:
                 timeout.check(state, advice)
             except P2pfleetError as late:
@@ -82,7 +83,8 @@ async def wait_for_job(
 
 
 def outcome(job: JobView) -> list[str]:
-    """Describe a job's outcome."""
+    """Describe a job's outcome, with its retries."""
+    job = with_retries(job)
     units = job["units"]
     if not job["counted"]:  # another publisher's job: this node saw only some votes
         lines = [f"{units} units ({job['state']})"]

@@ -20,7 +20,7 @@ from p2pfleet.jobs.report.page import FIRST_FORMAT, FORMAT, FORMAT_TAG, GENERATO
 from p2pfleet.jobs.results.file_evidence import unpacked
 from p2pfleet.jobs.results.reader import newer_format, read_bounded
 from p2pfleet.jobs.results.verify import ExaminedGroup, Verification, examine
-from p2pfleet.jobs.results.writer import REPORT, RowCounts
+from p2pfleet.jobs.results.writer import REPORT
 from p2pfleet.ports.control import BlockingLink
 
 PAGE_MAX: Final = 64 * 2**20
@@ -32,11 +32,10 @@ def page_of_job(link: BlockingLink, data_dir: Path, job: str, scratch: Path) -> 
     """Return the page of an own job. The node writes its evidence into the folder ``scratch``."""
     from p2pfleet.jobs.results.single_file import JobResults
 
-    rows = {}
+    results = JobResults(link, data_dir, job)
     with suppress(P2pfleetError):  # the evidence outlives the outputs
-        if counts := JobResults(link, data_dir, job).row_counts():
-            rows["rows"] = msgspec.to_builtins(RowCounts(*counts))
-    link.call("results", job=job, output=str(scratch), outputs=False, **rows)
+        results.row_counts()
+    results.write_folder(scratch, results.counts, outputs=False)
     return make_page(scratch, outputs=False)
 
 

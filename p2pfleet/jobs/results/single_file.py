@@ -36,13 +36,13 @@ from p2pfleet.jobs.results.folder import (
 )
 from p2pfleet.jobs.results.outcomes import CHANGES
 from p2pfleet.jobs.results.row_text import counted
-from p2pfleet.jobs.results.writer import evicted
+from p2pfleet.jobs.results.writer import RowCounts, evicted
 from p2pfleet.jobs.tasks import task_results
 from p2pfleet.jobs.tasks.openai_batch import write_error_file
 from p2pfleet.jobs.tasks.sound.windows import WindowSpan
 from p2pfleet.ports.control import BlockingLink, Link
 from p2pfleet.runtime.job_note import SUBMITTED, JobNote
-from p2pfleet.runtime.replies.jobs import SCAN, JobView
+from p2pfleet.runtime.replies.jobs import RESULTS, SCAN, JobView
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -97,6 +97,7 @@ class JobResults:
         error_file: Where it also wrote the failed requests of an OpenAI batch, if there are any.
         beside: What it also wrote for the task, such as subtitles.
         counts: What :meth:`batches` has yielded, once it has ended.
+        lacks_table: :meth:`save` wrote a folder without its table, so the job is still needed.
         noun: What the counted rows are.
     """
 
@@ -112,7 +113,7 @@ class JobResults:
         self.evidence: Path | None = None
         self.error_file: Path | None = None
         self.beside: dict[str, Path] = {}
-        self.counts, self.noun = Written(0, None), "row"
+        self.counts, self.noun, self.lacks_table = Written(0, None), "row", False
         self._link, self._data_dir, self._job, self._note = link, data_dir, job, note
         self._indexes, self._group = indexes, JobGroup(())
         self._names = lru_cache(1)(partial(unit_names, data_dir))  # of one part at a time
@@ -154,12 +155,43 @@ class JobResults:
         stack: bool = False,
         check: Callable[[], None] = lambda: None,
     ) -> Written:
-        """Write one file like :meth:`write`, and the publisher's signed evidence beside it.
+        """Write a results folder, or one file with the publisher's signed evidence beside it.
 
-        If ``path`` is a results folder or subtitles, that file is the task's table beside it.
+        Beside a task's results folder or subtitles, its table is written as such a file.
         ``scratch`` gives an empty folder that the node can write to, which is in its data folder.
         If only the evidence cannot be written, a note says so and the results are kept.
         """
+        save = partial(self._save_file, path, form, scratch, stack, check)
+        if form is not None:
+            return save()
+        folder, written = check_results_folder(path, self._job), Written(0, None)
+        try:
+            written = save() if self.about() else written
+        except P2pfleetError as error:  # a folder is the way out for outputs that fit no table
+            self._note(f"Files beside the folder are missing: {error.message}")
+            self.lacks_table, self.beside = True, {}
+        self.write_folder(folder, written, outputs=True)
+        return written
+
+    def write_folder(self, folder: Path, counts: Written, outputs: bool) -> None:
+        """Let the node write a results folder, whose report signs the ``counts`` of the rows."""
+        asked: dict[str, Any] = {"job": self._job, "output": str(folder), "outputs": outputs}
+        if counts.rows is not None:
+            asked["rows"] = msgspec.to_builtins(RowCounts(*counts.rows, self.noun))
+        reply = RESULTS.call_sync(self._link, **asked)
+        self.views = [reply["job"]]
+        while "retry" in reply:
+            reply = reply["retry"]
+            self.views.append(reply["job"])
+
+    def _save_file(
+        self,
+        path: Path,
+        form: str | None,
+        scratch: Callable[[], AbstractContextManager[Path]],
+        stack: bool,
+        check: Callable[[], None],
+    ) -> Written:
         self.check(path, form)
         about = self.about() or {}
         subtitles = partial(self._write_subtitles, path, form, about.get("subtitles"))

@@ -99,7 +99,7 @@ def test_a_stranger_verifies_the_page_offline(owner: Path, page: Path, tmp_path:
     code, found = verified(page, "--data-dir", tmp_path / "nobody")
     assert (code, found["consistent"], found["settled"]) == (3, True, 36)
     assert found["page"] == {"version": found["page"]["version"], "text_checked": True,
-                             "outputs": False, "format": 3}  # fmt: skip
+                             "outputs": False, "format": 4}  # fmt: skip
     code, _ = verified(page, "--publisher", found["publisher"], "--data-dir", tmp_path / "nobody")
     assert code == 0
 
@@ -180,7 +180,7 @@ def test_units_that_failed_are_retried_with_other_limits(honest: Path, tmp_path:
     assert finished(client, again["id"])["settled"] == 2
     refused = p2pfleet("job", "retry", job["id"], *where)
     assert refused.returncode == 2
-    assert f"retried before, as job {again['id'][:12]}" in refused.stderr
+    assert "nothing to retry" in refused.stderr
     assert "has an answer" in p2pfleet("job", "retry", again["id"], *where).stderr
 
     out = tmp_path / "OUT"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import json
+import re
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -187,7 +188,15 @@ def test_a_changed_input_replaces_its_part_and_cancel_and_retry_cover_all_parts(
 
     assert again["rows"] == {"total": 40, "failed": 0}
     np.testing.assert_allclose(scores("all.csv"), [SCORES[row] for row in order], atol=1e-5)
-    assert command("verify", "all.csv")["verified"]
+    assert command("verify", "all.csv")["basis"] == again["basis"]
+    (listed,) = (
+        line for line in p2pfleet("job", "list", *HERE).stdout.splitlines() if "completed" in line
+    )
+    assert listed.startswith(jobs[1][0][:12]), "the retry is shown as the job that it completes"
+    assert command("job", "watch", jobs[1][0])["with_retries"]["rows"]["settled"] == 40
+    assert set(running.call("follow", job=jobs[1][0], retries=True)["letters"]) == {"s"}
+    (public,) = running.call("public", publishers=[again["job"]["publisher"]])["jobs"]
+    assert (public["name"], public["items"], public["done"]) == ("classify model", 40, 40)
 
 
 def tasks(running: ControlClient) -> list[Any]:
@@ -241,6 +250,13 @@ def test_the_command_cuts_a_long_folder_unless_an_option_needs_all_rows(net: Tes
 
     assert "--strict" in str(command(*classify, "--strict", code=1))
     assert not list(Path("data").glob("submitted/*"))
+    estimate = command(*classify, "--dry-run")
+    assert estimate["sampled_share"] == pytest.approx(128 / 261)
+    assert (estimate["rows"], estimate["units"]) == pytest.approx((260, 260), abs=1)
+    local = p2pfleet("classify", "large", "photos", "--local", "--output", "b.csv", "--json")
+    assert [part["units"] for part in json.loads(local.stdout)["job"]["parts"]] == [128, 132]
+    assert set(re.findall(r"of (\d+) pictures computed", local.stderr)) in ({"261"}, {"261", "260"})
+    np.testing.assert_allclose(scores("b.csv"), [*SCORES, np.nan], atol=1e-3)
     done = command(*classify)
 
     assert [part["units"] for part in done["job"]["parts"]] == [128, 132]

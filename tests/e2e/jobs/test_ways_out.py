@@ -8,10 +8,13 @@ from __future__ import annotations
 import csv
 import html
 import json
+import shutil
 from collections.abc import Callable
+from contextlib import closing
 from contextvars import Context
 from functools import cache
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -29,6 +32,7 @@ from p2pfleet.jobs.tasks.medium import TEXTS
 from p2pfleet.jobs.tasks.text.encoder import TextEncoder
 from p2pfleet.jobs.tasks.transcribe import Transcribe
 from p2pfleet.jobs.tasks.transcribe.features import FeatureEncoder
+from p2pfleet.ui.downloads import Downloads
 from tests.e2e.local import publisher, running_testnet
 from tests.generation import tiny_model as decoder
 from tests.jobs.tasks import tiny
@@ -178,6 +182,10 @@ def command(*arguments, code=0):
     return json.loads(done.stdout) if "--json" in arguments else done.output
 
 
+def reader(node):
+    return SimpleNamespace(call=node.client.call, folder=node.data_dir)
+
+
 def read(file, case):
     """Return each row's id, values and error."""
     if str(file).endswith(".parquet"):
@@ -238,6 +246,11 @@ def test_every_way_out_agrees(task, way_in, home, monkeypatch):
     rows = read("new/file.parquet", case)
     check_reference(rows, case)
     assert read(saved["table"], case) == rows
+    with closing(Downloads()) as downloads:
+        archive, kept = downloads.take(downloads.prepare(reader(home), job(), "zip"))
+        with kept:
+            shutil.unpack_archive(archive, "zip")
+    assert read(min(Path("zip").glob("*.table.*")), case) == rows
     assert way_in == "parts" or read("first.parquet", case) == rows
     for value, row in zip(map(case.python, values), rows, strict=True):
         assert value == row[1 : 1 + len(value)]

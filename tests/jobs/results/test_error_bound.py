@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
-from p2pfleet.cli.jobs.saving import Saved, joint_basis_lines
 from p2pfleet.core.model.audit import AuditTally, RowTally
-from p2pfleet.jobs.results.error_bound import JobPart, error_bound_of, joint_basis
+from p2pfleet.jobs.results.error_bound import JobPart, error_bound_of, joint_basis, joint_bound
 from tests.runtime.test_basis import basis
 
 BLOCK = 50
@@ -104,7 +101,7 @@ def test_nothing_is_claimed_of_no_results():
 
 def test_saved_results_of_a_job_and_its_retry_get_one_bound():
     first, retry = {"settled": 20_000, "basis": CLEAN}, {"settled": 4, "basis": None}
-    line = joint_basis_lines(Saved(Path("all.npz"), first, [retry], units=20_004))[0]
+    line = joint_bound([first, retry]).sentence
     assert "in 2 jobs" not in line, "the user has one"
     assert "under 0.77 %" in line
 
