@@ -47,7 +47,8 @@ def test_the_running_node_is_asked_for_what_proves_the_job_and_not_for_outputs(
     def write(params: dict[str, Any]) -> dict[str, Any]:
         made = Folder()
         made.settle(0)
-        return made.write(Path(params["output"]))
+        made.write(Path(params["output"]))
+        return {"job": job()}
 
     node.answers["results"] = write
     assert invoke("job", "report", JOB, "--html", "b.html").exit_code == 0

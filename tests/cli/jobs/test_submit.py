@@ -349,7 +349,7 @@ def test_waiting_for_a_running_node_writes_the_results(
     assert result.exit_code == 0, result.output
     assert document(result) == {
         "job": DONE, "output": str(files / "out"), "warnings": [], "terms": TERMS,
-        "resumed": False,
+        "resumed": False, "basis": DONE["basis"],
     }  # fmt: skip
     assert node.of("results") == [{"job": JOB, "output": str(files / "out"), "outputs": True}]
     assert result.stderr.startswith(f"{JOB}\n"), "the id comes before the end"
