@@ -34,14 +34,14 @@ class ExpectedOutputs:
     """Finds the outputs that one job's items must have. Thread-safe; its methods block.
 
     Args:
-        read_model: Returns the ONNX file. For a generation job, the outputs themselves.
+        read_model: Returns the ONNX file.
         settled: Returns the settled units in the store, with their digests.
         read_items: Returns the items of such a unit.
     """
 
     def __init__(
         self,
-        read_model: Callable[[], bytes] | Expected,
+        read_model: Callable[[], bytes],
         settled: Callable[[], Settled],
         read_items: Callable[[int, Digest], list[Item]],
     ) -> None:
@@ -58,8 +58,6 @@ class ExpectedOutputs:
 
         Without any, the store is not searched for more.
         """
-        if isinstance(self._read_model, tuple):
-            return self._read_model
         with self._lock:
             if self._declared is None:
                 self._declared = ()

@@ -218,12 +218,13 @@ class JobOutputs:
         self._stored_rows = stored_rows
         self._packs = packs
         self._lock = cache(partial(own_lock, packs, manifest, secret_of))
-        model = generated or partial(packs.read, manifest.model)
+        self._generated = generated
+        model = partial(packs.read, manifest.model)
         self._expected = ExpectedOutputs(model, self._settled, self._opened)
 
     def expected(self, known: Settled | None = None) -> Expected:
         """Return the outputs that items must have; see :meth:`ExpectedOutputs.get`."""
-        return self._expected.get(self._settled() if known is None else known)
+        return self._generated or self._expected.get(self._settled() if known is None else known)
 
     def items(self, unit: int, digest: Digest) -> list[Item]:
         """Return the items of a settled unit, with malformed ones as failures."""

@@ -84,7 +84,8 @@ async def _perturbed(
     child: SandboxJob, inputs: bytes, first: Execution, again: Execution
 ) -> Conditioning:
     if again.outputs != first.outputs:
-        changes = await trio.to_thread.run_sync(_compare_exactly, first.outputs, again.outputs)
+        differing = await trio.to_thread.run_sync(_differing, first.outputs, again.outputs)
+        changes = {one.name: "it differs" for one in differing}
         sentence = f"the same unit, run twice here, gave different outputs: {_named(changes)}"
         return Conditioning("not deterministic", sentence, first)
     perturbed = await trio.to_thread.run_sync(perturb, inputs)
@@ -101,7 +102,8 @@ async def _perturbed(
         sentence = f"with the input {moved!r} perturbed by one millionth, the unit fails"
         return Conditioning("ill-conditioned", f"{sentence}: {fault.reason}", first)
     changes = await trio.to_thread.run_sync(compare, first.outputs, third.outputs, step)
-    shifted = await trio.to_thread.run_sync(_shifted, first.outputs, third.outputs)
+    differing = await trio.to_thread.run_sync(_differing, first.outputs, third.outputs)
+    shifted = tuple(one.name for one in differing if one.dtype in FLOATS)
     if not changes:
         sentence = f"perturbing the input {moved!r} changed no output significantly"
         return Conditioning("steady", sentence, first, shifted)
@@ -141,15 +143,9 @@ def _paired(reference: bytes, other: bytes) -> Iterator[tuple[Tensor, Tensor]]:
     return zip(before, after, strict=True)
 
 
-def _compare_exactly(reference: bytes, other: bytes) -> dict[str, str]:
-    return {one.name: "it differs" for one, two in _paired(reference, other) if one != two}
-
-
-def _shifted(reference: bytes, other: bytes) -> tuple[str, ...]:
-    """Return the names of the floating-point outputs whose bytes differ."""
-    return tuple(
-        one.name for one, two in _paired(reference, other) if one.dtype in FLOATS and one != two
-    )
+def _differing(reference: bytes, other: bytes) -> list[Tensor]:
+    """Return the outputs of ``reference`` whose bytes differ in ``other``."""
+    return [one for one, two in _paired(reference, other) if one != two]
 
 
 def _moved(flat: Array) -> Array:

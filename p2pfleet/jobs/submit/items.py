@@ -234,14 +234,6 @@ def stored_items(
     return decode_inputs(data) if batched else [data]
 
 
-def all_stored_items(
-    packs: Packs, table: UnitTable, batched: bool, lock: JobCipher | None
-) -> Iterator[bytes]:
-    """Yield the inputs of all items of a table, as :func:`stored_items` reads them."""
-    for unit in range(len(table.units)):
-        yield from stored_items(packs, table, unit, batched, lock)
-
-
 def _batches(items: Iterable[bytes], size: int) -> Iterator[bytes]:
     batch: list[bytes] = []
     length = 0

@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Generator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from types import MappingProxyType
 from typing import NamedTuple
@@ -59,15 +60,8 @@ from p2pfleet.jobs.submit.fitting_bench import DEFAULT_NODE, FittingBench, Spare
 from p2pfleet.jobs.submit.generation import trial as generation
 from p2pfleet.jobs.submit.generation.decoder import FEW_LOGITS_ENTRY, store_decoder, with_few_logits
 from p2pfleet.jobs.submit.generation.long_texts import needs_of, repaired
-from p2pfleet.jobs.submit.items import (
-    InputFiles,
-    Items,
-    Sample,
-    Samples,
-    all_stored_items,
-    pack_items,
-    stored_items,
-)
+from p2pfleet.jobs.submit.generation.timing import TRIAL_TOKENS
+from p2pfleet.jobs.submit.items import InputFiles, Items, Sample, Samples, pack_items, stored_items
 from p2pfleet.jobs.submit.keywords import check_complete
 from p2pfleet.jobs.submit.limits import MEMORY, OUTPUT, fitted, trial_cpu_ms
 from p2pfleet.jobs.submit.packing import Keep, parted
@@ -443,8 +437,10 @@ async def _load(
     """Load the model as volunteers will, and store it meanwhile."""
     allowed = request.full_optimization and not request.exact
     full = allowed and audience.gains(FULL_OPTIMIZATION_GAIN, job.stop)
-    options = generation.trial_options(request) or RunOptions(full_optimization=full)
-    options = replace(options, weights=model.weights)
+    options = RunOptions(full_optimization=full, weights=model.weights)
+    if request.decoding is not None:  # the trial's child ignores end tokens
+        decoding = replace(request.decoding, max_tokens=TRIAL_TOKENS, end_tokens=())
+        options = RunOptions(decoding=decoding, weights=model.weights)
     bench = FittingBench(model.data, request, job.node.sandbox, job.publisher.unit_limits, options)
     bench.allow_time(trial_cpu_ms(options.weights_bytes))
     if stored is not None:
@@ -506,7 +502,8 @@ async def _try_and_pack(
     await trial.measure(samples)
     better, remark = choose()
     if _recut(request, size, better):
-        again = all_stored_items(job.node.packs, table, size > 1, job.lock)
+        read = partial(stored_items, job.node.packs, table, batched=size > 1, lock=job.lock)
+        again = chain.from_iterable(map(read, range(len(table.units))))
         table = await trio.to_thread.run_sync(pack_items, again, better, job.keep, job.lock)
         size, note = better, remark
     return _Packed(trial, samples, table, size, items.names, (note,) if note else ())

@@ -12,13 +12,13 @@ from pathlib import Path
 import msgspec
 import trio
 
-from p2pfleet.adapters.inputs import Split, parse_split, units_from_files
+from p2pfleet.adapters.inputs import Split, units_from_files
 from p2pfleet.core.errors import option, usage_error
 from p2pfleet.core.wire.tensors import decode_bundle
 from p2pfleet.jobs.submit.input_files import input_files
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.submit.ringers import Bench
-from p2pfleet.jobs.submit.trial import cannot_run
+from p2pfleet.jobs.submit.trial import cannot_run, explained, split_axis
 from p2pfleet.ports.sandbox import ExecutionFault, ModelSignature
 
 GROWTH = 8
@@ -59,7 +59,7 @@ async def sized(request: SubmitRequest, bench: Bench, signature: ModelSignature)
     :class:`P2pfleetError` if the inputs cannot be split on that axis, or a single row fails.
     """
     assert request.unit_seconds is not None
-    axis = 0 if request.split is None else parse_split(request.split).axis
+    axis = split_axis(request)
     free = [spec for spec in signature.inputs if axis < len(spec.shape)]
     lengths = {spec.shape[axis] for spec in free}
     if len(lengths) == 1 and None not in lengths:
@@ -98,7 +98,7 @@ async def sized(request: SubmitRequest, bench: Bench, signature: ModelSignature)
             size = rows
         except ExecutionFault as fault:
             if fault.kind == "killed" or not size:
-                raise cannot_run(largest.stem, fault) from fault
+                raise cannot_run(largest.stem, *explained(fault, None)) from fault
             refused, why = rows, f"a larger unit exceeds a limit of the job ({fault.kind})"
         following = next_size(size, took_ms, wanted_ms, refused)
     await bench.renew()

@@ -256,13 +256,10 @@ class Submitter:
             trust = replace(draft.manifest.trust, step_ms=EVERYBODY)
             manifest = replace(draft.manifest, trust=trust)
             draft = replace(draft, manifest=manifest)
-        draft = replace(
-            draft,
-            warnings=(*draft.warnings, *legacy.not_resumed(request.name, draft.inputs, notes)),
-        )
-        if (project := node.consent.description) is None:
-            return draft
-        more = project_warnings(project.description, draft.manifest, draft.options.weights_bytes)
+        more = legacy.not_resumed(request.name, draft.inputs, notes)
+        if (project := node.consent.description) is not None:
+            weights_bytes = draft.options.weights_bytes
+            more += project_warnings(project.description, draft.manifest, weights_bytes)
         return replace(draft, warnings=(*draft.warnings, *more))
 
     def _neighbours_can_run(self, draft: PreparedJob) -> bool:
@@ -364,16 +361,16 @@ class Submitter:
         self, parts: Sequence[tuple[Member, Manifest]], units: Sequence[int]
     ) -> tuple[tuple[Source, ...], RowLayout]:
         """Find ``units`` in the jobs that have them, and count their rows."""
-        sources, layouts = [], []
+        sources, layouts, counts = [], [], list[int]()
         for part, manifest in parts:
             if items := [part.items.index(unit) for unit in units if unit in part.items]:
                 names = self.unit_names(part.id)
                 sources.append(Source(manifest, {item: names[item] for item in items}))
-                layouts.append(_rows_of(self._read(part.id), items))
-        counts = tuple(count for layout in layouts for count in layout.counts)
-        return tuple(sources), RowLayout(
-            counts, task=layouts[0].task, vocabulary=layouts[0].vocabulary
-        )
+                stored = self._read(part.id).layout
+                layouts.append(layout := NO_ROWS if stored is None else stored.layout())
+                counts += (layout.counts[item] for item in items if layout.counts)
+        rows = RowLayout(tuple(counts), task=layouts[0].task, vocabulary=layouts[0].vocabulary)
+        return tuple(sources), rows
 
     def _note(
         self, job: JobId, request: SubmitRequest, draft: PreparedJob, retried: Retried | None
@@ -425,13 +422,6 @@ def _unit_ms(draft: PreparedJob) -> int:
     """Return about how long a unit takes on one core here."""
     item_us = 1_000_000 if draft.first is None else draft.first.cpu_us
     return item_us * (draft.options.batch or 1) // 1000
-
-
-def _rows_of(note: JobNote, items: Sequence[int]) -> RowLayout:
-    """Return the rows of some items of the job with this note."""
-    layout = NO_ROWS if note.layout is None else note.layout.layout()
-    counts = tuple(layout.counts[item] for item in items if layout.counts)
-    return RowLayout(counts, task=layout.task, vocabulary=layout.vocabulary)
 
 
 def _sized_before(request: SubmitRequest, notes: Iterable[JobNote]) -> SubmitRequest:

@@ -23,11 +23,11 @@ from p2pfleet.core.rules.consent import STRANGERS_GRADES
 from p2pfleet.core.wire.tables import options_of
 from p2pfleet.jobs.submit.conditioning import Conditioning, examine
 from p2pfleet.jobs.submit.fitting_bench import FittingBench
-from p2pfleet.jobs.submit.items import Sample, Samples
+from p2pfleet.jobs.submit.items import Samples
 from p2pfleet.jobs.submit.limits import BY_FAULT, Usage, shortfall
 from p2pfleet.jobs.submit.pinning import EXACT, QUANTISED, SENSITIVE
 from p2pfleet.jobs.submit.request import SubmitRequest
-from p2pfleet.jobs.submit.ringers import TIME_LIMIT_MS, Bench, Ringers, compute, how_many
+from p2pfleet.jobs.submit.ringers import TIME_LIMIT_MS, Ringers, compute, how_many
 from p2pfleet.jobs.submit.rows.dependence import batch_dependence
 from p2pfleet.jobs.submit.rows.layout import Ran, smallest_step, with_shapes
 from p2pfleet.jobs.submit.submission import comparison_of, limits_of
@@ -67,11 +67,18 @@ class Trial:
         return self._bench.options
 
     async def begin(self, samples: Samples) -> None:
-        """Test the first item, and measure the other samples so far."""
+        """Test the first item, in a child that has just loaded the model; then the others."""
         bench, request, signature = self._bench, self._request, self._bench.child.signature
         sample = samples.chosen()[0]
-        self.work, self._found = await run_first(bench, request, sample)
+        try:
+            self.work = await bench.count(sample.inputs)
+            self._found = await bench.attempt(lambda child: examine(child, sample.inputs))
+        except ExecutionFault as fault:
+            raise cannot_run(sample.name, *explained(fault, bench)) from fault
         self.first = self._found.first
+        bench.record(self.first)
+        if bench.exceeded:
+            raise cannot_run(sample.name, *self._shortfall())
         self.comparison, misplaced = await trio.to_thread.run_sync(
             comparison_of, request, self.first.outputs, signature
         )
@@ -80,28 +87,61 @@ class Trial:
         first = (sample.name, self._found, self._floats_exact, request.strict)
         self.notes = _rounding_notes(*first)
         self.warnings = (*misplaced, *_instability(*first))
-        self.first_us = self.slowest_us = item_us(self._found)
+        self.first_us = min(self.first.cpu_us, self._found.warm_us or self.first.cpu_us)
+        self.slowest_us = self.first_us
         self._ran = [(sample, self.first)]
         await self.measure(samples)
 
     async def measure(self, samples: Samples) -> None:
-        """Measure the samples that have not run yet, unless an earlier one failed."""
-        if self._failed:
-            return
-        done = {sample.number for sample, _ in self._ran}
-        new = [sample for sample in samples.chosen() if sample.number not in done]
-        ran, warnings = await run_others(self._bench, self._request, new)
-        self._ran += ran
-        self._failed = bool(warnings)
-        self.warnings += warnings
-        self.slowest_us = max([self.slowest_us, *(execution.cpu_us for _, execution in ran)])
+        """Measure new samples until one fails. That is a warning: other units still get results."""
+        bench, done = self._bench, {sample.number for sample, _ in self._ran}
+        for unit in samples.chosen():
+            if self._failed or unit.number in done:
+                continue
+            try:
+                execution = await bench.measure(unit.inputs)
+                self._ran.append((unit, execution))
+                self.slowest_us = max(self.slowest_us, execution.cpu_us)
+                if not bench.exceeded:
+                    continue
+                problem, remedy = self._shortfall()
+            except ExecutionFault as fault:
+                problem, remedy = explained(fault, bench)
+                if fault.kind == "killed":
+                    message = f"The trial run did not finish: {problem}."
+                    raise P2pfleetError(message, remedy) from fault
+                if (limit := BY_FAULT.get(fault.kind)) is not None:
+                    # Smaller units may need nearly as much.
+                    bench.usage |= Usage(**{limit.field: limit.of(bench.limits)})
+            text = f"unit {unit.number} ({unit.name}) fails in the trial run: {problem}"
+            self.warnings += (warning(text, remedy, self._request.strict),)
+            self._failed = True
+
+    def _shortfall(self) -> tuple[str, str]:
+        return shortfall(self._bench.exceeded, limits_of(self._request), self._bench.usage)
 
     async def check_rows(self, quantised: bool) -> None:
         """Test whether a row's result depends on the other rows of its item."""
         # Where rounding alone changes the outputs, a difference says nothing about rows.
         verdict = self._found.verdict
-        if verdict in ("steady", "untested") or (quantised and verdict == "ill-conditioned"):
-            self.warnings += await batch_warnings(self._bench, self._request, self._ran)
+        if not (verdict in ("steady", "untested") or (quantised and verdict == "ill-conditioned")):
+            return
+        bench, axis, signature = self._bench, split_axis(self._request), self._bench.child.signature
+        for unit, done in self._ran:
+            found = await batch_dependence(bench.run, signature, axis, unit.inputs, done.outputs)
+            if found:
+                text = (
+                    "a row's result depends on the other rows of its unit: when a row of "
+                    f"{unit.name} is run alone, {found}"
+                )
+                remedy = (
+                    "Results will vary with the order of the inputs and the size of the units. "
+                    "Dynamic quantisation and batch statistics cause this: use the float32 model, "
+                    "exported in evaluation mode."
+                )
+                self.warnings += (warning(text, remedy, self._request.strict),)
+            if found is not None:  # the first unit that can show it decides
+                return
 
     async def row_layout(
         self, known: RowLayout, samples: Samples, read_item: Callable[[int], bytes]
@@ -164,7 +204,7 @@ class Trial:
         if found.verdict == "not deterministic":
             return Ringers()
         batch = options_of(table).batch
-        item_ms = item_us(found) / 1000 if batch else found.first.wall_ms
+        item_ms = self.first_us / 1000 if batch else found.first.wall_ms
         count = how_many(len(names), asked, item_ms, batch or 1)
         if not count:
             took = found.first.wall_ms / 1000
@@ -213,13 +253,11 @@ def _advice(fault: ExecutionFault, otherwise: str) -> str:
     }.get(fault.kind, otherwise)
 
 
-def cannot_load(
-    path: str, fault: ExecutionFault, bench: FittingBench | None = None
-) -> P2pfleetError:
+def cannot_load(path: str, fault: ExecutionFault, bench: FittingBench) -> P2pfleetError:
     """Return the error for a model that the sandbox refused, as a volunteer's would."""
     problem = _plain(fault.reason).rstrip(".")
     advice = _advice(fault, "Volunteers would refuse it too; protocol/volunteers.md has the rules.")
-    if bench is not None and fault.kind == "memory":
+    if fault.kind == "memory":
         problem, _ = explained(fault, bench)
         advice = f"Use a smaller model, or raise {option('memory_mb')}, and memory_mb in node.toml."
     return P2pfleetError(f"{path} cannot be used as a model: {problem}.", advice)
@@ -239,89 +277,6 @@ def _plain(reason: str) -> str:
     return reason.removeprefix('the child says: "').removesuffix('"')
 
 
-async def run_first(
-    bench: FittingBench, request: SubmitRequest, unit: Sample
-) -> tuple[int, Conditioning]:
-    """Return the first unit's work and conditioning, from a child that has just loaded the model.
-
-    Raises:
-        P2pfleetError: It cannot be run, or not within the limits that were given.
-    """
-    try:
-        work = await bench.count(unit.inputs)
-        found = await bench.attempt(lambda child: examine(child, unit.inputs))
-    except ExecutionFault as fault:
-        raise cannot_run(unit.name, fault, bench) from fault
-    bench.record(found.first)
-    if bench.exceeded:
-        problem, remedy = shortfall(bench.exceeded, limits_of(request), bench.usage)
-        raise P2pfleetError(f"The first unit ({unit.name}) cannot be run: {problem}.", remedy)
-    return work, found
-
-
-def item_us(found: Conditioning) -> int:
-    """Return the first unit's CPU time without the cost of a model's first call."""
-    return min(found.first.cpu_us, found.warm_us or found.first.cpu_us)
-
-
-async def run_others(
-    bench: FittingBench, request: SubmitRequest, units: Sequence[Sample]
-) -> tuple[list[tuple[Sample, Execution]], tuple[str, ...]]:
-    """Measure further units. One that cannot be run is a warning: the others still get results.
-
-    Returns:
-        The units that ran, and the warnings.
-
-    Raises:
-        P2pfleetError: There is a warning and the request is strict, or the sandbox was stopped.
-    """
-    ran, warnings = [], []
-    for unit in units:
-        try:
-            ran.append((unit, await bench.measure(unit.inputs)))
-            if not bench.exceeded:
-                continue
-            problem, remedy = shortfall(bench.exceeded, limits_of(request), bench.usage)
-        except ExecutionFault as fault:
-            problem, remedy = explained(fault, bench)
-            if fault.kind == "killed":
-                raise P2pfleetError(f"The trial run did not finish: {problem}.", remedy) from fault
-            if (limit := BY_FAULT.get(fault.kind)) is not None:
-                # Smaller units may need nearly as much.
-                bench.usage |= Usage(**{limit.field: limit.of(bench.limits)})
-        text = f"unit {unit.number} ({unit.name}) fails in the trial run: {problem}"
-        warnings.append(warning(text, remedy, request.strict))
-        break
-    return ran, tuple(warnings)
-
-
-async def batch_warnings(
-    bench: Bench, request: SubmitRequest, ran: Sequence[tuple[Sample, Execution]]
-) -> tuple[str, ...]:
-    """Warn if a row's result depends on its unit, judged by the first of ``ran`` that can show it.
-
-    Raises:
-        P2pfleetError: It does, and the request is strict.
-    """
-    axis, signature = split_axis(request), bench.child.signature
-    for unit, execution in ran:
-        found = await batch_dependence(bench.run, signature, axis, unit.inputs, execution.outputs)
-        if found == "":
-            break
-        if found is not None:
-            text = (
-                f"a row's result depends on the other rows of its unit: when a row of {unit.name} "
-                f"is run alone, {found}"
-            )
-            remedy = (
-                "Results will vary with the order of the inputs and the size of the units. "
-                "Dynamic quantisation and batch statistics cause this: use the float32 model, "
-                "exported in evaluation mode."
-            )
-            return (warning(text, remedy, request.strict),)
-    return ()
-
-
 def warning(text: str, remedy: str, strict: bool) -> str:
     """Return a warning; if ``strict``, raise it as :class:`P2pfleetError` instead."""
     if strict:
@@ -332,11 +287,8 @@ def warning(text: str, remedy: str, strict: bool) -> str:
     return f"{text}. {remedy}".rstrip()
 
 
-def cannot_run(
-    name: str, fault: ExecutionFault, bench: FittingBench | None = None
-) -> P2pfleetError:
+def cannot_run(name: str, problem: str, remedy: str) -> P2pfleetError:
     """Return the error for a job whose first unit cannot be run."""
-    problem, remedy = explained(fault, bench)
     return P2pfleetError(f"The first unit ({name}) cannot be run: {problem}.", remedy)
 
 
@@ -351,26 +303,22 @@ def _rounding_notes(
 ) -> tuple[str, ...]:
     """Return the notes from running the first unit again. If ``strict``, it must be testable."""
     where = f"first unit ({name}): "
-    notes = []
     if found.verdict == "too long" and strict:
         raise P2pfleetError(
             f"The job was not published; {where}{found.sentence}.",
             f"Make smaller units with {option('split', 'AXIS:SIZE')}, or omit {option('strict')}.",
         )
     if found.verdict in ("too long", "untested") and floats_exact:
-        notes.append(
-            f"{where}{found.sentence}; its floating-point outputs are compared byte for byte, so "
-            f"volunteers with different processors may disagree; use {option('tolerance')} in "
-            f"place of {option('exact')}"
-        )
-    if found.verdict == "steady" and floats_exact and found.shifted:
+        what = f"{found.sentence}; its floating-point outputs are"
+    elif found.verdict == "steady" and floats_exact and found.shifted:
         outputs = ", ".join(repr(output) for output in found.shifted[:3])
-        notes.append(
-            f"{where}the last digits of {outputs} are sensitive to rounding but compared byte for "
-            "byte, so volunteers with different processors may disagree; use "
-            f"{option('tolerance')} in place of {option('exact')}"
-        )
-    return tuple(notes)
+        what = f"the last digits of {outputs} are sensitive to rounding but"
+    else:
+        return ()
+    return (
+        f"{where}{what} compared byte for byte, so volunteers with different processors may "
+        f"disagree; use {option('tolerance')} in place of {option('exact')}",
+    )
 
 
 def _instability(

@@ -25,7 +25,7 @@ from p2pfleet.core.wire.generation import TOKEN_BYTES, draft_of, prompt_bundle, 
 from p2pfleet.jobs.submit.batching import Audience
 from p2pfleet.jobs.submit.fitting_bench import FittingBench
 from p2pfleet.jobs.submit.generation.batching import prompts_per_batch
-from p2pfleet.jobs.submit.generation.timing import TRIAL_TOKENS, Pace, trial_tokens, usual_rows
+from p2pfleet.jobs.submit.generation.timing import Pace, trial_tokens, usual_rows
 from p2pfleet.jobs.submit.items import Sample, Samples
 from p2pfleet.jobs.submit.limits import CPU, Usage, shortfall
 from p2pfleet.jobs.submit.pinning import same_class
@@ -117,13 +117,6 @@ def checked(request: SubmitRequest) -> SubmitRequest:
 def drafts(request: SubmitRequest) -> bool:
     """Whether a request generates text, and lets volunteers check answers in one pass."""
     return request.decoding is not None and request.decoding.gap_ppm > 0 and not request.exact
-
-
-def trial_options(request: SubmitRequest) -> RunOptions | None:
-    """Return the options of the trial's child, which ignores end tokens, if it generates."""
-    if request.decoding is None:
-        return None
-    return RunOptions(decoding=replace(request.decoding, max_tokens=TRIAL_TOKENS, end_tokens=()))
 
 
 class GenerationTrial(Trial):
