@@ -11,16 +11,12 @@ import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager
 from types import FrameType
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import Generic, TypeVar
 
 import trio
 
-from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.system.console import without_quick_edit
 from p2pfleet.system.signals import ALARM, STOP, set_alarm
-
-if TYPE_CHECKING:
-    from p2pfleet.node.app import RunningNode
 
 Resource = TypeVar("Resource")
 Result = TypeVar("Result")
@@ -126,22 +122,6 @@ class _Stopper:
 
     def _give_up(self, number: int, frame: FrameType | None) -> None:
         raise _GaveUp
-
-
-def with_node(
-    config: NodeConfig,
-    body: Callable[[RunningNode], Awaitable[Result]],
-    *,
-    liar: bool = False,
-    projects: bool = False,
-    stop_note: Callable[[], None] | None = None,
-    until: Callable[[], Awaitable[None]] | None = None,
-) -> Ended[Result]:
-    """Open a node, run ``body`` with it, and close it; see :func:`supervise`."""
-    from p2pfleet.node.app import open_node
-
-    opened = open_node(config, liar=liar, projects=projects)
-    return supervise(opened, body, stop_note=stop_note, until=until)
 
 
 def supervise(

@@ -17,6 +17,7 @@ from p2pfleet.node.data_dir import DataDir
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
+FILE = click.Path(path_type=Path, dir_okay=False)
 FOLDER = click.Path(path_type=Path, file_okay=False)
 BY_DEFAULT = "(default: P2PFLEET_DATA_DIR, or the platform's data folder)"
 _JOB_TEXT = re.compile(r"[0-9a-fA-F]{8,64}", re.ASCII)
@@ -81,12 +82,31 @@ def data_dir_option(help: str) -> Callable[[Command], Command]:
     )
 
 
+def in_folder(help: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """Like :func:`with_output`, and pass the folder that ``--data-dir`` selects after it."""
+
+    def decorate(command: Callable[..., Any]) -> Callable[..., Any]:
+        @data_dir_option(help)
+        @with_output
+        @functools.wraps(command)
+        def with_folder(output: Output, data_dir: Path | None, **rest: Any) -> Any:
+            return command(output, DataDir(data_dir, None).folder, **rest)
+
+        return with_folder
+
+    return decorate
+
+
+machines_folder = in_folder(f"The machine's data folder {BY_DEFAULT}.")
+owners_folder = in_folder(f"The owner's data folder {BY_DEFAULT}.")
+
+
 def located(command: Callable[..., Any]) -> Callable[..., Any]:
     """Like :func:`with_output`, and pass ``--data-dir`` and ``--network`` as ``place``."""
 
     @data_dir_option(f"The node's data folder {BY_DEFAULT}.")
     @click.option(
-        "--network", type=click.Path(path_type=Path, dir_okay=False), metavar="FILE",
+        "--network", type=FILE, metavar="FILE",
         callback=_not_a_link,
         help="The network file (default: network.toml in the data folder). Without --data-dir, a "
         "network other than the default folder's uses its subfolder networks/NAME-ID.",

@@ -123,6 +123,11 @@ class Output:
         click.echo(json.dumps({"error": problem, **getattr(error, "document", {})}, indent=2))
 
 
+def can_ask(output: Output) -> bool:
+    """Return whether the command is interactive."""
+    return not output.as_json and sys.stdin.isatty() and sys.stderr.isatty()
+
+
 _NUMBER = re.compile(r"[0-9]+(\.[0-9]+)?( .?FLOP)?")
 
 

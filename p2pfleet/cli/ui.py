@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import click
 
 from p2pfleet.cli.hints import command
-from p2pfleet.cli.options import located
+from p2pfleet.cli.options import FOLDER, located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.core.errors import usage_error
 from p2pfleet.node.data_dir import DataDir
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 @click.command(epilog=exit_codes())
 @click.option(
-    "--testnet", metavar="DIR", type=click.Path(path_type=Path, file_okay=False),
+    "--testnet", metavar="DIR", type=FOLDER,
     help="Show all nodes of the testnet in DIR, and the node that publishes to it.",
 )  # fmt: skip
 @click.option("--no-open", is_flag=True, help="Only print the address; do not open a browser.")

@@ -14,7 +14,7 @@ from typing import Any
 
 import trio
 
-from p2pfleet.cli.embedded import with_node
+from p2pfleet.cli.embedded import supervise
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.model.ids import Digest, cid_of, sha256
 from p2pfleet.core.model.job import Exact, UnitInput, UnitTable
@@ -22,7 +22,7 @@ from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.jobs.submit.prepare import Pin, PreparedJob, PublisherContext
 from p2pfleet.jobs.submit.submission import lease_ms, limits_of, stop_of
-from p2pfleet.node.app import RunningNode, SubmitRequest
+from p2pfleet.node.app import RunningNode, SubmitRequest, open_node
 from p2pfleet.ports.bulk import Packs
 
 
@@ -82,7 +82,7 @@ def main() -> None:
         node.job_service.submitter.prepare = unseen
         await trio.sleep_forever()
 
-    with_node(config, serve)
+    supervise(open_node(config), serve)
 
 
 if __name__ == "__main__":

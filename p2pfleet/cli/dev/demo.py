@@ -8,32 +8,29 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
-from p2pfleet.cli.dev.local_publication import publish_here
+from p2pfleet.adapters.control.client import ControlClient
+from p2pfleet.cli.dev.local_publication import Published, publish_here
 from p2pfleet.cli.jobs.waiting import outcome, succeeded
 from p2pfleet.cli.options import with_output
 from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.cli.ui import open_browser
 from p2pfleet.config.network_file import load_network
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
+from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.node.data_dir import DataDir, join_network
 from p2pfleet.node.own_publishers import remember_publisher
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.resources import resource_path
 from p2pfleet.runtime.replies.jobs import JOBS, JobView
-from p2pfleet.runtime.replies.peers import RecordView, Score
 from p2pfleet.runtime.replies.public import PUBLIC
 from p2pfleet.testnet.cluster import MAX_NODES, LocalNetwork
 from p2pfleet.testnet.temporary import temporary_network
 
-if TYPE_CHECKING:
-    from p2pfleet.adapters.control.client import ControlClient
-    from p2pfleet.cli.dev.demo_answers import Comparison
-    from p2pfleet.jobs.results.verify import Verification
-
+DIGITS = resource_path("testnet", "jobs", "digits")
 UNIT_IMAGES = 50
 QUORUM = 2
 ROUND_S = 10.0
@@ -113,12 +110,12 @@ def demo(
                 url = running.enter_context(_dashboard(output, network, no_open))
         else:
             join_network(data_dir, load_network(network.network_file))
-        job, reputation = _publish(output, network, data_dir, folder, begin + timeout_s)
+        published = _publish(output, network, data_dir, folder, begin + timeout_s)
         if not ui:
             network.down(interruptions)
-        document, lines = _judge(network, folder, job, reputation)
+        document, lines = _judge(network, folder / "results", published)
         if keep:
-            remember_publisher(job["publisher"])
+            remember_publisher(published.job["publisher"])
         document["seconds"] = seconds = round(time.monotonic() - begin, 1)
         document["directory"] = str(folder) if keep else None
         if ui:
@@ -135,17 +132,12 @@ def demo(
 
 def _keep_tabs_busy(data_dir: Path) -> None:
     """Publish the digits again whenever a tab waits for work. Runs until it is interrupted."""
-    from p2pfleet.adapters.control.client import ControlClient
-
-    client, digits = ControlClient(data_dir), resource_path("testnet", "jobs", "digits")
+    client = ControlClient(data_dir)
     for number in itertools.count(2):
         while not _has_idle_tab(client):
             time.sleep(1)  # a signal may reach another thread, which would not end a longer sleep
         with suppress(P2pfleetError):
-            client.call(
-                "submit", model=str(digits / "digits.onnx"), inputs=[str(digits / "digits.npz")],
-                name=f"digits, round {number}", split=f"0:{UNIT_IMAGES}",
-            )  # fmt: skip
+            client.call("submit", **_request(f"digits, round {number}").params())
         time.sleep(ROUND_S)
 
 
@@ -187,25 +179,21 @@ def _dashboard(output: Output, network: LocalNetwork, no_open: bool) -> Iterator
         yield served.url
 
 
+def _request(name: str, quorum: int | None = None) -> SubmitRequest:
+    model, images = str(DIGITS / "digits.onnx"), str(DIGITS / "digits.npz")
+    return SubmitRequest(model, (images,), name, split=f"0:{UNIT_IMAGES}", quorum=quorum)
+
+
 def _publish(
     output: Output, network: LocalNetwork, data_dir: Path, folder: Path, deadline: float
-) -> tuple[JobView, list[RecordView]]:
-    """Publish the digits from ``data_dir``; return the finished job and the peers' records."""
-    from p2pfleet.jobs.submit.request import SubmitRequest
-
-    digits = resource_path("testnet", "jobs", "digits")
+) -> Published:
+    """Publish the digits from ``data_dir``, and wait for the job."""
     published = publish_here(
         output,
         network,
         data_dir,
         folder / "results",
-        SubmitRequest(
-            model=str(digits / "digits.onnx"),
-            inputs=(str(digits / "digits.npz"),),
-            name="digits",
-            quorum=QUORUM,
-            split=f"0:{UNIT_IMAGES}",
-        ),
+        _request("digits", QUORUM),
         until=lambda: deadline,
         advice="Run the demo with --keep to keep its logs.",
     )
@@ -214,28 +202,22 @@ def _publish(
             "the demo did not finish in time.",
             "This machine may be too busy: try --timeout 1800, and --keep to see the logs.",
         )
-    return published.job, published.records
+    return published
 
 
 def _judge(
-    network: LocalNetwork,
-    folder: Path,
-    job: JobView,
-    reputation: list[RecordView],
+    network: LocalNetwork, results: Path, published: Published
 ) -> tuple[dict[str, Any], list[str]]:
     """What the demo showed: as a document, and for people."""
     from p2pfleet.cli.dev.demo_answers import compare
     from p2pfleet.jobs.results.verify import verify_results
 
-    results = folder / "results"
+    job = published.job
     verification = verify_results(results)
-    comparison = compare(results, resource_path("testnet", "jobs", "digits"), UNIT_IMAGES)
-    records = {record["peer"]: record for record in reputation}
+    comparison = compare(results, DIGITS, UNIT_IMAGES)
     nodes: list[dict[str, Any]] = []
     for node in (one for one in network.nodes if not one.publisher):
-        record = records.get(node.peer) or Score(
-            peer=node.peer, agreed=0, contradicted=0, score=0.0
-        )
+        record = published.record(node.peer, score=0.0)
         nodes.append(
             {
                 "peer": node.peer,
@@ -270,18 +252,13 @@ def _judge(
         "liars_outvoted": outvoted,
         "nodes": nodes,
     }
-    return document, _summary(document, verification, comparison, job)
+    return document, _summary(document, job, verification.voters)
 
 
-def _summary(
-    document: dict[str, Any],
-    verification: Verification,
-    comparison: Comparison,
-    job: JobView,
-) -> list[str]:
-    same = "identical, byte for byte" if comparison.equal else "DIFFERENT"
+def _summary(document: dict[str, Any], job: JobView, voters: int) -> list[str]:
+    same = "identical, byte for byte" if document["equal_to_onnxruntime"] else "DIFFERENT"
     check = (
-        f"all valid ({verification.voters} voters), signed by the publisher"
+        f"all valid ({voters} voters), signed by the publisher"
         if document["verified"]
         else f"INVALID: {'; '.join(document['problems'][:3]) or 'some are missing'}"
     )
@@ -294,7 +271,7 @@ def _summary(
         "",
         f"units         {outcome(job)[0]}, in {job['seconds']:.1f} s",
         *(f"              {line}" for line in outcome(job)[1:]),
-        f"images        {comparison.images}, {comparison.accuracy:.2%} match their labels",
+        f"images        {document['images']}, {document['accuracy']:.2%} match their labels",
         f"onnxruntime   {same}",
         f"certificates  {check}",
         f"liars         {lie}",

@@ -34,6 +34,13 @@ class Published(msgspec.Struct, frozen=True):
     records: list[RecordView]
     late: bool
 
+    def record(self, peer: str, score: float) -> RecordView:
+        """Return the publisher's record of ``peer``, or else an empty one with this ``score``."""
+        empty = RecordView(
+            peer=peer, agreed=0, contradicted=0, score=score, vote=True, checks={}, fault=None
+        )
+        return next((one for one in self.records if one["peer"] == peer), empty)
+
 
 def publish_here(
     output: Output,

@@ -11,7 +11,7 @@ import click
 import msgspec
 
 from p2pfleet.cli.dev.sim_home import run_home
-from p2pfleet.cli.options import with_output
+from p2pfleet.cli.options import FILE, with_output
 from p2pfleet.cli.output import Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.resources import resource_path
@@ -122,7 +122,7 @@ ALL = "all"
 )
 @click.option(
     "--traces",
-    type=click.Path(path_type=Path, dir_okay=False),
+    type=FILE,
     metavar="FILE",
     help="Write the scenario, seed and trace hash of each run to FILE, one per line.",
 )
@@ -165,8 +165,9 @@ def sim(
         raise click.UsageError("--units, --seconds, --quorum and --unit-seconds need --scale.")
     if scenario is None:
         raise click.UsageError("name a SCENARIO, 'all', --table credibility, --scale, or --home.")
-    fleet = _fleet_path(scenario)
-    if fleet is not None:
+    from p2pfleet.sim.fleet.assumptions import is_fleet
+
+    if scenario != ALL and is_fleet(fleet := _path(scenario)):
         if seeds != 1 or story is not None or traces is not None:
             raise click.UsageError("a fleet model does not take --seeds, --story or --traces.")
         _fleet(output, fleet, vehicles, seed)
@@ -185,7 +186,6 @@ def sim(
     lines: list[str] = []
     hashes: list[str] = []
     rates, bounds = [], []
-    events = core_events = 0
     spent = 0.0
     plans = _scenarios(scenario, output)
     began = time.monotonic()
@@ -200,8 +200,6 @@ def sim(
             before = time.process_time()
             outcome = simulate(plan, number)
             spent += time.process_time() - before
-            events += outcome.events
-            core_events += outcome.core_events
             hashes.append(f"{plan.name} {number} {outcome.trace}")
             runs.append(_document(outcome))
             outcomes.append(outcome)
@@ -216,6 +214,7 @@ def sim(
         lines += [str(bounds[-1])] if bounds[-1].printed else []
     if traces is not None:
         _write(traces, hashes)
+    events, core_events = (sum(run[name] for run in runs) for name in ("events", "core_events"))
     rate = events / max(spent, 1e-9)
     held = all(run["held"] for run in runs) and all(each.held is not False for each in rates)
     held = held and all(each.held for each in bounds)
@@ -226,8 +225,7 @@ def sim(
         "All checks passed." if held else "Some checks FAILED.",
     ]
     document = {"held": held, "runs": runs, "events": events, "events_a_second": round(rate)}
-    document["rates"] = msgspec.to_builtins(rates)
-    document["bounds"] = msgspec.to_builtins(bounds)
+    document |= {"rates": rates, "bounds": bounds}
     output.result(document, lines[1:] if lines[0] == "" else lines)
     if not held:
         raise SystemExit(ExitCode.FAILED)
@@ -259,31 +257,22 @@ def _scale(
     unit_s: int | None,
 ) -> None:
     from p2pfleet.core.rules.terms import QUORUM
-    from p2pfleet.sim.scale import (
-        END_MS,
-        HEADINGS,
-        NODES_MAX,
-        UNIT_S,
-        UNITS_A_NODE,
-        legend,
-        row,
-        scale,
-    )
+    from p2pfleet.sim import scale
 
     try:
         wanted = [int(size) for size in sizes.split(",")]
     except ValueError:
         raise click.UsageError("--scale takes numbers, such as 32,128,512.") from None
-    if not all(2 <= size <= NODES_MAX for size in wanted):
-        raise click.UsageError(f"--scale takes sizes from 2 to {NODES_MAX} nodes.")
-    units = UNITS_A_NODE if units is None else units
-    end_ms = END_MS if seconds is None else 1_000 * seconds
-    quorum, unit_s = quorum or QUORUM, unit_s or UNIT_S
+    if not all(2 <= size <= scale.NODES_MAX for size in wanted):
+        raise click.UsageError(f"--scale takes sizes from 2 to {scale.NODES_MAX} nodes.")
+    units = scale.UNITS_A_NODE if units is None else units
+    end_ms = scale.END_MS if seconds is None else 1_000 * seconds
+    quorum, unit_s = quorum or QUORUM, unit_s or scale.UNIT_S
     if quorum > min(wanted):
         raise click.UsageError(f"a quorum of {quorum} needs at least as many nodes in --scale.")
-    found = scale(wanted, seed, output.note, units, end_ms, quorum, unit_s)
+    found = scale.scale(wanted, seed, output.note, units, end_ms, quorum, unit_s)
     done = seconds is not None or all(cost.settled == cost.units for cost in found)
-    lines = [*table(HEADINGS, [row(cost) for cost in found]), "", *legend()]
+    lines = [*table(scale.HEADINGS, [scale.row(cost) for cost in found]), "", *scale.legend()]
     terms = {"seed": seed, "units_a_node": units, "seconds": seconds, "quorum": quorum}
     terms["unit_seconds"] = unit_s
     document = {"done": done, **terms, "sizes": msgspec.to_builtins(found)}
@@ -304,16 +293,6 @@ def _row(outcome: Outcome) -> tuple[Any, ...]:
         outcome.executions, outcome.crashes, outcome.lost, round(outcome.ended_ms / 1000),
         outcome.events, outcome.trace[:16],
     )  # fmt: skip
-
-
-def _fleet_path(named: str) -> Path | None:
-    """The file that is meant, if it is a fleet model."""
-    from p2pfleet.sim.fleet.assumptions import is_fleet
-
-    if named == ALL:
-        return None
-    path = _path(named)
-    return path if is_fleet(path) else None
 
 
 def _fleet(output: Output, path: Path, vehicles: int | None, seed: int) -> None:
@@ -367,11 +346,7 @@ def _document(outcome: Outcome) -> dict[str, Any]:
         msgspec.structs.asdict(one) | {"job": None if one.job is None else one.job.hex()}
         for one in outcome.violations
     ]
-    plain = {
-        field: msgspec.to_builtins(getattr(outcome, field))
-        for field in msgspec.structs.asdict(outcome)
-        if field != "violations"
-    }
+    plain = msgspec.to_builtins(msgspec.structs.asdict(outcome))
     return {**plain, "held": outcome.held, "violations": found}
 
 

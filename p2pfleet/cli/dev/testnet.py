@@ -9,7 +9,7 @@ import click
 import msgspec
 
 from p2pfleet.cli.dev.testnet_run import run
-from p2pfleet.cli.options import with_output
+from p2pfleet.cli.options import FOLDER, with_output
 from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.config.node_file import default_data_dir
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
@@ -22,17 +22,15 @@ from p2pfleet.system.sessions import is_alive
 from p2pfleet.testnet.cluster import MAX_NODES, LocalNetwork, NodeRecord
 
 _directory = click.option(
-    "--dir", "directory", metavar="DIR", type=click.Path(path_type=Path, file_okay=False),
+    "--dir", "directory", metavar="DIR", type=FOLDER,
+    callback=lambda _, __, given: given or default_data_dir() / "testnet",
     help="The testnet's folder (default: testnet/ in the default data folder).",
 )  # fmt: skip
 
 
-@click.group()
+@click.group(commands=[run])
 def testnet() -> None:
     """Run a test network of real nodes on this machine."""
-
-
-testnet.add_command(run)
 
 
 @testnet.command(epilog=exit_codes())
@@ -53,7 +51,7 @@ testnet.add_command(run)
     help="Add S seconds of idle time to each unit, to run more nodes than there are cores.",
 )  # fmt: skip
 @click.option(
-    "--trust", metavar="DIR", multiple=True, type=click.Path(path_type=Path, file_okay=False),
+    "--trust", metavar="DIR", multiple=True, type=FOLDER,
     help="Trust the publisher with this data folder; repeatable. On Windows and macOS the nodes "
     "run only trusted jobs, with no sandbox (default there: the folder that 'submit' uses).",
 )  # fmt: skip
@@ -66,7 +64,7 @@ def up(
     slots: int,
     slow_s: float,
     trust: tuple[Path, ...],
-    directory: Path | None,
+    directory: Path,
 ) -> None:
     """Start nodes in the background, on 127.0.0.1 only, until 'testnet down'.
 
@@ -74,7 +72,7 @@ def up(
     """
     if liars > nodes:
         raise usage_error(f"{liars} liars are too many for {nodes} nodes.", "Lower --liars.")
-    network = LocalNetwork(_folder(directory), output.note)
+    network = LocalNetwork(directory, output.note)
     interruptions = Interruptions()
     trusted = [DataDir(folder, None) for folder in trust]
     if not trusted and not HAS_NAMESPACES:
@@ -92,7 +90,7 @@ def up(
         f" --data-dir {quote(trusted[0].folder)}" if trust else ""
     )
     output.result(
-        _document(network, [node_row(network, node) for node in network.nodes]),
+        _document(network),
         [
             f"{nodes} nodes are up, {liars} of them lying",
             f"network   {network.network_file}",
@@ -105,39 +103,33 @@ def up(
 @testnet.command(epilog=exit_codes(ExitCode.NO_NODE, ExitCode.DAMAGED))
 @_directory
 @with_output
-def status(output: Output, directory: Path | None) -> int:
+def status(output: Output, directory: Path) -> int:
     """List the nodes. Exits with 4 unless all of them are running and responding."""
-    network = LocalNetwork(_folder(directory), output.note)
-    rows = [node_row(network, node) for node in network.nodes]
-    if not rows:
+    network = LocalNetwork(directory, output.note)
+    document = _document(network)
+    if not (rows := document["nodes"]):
         raise P2pfleetError(
             f"there is no testnet in {network.directory}.",
             f"Start one: p2pfleet testnet up --dir {quote(network.directory)}",
             ExitCode.NO_NODE,
         )
     headings = ("node", "alive", "answers", "peers", "executed", "liar", "process", "peer")
-    cells = [
-        (
-            row["node"], row["alive"], row["answers"], row["peers"], row["executed"], row["liar"],
-            row["pid"], row["peer"],
-        )
-        for row in rows
-    ]  # fmt: skip
-    output.result(_document(network, rows), table(headings, cells))
+    cells = [[row["pid" if name == "process" else name] for name in headings] for row in rows]
+    output.result(document, table(headings, cells))
     return ExitCode.OK if all(row["answers"] for row in rows) else ExitCode.NO_NODE
 
 
 @testnet.command(epilog=exit_codes(ExitCode.DAMAGED))
 @_directory
 @with_output
-def down(output: Output, directory: Path | None) -> None:
+def down(output: Output, directory: Path) -> None:
     """Stop all nodes. Their folders are kept, and 'testnet up' resumes them.
 
     Also stops processes that a killed 'testnet run' left in its network namespaces.
     """
     from p2pfleet.testnet.netns import sweep
 
-    network = LocalNetwork(_folder(directory), output.note)
+    network = LocalNetwork(directory, output.note)
     interruptions = Interruptions()
     with interruptions.raised():
         stopped = network.down(interruptions)
@@ -228,13 +220,9 @@ def node_row(network: LocalNetwork, record: NodeRecord) -> dict[str, Any]:
     }
 
 
-def _document(network: LocalNetwork, rows: list[dict[str, Any]]) -> dict[str, Any]:
+def _document(network: LocalNetwork) -> dict[str, Any]:
     return {
         "directory": str(network.directory),
         "network": str(network.network_file),
-        "nodes": rows,
+        "nodes": [node_row(network, node) for node in network.nodes],
     }
-
-
-def _folder(directory: Path | None) -> Path:
-    return directory if directory is not None else default_data_dir() / "testnet"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -14,7 +14,7 @@ import msgspec
 from p2pfleet.cli.dev.local_publication import Published, publish_here
 from p2pfleet.cli.dev.testnet_publication import enlarge_model, publish_there
 from p2pfleet.cli.jobs.waiting import outcome
-from p2pfleet.cli.options import with_output
+from p2pfleet.cli.options import FOLDER, with_output
 from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.config.network_file import load_network
 from p2pfleet.core.effects import RecordRow, SaveRecords
@@ -24,7 +24,6 @@ from p2pfleet.core.model.record import MILLI, Record
 from p2pfleet.core.rules.reputation import score
 from p2pfleet.node.data_dir import join_network, make_folder
 from p2pfleet.node.signals import Interruptions
-from p2pfleet.runtime.replies.peers import RecordView
 from p2pfleet.system import require_linux
 from p2pfleet.testnet.cluster import HERE, PEERS_WANTED, LocalNetwork
 from p2pfleet.testnet.scenarios.condition import Condition
@@ -47,7 +46,7 @@ if TYPE_CHECKING:
 @click.command(epilog=exit_codes(ExitCode.NO_PEERS))
 @click.argument("scenario")
 @click.option(
-    "--dir", "directory", metavar="DIR", type=click.Path(path_type=Path, file_okay=False),
+    "--dir", "directory", metavar="DIR", type=FOLDER,
     help="Keep the network, logs and results in this folder (default: a temporary folder).",
 )  # fmt: skip
 @click.option("--keep", is_flag=True, help="Keep the temporary folder.")
@@ -131,9 +130,7 @@ def _fresh(folder: Path) -> Path:
 def _publish(
     output: Output, plan: NetworkScenario, network: LocalNetwork, data_dir: Path, results: Path
 ) -> Published:
-    join_network(data_dir, load_network(network.network_file))
-    if plan.history:
-        _remember(plan, network, data_dir)
+    _set_up_publisher(plan, network, data_dir)
     return publish_here(
         output,
         network,
@@ -159,9 +156,7 @@ def _perform(
     what sides of a cut had certified.
     """
     data_dir = network.folder(len(network.nodes))
-    join_network(data_dir, load_network(network.network_file))
-    if plan.history:
-        _remember(plan, network, data_dir)
+    _set_up_publisher(plan, network, data_dir)
     seat = hosts.publisher_seat if hosts is not None else HERE
     publisher = network.add_publisher(interruptions, seat)
     stage = FaultSchedule(plan, network, publisher, hosts, interruptions, output.note)
@@ -171,7 +166,7 @@ def _perform(
         model = data_dir / "model.onnx"
         enlarge_model(Path(request.model), model, plan.model_mb * 10**6, plan.seed)
         request = msgspec.structs.replace(request, model=str(model))
-    before = hosts.sent_bytes() if hosts is not None else []
+    before: list[int] = []
 
     def note_bytes() -> None:
         if hosts is not None:
@@ -203,20 +198,19 @@ def _sent(plan: NetworkScenario, sent: list[int], model_bytes: int) -> Condition
     )
 
 
-def _remember(plan: NetworkScenario, network: LocalNetwork, data_dir: Path) -> None:
-    """Give the publisher its history with every node, before it starts."""
+def _set_up_publisher(plan: NetworkScenario, network: LocalNetwork, data_dir: Path) -> None:
+    """Put the publisher on the network, and give it its history with every node."""
     from p2pfleet.adapters.store import SqliteStore, lock_data_dir
 
+    join_network(data_dir, load_network(network.network_file))
+    if not plan.history:
+        return
     record = Record(agreed=plan.history, milli=plan.history * MILLI)
     rows = tuple(
         RecordRow(plan.job.model_class, parse_peer(node.peer), record) for node in network.nodes
     )
-    with lock_data_dir(data_dir) as folder:
-        store = SqliteStore.open(folder / "node.sqlite")
-        try:
-            store.apply([SaveRecords(rows)])
-        finally:
-            store.close()
+    with lock_data_dir(data_dir), closing(SqliteStore.open(data_dir / "node.sqlite")) as store:
+        store.apply([SaveRecords(rows)])
 
 
 # ---- what came of it -------------------------------------------------------------------------
@@ -290,15 +284,9 @@ def _wrong_settled(plan: NetworkScenario, results: Path) -> list[int]:
 def _nodes(
     plan: NetworkScenario, network: LocalNetwork, published: Published
 ) -> list[dict[str, Any]]:
-    unheard = RecordView(
-        peer="", agreed=0, contradicted=0, score=score(Record()), vote=True, checks={}, fault=None
-    )
-    records = {record["peer"]: record for record in published.records}
     found = []
-    for node in network.nodes:
-        if node.publisher:
-            continue
-        record = records.get(node.peer, unheard)
+    for node in (one for one in network.nodes if not one.publisher):
+        record = published.record(node.peer, score(Record()))
         found.append(
             {
                 "node": node.number,

@@ -8,6 +8,7 @@ from pathlib import Path
 import click
 import msgspec
 
+from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.doctor.finding import CheckContext, Finding
 from p2pfleet.cli.hints import rendered
 from p2pfleet.cli.options import located
@@ -78,8 +79,6 @@ def _context(place: DataDir) -> tuple[CheckContext, list[Finding]]:
 
 def _ask(folder: Path) -> tuple[Status | None, list[Finding]]:
     """What the node that runs there says of itself; or that it is there, and says nothing."""
-    from p2pfleet.adapters.control.client import ControlClient
-
     try:
         return STATUS.call_sync(ControlClient(folder, ANSWER_S)), []
     except P2pfleetError as error:
@@ -120,11 +119,7 @@ async def _examine(context: CheckContext, frozen: bool) -> tuple[SandboxView, li
         # The running node's own word counts: a service may be denied what this shell is not.
         sandbox = await _look(context) if context.status is None else context.status["sandbox"]
     folder = installation.folder(context)
-    obstacles = []
-    if context.status is None and not frozen:
-        from p2pfleet.cli.doctor import start  # imports the whole node
-
-        obstacles = [one for one in await start.obstacles(context) if one.seen != folder.seen]
+    obstacles = await _obstacles(context, folder) if context.status is None and not frozen else []
     return sandbox, [
         _sandbox(sandbox, context),
         # A running node of an older release does not name its back end.
@@ -182,9 +177,7 @@ async def _further_project(config: NodeConfig, home_runs: bool) -> list[Finding]
     context = CheckContext(config.data_dir, config, status)
     folder = installation.folder(context)
     if status is None and not found:
-        from p2pfleet.cli.doctor import start  # imports the whole node
-
-        found = [one for one in await start.obstacles(context) if one.seen != folder.seen]
+        found = await _obstacles(context, folder)
         if home_runs:
             seen = "the running node does not serve this project"
             found.append(Finding("node", "problem", seen, "Restart the node."))
@@ -198,6 +191,12 @@ async def _further_project(config: NodeConfig, home_runs: bool) -> list[Finding]
         network.peers(context),
         network.reachability(context),
     ]
+
+
+async def _obstacles(context: CheckContext, folder: Finding) -> list[Finding]:
+    from p2pfleet.cli.doctor import start  # imports the whole node
+
+    return [one for one in await start.obstacles(context) if one.seen != folder.seen]
 
 
 async def _look(context: CheckContext) -> SandboxView:

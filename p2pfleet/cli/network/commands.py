@@ -9,10 +9,16 @@ from pathlib import Path
 import click
 import msgspec
 
-from p2pfleet.cli.network.invitations import invite, join, new
-from p2pfleet.cli.network.members import members
-from p2pfleet.cli.network.owner import FILE, network_file, owners_folder, signer_of
-from p2pfleet.cli.options import BY_DEFAULT, data_dir_option, with_output
+from p2pfleet.cli.network.invitations import bootstrap_option, invite, join, new
+from p2pfleet.cli.network.members import members, network_file
+from p2pfleet.cli.options import (
+    BY_DEFAULT,
+    FILE,
+    data_dir_option,
+    in_folder,
+    owners_folder,
+    with_output,
+)
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.addresses import check_bootstrap
 from p2pfleet.config.network_file import MAX_BOOTSTRAP, load_network, save_network
@@ -33,15 +39,12 @@ from p2pfleet.core.model.swarm_key import (
 )
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.owner.entry_points import running_addresses
+from p2pfleet.node.owner.records import folder_key
 
 
-@click.group()
+@click.group(commands=[new, members, invite, join])
 def network() -> None:
     """Create, inspect, administer or join a network."""
-
-
-for command in (new, members, invite, join):
-    network.add_command(command)
 
 
 @network.command(epilog=exit_codes(ExitCode.DAMAGED))
@@ -73,13 +76,11 @@ for command in (new, members, invite, join):
     "--swarm-key", "swarm_key_file", type=FILE,
     help="With --closed: use the key in this file (libp2p swarm.key format) instead of a new one.",
 )  # fmt: skip
-@click.option(
-    "--bootstrap", multiple=True, metavar="ADDR", help="A bootstrap address; may be repeated."
-)
+@bootstrap_option
 @owners_folder
-@with_output
 def create(
     output: Output,
+    folder: Path,
     file: Path,
     name: str,
     testnet: bool,
@@ -89,7 +90,6 @@ def create(
     closed: bool,
     swarm_key_file: Path | None,
     bootstrap: tuple[str, ...],
-    data_dir: Path | None,
 ) -> None:
     """Create a network and write it to FILE; give that file to every participant."""
     if file.exists():
@@ -97,7 +97,7 @@ def create(
     if swarm_key_file is not None and not closed:
         raise usage_error("Only a closed network has a swarm key.", "Add --closed.")
     swarm_key = None if swarm_key_file is None else _swarm_key(swarm_key_file)
-    owner = signer_of(data_dir).peer if owned or closed else None
+    owner = folder_key(folder).peer if owned or closed else None
     if puzzle_bits is None:  # the members of a closed network are known, and may share a subnet
         puzzle_bits = 0 if testnet or closed else DEFAULT_BITS
     if votes_a_subnet is None:
@@ -122,11 +122,10 @@ def create(
 
 @network.command(epilog=exit_codes())
 @click.argument("file", type=FILE, required=False)
-@data_dir_option("Without FILE: the data folder.")
-@with_output
-def show(output: Output, file: Path | None, data_dir: Path | None) -> None:
+@in_folder("Without FILE: the data folder.")
+def show(output: Output, folder: Path, file: Path | None) -> None:
     """Show the network in FILE (default: the data folder's) and verify its owner's signature."""
-    file = network_file(file, data_dir)
+    file = network_file(file, folder)
     _show(output, file, load_network(file))
 
 
@@ -137,8 +136,7 @@ def show(output: Output, file: Path | None, data_dir: Path | None) -> None:
     help="The minimum onnxruntime version for running untrusted jobs.",
 )  # fmt: skip
 @owners_folder
-@with_output
-def require(output: Output, file: Path | None, onnxruntime: str, data_dir: Path | None) -> None:
+def require(output: Output, folder: Path, file: Path | None, onnxruntime: str) -> None:
     """Add an owner-signed requirement for all nodes to the network in FILE.
 
     A node that starts with the updated FILE spreads the requirement to the other nodes. The default
@@ -146,8 +144,8 @@ def require(output: Output, file: Path | None, onnxruntime: str, data_dir: Path 
     """
     from p2pfleet.runtime.crypto.requirements import with_requirement
 
-    file = network_file(file, data_dir)
-    signer = signer_of(data_dir, existing=True)
+    file = network_file(file, folder)
+    signer = folder_key(folder, existing=True)
     after = with_requirement(load_network(file), signer, onnxruntime, time.time_ns() // 10**6)
     save_network(file, after)
     _show(output, file, after)

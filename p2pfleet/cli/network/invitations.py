@@ -11,13 +11,7 @@ from typing import Any
 import click
 import msgspec
 
-from p2pfleet.cli.network.owner import (
-    FILE,
-    folder_of,
-    network_file,
-    owners_folder,
-    signer_of,
-)
+from p2pfleet.cli.network.members import network_file
 from p2pfleet.cli.node.identity_setup import make_identity
 from p2pfleet.cli.node.init import (
     agree_option,
@@ -34,7 +28,11 @@ from p2pfleet.cli.node.joining import (
     with_known,
 )
 from p2pfleet.cli.node.unfinished import awaits_consent, is_unused, resume_setup
-from p2pfleet.cli.options import data_dir_option, with_output
+from p2pfleet.cli.options import (
+    FILE,
+    in_folder,
+    owners_folder,
+)
 from p2pfleet.cli.output import Output, duration, exit_codes
 from p2pfleet.config.addresses import require_bootstrap
 from p2pfleet.config.network_file import (
@@ -51,7 +49,7 @@ from p2pfleet.core.model.swarm_key import SWARM_KEY_BYTES
 from p2pfleet.node.data_dir import folder_option, join_network, remembered_network, set_up
 from p2pfleet.node.owner.entry_points import FIRST_PORT, free_port
 from p2pfleet.node.owner.invitations import MAX_HOURS, MAX_USES, address_warning, issue_invitation
-from p2pfleet.node.owner.records import issued_file
+from p2pfleet.node.owner.records import folder_key, issued_file
 from p2pfleet.node.projects import home_of
 from p2pfleet.system.console import quote
 
@@ -59,6 +57,9 @@ _hours = click.option(
     "--hours", type=click.FloatRange(0, MAX_HOURS, min_open=True), default=24,
     show_default=True, help="Hours until the invitation expires.",
 )  # fmt: skip
+bootstrap_option = click.option(
+    "--bootstrap", multiple=True, metavar="ADDR", help="A bootstrap address; may be repeated."
+)
 _target = click.option(
     "--output", "target", type=FILE, help="Write the invitation to this file (mode 0600)."
 )
@@ -84,9 +85,9 @@ def _uses(default: int) -> Callable[[Any], Any]:
 @_hours
 @_target
 @owners_folder
-@with_output
 def new(
     output: Output,
+    folder: Path,
     name: str,
     profile: str,
     agree: bool,
@@ -95,7 +96,6 @@ def new(
     uses: int,
     hours: float,
     target: Path | None,
-    data_dir: Path | None,
 ) -> None:
     """Start a closed network called NAME, with this machine as its owner and first node.
 
@@ -103,7 +103,6 @@ def new(
     the node with 'p2pfleet run', and use 'p2pfleet network join' on the other machines.
     """
     check_network_name(name)
-    folder = folder_of(data_dir)
     begun = _unfinished_network(folder, name)
     if begun is None and any(os.path.lexists(folder / one) for one in (NETWORK_FILE, NODE_FILE)):
         raise usage_error(
@@ -115,7 +114,7 @@ def new(
     if configured and port is None:  # an invitation may name it already
         port = int(load_config(None, data_dir=folder).listen[0].split("/")[4])
     port = free_port(port)
-    owner = signer_of(folder).peer
+    owner = folder_key(folder).peer
     network = begun or NetworkFile(
         NetworkParameters(name, owner=owner, puzzle_bits=0, votes_a_subnet=0, closed=True),
         swarm_key=secrets.token_bytes(SWARM_KEY_BYTES),
@@ -150,7 +149,7 @@ def _unfinished_network(folder: Path, name: str) -> NetworkFile | None:
     known = remembered_network(folder)
     if known is None or known.parameters.name != name or not known.parameters.closed:
         return None
-    if not (folder / "identity.key").exists() or signer_of(folder).peer != known.parameters.owner:
+    if not (folder / "identity.key").exists() or folder_key(folder).peer != known.parameters.owner:
         return None
     uninvited = is_unused(folder) and not issued_file(folder).load()
     return (
@@ -165,15 +164,14 @@ def _unfinished_network(folder: Path, name: str) -> NetworkFile | None:
 @_uses(1)
 @_target
 @owners_folder
-@with_output
 def invite(
     output: Output,
+    folder: Path,
     file: Path | None,
     name: str,
     hours: float,
     uses: int,
     target: Path | None,
-    data_dir: Path | None,
 ) -> None:
     """Create an invitation to the closed network in FILE (default: the data folder's).
 
@@ -181,12 +179,12 @@ def invite(
     the invitation can join, so share it like a password. The new machine uses it with 'p2pfleet
     network join'.
     """
-    network = load_network(network_file(file, data_dir))
-    document = _invite(output, network, folder_of(data_dir), name, hours, uses, target)
+    network = load_network(network_file(file, folder))
+    document = _invite(output, network, folder, name, hours, uses, target)
     output.note(
         "to withdraw it: p2pfleet network members remove "
         f"{'' if file is None else quote(file) + ' '}{document['key']}"
-        f"{folder_option(folder_of(data_dir))}"
+        f"{folder_option(folder)}"
     )
     output.result(document, [document["invitation"] or document["file"]])
 
@@ -221,17 +219,14 @@ def _invite(
 @click.argument("invitation")
 @profile_option
 @agree_option
-@data_dir_option("The new node's data folder.")
-@click.option(
-    "--bootstrap", multiple=True, metavar="ADDR", help="A bootstrap address; may be repeated."
-)
-@with_output
+@bootstrap_option
+@in_folder("The new node's data folder.")
 def join(
     output: Output,
+    folder: Path,
     invitation: str,
     profile: str,
     agree: bool,
-    data_dir: Path | None,
     bootstrap: tuple[str, ...],
 ) -> None:
     """Join a closed network with INVITATION: its text, or a file containing it ("-" for stdin).
@@ -245,7 +240,6 @@ def join(
     opened = open_invitation(invitation)
     require_bootstrap(bootstrap)
     addresses = tuple(dict.fromkeys((*opened.network.bootstrap, *bootstrap)))
-    folder = folder_of(data_dir)
     network = with_known(msgspec.structs.replace(opened.network, bootstrap=addresses), folder)
     parameters = network.parameters
     join_network(folder, network)

@@ -10,16 +10,15 @@ import click
 import msgspec
 
 from p2pfleet.adapters.control.client import ControlClient
-from p2pfleet.cli.network.owner import (
+from p2pfleet.cli.options import (
+    BY_DEFAULT,
     FILE,
-    folder_of,
-    network_file,
+    in_folder,
     owners_folder,
 )
-from p2pfleet.cli.options import BY_DEFAULT, data_dir_option, with_output
 from p2pfleet.cli.output import Output, duration, exit_codes
-from p2pfleet.config.network_file import load_network
-from p2pfleet.core.errors import ExitCode, usage_error
+from p2pfleet.config.network_file import NETWORK_FILE, load_network
+from p2pfleet.core.errors import ExitCode, suggest, usage_error
 from p2pfleet.node.data_dir import remembered_network
 from p2pfleet.node.owner.members import (
     Change,
@@ -45,13 +44,11 @@ def members() -> None:
 @click.argument("peer", nargs=-1, metavar="PEER...")
 @click.option("--name", default="", help="A display name; only with a single PEER.")
 @owners_folder
-@with_output
-def add(output: Output, file: str, peer: tuple[str, ...], name: str, data_dir: Path | None) -> None:
+def add(output: Output, folder: Path, file: str, peer: tuple[str, ...], name: str) -> None:
     """Add each PEER to the members of the network in FILE (default: the data folder's)."""
-    path, peers = _file_and_rest(file, peer, data_dir)
+    path, peers = _file_and_rest(file, peer, folder)
     if name and len(peers) > 1:
         raise usage_error("--name applies to a single peer.", "Add named peers one at a time.")
-    folder = folder_of(data_dir)
     _report(output, folder, add_members(path, folder, peers, name))
 
 
@@ -59,31 +56,25 @@ def add(output: Output, file: str, peer: tuple[str, ...], name: str, data_dir: P
 @click.argument("file", metavar="[FILE]")
 @click.argument("who", nargs=-1, metavar="WHO...")
 @owners_folder
-@with_output
-def remove(output: Output, file: str, who: tuple[str, ...], data_dir: Path | None) -> None:
+def remove(output: Output, folder: Path, file: str, who: tuple[str, ...]) -> None:
     """Remove each WHO from the network in FILE (default: the data folder's).
 
     WHO is the name or peer id of a member, or the name or key of an invitation. Members disconnect
     a removed peer as soon as they receive the updated list. Removing an invitation also removes
     every peer that joined with it.
     """
-    path, texts = _file_and_rest(file, who, data_dir)
-    folder = folder_of(data_dir)
+    path, texts = _file_and_rest(file, who, folder)
     _report(output, folder, remove_members(path, folder, texts))
 
 
 @members.command("list", epilog=exit_codes(ExitCode.DAMAGED))
 @click.argument("file", type=FILE, required=False)
-@data_dir_option(
-    f"The data folder of a member, whose node knows who joined by invitation {BY_DEFAULT}."
-)
-@with_output
-def list_(output: Output, file: Path | None, data_dir: Path | None) -> None:
+@in_folder(f"The data folder of a member, whose node knows who joined by invitation {BY_DEFAULT}.")
+def list_(output: Output, folder: Path, file: Path | None) -> None:
     """List the members of the network in FILE (default: the data folder's).
 
     The owner also sees the invitations that have not expired.
     """
-    folder = folder_of(data_dir)
     network = remembered_network(folder) if file is None else load_network(file)
     if network is None:
         _show(output, MEMBERS.call_sync(ControlClient(folder)), [])
@@ -91,15 +82,23 @@ def list_(output: Output, file: Path | None, data_dir: Path | None) -> None:
         _show(output, known_members(network, folder), issued_invitations(network, folder))
 
 
-def _file_and_rest(
-    first: str, rest: tuple[str, ...], data_dir: Path | None
-) -> tuple[Path, tuple[str, ...]]:
+def network_file(file: Path | None, folder: Path) -> Path:
+    """Return ``file``, or without it the data folder's network file."""
+    if file is None and not (folder / NETWORK_FILE).exists():
+        raise usage_error(
+            f"{folder} has not joined a network.",
+            suggest("Give the network's FILE, or start a network with: {}", "network new NAME"),
+        )
+    return file or folder / NETWORK_FILE
+
+
+def _file_and_rest(first: str, rest: tuple[str, ...], folder: Path) -> tuple[Path, tuple[str, ...]]:
     """Split the arguments ``[FILE] WHO...``."""
     if first.endswith(".toml") and not rest:
         raise click.UsageError(f"name a member after {first}.")
     if rest and (first.endswith(".toml") or "/" in first or Path(first).is_file()):
         return Path(first), rest
-    return network_file(None, data_dir), (first, *rest)
+    return network_file(None, folder), (first, *rest)
 
 
 def _report(output: Output, folder: Path, change: Change) -> None:

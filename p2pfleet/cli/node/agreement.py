@@ -7,7 +7,6 @@ data folder with ``VERSION``, not with the text, so rewording does not invalidat
 from __future__ import annotations
 
 import os
-import sys
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -21,7 +20,7 @@ from p2pfleet.cli.node.consent_screen import confirm, row
 from p2pfleet.cli.node.control import client_of
 from p2pfleet.cli.node.sandbox_check import SandboxField, check_sandbox, warn_of_sandbox
 from p2pfleet.cli.options import located
-from p2pfleet.cli.output import Output, exit_codes
+from p2pfleet.cli.output import Output, can_ask, exit_codes
 from p2pfleet.config.machine_share import AGREEMENT_FILE, MachineShare
 from p2pfleet.config.node_file import NODE_FILE, NodeConfig, load_config
 from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
@@ -262,7 +261,7 @@ def settle_agreement(output: Output, config: NodeConfig, agree: bool) -> None:
         raise usage_error(why, suggest("To agree again: {}", "agreement accept"))
     if known.version:
         output.note("The agreement has changed since you accepted it. Please read it again.")
-    if not _asks(output):
+    if not can_ask(output):
         raise usage_error(
             "the volunteer agreement has not been accepted on this machine.",
             suggest("Read and accept it with: {}   Without a terminal, ", "agreement accept")
@@ -378,7 +377,7 @@ def accept(output: Output, place: DataDir, yes: bool) -> None:
     if yes:
         _warn(output, config, asks=False)
         _save(config.data_dir, _accepted(config, "--agree"))
-    elif not _asks(output):
+    elif not can_ask(output):
         raise usage_error(
             "there is no terminal for the prompt.",
             suggest("Read it with '{}', then add --yes.", "agreement"),
@@ -405,7 +404,8 @@ def withdraw(output: Output, place: DataDir) -> None:
     share = None
     with suppress(P2pfleetError):  # a damaged file must not prevent a withdrawal
         share = _file(folder).load().share
-    _save(folder, Agreement(VERSION, False, "terminal", _now_ms(), told=True, share=share))
+    now_ms = time.time_ns() // 10**6
+    _save(folder, Agreement(VERSION, False, "terminal", now_ms, told=True, share=share))
     client = client_of(place)
     stopped = client.alive() and STATUS.call_sync(client)["slots"] > 0
     if stopped:
@@ -420,7 +420,7 @@ def _accepted(config: NodeConfig, how: How) -> Agreement:
     share = None
     if config.slots and config.total_memory_mb is not None:
         share = MachineShare(config.slots, config.memory_mb, config.total_memory_mb)
-    return Agreement(VERSION, True, how, _now_ms(), told=True, upnp=True, share=share)
+    return Agreement(VERSION, True, how, time.time_ns() // 10**6, told=True, upnp=True, share=share)
 
 
 def _config(place: DataDir) -> NodeConfig:
@@ -439,10 +439,6 @@ def _save(folder: Path, answer: Agreement) -> None:
     give_to_owner_of(folder / AGREEMENT_FILE, folder)  # under sudo, for the service's account
 
 
-def _asks(output: Output) -> bool:
-    return not output.as_json and sys.stdin.isatty() and sys.stderr.isatty()
-
-
 def _document(config: NodeConfig, known: Agreement) -> dict[str, Any]:
     return {
         "agreed": known.agreed and known.version == VERSION,
@@ -459,10 +455,6 @@ def _state(known: Agreement) -> str:
         return f"withdrawn on {_date(known.at_ms)}"
     older = "" if known.version == VERSION else " (an older version: you will be asked again)"
     return f"agreed on {_date(known.at_ms)}{older}"
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000
 
 
 def _date(at_ms: int) -> str:

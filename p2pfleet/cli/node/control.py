@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
 from p2pfleet import __version__
+from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.options import located, parse_duration
 from p2pfleet.cli.output import Output, duration, exit_codes, table
 from p2pfleet.core.errors import Advice, ExitCode, Malformed, find_commands, suggest, usage_error
@@ -19,16 +19,11 @@ from p2pfleet.runtime.replies.node import STATUS, ForeignJob, Grants
 from p2pfleet.runtime.replies.peers import BANS, PEERS, REPUTATION, RecordView
 from p2pfleet.runtime.replies.sandbox import BrowserView, DeviceView, SandboxView
 
-if TYPE_CHECKING:
-    from p2pfleet.adapters.control.client import ControlClient
-
 NEEDS_NODE = exit_codes(ExitCode.NO_NODE)
 
 
 def client_of(place: DataDir) -> ControlClient:
     """Return a client of the node in the selected data folder."""
-    from p2pfleet.adapters.control.client import ControlClient
-
     return ControlClient(place.folder)
 
 

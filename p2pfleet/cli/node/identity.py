@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from p2pfleet.cli.node.identity_renew import renew
-from p2pfleet.cli.options import located
+from p2pfleet.cli.options import FILE, located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.network_file import NETWORK_FILE, load_network
 from p2pfleet.config.node_file import NODE_FILE
@@ -31,7 +31,6 @@ ONE_PLACE = (
     "sign can, rarely, prove a fault, after which no peer trusts the identity."
 )
 LOST = "Its reputation, credit and published jobs stay with the old identity."
-FILE = click.Path(path_type=Path, dir_okay=False)
 
 _passphrase_file = click.option(
     "--passphrase-file", metavar="FILE",
@@ -39,12 +38,9 @@ _passphrase_file = click.option(
 )  # fmt: skip
 
 
-@click.group()
+@click.group(commands=[renew])
 def identity() -> None:
     """Show, export, import or renew the node's identity key."""
-
-
-identity.add_command(renew)
 
 
 @identity.command(epilog=exit_codes(ExitCode.DAMAGED))

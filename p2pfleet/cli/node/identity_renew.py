@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.node.identity_setup import make_identity
 from p2pfleet.cli.node.joining import (
     open_invitation,
@@ -43,7 +44,6 @@ def renew(output: Output, place: DataDir, invitations: tuple[str, ...], owner: b
     closed network needs a new INVITATION: its text, or a file containing it. A running node
     restarts by itself.
     """
-    from p2pfleet.adapters.control.client import ControlClient
     from p2pfleet.adapters.store import lock_data_dir, peer_of
     from p2pfleet.node.renewal import NEXT_FILE, current_peer, finish_renewal
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +14,7 @@ from p2pfleet.cli.node.unfinished import awaits_consent, resume_setup
 from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.network_file import load_network
-from p2pfleet.config.node_file import NO_PROJECT, NODE_FILE, default_data_dir
+from p2pfleet.config.node_file import NO_PROJECT, NODE_FILE
 from p2pfleet.core.errors import ExitCode, suggest
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.node.data_dir import (
@@ -53,7 +52,7 @@ def init(output: Output, place: DataDir, profile: str, agree: bool) -> None:
     from p2pfleet.adapters.store import peer_of
 
     # Here --network names the network to join; it does not select a folder.
-    folder = replace(place, network=None).folder if place.data_dir else default_data_dir()
+    folder = DataDir(place.data_dir, None).folder
     given = load_network(place.network) if place.network else None
     network = given or remembered_network(folder) or DEFAULT_NETWORK
     if _only_joined(folder):

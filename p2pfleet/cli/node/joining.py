@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import click
 import msgspec
 
+from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.output import Output, duration
 from p2pfleet.config.addresses import require_bootstrap
 from p2pfleet.config.network_file import MAX_BOOTSTRAP
@@ -75,8 +76,6 @@ def start_by(opened: OpenedInvitation) -> str:
 
 def restart_node(output: Output, folder: Path) -> bool:
     """Make a running node read its identity and admission again; return whether it does."""
-    from p2pfleet.adapters.control.client import ControlClient
-
     client = ControlClient(folder)
     if not client.alive():
         return False

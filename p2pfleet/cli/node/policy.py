@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
-from p2pfleet.cli.options import located
+from p2pfleet.cli.options import FILE, located
 from p2pfleet.cli.output import Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.node.data_dir import DataDir, is_volunteer_profile, profile_file
@@ -44,7 +44,7 @@ def policy() -> None:
     help="Override a preference, e.g. min_soc_pct=50 or max_price_per_kwh=0.3; false disables it.",
 )  # fmt: skip
 @click.option(
-    "--output", "file", type=click.Path(path_type=Path, dir_okay=False), metavar="FILE",
+    "--output", "file", type=FILE, metavar="FILE",
     help="Also draw a chart: FILE.svg, or FILE.png if an SVG converter is installed.",
 )  # fmt: skip
 @located

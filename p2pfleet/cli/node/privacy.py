@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 import textwrap
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import click
@@ -15,7 +15,7 @@ from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.node_file import NODE_FILE, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError, find_commands
-from p2pfleet.core.wire.disclosures import AUDIENCES, DISCLOSURES, NEVER, Disclosure
+from p2pfleet.core.wire.disclosures import AUDIENCES, DISCLOSURES, NEVER
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.runtime.replies.node import STATUS
 
@@ -38,8 +38,6 @@ def privacy(output: Output, place: DataDir, publisher: bool) -> None:
     """
     values = _values(place)
     entries = [one for one in DISCLOSURES if one.publishing is publisher]
-    services = [] if publisher else _services(place)
-    tabs = [] if publisher else list(_TABS)
     document = {
         "running": bool(values),
         "tells": [
@@ -54,11 +52,11 @@ def privacy(output: Output, place: DataDir, publisher: bool) -> None:
             }
             for one in entries
         ],
-        "services": services,
-        "tabs": tabs,
+        "services": [] if publisher else _services(place),
+        "tabs": [] if publisher else list(_TABS),
         "never": list(NEVER),
     }
-    output.result(document, _lines(entries, values, services, tabs, place))
+    output.result(document, _lines(document, place))
 
 
 def _values(place: DataDir) -> dict[str, Any]:
@@ -103,33 +101,25 @@ def _services(place: DataDir) -> list[dict[str, str]]:
     return [{"to": one[0], "what": one[1]} for one in found if one is not None]
 
 
-def _lines(
-    entries: Iterable[Disclosure],
-    values: Mapping[str, Any],
-    services: list[dict[str, str]],
-    tabs: list[str],
-    place: DataDir,
-) -> list[str]:
+def _lines(document: Mapping[str, Any], place: DataDir) -> list[str]:
     lines: list[str] = []
-    told = list(entries)
     for audience, name in AUDIENCES.items():
-        here = [one for one in told if one.to == audience]
+        here = [one for one in document["tells"] if one["to"] == audience]
         if here:
             lines += [f"To {name}:", ""]
         for one in here:
-            lines += _wrapped("  - ", one.what)
-            value = values.get(one.key)
-            if value:
+            lines += _wrapped("  - ", one["what"])
+            if value := one["value"]:
                 text = ", ".join(value) if isinstance(value, list) else str(value)
                 lines += _wrapped("    now:  ", text)
-            off = rendered(find_commands(one.off), place)
-            lines += [*_wrapped("    why:  ", one.why), *_wrapped("    off:  ", off), ""]
-    if services:
+            off = rendered(find_commands(one["off"]), place)
+            lines += [*_wrapped("    why:  ", one["why"]), *_wrapped("    off:  ", off), ""]
+    if services := document["services"]:
         lines += ["To services that you configured (off: remove them from node.toml):", ""]
         for service in services:
             lines += _wrapped("  - ", f"{service['to']}: {service['what']}")
         lines.append("")
-    if tabs:
+    if tabs := document["tabs"]:
         lines += ["Only if browser tabs compute for this node:", ""]
         lines += [*(line for what in tabs for line in _wrapped("  - ", what)), ""]
     lines.append(

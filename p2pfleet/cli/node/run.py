@@ -133,7 +133,7 @@ def run_node(
     """
     import trio
 
-    from p2pfleet.cli.embedded import with_node
+    from p2pfleet.cli.embedded import supervise
     from p2pfleet.ui.public.child import page_beside
 
     log_to_stderr("debug" if output.debug else config.log_level)
@@ -159,11 +159,11 @@ def run_node(
     try:
         with Interruptions().raised():
             make_identity(output, config.data_dir, config.network)
-            ended = with_node(
-                config,
+            from p2pfleet.node.app import open_node  # slow, so a signal may arrive here
+
+            ended = supervise(
+                open_node(config, liar=liar, projects=projects),
                 serve,
-                liar=liar,
-                projects=projects,
                 stop_note=lambda: output.note("stopping (interrupt again to force)"),
                 until=stdin_ended if while_stdin else None,
             )

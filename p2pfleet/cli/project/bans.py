@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 import click
 
 from p2pfleet.adapters.control.client import ControlClient
-from p2pfleet.cli.network.owner import folder_of, owners_folder
-from p2pfleet.cli.options import with_output
+from p2pfleet.cli.options import owners_folder
 from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.core.errors import ExitCode, suggest, usage_error
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.node.data_dir import folder_option
+from p2pfleet.node.owner.records import folder_key
 from p2pfleet.runtime.replies.peers import (
     PROJECT_BAN,
     PROJECT_UNBAN,
@@ -32,14 +32,13 @@ if TYPE_CHECKING:
 
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
 @owners_folder
-@with_output
-def volunteers(output: Output, data_dir: Path | None) -> None:
+def volunteers(output: Output, folder: Path) -> None:
     """List the project's volunteers, and the address blocks of its page's visitors.
 
     'agreed' and 'wrong' count their checked results in this node's jobs. While the node is not
     running, only the volunteers with a name are known.
     """
-    folder, _ = _publisher(data_dir)
+    _check_publisher(folder)
     running, found = _listing(folder)
     if not running:
         output.note("No node is running here, so only the volunteers with a name are listed.")
@@ -60,8 +59,7 @@ def volunteers(output: Output, data_dir: Path | None) -> None:
 @click.argument("who")
 @click.option("--reason", default="", metavar="TEXT", help="A note that only you see.")
 @owners_folder
-@with_output
-def ban(output: Output, who: str, reason: str, data_dir: Path | None) -> None:
+def ban(output: Output, folder: Path, who: str, reason: str) -> None:
     """Ban WHO from this node's jobs, at once and until you unban it.
 
     WHO is a volunteer's peer id or name, or an IP address, which bans the visitors from its block
@@ -73,7 +71,7 @@ def ban(output: Output, who: str, reason: str, data_dir: Path | None) -> None:
     """
     from p2pfleet.node.owner.bans import with_ban
 
-    (folder, me), now_ms = _publisher(data_dir), time.time_ns() // 10**6
+    me, now_ms = _check_publisher(folder), time.time_ns() // 10**6
     client = ControlClient(folder)
     if client.alive():
         made = PROJECT_BAN.call_sync(client, who=who, reason=reason)
@@ -86,12 +84,11 @@ def ban(output: Output, who: str, reason: str, data_dir: Path | None) -> None:
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
 @click.argument("who")
 @owners_folder
-@with_output
-def unban(output: Output, who: str, data_dir: Path | None) -> None:
+def unban(output: Output, folder: Path, who: str) -> None:
     """Lift the ban of WHO: a peer id, a name or an IP address."""
     from p2pfleet.node.owner.bans import without_ban
 
-    folder, _ = _publisher(data_dir)
+    _check_publisher(folder)
     client = ControlClient(folder)
     if client.alive():
         lifted = PROJECT_UNBAN.call_sync(client, who=who)
@@ -102,13 +99,13 @@ def unban(output: Output, who: str, data_dir: Path | None) -> None:
 
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
 @owners_folder
-@with_output
-def bans(output: Output, data_dir: Path | None) -> None:
+def bans(output: Output, folder: Path) -> None:
     """List the volunteers and address blocks that you have banned, the newest first.
 
     'p2pfleet peers --banned' lists the temporary bans that the node imposes for invalid messages.
     """
-    found = _listing(_publisher(data_dir)[0])[1]["bans"]
+    _check_publisher(folder)
+    found = _listing(folder)[1]["bans"]
     rows = [
         (one["peer"] or one["block"], one["name"], _day(one["since_ms"]), one["reason"])
         for one in found
@@ -117,12 +114,10 @@ def bans(output: Output, data_dir: Path | None) -> None:
     output.result({"bans": found}, lines)
 
 
-def _publisher(data_dir: Path | None) -> tuple[Path, str]:
-    """Return the folder and peer id of a project's owner or publisher, or raise."""
-    from p2pfleet.node.owner.records import folder_key
+def _check_publisher(folder: Path) -> str:
+    """Return the folder's peer id. Raises unless it is a project's owner or publisher."""
     from p2pfleet.node.project import read_project
 
-    folder = folder_of(data_dir)
     project = read_project(folder)
     if project is None:
         raise usage_error(
@@ -136,7 +131,7 @@ def _publisher(data_dir: Path | None) -> tuple[Path, str]:
             "Give the folder of your own project with --data-dir; 'p2pfleet project list' shows "
             "it. To refuse a publisher's jobs, use 'p2pfleet work deny PEER'.",
         )
-    return folder, peer_text(me)
+    return peer_text(me)
 
 
 def _listing(folder: Path) -> tuple[bool, VolunteersView]:

@@ -15,9 +15,15 @@ from urllib.parse import quote, urlsplit
 
 import click
 
-from p2pfleet.cli.network.owner import folder_of, owners_folder, signer_of
 from p2pfleet.cli.node.init import agree_option, finish_setup, note_upnp
-from p2pfleet.cli.options import BY_DEFAULT, FOLDER, data_dir_option, stacked, with_output
+from p2pfleet.cli.options import (
+    BY_DEFAULT,
+    FILE,
+    FOLDER,
+    in_folder,
+    owners_folder,
+    stacked,
+)
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.cli.project.texts import card, one_line, read_about, recovery_advice
 from p2pfleet.cli.project.visitors import (
@@ -40,9 +46,10 @@ from p2pfleet.core.wire.messages import (
     PROJECT_NAME_MAX,
 )
 from p2pfleet.node import projects
-from p2pfleet.node.data_dir import PROFILES, folder_option, remembered_network, set_up
+from p2pfleet.node.data_dir import PROFILES, DataDir, folder_option, remembered_network, set_up
 from p2pfleet.node.owner import description, hosting
 from p2pfleet.node.owner.entry_points import FIRST_PORT, own_addresses
+from p2pfleet.node.owner.records import folder_key
 from p2pfleet.node.owner.recovery_file import Recovery, check_place, left_behind, write_recovery
 from p2pfleet.node.project import Project, check_owner, read_project, sign_project
 from p2pfleet.node.project.links import parse_link
@@ -67,7 +74,7 @@ other_addresses = click.option(
     help="Add another node's bootstrap address, for joining while this node is off.",
 )  # fmt: skip
 new_recovery_file = click.option(
-    "--recovery-file", type=click.Path(path_type=Path, dir_okay=False), metavar="FILE",
+    "--recovery-file", type=FILE, metavar="FILE",
     help="Write the recovery key to this new file, best on a USB stick (default: beside the data "
     "folder, for you to move).",
 )  # fmt: skip
@@ -141,9 +148,9 @@ def described(first: bool) -> Callable[[Any], Any]:
 @new_recovery_file
 @agree_option
 @owners_folder
-@with_output
 def new(
     output: Output,
+    folder: Path,
     /,
     name: str,
     host: str | None,
@@ -157,7 +164,6 @@ def new(
     profile: str,
     recovery_file: Path | None,
     agree: bool,
-    data_dir: Path | None,
     **given: Any,
 ) -> None:
     """Start a project called NAME, with this machine as its owner, and print its link.
@@ -170,7 +176,7 @@ def new(
     from p2pfleet.config.editing import set_keys
     from p2pfleet.runtime.crypto.signing import Signer
 
-    folder, fields = folder_of(data_dir), given_fields(output, name=name, **given)
+    fields = given_fields(output, name=name, **given)
     source = _given_source(source)
     if added and not closed:
         raise usage_error(
@@ -198,7 +204,7 @@ def new(
     if not (folder / NODE_FILE).exists():
         set_up(folder, profile, network)
     set_keys(folder, settings)
-    signer = signer_of(folder)
+    signer = folder_key(folder)
     found = own_addresses(folder, network, peer_text(signer.peer))
     fields.setdefault("page", hosting.own_page(folder))
     fields |= {
@@ -245,9 +251,9 @@ def new(
 @visitors_option
 @key_folder
 @owners_folder
-@with_output
 def update(
     output: Output,
+    folder: Path,
     /,
     host: str | None,
     added: tuple[str, ...],
@@ -257,7 +263,6 @@ def update(
     dropped: tuple[str, ...],
     visitors: bool | None,
     key_dir: Path | None,
-    data_dir: Path | None,
     **given: Any,
 ) -> None:
     """Change the project's description; members get the new one from each other.
@@ -267,14 +272,17 @@ def update(
     """
     from p2pfleet.config.editing import set_keys
 
-    folder, fields = folder_of(data_dir), given_fields(output, **given)
+    fields = given_fields(output, **given)
     source = _given_source(source)
     network = remembered_network(folder)
     if network is None:
         raise usage_error(f"{folder} has no project.", NO_PROJECT)
-    signer, known = signer_of(key_dir or folder, existing=True), read_project(folder)
+    signer, known = (
+        folder_key(DataDir(key_dir or folder, None).folder, existing=True),
+        read_project(folder),
+    )
     check_owner(network.parameters, known, signer.peer)
-    me = signer_of(folder, existing=True).peer
+    me = folder_key(folder, existing=True).peer
     if known is None and not {"purpose", "contact"} <= fields.keys():
         raise usage_error(
             f"The network {network.parameters.name} has no description yet.",
@@ -326,11 +334,9 @@ def update(
 
 
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
-@data_dir_option(f"The project's folder {BY_DEFAULT}.")
-@with_output
-def show(output: Output, data_dir: Path | None) -> None:
+@in_folder(f"The project's folder {BY_DEFAULT}.")
+def show(output: Output, folder: Path) -> None:
     """Show the project's description and link, and verify its owner's signature."""
-    folder = folder_of(data_dir)
     project, network = read_project(folder), remembered_network(folder)
     if project is not None:
         if file := left_behind(folder, project.parameters.name, project.network.id):

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 import click
 from click.core import ParameterSource
 
-from p2pfleet.cli.network.owner import folder_of, machines_folder
 from p2pfleet.cli.node.agreement import (
     agreement_text,
     choose_browser,
@@ -26,8 +25,8 @@ from p2pfleet.cli.node.identity_setup import make_identity
 from p2pfleet.cli.node.init import finish_setup, next_command, profile_option
 from p2pfleet.cli.node.joining import open_invitation, start_by, store_admission, with_known
 from p2pfleet.cli.node.sandbox_check import check_sandbox, warn_of_sandbox, with_browser
-from p2pfleet.cli.options import with_output
-from p2pfleet.cli.output import Output, exit_codes
+from p2pfleet.cli.options import machines_folder
+from p2pfleet.cli.output import Output, can_ask, exit_codes
 from p2pfleet.cli.project.texts import card, one_line
 from p2pfleet.config.addresses import on_loopback
 from p2pfleet.config.network_file import NETWORK_FILE, load_network, save_network
@@ -112,16 +111,15 @@ class _Offer:
     help="Run the node afterwards (default: ask on a terminal, otherwise do not).",
 )  # fmt: skip
 @machines_folder
-@with_output
 def join(
     output: Output,
+    home: Path,
     link: str,
     agree: bool,
     name: str | None,
     share: int | None,
     profile: str,
     start: bool | None,
-    data_dir: Path | None,
     details: bool = False,
     browser: bool = False,
 ) -> None:
@@ -133,7 +131,6 @@ def join(
     leave' undoes it.
     """
     context = click.get_current_context()
-    home = folder_of(data_dir)
     name = None if name is None else one_line("--name", name, DISPLAY_NAME_MAX, empty=True)
     offer = _checked(output, home, _open(link, home))
     config = _preview(home, offer.network, profile)
@@ -145,7 +142,7 @@ def join(
     chosen = with_browser(config) if browser else config
     if browser and (problem := check_sandbox(chosen).problem):
         raise usage_error(f"--browser does not work here, because {problem}", _UNCHANGED)
-    chosen = warn_of_sandbox(output, chosen, "join with --browser", _asks(output) and not agree)
+    chosen = warn_of_sandbox(output, chosen, "join with --browser", can_ask(output) and not agree)
     asked = not (member and may_start(config))
     if asked or details:
         _consent(output, offer, chosen, agree or not asked, details)
@@ -167,10 +164,9 @@ def join(
     restart = restart or chosen != config
     running = projects.apply_projects(home) if restart else projects.reload_network(folder)
 
-    where = folder_option(home if config.slots else folder)
-    go_on = f"p2pfleet status{where}" if running else next_command(profile, home)
-    if not config.slots:
-        go_on = next_command(profile, folder)
+    used = home if config.slots else folder
+    where = folder_option(used)
+    go_on = f"p2pfleet status{where}" if running and config.slots else next_command(profile, used)
     check = check_sandbox(chosen)
     startable = config.slots > 0 and not running
     output.result(
@@ -194,7 +190,7 @@ def join(
             *([f"service   p2pfleet service install{where}"] if startable else []),
         ],
     )
-    if start is None and startable and _asks(output):
+    if start is None and startable and can_ask(output):
         start = may_start(config) and click.confirm("Start the node now?", default=True, err=True)
     if start and not running:
         from p2pfleet.cli.node.run import run
@@ -263,9 +259,9 @@ def _names_a_file(text: str) -> bool:
 def _checked(output: Output, home: Path, offer: _Offer) -> _Offer:
     """Compare an offer with what this machine knows. Raises :class:`P2pfleetError`."""
     network, project, protected = offer.network, offer.project, offer.protected
-    if network.parameters.testnet and not (
-        network.bootstrap and all(map(on_loopback, network.bootstrap)) and _stays_here(offer)
-    ):
+    local_link = offer.link is None or offer.link.is_local
+    stays_here = local_link and network.bootstrap and all(map(on_loopback, network.bootstrap))
+    if network.parameters.testnet and not stays_here:
         raise usage_error(
             f"{offer.name!r} is a test network, on which the volunteer agreement does not apply.",
             suggest("To take part anyway, ask for its file and run: {}", "init --network FILE"),
@@ -336,10 +332,6 @@ def _conflict(one: Project, other: Project) -> bool:
     return one.updated(other).changes != other.updated(one).changes
 
 
-def _stays_here(offer: _Offer) -> bool:
-    return offer.link is None or offer.link.is_local
-
-
 def _preview(home: Path, network: NetworkFile, profile: str) -> NodeConfig:
     """Return the configuration that ``home`` will have, without writing to it."""
     file = None if (home / NODE_FILE).exists() else profile_file(profile)
@@ -356,7 +348,7 @@ def _consent(output: Output, offer: _Offer, config: NodeConfig, agree: bool, det
     Raises:
         P2pfleetError: The answer is no, or there is no terminal for a question.
     """
-    if not offer.protected and not _asks(output):
+    if not offer.protected and not can_ask(output):
         raise P2pfleetError(
             "The link is plain http without a fingerprint, so anybody on the way could replace the "
             "project.",
@@ -382,7 +374,7 @@ def _consent(output: Output, offer: _Offer, config: NodeConfig, agree: bool, det
     whole += ["", *agreement_text(config)] if config.slots else terms
     for line in whole if details else screen:
         output.note(line)
-    if _asks(output) and config.slots and not agree:
+    if can_ask(output) and config.slots and not agree:
         if not confirm(output, "Do you agree to help this project?", whole):
             raise refused
         return
@@ -449,7 +441,3 @@ def _set_up(
     if name is not None:
         set_keys(home, {"display_name": name})
     return folder, peer_text(peer)
-
-
-def _asks(output: Output) -> bool:
-    return not output.as_json and sys.stdin.isatty() and sys.stderr.isatty()

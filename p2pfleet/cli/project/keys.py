@@ -13,11 +13,11 @@ import click
 from msgspec.structs import replace
 
 from p2pfleet import __version__
-from p2pfleet.cli.network.owner import folder_of, owners_folder, signer_of
+from p2pfleet.adapters.control.client import RESTART, ControlClient
 from p2pfleet.cli.node.identity_setup import make_identity
 from p2pfleet.cli.node.init import agree_option, finish_setup, note_upnp
 from p2pfleet.cli.node.joining import restart_node
-from p2pfleet.cli.options import with_output
+from p2pfleet.cli.options import FILE, owners_folder
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.cli.project import describe
 from p2pfleet.cli.project.texts import recovery_advice
@@ -29,9 +29,10 @@ from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.core.state.peers.succession import appointed
 from p2pfleet.core.wire.messages import PROJECT_ADDRESSES_MAX, SEQUENCE_MAX
 from p2pfleet.node import projects
-from p2pfleet.node.data_dir import folder_option, is_on, remembered_network, set_up
+from p2pfleet.node.data_dir import DataDir, folder_option, is_on, remembered_network, set_up
 from p2pfleet.node.owner import description, hosting
 from p2pfleet.node.owner.entry_points import own_addresses
+from p2pfleet.node.owner.records import folder_key
 from p2pfleet.node.owner.recovery_file import (
     TEXTS,
     Recovery,
@@ -55,9 +56,8 @@ _UNCHANGED = "Nothing was changed."
 @describe.new_recovery_file
 @describe.key_folder
 @owners_folder
-@with_output
 def add_recovery(
-    output: Output, recovery_file: Path | None, key_dir: Path | None, data_dir: Path | None
+    output: Output, folder: Path, recovery_file: Path | None, key_dir: Path | None
 ) -> None:
     """Give a project of release 0.3.0 a recovery key, which overrides a stolen key.
 
@@ -67,7 +67,6 @@ def add_recovery(
     from p2pfleet.node.owner.key_changes import with_recovery_key
     from p2pfleet.runtime.crypto.signing import Signer
 
-    folder = folder_of(data_dir)
     network, known, owner = _owned(folder, key_dir)
     if known.recovery:
         raise usage_error(
@@ -80,7 +79,7 @@ def add_recovery(
     project = with_recovery_key(known, owner, Signer(seed).peer, time.time_ns() // 10**6)
     texts = {key: getattr(known.description, key) for key in TEXTS}
     file = write_recovery(Recovery(seed, network, project.changes, texts), recovery_file, folder)
-    put_project(folder, project, signer_of(folder, existing=True).peer)
+    put_project(folder, project, folder_key(folder, existing=True).peer)
     if running:
         projects.reload_network(folder)
     output.note(recovery_advice(file))
@@ -98,10 +97,7 @@ def add_recovery(
 )
 @describe.key_folder
 @owners_folder
-@with_output
-def replace_key(
-    output: Output, abandon_jobs: bool, key_dir: Path | None, data_dir: Path | None
-) -> None:
+def replace_key(output: Output, folder: Path, abandon_jobs: bool, key_dir: Path | None) -> None:
     """Hand the project to a new key. Its link and its members stay.
 
     The new key takes the old one's place as owner, as publisher and as this node's identity. The
@@ -112,8 +108,7 @@ def replace_key(
     from p2pfleet.node.owner import key_changes
     from p2pfleet.node.owner.members import add_members
 
-    folder = folder_of(data_dir)
-    holder = folder_of(key_dir or folder)
+    holder = DataDir(key_dir or folder, None).folder
     network, known, old = _owned(folder, key_dir)
     key_changes.check_replaceable(known)
     if (jobs := active_own_jobs(holder / "node.sqlite")) and not abandon_jobs:
@@ -142,7 +137,7 @@ def replace_key(
 @click.command(epilog=exit_codes(ExitCode.UNTRUSTED, ExitCode.DAMAGED))
 @click.argument("link")
 @click.option(
-    "--recovery-file", type=click.Path(path_type=Path, dir_okay=False), metavar="FILE",
+    "--recovery-file", type=FILE, metavar="FILE",
     required=True, help="The project's recovery key.",
 )  # fmt: skip
 @click.option("--name", help="The project's name (default: as in the recovery file).")
@@ -151,9 +146,9 @@ def replace_key(
 @describe.node_options
 @agree_option
 @owners_folder
-@with_output
 def recover(
     output: Output,
+    folder: Path,
     /,
     link: str,
     recovery_file: Path,
@@ -165,7 +160,6 @@ def recover(
     no_upnp: bool,
     profile: str,
     agree: bool,
-    data_dir: Path | None,
     **given: Any,
 ) -> None:
     """Take the project at LINK back with its recovery key, after its key was stolen or lost.
@@ -177,7 +171,7 @@ def recover(
     from p2pfleet.config.editing import set_keys
     from p2pfleet.node.owner import key_changes
 
-    folder, recovery, place = folder_of(data_dir), read_recovery(recovery_file), parse_link(link)
+    recovery, place = read_recovery(recovery_file), parse_link(link)
     network = recovery.network
     if not network.id.hex().startswith(place.fingerprint):
         raise P2pfleetError(
@@ -244,8 +238,9 @@ def _owned(folder: Path, key_dir: Path | None) -> tuple[NetworkFile, Project, Si
     network, known = remembered_network(folder), read_project(folder)
     if network is None or known is None:
         raise usage_error(f"{folder} has no project.", NO_PROJECT)
-    _settle_identity(folder_of(key_dir or folder))
-    signer = signer_of(key_dir or folder, existing=True)
+    holder = DataDir(key_dir or folder, None).folder
+    _settle_identity(holder)
+    signer = folder_key(holder, existing=True)
     check_owner(network.parameters, known, signer.peer)
     return network, known, signer
 
@@ -253,7 +248,7 @@ def _owned(folder: Path, key_dir: Path | None) -> tuple[NetworkFile, Project, Si
 def _key_in(folder: Path) -> Signer | None:
     _settle_identity(folder)
     with suppress(P2pfleetError):
-        return signer_of(folder, existing=True)
+        return folder_key(folder, existing=True)
     return None
 
 
@@ -283,8 +278,6 @@ def _seen(output: Output, folder: Path, place: Link, recovery: Recovery) -> list
 
 def _running(folder: Path) -> bool:
     """Whether the folder's node runs. Raises :class:`P2pfleetError` for one of another release."""
-    from p2pfleet.adapters.control.client import RESTART, ControlClient
-
     client = ControlClient(folder)
     if (alive := client.alive()) and STATUS.call_sync(client)["version"] != __version__:
         raise usage_error(f"The node in {folder} runs another release. {_UNCHANGED}", RESTART)

@@ -14,7 +14,7 @@ from typing import Any
 import click
 import msgspec
 
-from p2pfleet.cli.options import located
+from p2pfleet.cli.options import FOLDER, located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.node_file import load_config
 from p2pfleet.config.page import DEFAULT_PAGE_PORT, PageConfig
@@ -107,7 +107,7 @@ def _settings(place: DataDir, given: dict[str, Any]) -> PageConfig:
 
 
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
-@click.argument("target", metavar="DIR", type=click.Path(path_type=Path, file_okay=False))
+@click.argument("target", metavar="DIR", type=FOLDER)
 @click.option(
     "--url", metavar="URL",
     help="Where the files will be published, if not at the project's page.",

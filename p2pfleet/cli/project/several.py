@@ -7,8 +7,8 @@ from typing import Any
 
 import click
 
-from p2pfleet.cli.network.owner import folder_of, machines_folder
-from p2pfleet.cli.options import with_output
+from p2pfleet.adapters.control.client import ControlClient
+from p2pfleet.cli.options import machines_folder
 from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.config.network_file import NETWORK_FILE, load_network
 from p2pfleet.core.errors import ExitCode, suggest, usage_error
@@ -19,30 +19,25 @@ from p2pfleet.node.data_dir import folder_option
 
 @click.command(name="list", epilog=exit_codes(ExitCode.DAMAGED))
 @machines_folder
-@with_output
-def list_projects(output: Output, data_dir: Path | None) -> None:
+def list_projects(output: Output, home: Path) -> None:
     """List the projects that this machine helps, with their shares.
 
     Commands such as peers, credit and work show the first project. For another, give its folder as
     --data-dir.
     """
-    _show(output, folder_of(data_dir))
+    _show(output, home)
 
 
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
 @click.argument("name")
 @click.argument("weight", metavar="SHARE", type=click.IntRange(1, SHARE_MAX))
 @machines_folder
-@with_output
-def share(output: Output, name: str, weight: int, data_dir: Path | None) -> None:
+def share(output: Output, home: Path, name: str, weight: int) -> None:
     """Set the SHARE of the project NAME, at once.
 
     With shares of 3 and 1, the first project gets three quarters of the computing time while both
     have work. Time that one project does not use goes to the others.
     """
-    from p2pfleet.adapters.control.client import ControlClient
-
-    home = folder_of(data_dir)
     found = _find(home, name)
     client = ControlClient(Path(found["folder"]))
     if client.alive():
@@ -55,8 +50,7 @@ def share(output: Output, name: str, weight: int, data_dir: Path | None) -> None
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
 @click.argument("name", required=False)
 @machines_folder
-@with_output
-def leave(output: Output, name: str | None, data_dir: Path | None) -> None:
+def leave(output: Output, home: Path, name: str | None) -> None:
     """Stop helping the project NAME, and delete its models and data from this machine.
 
     NAME is the project's name, link or network id, and is needed only with several projects. A
@@ -65,7 +59,6 @@ def leave(output: Output, name: str | None, data_dir: Path | None) -> None:
     """
     from p2pfleet.adapters.store import load_or_create_identity, peer_of
 
-    home = folder_of(data_dir)
     found = _find(home, name)
     folder = Path(found["folder"])
     owner, key = load_network(folder / NETWORK_FILE).owner, folder / "identity.key"

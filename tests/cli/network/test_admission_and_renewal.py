@@ -15,7 +15,6 @@ from p2pfleet.adapters.store import SqliteStore
 from p2pfleet.cli.doctor import membership
 from p2pfleet.cli.doctor.finding import CheckContext, Finding
 from p2pfleet.cli.network import invitations
-from p2pfleet.cli.network.owner import signer_of
 from p2pfleet.cli.node.agreement import may_start
 from p2pfleet.config.network_file import load_network
 from p2pfleet.config.node_file import load_config
@@ -25,6 +24,7 @@ from p2pfleet.core.wire.messages import Acceptance
 from p2pfleet.node.data_dir import DEFAULT_NETWORK, set_up
 from p2pfleet.node.notices import REFUSALS, invitation_problem, utc_text
 from p2pfleet.node.owner.entry_points import published_endpoints
+from p2pfleet.node.owner.records import folder_key
 from p2pfleet.node.projects import make_place
 from p2pfleet.node.renewal import current_peer, finish_renewal
 from p2pfleet.runtime.crypto.membership import read_admission
@@ -44,7 +44,7 @@ def admission(folder: Path | str) -> Any:
 
 def accept(owner: Path, folder: str, stored_in: str) -> None:
     """Store the owner's acceptance of ``folder``'s node."""
-    shown, signer = admission(folder), signer_of(owner)
+    shown, signer = admission(folder), folder_key(owner)
     at = shown.invitation.issued_ms
     sealed = signer.seal(Acceptance(shown.admission.network, signer.peer, at, shown.sealed))
     with closing(SqliteStore.open(Path(stored_in, "node.sqlite"))) as store:
@@ -189,7 +189,7 @@ def test_renew_replaces_every_projects_identity_and_keeps_the_rest(
     assert [one["previous"] for one in rows] == before
     assert [one["peer"] for one in rows] == [current_peer(one) for one in (copy, further)]
     assert not {one["peer"] for one in rows} & set(before)
-    assert admission(copy).admission.peer == signer_of(copy).peer
+    assert admission(copy).admission.peer == folder_key(copy).peer
     assert kept == {one: (copy / one).read_bytes() for one in kept}
     (aside,) = copy.glob(f"identity-{before[0][-8:]}-*")
     assert (current_peer(aside), (aside / "node.sqlite").exists()) == (before[0], True)

@@ -15,11 +15,11 @@ import pytest
 
 from p2pfleet.adapters.network.nat import upnp
 from p2pfleet.adapters.store import SqliteStore
-from p2pfleet.cli.network.owner import signer_of
 from p2pfleet.cli.node.agreement import may_start
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.effects import SaveAcceptance
 from p2pfleet.core.wire.messages import Acceptance
+from p2pfleet.node.owner.records import folder_key
 from p2pfleet.runtime.crypto.membership import read_admission, read_invitation
 from tests.cli.conftest import Invoke
 from tests.cli.fake_node import serving
@@ -62,7 +62,7 @@ def done(invoke: Invoke) -> Run:
 
 def admit(owner: Path, folder: Path) -> None:
     """Store in the owner's folder what its node stores when it admits the node of ``folder``."""
-    shown, signer = read_admission((folder / "admission").read_bytes()), signer_of(owner)
+    shown, signer = read_admission((folder / "admission").read_bytes()), folder_key(owner)
     body = Acceptance(
         shown.admission.network, signer.peer, shown.invitation.issued_ms, shown.sealed
     )

@@ -208,7 +208,7 @@ def test_init_asks_on_a_terminal_and_run_does_not_ask_again_after_a_yes(
         asked.append(text)
         return "y" if agrees else "n"
 
-    monkeypatch.setattr(module, "_asks", lambda _: True)
+    monkeypatch.setattr(module, "can_ask", lambda _: True)
     monkeypatch.setattr("click.prompt", prompt)
     assert invoke("init").exit_code == 0, "a no is an answer"
     assert invoke("run").exit_code == (0 if agrees else ExitCode.FAILED)

@@ -43,7 +43,7 @@ def project(folder: Path, **fields: Any) -> str:
 @pytest.fixture
 def terminal(home: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     for module in ("project.join", "node.agreement"):
-        monkeypatch.setattr(f"p2pfleet.cli.{module}._asks", lambda _: True)
+        monkeypatch.setattr(f"p2pfleet.cli.{module}.can_ask", lambda _: True)
     return lambda answers, *args: CliRunner().invoke(cli, list(map(str, args)), input=answers)
 
 

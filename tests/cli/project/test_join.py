@@ -114,7 +114,7 @@ def remote(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def answering(home: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Result]:
-    monkeypatch.setattr("p2pfleet.cli.project.join._asks", lambda _: True)
+    monkeypatch.setattr("p2pfleet.cli.project.join.can_ask", lambda _: True)
     return lambda answers, *args: CliRunner().invoke(cli, ["join", *args], input=answers)
 
 
