@@ -6,6 +6,7 @@ import msgspec
 
 from p2pfleet.core.model.ids import Cid, cid_of
 from p2pfleet.jobs.submit.fingerprint import Fingerprint
+from p2pfleet.jobs.submit.legacy import fingerprints
 from p2pfleet.jobs.submit.submission import SubmitRequest
 
 MODEL = cid_of(b"model")
@@ -57,5 +58,5 @@ def test_legacy_fingerprints_are_those_that_the_first_release_stored() -> None:
     tolerant = "9ad4b45b5695af7418b1b818921a302468debcc8ba7941d275b6daa4d44c8061"
     for tolerance, stored in ((None, exact), (False, exact), (True, tolerant)):
         request = msgspec.structs.replace(ASKED, tolerance=tolerance)
-        assert Fingerprint().legacy(request, MODEL) == stored
+        assert fingerprints(Fingerprint(), request, MODEL)[1] == stored
         assert Fingerprint().of(request, MODEL) not in (exact, tolerant)

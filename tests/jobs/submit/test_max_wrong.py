@@ -92,7 +92,7 @@ def test_python_takes_a_number_or_a_text_and_a_jobs_term_replaces_the_clients():
 def test_the_core_learns_durably_of_each_job_and_retry_that_asks_for_a_bound(publisher):
     def retry(job, **changes):
         manifest, note = publisher.drafts[-1].manifest, publisher.drafts.append
-        return publisher.run(publisher.submitter.retry, job, manifest, range(100), changes, note)
+        return publisher.retry(job, manifest, range(100), changes, note)
 
     job = (models.doubling(), np.ones(1000, np.float32))
     first = publisher.submit(*job, split="0", max_wrong=0.05)
@@ -114,6 +114,6 @@ def test_a_retry_of_a_table_counts_the_rows_of_its_own_units(publisher, tmp_path
     request = SubmitRequest(str(tmp_path / "double.onnx"), (str(table),), "table", split="0:30")
     job = publisher.run(publisher.submitter.submit, request, publisher.drafts.append)
     manifest, note = publisher.drafts[0].manifest, publisher.drafts.append
-    publisher.run(publisher.submitter.retry, job, manifest, [0, 2], {}, note)
+    publisher.retry(job, manifest, [0, 2], {}, note)
     told = [event.layout for event in publisher.durable if isinstance(event, ev.RowsKnown)]
     assert [(one.counts, one.step) for one in told] == [((30, 30, 10), 1), ((30, 10), 1)]

@@ -117,5 +117,5 @@ def test_a_publisher_without_a_class_pins_nothing():
 def test_a_retry_is_pinned_unless_it_gives_up_audits(publisher, changes, pinned):
     job = publisher.submit(QUANTISED, ROWS, ROWS + 1)
     manifest, note = publisher.drafts[0].manifest, publisher.drafts.append
-    publisher.run(publisher.submitter.retry, job, manifest, [1], changes, note)
+    publisher.retry(job, manifest, [1], changes, note)
     assert bool(publisher.drafts[1].terms()["numeric_class"]) == pinned

@@ -29,6 +29,7 @@ from p2pfleet.core.wire.batches import encode_batch
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest, Offer
 from p2pfleet.core.wire.tables import decode_table
+from p2pfleet.jobs.group import Member
 from p2pfleet.jobs.submit import fitting_bench, items
 from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate
 from p2pfleet.jobs.submit.fitting_bench import DEFAULT_NODE, SpareBench
@@ -138,6 +139,10 @@ class Publisher:
     def draft(self, model: bytes, *inputs: Any, **terms: Any) -> PreparedJob:
         draft: PreparedJob = self.run(self.submitter.draft, self.request(model, *inputs, **terms))
         return draft
+
+    def retry(self, job: Any, manifest: Any, *rest: Any) -> Any:
+        whole = Member(job.hex(), range(len(self.submitter.unit_names(job))))
+        return self.run(self.submitter.retry, [(whole, manifest)], *rest)
 
     def submit(self, model: bytes, *inputs: Any, **terms: Any) -> JobId:
         request = self.request(model, *inputs, **terms)
@@ -293,7 +298,7 @@ def test_a_retry_needs_none_of_the_original_files(publisher: Publisher, private:
     shutil.rmtree(publisher.files)
     for units in ([1, 3], [1]):
         manifest, note = publisher.drafts[-1].manifest, publisher.drafts.append
-        job = publisher.run(publisher.submitter.retry, job, manifest, units, {}, note)
+        job = publisher.retry(job, manifest, units, {}, note)
     first, _, last = publisher.drafts
     assert last.table is not None
     assert (tuple(last.names), last.manifest.model) == (("in0[12:16]",), first.manifest.model)
@@ -332,7 +337,7 @@ def test_a_batched_job_counts_items_and_retries_single_ones(publisher, private):
 
     shutil.rmtree(publisher.files)
     note = publisher.drafts.append
-    publisher.run(publisher.submitter.retry, job, draft.manifest, [1, 4, 15], {}, note)
+    publisher.retry(job, draft.manifest, [1, 4, 15], {}, note)
     again = publisher.drafts[-1]
     assert inputs_of(publisher, again) == [[bundles[1]], [bundles[4]], [bundles[15]]]
     assert list(again.names) == ["in0[1:2]", "in0[4:5]", "in0[15:16]"]
