@@ -10,6 +10,7 @@ a background thread from first use until ``close``.
 
 from __future__ import annotations
 
+import copy
 import math
 import os
 import weakref
@@ -19,7 +20,6 @@ from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, Unpack
 
 import numpy as np
@@ -144,12 +144,7 @@ class Client(TaskMethods):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         """Close, but first wait for all futures, as an executor does; not after an exception."""
         try:
             if kind is None:
@@ -169,14 +164,11 @@ class Client(TaskMethods):
         Raises:
             P2pfleetError: The terms are invalid.
         """
-        other = type(self).__new__(type(self))
+        other = copy.copy(self)
         with _in_python():
             other._terms = merged(self._terms, checked_terms(terms))
             checked_terms(other._terms)
-        other._background = self._background
-        other._forgotten = self._forgotten
         other._owner = self
-        other._owed = self._owed
         return other
 
     # ---- single units ------------------------------------------------------------------------

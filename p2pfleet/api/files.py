@@ -10,7 +10,7 @@ import secrets
 import shutil
 import threading
 import zipfile
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, Protocol, runtime_checkable
@@ -19,7 +19,6 @@ import numpy as np
 from numpy.lib import format as npy
 
 from p2pfleet.adapters.inputs import Array
-from p2pfleet.adapters.inputs.bundle_file import SUFFIX, write_bundles
 from p2pfleet.adapters.models import ModelSource, hub_spec, read_model, resolve_model
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.jobs.submit.request import MAX_NAME_CHARS
@@ -95,30 +94,6 @@ class Files:
             self._downloaded[spec] = source
         return source
 
-    def units(self, bundles: Iterable[bytes]) -> Path:
-        """Write the units into a file in a new folder, and return the file; for ``remove``."""
-        path = self._new() / f"inputs{SUFFIX}"
-        try:
-            write_bundles(path, bundles)
-        except BaseException:
-            self.remove(path.parent)
-            raise
-        return path
-
-    def arrays(self, arrays: Arrays) -> Path:
-        """A new folder with one file that holds these arrays; for ``remove``."""
-        folder = self._new()
-        try:
-            write_arrays(folder / "inputs.npz", arrays)
-        except BaseException:
-            self.remove(folder)
-            raise
-        return folder
-
-    def remove(self, folder: Path) -> None:
-        """Remove what ``units`` or ``arrays`` made."""
-        shutil.rmtree(folder, ignore_errors=True)
-
     def nameless(self, error: P2pfleetError) -> P2pfleetError:
         """Return ``error`` without the temporary folders in its paths: the user never saw them."""
         message, advice = error.message, error.advice
@@ -133,7 +108,7 @@ class Files:
         try:
             yield folder
         finally:
-            self.remove(folder)
+            shutil.rmtree(folder, ignore_errors=True)
 
     def _new(self) -> Path:
         folder = self._folder / secrets.token_hex(6)

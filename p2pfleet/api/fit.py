@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -113,7 +112,10 @@ class Volunteers:
         """One round; see ``Compute``."""
         path = self._folder / "model.onnx"
         path.write_bytes(model)
-        inputs = [_written(self._folder / f"{unit:06d}.npz", units[unit]) for unit in units]
+        inputs = [self._folder / f"{unit:06d}.npz" for unit in units]
+        for file, arrays in zip(inputs, units.values(), strict=True):
+            if not file.exists():  # a unit's data are the same in every round
+                write_arrays(file, arrays)
         own = {**self._terms, "resume": self._kept and not self._begun}
         job = self._publish(_RoundJob(path, inputs, name=f"{self._name}, round {number}", **own))
         self._begun = True
@@ -141,10 +143,3 @@ class Volunteers:
         if last is not None:
             with suppress(P2pfleetError):
                 last.remove()
-
-
-def _written(path: Path, arrays: Arrays) -> str | os.PathLike[str]:
-    """The file with a unit's data, which are the same in every round."""
-    if not path.exists():
-        write_arrays(path, arrays)
-    return path

@@ -185,7 +185,8 @@ class TrioJob:
             P2pfleetError: No volunteer joined in time, or outputs are missing.
         """
         stream, tries = AnswerStream(final), 0
-        named = await trio.to_thread.run_sync(self._names) if names else ()
+        folder = self._files.data_dir
+        named = await trio.to_thread.run_sync(unit_names, folder, self.id) if names else ()
         while True:
             owed, before = bool(stream.owed), stream.delivered
             asked = {**stream.request(), "wait_s": SOON_S if owed else LOOK_S}
@@ -262,17 +263,7 @@ class TrioJob:
         return path
 
     async def table(self, *, wait: bool = True) -> pa.Table:
-        """Wait for the job and return its results as an Arrow table.
-
-        Args:
-            wait: With ``False``, return at once; unfinished rows have an ``error``.
-
-        Returns:
-            The rows in input order, with the columns that :meth:`save` writes to Parquet.
-
-        Raises:
-            P2pfleetError: No volunteer joined in time, or pyarrow is not installed.
-        """
+        """Wait for the job and return its results, exactly like :meth:`PublishedJob.table`."""
         require("pyarrow", "a table of results")
         if wait:
             await self._ended()
@@ -313,9 +304,6 @@ class TrioJob:
         for text in notes:
             warnings.warn(text, JobWarning, stacklevel=3)
         return joined
-
-    def _names(self) -> Sequence[str]:
-        return unit_names(self._files.data_dir, self.id)
 
 
 def _read(

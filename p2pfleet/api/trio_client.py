@@ -25,12 +25,12 @@ import numpy as np
 import trio
 
 from p2pfleet.adapters.inputs import Array
-from p2pfleet.adapters.inputs.bundle_file import lent
+from p2pfleet.adapters.inputs.bundle_file import SUFFIX, lent, write_bundles
 from p2pfleet.adapters.inputs.bundles import BundleEncoder
 from p2pfleet.adapters.inputs.tables import is_table, write_table_input
 from p2pfleet.api.batching import SubmitBatcher
 from p2pfleet.api.errors import checked_terms, fresh
-from p2pfleet.api.files import Arrays, Files, Model, named
+from p2pfleet.api.files import Arrays, Files, Model, named, write_arrays
 from p2pfleet.api.job import JobWarning, TrioJob
 from p2pfleet.api.link import EmbeddedLink, open_link
 from p2pfleet.api.pending import Outputs, PendingUnit
@@ -376,11 +376,9 @@ class TrioClient:
         if isinstance(inputs, np.ndarray):
             inputs = named(inputs, await self._signature(path, terms))
         if isinstance(inputs, Mapping):
-            folder = await trio.to_thread.run_sync(self._files.arrays, inputs)
-            try:
+            with self._files.folder() as folder:
+                await trio.to_thread.run_sync(write_arrays, folder / "inputs.npz", inputs)
                 return await self._ask_files(method, request, path, [folder])
-            finally:
-                self._files.remove(folder)
         if not isinstance(inputs, Iterable):
             raise usage_error(
                 f"unsupported inputs type {type(inputs).__name__}.",
@@ -411,12 +409,11 @@ class TrioClient:
     ) -> Checked:
         embedded = isinstance(self._link, EmbeddedLink)
         in_memory = bundles if embedded and isinstance(bundles, list) else []
-        file = await trio.to_thread.run_sync(self._files.units, () if in_memory else bundles)
-        try:
+        with self._files.folder() as folder:
+            file = folder / f"inputs{SUFFIX}"
+            await trio.to_thread.run_sync(write_bundles, file, () if in_memory else bundles)
             with lent(file, in_memory) if in_memory else nullcontext():
                 return await self._ask_files(method, request, model, [file])
-        finally:
-            self._files.remove(file.parent)
 
     async def _ask_files(
         self,
