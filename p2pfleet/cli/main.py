@@ -23,118 +23,82 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.system.console import arguments, escape_unprintable_output
 from p2pfleet.system.files import ensure_home
 
-# By who uses them, in the order of --help: name -> (location, first sentence of its help). The
+# By who uses them, in the order of --help: "module:command" -> first sentence of its help. The
 # sentence is repeated here so that --help imports no command; a test compares the two.
 _GROUPS = {
     "Volunteer": {
-        "join": ("project.join:join", "Help the project at LINK with this machine."),
-        "leave": (
-            "project.several:leave",
-            "Stop helping the project NAME, and delete its models and data from this machine.",
+        "project.join:join": "Help the project at LINK with this machine.",
+        "project.several:leave": (
+            "Stop helping the project NAME, and delete its models and data from this machine."
         ),
-        "run": ("node.run:run", "Run a node until SIGINT or SIGTERM."),
-        "service": ("node.service:service", "Run the node in the background, from boot or login."),
-        "status": (
-            "node.control:status",
-            "Show what the running node is doing, or why it is idle.",
+        "node.run:run": "Run a node until SIGINT or SIGTERM.",
+        "node.service:service": "Run the node in the background, from boot or login.",
+        "node.control:status": "Show what the running node is doing, or why it is idle.",
+        "ui:ui": "Open a dashboard of this node in the browser.",
+        "node.control:pause": "Stop computing immediately; the node stays on the network.",
+        "node.control:finish": "Finish the running units, then stop computing.",
+        "node.control:resume": "Resume computing, subject to the energy policy.",
+        "node.work:work": (
+            "Show or change which publishers and subjects the running node works for."
         ),
-        "ui": ("ui:ui", "Open a dashboard of this node in the browser."),
-        "pause": (
-            "node.control:pause",
-            "Stop computing immediately; the node stays on the network.",
+        "node.devices:devices": (
+            "Let a phone or a car's screen compute for this node, in its browser."
         ),
-        "finish": ("node.control:finish", "Finish the running units, then stop computing."),
-        "resume": ("node.control:resume", "Resume computing, subject to the energy policy."),
-        "work": (
-            "node.work:work",
-            "Show or change which publishers and subjects the running node works for.",
+        "node.machines:machines": "Show the status of all your machines in one table.",
+        "jobs.credit:credit": (
+            "Show the credit this node has earned and owes, by publisher and job."
         ),
-        "devices": (
-            "node.devices:devices",
-            "Let a phone or a car's screen compute for this node, in its browser.",
+        "node.energy:energy": "Show this node's energy use by day, job and unit.",
+        "node.policy:policy": (
+            "Preview the energy policy, which decides when this machine computes."
         ),
-        "machines": (
-            "node.machines:machines",
-            "Show the status of all your machines in one table.",
+        "node.telemetry:telemetry": "Watch what the car, the home and this machine report.",
+        "node.privacy:privacy": (
+            "Show what leaves this machine, to whom, why, and how to turn it off."
         ),
-        "credit": (
-            "jobs.credit:credit",
-            "Show the credit this node has earned and owes, by publisher and job.",
+        "node.agreement:agreement": (
+            "Show the volunteer agreement and whether it has been accepted."
         ),
-        "energy": ("node.energy:energy", "Show this node's energy use by day, job and unit."),
-        "policy": (
-            "node.policy:policy",
-            "Preview the energy policy, which decides when this machine computes.",
+        "doctor.command:doctor": (
+            "Check that this machine can volunteer, and suggest a fix for each problem."
         ),
-        "telemetry": (
-            "node.telemetry:telemetry",
-            "Watch what the car, the home and this machine report.",
-        ),
-        "privacy": (
-            "node.privacy:privacy",
-            "Show what leaves this machine, to whom, why, and how to turn it off.",
-        ),
-        "agreement": (
-            "node.agreement:agreement",
-            "Show the volunteer agreement and whether it has been accepted.",
-        ),
-        "doctor": (
-            "doctor.command:doctor",
-            "Check that this machine can volunteer, and suggest a fix for each problem.",
-        ),
-        "init": ("node.init:init", "Set up a data folder: identity, network and configuration."),
-        "config": ("node.config_check:config", "Check a node's configuration."),
-        "identity": (
-            "node.identity:identity",
-            "Show, export, import or renew the node's identity key.",
-        ),
+        "node.init:init": "Set up a data folder: identity, network and configuration.",
+        "node.config_check:config": "Check a node's configuration.",
+        "node.identity:identity": "Show, export, import or renew the node's identity key.",
     },
     "Publish": {
-        "demo": (
-            "dev.demo:demo",
-            "Classify 1797 handwritten digits on a local network with one lying volunteer.",
+        "dev.demo:demo": (
+            "Classify 1797 handwritten digits on a local network with one lying volunteer."
         ),
-        "embed": (
-            "tasks.commands:embed",
-            "Compute a vector for each text, picture or sound in INPUTS.",
+        "tasks.commands:embed": "Compute a vector for each text, picture or sound in INPUTS.",
+        "tasks.commands:classify": "Label each picture, text or sound in INPUTS.",
+        "tasks.commands:transcribe": "Write down the speech in INPUTS.",
+        "tasks.commands:rerank": "Score each pair of a query and a passage in INPUTS.",
+        "tasks.commands:generate": "Answer each prompt in INPUTS with a language model.",
+        "jobs.submit:submit": "Publish a job that runs MODEL on each of INPUTS.",
+        "jobs.convert:convert": "Convert MODEL to ONNX, and check it against its own library.",
+        "jobs.job:job": "Inspect and manage jobs.",
+        "jobs.verify:verify": (
+            "Check RESULTS against the evidence that their publisher signed, offline."
         ),
-        "classify": ("tasks.commands:classify", "Label each picture, text or sound in INPUTS."),
-        "transcribe": ("tasks.commands:transcribe", "Write down the speech in INPUTS."),
-        "rerank": ("tasks.commands:rerank", "Score each pair of a query and a passage in INPUTS."),
-        "generate": (
-            "tasks.commands:generate",
-            "Answer each prompt in INPUTS with a language model.",
-        ),
-        "submit": ("jobs.submit:submit", "Publish a job that runs MODEL on each of INPUTS."),
-        "convert": (
-            "jobs.convert:convert",
-            "Convert MODEL to ONNX, and check it against its own library.",
-        ),
-        "job": ("jobs.job:job", "Inspect and manage jobs."),
-        "verify": (
-            "jobs.verify:verify",
-            "Check RESULTS against the evidence that their publisher signed, offline.",
-        ),
-        "reputation": (
-            "node.control:reputation",
-            "Show each peer's reputation from this node's own jobs, or the history of PEER.",
+        "node.control:reputation": (
+            "Show each peer's reputation from this node's own jobs, or the history of PEER."
         ),
     },
     "Run a project": {
-        "project": (
-            "project.commands:project",
-            "Create, describe or publish a project that volunteers join by a link.",
+        "project.commands:project": (
+            "Create, describe or publish a project that volunteers join by a link."
         ),
-        "network": ("network.commands:network", "Create, inspect, administer or join a network."),
-        "peers": ("node.control:peers", "List connected or banned peers."),
+        "network.commands:network": "Create, inspect, administer or join a network.",
+        "node.control:peers": "List connected or banned peers.",
     },
     "Develop": {
-        "unit": ("jobs.unit:unit", "Debug single work units of a job."),
-        "testnet": ("dev.testnet:testnet", "Run a test network of real nodes on this machine."),
-        "sim": ("dev.sim:sim", "Run a scenario in the deterministic simulator."),
+        "jobs.unit:unit": "Debug single work units of a job.",
+        "dev.testnet:testnet": "Run a test network of real nodes on this machine.",
+        "dev.sim:sim": "Run a scenario in the deterministic simulator.",
     },
 }
-_COMMANDS = {name: entry for group in _GROUPS.values() for name, entry in group.items()}
+_COMMANDS = {place.split(":")[1]: place for group in _GROUPS.values() for place in group}
 
 
 class Commands(click.Group):
@@ -146,7 +110,7 @@ class Commands(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in _COMMANDS:
             return super().get_command(ctx, cmd_name)
-        module, name = _COMMANDS[cmd_name][0].split(":")
+        module, name = _COMMANDS[cmd_name].split(":")
         command = getattr(importlib.import_module(f"p2pfleet.cli.{module}"), name)
         assert isinstance(command, click.Command)
         return command
@@ -154,8 +118,9 @@ class Commands(click.Group):
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         width = max(map(len, _COMMANDS))
         for title, group in _GROUPS.items():
+            rows = [(place.split(":")[1].ljust(width), says) for place, says in group.items()]
             with formatter.section(title):
-                formatter.write_dl([(name.ljust(width), says) for name, (_, says) in group.items()])
+                formatter.write_dl(rows)
 
     def main(
         self,

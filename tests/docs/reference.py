@@ -320,9 +320,10 @@ def _common(commands: list[click.Context]) -> dict[Entry, str]:
 def cli_page() -> str:
     root, *commands = contexts(click.Context(cli, info_name="p2pfleet"))
     common = _common(commands)
+    groups = {title: [one.split(":")[1] for one in group] for title, group in _GROUPS.items()}
     index = "\n".join(
         f"- **{group}:** " + ", ".join(f"[{name}](#p2pfleet-{name})" for name in names)
-        for group, names in _GROUPS.items()
+        for group, names in groups.items()
     )
     parts = ["# Command line", NOTICE, markdown(cli.help or ""), index]
     parts += [

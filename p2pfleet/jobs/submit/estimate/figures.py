@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Sequence
 from decimal import ROUND_CEILING, Context, Decimal
 from functools import partial
+from statistics import median_high
 from typing import NamedTuple
 
 import msgspec
@@ -82,7 +82,7 @@ class NetworkCapacity(msgspec.Struct, frozen=True):
         others = {job.manifest.publisher for job in node.jobs.values() if not job.own}
         snapshot = node.snapshot_for(terms.manifest.trust.model_class)
         checks = [] if snapshot is None else [one.checks for one in snapshot.snapshot.records]
-        middle = _middle(checks) if snapshot is not None else None
+        middle = median_high(checks or [0]) if snapshot is not None else None
         found = survey(node, terms, _replicas(terms.manifest, middle), now)
         fitting = slots_that_fit(memory_for_own_jobs(), terms.manifest.limits.memory_bytes, sharing)
         return cls(
@@ -353,7 +353,3 @@ def _reasons(manifest: Manifest, network: NetworkCapacity, short: bool) -> dict[
 def _digits(value: float) -> float:
     """Round to two digits, since an estimate is no more precise."""
     return float(f"{value:.2g}")
-
-
-def _middle(checks: Sequence[int]) -> int:
-    return sorted(checks)[len(checks) // 2] if checks else 0
