@@ -15,7 +15,7 @@ from typing import Any, Generic, TypeVar
 
 import trio
 
-from p2pfleet.core.errors import P2pfleetError, for_caller, usage_error
+from p2pfleet.core.errors import P2pfleetError, first_error, for_caller, usage_error
 
 Resource = TypeVar("Resource")
 Result = TypeVar("Result")
@@ -150,7 +150,7 @@ class Background(Generic[Resource]):
             with for_caller(keywords=True):
                 trio.run(self._main)
         except BaseException as raised:
-            self._error = _plain(raised)
+            self._error = first_error(raised)
         finally:
             with self._lock:
                 self._closed = True
@@ -180,13 +180,6 @@ class Background(Generic[Resource]):
                 self._nursery = nursery
                 self._opened.set_result(resource)
                 await trio.sleep_forever()
-
-
-def _plain(error: BaseException) -> BaseException:
-    """What really happened: nurseries wrap it into groups, one around the other."""
-    while isinstance(error, BaseExceptionGroup):
-        error = error.exceptions[0]
-    return error
 
 
 # ---- the end of the interpreter ------------------------------------------------------------------

@@ -330,7 +330,7 @@ class Client(TaskMethods):
             job, rows, concerns = call(client._publish_task, asked)
             try:
                 warn_caller(concerns)
-                bound, concerns = call(client._finish_task, job, rows, asked.status)
+                bound, concerns = call(rows.collect, job, asked.status)
             finally:
                 rows.close()
             asked.report(bound, concerns)

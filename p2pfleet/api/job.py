@@ -140,6 +140,7 @@ class TrioJob:
         self.warnings: tuple[str, ...] = tuple(answer["warnings"])
         self.notes: tuple[str, ...] = tuple(answer["notes"])
         self.terms: Mapping[str, Any] = answer["terms"]
+        self._resumed = answer["resumed"]
         self._link = link
         self._timeout = NoVolunteerTimeout(patience_s)
         self._files = files

@@ -23,8 +23,8 @@ from p2pfleet.api.errors import UnitFailed
 from p2pfleet.api.job import JobWarning, Progress, TrioJob
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.parts.preparation import Preparation
-from p2pfleet.jobs.results.error_bound import ErrorBound, joint_bound
-from p2pfleet.jobs.results.row_text import ROW, RowCount, counted, is_plain
+from p2pfleet.jobs.results.error_bound import ErrorBound, JobPart, error_bound_of
+from p2pfleet.jobs.results.row_text import ROW, RowCount, counted, is_plain, plain_bound
 from p2pfleet.jobs.results.single_file import JobResults, ThreadLink
 from p2pfleet.jobs.results.token_rate import TokenRate
 from p2pfleet.jobs.tasks import PreparedTask
@@ -33,7 +33,8 @@ from p2pfleet.jobs.tasks.sound import windows
 from p2pfleet.jobs.tasks.text.chunking import DOCUMENT, END, START
 from p2pfleet.jobs.tasks.transcribe.subtitles import write_subtitles
 from p2pfleet.node.data_dir import folder_option
-from p2pfleet.runtime.replies.jobs import JOB, SubmitReply
+from p2pfleet.runtime.replies.jobs import JOB, SubmitReply, with_retries
+from p2pfleet.system.nurseries import background
 
 log = logging.getLogger(__name__)
 
@@ -175,7 +176,6 @@ class TaskRows:
             UnitFailed: No row has a result.
             P2pfleetError: No volunteer joined in time, or not all rows were published.
         """
-        fault: Exception | None = None
         concerns: list[str] = []
         first = self._parts.first
         indexes = {job.id: first.rows}
@@ -186,16 +186,13 @@ class TaskRows:
             for text in reply["notes"]:
                 status.note(text, plain=is_plain(text))
 
-        async with trio.open_nursery() as nursery:
+        async with background() as nursery:
             if status.shown:
                 nursery.start_soon(_show_progress, job, status, first.decoding is not None)
             try:
                 await self._parts.alongside(job._link, job.id, job._ended, published)
-            except Exception as error:  # raised below, or the nursery would wrap it in a group
-                fault = error
-            nursery.cancel_scope.cancel()
-        if fault is not None:
-            raise fault
+            finally:
+                status.clear()
         if not (first.last or self._parts.submitted):
             raise P2pfleetError(
                 f"the job {job.id[:12]} was cancelled before all its rows were published.",
@@ -204,8 +201,11 @@ class TaskRows:
             )
         results = JobResults(ThreadLink(job._link), self._data_dir, job.id, log.info, indexes)
         self.batches = await trio.to_thread.run_sync(_read, results)
-        bound = joint_bound(results.views)
-        return bound, concerns + self._missing(job, results)
+        bound = error_bound_of([JobPart.of(with_retries(results.views[0]))])
+        concerns += self._missing(job, results)
+        status.note(plain_bound(bound.sentence, status.noun))
+        await job._link.call("fetched", job=job.id)
+        return bound, concerns
 
     def _missing(self, job: TrioJob, results: JobResults) -> list[str]:
         """Return a warning if a row that was sent has no result. Unreadable rows had theirs."""
@@ -317,7 +317,7 @@ def classifications(batches: Batches, chunk: bool = False) -> list[Classificatio
 
 
 async def _show_progress(job: TrioJob, status: Status, counts_tokens: bool) -> None:
-    tokens, rows = TokenRate(job._link, job.id), RowCount(status.noun)
+    tokens, rows = TokenRate(job._link, job.id, job._resumed), RowCount(status.noun)
     while True:
         with suppress(P2pfleetError):  # whoever waits for the results reports it
             view = await JOB.call(job._link, job=job.id)

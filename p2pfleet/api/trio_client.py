@@ -44,13 +44,12 @@ from p2pfleet.api.task_methods import (
     asynchronous,
     warn_caller,
 )
-from p2pfleet.api.tasks import Status, TaskRows
+from p2pfleet.api.tasks import TaskRows
 from p2pfleet.api.terms import Terms
 from p2pfleet.core.errors import P2pfleetError, for_caller, usage_error
 from p2pfleet.jobs.convert import Converter
 from p2pfleet.jobs.convert.preflight import Preflight
-from p2pfleet.jobs.results.error_bound import ErrorBound
-from p2pfleet.jobs.results.row_text import is_plain, plain_bound
+from p2pfleet.jobs.results.row_text import is_plain
 from p2pfleet.jobs.submit.input_files import input_files
 from p2pfleet.jobs.submit.keywords import check_complete, merged, request_from, with_files
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
@@ -274,7 +273,7 @@ class TrioClient:
         job, rows, concerns = await self._publish_task(asked)
         try:
             warn_caller(concerns)
-            bound, concerns = await self._finish_task(job, rows, asked.status)
+            bound, concerns = await rows.collect(job, asked.status)
         finally:
             await _closed(rows.close)
         asked.report(bound, concerns)
@@ -339,18 +338,6 @@ class TrioClient:
         for text in job.notes:
             status.note(text, plain=is_plain(text))
         return job, rows, [*early, *task_files.assumptions, *task_files.warnings, *job.warnings]
-
-    async def _finish_task(
-        self, job: TrioJob, rows: TaskRows, status: Status
-    ) -> tuple[ErrorBound, list[str]]:
-        """Wait for a task's job and fill ``rows``; return their bound and any warnings."""
-        try:
-            bound, concerns = await rows.collect(job, status)
-        finally:
-            status.clear()
-        status.note(plain_bound(bound.sentence, status.noun))
-        await self._link.call("fetched", job=job.id)
-        return bound, concerns
 
     # ---- requests ----------------------------------------------------------------------------
 

@@ -180,3 +180,10 @@ def for_caller(*, keywords: bool) -> Iterator[None]:
         yield
     finally:
         _KEYWORDS.reset(token)
+
+
+def first_error(error: BaseException) -> BaseException:
+    """Return ``error`` without the exception groups that nurseries have wrapped around it."""
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    return error

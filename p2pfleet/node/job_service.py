@@ -592,7 +592,9 @@ class JobService:
         An active or foreign job is an error. Results that were never fetched need ``unfetched``.
         """
         found = list(dict.fromkeys(map(self.find_job, jobs)))
-        parts = [part for job in found for part in self._groups.removable(job)]
+        for job in found:
+            self._groups.check_ended(job)
+        parts = [part for job in found for part in self._groups.parts(job)[::-1]]  # the first last
         await self.driver.durable()
         unsaved = self._groups.folded(await trio.to_thread.run_sync(self.finished.unfetched, parts))
         if unsaved and not unfetched:

@@ -13,12 +13,12 @@ import pytest
 import trio
 
 from p2pfleet.adapters.browser import find_chromium, headless_shell
-from p2pfleet.adapters.browser.nurseries import background
 from p2pfleet.config.devices import DevicesConfig
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.energy import Preferences
 from p2pfleet.node.tabs import own_browser
 from p2pfleet.runtime.views import idle_reason
+from p2pfleet.system.nurseries import background
 from tests.adapters.browser.real_tab import CACHE, ENGINE
 from tests.adapters.browser.scripted_tab import ScriptedTab, onnx_compute
 from tests.adapters.browser.test_headless_shell import NEW, OLD, Google, google  # noqa: F401

@@ -12,12 +12,12 @@ from tokenizers import Tokenizer, models
 
 from p2pfleet.adapters.inputs import arrays_from_bundle
 from p2pfleet.adapters.inputs.bundle_file import read_bundles
+from p2pfleet.adapters.inputs.row_index import read_row_index
 from p2pfleet.adapters.outputs.joined import joined_table, write_joined
 from p2pfleet.adapters.outputs.result_rows import JobInputs
 from p2pfleet.jobs.convert.loading import UNLIMITED, LoadedModel
 from p2pfleet.jobs.convert.whisper_graph import write_whisper
-from p2pfleet.jobs.results.single_file import task_of
-from p2pfleet.jobs.tasks import prepare_task
+from p2pfleet.jobs.tasks import prepare_task, task_results
 from tests.jobs.tasks.tiny import write
 
 RATE, MELS, WIDTH, WORDS = 16_000, 8, 16, 40
@@ -131,7 +131,11 @@ def computed(task, model, source, to: Path | None = None, skip=()):
         loaded = LoadedModel(files.model)
         units = (arrays_from_bundle(one, UNLIMITED) for _, one in read_bundles(files.inputs))
         outputs = [(at, loaded.run(one)) for at, one in enumerate(units) if at not in skip]
-        job = JobInputs(files.units, row_index=files.rows, task=task_of(files.rows))
+        job = JobInputs(
+            files.units,
+            row_index=files.rows,
+            task=task_results(next(read_row_index(files.rows)).task),
+        )
         if to is not None:
             return write_joined(to, to.suffix[1:], outputs, False, job)
         return joined_table(Path(name), outputs, job).to_pylist()

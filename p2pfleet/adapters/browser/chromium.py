@@ -17,12 +17,12 @@ import trio
 
 from p2pfleet.adapters.browser.headless_shell import fetch_shell
 from p2pfleet.adapters.browser.messages import printable
-from p2pfleet.adapters.browser.nurseries import background
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.ports.traffic import UNLIMITED, TrafficLimit
 from p2pfleet.system import browsers
 from p2pfleet.system.browsers import find_browser as find_chromium
+from p2pfleet.system.nurseries import background
 
 __all__ = ["current_chromium", "find_chromium", "run_chromium"]
 

@@ -22,12 +22,12 @@ from p2pfleet.adapters.browser.limits import REQUESTS_MAX, Limits
 from p2pfleet.adapters.browser.link import CHUNK_BYTES, Link
 from p2pfleet.adapters.browser.messages import VERSION, Hello, Violation
 from p2pfleet.adapters.browser.models import Models
-from p2pfleet.adapters.browser.nurseries import background
 from p2pfleet.adapters.browser.site import Site
 from p2pfleet.adapters.browser.tab import BrowserTab
 from p2pfleet.ports.tabs import TabGone, TabHandler, TabRefused
 from p2pfleet.system import allow_open_files
 from p2pfleet.system.channel import Listener
+from p2pfleet.system.nurseries import background
 
 log = logging.getLogger(__name__)
 

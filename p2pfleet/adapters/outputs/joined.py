@@ -88,7 +88,7 @@ def write_joined(
             first = min(join.unusable)
             place = "" if join.task and join.task.splits else f" is in row {first + 1}"
             note(
-                f"{len(join.unusable):,} of the answers cannot be used, and a retry would give the "
+                f"{len(join.unusable):,} of the outputs cannot be used, and a retry would give the "
                 f"same ones. The first{place}: {join.unusable[first]}"
             )
         return Written(int(join.done.sum()), join.row_counts())

@@ -8,14 +8,13 @@ import click
 
 from p2pfleet.cli.node.control import check_peer, client_of
 from p2pfleet.cli.node.energy import print_csv
-from p2pfleet.cli.options import located
+from p2pfleet.cli.options import FILE, located
 from p2pfleet.cli.output import Output, exit_codes, flop, table
 from p2pfleet.core.errors import ExitCode, usage_error
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.runtime.replies.peers import CREDIT, CreditSum, CreditView
 
-FILE = click.Path(path_type=Path, dir_okay=False)
 COLUMNS = ("publisher", "kind", "job", "units", "work", "credit", "receipts", "issued_ms")
 
 

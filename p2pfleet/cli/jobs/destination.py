@@ -35,11 +35,6 @@ class Destination:
     form: str | None = None
     stack: bool = False
 
-    @property
-    def is_table(self) -> bool:
-        """Whether the file has a column for errors."""
-        return self.form not in (None, "npz", "safetensors")
-
 
 def checked_destination(
     to: Path,
@@ -114,11 +109,6 @@ def unused_path(stem: str, suffix: str = "", parent: Path = Path()) -> Path:
     numbers = itertools.chain([""], (f"-{number}" for number in itertools.count(2)))
     paths = (parent / f"{stem}{number}{suffix}" for number in numbers)
     return next(path for path in paths if not os.path.lexists(path))
-
-
-def results_folder(job: str) -> Path:
-    """Return the folder to suggest for a job's results. Writing them there again is harmless."""
-    return Path(f"results-{job[:12]}")
 
 
 def _contains(read: Path, file: Path) -> bool:

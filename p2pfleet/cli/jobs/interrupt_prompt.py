@@ -5,11 +5,10 @@ It appears only on a terminal. Elsewhere, and on a second Ctrl-C, the command ex
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
-from p2pfleet.cli.output import Output
+from p2pfleet.cli.output import Output, can_ask
 from p2pfleet.runtime.replies.jobs import JobView
 from p2pfleet.system.console import read_line
 
@@ -20,11 +19,6 @@ QUESTION = (
     "interrupted. Type d to detach (the job continues without this command), g to go on waiting, "
     "or c to cancel the job:"
 )
-
-
-def can_ask(output: Output) -> bool:
-    """Return whether the command is interactive."""
-    return not output.as_json and sys.stdin.isatty() and sys.stderr.isatty()
 
 
 class InterruptPrompt:

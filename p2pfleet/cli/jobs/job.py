@@ -14,7 +14,7 @@ from p2pfleet.cli.jobs.destination import FORMAT_NAMES, checked_destination
 from p2pfleet.cli.jobs.remove import remove
 from p2pfleet.cli.jobs.report import report
 from p2pfleet.cli.jobs.retry import retry
-from p2pfleet.cli.jobs.row_summary import counts_rows, row_summary
+from p2pfleet.cli.jobs.row_summary import row_summary
 from p2pfleet.cli.jobs.saving import (
     Saved,
     file_fields,
@@ -81,7 +81,8 @@ def _restored(job: JobView) -> bool:
 def _done_text(job: JobView) -> str:
     """Format the units that need no more work; "-" if this node cannot know their number."""
     done, units = job["done"], expected_units(job)
-    return f"{'-' if done is None else done}/{'~' if units > job['units'] else ''}{units}"
+    mark = "~" if units > job["units"] else "" if job.get("prepared", True) else ">"
+    return f"{'-' if done is None else done}/{mark}{units}"
 
 
 @job.command(epilog=_EXIT_CODES)
@@ -104,7 +105,7 @@ def show(output: Output, place: DataDir, job_id: str) -> None:
     hidden = [
         "failures", "reason", "custody", "energy", "priority", "deadline_ms", "budget", "basis",
         "counted", "done", "waiting", "auditing", "parts", "prepared", "preparing", "unpublished",
-        "retries", "with_retries",
+        "retries", "with_retries", "rows",
     ]  # fmt: skip
     if not found["counted"]:
         hidden += ["open", "certified", "settled", "contested", "failed"]
@@ -158,8 +159,8 @@ def watch(output: Output, place: DataDir, job_id: str, wait_for_peers: bool) -> 
         return await wait_for_job(link, found["id"], output, timeout_s, kept)
 
     found = with_job_node(output, place, body, kept)
-    output.result(found, row_summary(found) if counts_rows(found) else outcome(found))
-    return ExitCode.OK if succeeded(with_retries(found)) else ExitCode.FAILED
+    output.result(found, row_summary(found) or outcome(found))
+    return ExitCode.OK if succeeded(found) else ExitCode.FAILED
 
 
 @job.command(epilog=_EXIT_CODES)
@@ -201,15 +202,14 @@ def results(
 
     advice = "The data folder keeps what was collected. Run the command again for the rest."
     saved = with_job_node(output, place, body, advice)
-    # The last retry covers every unit that still had no result.
-    last = saved.retries[-1] if saved.retries else saved.job
-    complete = succeeded(last) and is_over(last) and saved.job.get("prepared", True)
-    if not is_over(last):
+    over = is_over(with_retries(saved.job))
+    complete = over and succeeded(saved.job)
+    if not over:
         output.note("The job is still active: ask again later for the remaining results.")
-    by_row = counts_rows(saved.job, saved)
+    by_row = row_summary(saved.job, saved)
     for line in missing_lines(saved) if output.as_json or not by_row else ():
         output.note(line)
-    lines = row_summary(saved.job, saved) if by_row else outcome(saved.job)
+    lines = by_row or outcome(saved.job)
     if not by_row:
         lines += [f"retried as {one['id'][:12]}: {outcome(one)[0]}" for one in saved.retries]
     document = {
@@ -250,7 +250,7 @@ def cancel(output: Output, place: DataDir, job_id: str) -> None:
         return await JOB.call(link, job=before["id"])
 
     found = with_job_node(output, place, body)
-    output.result(found, row_summary(found) if counts_rows(found) else outcome(found))
+    output.result(found, row_summary(found) or outcome(found))
 
 
 job.add_command(remove)

@@ -123,6 +123,8 @@ class LocalRun:
             if made.job:
                 interrupted = getattr(error, "code", None) == ExitCode.INTERRUPTED
                 _rescue_results(output, self.folder, asked, made, interrupted)
+                if isinstance(error, P2pfleetError) and not self.folder.is_kept:
+                    error.advice = "The results were saved elsewhere instead, as shown above."
             raise
         if made.saved is not None and made.saved.lacks_table:
             raise P2pfleetError(
@@ -276,6 +278,6 @@ def _rescue_results(
                 done, total = rows["settled"], count.size
             if not job.get("prepared", True) and not (asked.noun and "unpublished" in job):
                 total = f"the first {total}"
-            output.note(f"saved the {done:,} of {total} that were done")
+            output.note(f"saved the {done:,} of {total} that were computed")
             for line in saved_lines(saved, None):
                 output.note(line)

@@ -12,7 +12,7 @@ from p2pfleet.cli.hints import command
 from p2pfleet.cli.jobs.custody import CUSTODY_TIMEOUT_S, CustodyWait
 from p2pfleet.cli.jobs.destination import Destination
 from p2pfleet.cli.jobs.interrupt_prompt import InterruptPrompt
-from p2pfleet.cli.jobs.row_summary import counts_rows, row_summary
+from p2pfleet.cli.jobs.row_summary import row_summary
 from p2pfleet.cli.jobs.saving import (
     Saved,
     file_fields,
@@ -25,7 +25,7 @@ from p2pfleet.cli.jobs.session import Stopped, with_embedded_node, with_running_
 from p2pfleet.cli.jobs.waiting import outcome, poll, succeeded, wait_for_job
 from p2pfleet.cli.output import CommandFailed, Output
 from p2pfleet.core.errors import Advice, ExitCode, P2pfleetError
-from p2pfleet.jobs.results.folder import check_results_folder
+from p2pfleet.jobs.results.folder import ARRAY_FORMATS, check_results_folder
 from p2pfleet.jobs.results.row_text import ROW, counted, is_plain
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.node.data_dir import DataDir
@@ -123,7 +123,7 @@ class Outcome:
                 error.suggestion += f"   The results are kept: {results_command(asked.place, job)}"
             raise
         self.unfinished.discard(to.path.absolute())
-        if asked.local and saved.evidence is not None:  # its identity is about to be deleted
+        if asked.local and "evidence" in saved.beside:  # its identity is about to be deleted
             remember_publisher(saved.job["publisher"])
         return saved
 
@@ -194,10 +194,13 @@ class _Publication:
 
     async def _wait(self, link: Link) -> JobView | None:
         """Publish the later parts and wait for all. Returns ``None`` if the user detaches."""
+        from p2pfleet.jobs.results.token_rate import TokenRate
+
         asked, job, task = self.asked, self.made.job, self.asked.task
+        tokens = TokenRate(link, job, self.made.resumed)
         ended = partial(
             wait_for_job, link, job, self.output, asked.timeout_s, self._kept(), noun=asked.noun,
-            counts_tokens=bool(task and task.first.decoding), local=asked.local,
+            rate=tokens.text if task and task.first.decoding else None, local=asked.local,
         )  # fmt: skip
         wait: Callable[[], Awaitable[JobView | None]] = ended
         if not asked.local:  # otherwise there is nobody to detach to
@@ -256,22 +259,25 @@ class _Publication:
 
 def _has_content(job: JobView, to: Destination) -> bool:
     """Return whether there are results to write, or errors and a table to hold them."""
-    return bool(to.form is None or job["settled"] or (job["failed"] and to.is_table))
+    return bool(
+        to.form is None or job["settled"] or (job["failed"] and to.form not in ARRAY_FORMATS)
+    )
 
 
 def finish(output: Output, found: JobView, asked: Submission, made: Outcome) -> int:
     """Print the job's state and the next step, and return the command's exit code."""
     saved, place = made.saved, asked.place
+    whole = with_retries(found if saved is None else saved.job)
     document = {
         "job": found,
         "output": None if saved is None else str(saved.path),
         "warnings": made.warnings,
         "terms": made.terms,
         "resumed": made.resumed,
-        "basis": with_retries(found if saved is None else saved.job)["basis"],
+        "basis": whole["basis"],
         **file_fields(saved),
     }
-    noun = asked.noun if counts_rows(found, saved) else None
+    noun = asked.noun if whole["rows"] else None
     if not is_over(found):
         output.result(document, [])
         rows = found["rows"]
@@ -284,9 +290,9 @@ def finish(output: Output, found: JobView, asked: Submission, made: Outcome) -> 
         )
         return ExitCode.OK
     if noun is not None:
-        lines = row_summary(found, saved, noun)
+        lines = row_summary(whole, saved, noun)
     else:
-        lines = [] if output.as_json else outcome(found if saved is None else saved.job)
+        lines = [] if output.as_json else outcome(whole)
         lines += [] if saved is None else missing_lines(saved)
     if precision := output.fields.get("precision"):
         lines.append(f"precision: {precision}")
@@ -303,4 +309,4 @@ def finish(output: Output, found: JobView, asked: Submission, made: Outcome) -> 
         output.note(f"to try the failed {noun or 'unit'}s again: {retry}")
     output.result(document, [])
     no_row = saved is not None and saved.rows is not None and saved.rows[0] == saved.rows[1]
-    return ExitCode.OK if succeeded(found) and not no_row else ExitCode.FAILED
+    return ExitCode.OK if succeeded(whole) and not no_row else ExitCode.FAILED

@@ -7,8 +7,8 @@ signed job record and the volunteers that store them. With a running node nothin
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from p2pfleet.cli.jobs.session import is_embedded
@@ -122,6 +122,8 @@ async def _recall(
     The search ends when ``enough`` says so, soon after all recorded jobs are known, or ``search_s``
     after the first peer.
     """
+    import trio
+
     began = time.monotonic()
     met: float | None = None
 
@@ -137,16 +139,6 @@ async def _recall(
         found, missing = link.node.job_service.own_jobs()
         return now - met >= (SETTLE_S if found and not missing else search_s)
 
-    async with _recalling(link):
-        await poll(link, done, PEERS)
-    return met is not None
-
-
-@asynccontextmanager
-async def _recalling(link: Link) -> AsyncIterator[None]:
-    """Keep asking the network for this identity's jobs while the block runs."""
-    import trio
-
     async def ask() -> None:
         while True:
             await link.call("recall")
@@ -154,8 +146,9 @@ async def _recalling(link: Link) -> AsyncIterator[None]:
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(ask)
-        yield
+        await poll(link, done, PEERS)
         nursery.cancel_scope.cancel()
+    return met is not None
 
 
 async def _catch_up(link: Link, job: str, output: Output) -> None:

@@ -6,11 +6,10 @@ from functools import partial
 
 import click
 
-from p2pfleet.cli.jobs.interrupt_prompt import can_ask
 from p2pfleet.cli.jobs.saving import results_command
 from p2pfleet.cli.jobs.session import with_job_node
 from p2pfleet.cli.options import located, parse_job_text
-from p2pfleet.cli.output import CommandFailed, Output, exit_codes
+from p2pfleet.cli.output import CommandFailed, Output, can_ask, exit_codes
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.runtime.replies.jobs import REMOVE, Removal

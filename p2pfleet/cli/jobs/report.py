@@ -11,7 +11,8 @@ from p2pfleet.cli.jobs.session import with_job_node
 from p2pfleet.cli.jobs.waiting import verify_command
 from p2pfleet.cli.options import located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes
-from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest, usage_error
+from p2pfleet.core.errors import ExitCode, suggest, usage_error
+from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.jobs.results.folder import check_writable
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.scratch import scratch_folder
@@ -45,7 +46,9 @@ def report(
                 "Give either its ID ('{}'), or a results folder with --results DIR.", "job list"
             ),
         )
-    _check_place(file)
+    if file.suffix.lower() not in (".html", ".htm"):
+        raise usage_error(f"{file} does not end in .html.", "Choose a name that does.")
+    check_writable(file)
     from p2pfleet.jobs.report.build import make_page, page_of_job
 
     async def body(link: Link) -> str:
@@ -60,22 +63,10 @@ def report(
             )
 
     page = make_page(results, outputs=True) if results else with_job_node(output, place, body)
-    try:
+    with os_errors_explained(file):
         file.parent.mkdir(parents=True, exist_ok=True)
         octets = file.write_bytes(page.encode())
-    except OSError as error:
-        raise _unwritable(file, error.strerror or str(error)) from error
     output.result(
         {"file": str(file.absolute()), "bytes": octets},
         [f"report: {file}", f"check it: {verify_command(file, place)}"],
     )
-
-
-def _check_place(file: Path) -> None:
-    if file.suffix.lower() not in (".html", ".htm"):
-        raise usage_error(f"{file} does not end in .html.", "Choose a name that does.")
-    check_writable(file)
-
-
-def _unwritable(file: Path, reason: str) -> P2pfleetError:
-    return usage_error(f"{file} cannot be written: {reason}.", "Choose another path.")

@@ -12,15 +12,13 @@ REASONS_SHOWN = 3
 def row_summary(job: JobView, saved: Saved | None = None, noun: str = ROW) -> list[str]:
     """Say how many rows have a result, how far they can be trusted, and why others have none.
 
-    Args:
-        job: The view of a job that counts rows.
-        saved: Its results. They may be those of an earlier job that ``job`` retries.
-        noun: What a row is.
+    Returns nothing for a job that counts no rows. ``saved`` are its results, and ``noun`` is what a
+    row is called.
     """
-    job = with_retries(job if saved is None else saved.job)
+    job = with_retries(job)
     rows, count = job["rows"], RowCount(noun)
-    assert rows is not None
-    count.update(job)
+    if not rows or not count.update(job):
+        return []
     # Only reading the outputs shows whether they are results.
     done, verb, why = rows["settled"], "computed" if saved is None else "done", ""
     if saved is not None and saved.rows is not None:  # these include the rows that were not sent
@@ -40,8 +38,3 @@ def row_summary(job: JobView, saved: Saved | None = None, noun: str = ROW) -> li
     if advice := job["waiting"] and job["waiting"]["advice"]:
         lines.append(f"to do: {advice}")
     return lines
-
-
-def counts_rows(job: JobView, saved: Saved | None = None) -> bool:
-    """Return whether :func:`row_summary` applies. Jobs that an older release began have no rows."""
-    return bool(with_retries(job if saved is None else saved.job)["rows"])

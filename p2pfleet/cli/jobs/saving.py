@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pfleet.cli.hints import command
-from p2pfleet.cli.jobs.destination import Destination, results_folder
+from p2pfleet.cli.jobs.destination import Destination
 from p2pfleet.cli.jobs.waiting import verify_command
 from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import P2pfleetError
@@ -30,11 +30,7 @@ class Saved:
         retries: The states of its retries, in order.
         units: Number of units in a file; ``None`` for a folder.
         rows: The rows of a task or of an input table, and those without a result.
-        evidence: The evidence beside the file or the task's table, unless it could not be written.
-        error_file: The failed requests of an OpenAI batch, if there are any.
-        beside: What a task got beside ``path``: its ``table`` and its ``subtitles``.
-        noun: What ``rows`` counts.
-        lacks_table: The table could not be written beside a folder, so the job is still needed.
+        beside: As in ``JobResults``, like ``noun`` and ``lacks_table``.
     """
 
     path: Path
@@ -42,8 +38,6 @@ class Saved:
     retries: list[JobView]
     units: int | None = None
     rows: tuple[int, int] | None = None
-    evidence: Path | None = None
-    error_file: Path | None = None
     beside: Mapping[str, Path] = field(default_factory=dict)
     noun: str = "row"
     lacks_table: bool = False
@@ -78,19 +72,16 @@ async def save_results(
     with suppress(P2pfleetError):  # the data then stays on disk, which is no reason to fail
         for one in () if lacks_table else filter(is_over, (found, *retries)):
             await link.call("fetched", job=one["id"])
-    files = results.evidence, results.error_file, results.beside
-    return Saved(to.path, found, retries, units, rows, *files, results.noun, lacks_table)
+    return Saved(to.path, found, retries, units, rows, results.beside, results.noun, lacks_table)
 
 
 def file_fields(saved: Saved | None) -> dict[str, Any]:
     """Return the JSON fields of a file: ``evidence``, and ``rows`` if it has an input table's."""
     if saved is None or (saved.units is None and saved.rows is None):
         return {}
-    fields: dict[str, Any] = {"evidence": saved.evidence and str(saved.evidence)}
+    fields: dict[str, Any] = {"evidence": None}
     if saved.rows is not None:
         fields["rows"] = {"total": saved.rows[0], "failed": saved.rows[1]}
-    if saved.error_file is not None:
-        fields["error_file"] = str(saved.error_file)
     return fields | {word: str(path) for word, path in saved.beside.items()}
 
 
@@ -109,24 +100,25 @@ def missing_lines(saved: Saved) -> list[str]:
 
 def saved_lines(saved: Saved, place: DataDir | None) -> list[str]:
     """Say where the results are and how to check them. ``place`` is ``None`` if it is deleted."""
-    lines = [f"results: {saved.path}"]
+    lines, evidence = [f"results: {saved.path}"], saved.beside.get("evidence")
     if not saved.job.get("prepared", True):
         lines.append("they end with the last published row, so verify calls them incomplete")
     elif saved.units is None:
         publisher = saved.job["publisher"] if place is None else None
         lines.append(f"check them: {verify_command(saved.path, place, publisher)}")
-    elif saved.evidence is not None and "table" in saved.beside:
+    elif evidence is not None and "table" in saved.beside:
         lines.append(f"check their table: {verify_command(saved.beside['table'], place)}")
-    elif saved.evidence is not None:
-        lines[-1] += f" (keep {saved.evidence.name} with it)"
+    elif evidence is not None:
+        lines[-1] += f" (keep {evidence.name} with it)"
         lines.append(f"check them: {verify_command(saved.path, place)}")
     elif place is not None:
         lines.append(f"to save them with their proof: {results_command(place, saved.job['id'])}")
-    if saved.error_file is not None:
-        lines.append(f"the failed requests are also in {saved.error_file}")
-    return lines + [f"{word}: {path}" for word, path in saved.beside.items()]
+    if errors := saved.beside.get("error_file"):
+        lines.append(f"the failed requests are also in {errors}")
+    shown = (kind for kind in ("table", "subtitles") if kind in saved.beside)
+    return lines + [f"{kind}: {saved.beside[kind]}" for kind in shown]
 
 
 def results_command(place: DataDir, job: str, to: Path | None = None) -> str:
     """Return the command that saves a job's results to ``to``, or to a folder named after it."""
-    return command(place, "job", "results", job[:12], "--output", to or results_folder(job))
+    return command(place, "job", "results", job[:12], "--output", to or f"results-{job[:12]}")

@@ -36,7 +36,7 @@ from p2pfleet.cli.output import Output
 from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.core.errors import usage_error
-from p2pfleet.jobs.results.folder import check_results_folder, clear_results_folder
+from p2pfleet.jobs.results.folder import clear_results_folder
 from p2pfleet.jobs.submit.input_files import input_files
 from p2pfleet.jobs.submit.keywords import check_complete, request_from, with_files
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
@@ -186,16 +186,13 @@ def launch(
     suggested = source.default_output if source.always_saves else None
     made, interruptions = Outcome(), Interruptions()
     with interruptions.raised(), staying_awake(output.note), ExitStack() as held:
-        if target is not None and not dry_run:
-            if target.form is None:
-                _reserve_folder(held, target.path)
-            if to is None:
-                output.note(f"the results will be written to {source.default_output}")
+        if saves and to is None and not dry_run:
+            output.note(f"the results will be written to {source.default_output}")
         run = None
         if local:
             from p2pfleet.cli.jobs.local_network import local_run
 
-            held.callback(_remove_unfinished, made, target)  # once the nodes have ended
+            held.callback(_remove_unfinished, made)  # once the nodes have ended
             run = held.enter_context(local_run(interruptions, request))
             place, request = run.place, run.terms(request)
         from p2pfleet.jobs.convert.preflight import Preflight
@@ -228,25 +225,12 @@ def launch(
     return finish(output, found, asked, made)
 
 
-def _reserve_folder(held: ExitStack, folder: Path) -> None:
-    """Create the results folder now, and remove it again if nothing is written into it."""
-
-    def remove_if_empty() -> None:
-        with suppress(OSError):
-            folder.rmdir()
-
-    if not os.path.lexists(folder):
-        held.callback(remove_if_empty)
-    check_results_folder(folder)
-
-
-def _remove_unfinished(made: Outcome, target: Destination | None) -> None:
-    """Delete half-written results folders. The same command would refuse such a ``target``."""
+def _remove_unfinished(made: Outcome) -> None:
+    """Delete half-written results folders, which the same command would refuse."""
     for folder in made.unfinished:
         clear_results_folder(folder, made.job)
-        if target is None or folder != target.path:
-            with suppress(OSError):
-                folder.rmdir()
+        with suppress(OSError):
+            folder.rmdir()
 
 
 def _check_network(place: DataDir) -> None:

@@ -39,7 +39,7 @@ def unit() -> None:
 
 @unit.command(epilog=exit_codes(ExitCode.NO_NODE, ExitCode.DAMAGED))
 @click.argument("job_id", metavar="JOB", type=parse_job_text)
-@click.argument("number", metavar="UNIT", type=click.IntRange(0, 999_999))
+@click.argument("number", metavar="UNIT", type=click.IntRange(0, 2**32 - 1))
 @located
 def run(output: Output, place: DataDir, job_id: str, number: int) -> int:
     """Run unit UNIT of JOB in the local sandbox, as a volunteer would.

@@ -140,7 +140,7 @@ def verify(
         }  # fmt: skip
     document["unsigned_files"] = unsigned
     if file is None:
-        output.result(document, _lines(whole, problems, root, page, found.retries, unsigned))
+        output.result(document, _lines(whole, problems, root, page, unsigned))
     else:
         document["file"] = {"evidence": str(evidence), **file_document(file)}
         output.result(document, file_lines(file, problems, root))
@@ -269,7 +269,6 @@ def _lines(
     problems: list[str],
     root: str | None,
     page: CheckedPage | None,
-    retries: Sequence[Verification],
     unsigned: Sequence[str],
 ) -> list[str]:
     lines = [
@@ -284,12 +283,14 @@ def _lines(
         f"decided by  the publisher's execution: {found.audited}; a single vote: "
         f"{found.single}; newcomers' votes only: {found.newcomers}",
     ]
-    lines += _basis_lines(found)
+    if found.basis is not None:
+        source = " (signed by the publisher)" if found.signed else ""
+        lines.append(f"basis       {for_others(found.basis['sentence'])}{source}")
     if found.ringers is not None:
         told = f"{found.ringers} revealed" if found.ringers else "hidden: the job had not ended"
         lines.append(f"test units  {told}")
     lines += _trust_lines(found)
-    for again in retries:
+    for again in found.retries:
         lines.append(
             f"retry       job {again.job[:12]}: {again.certified} of {again.units} units certified"
         )
@@ -297,11 +298,15 @@ def _lines(
     if problems:
         lines.append(f"PROBLEMS    {len(problems)}")
         lines += [f"  - {problem}" for problem in problems]
-    elif page is None:
+    elif page is None or page.outputs:
         rest = "; the files that are not signed were not checked" if unsigned else ""
         lines.append(f"every certificate and every output holds{rest}")
     else:
-        lines += _page_lines(page)
+        hint = "check them with --results DIR"
+        lines.append(f"every certificate holds; the report has no outputs ({hint})")
+    if page is not None and not problems:
+        unchecked = f"was not checked (from p2pfleet {page.version}): rely on the above"
+        lines.append(f"the report's text {'matches its evidence' if page.text else unchecked}")
     return lines
 
 
@@ -309,29 +314,6 @@ def _authors(found: Verification) -> str:
     if not found.audited:
         return f"by {found.voters} volunteers"
     return "by the publisher " + (f"and {found.voters} volunteers" if found.voters else "alone")
-
-
-def _basis_lines(found: Verification) -> list[str]:
-    if found.basis is None:
-        return []
-    source = " (signed by the publisher)" if found.signed else ""
-    sentence = found.basis["sentence"]
-    return [f"basis       {for_others(sentence) if found.basis.get('own') else sentence}{source}"]
-
-
-def _page_lines(page: CheckedPage) -> list[str]:
-    if page.outputs:
-        lines = ["every certificate and every output holds"]
-    else:
-        lines = [
-            "every certificate holds; the report has no outputs (check them with --results DIR)"
-        ]
-    if page.text:
-        return [*lines, "the report's text matches its evidence"]
-    return [
-        *lines,
-        f"the report's text was not checked (from p2pfleet {page.version}): rely on the above",
-    ]
 
 
 def _trust_lines(found: Verification) -> list[str]:

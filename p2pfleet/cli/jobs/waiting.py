@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
@@ -42,7 +42,7 @@ async def wait_for_job(
     timeout_s: float | None = None,
     advice: str = "",
     *,
-    counts_tokens: bool = False,
+    rate: Callable[[], Awaitable[str]] | None = None,
     noun: str | None = ROW,
     local: bool = False,
 ) -> JobView:
@@ -53,19 +53,15 @@ async def wait_for_job(
     """
     import trio
 
-    timeout, tokens = NoVolunteerTimeout(timeout_s), None
+    timeout = NoVolunteerTimeout(timeout_s)
     advice += " To wait without a time limit, add --wait-for-peers."
-    if counts_tokens:
-        from p2pfleet.jobs.results.token_rate import TokenRate
-
-        tokens = TokenRate(link, job)
     with JobProgress(output, noun) as progress:
         polls, told = 0, local
         while True:
             view = await JOB.call(link, job=job)
             state = with_retries(view)
-            if tokens is not None:
-                progress.rate = await tokens.text()
+            if rate is not None:
+                progress.rate = await rate()
             if not told and state["reason"].startswith(ALONE):
                 output.note(state["reason"])
                 told = True
@@ -89,10 +85,14 @@ def outcome(job: JobView) -> list[str]:
     if not job["counted"]:  # another publisher's job: this node saw only some votes
         lines = [f"{units} units ({job['state']})"]
     else:
-        others = {"awaiting checks": job["certified"], "failed": job["failed"]}
+        others = {
+            "unchecked" if is_over(job) else "awaiting checks": job["certified"],
+            "failed": job["failed"],
+        }
         counts = "".join(f", {count} {word}" for word, count in others.items() if count)
         lines = [f"{job['settled']} of {units} units done{counts} ({job['state']})"]
-    lines += basis_lines(job)
+    if job["basis"] and job["settled"]:
+        lines.append(f"basis: {job['basis']['sentence']}")
     if job["reason"]:
         lines.append(f"reason: {job['reason']}")
     if advice := job["waiting"] and job["waiting"]["advice"]:
@@ -100,12 +100,6 @@ def outcome(job: JobView) -> list[str]:
     for failure in job["failures"]:
         lines.append(failure_text(failure["unit"], failure.get("name", ""), failure["reason"]))
     return lines
-
-
-def basis_lines(job: JobView) -> list[str]:
-    """Say what the settled results of an own job rest on."""
-    basis = job["basis"]
-    return [f"basis: {basis['sentence']}"] if basis and job["settled"] else []
 
 
 def verify_command(results: Path, place: DataDir | None, publisher: str | None = None) -> str:
@@ -117,9 +111,11 @@ def verify_command(results: Path, place: DataDir | None, publisher: str | None =
 
 
 def succeeded(job: JobView) -> bool:
-    """Return whether every unit has a certified or settled result."""
+    """Return whether every unit has a result, in the job or in its retries."""
+    job = with_retries(job)
     if not job.get("prepared", True):
         return False
     if not job["counted"]:
         return job["state"] == "completed"
-    return job["certified"] + job["settled"] == job["units"] and not job["failed"]
+    pending = 0 if is_over(job) else job["certified"]  # nothing settles after the end
+    return pending + job["settled"] == job["units"] and not job["failed"]

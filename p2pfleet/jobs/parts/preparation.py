@@ -25,6 +25,7 @@ from p2pfleet.jobs.tasks import PreparedTask
 from p2pfleet.ports.control import Link
 from p2pfleet.runtime.replies.jobs import JOB, SUBMIT, SubmitReply
 from p2pfleet.system.files import locked
+from p2pfleet.system.nurseries import ungrouped
 
 T = TypeVar("T")
 Build = Callable[[Callable[[int], None], Callable[[PreparedTask], None]], PreparedTask]
@@ -165,28 +166,14 @@ class Preparation:
         """
         if self.first.last:
             return await wait()
-        faults: list[Exception] = []
-
-        async def publish() -> None:
-            try:
-                await self._publish_others(link, task, published)
-            except Exception as error:  # raised below, or the nursery would wrap it in a group
-                faults.append(error)
-                nursery.cancel_scope.cancel()
-
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(publish)
-            try:
+        with ungrouped():
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._publish_others, link, task, published)
                 result = await wait()
                 view = await JOB.call(link, job=task)
                 # Otherwise only the reply for the last part is outstanding.
                 if not view["prepared"] or view["preparing"] or view["state"] == "cancelled":
                     nursery.cancel_scope.cancel()
-            except Exception as error:
-                faults.append(error)
-                nursery.cancel_scope.cancel()
-        if faults:
-            raise faults[0]
         return result
 
     async def _publish_others(

@@ -89,7 +89,8 @@ class JobGroups:
 
     async def retry(self, job: JobId, changes: dict[str, Any]) -> SubmitReply:
         """Publish the items that have no result in a finished own job or in its retries."""
-        if (record := self._ended_task(job)) is not None:
+        self.check_ended(job)
+        if (record := self._records.get(job)) is not None:
             if not record.prepared and not record.cancelled:
                 raise usage_error(
                     f"The job {job.hex()[:12]} was interrupted before all its rows were published.",
@@ -109,12 +110,8 @@ class JobGroups:
         await self.close(job)
         return answer(new, drafts)
 
-    def removable(self, job: JobId) -> list[JobId]:
-        """Return the jobs to remove, the first part last. Raises if a task has not ended."""
-        self._ended_task(job)
-        return self.parts(job)[::-1]
-
-    def _ended_task(self, job: JobId) -> Record | None:
+    def check_ended(self, job: JobId) -> None:
+        """Raise :class:`P2pfleetError` for a later part, or for a task that has not ended."""
         if (task := self.folded([job])[0]) != job:
             raise usage_error(
                 f"The job {job.hex()[:12]} is only a part of the job {task.hex()[:12]}.",
@@ -125,7 +122,6 @@ class JobGroups:
                 f"The job {job.hex()[:12]} is not over.",
                 suggest("Wait, or cancel it first: {}", f"job cancel {job.hex()[:12]}"),
             )
-        return self._records.get(job)
 
     async def refresh(self, job: JobId, everything: bool = False) -> None:
         """Prepare for :meth:`view`. With ``everything``, look at the ended parts again too."""
@@ -205,7 +201,7 @@ class JobGroups:
             for old in (one for one in before.jobs if one not in kept):
                 await self._cancel(old)
                 reply["notes"].append(
-                    f"the job {old.hex()[:12]} of the earlier run is not used: its rows have "
+                    f"the part {old.hex()[:12]} of the earlier run is replaced: its rows have "
                     "changed, or it ended early"
                 )
             return reply

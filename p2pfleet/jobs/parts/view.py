@@ -26,11 +26,11 @@ INTERRUPTED: Final = "interrupted"
 """The state of a task whose parts have ended, but whose last rows were never published."""
 
 _SUMS: Final = ("units", "open", "certified", "settled", "contested", "failed", "running", "votes")
-_RETRY_SUMS: Final = ("certified", "settled", "votes", "seconds")
+_RETRY_SUMS: Final = ("settled", "votes", "seconds")
 _RETRY_LAST: Final = (
-    "state", "reason", "waiting", "open", "contested", "failed", "running", "auditing",
+    "state", "reason", "waiting", "open", "certified", "contested", "failed", "running", "auditing",
 )  # fmt: skip
-"""A retry takes over all items without a result, so only the last one has open or failed ones."""
+"""A retry takes over all items that are not settled, so only the last one has such items."""
 
 
 def task_view(record: Record, views: Sequence[JobView], delays_s: Sequence[float]) -> JobView:
@@ -48,7 +48,8 @@ def task_view(record: Record, views: Sequence[JobView], delays_s: Sequence[float
         state = INTERRUPTED
     if not record.prepared and not preparing:
         reason = f"only the first {record.parts[-1].rows:,} rows of the input were published"
-        reason += "" if record.cancelled or record.closed else "; the same command continues"
+        then = "starts again" if record.cancelled or record.closed else "continues it"
+        reason += f"; the command that published the job {then}"
     group = JobGroup.of((view["id"], view["units"]) for view in views)
     done, rows = [view["done"] for view in views], [view["rows"] for view in views]
     merged = {
@@ -100,6 +101,8 @@ def retried_view(view: JobView, retries: Sequence[Member], again: Sequence[JobVi
     }
     joint["settled"] = min(view["units"], joint["settled"])  # a late result may be retried too
     joint["done"] = joint["settled"] + joint["failed"]
+    if last["state"] == "completed" and joint["done"] < view["units"]:  # as releases retried
+        joint["reason"] = "its retries left out unchecked units: remove them, then retry again"
     if not view.get("prepared", True) and last["state"] != "active":  # a retry adds no rows
         joint |= {"state": view["state"], "reason": view["reason"]}
     return {**view, "retries": [one.job for one in retries], "with_retries": joint}

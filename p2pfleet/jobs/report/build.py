@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import hashlib
 import io
 import re
+from collections import deque
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -12,13 +12,15 @@ from typing import Final
 import msgspec
 
 from p2pfleet import __version__
+from p2pfleet.adapters.inputs.row_index import row_index_path
 from p2pfleet.core.errors import Malformed, P2pfleetError, suggest, usage_error
+from p2pfleet.core.model.ids import sha256
 from p2pfleet.core.wire.verified import VerifiedSnapshot
 from p2pfleet.jobs.report import evidence, format_1, format_2
 from p2pfleet.jobs.report.facts import facts_of
 from p2pfleet.jobs.report.page import FIRST_FORMAT, FORMAT, FORMAT_TAG, GENERATOR, page
 from p2pfleet.jobs.results.file_evidence import unpacked
-from p2pfleet.jobs.results.reader import newer_format, read_bounded
+from p2pfleet.jobs.results.reader import newer_format, read_bounded, read_report
 from p2pfleet.jobs.results.verify import ExaminedGroup, Verification, examine
 from p2pfleet.jobs.results.writer import REPORT
 from p2pfleet.ports.control import BlockingLink
@@ -34,7 +36,7 @@ def page_of_job(link: BlockingLink, data_dir: Path, job: str, scratch: Path) -> 
 
     results = JobResults(link, data_dir, job)
     with suppress(P2pfleetError):  # the evidence outlives the outputs
-        results.row_counts()
+        deque(results.batches() if row_index_path(data_dir, job).is_file() else (), 0)
     results.write_folder(scratch, results.counts, outputs=False)
     return make_page(scratch, outputs=False)
 
@@ -58,7 +60,7 @@ def make_page(folder: Path, outputs: bool) -> str:
     if (archive := evidence.packed(folder)) is not None:
         return _written(examined, evidence.carrying(archive))
     if outputs:
-        return _written(examined, evidence.naming(_sha256(folder / REPORT)))
+        return _written(examined, evidence.naming(sha256(examined.jobs[0].report.data).hex()))
     job = examined.verification.job[:12]
     raise P2pfleetError(
         "The evidence for this job is too large for a page.",
@@ -133,7 +135,7 @@ def _named(file: Path, report_sha256: str, results: Path | None) -> Path:
             f"{file} does not carry its evidence, which is too large for a page.",
             "Name the results folder that belongs to it with --results DIR.",
         )
-    if not (results / REPORT).is_file() or _sha256(results / REPORT) != report_sha256:
+    if sha256(read_report(results).data).hex() != report_sha256:
         raise usage_error(
             f"{results} is not the results folder that {file} was made from.",
             f"Its {REPORT} has the SHA-256 {report_sha256}.",
@@ -151,8 +153,3 @@ def _read(file: Path) -> str:
         ) from error
     except UnicodeDecodeError as error:
         raise Malformed("it is not UTF-8 text") from error
-
-
-def _sha256(file: Path) -> str:
-    with file.open("rb") as opened:
-        return hashlib.file_digest(opened, "sha256").hexdigest()

@@ -428,10 +428,11 @@ def _units(facts: Facts) -> Iterator[str]:
     lines = [
         (line, member.items[items.start : items.stop])
         for member, job in zip(facts.group.members, facts.jobs, strict=True)
-        for line in sorted(job.lines, key=lambda line: line.unit)
-        if line.state != "failed" or not facts.group.retries or job is facts.jobs[-1]
+        for line in job.lines
+        if line.state == "settled" or not facts.group.retries or job is facts.jobs[-1]
         for items in [job.batching.span(line.unit)]
     ]
+    lines.sort(key=lambda one: one[1][0])
     if not lines:
         return
     yield "<h2>Certificates</h2>"

@@ -151,13 +151,6 @@ def joint_basis(bases: Sequence[BasisView | None]) -> BasisView | None:
     return cast("BasisView", joint)
 
 
-def joint_bound(views: Sequence[JobView]) -> ErrorBound:
-    """Return the bound of a job and its retries, as ``verify`` and reports state it."""
-    basis = joint_basis([view["basis"] for view in views])
-    settled = sum(view["settled"] for view in views)
-    return error_bound_of([JobPart.of({**views[0], "basis": basis, "settled": settled})])
-
-
 def _sums(counts: Sequence[Any]) -> dict[str, int]:
     names = [name for name in counts[0] if all(type(one.get(name)) is int for one in counts)]
     return {name: sum(one[name] for one in counts) for name in names}

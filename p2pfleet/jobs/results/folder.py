@@ -12,7 +12,8 @@ from pathlib import Path
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.extras import require
 
-FORMATS = ("npz", "safetensors", "parquet", "csv", "tsv", "jsonl")
+ARRAY_FORMATS = ("npz", "safetensors")
+FORMATS = (*ARRAY_FORMATS, "parquet", "csv", "tsv", "jsonl")
 FORMAT_NAMES = f"{', '.join(f'.{form}' for form in FORMATS[:-1])} or .{FORMATS[-1]}"
 SUBTITLES = ("srt", "vtt")
 OTHER_FORMATS = (
@@ -73,6 +74,8 @@ def destination(
     Raises:
         P2pfleetError: Such a file cannot be written.
     """
+    if os.fspath(to) == "-":
+        raise usage_error("results cannot go to standard output.", f"Name a {FORMAT_NAMES} file.")
     path = Path(to).expanduser().absolute()
     suffix = "" if asked or os.path.isdir(path) else path.suffix.lower().removeprefix(".")
     if suffix in SUBTITLES and transcript:
@@ -88,7 +91,7 @@ def destination(
         raise usage_error(
             f"unknown results format {form!r}.", f"Choose one of {', '.join(FORMATS)}."
         )
-    if form not in ("npz", "safetensors"):
+    if form not in ARRAY_FORMATS:
         require("pyarrow", f"writing {path.name}")
     check_writable(path)
     check_writable(evidence_path(path))

@@ -191,9 +191,11 @@ class Outcomes:
         for job in jobs:
             await self.scan(job)
             letters += await self.letters(job)
-        items = [item for item, letter in enumerate(letters) if letter not in "cs"]
+        # A certified item of an ended job never settles, and so is in no results file.
+        items = [item for item, letter in enumerate(letters) if letter != LETTERS["settled"]]
         if not items:
-            raise usage_error("Every unit of that job has an answer.", "There is nothing to retry.")
+            done = f"Every unit of the job {jobs[0].hex()[:12]} has an answer."
+            raise usage_error(done, "There is nothing to retry.")
         return items
 
     def forget(self, job: JobId) -> None:

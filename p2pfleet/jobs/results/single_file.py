@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
@@ -14,7 +13,7 @@ import msgspec
 import trio
 
 from p2pfleet.adapters.inputs import Array
-from p2pfleet.adapters.inputs.row_index import TaskResults, read_row_index, row_index_path
+from p2pfleet.adapters.inputs.row_index import read_row_index, row_index_path
 from p2pfleet.adapters.outputs.joined import Written, joined_table, joining, write_joined
 from p2pfleet.adapters.outputs.result_rows import IndexedPart, JobInputs, Join, Rows
 from p2pfleet.adapters.outputs.row_digests import Columns, FileDigests, digest_file
@@ -66,12 +65,6 @@ def _about(index: Path) -> Mapping[str, Any] | None:
     return next((rows.task for rows in read_row_index(index)), None)
 
 
-def task_of(index: Path) -> TaskResults | None:
-    """Return how the task that a row index names makes its columns, if it names one."""
-    about = _about(index)
-    return None if about is None else task_results(about)
-
-
 def _table_format(about: Mapping[str, Any]) -> str:
     task = task_results(about)
     return "jsonl" if task.json_lines else task.table_format
@@ -93,11 +86,10 @@ class JobResults:
 
     Attributes:
         views: The views of the job and of its retries, once their results have been read.
-        evidence: The file that :meth:`save` wrote beside the results, if it could.
-        error_file: Where it also wrote the failed requests of an OpenAI batch, if there are any.
-        beside: What it also wrote for the task, such as subtitles.
         counts: What :meth:`batches` has yielded, once it has ended.
-        lacks_table: :meth:`save` wrote a folder without its table, so the job is still needed.
+        beside: What :meth:`save` also wrote, by kind: ``evidence``, a task's ``table`` and
+            ``subtitles``, and the ``error_file`` with the failed requests of an OpenAI batch.
+        lacks_table: It wrote a folder without its table, so the job is still needed.
         noun: What the counted rows are.
     """
 
@@ -110,8 +102,6 @@ class JobResults:
         indexes: Mapping[str, Path] | None = None,
     ) -> None:
         self.views: list[JobView] = []
-        self.evidence: Path | None = None
-        self.error_file: Path | None = None
         self.beside: dict[str, Path] = {}
         self.counts, self.noun, self.lacks_table = Written(0, None), "row", False
         self._link, self._data_dir, self._job, self._note = link, data_dir, job, note
@@ -211,7 +201,8 @@ class JobResults:
 
         written = self.write(path, form, stack, check, inspect, subtitles)
         if about.get("batch_file") and form == "jsonl":
-            self.error_file = write_error_file(path, self._note)
+            errors = write_error_file(path, self._note)
+            self.beside |= {"error_file": errors} if errors else {}
         for columns, found in hashed:
             signed = msgspec.to_builtins(SignedFile.of(form, written.items, columns, found))
             sign = partial(self._link.call, "results", job=self._job, outputs=False, file=signed)
@@ -219,7 +210,7 @@ class JobResults:
                 with scratch() as folder:
                     sign(output=str(folder))
                     write_evidence(evidence, folder, found.tags)
-                self.evidence = evidence
+                self.beside["evidence"] = evidence
             except P2pfleetError as error:
                 faults.append(error.message)
             except OSError as error:
@@ -258,15 +249,6 @@ class JobResults:
         with joining(self._data_dir, self._outputs(), inputs, self._note) as join:
             yield from join.batches()
             self.counts = Written(int(join.done.sum()), join.row_counts())
-
-    def row_counts(self) -> tuple[int, int, str] | None:
-        """Return the number of input rows, of those without a result, and their noun.
-
-        This reads all outputs. It returns ``None`` if the data folder has no rows of the job.
-        """
-        if self._index(self._job).is_file():
-            deque(self.batches(), 0)
-        return self.counts.rows and (*self.counts.rows, self.noun)
 
     def _write_subtitles(self, path: Path, form: str | None, each: str | None, join: Join) -> None:
         """Write ``path`` if it names subtitles, and a file of the format ``each`` per recording."""

@@ -17,23 +17,28 @@ from p2pfleet.runtime.replies.jobs import JOB
 class TokenRate:
     """The rate of the own ``job``, as the node behind ``link`` reports it."""
 
-    def __init__(self, link: Link, job: str) -> None:
+    def __init__(self, link: Link, job: str, resumed: bool) -> None:
         self._link, self._job = link, job
         self._open: dict[str, tuple[AnswerStream, dict[int, int]]] = {}  # tokens by item
         self._tokens: dict[str, int] = {}
+        self._start = None if resumed else (0, trio.current_time())
 
     async def text(self) -> str:
-        """Return the mean rate since publication; empty before the first answer."""
+        """Return the mean rate since the first call, without the answers of an earlier run."""
         with suppress(P2pfleetError):  # whoever waits for the job reports it
             view = await JOB.call(self._link, job=self._job)
             for part in [one["job"] for one in view.get("parts", ())] or [self._job]:
-                if part in self._open or part not in self._tokens:
-                    await self._count(part)
-            if any(self._tokens.values()) and view["seconds"]:
-                return f"{sum(self._tokens.values()) / view['seconds']:,.1f} tokens/s"
+                more = part in self._open or part not in self._tokens
+                while more:
+                    more = await self._count(part)
+            tokens = sum(self._tokens.values())
+            before, began = self._start = self._start or (tokens, trio.current_time())
+            if tokens > before:
+                return f"{(tokens - before) / (trio.current_time() - began):,.1f} tokens/s"
         return ""
 
-    async def _count(self, part: str) -> None:
+    async def _count(self, part: str) -> bool:
+        """Count a part's next answers, and return whether more are waiting."""
         stream, tokens = self._open.setdefault(part, (AnswerStream(final=False), {}))
         found = stream.receive(await CHANGES.call(self._link, job=part, **stream.request()))
 
@@ -47,3 +52,4 @@ class TokenRate:
         self._tokens[part] = await trio.to_thread.run_sync(read)
         if found.job["state"] != "active" and not found.more:
             del self._open[part]
+        return found.more

@@ -129,11 +129,12 @@ class Verification(msgspec.Struct, frozen=True):
     def with_retries(self) -> Verification:
         """Return the counts of the job and its retries together."""
         each = self, *self.retries
-        joint, failed = _summed(each), each[-1].failed
-        certified, settled = min(self.units, joint.certified), min(self.units, joint.settled)
+        joint, last = _summed(each), each[-1]
+        settled, failed = min(self.units, joint.settled), last.failed
+        certified = min(self.units, settled + last.certified - last.settled)
         return replace(
             joint, units=self.units, certified=certified, settled=settled, failed=failed,
-            open=max(0, self.units - certified - failed), retries=(),
+            open=max(0, self.units - certified - failed),
         )  # fmt: skip
 
 

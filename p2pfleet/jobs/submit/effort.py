@@ -59,9 +59,9 @@ def effort_of(request: SubmitRequest, wall_ms: int, expires_ms: int) -> Effort:
     return Effort(PRIORITIES.index(request.priority), at, request.budget)
 
 
-def too_little(effort: Effort, stop: StopRule, units: int) -> str:
+def too_little(effort: Effort, stop: StopRule, units: int, own_cores: int = 0) -> str:
     """Explain why the budget is too small for any volunteers; empty if it may be enough."""
-    least = stop.quorum if isinstance(stop, FixedQuorum) else 1
+    least = stop.quorum if isinstance(stop, FixedQuorum) and not own_cores else 1
     if effort.budget is None or effort.budget >= units * least:
         return ""
     return (

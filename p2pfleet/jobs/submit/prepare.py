@@ -240,7 +240,8 @@ async def prepare(
         if isinstance(packed.samples, generation.Prompts):
             packed.samples.needs += needs_of(model.data, packed.samples.longest_text)
         trial, size, names = packed.trial, packed.size, packed.names
-        warnings += _warning(request, too_little(job.effort, job.stop, len(names)))
+        short = too_little(job.effort, job.stop, len(names), audience.own_cores)
+        warnings += _warning(request, short)
         plan = await _plan(job, request, loaded, packed, audience)
         table = plan.table
         fingerprint = files.marks.of(request, cid)
@@ -421,7 +422,7 @@ async def _read_model(job: _Job, request: SubmitRequest, stored: StoredUnits | N
             model = model._replace(data=with_few_logits(model.data, model.weights))
     else:
         data = await trio.to_thread.run_sync(job.node.packs.read, stored.retried.manifest.model)
-        model = _Model(data, options_of(stored.table).weights)
+        model = _Model(data, options_of(stored.tables[0]).weights)
     _check_model_size(model.data, model.weights, request)
     return model
 

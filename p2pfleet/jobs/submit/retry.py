@@ -51,11 +51,6 @@ class StoredUnits:
     retried: Retried
     tables: tuple[UnitTable, ...]
 
-    @property
-    def table(self) -> UnitTable:
-        """The table of the first source. All have the same weights."""
-        return self.tables[0]
-
     @classmethod
     def pinned(cls, retried: Retried, packs: FilePacks, holder: bytes) -> StoredUnits | None:
         """Pin what a retry needs for ``holder``; return ``None`` if a part is gone. Blocks."""

@@ -16,6 +16,8 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.tasks.medium import TEXTS, Medium
 from p2pfleet.jobs.tasks.sources import Chunk, read_source
 
+QUICK_TABLE_BYTES = 4 * 2**20
+
 
 class Size(NamedTuple):
     """Some ``items``. Their ``weight`` is their number; for recordings, the bytes of the files."""
@@ -67,8 +69,7 @@ class TaskInput:
     @property
     def is_slow_to_count(self) -> bool:
         """Whether :attr:`size` may have to parse a large table."""
-        is_file = isinstance(self.source, str | os.PathLike) and os.path.isfile(self.source)
-        return is_file and not self.medium.in_files
+        return _bytes(self.source) > QUICK_TABLE_BYTES and not self.medium.in_files
 
     @cached_property
     def size(self) -> Size | None:

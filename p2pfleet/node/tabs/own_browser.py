@@ -23,7 +23,6 @@ from p2pfleet.adapters.browser import (
     run_chromium,
     serve_tabs,
 )
-from p2pfleet.adapters.browser.nurseries import background
 from p2pfleet.config.devices import BROWSER_MB, TAB_MB
 from p2pfleet.config.machine_share import SMALL_UNIT_MB
 from p2pfleet.config.node_file import NodeConfig
@@ -37,6 +36,7 @@ from p2pfleet.runtime.executor.tab_slots import BrowserDemand, TabSlot
 from p2pfleet.runtime.replies.sandbox import BrowserView, TabView
 from p2pfleet.system import listen
 from p2pfleet.system.browsers import BROWSERS, INSTALL_ADVICE, installation, shell_platform
+from p2pfleet.system.nurseries import background
 from p2pfleet.system.processes import is_root
 
 log = logging.getLogger(__name__)

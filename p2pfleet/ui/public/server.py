@@ -21,10 +21,10 @@ import trio
 
 from p2pfleet.adapters.browser import http
 from p2pfleet.adapters.browser.limits import Quota
-from p2pfleet.adapters.browser.nurseries import background
 from p2pfleet.config.page import PageConfig
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.system import allow_open_files, listen
+from p2pfleet.system.nurseries import background
 from p2pfleet.ui.public.app import Site
 from p2pfleet.ui.public.archive import ARCHIVE_FILE
 from p2pfleet.ui.public.limits import Clients, Rate, RateLimit

@@ -27,9 +27,9 @@ import trio
 from playwright.sync_api import Browser, Page, Route, expect
 
 from p2pfleet.adapters.browser import engine
-from p2pfleet.adapters.browser.nurseries import background
 from p2pfleet.adapters.browser.site import SCRIPT
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.system.nurseries import background
 from tests.debian import NoProgram
 from tests.ui.browser import MISSING, chromium, find_chromium
 

@@ -11,6 +11,8 @@ import pytest
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.core.model.ids import peer_text, sha256
 from p2pfleet.core.model.network import NetworkParameters
+from p2pfleet.jobs.group import Member
+from p2pfleet.jobs.parts.view import retried_view
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import JOB, SUBMITTED, FakeNode, job
 from tests.spec.folders import PUBLISHER, Folder, sign
@@ -148,6 +150,7 @@ def test_results_are_complete_when_the_last_retry_is(
     assert invoke("job", "results", JOB, "--output", "a").exit_code == ExitCode.FAILED
     retried = job(id=OTHER_JOB, state="completed", units=2, settled=2, open=0)
     node.answers["results"] = lambda _: {"job": broken, "retry": {"job": retried}}
+    node.answers["job"] = lambda _: retried_view(broken, [Member(OTHER_JOB, (8, 9))], [retried])
     shown = invoke("job", "results", JOB, "--output", "b")
     assert shown.exit_code == 0
     assert "retried as cdcdcdcdcdcd: 2 of 2 units done (completed)" in shown.stdout
@@ -155,3 +158,14 @@ def test_results_are_complete_when_the_last_retry_is(
     again = invoke("job", "results", JOB, "--output", "c")
     assert again.exit_code == ExitCode.FAILED
     assert "ask again later" in again.stderr
+
+
+def test_units_that_were_certified_but_never_settled_are_missing(invoke, node):
+    cancelled = job(state="cancelled", settled=5, certified=5, open=0)
+    node.answers["job"] = lambda _: cancelled
+    assert invoke("job", "results", JOB, "--output", "a").exit_code == ExitCode.FAILED
+    retried = job(id=OTHER_JOB, state="completed", units=2, settled=2, open=0)
+    node.answers["job"] = lambda _: retried_view(cancelled, [Member(OTHER_JOB, (8, 9))], [retried])
+    shown = invoke("job", "watch", JOB)
+    assert (shown.exit_code, "7 of 10 units done" in shown.stdout) == (ExitCode.FAILED, True)
+    assert "retry again" in shown.stdout

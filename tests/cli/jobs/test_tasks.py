@@ -69,6 +69,7 @@ def prepared(home: Path, monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...
         (("--output", f"new/{'a' * 250}.csv"), ".csv.evidence cannot be written"),
         (("--output", "taken.csv"), "taken.csv.evidence cannot be written"),
         (("--output", "taken"), "taken.table.parquet cannot be written"),
+        (("--output", "-"), "standard output"),
         (("--output", "out.csv.gz"), "cannot be written as .gz"),
         (("--output", "out.SRT"), "cannot be written as .srt"),
         (("--output", ".", "--dry-run"), "not empty"),
@@ -302,6 +303,7 @@ def test_local_results_survive_a_file_that_cannot_be_written(
     assert result.exit_code == ExitCode.FAILED
     assert Path("y-results/report.json").exists()
     assert "y-results" in result.stderr
+    assert "saved elsewhere" in result.stderr
     assert "p2pfleet job" not in result.stderr
 
 

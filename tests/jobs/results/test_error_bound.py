@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from p2pfleet.core.model.audit import AuditTally, RowTally
-from p2pfleet.jobs.results.error_bound import JobPart, error_bound_of, joint_basis, joint_bound
+from p2pfleet.jobs.results.error_bound import JobPart, error_bound_of, joint_basis
 from tests.runtime.test_basis import basis
 
 BLOCK = 50
@@ -100,10 +100,9 @@ def test_nothing_is_claimed_of_no_results():
 
 
 def test_saved_results_of_a_job_and_its_retry_get_one_bound():
-    first, retry = {"settled": 20_000, "basis": CLEAN}, {"settled": 4, "basis": None}
-    line = joint_bound([first, retry]).sentence
+    line = joint_basis([CLEAN, CLEAN])["sentence"]
     assert "in 2 jobs" not in line, "the user has one"
-    assert "under 0.77 %" in line
+    assert "of 40,000 units" in line
 
 
 def test_the_parts_of_a_task_have_the_lowest_rate_and_every_finding():

@@ -9,6 +9,8 @@ import pytest
 from onnx import TensorProto, helper
 
 from p2pfleet import Job, JobWarning, UnitFailed
+from p2pfleet.adapters.store import SqliteStore
+from p2pfleet.core.effects import SaveUnits, UnitRow
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import JobId, sha256
 from p2pfleet.core.model.job import PLAIN, RunOptions
@@ -191,3 +193,15 @@ def test_answers_that_cannot_be_decoded_fail_alone(tmp_path, monkeypatch):
     answers = [None, "Hello", None, None, None, "Hello"]
     assert [one.text for one in found] == [row["answer"] for row in rows] == answers
     assert ["malformed" in (row["error"] or "") for row in rows] == [not one for one in answers]
+
+
+def test_a_retry_takes_the_units_that_were_certified_but_never_settled(tmp_path, monkeypatch):
+    data = tmp_path / "data"
+    name = JobId(bytes.fromhex(store_job(data, [*map(doubled, range(6))], doubler())))
+    store = SqliteStore.open(data / "node.sqlite")
+    unit, _, certificate = store.units(name)[2]
+    store.apply([SaveUnits(name, (UnitRow(unit, "certified", certificate),))])
+    store.close()
+    with resuming(data, name.hex(), monkeypatch) as client:
+        node = client._background.resource()._link.node.job_service
+        assert client._background.call(node.outcomes.unanswered, name) == [2]

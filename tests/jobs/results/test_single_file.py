@@ -157,7 +157,8 @@ def test_a_row_that_is_not_finite_has_an_error(job: Job, form: str, bad: float) 
     found = job.read(form, "embedding")
     assert found["embedding"] == [None, [1, 2]]
     assert ["finite" in str(error) for error in found["error"]] == [True, False]
-    assert (job.row_counts(), job.results().row_counts()) == ((2, 1), (2, 1, "row"))
+    list((results := job.results()).batches())
+    assert (job.row_counts(), results.counts.rows) == ((2, 1), (2, 1))
     np.testing.assert_array_equal(job.arrays()["embedding"], [[np.nan] * 2, [1, 2]])
 
 

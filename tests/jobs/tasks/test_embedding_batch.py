@@ -10,11 +10,12 @@ import numpy as np
 import pytest
 from openai.types import CreateEmbeddingResponse
 
+from p2pfleet.adapters.inputs.row_index import read_row_index
 from p2pfleet.adapters.outputs.joined import write_joined
 from p2pfleet.adapters.outputs.result_rows import JobInputs
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.jobs.results.single_file import task_of
 from p2pfleet.jobs.submit.local_model import LocalModel
+from p2pfleet.jobs.tasks import task_results
 from p2pfleet.jobs.tasks.classify import Classify
 from p2pfleet.jobs.tasks.embed import Embed
 from tests.jobs.tasks.tiny import run, text_model, tokens_of, unit
@@ -39,7 +40,9 @@ def responses(outcome, change=lambda vectors: vectors):
     local, index = LocalModel(outcome.files.model.read_bytes()), outcome.files.rows
     vectors = (change(local.run(arrays)["embedding"]) for arrays in outcome.units)
     outputs = [(at, {"embedding": one}) for at, one in enumerate(vectors)]
-    job = JobInputs(len(outputs), row_index=index, task=task_of(index))
+    job = JobInputs(
+        len(outputs), row_index=index, task=task_results(next(read_row_index(index)).task)
+    )
     write_joined(Path("out.jsonl"), "jsonl", outputs, False, job)
     return [json.loads(line) for line in Path("out.jsonl").read_text().splitlines()]
 

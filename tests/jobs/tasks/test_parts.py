@@ -93,7 +93,8 @@ def cut(task, model, source, folder):
     ("form", "expected"),
     [("list", [(1100, True)] * 2), ("table", [None, (1100, True)]), ("iterator", [None, None])],
 )
-def test_a_part_knows_the_size_of_the_whole_input(model, tmp_path, form, expected):
+def test_a_part_knows_the_size_of_the_whole_input(model, tmp_path, form, expected, monkeypatch):
+    monkeypatch.setattr("p2pfleet.jobs.tasks.task_input.QUICK_TABLE_BYTES", 1000)
     texts, table = ["red"] * 1100, tmp_path / "in.csv"
     table.write_text("\n".join(["text", *texts]))
     source = {"list": texts, "table": table, "iterator": iter(texts)}[form]

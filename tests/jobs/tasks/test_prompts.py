@@ -20,8 +20,7 @@ from p2pfleet.adapters.outputs.joined import joined_table, write_joined
 from p2pfleet.adapters.outputs.result_rows import JobInputs
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.decoding import Decoding
-from p2pfleet.jobs.results.single_file import task_of
-from p2pfleet.jobs.tasks import prepare_task
+from p2pfleet.jobs.tasks import prepare_task, task_results
 from p2pfleet.jobs.tasks.generate import Generate, chat_template
 from tests.generation.tiny_model import END, START, TEMPLATE, chat, tokenizer, write_model
 
@@ -63,7 +62,7 @@ def answer(text, *end):
 
 
 def inputs(count, index):
-    return JobInputs(count, row_index=index, task=task_of(index))
+    return JobInputs(count, row_index=index, task=task_results(next(read_row_index(index)).task))
 
 
 def results(prepared, *answers):

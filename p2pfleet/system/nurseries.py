@@ -1,11 +1,13 @@
-"""A nursery for tasks that serve a block."""
+"""Nurseries that raise a task's error as itself, so that callers can catch it."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
 
 import trio
+
+from p2pfleet.core.errors import first_error
 
 
 @asynccontextmanager
@@ -19,3 +21,13 @@ async def background() -> AsyncIterator[trio.Nursery]:
         if len(group.exceptions) > 1:
             raise
         raise group.exceptions[0] from group.exceptions[0].__cause__
+
+
+@contextmanager
+def ungrouped() -> Iterator[None]:
+    """Raise the first error of a group, for tasks that can fail of the same cause."""
+    try:
+        yield
+    except BaseExceptionGroup as group:
+        error = first_error(group)
+        raise error from error.__cause__
