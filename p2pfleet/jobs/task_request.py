@@ -66,8 +66,7 @@ def start_task(
 
     task.check(source.items, source.sheet, source.header)
     found = find_model(source.model, task, converter, source.precision)
-    unfinished = first_unit_names(data_dir)
-    unfinished |= resume_marks(data_dir)
+    unfinished = first_unit_names(data_dir) | resume_marks(data_dir)
 
     def may_cut(name: str, units: int) -> bool:
         """Keep the input whole if it may have been published so, which only that would resume."""

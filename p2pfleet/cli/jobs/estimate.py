@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from p2pfleet.cli.jobs.session import Result, with_embedded_node, with_running_node
+from p2pfleet.cli.jobs.session import with_job_node
 from p2pfleet.cli.output import Output, duration
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.jobs.submit.request import Series, SubmitRequest
 from p2pfleet.node.data_dir import DataDir
-from p2pfleet.ports.control import Link
 from p2pfleet.runtime.replies.jobs import CAPACITY, ESTIMATE, Capacity, Figures, Forecast
 
 if TYPE_CHECKING:
@@ -39,7 +37,7 @@ def show_estimate(
         prepared_s += sample.rest_s
         known["overlapped_s"] = sample.rest_s if in_parts(job, detach) else 0.0
     ask = partial(ESTIMATE.call, **job.params(), prepared_s=prepared_s, **known)
-    found = _ask(output, place, ask)
+    found = with_job_node(output, place, ask, "Nothing was published.", new=True)
     for text in found["warnings"]:
         output.note(f"warning: {text}")
     for text in found["notes"]:
@@ -55,15 +53,8 @@ def ask_capacity(
 ) -> Capacity:
     """Ask what the volunteers online offer a job whose model is not here yet."""
     output.note("looking for volunteers")
-    return _ask(output, place, partial(CAPACITY.call, upload_mbit=upload_mbit, **params))
-
-
-def _ask(output: Output, place: DataDir, body: Callable[[Link], Awaitable[Result]]) -> Result:
-    from p2pfleet.api.link import node_is_running
-
-    if node_is_running(place):
-        return with_running_node(place.folder, body)
-    return with_embedded_node(output, place, body, "Nothing was published.")
+    ask = partial(CAPACITY.call, upload_mbit=upload_mbit, **params)
+    return with_job_node(output, place, ask, "Nothing was published.", new=True)
 
 
 def estimate_lines(found: Figures) -> list[str]:

@@ -31,13 +31,17 @@ class Stopped(P2pfleetError):
 
 
 def with_job_node(
-    output: Output, place: DataDir, body: Callable[[Link], Awaitable[Result]], advice: str = ""
+    output: Output,
+    place: DataDir,
+    body: Callable[[Link], Awaitable[Result]],
+    advice: str = "",
+    new: bool = False,
 ) -> Result:
     """Run ``body`` against the data folder's node, starting a publisher if none is running.
 
     Args:
         output: Receives progress notes.
-        place: The data folder. Nothing is created in one that has neither identity nor jobs.
+        place: The data folder. Unless the job is ``new``, it must have an identity or jobs.
         body: The command's work. It must not return ``None``.
         advice: Shown if a signal ends the embedded publisher.
 
@@ -51,8 +55,9 @@ def with_job_node(
 
     if node_is_running(place):
         return with_running_node(place.folder, body)
-    check_used(place)
-    return with_embedded_node(output, place, body, advice, "results.log")
+    if not new:
+        check_used(place)
+    return with_embedded_node(output, place, body, advice, "submit.log" if new else "results.log")
 
 
 def check_used(place: DataDir) -> None:

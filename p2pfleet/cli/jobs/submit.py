@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -61,17 +61,15 @@ class JobSource:
     Attributes:
         prepare: Adds the files to a request, or starts a task. It gets a stack that holds them
             until the command ends, the data folder, the request, and the model converter.
-        reads: Inputs that ``--output`` must not overwrite.
+        destination: Interprets and checks ``--output``, which must not overwrite an input.
         default_output: Where results go if they must be saved and ``--output`` is missing.
         always_saves: Wait and save the results even without ``--output`` or ``--local``.
-        destination: Interprets and checks ``--output``, given ``reads``.
     """
 
     prepare: Callable[[ExitStack, Path, SubmitRequest, Converter], SubmitRequest | Preparation]
-    reads: Sequence[Path]
+    destination: Callable[[Path], Destination]
     default_output: Path
     always_saves: bool = False
-    destination: Callable[[Path, Sequence[Path]], Destination] = checked_destination
 
 
 @click.command(cls=PublishingCommand, epilog=EXIT_CODES)
@@ -143,7 +141,8 @@ def submit(
         return with_files(request, found.onnx, inputs, found.name)
 
     default = unused_path(f"{Path(model).name.removesuffix('.onnx')}-results")
-    return launch(output, place, JobSource(prepare, input_files(inputs), default), **options)
+    destination = partial(checked_destination, reads=input_files(inputs))
+    return launch(output, place, JobSource(prepare, destination, default), **options)
 
 
 def launch(
@@ -180,7 +179,7 @@ def launch(
     saves = (local or source.always_saves) and not detach
     target = None
     if to is not None or saves:
-        target = source.destination(to or source.default_output, source.reads)
+        target = source.destination(to or source.default_output)
     if not local:
         _check_network(place)
     suggested = source.default_output if source.always_saves else None

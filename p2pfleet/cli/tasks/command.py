@@ -5,7 +5,6 @@ Tasks import numpy, so they are imported only when a command runs.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import Field, fields
 from pathlib import Path
@@ -125,9 +124,9 @@ def _run(
     for path in inputs:
         check_exists(path)
 
-    def destination(to: Path, reads: Sequence[Path]) -> Destination:
-        target = checked_destination(to, reads, transcript="subtitles" in own)
-        check_beside(target, reads, bool(own.get("subtitles")))
+    def destination(to: Path) -> Destination:
+        target = checked_destination(to, inputs, transcript="subtitles" in own)
+        check_beside(target, inputs, bool(own.get("subtitles")))
         if target.form in SUBTITLES:
             check_one_recording(target, items, own["column"], sheet, header)
         return target
@@ -168,5 +167,5 @@ def _run(
 
     stem = inputs[0].absolute().stem if len(inputs) == 1 else ""
     unused = unused_path(f"{stem}-{default.stem}", default.suffix)
-    source = JobSource(prepare, inputs, unused, always_saves=True, destination=destination)
+    source = JobSource(prepare, destination, unused, always_saves=True)
     return launch(output, place, source, **options)

@@ -33,6 +33,8 @@ Build = Callable[[Callable[[int], None], Callable[[PreparedTask], None]], Prepar
 
 POLL_S: Final = 0.1
 ROOM_POLL_S: Final = 0.5
+HEAD_START_S: Final = 2.0
+"""How long preparing waits for the first result. It slows down a node in the same process."""
 STOP_S: Final = 5.0
 """How long to wait for the thread. It cannot be stopped inside the user's iterator."""
 
@@ -117,7 +119,7 @@ class Preparation:
             self._ready.put(error)
 
     def _next(self, check: Callable[[], None]) -> PreparedTask:
-        """Wait for a part, and let the thread go on to the next one."""
+        """Wait for a part. The thread goes on to the next one when ``_taken`` is released."""
         while True:
             try:
                 found = self._ready.get(timeout=POLL_S)
@@ -127,7 +129,6 @@ class Preparation:
             if isinstance(found, BaseException):
                 raise found
             check()
-            self._taken.release()
             return found
 
     async def submit(self, link: Link) -> SubmitReply:
@@ -181,10 +182,15 @@ class Preparation:
     ) -> None:
         part, jobs = self.first, [task]
         try:
+            with trio.move_on_after(HEAD_START_S):
+                while not (view := await JOB.call(link, job=task))["done"] and not view["votes"]:  # noqa: ASYNC110
+                    await trio.sleep(POLL_S)
+            self._taken.release()
             while not part.last:
                 if not await _has_room(link, task, len(jobs)):
                     return
                 ready = await trio.to_thread.run_sync(self._next, trio.from_thread.check_cancelled)
+                self._taken.release()
                 part, reply = ready, await self._submit(link, ready, len(jobs), task)
                 jobs.append(reply["job"])
                 reply["warnings"] = self._new(*part.assumptions, *part.warnings, *reply["warnings"])

@@ -61,10 +61,10 @@ class JobGroups:
         self._changing = trio.Lock()
         for record in stored_records(notes):
             # A part is recorded before it is published, and a crash may come between.
-            parts = tuple(takewhile(lambda part: is_stored(part.id), record.parts))
+            parts = record.parts[: len([*takewhile(is_stored, record.jobs)])]
             if parts:
                 prepared = record.prepared and parts == record.parts
-                self._records[parts[0].id] = replace(record, parts=parts, prepared=prepared)
+                self._records[record.jobs[0]] = replace(record, parts=parts, prepared=prepared)
 
     def group(self, job: JobId) -> JobGroup:
         """Return the parts and retries of ``job``."""
@@ -197,7 +197,7 @@ class JobGroups:
                 before = record = self._records[job]
             await self._placed(record, place, job)
             reply = answer(job, drafts)
-            kept = self.parts(record.parts[0].id)
+            kept = self.parts(record.jobs[0])
             for old in (one for one in before.jobs if one not in kept):
                 await self._cancel(old)
                 reply["notes"].append(
@@ -210,7 +210,7 @@ class JobGroups:
         """Record that the client has come as far as the part ``job``."""
         end = place.number + 1
         part = replace(record.parts[place.number], rows=place.rows)
-        assert part.id == job
+        assert part.job == job.hex()
         later = () if place.last else record.parts[end:]
         await self._keep(
             replace(
@@ -286,5 +286,5 @@ class JobGroups:
             await trio.to_thread.run_sync(record.delete, self._notes)
 
     async def _keep(self, record: Record) -> None:
-        self._records[record.parts[0].id] = record
+        self._records[record.jobs[0]] = record
         await trio.to_thread.run_sync(record.save, self._notes)

@@ -50,11 +50,6 @@ class Part(msgspec.Struct, frozen=True):
     items: int
     rows: int
 
-    @property
-    def id(self) -> JobId:
-        """The id of its job."""
-        return JobId(bytes.fromhex(self.job))
-
 
 class Record(msgspec.Struct, frozen=True):
     """The parts of one task.
@@ -81,11 +76,7 @@ class Record(msgspec.Struct, frozen=True):
     @property
     def jobs(self) -> list[JobId]:
         """The ids of the parts."""
-        return [part.id for part in self.parts]
-
-    def is_preparing(self) -> bool:
-        """Whether a living client may still submit parts."""
-        return self.preparing and not self.cancelled and self.is_held()
+        return [JobId(bytes.fromhex(part.job)) for part in self.parts]
 
     def is_held(self) -> bool:
         """Whether its client is still there. No other may then replace any of the parts."""

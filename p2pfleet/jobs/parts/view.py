@@ -35,7 +35,7 @@ _RETRY_LAST: Final = (
 
 def task_view(record: Record, views: Sequence[JobView], delays_s: Sequence[float]) -> JobView:
     """Merge the ``views`` of the parts, each published ``delays_s`` after the first."""
-    preparing = record.is_preparing()
+    preparing = record.preparing and not record.cancelled and record.is_held()
     active = [view for view in views if view["state"] == "active"]
     unusual = [view for view in views if view["state"] != "completed"]
     lead = (active or unusual or views[-1:])[0]

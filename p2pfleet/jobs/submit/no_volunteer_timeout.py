@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError, find_commands
-from p2pfleet.jobs.results.row_text import counted
 from p2pfleet.runtime.replies.jobs import JobView
 
 VOLUNTEER_TIMEOUT_S = 30.0
@@ -32,10 +31,15 @@ def works_alone(job: JobView) -> bool:
     return bool(job.get("own_cores") and job["waiting"] and not job["waiting"]["connected"])
 
 
+def cores_text(cores: int) -> str:
+    """Write a number of cores, in the singular or the plural."""
+    return "1 core" if cores == 1 else f"{cores} cores"
+
+
 def alone_text(job: JobView, link: str | None) -> str:
     """Say that the publisher :func:`works_alone`, and give the project's link if there is one."""
     invitation = f"; volunteers can join at {link}" if link else ""
-    return f"{ALONE} on {counted(job['own_cores'], 'core')}{invitation}"
+    return f"{ALONE} on {cores_text(job['own_cores'])}{invitation}"
 
 
 def is_summary(job: JobView) -> bool:

@@ -11,6 +11,7 @@ import json
 import re
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import lru_cache
 from itertools import chain, filterfalse, islice
 from pathlib import Path
 from typing import Any
@@ -31,6 +32,8 @@ from p2pfleet.core.wire.tensors import MAX_RANK
 
 _CHUNK_CHARS = 2**16
 _SCANNED_ROWS = 64
+_CACHED_BYTES = 2**20
+"""A smaller file is scanned again: that is quick, and it can change within a clock tick."""
 _BETWEEN_ROWS = re.compile(r"[\s,]*")
 _ARRAY_OF_ROWS = re.compile(r'\s*\[\s*[{"]|\s*\[[ \t]*[\r\n]')
 _INDENTED_OBJECT = re.compile(r"\s*\{[ \t]*[\r\n]")
@@ -52,8 +55,11 @@ def open_json(path: Path, *, whole: bool) -> Table:
     notes: list[str] = []
     found = None
     if not whole:
-        with suppress(P2pfleetError, msgspec.MsgspecError, UnicodeError, RecursionError):
-            found = _scan(path, _distinct_cells(path, notes), whole)
+        with suppress(P2pfleetError, OSError, msgspec.MsgspecError, UnicodeError, RecursionError):
+            stat = path.stat()
+            state = stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns
+            scan = _scan_lines if stat.st_size > _CACHED_BYTES else _scan_lines.__wrapped__
+            found = scan(path, state)
     kinds, with_strings = found or _scan(path, _rows(path, whole, notes), whole)
     names = unique_names(kinds, path.name, notes)
     types = [
@@ -92,13 +98,19 @@ def _scan(path: Path, rows: Iterator[_Row], whole: bool) -> tuple[dict[str, _Kin
     return kinds, with_strings
 
 
-def _distinct_cells(path: Path, notes: list[str]) -> Iterator[_Row]:
+@lru_cache(1)
+def _scan_lines(path: Path, state: object) -> tuple[dict[str, _Kind], set[str]]:
+    """Scan a file once for each ``state``: a task opens it to check, to read and to count it."""
+    return _scan(path, _distinct_cells(path), whole=False)
+
+
+def _distinct_cells(path: Path) -> Iterator[_Row]:
     """Yield enough cells to show every column's type, several times faster than :func:`_rows`.
 
     It raises at the first line that is not a strictly valid object.
     """
     decode = msgspec.json.Decoder(dict).decode
-    with text.open_text_file(path, notes) as file:
+    with text.open_text_file(path, []) as file:
         lines = filterfalse(str.isspace, file.lines())
         while rows := [*map(decode, islice(lines, _SCANNED_ROWS))]:
             for key in dict.fromkeys(chain.from_iterable(rows)):

@@ -144,7 +144,8 @@ def _only_sheet(book: Workbook, hints: Hints, notes: list[str]) -> Sheet:
         raise usage_error(
             f"{book.path} has data {'in several' if visible else 'only in hidden'} sheets: "
             f"{listed(names)}.",
-            f"Choose one with {option('sheet')}.",
+            f"Choose one with {option('sheet')}"
+            + (f", or check the column names {listed(hints.names)}." if hints.names else "."),
         )
     if hidden := [sheet.name for sheet in filled if sheet.hidden]:
         notes.append(

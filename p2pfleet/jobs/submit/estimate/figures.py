@@ -24,9 +24,9 @@ from p2pfleet.core.rules.energy.metering import cpu_w
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.state.node.survey import ABLE, JobNeeds, Survey, survey
 from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.jobs.results.row_text import counted
 from p2pfleet.jobs.submit.estimate.duration import LIMITS, Split, split
 from p2pfleet.jobs.submit.estimate.line import Line, Shrinking
+from p2pfleet.jobs.submit.no_volunteer_timeout import cores_text
 from p2pfleet.jobs.submit.sizing import COST_MS
 from p2pfleet.ports.sandbox import Execution
 from p2pfleet.runtime.replies.jobs import Estimate, Figures, Findings, Forecast, QuorumForecast
@@ -325,7 +325,7 @@ def _reasons(manifest: Manifest, network: NetworkCapacity, short: bool) -> dict[
     connected = volunteers if network.survey is None else network.survey.connected
     some = f"{volunteers} of {connected}" if volunteers < connected else f"{volunteers}"
     cores = min(network.own_cores, network.auditors)
-    own = f"; {counted(cores, 'core')} here" if cores else ""
+    own = f"; {cores_text(cores)} here" if cores else ""
     here = (
         f"{some} volunteers connected now, {slots} units at once{busy}{own}; includes preparation, "
         f"transfers, settlement and the audits here, {network.auditors} at once"
@@ -341,7 +341,7 @@ def _reasons(manifest: Manifest, network: NetworkCapacity, short: bool) -> dict[
         "that volunteers store if this machine leaves",
         "energy_kwh": f"{network.cpu_w:g} W for a busy thread, {who}",
         "seconds": here if slots else nobody + own,
-        "seconds_alone": f"{counted(network.auditors, 'core')} here, as memory allows",
+        "seconds_alone": f"{cores_text(network.auditors)} here, as memory allows",
         "preparation_seconds": "reading the inputs and trying the model, as timed just now",
         "line": network.line.basis(),
         "audits": "units that this machine executes again; more if it finds a wrong result",
