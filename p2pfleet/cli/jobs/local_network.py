@@ -252,7 +252,7 @@ def _rescue_results(
 
     async def body(link: Link) -> list[Saved]:
         found = await JOB.call(link, job=made.job)
-        if not found["settled"] or (interrupted and _is_finished(found)):
+        if not found["settled"] or ((interrupted or asked.is_preparing) and _is_finished(found)):
             return []
         stem, parent = to.path.name if to.form is None else to.path.stem, to.path.parent
         choices = [

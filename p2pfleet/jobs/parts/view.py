@@ -90,7 +90,7 @@ def retried_view(view: JobView, retries: Sequence[Member], again: Sequence[JobVi
     """Add to a job's ``view`` what holds for it and its ``retries``, whose views are ``again``."""
     views: list[Any] = [view, *again]
     rows, last = [one["rows"] for one in views], views[-1]
-    joint = {
+    joint: Any = {
         **{name: sum(one[name] for one in views) for name in _RETRY_SUMS},
         **{name: last[name] for name in _RETRY_LAST},
         "volunteers": max(one["volunteers"] for one in views),

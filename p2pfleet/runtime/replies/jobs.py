@@ -1,6 +1,6 @@
 """Replies that describe jobs."""
 
-from typing import Any, NotRequired, TypedDict, cast
+from typing import NotRequired, TypedDict, cast
 
 from p2pfleet.ports.control import ControlMethod
 
@@ -185,6 +185,29 @@ class UnpublishedView(TypedDict):
     exact: bool
 
 
+class JointView(TypedDict):
+    """The fields of a :class:`CoreView` for a job and its retries together."""
+
+    state: str
+    reason: str
+    waiting: WaitingView | None
+    done: int
+    open: int
+    certified: int
+    settled: int
+    contested: int
+    failed: int
+    running: int
+    auditing: bool
+    votes: int
+    volunteers: int
+    seconds: float
+    failures: list[FailureView]
+    basis: BasisView | None
+    rows: RowsView | None
+    energy: SpentView | None
+
+
 class JobView(CoreView, total=False):
     """An active job adds ``not_for_tabs``, and the ``own_cores`` on which its publisher computes.
 
@@ -202,7 +225,7 @@ class JobView(CoreView, total=False):
     preparing: bool
     unpublished: UnpublishedView
     retries: list[str]
-    with_retries: dict[str, Any]
+    with_retries: JointView
     own_cores: int
     not_for_tabs: str
     batch: int | None

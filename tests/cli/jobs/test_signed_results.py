@@ -289,7 +289,7 @@ def test_report_page_and_verify_tell_the_same_basis(invoke: Invoke, results: Pat
     basis = report_of(results)["basis"]
     assert "1 of 3 units re-executed" in basis["sentence"]
     assert verified(invoke, results)[1]["basis"] == basis
-    assert basis["sentence"] in invoke("verify", results).stdout
+    assert basis["sentence"].replace("here", "by the publisher") in invoke("verify", results).stdout
     assert basis["sentence"] in page_of(invoke, results).read_text()
 
 

@@ -1,0 +1,30 @@
+"""The rate of tokens covers all parts, and only what this run has computed."""
+
+import trio
+import trio.testing
+
+from p2pfleet.jobs.results.token_rate import TokenRate
+from tests.jobs.results.served import Served
+
+FIRST, SECOND = "ab" * 32, "cd" * 32
+
+
+def test_a_resumed_job_counts_only_its_new_tokens(tmp_path):
+    node = Served(tmp_path)
+    node.add(FIRST, [{"tokens": [1] * 50}] * 5)
+
+    class Link:
+        async def call(self, method, **params):
+            parts = [{"job": job, "units": 5, "state": "completed"} for job in node.answers]
+            view = {**node.scan(FIRST), "parts": parts}
+            return view if method == "job" else node.call(method, **params)
+
+    async def rates():
+        rate = TokenRate(Link(), FIRST, resumed=True)
+        before = await rate.text()
+        node.add(SECOND, [{"tokens": [1] * 4}] * 5)
+        clock.jump(10)
+        return before, await rate.text()
+
+    clock = trio.testing.MockClock()
+    assert trio.run(rates, clock=clock) == ("", "2.0 tokens/s")
