@@ -19,7 +19,7 @@ REQUESTS = {
     256: {"max_tokens": 3},
     257: {"max_tokens": 3, "temperature": 1},
     512: {"max_tokens": 20, "temperature": 1},
-    513: {"max_tokens": 20, "response_format": SCHEMA},
+    768: {"max_tokens": 20, "response_format": SCHEMA},
 }
 """Three parts, whose other rows are empty. Only the last has a mask and long answers."""
 
@@ -29,7 +29,7 @@ def test_parts_and_their_retry_give_the_answers_of_one_job(tmp_path, monkeypatch
     monkeypatch.setenv("P2PFLEET_DATA_DIR", str(tmp_path / "home"))
     model = write_model(tmp_path / "tiny")
     with Path("in.jsonl").open("w") as file:
-        for row in range(514):
+        for row in range(769):
             messages = [{"role": "user", "content": "Hi" if row in REQUESTS else ""}]
             body = {"messages": messages, **REQUESTS.get(row, {})}
             print(json.dumps({"custom_id": str(row), "body": body}), file=file)
@@ -49,7 +49,7 @@ def test_parts_and_their_retry_give_the_answers_of_one_job(tmp_path, monkeypatch
     with running_testnet(tmp_path / "net", 2) as net:
         with Client(net.network, "data", own_cores=0) as client:
             whole = answers(client)
-            assert whole[513] in ('"left"', '"right"')
+            assert whole[768] in ('"left"', '"right"')
             assert len({whole[row] for row in REQUESTS}) == len(REQUESTS)
             monkeypatch.setattr(units, "FIRST_PART_ANSWERS", 1)
             assert answers(client) == whole
