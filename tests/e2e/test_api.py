@@ -21,7 +21,7 @@ from click.testing import CliRunner
 from onnx import TensorProto, helper
 
 from p2pfleet import Adam, Client, Job, P2pfleetError, UnitFailed, as_completed, fit_here
-from p2pfleet.api import files
+from p2pfleet.api import trio_client
 from p2pfleet.cli.main import cli
 from p2pfleet.config.network_file import save_network
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
@@ -62,9 +62,9 @@ def test_hundreds_of_units_come_back_right_though_one_volunteer_lies(client: Cli
 
 
 def test_mapped_inputs_reach_the_node_without_a_file_or_a_fingerprint(client, monkeypatch) -> None:
-    written, marked, write = [], [], files.write_bundles
+    written, marked, write = [], [], trio_client.write_bundles
     monkeypatch.setattr(
-        files, "write_bundles", lambda to, some: write(to, written.extend(some) or ())
+        trio_client, "write_bundles", lambda to, some: write(to, written.extend(some) or ())
     )
     monkeypatch.setattr(Fingerprint, "add", lambda *item: marked.append(item))
     futures = client.map(DOUBLE, [np.full(2, number, F32) for number in range(120)])

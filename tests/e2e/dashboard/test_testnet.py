@@ -246,7 +246,7 @@ def test_results_that_wait_for_their_lot_are_counted_apart(fleet, page):
             const { progressText, jobState } = await import("./jobs.js");
             return [progressText(job), jobState(job)];
         }""",
-        {**job, "left_s": 30},
+        {**job, "expected": 900, "left_s": 30},
     )
     assert text == "500 of 900 units · 100 final, 400 not yet final"
     assert state.endswith("left, plus checks")

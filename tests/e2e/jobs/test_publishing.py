@@ -6,6 +6,7 @@ import functools
 import json
 import math
 from collections.abc import Awaitable, Callable
+from functools import partialmethod
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -417,7 +418,7 @@ async def test_a_job_stored_while_exact_was_the_default_is_resumed(tmp_path: Pat
     default = await prepared(tmp_path / "default", *job, unfinished={exact.fingerprint: b"new"})
     assert (exact.manifest.comparison, default.manifest.comparison) == (Exact(), Tolerance())
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Fingerprint, "of", Fingerprint.legacy)
+        patch.setattr(Fingerprint, "of", partialmethod(Fingerprint.of, tolerance=False))
         old = await prepared(tmp_path / "old", *job, tolerance=False)
     with pytest.RaisesGroup(SameJob, allow_unwrapped=True, flatten_subgroups=True):
         await prepared(tmp_path / "again", *job, unfinished={old.fingerprint: b"old"})
