@@ -79,6 +79,7 @@ class TaskMethods:
         rate: int | None = None,
         sheet: str | None = None,
         header: int | str | None = None,
+        limit: int | None = None,
         install_converter: bool = False,
         progress: bool | None = None,
         on_bound: Callable[[ErrorBound], object] | None = None,
@@ -107,6 +108,7 @@ class TaskMethods:
             rate: The model's sample rate, if it states none.
             sheet: The sheet of an Excel workbook.
             header: A table's header line from 1, ``"1-2"`` or ``"none"``.
+            limit: Compute only so many rows or files from the start, to try the task.
             install_converter: Agree to install the converter, to convert or check the model.
             progress: Show progress on standard error. The default does in terminals and notebooks.
             on_bound: Called once with the results' :class:`ErrorBound`, before they are returned.
@@ -147,6 +149,7 @@ class TaskMethods:
         min_score: float | None = None,
         sheet: str | None = None,
         header: int | str | None = None,
+        limit: int | None = None,
         install_converter: bool = False,
         progress: bool | None = None,
         on_bound: Callable[[ErrorBound], object] | None = None,
@@ -179,6 +182,7 @@ class TaskMethods:
             min_score: For sound, the lowest score of a detection.
             sheet: The sheet of an Excel workbook.
             header: A table's header line from 1, ``"1-2"`` or ``"none"``.
+            limit: Compute only so many rows or files from the start, to try the task.
             install_converter: Agree to install the converter, to convert or check the model.
             progress: Show progress on standard error. The default does in terminals and notebooks.
             on_bound: Called once with the results' :class:`ErrorBound`, before they are returned.
@@ -209,6 +213,7 @@ class TaskMethods:
         vad: bool = True,
         sheet: str | None = None,
         header: int | str | None = None,
+        limit: int | None = None,
         install_converter: bool = False,
         progress: bool | None = None,
         on_bound: Callable[[ErrorBound], object] | None = None,
@@ -230,6 +235,7 @@ class TaskMethods:
             vad: Send only what seems to be speech.
             sheet: The sheet of an Excel workbook.
             header: A table's header line from 1, ``"1-2"`` or ``"none"``.
+            limit: Compute only so many rows or files from the start, to try the task.
             install_converter: Agree to install the converter, to convert the model.
             progress: Show progress on standard error. The default does in terminals and notebooks.
             on_bound: Called once with the results' :class:`ErrorBound`, before they are returned.
@@ -259,6 +265,7 @@ class TaskMethods:
         prompt_name: str | None = None,
         sheet: str | None = None,
         header: int | str | None = None,
+        limit: int | None = None,
         install_converter: bool = False,
         progress: bool | None = None,
         on_bound: Callable[[ErrorBound], object] | None = None,
@@ -277,6 +284,7 @@ class TaskMethods:
             prompt_name: The model's prompt to put before each query.
             sheet: The sheet of an Excel workbook.
             header: A table's header line from 1, ``"1-2"`` or ``"none"``.
+            limit: Compute only so many rows or files from the start, to try the task.
             install_converter: Agree to install the converter, to convert or check the model.
             progress: Show progress on standard error. The default does in terminals and notebooks.
             on_bound: Called once with the results' :class:`ErrorBound`, before they are returned.
@@ -316,6 +324,7 @@ class TaskMethods:
         precision: Precision | None = None,
         sheet: str | None = None,
         header: int | str | None = None,
+        limit: int | None = None,
         install_converter: bool = False,
         progress: bool | None = None,
         on_bound: Callable[[ErrorBound], object] | None = None,
@@ -350,6 +359,7 @@ class TaskMethods:
             precision: Store the weights in fewer bits; the loss is reported.
             sheet: The sheet of an Excel workbook.
             header: A table's header line from 1, ``"1-2"`` or ``"none"``.
+            limit: Compute only so many rows or files from the start, to try the task.
             install_converter: Agree to install the converter, to convert or check the model.
             progress: Show progress on standard error. The default does in terminals and notebooks.
             on_bound: Called once with the results' :class:`ErrorBound`, before they are returned.
@@ -383,7 +393,7 @@ class TaskCall:
         self.task = task(**{name: given[name] for name in options if name in given})
         self.source = TaskSource(
             given["model"], items, given["sheet"], given["install_converter"],
-            given.get("precision"), given["header"],
+            given.get("precision"), given["header"], given["limit"],
         )  # fmt: skip
         if given.get("subtitles"):
             check_writable(Path(given["subtitles_dir"]), folder=True)

@@ -8,10 +8,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from p2pfleet.adapters.inputs.tables.header import parse_header
+from p2pfleet.core.errors import option, usage_error
 from p2pfleet.jobs.convert import Converter, find_model
 from p2pfleet.jobs.parts.preparation import Preparation
 from p2pfleet.jobs.submit.input_files import check_exists
 from p2pfleet.jobs.submit.request import SubmitRequest
+from p2pfleet.jobs.task_options import check_count
 from p2pfleet.jobs.tasks import PreparedTask, Task, prepare_task
 from p2pfleet.jobs.tasks.builder import Cuts
 
@@ -26,8 +28,13 @@ class TaskSource:
     install_converter: bool
     precision: str | None = None
     header: int | str | None = None
+    limit: int | None = None
 
     def __post_init__(self) -> None:
+        if self.limit is not None:
+            if remedy := check_count(self.limit):
+                raise usage_error(f"{option('limit')} cannot be {self.limit!r:.80}.", remedy)
+            object.__setattr__(self, "limit", int(self.limit))  # it may be a numpy integer
         parse_header(self.header)  # before the model is downloaded
         if isinstance(self.items, str | os.PathLike):
             check_exists(self.items)
@@ -75,7 +82,8 @@ def start_task(
     def build(count: Callable[[int], None], ready: Callable[[PreparedTask], None]) -> PreparedTask:
         return prepare_task(
             task, found, source.items, folder, count, unfinished=unfinished, sheet=source.sheet,
-            header=source.header, sample=dry_run and not _counts_all_rows(request),
+            header=source.header, limit=source.limit,
+            sample=dry_run and not _counts_all_rows(request),
             cuts=Cuts(may_cut, ready) if in_parts(request, detached) and not dry_run else None,
         )  # fmt: skip
 

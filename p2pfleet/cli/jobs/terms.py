@@ -35,7 +35,7 @@ _FLAGS = {
     "--wait-for-peers": "Wait for volunteers without a time limit.",
 }
 _GROUPS = {
-    INPUT: "to columns sheet header split unit_seconds",
+    INPUT: "to columns sheet header limit split unit_seconds",
     "Model": "precision yes",
     "Where to run": "local own_cores detach dry_run upload_mbit network data_dir",
     "Checking": "quorum confidence assume_faulty audit max_wrong ringers exact tolerance strict",

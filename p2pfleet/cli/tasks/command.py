@@ -93,6 +93,10 @@ def task_command(kind: str, default: str, text: str, options: type[TaskOptions])
         "--verbose", is_flag=True,
         help="Also print the job's id and technical notes, and count work units instead of rows.",
     )  # fmt: skip
+    @click.option(
+        "--limit", metavar="N", type=click.IntRange(1),
+        help="Compute only the first N rows or files, to try the command.",
+    )  # fmt: skip
     @yes_option
     @table_options
     @job_options(brief=True, has_window="window" in groups)
@@ -119,6 +123,7 @@ def _run(
 ) -> int:
     """Publish a task with its ``own`` options and the ``options`` of the job."""
     sheet, header, precision = (options.pop(one, None) for one in ("sheet", "header", "precision"))
+    limit = options.pop("limit")
     inputs = tuple(path.expanduser() for path in inputs)
     items = inputs[0] if len(inputs) == 1 else list(inputs)
     for path in inputs:
@@ -127,7 +132,7 @@ def _run(
     def destination(to: Path) -> Destination:
         target = checked_destination(to, inputs, transcript="subtitles" in own)
         check_beside(target, inputs, bool(own.get("subtitles")))
-        if target.form in SUBTITLES:
+        if target.form in SUBTITLES and limit != 1:
             check_one_recording(target, items, own["column"], sheet, header)
         return target
 
@@ -148,7 +153,7 @@ def _run(
             read = rows
 
         output.note(f"loading the model {model}")
-        source = TaskSource(model, items, sheet, options["yes"], precision, header)
+        source = TaskSource(model, items, sheet, options["yes"], precision, header, limit)
         with output.while_busy(lambda: f"preparing: {read:,} rows read" if read else ""):
             parts = start_task(
                 task, source, request, data_dir, folder,

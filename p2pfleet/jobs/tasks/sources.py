@@ -101,7 +101,10 @@ def read_source(
         folder = source.parent if isinstance(source, Path) else Path()
         with open_table(source, sheet, header, [*names, *filter(None, columns.values())]) as table:
             doubts = [] if warnings is None else warnings
-            yield from _table(table, folder, columns, notes, doubts, medium, choose)
+            try:
+                yield from _table(table, folder, columns, notes, doubts, medium, choose)
+            finally:  # also if the caller takes only the first rows
+                notes.extend(table.notes)
         return
     check_no_table(sheet, header, "other files or lists")
     for word, column in columns.items():
@@ -287,7 +290,6 @@ def _table(
                 if fault := batch.fault(start + at, names):
                     items[at] = BadItem(fault)
             yield Chunk(items, rows, table.name, read=names)
-    notes.extend(table.notes)
 
 
 def is_batch_file(table: Table) -> bool:

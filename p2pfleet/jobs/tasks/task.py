@@ -81,6 +81,7 @@ def prepare_task(
     header: int | str | None = None,
     cuts: Cuts | None = None,
     sample: bool = False,
+    limit: int | None = None,
 ) -> PreparedTask:
     """Write the model, units and row index of a task. Equal arguments give equal files.
 
@@ -97,6 +98,7 @@ def prepare_task(
         header: Where a table's header is, as for ``open_table``.
         cuts: Cut a long input into parts. The last one is then returned.
         sample: Prepare only a sample of a long input, for an estimate.
+        limit: Prepare only so many rows, files or recordings from the start.
 
     Returns:
         The files to publish as an ordinary job.
@@ -106,6 +108,6 @@ def prepare_task(
             rows is usable.
     """
     found = model if isinstance(model, ModelSource) else resolve_model(model)
-    rows = TaskInput(source, sheet, header, sample)
+    rows = TaskInput(source, sheet, header, sample, limit=limit)
     builder = JobBuilder(found, rows, folder, progress, unfinished, cuts)
     return builder.build(task.kind, task.prepare)

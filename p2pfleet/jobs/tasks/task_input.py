@@ -12,7 +12,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.adapters.inputs.tables import is_table
+from p2pfleet.core.errors import P2pfleetError, option
 from p2pfleet.jobs.tasks.medium import TEXTS, Medium
 from p2pfleet.jobs.tasks.sources import Chunk, read_source
 
@@ -32,6 +33,8 @@ class TaskInput:
 
     Attributes:
         sample: Read only some rows of a long input. It becomes false if all are read after all.
+        limit: Take only so many rows, files or recordings from the start.
+        left_out: Says that the limit has left out rows, once that is known; otherwise empty.
         done: The items that the task has finished reading.
         task_s: The time that the task has spent on them, after its first chunk.
     """
@@ -41,6 +44,8 @@ class TaskInput:
     header: int | str | None = None
     sample: bool = False
     medium: Medium = TEXTS
+    limit: int | None = None
+    left_out: str = ""
     done: Size = field(default_factory=Size)
     task_s: float = 0.0
 
@@ -52,15 +57,19 @@ class TaskInput:
         runs, length = self.medium.sample
         total = self.size.items if self.sample and self.size else 0
         self.sample = total > 2 * runs * length
-        with closing(self._open(notes, **how)) as chunks:
+        with closing(self._limited(self._open(notes, **how))) as chunks:
             for chunk in _sampled(chunks, total, runs, length) if self.sample else chunks:
                 began = time.monotonic()
                 yield chunk
                 self.task_s += time.monotonic() - began if self.done.items else 0
                 self.done = self._add(self.done, chunk)
+        notes += [self.left_out] if self.left_out else []
 
-    def reread(self) -> Iterator[Chunk]:
-        """Yield all rows while :meth:`read` is under way, unless that would use them up."""
+    def reread(self) -> Generator[Chunk]:
+        """Yield all rows while :meth:`read` is under way, unless that would use them up.
+
+        It ignores the limit, so that a choice made from these rows is that of a full run.
+        """
         stored = isinstance(self.source, str | os.PathLike | Sized)
         if stored and not isinstance(self.source, Iterator):
             no_cells: dict[str, Any] = {} if self.medium.in_files else {"choose": lambda table: []}
@@ -73,20 +82,47 @@ class TaskInput:
 
     @cached_property
     def size(self) -> Size | None:
-        """The size of the whole input; ``None`` for an iterator, or if reading it fails."""
+        """The size of the input up to the limit; ``None`` for an iterator, or if reading fails."""
         source, size = self.source, Size()
         if isinstance(source, Sized) and not isinstance(source, str | list | tuple):
             # Its items may be costly to make, as those of a data set are.
-            return None if self.medium.windowed else Size(len(source), len(source))
+            count = min(len(source), self.limit or len(source))
+            return None if self.medium.windowed else Size(count, count)
         with suppress(P2pfleetError):  # the task reports it when it gets there
-            for chunk in self.reread():
+            for chunk in self._limited(self.reread()):
                 size = self._add(size, chunk)
             return size if size.items else None
         return None
 
     def _open(self, notes: list[str], **how: Any) -> Generator[Chunk]:
         how |= {"medium": self.medium, "sheet": self.sheet, "header": self.header}
-        return read_source(self.source, self._columns, notes, **how)
+        source: Any = self.source
+        if self._is_iterator and self.limit:  # a further item would be lost, or never come
+            source = (item for _, item in zip(range(self.limit), source, strict=False))
+        return read_source(source, self._columns, notes, **how)
+
+    @property
+    def _is_iterator(self) -> bool:
+        return isinstance(self.source, Iterator) and not is_table(self.source)
+
+    def _limited(self, chunks: Generator[Chunk]) -> Generator[Chunk]:
+        """Yield the rows up to the limit, find out whether more follow, and close ``chunks``."""
+        with closing(chunks):
+            if (room := self.limit) is None:
+                yield from chunks
+                return
+            for chunk in chunks:
+                yield _rows(chunk, 0, min(room, len(chunk.items)))
+                if (room := room - len(chunk.items)) <= 0:
+                    break
+            else:
+                return
+            with suppress(P2pfleetError):  # damage after the limit is left to a full run
+                if not (room or self._is_iterator or next(chunks, None)):
+                    return
+        noun = "file" if chunk.of_files else "row"
+        rows = f"{noun} is" if self.limit == 1 else f"{self.limit:,} {noun}s are"
+        self.left_out = f"only the first {rows} taken, because of {option('limit', self.limit)}"
 
     def _add(self, size: Size, chunk: Chunk) -> Size:
         weight = sum(map(_bytes, chunk.items)) if self.medium.windowed else len(chunk.items)
@@ -100,6 +136,10 @@ def _bytes(item: object) -> int:
     return max(1, len(item)) if isinstance(item, bytes) else 1
 
 
+def _rows(chunk: Chunk, low: int, high: int) -> Chunk:
+    return replace(chunk, items=chunk.items[low:high], columns=chunk.columns[low:high])
+
+
 def _sampled(chunks: Iterable[Chunk], total: int, runs: int, length: int) -> Iterator[Chunk]:
     """Take a stratified sample: ``length`` consecutive rows from each of ``runs`` equal ranges."""
     draw, first = random.Random(0).randint, 0  # noqa: S311
@@ -108,5 +148,5 @@ def _sampled(chunks: Iterable[Chunk], total: int, runs: int, length: int) -> Ite
         for start in starts:
             low, high = max(0, start - first), min(len(chunk.items), start + length - first)
             if low < high:
-                yield replace(chunk, items=chunk.items[low:high], columns=chunk.columns[low:high])
+                yield _rows(chunk, low, high)
         first += len(chunk.items)

@@ -17,7 +17,7 @@ from p2pfleet.jobs.tasks.medium import PICTURES, SOUNDS, TEXTS
 from tests.jobs.tasks.test_seam import tasks_of_the_package
 
 KINDS = sorted(tasks_of_the_package())
-OF_EVERY_METHOD = {"sheet", "header", "install_converter", "progress", "on_bound"}
+OF_EVERY_METHOD = {"sheet", "header", "limit", "install_converter", "progress", "on_bound"}
 NO_FIELD = {"generate": {"precision"}, "transcribe": {"subtitles_dir"}}
 NO_KEYWORD = {"prompt_file"}  # in Python, ``prompt`` takes a Path
 
