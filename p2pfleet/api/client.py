@@ -333,7 +333,7 @@ class Client(TaskMethods):
                 bound, concerns = call(rows.collect, job, asked.status)
             finally:
                 rows.close()
-            asked.report(bound, concerns)
+            asked.report(bound, concerns + asked.source.state.changes())
             return read(rows.batches)
 
     # ---- training ----------------------------------------------------------------------------

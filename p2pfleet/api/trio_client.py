@@ -276,6 +276,7 @@ class TrioClient:
             bound, concerns = await rows.collect(job, asked.status)
         finally:
             await _closed(rows.close)
+        concerns += await trio.to_thread.run_sync(asked.source.state.changes)
         asked.report(bound, concerns)
         return await trio.to_thread.run_sync(read, rows.batches)
 

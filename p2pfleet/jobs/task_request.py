@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from p2pfleet.adapters.inputs.tables.header import parse_header
@@ -16,6 +16,7 @@ from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.task_options import check_count
 from p2pfleet.jobs.tasks import PreparedTask, Task, prepare_task
 from p2pfleet.jobs.tasks.builder import Cuts
+from p2pfleet.jobs.tasks.input_state import InputState, copied
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +30,7 @@ class TaskSource:
     precision: str | None = None
     header: int | str | None = None
     limit: int | None = None
+    state: InputState = field(default_factory=InputState)
 
     def __post_init__(self) -> None:
         if self.limit is not None:
@@ -38,6 +40,7 @@ class TaskSource:
         parse_header(self.header)  # before the model is downloaded
         if isinstance(self.items, str | os.PathLike):
             check_exists(self.items)
+        object.__setattr__(self, "items", copied(self.items))
 
 
 def in_parts(request: SubmitRequest, detached: bool = False) -> bool:
@@ -79,10 +82,11 @@ def start_task(
         """Keep the input whole if it may have been published so, which only that would resume."""
         return not (request.resume and has_longer_job(data_dir, name, units))
 
+    @source.state.copying(folder, large=not (dry_run or source.limit))
     def build(count: Callable[[int], None], ready: Callable[[PreparedTask], None]) -> PreparedTask:
         return prepare_task(
             task, found, source.items, folder, count, unfinished=unfinished, sheet=source.sheet,
-            header=source.header, limit=source.limit,
+            header=source.header, limit=source.limit, state=source.state,
             sample=dry_run and not _counts_all_rows(request),
             cuts=Cuts(may_cut, ready) if in_parts(request, detached) and not dry_run else None,
         )  # fmt: skip

@@ -24,6 +24,7 @@ import msgspec
 from p2pfleet.adapters.inputs.bundle_file import SUFFIX, read_bundles
 from p2pfleet.adapters.inputs.bundles import Array, BundleEncoder, bundle_from_arrays
 from p2pfleet.adapters.inputs.casting import ignore
+from p2pfleet.adapters.inputs.file_state import FileState, file_state, unchanged
 from p2pfleet.adapters.inputs.files import MAX_INPUT_BYTES, holds_table, open_input_file
 from p2pfleet.adapters.inputs.reading import StoredArray, in_memory, naming, read_rows
 from p2pfleet.adapters.inputs.row_index import RowIndexWriter, printable
@@ -93,7 +94,7 @@ def units_from_files(
         of a range in it, ``digits[0:50]``, and may repeat.
 
     Raises:
-        P2pfleetError: While iterating, if a file is refused. The message names the file.
+        P2pfleetError: While iterating, if a file is refused or modified. The message names it.
     """
     note = cache(note)
     axis = split.axis if split else 0
@@ -102,16 +103,21 @@ def units_from_files(
         cache(warn), sheet, header,
     )  # fmt: skip
     count = 0
-    for path in paths:
-        stem = printable(path.stem)
-        if path.suffix == SUFFIX:
-            stem, units = "", read_bundles(path)
-        elif holds_table(path):
-            units = _table_units(path, grouping, split, count)
-        else:
-            check_no_table(sheet, header, str(path))
-            units = _array_units(path, signature, split, max_bytes, note)
-        for part, bundle in units:
+
+    def read(path: Path, state: FileState) -> Iterator[tuple[str, bytes]]:
+        with unchanged(path, state):
+            if path.suffix == SUFFIX:
+                yield from read_bundles(path)
+            elif holds_table(path):
+                yield from _table_units(path, grouping, split, count)
+            else:
+                check_no_table(sheet, header, str(path))
+                yield from _array_units(path, signature, split, max_bytes, note)
+
+    # All states come first: a row may be moved from a file that was read to one that was not.
+    for path, state in [(path, file_state(path)) for path in paths]:
+        stem = "" if path.suffix == SUFFIX else printable(path.stem)
+        for part, bundle in read(path, state):
             count += 1
             if count > MAX_UNITS:
                 raise P2pfleetError(

@@ -37,7 +37,7 @@ from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.core.errors import usage_error
 from p2pfleet.jobs.results.folder import clear_results_folder
-from p2pfleet.jobs.submit.input_files import input_files
+from p2pfleet.jobs.submit.input_files import input_files, watched
 from p2pfleet.jobs.submit.keywords import check_complete, request_from, with_files
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from p2pfleet.jobs.submit.request import TERMS, SubmitRequest
@@ -64,12 +64,14 @@ class JobSource:
         destination: Interprets and checks ``--output``, which must not overwrite an input.
         default_output: Where results go if they must be saved and ``--output`` is missing.
         always_saves: Wait and save the results even without ``--output`` or ``--local``.
+        afterwards: Called when the wait is over. Returns warnings, such as on a changed input.
     """
 
     prepare: Callable[[ExitStack, Path, SubmitRequest, Converter], SubmitRequest | Preparation]
     destination: Callable[[Path], Destination]
     default_output: Path
     always_saves: bool = False
+    afterwards: Callable[[], list[str]] = list
 
 
 @click.command(cls=PublishingCommand, epilog=EXIT_CODES)
@@ -142,7 +144,8 @@ def submit(
 
     default = unused_path(f"{Path(model).name.removesuffix('.onnx')}-results")
     destination = partial(checked_destination, reads=input_files(inputs))
-    return launch(output, place, JobSource(prepare, destination, default), **options)
+    source = JobSource(prepare, destination, default, afterwards=watched(inputs))
+    return launch(output, place, source, **options)
 
 
 def launch(
@@ -221,6 +224,7 @@ def launch(
             found = publish(output, asked, made, start)
         else:
             found = run.publish(output, asked, made, start, request.resume)
+    made.tell(output, source.afterwards(), ())
     return finish(output, found, asked, made)
 
 

@@ -37,6 +37,7 @@ from p2pfleet.node.scratch import scratch_folder
 if TYPE_CHECKING:
     from p2pfleet.jobs.convert import Converter
     from p2pfleet.jobs.parts.preparation import Preparation
+    from p2pfleet.jobs.tasks.input_state import InputState
 
 _EPILOG = (
     "Rows that cannot be read are counted in a warning and marked in the column 'error'; the exit "
@@ -129,6 +130,15 @@ def _run(
     for path in inputs:
         check_exists(path)
 
+    states: list[InputState] = []
+
+    def afterwards() -> list[str]:
+        state = states[-1]
+        if state.left_out:
+            output.fields["limit"] = limit
+            output.note(f"{state.left_out}; leave that option out for the others")
+        return state.changes()
+
     def destination(to: Path) -> Destination:
         target = checked_destination(to, inputs, transcript="subtitles" in own)
         check_beside(target, inputs, bool(own.get("subtitles")))
@@ -154,6 +164,7 @@ def _run(
 
         output.note(f"loading the model {model}")
         source = TaskSource(model, items, sheet, options["yes"], precision, header, limit)
+        states.append(source.state)
         with output.while_busy(lambda: f"preparing: {read:,} rows read" if read else ""):
             parts = start_task(
                 task, source, request, data_dir, folder,
@@ -172,5 +183,5 @@ def _run(
 
     stem = inputs[0].absolute().stem if len(inputs) == 1 else ""
     unused = unused_path(f"{stem}-{default.stem}", default.suffix)
-    source = JobSource(prepare, destination, unused, always_saves=True)
+    source = JobSource(prepare, destination, unused, always_saves=True, afterwards=afterwards)
     return launch(output, place, source, **options)

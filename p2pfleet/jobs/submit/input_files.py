@@ -6,10 +6,11 @@ import glob
 import os
 import re
 import stat
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 
-from p2pfleet.core.errors import usage_error
+from p2pfleet.core.errors import P2pfleetError, usage_error
 
 INPUT_SUFFIXES = (".npz", ".npy", ".safetensors", ".parquet")
 TABLE_SUFFIXES = (".csv", ".tsv", ".jsonl", ".ndjson", ".arrow", ".feather")
@@ -35,6 +36,25 @@ def input_files(given: Iterable[Path]) -> list[Path]:
     for file in files:
         check_file(file, "the input")
     return files
+
+
+def watched(given: Sequence[Path]) -> Callable[[], list[str]]:
+    """Return a function that gives a warning if an input file is no longer as it is now."""
+
+    def states() -> set[tuple[str, int, int]]:
+        found = set()
+        for path in given:
+            with suppress(P2pfleetError, OSError):
+                for file in _meant(path):
+                    status = file.stat()
+                    found.add((str(file), status.st_size, status.st_mtime_ns))
+        return found
+
+    before = states()
+    return lambda: [
+        f"the input has changed since the command started: {name}. The job has it as it was read."
+        for name, *_ in sorted(before - states())[:1]
+    ]
 
 
 def check_exists(given: str | os.PathLike[str]) -> None:

@@ -8,13 +8,16 @@ import re
 import stat
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence, Set
-from dataclasses import dataclass
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import cached_property
 from itertools import chain, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from p2pfleet.adapters.inputs.file_state import InputFile, file_state
 from p2pfleet.adapters.inputs.row_index import printable
 from p2pfleet.adapters.inputs.tables import Table, is_table, open_table
 from p2pfleet.adapters.inputs.tables.opening import check_no_table
@@ -95,10 +98,10 @@ def read_source(
     """
     import pyarrow as pa
 
-    if isinstance(source, str | os.PathLike):
-        source = _existing(source)
-    if not (isinstance(source, Path) and source.is_dir()) and is_table(source):
-        folder = source.parent if isinstance(source, Path) else Path()
+    source = resolved(source, medium)
+    if isinstance(source, InputFile) or is_table(source):
+        file = source.path if isinstance(source, InputFile) else source
+        folder = file.parent if isinstance(file, Path) else Path()
         with open_table(source, sheet, header, [*names, *filter(None, columns.values())]) as table:
             doubts = [] if warnings is None else warnings
             try:
@@ -112,15 +115,14 @@ def read_source(
             raise usage_error(
                 f"{option(word)} applies only to a table.", "Omit it for files and lists."
             )
-    if isinstance(source, Path):
-        source = [source]
-    if isinstance(source, list | tuple) and source and all(isinstance(p, Path) for p in source):
+    if isinstance(source, Listing):
         if len(columns) > 1:
             raise usage_error(
                 f"this task reads {len(columns)} values for each row, but a file gives one.",
                 f"Give a table, and name its columns with {' and '.join(map(option, columns))}.",
             )
-        files = _files(source, medium, notes)
+        files = source.files()
+        notes += source.notes if source.groups else ()
         while some := list(islice(files, medium.chunk)):
             shown = pa.record_batch({"file": [printable(name) for name, _ in some]})
             yield Chunk([path for _, path in some], shown, of_files=True)
@@ -132,8 +134,24 @@ def read_source(
         start += len(items)
 
 
-def check_item_file(path: Path, limit: int) -> None:
-    """Raise :class:`BadItem` unless ``path`` is a regular file of at most ``limit`` bytes."""
+def resolved(source: object, medium: Medium) -> object:
+    """Return a table's ``Path``, a :class:`Listing` of other files, or else ``source`` itself."""
+    if isinstance(source, str | os.PathLike):
+        source = _existing(source)
+    if isinstance(source, Path) and not is_table(source):
+        source = [source]
+    if isinstance(source, list | tuple) and source and all(isinstance(p, Path) for p in source):
+        return Listing(source, medium)
+    return source
+
+
+@contextmanager
+def item_file(path: Path, limit: int) -> Iterator[Callable[[], None]]:
+    """Guard the reading of a row's file. It yields the check that it makes after the block.
+
+    Raises:
+        BadItem: It is no regular file of at most ``limit`` bytes, or was modified meanwhile.
+    """
     try:
         status = path.stat()
     except (OSError, ValueError) as error:
@@ -143,6 +161,17 @@ def check_item_file(path: Path, limit: int) -> None:
         raise BadItem("not a regular file")
     if status.st_size > limit:
         raise BadItem(f"the file has {status.st_size:,} bytes; the limit is {limit:,}")
+
+    def check() -> None:
+        if file_state(path) not in (None, (status.st_size, status.st_mtime_ns)):
+            raise BadItem("the file was modified while it was being read")
+
+    try:
+        yield check
+    except Exception:  # a half-saved file looks damaged
+        check()
+        raise
+    check()
 
 
 def _existing(given: str | os.PathLike[str]) -> Path | list[Path]:
@@ -195,18 +224,40 @@ def _present(item: object) -> object:
 # ---- files -------------------------------------------------------------------------------------
 
 
-def _files(paths: Sequence[Path], medium: Medium, notes: list[str]) -> Iterator[tuple[str, Path]]:
-    """Yield each file's name for the results, and its path."""
-    for path in paths:
-        if os.path.isdir(path):
-            for name in _folder(path, medium, notes):
-                yield name if len(paths) == 1 else str(path / name), path / name
-        elif not os.path.lexists(path) and (matches := _matches(str(path))):
-            yield from ((str(match), match) for match in matches)
-        elif path.suffix.lower() not in medium.suffixes and is_table(path):
-            raise usage_error(f"the table {path} is given in a list of files.", "Name it alone.")
-        else:
-            yield str(path), path
+@dataclass
+class Listing:
+    """The files of some ``paths``, which are files, folders and patterns. It is made only once."""
+
+    paths: Sequence[Path]
+    medium: Medium
+    notes: list[str] = field(default_factory=list)
+
+    @cached_property
+    def groups(self) -> list[Path | tuple[Path, list[str]]]:
+        """Each file, and each folder with the names in it. Raises :class:`P2pfleetError`."""
+        found: list[Path | tuple[Path, list[str]]] = []
+        for path in self.paths:
+            if os.path.isdir(path):
+                found.append((path, _folder(path, self.medium, self.notes)))
+            elif not os.path.lexists(path) and (matches := _matches(str(path))):
+                found += matches
+            elif path.suffix.lower() not in self.medium.suffixes and is_table(path):
+                raise usage_error(
+                    f"the table {path} is given in a list of files.", "Name it alone."
+                )
+            else:
+                found.append(path)
+        return found
+
+    def files(self) -> Iterator[tuple[str, Path]]:
+        """Yield each file's name for the results, and its path."""
+        for group in self.groups:
+            if isinstance(group, Path):
+                yield str(group), group
+                continue
+            folder, names = group
+            for name in names:
+                yield name if len(self.paths) == 1 else str(folder / name), folder / name
 
 
 def _folder(folder: Path, medium: Medium, notes: list[str]) -> list[str]:

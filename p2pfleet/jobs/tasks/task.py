@@ -13,6 +13,7 @@ from p2pfleet.adapters.inputs.row_index import TaskResults
 from p2pfleet.adapters.models import ModelSource, resolve_model
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.tasks.builder import Cuts, JobBuilder, PreparedTask
+from p2pfleet.jobs.tasks.input_state import InputState
 from p2pfleet.jobs.tasks.task_input import TaskInput
 
 
@@ -82,6 +83,7 @@ def prepare_task(
     cuts: Cuts | None = None,
     sample: bool = False,
     limit: int | None = None,
+    state: InputState | None = None,
 ) -> PreparedTask:
     """Write the model, units and row index of a task. Equal arguments give equal files.
 
@@ -99,6 +101,7 @@ def prepare_task(
         cuts: Cut a long input into parts. The last one is then returned.
         sample: Prepare only a sample of a long input, for an estimate.
         limit: Prepare only so many rows, files or recordings from the start.
+        state: Keeps the input as it is, and records what was read.
 
     Returns:
         The files to publish as an ordinary job.
@@ -108,6 +111,6 @@ def prepare_task(
             rows is usable.
     """
     found = model if isinstance(model, ModelSource) else resolve_model(model)
-    rows = TaskInput(source, sheet, header, sample, limit=limit)
+    rows = TaskInput(source, sheet, header, sample, limit=limit, state=state or InputState())
     builder = JobBuilder(found, rows, folder, progress, unfinished, cuts)
     return builder.build(task.kind, task.prepare)

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from p2pfleet.adapters.inputs.tables import is_table
 from p2pfleet.core.errors import P2pfleetError, option
+from p2pfleet.jobs.tasks.input_state import InputState
 from p2pfleet.jobs.tasks.medium import TEXTS, Medium
 from p2pfleet.jobs.tasks.sources import Chunk, read_source
 
@@ -34,7 +35,7 @@ class TaskInput:
     Attributes:
         sample: Read only some rows of a long input. It becomes false if all are read after all.
         limit: Take only so many rows, files or recordings from the start.
-        left_out: Says that the limit has left out rows, once that is known; otherwise empty.
+        state: Keeps the input as it is when it is first read.
         done: The items that the task has finished reading.
         task_s: The time that the task has spent on them, after its first chunk.
     """
@@ -45,7 +46,7 @@ class TaskInput:
     sample: bool = False
     medium: Medium = TEXTS
     limit: int | None = None
-    left_out: str = ""
+    state: InputState = field(default_factory=InputState)
     done: Size = field(default_factory=Size)
     task_s: float = 0.0
 
@@ -59,11 +60,13 @@ class TaskInput:
         self.sample = total > 2 * runs * length
         with closing(self._limited(self._open(notes, **how))) as chunks:
             for chunk in _sampled(chunks, total, runs, length) if self.sample else chunks:
+                if not self._is_iterator:  # whose files may be temporary
+                    self.state.watch(chunk, self.medium)
                 began = time.monotonic()
                 yield chunk
                 self.task_s += time.monotonic() - began if self.done.items else 0
                 self.done = self._add(self.done, chunk)
-        notes += [self.left_out] if self.left_out else []
+        notes += [self.state.left_out] if self.state.left_out else []
 
     def reread(self) -> Generator[Chunk]:
         """Yield all rows while :meth:`read` is under way, unless that would use them up.
@@ -96,10 +99,14 @@ class TaskInput:
 
     def _open(self, notes: list[str], **how: Any) -> Generator[Chunk]:
         how |= {"medium": self.medium, "sheet": self.sheet, "header": self.header}
-        source: Any = self.source
+        source: Any = self._pinned
         if self._is_iterator and self.limit:  # a further item would be lost, or never come
             source = (item for _, item in zip(range(self.limit), source, strict=False))
         return read_source(source, self._columns, notes, **how)
+
+    @cached_property
+    def _pinned(self) -> object:
+        return self.state.pin(self.source, self.medium, self.limit)
 
     @property
     def _is_iterator(self) -> bool:
@@ -122,7 +129,7 @@ class TaskInput:
                     return
         noun = "file" if chunk.of_files else "row"
         rows = f"{noun} is" if self.limit == 1 else f"{self.limit:,} {noun}s are"
-        self.left_out = f"only the first {rows} taken, because of {option('limit', self.limit)}"
+        self.state.left_out = f"only the first {rows} taken ({option('limit', self.limit)})"
 
     def _add(self, size: Size, chunk: Chunk) -> Size:
         weight = sum(map(_bytes, chunk.items)) if self.medium.windowed else len(chunk.items)

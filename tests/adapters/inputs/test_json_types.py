@@ -5,6 +5,7 @@ import json
 from hypothesis import given
 from hypothesis import strategies as st
 
+from p2pfleet.adapters.inputs.file_state import InputFile
 from p2pfleet.adapters.inputs.tables import json_rows
 
 SCALARS = st.sampled_from([None, True, 1, -(2**60), 2**70, 0.5, "a", {"b": 1}])
@@ -16,7 +17,7 @@ def test_both_scans_agree(tmp_path_factory, rows):
     file, schemas = tmp_path_factory.getbasetemp() / "types.jsonl", []
     for end in ("", "\n# a comment, at which the fast scan gives up"):
         file.write_text("\n".join(map(json.dumps, rows)) + end)
-        schemas.append(json_rows.open_json(file, whole=False).schema)
+        schemas.append(json_rows.open_json(InputFile.of(file), whole=False).schema)
     assert schemas[0] == schemas[1]
 
 
@@ -25,4 +26,4 @@ def test_a_large_file_is_scanned_again_after_a_change(tmp_path, monkeypatch):
     file, text = tmp_path / "in.jsonl", '{"a": 1}\n' * 100
     for end, names in (("", ["a"]), ('{"b": 1}', ["a", "b"])):
         file.write_text(text + end)
-        assert json_rows.open_json(file, whole=False).schema.names == names
+        assert json_rows.open_json(InputFile.of(file), whole=False).schema.names == names

@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 import pyarrow as pa
 
-from p2pfleet.adapters.inputs.reading import open_regular
+from p2pfleet.adapters.inputs.file_state import InputFile
 from p2pfleet.adapters.inputs.tables.table import (
     BATCH_BYTES,
     BATCH_ROWS,
@@ -30,12 +30,12 @@ _FIRST_LEVEL = "__index_level_0__"
 _BUFFER_BYTES = 2**16
 
 
-def open_parquet(path: Path) -> Table:
+def open_parquet(path: InputFile) -> Table:
     """Open a Parquet file."""
     from pyarrow import parquet
 
     def read() -> Iterator[pa.RecordBatch]:
-        with open_regular(path) as stream:
+        with path.open() as stream:
             file = parquet.ParquetFile(stream, buffer_size=_BUFFER_BYTES, pre_buffer=False)
             # The first row gives the size: damaged statistics of a column can abort the process.
             first = next(file.iter_batches(1, use_threads=False), None)
@@ -50,7 +50,7 @@ def open_parquet(path: Path) -> Table:
                 done += batch.num_rows
                 yield batch.append_column(name, part)
 
-    with open_regular(path) as stream, _damage_reported(str(path)):
+    with path.open() as stream, _damage_reported(str(path)):
         opened = parquet.ParquetFile(stream)
         stored = opened.schema_arrow
         name, labels = _range_index(stored, opened.metadata.num_rows)
@@ -72,11 +72,11 @@ def _range_index(schema: pa.Schema, rows: int) -> tuple[str, range | None]:
     return "", None
 
 
-def open_arrow(path: Path) -> Table:
+def open_arrow(path: InputFile) -> Table:
     """Open a file in Arrow's IPC format, also known as Feather."""
 
     def read() -> Iterator[pa.RecordBatch]:
-        with open_regular(path) as stream:
+        with path.open() as stream:
             file = pa.ipc.open_file(stream, options=pa.ipc.IpcReadOptions(use_threads=False))
             for number in range(file.num_record_batches):
                 batch = file.get_batch(number)
@@ -84,7 +84,7 @@ def open_arrow(path: Path) -> Table:
                     (_bytes(column) if _is_string(column) else column).validate(full=True)
                 yield batch
 
-    with open_regular(path) as stream, _damage_reported(str(path)):
+    with path.open() as stream, _damage_reported(str(path)):
         return _table(path.name, "arrow", pa.ipc.open_file(stream).schema, read, path)
 
 
@@ -146,7 +146,7 @@ def _table(
     form: Literal["parquet", "arrow"],
     stored: pa.Schema,
     read: Callable[[], Iterable[pa.RecordBatch]],
-    path: Path | None = None,
+    path: InputFile | None = None,
 ) -> Table:
     notes: list[str] = []
     given = ["index" if UNNAMED_INDEX.fullmatch(one) else one for one in stored.names]

@@ -12,10 +12,10 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
-from pathlib import Path
 
 import pyarrow as pa
 
+from p2pfleet.adapters.inputs.file_state import InputFile
 from p2pfleet.adapters.inputs.tables import text
 from p2pfleet.adapters.inputs.tables.header import Hints
 from p2pfleet.adapters.inputs.tables.layout import (
@@ -43,7 +43,7 @@ _SHORT = "has rows with too few cells, whose last columns were left empty"
 _Row = tuple[int, int, list[str] | str]
 
 
-def open_delimited(path: Path, hints: Hints) -> Table:
+def open_delimited(path: InputFile, hints: Hints) -> Table:
     """Open a file of cells, whatever its delimiter."""
     # The limit is global, so it is only ever raised.
     csv.field_size_limit(max(csv.field_size_limit(), text.MAX_ROW_CHARS))
@@ -82,7 +82,7 @@ def open_delimited(path: Path, hints: Hints) -> Table:
     )
 
 
-def open_text(path: Path, hints: Hints) -> Table:
+def open_text(path: InputFile, hints: Hints) -> Table:
     """Open a text file as the column "text", unless its lines are evidently cells."""
     notes: list[str] = []
     if is_tabular(_head(path, notes, hints)[hints.first - 1 :]):
@@ -100,7 +100,7 @@ def open_text(path: Path, hints: Hints) -> Table:
     return Table(path.name, "text", schema, lambda: _batches(rows(), schema), notes)
 
 
-def _head(path: Path, notes: list[str], hints: Hints) -> list[str]:
+def _head(path: InputFile, notes: list[str], hints: Hints) -> list[str]:
     """Return the first lines. Those above a given header are emptied, except for ``sep=``."""
     head: list[str] = []
     size = 0

@@ -13,12 +13,12 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import lru_cache
 from itertools import chain, filterfalse, islice
-from pathlib import Path
 from typing import Any
 
 import msgspec
 import pyarrow as pa
 
+from p2pfleet.adapters.inputs.file_state import InputFile
 from p2pfleet.adapters.inputs.tables import text
 from p2pfleet.adapters.inputs.tables.table import (
     Table,
@@ -50,16 +50,14 @@ _TYPES = {"bool": pa.bool_(), "int": pa.int64(), "long": pa.int64(), "float": pa
 _Row = tuple[int, int, dict[str, Any] | str]
 
 
-def open_json(path: Path, *, whole: bool) -> Table:
+def open_json(path: InputFile, *, whole: bool) -> Table:
     """Open a file of JSON rows. With ``whole``, a leading ``[`` always opens the list of rows."""
     notes: list[str] = []
     found = None
     if not whole:
         with suppress(P2pfleetError, OSError, msgspec.MsgspecError, UnicodeError, RecursionError):
-            stat = path.stat()
-            state = stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns
-            scan = _scan_lines if stat.st_size > _CACHED_BYTES else _scan_lines.__wrapped__
-            found = scan(path, state)
+            scan = _scan_lines if path.size > _CACHED_BYTES else _scan_lines.__wrapped__
+            found = scan(path)
     kinds, with_strings = found or _scan(path, _rows(path, whole, notes), whole)
     names = unique_names(kinds, path.name, notes)
     types = [
@@ -78,7 +76,7 @@ def open_json(path: Path, *, whole: bool) -> Table:
     return Table(path.name, "json", schema, batches, notes)
 
 
-def _scan(path: Path, rows: Iterator[_Row], whole: bool) -> tuple[dict[str, _Kind], set[str]]:
+def _scan(path: InputFile, rows: Iterator[_Row], whole: bool) -> tuple[dict[str, _Kind], set[str]]:
     """Return the type of each column, and the columns that have a string."""
     kinds: dict[str, _Kind] = {}
     with_strings: set[str] = set()
@@ -99,12 +97,12 @@ def _scan(path: Path, rows: Iterator[_Row], whole: bool) -> tuple[dict[str, _Kin
 
 
 @lru_cache(1)
-def _scan_lines(path: Path, state: object) -> tuple[dict[str, _Kind], set[str]]:
-    """Scan a file once for each ``state``: a task opens it to check, to read and to count it."""
+def _scan_lines(path: InputFile) -> tuple[dict[str, _Kind], set[str]]:
+    """Scan a file once for each version: a task opens it to check, to read and to count it."""
     return _scan(path, _distinct_cells(path), whole=False)
 
 
-def _distinct_cells(path: Path) -> Iterator[_Row]:
+def _distinct_cells(path: InputFile) -> Iterator[_Row]:
     """Yield enough cells to show every column's type, several times faster than :func:`_rows`.
 
     It raises at the first line that is not a strictly valid object.
@@ -124,7 +122,7 @@ def _distinct_cells(path: Path) -> Iterator[_Row]:
 
 
 def _check_is_table(
-    path: Path, kinds: dict[str, _Kind], first: _Row | None, *, single: bool
+    path: InputFile, kinds: dict[str, _Kind], first: _Row | None, *, single: bool
 ) -> None:
     advice = "Write one object per line: frame.to_json(path, orient='records', lines=True)."
     if first is None or not kinds:
@@ -134,7 +132,7 @@ def _check_is_table(
         raise P2pfleetError(f"{path} is one nested object, not a list of rows.", advice)
 
 
-def _rows(path: Path, whole: bool, notes: list[str]) -> Iterator[_Row]:
+def _rows(path: InputFile, whole: bool, notes: list[str]) -> Iterator[_Row]:
     with text.open_text_file(path, notes) as file:
         start = file.read(_CHUNK_CHARS)
     is_array = bool(_ARRAY_OF_ROWS.match(start)) or (whole and start.lstrip().startswith("["))
@@ -174,7 +172,9 @@ def _parsed(content: str) -> object:
         return ValueError("has a number that is too long, or lists that are nested too deeply")
 
 
-def _values(path: Path, file: text.TextFile, is_array: bool) -> Iterator[tuple[int, int, object]]:
+def _values(
+    path: InputFile, file: text.TextFile, is_array: bool
+) -> Iterator[tuple[int, int, object]]:
     """Yield the elements of an array, or consecutive values, without regard to line ends."""
     buffer = file.read(_CHUNK_CHARS)
     position = buffer.index("[") + 1 if is_array else 0
@@ -209,7 +209,7 @@ def _values(path: Path, file: text.TextFile, is_array: bool) -> Iterator[tuple[i
         line, position = line + content.count("\n"), end
 
 
-def _broken(path: Path, line: int, fault: str) -> P2pfleetError:
+def _broken(path: InputFile, line: int, fault: str) -> P2pfleetError:
     return usage_error(
         f"{path} is not valid JSON in the row at line {line}: {fault}.",
         "Correct it, or write one object per line, so that a bad row does not affect the others.",

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import IO
 
 from p2pfleet import extras
-from p2pfleet.adapters.inputs.reading import open_regular
+from p2pfleet.adapters.inputs.file_state import InputFile
 from p2pfleet.adapters.inputs.tables.header import Hints, Record, doubt_stored_names, parse_header
 from p2pfleet.adapters.inputs.tables.table import Table, TableBatch, add_note
 from p2pfleet.adapters.inputs.tables.votes import SAMPLE_COLUMNS, SAMPLE_ROWS
@@ -29,7 +29,7 @@ _COMPOUND_MAGIC = b"\xd0\xcf\x11\xe0"
 _SAVE_AS = 'save it as "Excel Workbook (.xlsx)" or "CSV UTF-8".'
 
 
-def table_suffix(path: Path) -> str:
+def table_suffix(path: Path | InputFile) -> str:
     """Return the suffix in lower case, looking past ``.gz``."""
     return Path(path.name.lower().removesuffix(".gz")).suffix
 
@@ -61,7 +61,7 @@ def open_table(
     """Open a table for streaming.
 
     Args:
-        source: A path, a pandas DataFrame, or an object that exports an Arrow stream.
+        source: A path or ``InputFile``, a pandas DataFrame, or what exports an Arrow stream.
         sheet: The name of a sheet, if the source is an Excel workbook with several.
         header: The line of the column names, ``"1-2"`` to skip a second one, or ``"none"``.
         names: Columns that the caller will look for. They help to find the sheet and header.
@@ -75,8 +75,9 @@ def open_table(
     """
     hints = Hints(parse_header(header), names)
     if isinstance(source, str | os.PathLike):
-        path = Path(os.fsdecode(source)).expanduser()
-        with open_regular(path) as stream:
+        source = InputFile.of(Path(os.fsdecode(source)).expanduser())
+    if isinstance(path := source, InputFile):
+        with path.open() as stream:
             start = stream.read(len(ARROW_MAGIC))
             is_workbook = table_suffix(path) in (*_EXCEL, *_OTHER_WORKBOOKS)
             if is_workbook or start.startswith((_ZIP_MAGIC, _COMPOUND_MAGIC)):
@@ -175,7 +176,7 @@ def write_table_input(source: object, folder: Path) -> Path:
 
 
 def _open_workbook(
-    path: Path, stream: IO[bytes], start: bytes, sheet: str | None, hints: Hints
+    path: InputFile, stream: IO[bytes], start: bytes, sheet: str | None, hints: Hints
 ) -> Table:
     suffix = table_suffix(path)
     if start.startswith(_COMPOUND_MAGIC) and suffix != ".xls":
@@ -202,7 +203,7 @@ def _open_workbook(
     return sheets.open_sheet(path, stream, sheet, hints)
 
 
-def _open_file(path: Path, start: bytes, hints: Hints) -> Table:
+def _open_file(path: InputFile, start: bytes, hints: Hints) -> Table:
     suffix = table_suffix(path)
     extras.require("pyarrow", f"reading {path}")
     from p2pfleet.adapters.inputs.tables import columnar, delimited, json_rows

@@ -10,11 +10,11 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from itertools import islice
-from pathlib import Path
 from typing import IO
 
 import pyarrow as pa
 
+from p2pfleet.adapters.inputs.file_state import InputFile
 from p2pfleet.adapters.inputs.tables.header import Hints, Record, find_header
 from p2pfleet.adapters.inputs.tables.layout import HEAD_CHARS, HEAD_ROWS, is_total
 from p2pfleet.adapters.inputs.tables.table import (
@@ -47,7 +47,7 @@ _TITLES = 6
 _Cells = Mapping[int, Value]
 
 
-def open_sheet(path: Path, stream: IO[bytes], asked: str | None, hints: Hints) -> Table:
+def open_sheet(path: InputFile, stream: IO[bytes], asked: str | None, hints: Hints) -> Table:
     """Open the sheet named ``asked``, or the only visible one that fits. Keep ``stream`` open."""
     book, notes, warnings = Workbook(path, stream), list[str](), list[str]()
     sheet = _only_sheet(book, hints, notes) if asked is None else _named_sheet(book, asked)
@@ -106,7 +106,7 @@ def open_sheet(path: Path, stream: IO[bytes], asked: str | None, hints: Hints) -
     )
 
 
-def _check_text(path: Path, where: str, size: int) -> None:
+def _check_text(path: InputFile, where: str, size: int) -> None:
     if size > MAX_UNPACKED_BYTES:
         raise too_large(path, f"{where} has too much text", f"{MAX_UNPACKED_BYTES:,} characters")
 

@@ -13,10 +13,9 @@ import re
 import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from typing import IO, cast
 
-from p2pfleet.adapters.inputs.reading import open_regular
+from p2pfleet.adapters.inputs.file_state import InputFile
 from p2pfleet.adapters.inputs.tables.table import add_note
 from p2pfleet.core.errors import P2pfleetError, usage_error
 
@@ -56,7 +55,7 @@ class TextFile:
         line: The number of the last line that :meth:`lines` returned.
     """
 
-    def __init__(self, path: Path, stream: io.TextIOWrapper, notes: list[str]) -> None:
+    def __init__(self, path: InputFile, stream: io.TextIOWrapper, notes: list[str]) -> None:
         self.line = 0
         self._path = path
         self._stream = stream
@@ -94,7 +93,7 @@ class TextFile:
         )
 
 
-def too_long(path: Path, line: int) -> P2pfleetError:
+def too_long(path: InputFile, line: int) -> P2pfleetError:
     """Return the error for a row beyond ``MAX_ROW_CHARS``."""
     return usage_error(
         f"{path}: line {line} is longer than the limit of {MAX_ROW_CHARS:,} characters.",
@@ -102,7 +101,7 @@ def too_long(path: Path, line: int) -> P2pfleetError:
     )
 
 
-def check_width(path: Path, columns: int) -> None:
+def check_width(path: InputFile, columns: int) -> None:
     """Raise :class:`P2pfleetError` for more than ``MAX_COLUMNS`` columns."""
     if columns > MAX_COLUMNS:
         raise usage_error(
@@ -112,9 +111,9 @@ def check_width(path: Path, columns: int) -> None:
 
 
 @contextmanager
-def open_text_file(path: Path, notes: list[str]) -> Iterator[TextFile]:
+def open_text_file(path: InputFile, notes: list[str]) -> Iterator[TextFile]:
     """Open a text file, which may be compressed with gzip. Raises :class:`P2pfleetError`."""
-    with open_regular(path) as file:
+    with path.open() as file:
         try:
             compressed = file.read(len(_GZIP_MAGIC)) == _GZIP_MAGIC
             file.seek(0)
@@ -130,7 +129,7 @@ def open_text_file(path: Path, notes: list[str]) -> Iterator[TextFile]:
             ) from error
 
 
-def _encoding(path: Path, start: bytes) -> str:
+def _encoding(path: InputFile, start: bytes) -> str:
     for mark, encoding in _MARKS:
         if start.startswith(mark):
             return encoding

@@ -16,7 +16,6 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime, time, timedelta
 from math import isfinite
-from pathlib import Path
 from typing import IO, Any, NamedTuple, cast
 from xml.etree.ElementTree import Element, ParseError, XMLPullParser
 from xml.parsers import expat
@@ -29,6 +28,7 @@ from openpyxl.utils.escape import unescape
 from openpyxl.worksheet._reader import WorkSheetParser
 from openpyxl.xml.constants import SHEET_MAIN_NS
 
+from p2pfleet.adapters.inputs.file_state import InputFile
 from p2pfleet.adapters.inputs.tables.text import MAX_ROW_CHARS
 from p2pfleet.core.errors import P2pfleetError, usage_error
 
@@ -98,7 +98,7 @@ def cell_name(row: int, column: int) -> str:
     return f"{get_column_letter(column)}{row}"
 
 
-def too_large(path: Path, what: str, limit: str) -> P2pfleetError:
+def too_large(path: InputFile, what: str, limit: str) -> P2pfleetError:
     """Return the error for a workbook that exceeds a limit."""
     return usage_error(
         f"{path} is too large for an Excel file: {what}; the limit is {limit}.",
@@ -113,7 +113,7 @@ class Workbook:
         sheets: The worksheets in order, without chart sheets.
     """
 
-    def __init__(self, path: Path, stream: IO[bytes]) -> None:
+    def __init__(self, path: InputFile, stream: IO[bytes]) -> None:
         self.path = path
         with self._damage_reported():
             self._archive = _Archive(path, stream)
@@ -284,7 +284,7 @@ class _Strings:
 class _Archive(zipfile.ZipFile):
     """Unpacks parts in pieces, never beyond their declared size, and refuses XML entities."""
 
-    def __init__(self, path: Path, stream: IO[bytes]) -> None:
+    def __init__(self, path: InputFile, stream: IO[bytes]) -> None:
         super().__init__(stream)
         self._path = path
         if (size := sum(part.file_size for part in self.infolist())) > MAX_UNPACKED_BYTES:

@@ -17,7 +17,7 @@ from PIL import Image, ImageOps, UnidentifiedImageError
 
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.jobs.tasks.medium import RAW_SUFFIXES
-from p2pfleet.jobs.tasks.sources import BadItem, check_item_file
+from p2pfleet.jobs.tasks.sources import BadItem, item_file
 
 MAX_PIXELS = 120_000_000
 MAX_FILE_BYTES = 256 * 2**20
@@ -63,8 +63,8 @@ def load(
             check(*item.size, _is_deep(item))
             return _from_image(ImageOps.exif_transpose(item))
         if isinstance(item, str | os.PathLike):
-            check_item_file(Path(item), MAX_FILE_BYTES)
-            return _from_file(Path(item), least_side, check)
+            with item_file(Path(item), MAX_FILE_BYTES):
+                return _from_file(Path(item), least_side, check)
         if isinstance(item, bytes):
             return _from_file(item, least_side, check)
         raise BadItem(f"expected a picture, not a value of type {type(item).__name__}")
@@ -116,7 +116,10 @@ def _stream(file: _File) -> io.BufferedIOBase:
 def _open(file: _File) -> Any:
     Image.init()
     source = io.BytesIO(file) if isinstance(file, bytes) else file
-    return Image.open(source, formats=[name for name in FORMATS if name in Image.OPEN])
+    image = Image.open(source, formats=[name for name in FORMATS if name in Image.OPEN])
+    # Pillow maps an uncompressed file by its name. Saving it would then change the pixels or crash.
+    image.filename = ""
+    return image
 
 
 def _from_file(file: _File, least_side: int | None, check: _Check) -> Pixels:

@@ -20,7 +20,8 @@ import soxr
 
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.jobs.task_options import RATES
-from p2pfleet.jobs.tasks.sources import BadItem, check_item_file
+from p2pfleet.jobs.tasks.sources import BadItem, item_file
+from p2pfleet.system.files import open_to_read
 
 BLOCK_SAMPLES = 2**18
 CONTAINERS = "mov,matroska,avi,asf,aac,ac3,amr,caf,flac,flv,mp3,mpeg,mpegts,ogg,wav,wv"
@@ -79,11 +80,18 @@ def _span(rates: range) -> str:
 
 def _decode(item: object) -> _Blocks:
     if isinstance(item, str | os.PathLike):
-        item = Path(item)
-        check_item_file(item, 2**63)
-    elif not isinstance(item, bytes):
+        with item_file(Path(item), 2**63) as check, closing(_blocks(Path(item))) as blocks:
+            for block in blocks:
+                check()
+                yield block
+    elif isinstance(item, bytes):
+        yield from _blocks(item)
+    else:
         raise BadItem(f"expected a sound file, not a value of type {type(item).__name__}")
-    with io.BytesIO(item) if isinstance(item, bytes) else item.open("rb") as file:
+
+
+def _blocks(item: Path | bytes) -> _Blocks:
+    with io.BytesIO(item) if isinstance(item, bytes) else open_to_read(item) as file:
         start = file.read(32)
         if _PLAIN.match(start):
             try:

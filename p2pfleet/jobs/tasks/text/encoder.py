@@ -17,7 +17,7 @@ from p2pfleet.core.errors import option, usage_error
 from p2pfleet.extras import require
 from p2pfleet.jobs.tasks.builder import Encoder
 from p2pfleet.jobs.tasks.model_config import ADVICE, interpreting, read_json
-from p2pfleet.jobs.tasks.sources import BadItem, check_item_file
+from p2pfleet.jobs.tasks.sources import BadItem, item_file
 from p2pfleet.jobs.tasks.text.config import GENERIC_TOKENIZERS, tokenizer_spec, transformer_config
 from p2pfleet.jobs.tasks.text.token_codes import TokenCodes
 
@@ -323,9 +323,9 @@ def text_of(item: object, *, strip: bool = True) -> str:
 
 
 def _read(path: Path) -> str:
-    check_item_file(path, 4 * MAX_CHARACTERS)
     try:
-        data = path.read_bytes()
+        with item_file(path, 4 * MAX_CHARACTERS):
+            data = path.read_bytes()
         if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
             text = data.decode("utf-16")
         else:

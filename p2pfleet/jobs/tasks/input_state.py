@@ -1,0 +1,114 @@
+"""Give every pass over a task's input the same state of it, and say what has changed since."""
+
+from __future__ import annotations
+
+import json
+import os
+import zlib
+from collections import deque
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from p2pfleet.adapters.inputs.file_state import QUICK_COPY_BYTES, FileState, Snapshot, file_state
+from p2pfleet.adapters.inputs.row_index import printable
+from p2pfleet.core.errors import P2pfleetError, uses_keywords
+from p2pfleet.jobs.tasks.medium import Medium
+from p2pfleet.jobs.tasks.sources import Chunk, Listing, resolved
+
+_SEQUENCES = (list, tuple, deque)
+
+
+def copied(source: Any) -> object:
+    """Copy the caller's container. Texts, pictures and large arrays of numbers are shared."""
+    if isinstance(source, np.ndarray):
+        return source.copy() if source.ndim < 3 or source.nbytes <= QUICK_COPY_BYTES else source
+    package = type(source).__module__.partition(".")[0]
+    if package == "polars" and hasattr(source, "clone"):
+        return source.clone()
+    return source.copy() if hasattr(source, "iloc") else _nested(source, 3)
+
+
+def _nested(value: Any, depth: int) -> object:
+    """Copy down to the messages of a conversation."""
+    if depth and type(value) in _SEQUENCES:
+        return type(value)(one if type(one) is str else _nested(one, depth - 1) for one in value)
+    if depth and type(value) is dict:
+        return {key: _nested(one, depth - 1) for key, one in value.items()}
+    return value
+
+
+class InputState:
+    """What a task has read of its input.
+
+    Attributes:
+        left_out: Says that a limit has left out rows, once that is known; otherwise empty.
+    """
+
+    def __init__(self) -> None:
+        self.left_out = ""
+        self._copies: tuple[ExitStack, Path, bool] | None = None
+        self._listed: tuple[object, Listing, int | None] | None = None
+        self._states: list[bytes] = []  # compressed, since there may be millions of files
+
+    @contextmanager
+    def copying(self, folder: Path, large: bool) -> Iterator[None]:
+        """Within the block, a table is read from a :class:`Snapshot` in ``folder``."""
+        with ExitStack() as held:
+            self._copies = held, folder, large
+            yield
+
+    def pin(self, source: object, medium: Medium, limit: int | None) -> object:
+        """Return a source for ``read_source`` that gives the same rows each time."""
+        found = resolved(source, medium)
+        if isinstance(found, Listing):
+            self._listed = source, found, limit
+        elif isinstance(found, Path) and self._copies:
+            held, folder, large = self._copies
+            snapshot = held.enter_context(closing(Snapshot(found, folder, large)))
+            self._add([(str(found), snapshot.state)])
+            return snapshot.file
+        return found
+
+    def watch(self, chunk: Chunk, medium: Medium) -> None:
+        """Record the states of the files that the rows name, before they are read."""
+        if medium.in_files or chunk.of_files:
+            paths = (one for one in chunk.items if isinstance(one, str | os.PathLike))
+            self._add((os.fsdecode(one), file_state(one)) for one in paths)
+
+    def changes(self) -> list[str]:
+        """Return a warning if the input is no longer what was read. Blocks."""
+        changed = self._added_or_removed()
+        for packed in self._states:
+            for name, state in json.loads(zlib.decompress(packed)):
+                if file_state(name) != (state and tuple(state)):
+                    changed.add(name)
+        if not changed:
+            return []
+        more = f" and {len(changed) - 1:,} more" if len(changed) > 1 else ""
+        return [
+            f"the input has changed since the job read it: {printable(min(changed))}{more}. The "
+            f"same {'call' if uses_keywords() else 'command'} computes the difference."
+        ]
+
+    def _add(self, states: Iterable[tuple[str, FileState]]) -> None:
+        if listed := list(states):
+            self._states.append(zlib.compress(json.dumps(listed).encode()))
+
+    def _added_or_removed(self) -> set[str]:
+        if self._listed is None:
+            return set()
+        source, before, limit = self._listed
+        try:
+            now = resolved(source, before.medium)
+            if not isinstance(now, Listing) or now.groups == before.groups:
+                return set()
+        except P2pfleetError:  # it is gone, which the states of its files show
+            return set()
+        most = limit if self.left_out else None
+        old, new = ({str(path) for _, path in islice(one.files(), most)} for one in (before, now))
+        return old ^ new
