@@ -22,6 +22,7 @@ from p2pfleet.system.files import sync_folder as sync_folder  # noqa: PLC0414
 
 _FULL = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 _REFUSED = {errno.EACCES, errno.EPERM}
+MIN_FREE_BYTES = 100 * 2**20
 FREE_SPACE = "free 200 MB there"
 MOUNT_AGAIN = "mount it for writing"
 NO_LOCKS = "Keep the data folder on a local disk or volume: a network share may have no file locks."

@@ -98,7 +98,8 @@ class JobProgress:
         if self._rows is not None and self._rows.more:  # the end is not in sight
             left, total = None, done + 1
         volunteers = job["volunteers"]
-        nobody = "" if upload_summary(job) or _here(job) else "waiting for volunteers"
+        explained = upload_summary(job) or _here(job) or job.get("disk_trouble")
+        nobody = "" if explained else "waiting for volunteers"
         present = counted(volunteers, "volunteer") if volunteers else nobody
         return _joined(
             job,

@@ -118,6 +118,10 @@ class DiskTrouble(P2pfleetError):
         self.reason = f"{message.rstrip('.')}; {remedy}, it resumes by itself"
 
 
+class QuotaFull(P2pfleetError):
+    """The data of other publishers' open jobs take the whole disk quota."""
+
+
 class Malformed(Exception):
     """Bytes that are not a canonical message of the expected type; the reason names the field."""
 

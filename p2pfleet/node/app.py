@@ -29,7 +29,7 @@ from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.node.assembly.parts import Folder, Parts, open_parts
 from p2pfleet.node.assembly.services import Services, load_services
 from p2pfleet.node.ban_service import BanService
-from p2pfleet.node.disk_use import watch_records
+from p2pfleet.node.disk_use import open_packs, watch_records
 from p2pfleet.node.machine import Machine, ProjectNode, open_machine
 from p2pfleet.node.page_watch import PageWatch
 from p2pfleet.node.project_keeper import ProjectKeeper
@@ -119,7 +119,7 @@ async def _open_folder(config: NodeConfig) -> AsyncIterator[Folder]:
         )
         with (
             closing(SqliteStore.open(folder / "node.sqlite")) as store,
-            closing(FilePacks(folder / "packs", config.disk_mb * 2**20)) as packs,
+            closing(open_packs(folder, config.disk_mb * 2**20, store)) as packs,
         ):
             yield Folder(config, seed, store, packs)
 

@@ -18,6 +18,7 @@ from p2pfleet.core.state.job.job import REMOVED
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.jobs.results.items import failures_path
 from p2pfleet.jobs.submit.rows.staging import discard_staged
+from p2pfleet.node.disk_use import input_blobs
 from p2pfleet.node.owner.public_figures import remember_public
 from p2pfleet.ports.store import Store, StoredJob
 from p2pfleet.runtime.crypto.signing import stored_manifest
@@ -40,7 +41,8 @@ class FinishedJobs:
         if stored is None or not _is_over(stored):
             return
         # Keep the table: only it shows that a job is private and its outputs need decrypting.
-        self._packs.spare(bytes(job), [stored_manifest(stored.manifest).table])
+        table = stored_manifest(stored.manifest).table
+        self._packs.spare(bytes(job), [table], input_blobs(self._packs, table))
 
     def unfetched(self, jobs: Sequence[JobId]) -> list[JobId]:
         """Return those of ``jobs`` whose results were never fetched.

@@ -254,7 +254,7 @@ class JobService:
         for job in self._groups.folded(self._known()):
             await self._groups.refresh(job)
         views = self.views()
-        await self.driver.durable()
+        await self.driver.durable_unless_stalled()
         return views
 
     @rpc
@@ -264,7 +264,7 @@ class JobService:
             await self.driver.submit(ev.PublisherLeaving(part, self._node.me))
         await self._groups.refresh(job)
         view = self._groups.view(job)
-        await self.driver.durable()
+        await self.driver.durable_unless_stalled()
         return view
 
     @rpc
@@ -278,7 +278,7 @@ class JobService:
     async def account(self, job: JobId) -> Account | None:
         """Report who computed a job, where answers differed and how it progressed."""
         group, accounts = self._groups.group(job), []
-        await self.driver.durable()
+        await self.driver.durable_unless_stalled()
         for member in group.members:
             batching = self.outcomes.batching(member.id)
             found = await trio.to_thread.run_sync(account_at, self.store, member.id, batching)
@@ -317,6 +317,8 @@ class JobService:
                 view = with_upload(view, self.uploads.view(job, size))
                 if works_alone(view) and is_summary(view):
                     view["reason"] = alone_text(view, self._project_link(job))
+            if trouble := self.driver.disk_trouble:
+                view.update({"reason": trouble, "disk_trouble": trouble, "waiting": None})
         else:
             ended = self._ended(job)
             view = cast("JobView", ended_view(ended))
@@ -486,6 +488,8 @@ class JobService:
     @rpc
     async def scan(self, job: JobId) -> JobView:
         """Screen an own job's settled outputs; return its view, which counts malformed items."""
+        if not await self.driver.durable_unless_stalled():
+            raise P2pfleetError(f"{self.driver.disk_trouble}.", "Then save the results again.")
         for member in self._groups.group(job).members:
             await self._published(member.id)
         await self._groups.refresh(job, everything=True)

@@ -165,6 +165,10 @@ class Packs(BlobReader, Protocol):
         """
         ...
 
+    def pinned_bytes(self) -> dict[bytes, int]:
+        """Return how much each job of another publisher has pinned."""
+        ...
+
     def check_room(self) -> None:
         """Probe the disk with a small write. Raises :class:`P2pfleetError` if it fails."""
         ...

@@ -53,6 +53,7 @@ from p2pfleet.runtime.executor.executor import Executor, ExecutorEffect
 from p2pfleet.runtime.recording import Recorder
 from p2pfleet.runtime.traffic import Traffic, kind_of
 from p2pfleet.runtime.unlisted import UnlistedFilter
+from p2pfleet.system.nurseries import background
 
 log = logging.getLogger(__name__)
 
@@ -164,6 +165,27 @@ class Driver:
     async def durable(self) -> None:
         """Wait until the core's current state is on disk."""
         await self.carry_out(ev.Tick())
+
+    async def durable_unless_stalled(self) -> bool:
+        """Like :meth:`durable`, but return ``False`` once the store takes no writes."""
+        if self._disk.driver_retries:
+            return False
+        async with background() as nursery:
+            with trio.CancelScope() as waiting:
+
+                async def watch() -> None:
+                    while not self._disk.driver_retries:  # noqa: ASYNC110
+                        await trio.sleep(self._disk.every_s)
+                    waiting.cancel()
+
+                nursery.start_soon(watch)
+                await self.durable()
+        return not waiting.cancelled_caught
+
+    @property
+    def disk_trouble(self) -> str:
+        """Why the disk takes no writes, with the remedy; empty if it does."""
+        return self._disk.reason
 
     async def publish(self, manifest: Manifest) -> None:
         """Sign a manifest, and wait until the core has stored or refused it."""

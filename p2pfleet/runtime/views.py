@@ -79,6 +79,7 @@ def job_view(node: Node, job: Job, now: Millis, custody: CustodyView) -> JobView
         "waiting": waiting,
         "not_for_tabs": not_for_tabs,
         "own_cores": _own_cores(job),
+        "expires_ms": job.manifest.expires_ms,
         "custody": custody,
         "key_delegate": delegate_view(job),
         "batch": None,

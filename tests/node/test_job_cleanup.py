@@ -146,7 +146,7 @@ def test_fetched_jobs_make_room_the_oldest_first_and_others_never(
     assert [here.has(number) for number in range(5)] == [True, False, False, True, True]
     with pytest.raises(P2pfleetError, match="disk quota") as caught:
         here.publish(7)
-    assert "p2pfleet job remove ID" in caught.value.advice
+    assert "disk_mb" in caught.value.advice
 
 
 class Killed(BaseException):

@@ -1,7 +1,8 @@
 """The index of the blob files: lengths, pack members, pins and last use.
 
 The files are authoritative for contents. A blob is *evictable* if it and its members have no pins
-other than *spare* ones.
+other than *spare* ones. The column ``spare`` is 1 for an input, and for an output the time at which
+it was saved, in seconds.
 
 Members are keyed by hash, so each insert would write a different page. New members therefore stay
 *unsorted*, as one row per pack and a copy in memory, and are inserted about ten thousand at a time.
@@ -29,9 +30,17 @@ from p2pfleet.core.model.ids import Cid, cid_from_sha256
 
 _PAGE_ROWS = 256
 UNSORTED_MAX = 16_384
+ONE_SAVE_S = 60
+"""The parts of a task are spared one after another, within this time."""
 _MEMBER = struct.Struct(">36sQQ")
 _PIN = (
     "INSERT INTO pins (owner, cid) VALUES (?, ?) ON CONFLICT (owner, cid) DO UPDATE SET spare = 0"
+)
+
+_HAS_PIN = (
+    "(EXISTS (SELECT 1 FROM pins WHERE pins.cid = blobs.cid AND {0})"
+    " OR EXISTS (SELECT 1 FROM members JOIN pins ON pins.cid = members.cid"
+    "  WHERE members.pack = blobs.number AND {0}))"
 )
 
 _MIGRATIONS = (
@@ -234,16 +243,18 @@ class PackIndex:
             )
 
     def evictable(self) -> Iterator[tuple[Cid, int]]:
-        """(blob, length) of what nobody needs, the least recently used first."""
+        """(blob, length) of what nobody needs: the least recently used first, outputs last."""
         self._sort_in()
+        yield from self._by_use(f"NOT {_HAS_PIN.format('spare <> 1')}")
+        needed, output = _HAS_PIN.format("NOT spare"), _HAS_PIN.format("spare > 1")
+        yield from self._by_use(f"NOT {needed} AND {output}")
+
+    def _by_use(self, condition: str) -> Iterator[tuple[Cid, int]]:
         used, number = -1, -1
         while True:
             rows = self._database.rows(
-                "SELECT used, number, cid, length FROM blobs WHERE (used, number) > (?, ?)"
-                " AND NOT EXISTS (SELECT 1 FROM pins WHERE pins.cid = blobs.cid AND NOT spare)"
-                " AND NOT EXISTS (SELECT 1 FROM members JOIN pins ON pins.cid = members.cid"
-                "  WHERE members.pack = blobs.number AND NOT spare)"
-                " ORDER BY used, number LIMIT ?",
+                "SELECT used, number, cid, length FROM blobs WHERE (used, number) > (?, ?)"  # noqa: S608
+                f" AND {condition} ORDER BY used, number LIMIT ?",
                 (used, number, _PAGE_ROWS),
             )
             for used, number, cid, length in rows:  # noqa: B007 (the last row begins the next page)
@@ -262,22 +273,40 @@ class PackIndex:
         )
         return [cid for cid in cids if self._database.rows(query, (cid,))]
 
-    def is_pinned(self, cid: Cid) -> bool:
-        """Whether somebody pinned exactly this content."""
-        return bool(self._database.rows("SELECT 1 FROM pins WHERE cid = ? LIMIT 1", (cid,)))
+    def held_by(self, owners: Iterable[bytes]) -> Iterator[tuple[bytes, dict[Cid, int]]]:
+        """Yield each owner with the lengths of the blobs that it needs, or that were saved last."""
+        self._sort_in()
+        ((saved,),) = self._database.rows("SELECT coalesce(max(spare), 0) FROM pins")
+        since = max(2, saved - ONE_SAVE_S)
+        query = (
+            "WITH held AS (SELECT cid FROM pins WHERE owner = ? AND (NOT spare OR spare >= ?))"
+            " SELECT cid, length FROM blobs WHERE number IN ("
+            "  SELECT number FROM blobs WHERE cid IN held"
+            "  UNION SELECT pack FROM members WHERE cid IN held)"
+        )
+        for owner in owners:
+            yield owner, dict(self._database.rows(query, (owner, since)))
+
+    def pinned_by(self, cid: Cid) -> list[bytes]:
+        """Return the owners that need exactly this content."""
+        rows = self._database.rows("SELECT owner FROM pins WHERE cid = ? AND NOT spare", (cid,))
+        return [owner for (owner,) in rows]
 
     def pin(self, owner: bytes, cids: Iterable[Cid]) -> None:
         """Add to what ``owner`` needs; a content that is not here yet may be pinned as well."""
         with self._database.transaction() as connection:
             connection.executemany(_PIN, [(owner, cid) for cid in cids])
 
-    def spare(self, owner: bytes, but: Iterable[Cid]) -> None:
+    def spare(self, owner: bytes, but: Iterable[Cid], inputs: Iterable[Cid], now_s: int) -> None:
         """From now on ``owner`` can do without all that it pinned, ``but`` for these."""
         with self._database.transaction() as connection:
-            connection.execute("UPDATE pins SET spare = 1 WHERE owner = ?", (owner,))
+            # The clock may have been set back.
+            connection.execute(
+                "UPDATE pins SET spare = ?1 WHERE owner = ?2 OR spare > ?1", (max(2, now_s), owner)
+            )
             connection.executemany(
-                "UPDATE pins SET spare = 0 WHERE owner = ? AND cid = ?",
-                [(owner, cid) for cid in but],
+                "UPDATE pins SET spare = ? WHERE owner = ? AND cid = ?",
+                [*((1, owner, cid) for cid in inputs), *((0, owner, cid) for cid in but)],
             )
 
     def has_spare(self, owner: bytes) -> bool:

@@ -13,16 +13,17 @@ import shutil
 import threading
 import time
 import weakref
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import chain
 from pathlib import Path
 
 from p2pfleet.adapters.store.blob_files import BlobFiles, named_cid
 from p2pfleet.adapters.store.pack_index import BlobLocation, Member, PackIndex
 from p2pfleet.adapters.store.partial import FilePartial
 from p2pfleet.adapters.store.piece_file import size_in_pieces
-from p2pfleet.core.errors import DiskTrouble, ExitCode, P2pfleetError, option, suggest
+from p2pfleet.core.errors import DiskTrouble, ExitCode, P2pfleetError, QuotaFull, option
 from p2pfleet.core.model.ids import (
     Cid,
     cid_from_sha256,
@@ -30,7 +31,7 @@ from p2pfleet.core.model.ids import (
     cid_text,
 )
 from p2pfleet.core.model.job import MAX_EXPIRY_MS, BlobRef
-from p2pfleet.durable_file import FREE_SPACE, make_folder, os_errors_explained
+from p2pfleet.durable_file import FREE_SPACE, MIN_FREE_BYTES, make_folder, os_errors_explained
 from p2pfleet.system.files import open_to_read
 
 _log = logging.getLogger(__name__)
@@ -47,14 +48,23 @@ class FilePacks:
     """The port ``Packs`` on a folder. Every method blocks and may be called from any thread.
 
     ``quota_bytes`` bounds blobs and arriving blobs together; ``min_free_bytes`` of the disk stay
-    free for others. What nobody pinned goes when room is needed, the least recently used first;
+    free for others. What nobody needs goes when room is needed (see ``PackIndex.evictable``);
     after that, arriving blobs that nobody holds or pinned.
+
+    ``is_own`` tells the pins of the user's own jobs by their owner. What they need is exempt from
+    the quota. So are the outputs that were saved last, which the next run is likely to reuse.
 
     A path that ``locate`` returned may vanish when its blob is not pinned and is evicted; whoever
     opens it must be ready for FileNotFoundError. The caller holds the lock of the data folder.
     """
 
-    def __init__(self, root: Path, quota_bytes: int, min_free_bytes: int = 100 * 2**20) -> None:
+    def __init__(
+        self,
+        root: Path,
+        quota_bytes: int,
+        min_free_bytes: int = MIN_FREE_BYTES,
+        is_own: Callable[[bytes], bool] = lambda owner: False,
+    ) -> None:
         """Open or make the folder ``root`` and put right what a crash left.
 
         Raises :class:`P2pfleetError` when the folder or its index cannot be used.
@@ -62,6 +72,9 @@ class FilePacks:
         self._root = root
         self._quota_bytes = quota_bytes
         self._min_free_bytes = min_free_bytes
+        self._is_own = is_own
+        self._exempt: dict[Cid, int] | None = None  # known only once the quota seems full
+        self._trim_due = False
         self._lock = threading.RLock()
         self._uses: dict[Cid, int] = {}
         self._reserved_bytes = self._aside_bytes = 0
@@ -96,7 +109,7 @@ class FilePacks:
 
     @property
     def used_bytes(self) -> int:
-        """What counts towards the quota now: kept, arriving, and being written."""
+        """The size of all blobs: kept, arriving, and being written."""
         with self._lock:
             return self._kept_bytes + sum(self._arriving.values()) + self._reserved_bytes
 
@@ -286,26 +299,39 @@ class FilePacks:
         """
         with self._lock:
             self._index.pin(owner, cids)
+            self._pinned(owner, cids)
 
     def pin_present(self, owner: bytes, cids: Sequence[Cid]) -> set[Cid]:
         with self._lock:
             here = self._places(cids)
             if here:
-                self._index.pin(owner, here)
+                self.pin(owner, list(here))
         return set(here)
 
     def unpin(self, owner: bytes, cids: Sequence[Cid] | None = None) -> None:
         with self._lock:
             self._index.unpin(owner, cids)
+            if self._is_own(owner):
+                self._exempt, self._trim_due = None, True
 
     def discard(self, cids: Sequence[Cid]) -> None:
         with self._lock:
             self._drop(self._index.unpinned(cids))
 
-    def spare(self, owner: bytes, but: Sequence[Cid] = ()) -> None:
-        """Keep what ``owner`` pinned only as long as nobody needs the room, ``but`` for these."""
+    def spare(self, owner: bytes, but: Sequence[Cid] = (), inputs: Sequence[Cid] = ()) -> None:
+        """Keep what ``owner`` pinned only as long as nobody needs the room, ``but`` for these.
+
+        The ``inputs`` are evicted before the rest.
+        """
         with self._lock:
-            self._index.spare(owner, but)
+            self._index.spare(owner, but, inputs, int(time.time()))
+            self._exempt, self._trim_due = None, True
+
+    def pinned_bytes(self) -> dict[bytes, int]:
+        """Return how much each job of another publisher has pinned."""
+        with self._lock:
+            held = self._index.held_by(one for one in self.owners() if not self._is_own(one))
+            return {owner: sum(blobs.values()) for owner, blobs in held}
 
     def has_spare(self, owner: bytes) -> bool:
         """Whether :meth:`spare` was called for ``owner``."""
@@ -326,6 +352,7 @@ class FilePacks:
             blobs = self._index.only_of(owner)
             self._drop([cid for cid, _ in blobs])
             self._index.unpin(owner)
+            self._exempt = None
         return sum(length for _, length in blobs)
 
     # ---- keeping (under the lock, but for the writing of bytes) --------------------------------
@@ -338,8 +365,9 @@ class FilePacks:
             if self._is_here(cid):
                 self._use(cid)
                 self._index.add(cid, length, members, self._last_use, owner)
+                self._pinned(owner, [cid])
                 return
-            self._make_room(length)
+            self._make_room(length, self._for_own_job(cid, owner))
             self._reserved_bytes += length
         try:
             with os_errors_explained(self._root):
@@ -379,12 +407,15 @@ class FilePacks:
                 self._files.path_of(cid).rename(file)
             raise
         self._kept_bytes += length
+        if self._exempt is not None and self._for_own_job(cid, owner):
+            self._exempt[cid] = length
 
     def _resize(self, path: Path, size: int) -> None:
         with self._lock:
             growth = size - self._arriving.get(path.name, 0)
             if growth > 0:
-                self._make_room(growth)
+                cid = named_cid(path.name.partition(".")[0])
+                self._make_room(growth, cid is not None and self._for_own_job(cid))
             self._note_arriving(path.name, size)
 
     def _note_arriving(self, name: str, size: int) -> None:
@@ -442,19 +473,54 @@ class FilePacks:
 
     # ---- room (under the lock) -----------------------------------------------------------------
 
-    def _make_room(self, need_bytes: int) -> None:
+    def _for_own_job(self, cid: Cid, owner: bytes | None = None) -> bool:
+        return any(map(self._is_own, self._index.pinned_by(cid) if owner is None else [owner]))
+
+    def _pinned(self, owner: bytes | None, cids: Sequence[Cid]) -> None:
+        if self._exempt is not None and owner is not None and self._is_own(owner):
+            places = self._index.places(cids, any_copy=True).values()
+            self._exempt.update((place.blob, place.blob_length) for place in places)
+
+    def _exempt_blobs(self) -> dict[Cid, int]:
+        if self._exempt is None:
+            held = self._index.held_by(filter(self._is_own, self._index.owners()))
+            self._exempt = dict(chain.from_iterable(blobs.items() for _, blobs in held))
+        return self._exempt
+
+    def _make_room(self, need_bytes: int, own: bool = False) -> None:
+        """Evict until ``need_bytes`` more fit the disk and, unless they are ``own``, the quota."""
+        if not own:
+            self._fit_quota(need_bytes)
+        elif self._trim_due:  # a node that only publishes has no other occasion
+            self._trim_due = False
+            with suppress(QuotaFull):
+                self._fit_quota(0)
         with os_errors_explained(self._root):
             free_bytes = shutil.disk_usage(self._root).free
-        over_quota = self.used_bytes + self._aside_bytes + need_bytes - self._quota_bytes
-        over_disk = self._reserved_bytes + need_bytes + self._min_free_bytes - free_bytes
-        missing = max(over_quota, over_disk)
+        missing = self._reserved_bytes + need_bytes + self._min_free_bytes - free_bytes
+        if not self._evict(missing, ()):
+            raise self._no_room(free_bytes, missing, own)
+
+    def _fit_quota(self, need_bytes: int) -> None:
+        missing = self.used_bytes + self._aside_bytes + need_bytes - self._quota_bytes
+        exempt = self._exempt_blobs() if missing > 0 else {}
+        if not self._evict(missing - sum(exempt.values()), exempt):
+            raise QuotaFull(
+                f"the disk quota of {self._quota_bytes // _MEGABYTE} MB is used up.",
+                f"Raise {QUOTA_SETTING} in the configuration, or wait until other jobs end.",
+            )
+
+    def _evict(self, missing: int, exempt: Container[Cid]) -> bool:
+        """Free ``missing`` bytes, or else nothing; return whether that was possible."""
         if missing <= 0:
-            return
+            return True
         self._note_uses()
         blobs: list[Cid] = []
         partials: list[str] = []
         found = 0
         for cid, length in self._index.evictable():
+            if cid in exempt:
+                continue
             blobs.append(cid)
             found += length
             if found >= missing:
@@ -466,29 +532,21 @@ class FilePacks:
                 if found >= missing:
                     break
         if found < missing:
-            raise self._no_room(over_quota > found, free_bytes)
+            return False
         self._drop(blobs)
         for name in partials:
             with os_errors_explained(self._partial_folder):
                 (self._partial_folder / name).unlink(missing_ok=True)
             self._arriving.pop(name, None)
+        return True
 
-    def _no_room(self, quota: bool, free_bytes: int) -> P2pfleetError:
-        if quota:
-            return P2pfleetError(
-                f"the disk quota of {self._quota_bytes // _MEGABYTE} MB is used up.",
-                suggest(
-                    "Remove finished jobs that you published ({}), or fetch their results ({}) so "
-                    f"that their data can be evicted. Or raise {QUOTA_SETTING} in the "
-                    "configuration.",
-                    "job remove ID",
-                    "job results ID --output DIR",
-                ),
-            )
+    def _no_room(self, free_bytes: int, missing: int, own: bool) -> P2pfleetError:
         # A disk that is full for everything keeps the node from working; one that is too small for
-        # this blob only keeps it from this job.
+        # this blob only keeps it from this job. An own job waits in either case.
         full = free_bytes < self._min_free_bytes + NEARLY_FULL_BYTES
-        kind = partial(DiskTrouble, remedy=FREE_SPACE) if full else P2pfleetError
+        large = missing > self._min_free_bytes + NEARLY_FULL_BYTES
+        remedy = f"free {math.ceil(missing / _MEGABYTE) + 100:,} MB there" if large else FREE_SPACE
+        kind = partial(DiskTrouble, remedy=remedy) if full or own else P2pfleetError
         return kind(
             f"only {free_bytes // _MEGABYTE} MB are free on the disk that holds {self._root}, and "
             f"{self._min_free_bytes // _MEGABYTE} MB must stay free.",
@@ -498,7 +556,7 @@ class FilePacks:
     def check_room(self) -> None:
         """Write something small where blobs are written. Raises :class:`P2pfleetError`."""
         with self._lock:
-            self._make_room(_PROBE_BYTES)
+            self._make_room(_PROBE_BYTES, own=True)  # a full quota is no fault of the disk
         with os_errors_explained(self._root):
             self._files.write_temporary((bytes(_PROBE_BYTES),)).unlink(missing_ok=True)
 
@@ -506,7 +564,7 @@ class FilePacks:
         for name, size in sorted(self._arriving.items()):
             if name not in self._live:
                 cid = _arriving_cid(name)
-                if cid is None or not self._index.is_pinned(cid):
+                if cid is None or not self._index.pinned_by(cid):
                     yield name, size
 
     def _drop(self, blobs: Sequence[Cid]) -> None:
@@ -516,6 +574,8 @@ class FilePacks:
         self._kept_bytes = self._index.total_bytes()
         for blob in blobs:
             self._uses.pop(blob, None)
+            if self._exempt:
+                self._exempt.pop(blob, None)
             with os_errors_explained(self._root):
                 self._files.remove(blob)
 

@@ -20,6 +20,11 @@ REFUSALS = {
 """Why a key delegate refuses the keys."""
 
 
+def date_text(wall_ms: int) -> str:
+    """Format a time by the wall clock, in the local time zone."""
+    return time.strftime("%Y-%m-%d %H:%M", time.localtime(wall_ms / 1000))
+
+
 def custody_text(custody: CustodyView) -> str:
     """Describe in one line how many volunteers store the job's data."""
     if not custody["blobs"]:

@@ -9,7 +9,7 @@ import click
 
 from p2pfleet.cli.hints import command
 from p2pfleet.cli.jobs import reattach
-from p2pfleet.cli.jobs.custody import custody_text
+from p2pfleet.cli.jobs.custody import custody_text, date_text
 from p2pfleet.cli.jobs.destination import FORMAT_NAMES, checked_destination
 from p2pfleet.cli.jobs.remove import remove
 from p2pfleet.cli.jobs.report import report
@@ -105,7 +105,7 @@ def show(output: Output, place: DataDir, job_id: str) -> None:
     hidden = [
         "failures", "reason", "custody", "energy", "priority", "deadline_ms", "budget", "basis",
         "counted", "done", "waiting", "auditing", "parts", "prepared", "preparing", "unpublished",
-        "retries", "with_retries", "rows",
+        "retries", "with_retries", "rows", "expires_ms", "disk_trouble",
     ]  # fmt: skip
     if not found["counted"]:
         hidden += ["open", "certified", "settled", "contested", "failed"]
@@ -117,6 +117,7 @@ def show(output: Output, place: DataDir, job_id: str) -> None:
     if retries := found.get("retries"):
         lines.append(f"{'retries':<14}{', '.join(retry[:12] for retry in retries)}")
     lines += [f"{'effort':<14}{effort_text(found)}"]
+    lines += [f"{'expires':<14}{date_text(found['expires_ms'])}"] if "expires_ms" in found else []
     lines += [f"{'custody':<14}{custody_text(found['custody'])}"] if found["custody"] else []
     lines += [f"{'energy':<14}{energy_text(found['energy'])}"] if found["energy"] else []
     lines += account_lines(account, found["units"]) if account else []

@@ -92,7 +92,7 @@ from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature, Sa
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.executor.unit_keys import SecretOf
 from p2pfleet.runtime.executor.worker_pool import WarmChild
-from p2pfleet.runtime.replies.jobs import TermsView
+from p2pfleet.runtime.replies.jobs import SizesView, TermsView
 from p2pfleet.runtime.uploads import ASSUMED_MBIT
 
 MAX_WORK = 2**53 - 1
@@ -151,7 +151,18 @@ class PreparedJob(msgspec.Struct, frozen=True):
     def terms(self) -> TermsView:
         """What the job asks for, in plain words and numbers."""
         ringers = sum(len(self.options.items_of(one.unit)) for one in self.ringers)
-        return {**told(self.manifest, ringers, self.table), "max_wrong": self.max_wrong}
+        terms = told(self.manifest, ringers, self.table)
+        return {**terms, "max_wrong": self.max_wrong, "sizes": self._sizes()}
+
+    def _sizes(self) -> SizesView:
+        counts, first = self.layout.counts, 0 if self.first is None else len(self.first.outputs)
+        rows = sum(counts) or len(self.names)
+        return {
+            "model_bytes": self.manifest.model_bytes + self.options.weights_bytes,
+            "input_bytes": self.manifest.total_bytes,
+            "output_bytes": first * rows // max(1, sum(counts[:1])),
+            "rows": rows,
+        }
 
 
 Pin = Callable[[list[Cid]], None]

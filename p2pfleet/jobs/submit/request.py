@@ -210,7 +210,7 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
         1, job.MAX_BATCH, "N",
     )] = None
     expires_h: Annotated[float | None, Term(
-        "Hours until volunteers may discard the job (default: 24, or more for a long job).",
+        "Hours until volunteers may discard the job (default: 14 days, more for a long job).",
         0, job.MAX_EXPIRY_MS // 3_600_000, above=True,
     )] = None
     priority: Annotated[str, Term(

@@ -50,6 +50,9 @@ LEAST_LIMITS: Final[Mapping[str, float]] = {
 }
 """The lowest value that a fitted limit takes. Release 0.1.0 had these as fixed defaults."""
 EXPIRES_H: Final = 24.0
+"""The default of earlier releases. In notes and fingerprints it stands for "not given"."""
+KEPT_MS: Final = 14 * 24 * 3_600_000
+"""How long a job outlives its expected end, so that its results can be collected."""
 EXPIRY_MARGIN: Final = 4
 """For slower cores, and for the part of a long task that runs before."""
 
@@ -70,10 +73,9 @@ def lease_ms(request: SubmitRequest) -> int:
 
 def lifetime_ms(request: SubmitRequest, work_ms: int = 0, cores: int = 1) -> int:
     """Return how long a job lives whose ``work_ms`` are shared by ``cores``."""
-    given_ms = round((request.expires_h or EXPIRES_H) * 3_600_000)
     if request.expires_h is not None:
-        return given_ms
-    return max(given_ms, min(MAX_EXPIRY_MS, EXPIRY_MARGIN * work_ms // max(1, cores)))
+        return round(request.expires_h * 3_600_000)
+    return min(MAX_EXPIRY_MS, KEPT_MS + EXPIRY_MARGIN * work_ms // max(1, cores))
 
 
 def comparable(request: SubmitRequest) -> dict[str, Any]:
@@ -302,6 +304,7 @@ def told(manifest: Manifest, ringers: int, table: UnitTable | None = None) -> Te
         "crowd": trust.crowd,
         "window_s": trust.window_ms / 1000,
         "work": manifest.work,
+        "expires_ms": manifest.expires_ms,
         "memory_mb": manifest.limits.memory_bytes // 2**20,
         "cpu_s": manifest.limits.cpu_ms / 1000,
         "output_mb": manifest.limits.output_bytes // 2**20,

@@ -211,6 +211,8 @@ class JointView(TypedDict):
 class JobView(CoreView, total=False):
     """An active job adds ``not_for_tabs``, and the ``own_cores`` on which its publisher computes.
 
+    Volunteers keep it until ``expires_ms``. ``disk_trouble`` says why this node's disk stalls it.
+
     ``Outcomes.view`` sets ``batch`` and failures' names. A task that was published as several jobs
     has ``parts``. It is ``prepared`` once they have all rows of its input, and ``preparing`` while
     a client may publish more of them. Until then, ``unpublished`` counts the other rows, if the
@@ -228,6 +230,8 @@ class JobView(CoreView, total=False):
     with_retries: JointView
     own_cores: int
     not_for_tabs: str
+    disk_trouble: str
+    expires_ms: int
     batch: int | None
     upload: UploadView | None
 
@@ -254,6 +258,15 @@ class Removal(TypedDict):
     removed: list[str]
     unfetched: list[str]
     freed_bytes: int
+
+
+class SizesView(TypedDict):
+    """The bytes of a job's files. Those of the outputs are extrapolated from the first unit."""
+
+    model_bytes: int
+    input_bytes: int
+    output_bytes: int
+    rows: int
 
 
 class TermsView(TypedDict, total=False):
@@ -287,6 +300,8 @@ class TermsView(TypedDict, total=False):
     private: bool
     volunteers: list[str] | None
     key_delegate: str | None
+    expires_ms: int
+    sizes: SizesView
 
 
 class Findings(TypedDict):
