@@ -154,6 +154,14 @@ class ClockSet(_Event, frozen=True, tag="ClockSet"):
     offset_ms: int
 
 
+class QuotaReached(_Event, frozen=True, tag="QuotaReached"):
+    """The disk quota has no room for a blob of ``job``. ``held`` has each job's pinned bytes."""
+
+    job: JobId
+    held: tuple[tuple[JobId, int], ...]
+    lost_output: bool = False
+
+
 class DiskChanged(_Event, frozen=True, tag="DiskChanged"):
     """The disk rejects blobs for ``reason``, or accepts them again (empty ``reason``)."""
 
@@ -754,6 +762,7 @@ Event = (
     | PermissionChanged
     | ClockSet
     | DiskChanged
+    | QuotaReached
     | PeerConnected
     | PeerDisconnected
     | PeerRefused

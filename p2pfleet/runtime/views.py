@@ -254,6 +254,8 @@ def _job_reason(node: Node, job: Job) -> str:
         if private is not None and not private.who_has_keys(publisher, node.membership.here):
             also = "" if private.delegation.peer is None else ", and so is its delegate"
             return f"the job is private, and its publisher, who has the keys, is away{also}"
+        if job.volunteer is not None and job.volunteer.starvation.failures:
+            return "its publisher is away, and no connected peer delivers its inputs"
         return ""
     priority = job.manifest.effort.priority
     for other in node.jobs.values():

@@ -3,6 +3,8 @@
 from typing import TypeVar
 
 _Time = TypeVar("_Time", int, float)
+AWAY_MAX_MS = 3_600_000
+"""The longest pause between attempts to get a job's data while its publisher is away."""
 _MAX_EXPONENT = 20  # keeps the power small however long the failures go on
 
 

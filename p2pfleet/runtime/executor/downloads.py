@@ -10,7 +10,7 @@ import trio
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
-from p2pfleet.core.errors import DiskTrouble, P2pfleetError
+from p2pfleet.core.errors import DiskTrouble, P2pfleetError, QuotaFull
 from p2pfleet.core.model.ids import (
     JobId,
     PeerId,
@@ -26,7 +26,7 @@ from p2pfleet.runtime.executor.batcher import (
     Start,
     fetch_together,
 )
-from p2pfleet.runtime.executor.output_writer import Submit, keep_together
+from p2pfleet.runtime.executor.output_writer import Submit, keep_together, quota_reached
 
 log = logging.getLogger(__name__)
 
@@ -70,9 +70,15 @@ class Downloads:
                 async with self._fetches:
                     blob = await trio.to_thread.run_sync(self._packs.partial, ref)
                     await self._bulk.fetch(blob, sources, swarm)
-        except DiskTrouble as error:
-            self._disk.report(error)
+        except P2pfleetError as error:
+            await self._report(job, error)
             raise
+
+    async def _report(self, job: JobId, error: P2pfleetError) -> None:
+        if isinstance(error, DiskTrouble):
+            self._disk.report(error)
+        elif isinstance(error, QuotaFull):
+            await self._submit(await quota_reached(self._packs, job))
 
     def begin(self, effect: ef.Fetch) -> None:
         """Start a fetch. ``BlobArrived`` or ``BlobFailed`` follows."""
@@ -117,8 +123,7 @@ class Downloads:
                     await trio.to_thread.run_sync(keep_together, self._packs, job, blobs)
             here.update([ref.cid for ref, _ in found])
         except P2pfleetError as error:
-            if isinstance(error, DiskTrouble):
-                self._disk.report(error)
+            await self._report(job, error)
             self.refused[job] = str(error)
             for effect in effects:
                 await self._submit(ev.BlobFailed(job, effect.ref, str(error)[:300]))

@@ -9,12 +9,13 @@ from __future__ import annotations
 import logging
 import secrets
 from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 import trio
 
-from p2pfleet.core.errors import DiskTrouble, P2pfleetError
-from p2pfleet.core.events import Event, FromVisitor, UnitExecuted, UnitUnavailable
+from p2pfleet.core.errors import DiskTrouble, P2pfleetError, QuotaFull
+from p2pfleet.core.events import Event, FromVisitor, QuotaReached, UnitExecuted, UnitUnavailable
 from p2pfleet.core.model.ids import Cid, Digest, JobId, PeerId, cid_from_sha256
 from p2pfleet.core.wire.tensors import digest_of
 from p2pfleet.ports.bulk import Packs
@@ -45,6 +46,14 @@ def keep_together(packs: Packs, job: JobId, outputs: Mapping[Cid, bytes]) -> Non
             small.append(output)
     if small:
         packs.add_pack([*small, secrets.token_bytes(SALT_BYTES)], bytes(job))
+
+
+async def quota_reached(packs: Packs, job: JobId, lost_output: bool = False) -> QuotaReached:
+    """Return the event by which the core learns which jobs fill the quota."""
+    held: dict[bytes, int] = {}
+    with suppress(P2pfleetError):
+        held = await trio.to_thread.run_sync(packs.pinned_bytes)
+    return QuotaReached(job, tuple((JobId(one), held[one]) for one in sorted(held)), lost_output)
 
 
 class Finished(NamedTuple):
@@ -129,6 +138,8 @@ class OutputWriter:
         except P2pfleetError as error:
             log.warning("outputs cannot be stored: %s", error)
             why = str(error)
+            if isinstance(error, QuotaFull):
+                await self._submit(await quota_reached(self._packs, job, lost_output=True))
         except Exception as error:
             log.exception("unexpected error while storing outputs")
             why = f"{type(error).__name__}: {error}"

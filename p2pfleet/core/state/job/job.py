@@ -48,6 +48,7 @@ FAILURES_KEPT = 20
 REMOVED = "removed"
 SNAPSHOT_BYTES_MAX = 4 * 2**20
 """The limit for all trust snapshots of another publisher's job, since all are kept."""
+LONG_AWAY_MS = 3_600_000
 
 
 class Ended(msgspec.Struct, frozen=True):
@@ -85,6 +86,8 @@ class Job(msgspec.Struct):
         private: The key distribution, once the job is known to be private.
         needs: What the unit table requires of volunteers, once it is known.
         visitors: This node's visitors in the job, once it has had any.
+        away_since: Since when its publisher is away, as far as this process has seen.
+        dormant: It gave its room to other jobs, and is not opened before its publisher returns.
     """
 
     id: JobId
@@ -110,6 +113,8 @@ class Job(msgspec.Struct):
     needs: tuple[str, ...] = ()
     options: RunOptions = PLAIN
     visitors: JobVisitors | None = None
+    away_since: Millis | None = None
+    dormant: bool = False
 
     @classmethod
     def create(
@@ -238,6 +243,25 @@ class Job(msgspec.Struct):
         """Whether the publisher is connected, or a fresh peer record of it has arrived."""
         return present(self.sealed.manifest.publisher) or self.publisher_liveness.fresh(now)
 
+    def note_presence(self, present: Callable[[PeerId], bool], now: Millis) -> None:
+        """Track the publisher's absence. Its return, or that of a keeper, ends the back-offs."""
+        volunteer = self.volunteer or self.retired
+        if self.publisher_is_there(present, now):
+            back, self.away_since, self.dormant = self.away_since is not None, None, False
+        else:
+            back, self.away_since = False, now if self.away_since is None else self.away_since
+            if volunteer is not None and volunteer.starvation.failures:
+                keepers = frozenset(filter(present, self.custody.table.custodians))
+                back = volunteer.starvation.may_end(keepers)
+        if back:
+            self.custody.copies.retry_at.clear()
+            if volunteer is not None:
+                volunteer.try_again()
+
+    def long_away(self, now: Millis) -> bool:
+        """Whether the publisher has been away for longer than a restart or an outage takes."""
+        return self.away_since is not None and now - self.away_since >= LONG_AWAY_MS
+
     def hear_of(self, record: VerifiedRecord, source: PeerId, now: Millis, wall_ms: int) -> None:
         """Note a peer record from ``source``, if it shows that the publisher is online."""
         terms = self.sealed.manifest
@@ -348,7 +372,7 @@ class Job(msgspec.Struct):
     def waits_to_open(self) -> bool:
         """Whether the job should be opened now, and that has not begun."""
         volunteer = self.volunteer
-        if volunteer is None or volunteer.open or volunteer.opening:
+        if volunteer is None or volunteer.open or volunteer.opening or self.dormant:
             return False
         return volunteer.open_at is None  # else it waits for a retry
 

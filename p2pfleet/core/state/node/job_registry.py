@@ -41,6 +41,7 @@ class JobRegistry(msgspec.Struct):
         dropped: The jobs that this node worked for and dropped in its present incarnation.
         lost_worked: Whether such a job, or the tombstone of one, was forgotten.
         return_at: When a ``dropped`` job may next return; ``returns`` counts how often one did.
+        abandoned: The expiry of jobs that were deleted for room. They return with their publisher.
     """
 
     open: dict[JobId, Job] = {}
@@ -52,6 +53,7 @@ class JobRegistry(msgspec.Struct):
     lost_worked: bool = False
     return_at: Millis = Millis(0)
     returns: int = 0
+    abandoned: dict[JobId, int] = {}
 
     def knows(self, job: JobId) -> bool:
         """Whether the job is open here, or has ended."""
@@ -109,11 +111,13 @@ class JobRegistry(msgspec.Struct):
         self.tombstones[ended.id] = ended.manifest.expires_ms
         if len(self.tombstones) > TOMBSTONES_MAX:
             if 2 * len(self.unworked) >= TOMBSTONES_MAX:
-                gone = next(iter(self.unworked))
-            else:
-                gone = min(self.tombstones, key=lambda one: (self.tombstones[one], one))
-            del self.tombstones[gone]
-            self.lost_worked |= not self.unworked.pop(gone, False)
+                lost = [next(iter(self.unworked))]
+            else:  # many at once, since each such loss starts a new incarnation
+                by_expiry = sorted(self.tombstones, key=lambda one: (self.tombstones[one], one))
+                lost = by_expiry[: max(1, TOMBSTONES_MAX // 8)]
+            for gone in lost:
+                del self.tombstones[gone]
+                self.lost_worked |= not self.unworked.pop(gone, False)
         if len(self.ended) <= ENDED_MAX:
             return []
         unworked = [one for one in self.ended if one in self.unworked]
@@ -129,6 +133,7 @@ class JobRegistry(msgspec.Struct):
     def sweep(self, wall_ms: int) -> None:
         """Drop the tombstones of jobs that nobody may announce any more."""
         self.tombstones = {job: until for job, until in self.tombstones.items() if until >= wall_ms}
+        self.abandoned = {job: until for job, until in self.abandoned.items() if until >= wall_ms}
         self.unworked = {
             job: sure
             for job, sure in self.unworked.items()

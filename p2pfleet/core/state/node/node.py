@@ -29,6 +29,7 @@ from p2pfleet.core.state.node import input_routes
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.directory import Directory
 from p2pfleet.core.state.node.handlers import (
+    abandoned,
     audits,
     bans,
     blobs,
@@ -349,6 +350,7 @@ _HANDLERS: dict[type, Callable[[Node, Any, Millis], list[Effect]]] = {
     ev.Started: Node._started,
     ev.StopRequested: Node._stop,
     ev.Tick: Node._tick,
+    ev.QuotaReached: abandoned.on_quota_full,
     ev.JobOpened: blobs.on_opened,
     ev.SlotsChanged: blobs.on_slots,
     ev.JobUnavailable: blobs.on_unavailable,

@@ -315,6 +315,7 @@ def volunteer_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]
         expected=lambda shard: _expected_workers(job, around, shard, now),
         has_frames=job.has_frames,
         private=job.private is not None,
+        quiet=job.long_away(now),
     )
     entries, more = volunteer.advance(settlement, context)
     if assignments.catching_up:

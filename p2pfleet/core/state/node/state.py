@@ -48,6 +48,7 @@ class NodeState(msgspec.Struct):
         slots: How many units it runs at once; 0 if it does not volunteer.
         standing: The peers' reputations; ``ledger`` holds their credit.
         custody_bytes: The quota for blobs kept for others; ``model_bytes`` for their models.
+        reclaim_at: When the disk space of abandoned jobs may next be reclaimed.
         frames_grown: The memory that frames have taken since the last check.
         rationed: The jobs that this check found too large.
         refused: Banned peers, with the end of each ban.
@@ -76,6 +77,7 @@ class NodeState(msgspec.Struct):
     quotas: ClaimQuota = msgspec.field(default_factory=ClaimQuota)
     custody_bytes: int = CUSTODY_BYTES
     model_bytes: int = MODEL_BYTES
+    reclaim_at: Millis = Millis(0)
     frames_grown: int = 0
     rationed: dict[JobId, bool] = {}
     sampling_secret: bytes = bytes(32)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 import msgspec
 
 from p2pfleet.core.effects import Effect, Fetch
 from p2pfleet.core.model.ids import Digest, Millis, cid_from_sha256
 from p2pfleet.core.model.job import BlobRef
-from p2pfleet.core.rules.backoff import backoff
+from p2pfleet.core.rules.backoff import AWAY_MAX_MS, backoff
 from p2pfleet.core.state.replication.replicas import CustodyContext, ReplicaTable
 from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.core.wire.messages import CUSTODY_ITEMS_MAX, Drop, Entry, Keep
@@ -90,14 +92,14 @@ class LocalCopies(msgspec.Struct):
         self.used += length - self.mine.get(digest, 0)
         self.mine[digest] = length
 
-    def not_fetched(self, digest: Digest, now: Millis) -> list[Entry]:
+    def not_fetched(self, digest: Digest, now: Millis, away: bool = False) -> list[Entry]:
         """Back off after a failed fetch; return a Drop if this node had declared the blob."""
         length = self.fetching.pop(digest, None)
         if length is None:
             return []
         self.used -= length
         count = self.retries[digest] = self.retries.get(digest, 0) + 1
-        delay = backoff(RETRY_MS, RETRY_MAX_MS, count - 1)
+        delay = backoff(RETRY_MS, AWAY_MAX_MS if away else RETRY_MAX_MS, count - 1)
         self.retry_at[digest] = Millis(now + delay)
         if self.unsure.pop(digest, None):
             self.used -= self.mine.pop(digest, 0)
@@ -124,10 +126,10 @@ class LocalCopies(msgspec.Struct):
         self.used -= self.mine.pop(digest, 0)
         self.unsure.pop(digest, None)
 
-    def drop_weights(self) -> list[Entry]:
-        """Stop keeping the weights, because the job loses its share of the budget for models."""
-        kept = sorted(self.weights.intersection(self.mine))
-        for digest in self.weights:
+    def give_up(self, digests: Collection[Digest]) -> list[Entry]:
+        """Stop keeping these blobs, because the job loses its share of the disk."""
+        kept = sorted(self.mine.keys() & digests)
+        for digest in digests:
             self.drop(digest)
             self.arrived.pop(digest, None)
         return _entries(Drop, kept)

@@ -37,6 +37,7 @@ class ClaimContext(msgspec.Struct, frozen=True):
         expected: Returns the other expected workers of a shard.
         has_frames: Whether all frames of a shard below a position are here.
         private: Whether the job is private; its keys go only to the replicas that a unit needs.
+        quiet: Whether the publisher has long been away, so that new work is unlikely.
     """
 
     now: Millis
@@ -52,6 +53,7 @@ class ClaimContext(msgspec.Struct, frozen=True):
     expected: Callable[[int], ExpectedWorkers]
     has_frames: Callable[[int, AuthorPosition], bool]
     private: bool = False
+    quiet: bool = False
 
 
 class UnitSelector(msgspec.Struct):

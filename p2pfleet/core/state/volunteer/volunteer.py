@@ -15,13 +15,14 @@ import msgspec
 from p2pfleet.core.effects import Effect, Execute, OpenJob
 from p2pfleet.core.model.ids import Digest, FrameHash, Millis, PeerId
 from p2pfleet.core.rules import claims as rule
-from p2pfleet.core.rules.backoff import backoff
+from p2pfleet.core.rules.backoff import AWAY_MAX_MS, backoff
 from p2pfleet.core.state.volunteer.answers import Answers
 from p2pfleet.core.state.volunteer.assignments import Assignments
 from p2pfleet.core.state.volunteer.backups import late_peers
 from p2pfleet.core.state.volunteer.leases import Held, OwnLeases, Steal
 from p2pfleet.core.state.volunteer.numeric_classes import NumericClasses
 from p2pfleet.core.state.volunteer.selection import ClaimContext, UnitSelector
+from p2pfleet.core.state.volunteer.starvation import Starvation
 from p2pfleet.core.state.voting import budget
 from p2pfleet.core.state.voting.leases import GIVE_UP_TRIES
 from p2pfleet.core.state.voting.settlement import Settlement
@@ -32,6 +33,7 @@ OPEN_RETRY_MAX_MS = 60_000
 RESCAN_MS = 500
 RESCAN_DONE_MS = 4_000
 """In a finished shard, where new work is announced by the publisher."""
+RESCAN_QUIET_MS = 30_000
 LISTEN_MS = 500
 GIVE_BACK_MS = 500
 RELEASED_FAULTS = ("wall", "killed", "crash")
@@ -60,6 +62,7 @@ class Volunteer(msgspec.Struct):
     assignments: Assignments
     answers: Answers
     classes: NumericClasses = msgspec.field(default_factory=NumericClasses)
+    starvation: Starvation = msgspec.field(default_factory=Starvation)
     open: bool = False
     opening: bool = False
     open_at: Millis | None = None
@@ -121,12 +124,18 @@ class Volunteer(msgspec.Struct):
         self.open_at = None
         return [OpenJob(settlement.job, settlement.manifest, sources)]
 
-    def not_opened(self, now: Millis) -> None:
+    def not_opened(self, now: Millis, publisher_away: bool = False) -> None:
         """Schedule another attempt to open the job, with exponential back-off."""
         self.opening = False
         self.open_failures += 1
-        delay = backoff(OPEN_RETRY_MS, OPEN_RETRY_MAX_MS, self.open_failures - 1)
-        self.open_at = Millis(now + delay)
+        most = AWAY_MAX_MS if publisher_away else OPEN_RETRY_MAX_MS
+        self.open_at = Millis(now + backoff(OPEN_RETRY_MS, most, self.open_failures - 1))
+
+    def try_again(self) -> None:
+        """End the pauses that waited for the job's data."""
+        self.starvation, self.rescan_at = Starvation(), None
+        if self.open_failures:
+            self.open_at = None
 
     # ---- units -------------------------------------------------------------------------------
 
@@ -192,8 +201,8 @@ class Volunteer(msgspec.Struct):
             assignments.wait_for(0, assignments.expected[0].connected, (), now)
         if assignments.barriers and assignments.catching_up:
             return 0.0
-        if now < self.listens_until:
-            self.rescan_at = self.listens_until
+        if now < (until := max(self.listens_until, self.starvation.until)):
+            self.rescan_at = until
             return 0.0
         share = context.cpu_share(now)
         if not share:
@@ -219,7 +228,8 @@ class Volunteer(msgspec.Struct):
         claims = min(room, self._claimable(settlement, now, each_ms))
         for shard in self.selector.served or (0,):
             self.assignments.expect(shard, context.expected(shard))
-        taken = (held.keys() | self.unannounced if self.unannounced else held, self.answers.known)
+        aside = self.unannounced.keys() | self.starvation.missing
+        taken = (held.keys() | aside if aside else held, self.answers.known)
         rivals = self.selector.pick(
             settlement, context, self.assignments, taken, room if self.starts_early else claims
         )
@@ -242,6 +252,9 @@ class Volunteer(msgspec.Struct):
         if self.idle:
             done = settlement.manifest.shards > 1 and not self.selector.undecided(settlement)
             pause = RESCAN_DONE_MS if done else RESCAN_MS
+            if context.quiet and not held and not self.selector.undecided(settlement):
+                pause = RESCAN_QUIET_MS
+            self.starvation.missing.clear()
             self.rescan_at = Millis(now + pause - now % pause)  # so that jobs share their ticks
             return [], []
         sources = context.sources()
@@ -373,6 +386,9 @@ class Volunteer(msgspec.Struct):
     ) -> None:
         """Queue a durably stored output for commitment, even if its claim has ended."""
         self.held.pop(number, None)
+        if self.starvation.failures:
+            self.starvation.fed()
+            self.rescan_at = None
         before = float(wall_ms) if self.mean_ms is None else self.mean_ms
         self.mean_ms = 0.8 * before + 0.2 * wall_ms
         if number in self.answers.known or settlement.unit(number).final:

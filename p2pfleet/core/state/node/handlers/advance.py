@@ -66,6 +66,7 @@ def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
             effects.extend(job.flush(node.me, node.incarnation))
             effects.extend(close(node, job, completed=True, now=now))
         return effects
+    job.note_presence(around.present, now)
     volunteer = job.volunteer
     if volunteer is None:
         return []
@@ -73,6 +74,9 @@ def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
         # Commitments from before a restart must be revealed even so.
         counting = counts(job, node.standing)
         job.write(volunteer.answers.reveal(job.settlement, now, counting), now)
+        if job.dormant:
+            volunteer.open_at = None
+            return []
         begins = node.permission.takes_units and not node.still
         # A delegate must see the job's claims, so it opens the job even while paused.
         delegated = job.private is not None and bool(job.private.delegation.box)

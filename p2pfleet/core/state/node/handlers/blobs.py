@@ -11,7 +11,7 @@ from p2pfleet.core.rules.custody import SMALL_BYTES
 from p2pfleet.core.state.job import neighbours
 from p2pfleet.core.state.job.aggregator import FED_SHARDS_MAX
 from p2pfleet.core.state.job.private import Private
-from p2pfleet.core.state.node.handlers import models, shards
+from p2pfleet.core.state.node.handlers import abandoned, models, shards
 from p2pfleet.core.state.node.handlers.advance import advance, open_next
 from p2pfleet.core.state.node.handlers.jobs import end
 from p2pfleet.core.state.node.state import NodeState
@@ -70,7 +70,7 @@ def on_unavailable(node: NodeState, event: ev.JobUnavailable, now: Millis) -> li
         return end(node, job, "refused", None, now) + open_next(node, now)
     if job.volunteer.open:
         return models.suspend(node, job, event.reason, now)
-    job.volunteer.not_opened(now)
+    job.volunteer.not_opened(now, job.away_since is not None)
     # Without the unpinning, what did arrive would stay outside every share.
     return [models.unpin(job), *open_next(node, now)]
 
@@ -113,7 +113,7 @@ def on_leaving(node: NodeState, event: ev.PublisherLeaving, now: Millis) -> list
         peers = tuple(peer for peer in peers if peer in node.membership.empowered)
     if job.own and peers and job.custody.repair.pacing.announces(now):
         return [Send(peers, Leaving(job.id))]
-    return []
+    return abandoned.free_custody(node, job, now)
 
 
 def on_challenge_answered(
@@ -129,7 +129,8 @@ def on_blob_failed(node: NodeState, event: ev.BlobFailed, now: Millis) -> list[E
     job = node.jobs.get(event.job)
     if job is None:
         return []
-    job.write(job.custody.copies.not_fetched(Digest(event.ref.sha256), now), now)
+    away = job.away_since is not None
+    job.write(job.custody.copies.not_fetched(Digest(event.ref.sha256), now, away), now)
     if job.publisher is not None:
         job.publisher.failed(event.ref, now, node.membership.here)
     return []

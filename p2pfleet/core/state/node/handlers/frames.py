@@ -12,6 +12,7 @@ from p2pfleet.core.rules.admission import judge_frame, weight
 from p2pfleet.core.state.job import intake
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.job.relay import Route
+from p2pfleet.core.state.node.handlers import abandoned
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.handlers.jobs import end
 from p2pfleet.core.state.node.rounds import counts, rows
@@ -164,6 +165,8 @@ def make_room(node: NodeState, now: Millis) -> list[Effect]:
     sizes = {job.id: room_taken(job) for job in node.jobs.values() if not job.own and job.logs}
     total = sum(sizes.values())
     short = 4 * total > 3 * ROOM_BYTES
+    if short and (freed := abandoned.free_memory(node, sizes, ROOM_BYTES, now)):
+        return freed + make_room(node, now)
     node.rationed = {job: True for job in sizes if short and sizes[job] * len(sizes) >= total}
     if total <= ROOM_BYTES:
         return []

@@ -74,6 +74,8 @@ def on_manifest(node: NodeState, event: ev.ManifestReceived, now: Millis) -> lis
     publisher = sealed.manifest.publisher
     if not node.admits(publisher) or node.book.must_wait(sealed.job, now):
         return []  # no verdict: an honest sender may hold another description, or none
+    if sealed.job in node.book.abandoned and not node.membership.here(publisher):
+        return []
     if not own and node.refused.get(publisher, 0) > now:
         return [Report(source, Ignore("its publisher is refused here"))]
     room: list[Effect] = []

@@ -18,6 +18,7 @@ IDLE_MS = 60_000
 REST_MS = 600_000
 RETRY_MS = 10_000
 NO_ROOM = "the models of other jobs fill this machine's disk quota"
+QUOTA_FULL = "this machine's disk quota has no room for its outputs; raise disk_mb"
 
 
 def _blobs(jobs: Iterable[Job]) -> dict[Cid, int]:
@@ -34,7 +35,8 @@ def _bytes(jobs: Iterable[Job]) -> int:
     return sum(_blobs(jobs).values())
 
 
-def _idle(node: NodeState, job: Job, now: Millis) -> bool:
+def is_idle(node: NodeState, job: Job, now: Millis) -> bool:
+    """Return whether this node has done nothing for a job lately."""
     if job.volunteer is not None and job.volunteer.held:
         return False
     return now - node.openings.active_at.get(job.id, now) >= IDLE_MS
@@ -58,7 +60,7 @@ def _displaced(node: NodeState, new: Job, now: Millis) -> list[Job]:
         theirs: dict[PeerId, list[Job]] = {}
         for job in strangers:
             theirs.setdefault(job.manifest.publisher, []).append(job)
-        idle = [job for job in strangers if job is not new and _idle(node, job, now)]
+        idle = [job for job in strangers if job is not new and is_idle(node, job, now)]
         # On a tie the new job loses, so that equal jobs do not displace each other in turn.
         most = max(theirs.values(), key=lambda each: (_bytes(each), each[-1] is new))
         loser = idle[0] if idle else most[-1]
@@ -92,7 +94,7 @@ def make_room(node: NodeState, new: Job, now: Millis) -> list[Effect]:
     node.openings.active_at[new.id] = now
     new.reason = ""
     for job in _displaced(node, new, now):
-        if _idle(node, job, now):
+        if is_idle(node, job, now):
             node.openings.rest_until[job.id] = Millis(now + REST_MS)
         effects.extend(suspend(node, job, NO_ROOM, now))
     return effects
@@ -100,7 +102,7 @@ def make_room(node: NodeState, new: Job, now: Millis) -> list[Effect]:
 
 def suspend(node: NodeState, job: Job, reason: str, now: Millis) -> list[Effect]:
     """Release an open job's claims, reveal its commitments, and try to open it again later."""
-    job.write(job.custody.copies.drop_weights(), now)
+    job.write(job.custody.copies.give_up(job.custody.copies.weights), now)
     left = job.leave(node.me, node.incarnation, now)
     effects = [unpin(job) if isinstance(one, ShutJob) else one for one in left]
     if node.consents(job) and job.volunteer is not None:

@@ -8,6 +8,7 @@ from p2pfleet.core.model.ids import Digest, Millis
 from p2pfleet.core.model.job import PLAIN
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node.handlers.advance import advance
+from p2pfleet.core.state.node.handlers.models import QUOTA_FULL
 from p2pfleet.core.state.node.rounds import counts
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.state.publisher import verdicts
@@ -38,6 +39,8 @@ def _executed(node: NodeState, job: Job, event: ev.UnitExecuted, now: Millis) ->
     if job.publisher is not None:
         job.publisher.judge.executed(event.unit, event.digest, event.length, event.wall_ms)
     elif job.volunteer is not None:
+        if job.reason == QUOTA_FULL:
+            job.reason = ""
         job.volunteer.executed_unit(
             job.settlement, event.unit, event.digest, event.length, event.wall_ms
         )
@@ -67,6 +70,8 @@ def on_not_executed(
         entries = job.volunteer.faulted_unit(job.settlement, unit, event.kind, event.reason, now)
     else:
         entries = job.volunteer.unavailable_unit(unit, now)
+        if job.away_since is not None:
+            job.volunteer.starvation.failed(unit, now)
     job.write(entries, now)
     return advance(node, job, now)
 

@@ -1,0 +1,98 @@
+"""Keep the jobs of absent publishers from locking out other jobs.
+
+A detached job looks like an abandoned one, so nothing is given up before another job lacks room.
+Even then such jobs keep half of the disk quota, of the custody quota and of the memory for frames.
+Models and inputs go before results, since the publisher has those too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from p2pfleet.core import events as ev
+from p2pfleet.core.effects import Effect, ShutJob
+from p2pfleet.core.model.ids import JobId, Millis, cid_from_sha256
+from p2pfleet.core.state.job.job import Job
+from p2pfleet.core.state.node.handlers import jobs, models
+from p2pfleet.core.state.node.state import NodeState
+
+AGE_MS = 24 * 3_600_000
+FULL_PAUSE_MS = 60_000
+DORMANT = "its publisher is away, and other jobs need the disk space"
+
+
+def _beyond(node: NodeState, sizes: Mapping[JobId, int], share: int, now: Millis) -> list[Job]:
+    """Return the abandoned jobs that must go for the rest to fit ``share``.
+
+    Those that cannot go on come first, then those of strangers, then the oldest.
+    """
+    found = [
+        job
+        for job in node.jobs.values()
+        if sizes.get(job.id)
+        and job.long_away(now)
+        and node.agreed_ms(now) - job.manifest.issued_ms >= AGE_MS
+        and models.is_idle(node, job, now)
+    ]
+
+    def worth(job: Job) -> tuple[bool, bool, int]:
+        starved = job.volunteer is not None and job.volunteer.starvation.failures > 0
+        return not starved, node.consent.names(job.manifest.publisher), job.manifest.issued_ms
+
+    excess, losers = sum(sizes[job.id] for job in found) - share, []
+    for job in sorted(found, key=worth):
+        if excess > 0:
+            losers.append(job)
+            excess -= sizes[job.id]
+    return losers
+
+
+def _shelve(node: NodeState, job: Job, now: Millis) -> list[Effect]:
+    """Keep only a job's outputs, and leave it closed until its publisher returns."""
+    inputs = job.custody.table.inputs
+    job.write(job.custody.copies.give_up(inputs), now)
+    job.dormant = True
+    node.openings.end(job.manifest.publisher, job.id)
+    effects = models.suspend(node, job, DORMANT, now)
+    return [*effects, ShutJob(job.id, True, tuple(map(cid_from_sha256, sorted(inputs))))]
+
+
+def _delete(node: NodeState, job: Job) -> list[Effect]:
+    node.book.abandoned[job.id] = job.manifest.expires_ms
+    return jobs.drop(node, job)
+
+
+def on_quota_full(node: NodeState, event: ev.QuotaReached, now: Millis) -> list[Effect]:
+    """Shelve abandoned jobs, or else delete them. Without any, pause a job that lost an output."""
+    job = node.jobs.get(event.job)
+    if job is None:
+        return []
+    losers = [] if job.long_away(now) else _beyond(node, dict(event.held), node.model_bytes, now)
+    if not losers and event.lost_output and job.volunteer is not None:
+        job.reason = models.QUOTA_FULL
+        job.volunteer.listens_until = Millis(now + FULL_PAUSE_MS)
+    if not losers or now < node.reclaim_at:  # the sizes may predate the last unpinning
+        return []
+    node.reclaim_at = Millis(now + models.RETRY_MS)
+    if awake := [one for one in _beyond(node, dict(event.held), 0, now) if not one.dormant]:
+        return [effect for one in awake for effect in _shelve(node, one, now)]
+    return [effect for one in losers for effect in _delete(node, one)]
+
+
+def free_custody(node: NodeState, leaving: Job, now: Millis) -> list[Effect]:
+    """Make room for the inputs of a job whose publisher wants to go offline."""
+    terms = leaving.manifest
+    lacking = terms.model_bytes + terms.total_bytes - leaving.custody.copies.used
+    if leaving.own or not leaving.joined or node.round_context(leaving).room(max(0, lacking)):
+        return []
+    sizes = {job.id: job.custody.copies.used for job in node.jobs.values() if not job.dormant}
+    losers = _beyond(node, sizes, node.custody_bytes // 2, now)
+    return [effect for job in losers for effect in _shelve(node, job, now)]
+
+
+def free_memory(
+    node: NodeState, sizes: Mapping[JobId, int], limit: int, now: Millis
+) -> list[Effect]:
+    """Delete the abandoned jobs whose frames take more than half of the ``limit``."""
+    losers = _beyond(node, sizes, limit // 2, now)
+    return [effect for job in losers for effect in _delete(node, job)]
