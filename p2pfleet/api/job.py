@@ -28,7 +28,15 @@ from p2pfleet.jobs.results.single_file import JobResults, ThreadLink
 from p2pfleet.jobs.submit.no_volunteer_timeout import NoVolunteerTimeout, is_over
 from p2pfleet.node.own_publishers import remember_publisher
 from p2pfleet.ports.control import Link
-from p2pfleet.runtime.replies.jobs import ENDED, JOB, BasisView, JobView, SubmitReply
+from p2pfleet.runtime.replies.jobs import (
+    ENDED,
+    JOB,
+    BasisView,
+    JobView,
+    SubmitReply,
+    latest_job,
+    with_retries,
+)
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -40,7 +48,7 @@ MISSING_MAX = 100
 
 
 class JobWarning(UserWarning):
-    """Warns that volunteers may disagree on a job's results, or that saved results are unusual."""
+    """Warns that volunteers may disagree, the disk is too full, or saved results are unusual."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,6 +152,7 @@ class TrioJob:
         self._link = link
         self._timeout = NoVolunteerTimeout(patience_s)
         self._files = files
+        self._stalled = False
 
     async def progress(self) -> Progress:
         """Return the job's current :class:`Progress`."""
@@ -257,10 +266,16 @@ class TrioJob:
             await trio.to_thread.run_sync(check_results_folder, path, self.id)
         if wait:
             await self._ended()
-        await self._joined(lambda results: results.save(path, form, self._files.folder, stack))
         view = await JOB.call(self._link, job=self.id)
+
+        def saved_all(results: JobResults) -> bool:
+            results.save(path, form, self._files.folder, stack)
+            return is_over(with_retries(view)) and not results.lacks_table
+
+        whole = await self._joined(saved_all)
         await trio.to_thread.run_sync(remember_publisher, view["publisher"])
-        await self._link.call("fetched", job=self.id)
+        if whole:
+            await self._link.call("fetched", job=self.id)
         return path
 
     async def table(self, *, wait: bool = True) -> pa.Table:
@@ -287,7 +302,19 @@ class TrioJob:
         while not is_over(view := await ENDED.call(self._link, job=self.id, wait_s=LOOK_S)):
             self._check_volunteers(view)
 
+    async def _retries_ended(self) -> JobView:
+        """Wait until the job and its retries have ended, and return its view."""
+        await self._ended()
+        self._timeout.restart()
+        while not is_over(with_retries(view := await JOB.call(self._link, job=self.id))):
+            self._check_volunteers(with_retries(view))
+            await ENDED.call(self._link, job=latest_job(view), wait_s=LOOK_S)
+        return view
+
     def _check_volunteers(self, view: JobView) -> None:
+        if (trouble := view.get("disk_trouble")) and not self._stalled:
+            warnings.warn(f"The job {self.id[:12]} waits: {trouble}.", JobWarning, stacklevel=2)
+        self._stalled = bool(trouble)
         try:
             self._timeout.check(
                 view,

@@ -10,6 +10,7 @@ import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -22,18 +23,20 @@ from p2pfleet.adapters.outputs.result_rows import FILE, NONE, Rows
 from p2pfleet.api.errors import UnitFailed
 from p2pfleet.api.job import JobWarning, Progress, TrioJob
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.jobs.disk_need import disk_needs, disk_warnings
 from p2pfleet.jobs.parts.preparation import Preparation
 from p2pfleet.jobs.results.error_bound import ErrorBound, JobPart, error_bound_of
 from p2pfleet.jobs.results.row_text import ROW, RowCount, counted, is_plain, plain_bound
 from p2pfleet.jobs.results.single_file import JobResults, ThreadLink
 from p2pfleet.jobs.results.token_rate import TokenRate
+from p2pfleet.jobs.submit.expiry import outlast_expiry
 from p2pfleet.jobs.tasks import PreparedTask
 from p2pfleet.jobs.tasks.openai_batch import CUSTOM_ID, PROMPT_TOKENS
 from p2pfleet.jobs.tasks.sound import windows
 from p2pfleet.jobs.tasks.text.chunking import DOCUMENT, END, START
 from p2pfleet.jobs.tasks.transcribe.subtitles import write_subtitles
 from p2pfleet.node.data_dir import folder_option
-from p2pfleet.runtime.replies.jobs import JOB, SubmitReply, with_retries
+from p2pfleet.runtime.replies.jobs import JOB, SubmitReply, TermsView, with_retries
 from p2pfleet.system.nurseries import background
 
 log = logging.getLogger(__name__)
@@ -165,6 +168,12 @@ class TaskRows:
         """Stop preparing, and delete the task's files. Blocks."""
         self._scratch.close()
 
+    def disk_warnings(self, terms: TermsView) -> list[str]:
+        """Warn if the task, whose first part has these ``terms``, may not fit the disk."""
+        first, folder = self._parts.first, self._data_dir
+        needs = disk_needs(terms, folder, folder, None, first, not first.last)
+        return disk_warnings(needs, "data_dir")
+
     async def collect(self, job: TrioJob, status: Status) -> tuple[ErrorBound, list[str]]:
         """Publish the other parts of ``job``, wait for all, and take in their results.
 
@@ -186,11 +195,13 @@ class TaskRows:
             for text in reply["notes"]:
                 status.note(text, plain=is_plain(text))
 
+        request = self._parts.request
+        ended = partial(outlast_expiry, job._link, request, job._retries_ended, status.note)
         async with background() as nursery:
             if status.shown:
                 nursery.start_soon(_show_progress, job, status, first.decoding is not None)
             try:
-                await self._parts.alongside(job._link, job.id, job._ended, published)
+                view = await self._parts.alongside(job._link, job.id, ended, published)
             finally:
                 status.clear()
         if not (first.last or self._parts.submitted):
@@ -204,7 +215,8 @@ class TaskRows:
         bound = error_bound_of([JobPart.of(with_retries(results.views[0]))])
         concerns += self._missing(job, results)
         status.note(plain_bound(bound.sentence, status.noun))
-        await job._link.call("fetched", job=job.id)
+        for one in (job.id, *view.get("retries", ())):
+            await job._link.call("fetched", job=one)
         return bound, concerns
 
     def _missing(self, job: TrioJob, results: JobResults) -> list[str]:
@@ -221,6 +233,9 @@ class TaskRows:
         advice += folder_option(self._data_dir)
         if not results.counts.items:
             raise UnitFailed(f"no row has a result: {reason}.", advice)
+        if (whole := with_retries(results.views[0]))["settled"] < whole["units"]:
+            anew = "" if self._parts.request.resume else " without resume=False"
+            advice = f"The same call{anew} computes only the missing ones. {advice}"
         return [
             f"{missing:,} of {total:,} {results.noun}s have no result; the first of them that was "
             f"sent has the index {index}: {reason}. {advice}"
@@ -320,7 +335,7 @@ async def _show_progress(job: TrioJob, status: Status, counts_tokens: bool) -> N
     tokens, rows = TokenRate(job._link, job.id, job._resumed), RowCount(status.noun)
     while True:
         with suppress(P2pfleetError):  # whoever waits for the results reports it
-            view = await JOB.call(job._link, job=job.id)
+            view = with_retries(await JOB.call(job._link, job=job.id))
             progress = Progress.of(view)
             count = str(progress)
             if rows.update(view):

@@ -50,7 +50,8 @@ class Terms(TypedDict, total=False):
             is larger than this node sees.
         batch: Number of units that are scheduled and sent together; each keeps its own result
             (default: up to 2 s of work, or 20 s in a long job). 1 turns batches off.
-        expires_h: Hours until volunteers may discard the job (default: 14 days or more).
+        expires_h: Hours until volunteers may discard the job (default: 14 days, more for a long
+            job).
         priority: Priority among your own jobs. It does not affect other publishers' jobs. One of
             low, normal, high. Default: ``'normal'``.
         deadline: Stop computing at this time and fail unfinished units: 6h, or 2027-03-01T18:00.

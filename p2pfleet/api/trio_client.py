@@ -338,6 +338,7 @@ class TrioClient:
             status.note(text)
         for text in job.notes:
             status.note(text, plain=is_plain(text))
+        early += rows.disk_warnings(answer["terms"])
         return job, rows, [*early, *task_files.assumptions, *task_files.warnings, *job.warnings]
 
     # ---- requests ----------------------------------------------------------------------------

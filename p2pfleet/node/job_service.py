@@ -582,6 +582,8 @@ class JobService:
     async def fetched(self, job: JobId) -> None:
         """Record that the user has saved a finished job's results, so they may be evicted."""
         await self.driver.durable()
+        if any(retry.id in self._node.jobs for retry in self._groups.group(job).retries):
+            return  # the whole table is still to be saved
         if job not in self._groups.folded([job]) or not await self._groups.close(job):
             return  # the results of the whole task are still to be fetched
         for part in self._groups.parts(job):

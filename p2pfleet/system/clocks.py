@@ -7,6 +7,7 @@ import sys
 import time
 
 _TIME_ERROR = 5  # linux/timex.h
+GAP_NS = 15 * 10**9
 
 if sys.platform == "win32":
 
@@ -41,6 +42,18 @@ else:
     def reload_time_zone() -> None:
         """Make local times follow a change of the machine's time zone."""
         time.tzset()
+
+
+class SleepWatch:
+    """Tells a loop that polls every few seconds that the machine or the process was suspended."""
+
+    def __init__(self) -> None:
+        self._last_ns = elapsed_ns()
+
+    def slept(self) -> bool:
+        """Return whether that has happened since the last call."""
+        before, self._last_ns = self._last_ns, elapsed_ns()
+        return self._last_ns - before > GAP_NS
 
 
 def synchronised() -> bool | None:

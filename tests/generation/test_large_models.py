@@ -93,8 +93,8 @@ def test_a_long_job_does_not_expire_before_it_ends(draft):
         manifest = draft(own_cores=1, **terms).manifest
         return (manifest.expires_ms - manifest.issued_ms) / HOUR_MS
 
-    assert hours() == 24
-    assert hours(slower=20) > 2 * 200 * 20 * 356 * TOKEN_US / 1000 / HOUR_MS > 24
+    assert 14 * 24 < hours() < 15 * 24
+    assert hours(slower=20) - 14 * 24 > 2 * 200 * 20 * 356 * TOKEN_US / 1000 / HOUR_MS > 24
     assert hours(slower=20, expires_h=24.0) == 24
     assert hours(slower=1000) == 720
 

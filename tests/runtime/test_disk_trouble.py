@@ -131,12 +131,14 @@ def test_what_is_not_durable_is_not_announced_and_is_once_there_is_room(
             assert disk.reason.endswith("it resumes by itself")
             assert (wires.announced, wires.alone, orders.paused) == ([], [True], [True])
             assert real.jobs() == []
+            assert not await driver.durable_unless_stalled()
             store.fault = None
             await wires.gossiped.wait()
             assert len(real.jobs()) == 1
             assert wires.alone == [True, False]
             await until(lambda: not (disk.reason or driver.node.hindered))
             assert orders.paused[-1] is False
+            assert await driver.durable_unless_stalled()
             nursery.cancel_scope.cancel()
         real.close()
 

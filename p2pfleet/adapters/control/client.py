@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import socket
-import time
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +19,7 @@ from p2pfleet.core.errors import (
     uses_keywords,
 )
 from p2pfleet.system import channel
+from p2pfleet.system.clocks import awake_s
 from p2pfleet.system.console import quote
 
 CALL_S = 600.0
@@ -162,14 +162,14 @@ class ControlClient:
 
     def _read_line(self, connection: socket.socket) -> bytes:
         parts = bytearray()
-        deadline = time.monotonic() + self._timeout_s
+        deadline = awake_s() + self._timeout_s
         if self._detect_freeze:
             connection.settimeout(SILENCE_S)
         while not parts.endswith(b"\n"):
             try:
                 data = connection.recv(65536)
             except TimeoutError:
-                if not self._detect_freeze or time.monotonic() > deadline or self._suspended():
+                if not self._detect_freeze or awake_s() > deadline or self._suspended():
                     raise
                 # A node that is working on a long request still answers a second one.
                 try:

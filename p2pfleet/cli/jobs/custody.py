@@ -9,6 +9,7 @@ from p2pfleet.core.errors import ExitCode
 from p2pfleet.jobs.results.throughput import Throughput
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over, upload_summary
 from p2pfleet.runtime.replies.jobs import CustodyView, DelegateView, JobView
+from p2pfleet.system.clocks import SleepWatch
 
 CUSTODY_TIMEOUT_S = 60.0
 LINE_EVERY_S = 5.0
@@ -52,6 +53,7 @@ class CustodyWait:
         self._better_at = time.monotonic()
         self._line_at = 0.0
         self._line = ""
+        self._sleep = SleepWatch()
 
     def done(self, job: JobView) -> bool:
         """Show progress and return whether the publisher can leave. Raises UNKEPT on a timeout."""
@@ -74,7 +76,10 @@ class CustodyWait:
         now = time.monotonic()
         wanted = custody["blobs"] * custody["copies"]
         left = self._pace.update(custody["signed"], wanted, now)
-        self._show(custody, left, upload=upload_summary(job))
+        trouble = job.get("disk_trouble")
+        self._show(custody, left, upload=trouble or upload_summary(job))
+        if self._sleep.slept() or trouble:
+            self._better_at = now
         # Volunteers store nothing before they have the whole model.
         if (upload := job.get("upload")) and upload["sent_bytes"] != self._sent_bytes:
             self._sent_bytes, self._better_at = upload["sent_bytes"], now

@@ -7,9 +7,12 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from p2pfleet.cli.jobs.custody import date_text
+from p2pfleet.cli.jobs.destination import Destination
 from p2pfleet.cli.jobs.session import with_job_node
 from p2pfleet.cli.output import Output, duration
 from p2pfleet.core.errors import ExitCode
+from p2pfleet.jobs.disk_need import disk_needs, disk_warnings, need_text
 from p2pfleet.jobs.submit.request import Series, SubmitRequest
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.runtime.replies.jobs import CAPACITY, ESTIMATE, Capacity, Figures, Forecast
@@ -24,9 +27,11 @@ def show_estimate(
     job: SubmitRequest | Preparation,
     prepared_s: float,
     detach: bool,
+    to: Destination | None,
     **known: Any,
 ) -> int:
     """Print a job's estimated cost. ``known`` are further fields of ``EstimateRequest``."""
+    sample, cut = None, False
     if not isinstance(job, SubmitRequest):
         from p2pfleet.jobs.parts.preparation import with_task
         from p2pfleet.jobs.task_request import in_parts
@@ -35,15 +40,22 @@ def show_estimate(
         whole = Series(round((sample.count - sample.failed) * sample.scale), scale=sample.scale)
         job = replace(with_task(job.request, sample), series=whole)
         prepared_s += sample.rest_s
-        known["overlapped_s"] = sample.rest_s if in_parts(job, detach) else 0.0
+        cut = in_parts(job, detach)
+        known["overlapped_s"] = sample.rest_s if cut else 0.0
     ask = partial(ESTIMATE.call, **job.params(), prepared_s=prepared_s, **known)
     found = with_job_node(output, place, ask, "Nothing was published.", new=True)
+    path, form = (to.path, to.form) if to else (None, None)
+    needs = disk_needs(found["terms"], place.folder, path, form, sample, cut)
+    found["warnings"] += disk_warnings(needs, "output", *(() if known["local"] else ("data_dir",)))
+    lines = estimate_lines(found) + [f"{'disk':<11}{need_text(need)}" for need in needs]
+    if (expires_ms := found["terms"].get("expires_ms")) and not known["local"]:
+        lines.append(f"{'expires':<11}{date_text(expires_ms)}  (volunteers keep it until then)")
     for text in found["warnings"]:
         output.note(f"warning: {text}")
     for text in found["notes"]:
         output.note(f"note: {text}")
     sampled = {"sampled_share": 1 / job.scale} if job.scale > 1 else {}
-    output.result({**found, **sampled}, estimate_lines(found))
+    output.result({**found, **sampled, "disk": needs}, lines)
     output.note("Nothing was published.")
     return ExitCode.OK
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pfleet.cli.hints import command
-from p2pfleet.cli.jobs.custody import CUSTODY_TIMEOUT_S, CustodyWait
+from p2pfleet.cli.jobs.custody import CUSTODY_TIMEOUT_S, CustodyWait, date_text
 from p2pfleet.cli.jobs.destination import Destination
 from p2pfleet.cli.jobs.interrupt_prompt import InterruptPrompt
 from p2pfleet.cli.jobs.row_summary import row_summary
@@ -25,19 +25,25 @@ from p2pfleet.cli.jobs.session import Stopped, with_embedded_node, with_running_
 from p2pfleet.cli.jobs.waiting import outcome, poll, succeeded, wait_for_job
 from p2pfleet.cli.output import CommandFailed, Output
 from p2pfleet.core.errors import Advice, ExitCode, P2pfleetError
+from p2pfleet.jobs.disk_need import disk_needs, disk_warnings
 from p2pfleet.jobs.results.folder import ARRAY_FORMATS, check_results_folder
 from p2pfleet.jobs.results.row_text import ROW, counted, is_plain
+from p2pfleet.jobs.submit.expiry import outlast_expiry
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.own_publishers import remember_publisher
 from p2pfleet.ports.control import Link
-from p2pfleet.runtime.replies.jobs import JOB, JobView, SubmitReply, TermsView, with_retries
+from p2pfleet.runtime.replies.jobs import (
+    JOB,
+    JobView,
+    SubmitReply,
+    TermsView,
+    latest_job,
+    with_retries,
+)
 
 if TYPE_CHECKING:
     from p2pfleet.jobs.parts.preparation import Preparation
-
-
-_CONTINUE = "The same command continues the job; finished rows are not computed again."
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -75,6 +81,12 @@ class Submission:
     def noun(self) -> str | None:
         """What progress and summary call a row, if the job has rows; ``None`` counts units."""
         return None if self.verbose else ROW if self.task is None else self.task.first.noun
+
+    @property
+    def again(self) -> str:
+        """How to complete a task."""
+        anew = "" if self.task is None or self.task.request.resume else " without --anew"
+        return f"The same command{anew} computes only the missing {self.noun or ROW}s."
 
     @property
     def is_preparing(self) -> bool:
@@ -180,13 +192,15 @@ class _Publication:
         if made.resumed:
             output.note("resuming the job that was started earlier (--anew: a new one)")
         self._findings(answer)
+        self._check_disk()
         found = None
         if not asked.detach and (asked.wait or self.embedded):
             found = await self._wait(link)
         if found is None and (asked.detach or self.embedded):
             found = await self._detach(link)
         found = found or await JOB.call(link, job=made.job)
-        if asked.to and is_over(found) and (made.first or _has_content(found, asked.to)):
+        whole = with_retries(found)
+        if asked.to and is_over(whole) and (made.first or _has_content(whole, asked.to)):
             made.saved = await made.save(link, output, asked, asked.to)
             if not made.first:
                 found = made.saved.job  # reading the outputs can reveal malformed ones
@@ -202,6 +216,8 @@ class _Publication:
             wait_for_job, link, job, self.output, asked.timeout_s, self._kept(), noun=asked.noun,
             rate=tokens.text if task and task.first.decoding else None, local=asked.local,
         )  # fmt: skip
+        if task is not None:
+            ended = partial(outlast_expiry, link, task.request, ended, self.output.note)
         wait: Callable[[], Awaitable[JobView | None]] = ended
         if not asked.local:  # otherwise there is nobody to detach to
             wait = partial(self.prompt.wait, ended, partial(link.call, "cancel", job=job))
@@ -210,20 +226,30 @@ class _Publication:
         found = await task.alongside(link, job, wait, lambda _, answer: self._findings(answer))
         if found is None and not (await JOB.call(link, job=job)).get("prepared", True):
             raise P2pfleetError(
-                "interrupted before all rows were published.", _CONTINUE, ExitCode.INTERRUPTED
+                "interrupted before all rows were published.", asked.again, ExitCode.INTERRUPTED
             )
         return found
 
     async def _detach(self, link: Link) -> JobView | None:
         """Wait until volunteers store the job's inputs."""
         self.made.detached, job = True, self.made.job
+        if not self.asked.detach:  # it may have been retried during the wait
+            job = latest_job(await JOB.call(link, job=job))
         timeout_s = None if self.asked.timeout_s is None else CUSTODY_TIMEOUT_S
         stay = "keep this node running until the job is over"
         stay = command(self.asked.place, "run") if self.embedded else stay
         custody = CustodyWait(self.output, timeout_s, stay)
         stored = partial(poll, link, custody.done, JOB, job=job, leaving=True)
         cancel = partial(link.call, "cancel", job=job)
-        return await (stored() if self.embedded else self.prompt.wait(stored, cancel))
+        found = await (stored() if self.embedded else self.prompt.wait(stored, cancel))
+        return found if job == self.made.job else None
+
+    def _check_disk(self) -> None:
+        asked, first = self.asked, self.asked.task.first if self.asked.task else None
+        to, form = (asked.to.path, asked.to.form) if asked.to else (None, None)
+        needs = disk_needs(self.made.terms, asked.place.folder, to, form, first, asked.is_preparing)
+        movable = ("output",) if asked.local else ("output", "data_dir")
+        self.made.tell(self.output, disk_warnings(needs, *movable), ())
 
     def _findings(self, answer: SubmitReply) -> None:
         notes = (note for note in answer["notes"] if not self.asked.plain or is_plain(note))
@@ -233,8 +259,8 @@ class _Publication:
         """Say what happens to the job if this command ends."""
         if self.asked.local:
             return ""
-        if self.asked.is_preparing:
-            return _CONTINUE
+        if self.asked.is_preparing or (self.asked.task is not None and self.embedded):
+            return self.asked.again
         if not self.embedded:
             return "The node keeps the job."
         return f"The job is saved. Resume it with: {command(self.asked.place, 'run')}  "
@@ -245,11 +271,13 @@ class _Publication:
         fetch = f"Then get its results: {made.fetch_command(asked)}"
         watch = command(asked.place, "job", "watch", made.job[:12])
         advice = f"The job continues on the node: {watch}" + (f"   {fetch}" if asked.to else "")
+        advice += f"   {asked.again}" if asked.task else ""
         message, code = "interrupted.", ExitCode.INTERRUPTED
         if isinstance(caught, P2pfleetError):
             message, code = caught.message, caught.code
         stopped = isinstance(caught, Stopped)
-        if (stopped or code == ExitCode.INTERRUPTED) and (asked.local or asked.is_preparing):
+        repeats = asked.local or asked.is_preparing or (stopped and asked.task is not None)
+        if (stopped or code == ExitCode.INTERRUPTED) and repeats:
             step: str | Advice = self._kept()
         else:
             step = f"{self._kept()} {fetch}" if stopped else getattr(caught, "suggestion", advice)
@@ -278,8 +306,10 @@ def finish(output: Output, found: JobView, asked: Submission, made: Outcome) -> 
         **file_fields(saved),
     }
     noun = asked.noun if whole["rows"] else None
-    if not is_over(found):
+    if not is_over(whole):
         output.result(document, [])
+        if made.detached and "expires_ms" in whole:
+            output.note(f"Volunteers keep the results until {date_text(whole['expires_ms'])}.")
         rows = found["rows"]
         size = counted(rows["total"], noun) if noun and rows else f"{found['units']} units"
         watch = command(place, "job", "watch", found["id"][:12])
@@ -303,10 +333,15 @@ def finish(output: Output, found: JobView, asked: Submission, made: Outcome) -> 
             output.note(line)
     elif found["settled"] and not asked.local:
         output.note(f"get the results: {made.fetch_command(asked)}")
-    if found["failed"] and not asked.local:
+    if asked.task is not None and not succeeded(whole):
+        output.note(asked.again)
+    elif asked.task is not None and saved is not None and saved.rows and saved.rows[1]:
+        output.note(f"Once their input is corrected, {asked.again.lower()}")
+    if (whole["failed"] or whole["state"] == "expired") and not asked.local:
         again = () if asked.suggested is None else ("--output", asked.suggested)
         retry = command(place, "job", "retry", (made.first or found["id"])[:12], *again)
-        output.note(f"to try the failed {noun or 'unit'}s again: {retry}")
+        which = "failed" if whole["state"] == "completed" else "missing"
+        output.note(f"to try the {which} {noun or 'unit'}s again: {retry}")
     output.result(document, [])
     no_row = saved is not None and saved.rows is not None and saved.rows[0] == saved.rows[1]
     return ExitCode.OK if succeeded(whole) and not no_row else ExitCode.FAILED

@@ -213,7 +213,7 @@ def launch(
             run.wait(output)
         if dry_run:
             known: dict[str, Any] = {"upload_mbit": upload_mbit, "local": local}
-            return show_estimate(output, place, job, prepared_s, detach, **known)
+            return show_estimate(output, place, job, prepared_s, detach, target, **known)
         timeout_s = LOCAL_TIMEOUT_S if local else VOLUNTEER_TIMEOUT_S
         asked = Submission(
             place=place, to=target, suggested=to or suggested, detach=detach, local=local,

@@ -93,6 +93,7 @@ def retried_view(view: JobView, retries: Sequence[Member], again: Sequence[JobVi
     joint: Any = {
         **{name: sum(one[name] for one in views) for name in _RETRY_SUMS},
         **{name: last[name] for name in _RETRY_LAST},
+        **{one: last[one] for one in ("expires_ms", "disk_trouble", "own_cores") if one in last},
         "volunteers": max(one["volunteers"] for one in views),
         "failures": _failures(retries[-1:], [last]),
         "basis": joint_basis([one["basis"] for one in views]),

@@ -239,7 +239,11 @@ class Outcomes:
         end = min(len(log.units), start + ANSWERS_MAX)
         more, batching = end < len(log.units), self.batching(job)
         # A program may act on a result, and the power may fail.
-        await self._driver.durable()
+        if not await self._driver.durable_unless_stalled():
+            if wait_s and view["state"] == "active":  # the view names the disk's trouble
+                await trio.sleep(min(wait_s, WAIT_MAX_S))
+                return Changes(view, batching, cursor=(log.name, start))
+            await self._driver.durable()
         units, manifest = {*log.units[start:end], *again}, self._manifest_of(job)
         outputs = self._items.outputs(job, manifest)
 
@@ -254,7 +258,7 @@ class Outcomes:
         """Return the job's view when it has ended, or after ``wait_s`` seconds."""
         await self._wait(job, wait_s, lambda: False)
         view = await self.own_view(job)
-        await self._driver.durable()
+        await self._driver.durable_unless_stalled()
         return view
 
     async def _log(self, job: JobId) -> _ChangeLog:

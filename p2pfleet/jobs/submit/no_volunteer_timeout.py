@@ -6,6 +6,7 @@ import time
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError, find_commands
 from p2pfleet.runtime.replies.jobs import JobView
+from p2pfleet.system.clocks import SleepWatch
 
 VOLUNTEER_TIMEOUT_S = 30.0
 ALONE = "no volunteer is connected, so this machine computes the job"
@@ -52,14 +53,19 @@ def is_summary(job: JobView) -> bool:
 class NoVolunteerTimeout:
     """Fail a job that no volunteer joins within ``timeout_s``; ``None`` waits forever.
 
-    The time starts again whenever more of the model has been sent. A job that its publisher
-    computes too has no limit.
+    The time starts again whenever more of the model has been sent, after a sleep, and while the
+    disk stalls the job. A job that its publisher computes too has no limit.
     """
 
     def __init__(self, timeout_s: float | None) -> None:
         self._timeout_s = timeout_s
         self._deadline = None if timeout_s is None else time.monotonic() + timeout_s
-        self._sent_bytes = 0
+        self._sent_bytes, self._sleep = 0, SleepWatch()
+
+    def restart(self) -> None:
+        """Start the time again, unless it has ended for good."""
+        if self._deadline is not None:
+            self._deadline = time.monotonic() + (self._timeout_s or 0)
 
     def check(self, job: JobView, advice: str) -> None:
         """Check the view of an active job. The timeout ends for good once a volunteer has joined.
@@ -76,8 +82,9 @@ class NoVolunteerTimeout:
         if self._deadline is None or job.get("own_cores"):
             return
         sent = upload["sent_bytes"] if (upload := job.get("upload")) else 0
-        if sent != self._sent_bytes:
-            self._sent_bytes, self._deadline = sent, time.monotonic() + (self._timeout_s or 0)
+        if self._sleep.slept() or sent != self._sent_bytes or job.get("disk_trouble"):
+            self._sent_bytes = sent
+            self.restart()
         if time.monotonic() < self._deadline:
             return
         from p2pfleet.runtime.waiting import NOBODY_ADVICE  # imports the core, which is slow

@@ -550,7 +550,7 @@ async def _plan(
             f"Make larger units with {option('split', 'AXIS:SIZE')}, or publish several jobs.",
         )
     cores = audience.own_cores or sum(audience.slots) // request.least_votes
-    lifetime = lifetime_ms(request, unit_ms * len(table.units), cores)
+    lifetime = lifetime_ms(request, round(unit_ms * len(table.units) * request.scale), cores)
     return _Plan(table, encoded, needs + pinned, notes, shards, crowd, step_ms, lifetime)
 
 

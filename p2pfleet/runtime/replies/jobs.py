@@ -206,6 +206,9 @@ class JointView(TypedDict):
     basis: BasisView | None
     rows: RowsView | None
     energy: SpentView | None
+    expires_ms: NotRequired[int]
+    disk_trouble: NotRequired[str]
+    own_cores: NotRequired[int]
 
 
 class JobView(CoreView, total=False):
@@ -239,6 +242,11 @@ class JobView(CoreView, total=False):
 def with_retries(job: JobView) -> JobView:
     """Return the view of a job and its retries together."""
     return cast("JobView", {**job, **job.get("with_retries", {})})
+
+
+def latest_job(job: JobView) -> str:
+    """Return the id of the job's last retry, or else its own."""
+    return (job.get("retries") or [job["id"]])[-1]
 
 
 def fold_retries(jobs: list[JobView]) -> list[JobView]:

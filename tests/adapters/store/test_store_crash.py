@@ -86,7 +86,7 @@ def test_acknowledged_blobs_survive_a_kill_and_none_is_half(tmp_path: Path, seed
                 assert all(packs.read(cid_of(member)) == member for member in pack(number))
             else:
                 assert packs.read(cid_of(blob(number))) == blob(number)
-            assert packs._index.is_pinned(cid_of(b"%d" % number))
+            assert packs._index.pinned_by(cid_of(b"%d" % number))
         files = [path for path in (root / "blobs").rglob("*") if path.is_file()]
         for path in files:
             packs.read(parse_cid(path.name))

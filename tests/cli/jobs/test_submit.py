@@ -304,7 +304,7 @@ def test_a_dry_run_tells_estimates_and_publishes_nothing(
     ]  # fmt: skip
     assert "time       about 1 min 15 s  (4 volunteers)" in result.stdout
     assert "warning: it wavers" in result.stderr
-    assert document(invoke(*arguments, "--json")) == ESTIMATE
+    assert document(invoke(*arguments, "--json")) == {**ESTIMATE, "disk": []}
     node.answers["estimate"] = lambda _: {**ESTIMATE, "seconds": None}
     assert "time       unknown  (4 volunteers)" in invoke(*arguments).stdout
     assert node.of("submit") == []

@@ -174,6 +174,7 @@ def test_a_task_speaks_of_rows_unless_it_is_asked_for_more(
     assert "400 of 500 rows done, 100 without a result" in plain.stderr
     assert plain.stderr.count("out of memory") == 1
     assert f"job retry {JOB[:12]} --output out" in plain.stderr
+    assert "same command computes only the missing" in plain.stderr
     assert "8 of 10 units done" in verbose.stderr
 
 
@@ -188,7 +189,7 @@ def test_a_dry_run_publishes_and_writes_nothing(
     Path("a.jpg").touch()
     Path("b.jpg").touch()
     options = ("--top", 3, "--output", "out/labels.csv", "--dry-run", "--json")
-    assert document(invoke("classify", "m", "a.jpg", "b.jpg", *options)) == ESTIMATE
+    assert document(invoke("classify", "m", "a.jpg", "b.jpg", *options)) == {**ESTIMATE, "disk": []}
     assert prepared == [(Classify(top=3), "m", [Path("a.jpg"), Path("b.jpg")])]
     assert node.of("submit") == []
     assert not Path("out").exists()

@@ -78,7 +78,7 @@ async def test_a_suspended_job_unpins_its_model_and_keeps_its_outputs(packs: Fil
         there.act(Execute(JOB, 0, ()))
         output = cid_from_sha256((await there.next(UnitExecuted)).digest)
         there.act(ShutJob(JOB, keep=True, unpin=(manifest.model,)))
-        await until(lambda: not packs._index.is_pinned(manifest.model))
+        await until(lambda: not packs._index.pinned_by(manifest.model))
     packs.remove(bytes(JOB))  # deletes exactly what the job still pins
     assert (packs.has(manifest.model), packs.has(output)) == (True, False)
 
