@@ -513,7 +513,7 @@ class PublishedJob:
         A file gets signed evidence beside it, in ``FILE.evidence``, so ``verify`` checks it too.
 
         Args:
-            to: A new or empty folder, or a ``.parquet``, ``.csv``, ``.tsv``, ``.jsonl``, ``.npz``
+            to: A results folder, or a ``.parquet``, ``.csv``, ``.tsv``, ``.jsonl``, ``.npz``
                 or ``.safetensors`` file.
             format: File format, such as ``"npz"``, if the name does not imply one.
             stack: In a file, store one row per unit instead of concatenating along axis 0.

@@ -19,6 +19,7 @@ import trio
 
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.adapters.inputs.row_index import ROW_ERROR, taken
+from p2pfleet.adapters.outputs.output_guard import OutputGuard
 from p2pfleet.adapters.outputs.result_rows import FILE, NONE, Rows
 from p2pfleet.api.errors import UnitFailed
 from p2pfleet.api.job import JobWarning, Progress, TrioJob
@@ -288,10 +289,14 @@ def segments(
 ) -> list[Segment]:
     """Return a transcript, and write its ``subtitles`` into ``folder`` if any are asked for."""
     if subtitles:
+        notes: list[str] = []
+        guard = OutputGuard(notes.append)
         try:
-            write_subtitles(subtitles, Path(folder), (rows.values for rows in batches))
+            write_subtitles(subtitles, Path(folder), (rows.values for rows in batches), guard)
         except OSError as error:  # the transcript is not lost for that
-            warnings.warn(f"The subtitles cannot be written: {error}", JobWarning, stacklevel=3)
+            notes.append(f"The subtitles cannot be written: {error}")
+        for text in notes:
+            warnings.warn(text, JobWarning, stacklevel=3)
     names = "language", "text", "flag", "flagged_text", ROW_ERROR
     return [Segment(*row) for row in cells(batches, *_PLACE, *names)]
 

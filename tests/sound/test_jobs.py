@@ -13,8 +13,10 @@ import pysubs2
 import pytest
 
 from p2pfleet import Client
+from p2pfleet.adapters.outputs.output_guard import sha256_of
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.jobs.convert import Converter, find_model
+from p2pfleet.jobs.results.file_evidence import signed_sha256
 from p2pfleet.jobs.tasks import prepare_task
 from p2pfleet.jobs.tasks.classify import Classify
 from p2pfleet.jobs.tasks.transcribe import Transcribe
@@ -223,3 +225,21 @@ def test_two_classes_and_a_tab_complete_a_job_and_a_liar_is_caught(tmp_path, old
     column = "label" if name == "birds" else "text"
     expected = [row[column] or "" for row in computed(task, model, folder)]
     assert [row[column] for row in table(tmp_path / "t.csv")] == expected
+
+
+def test_a_repeated_command_keeps_edits_and_a_limit_keeps_the_full_results(tmp_path):
+    model, folder = tiny.whisper(tmp_path / "whisper"), clips(tmp_path / "in", 3)
+    command = "transcribe", model, folder, "--local", "--subtitles", "srt"
+    command += "--output", tmp_path / "t"
+    assert "kept" not in local.document(*command)
+    (edited := tmp_path / "t-subtitles" / "0.srt").write_text("mine")
+    (folder / "2.wav").unlink()
+    assert [one["copy"] for one in local.document(*command)["kept"]] == [str(edited)]
+    assert sorted(os.listdir(edited.parent)) == ["0.srt", "1.srt"]
+    assert local.document(*command, "--limit", "1")["limit"] == 1
+    assert {row["file"] for row in table(tmp_path / "t.table.csv")} == {"0.wav"}
+    assert {row["file"] for row in table(tmp_path / "t.table.kept-1.csv")} == {"0.wav", "1.wav"}
+    assert signed_sha256(tmp_path / "t.table.csv.evidence") == sha256_of(tmp_path / "t.table.csv")
+    assert edited.read_text() == "mine"
+    for name in ("t", "t.kept-1", "t.table.kept-1.csv"):
+        local.document("verify", tmp_path / name)

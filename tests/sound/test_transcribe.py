@@ -12,6 +12,7 @@ import pytest
 from p2pfleet import P2pfleetError
 from p2pfleet.adapters.inputs.row_index import ROW_ERROR, OutputRow
 from p2pfleet.adapters.models import read_parts
+from p2pfleet.adapters.outputs.output_guard import OutputGuard
 from p2pfleet.core.rules.comparison import TIE_MARGINS, TIED_CHOICES
 from p2pfleet.jobs.convert import whisper_graph
 from p2pfleet.jobs.convert.proof import Mismatch, _same_tokens
@@ -186,7 +187,7 @@ def test_another_library_parses_the_subtitles(tmp_path, form):
         RECORDING: [0, 0, 0, 0, 1, 2], NAME: ["x/a.wav"] * 4 + ["x/A.mp3", "../../con.wav"],
         "start": [0.5, 4, 36_000.25, 9, 1, 1], "end": [2, 10, 36_003, 9, 2, 2], "text": texts,
     }  # fmt: skip
-    write_subtitles(form, tmp_path / "out", [batch])
+    write_subtitles(form, tmp_path / "out", [batch], OutputGuard())
     names = sorted(str(one.relative_to(tmp_path / "out")) for one in tmp_path.rglob("*.*"))
     assert names == [f"{name}.{form}" for name in ("_con", "x/A.mp3", "x/a")]
     first, *long, last = pysubs2.load(tmp_path / "out" / names[-1])

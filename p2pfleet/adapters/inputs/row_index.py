@@ -118,7 +118,7 @@ class TaskResults:
     splits: bool = False
     not_finite: str = NOT_FINITE
     table_format: str = "csv"
-    write_subtitles: Callable[[str, Path, Iterable[ResultColumns], bool], int] | None = None
+    write_subtitles: Callable[..., int] | None = None
 
     @property
     def whole(self) -> bool:

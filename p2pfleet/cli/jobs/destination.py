@@ -20,6 +20,7 @@ from p2pfleet.jobs.results.folder import (
     check_writable,
     destination,
     evidence_path,
+    job_name,
     subtitles_path,
     table_path,
 )
@@ -52,7 +53,7 @@ def checked_destination(
         reads: Files and folders that the command reads, and must not overwrite.
         form: A format that overrides the file's suffix.
         stack: Stack units along a new first axis.
-        job: A folder may hold earlier results of a job whose id starts so.
+        job: As for ``check_results_folder``.
         transcript: The name may ask for subtitles.
 
     Returns:
@@ -71,6 +72,11 @@ def checked_destination(
         )
     else:
         check_results_folder(path, job, create=False)
+        for read in reads if job_name(path) is not None else ():
+            if _contains(path / "outputs", read):
+                raise usage_error(
+                    f"writing {path} would overwrite the input {read}.", "Choose another --output."
+                )
     return Destination(path, form, stack)
 
 

@@ -49,6 +49,7 @@ def report(
     if file.suffix.lower() not in (".html", ".htm"):
         raise usage_error(f"{file} does not end in .html.", "Choose a name that does.")
     check_writable(file)
+    from p2pfleet.adapters.outputs.output_guard import OutputGuard
     from p2pfleet.jobs.report.build import make_page, page_of_job
 
     async def body(link: Link) -> str:
@@ -63,10 +64,12 @@ def report(
             )
 
     page = make_page(results, outputs=True) if results else with_job_node(output, place, body)
+    guard = OutputGuard(lambda text: output.note(f"note: {text}"))
     with os_errors_explained(file):
         file.parent.mkdir(parents=True, exist_ok=True)
-        octets = file.write_bytes(page.encode())
+        with guard.replacing(file.absolute()) as part:
+            octets = part.write_bytes(page.encode())
     output.result(
-        {"file": str(file.absolute()), "bytes": octets},
+        {"file": str(file.absolute()), "bytes": octets, **guard.fields()},
         [f"report: {file}", f"check it: {verify_command(file, place)}"],
     )

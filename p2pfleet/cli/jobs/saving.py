@@ -68,6 +68,7 @@ async def save_results(
     with output.while_busy(lambda: f"writing {to.path}"):
         items, rows = await trio.to_thread.run_sync(save)
     units, retries, lacks_table = items if to.form else None, results.views[1:], results.lacks_table
+    output.fields |= results.guard.fields()
     found = await JOB.call(link, job=job)
     with suppress(P2pfleetError):  # the data then stays on disk, which is no reason to fail
         for one in () if lacks_table else filter(is_over, (found, *retries)):

@@ -36,7 +36,7 @@ from p2pfleet.cli.output import Output
 from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.core.errors import usage_error
-from p2pfleet.jobs.results.folder import clear_results_folder
+from p2pfleet.jobs.results.folder import clear_staging
 from p2pfleet.jobs.submit.input_files import input_files, watched
 from p2pfleet.jobs.submit.keywords import check_complete, request_from, with_files
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
@@ -79,7 +79,7 @@ class JobSource:
 @click.argument("inputs", type=click.Path(path_type=Path), nargs=-1, required=True)
 @click.option(
     "--output", "to", metavar="DIR|FILE", type=click.Path(path_type=Path),
-    help="Wait, then write the results to DIR (new or empty), or only the outputs to a "
+    help="Wait, then write the results to the folder DIR, or only the outputs to a "
     f"{FORMAT_NAMES} file, like 'p2pfleet job results'.",
 )  # fmt: skip
 @click.option(
@@ -229,9 +229,9 @@ def launch(
 
 
 def _remove_unfinished(made: Outcome) -> None:
-    """Delete half-written results folders, which the same command would refuse."""
+    """Delete half-written results, and their folder if it has nothing else."""
     for folder in made.unfinished:
-        clear_results_folder(folder, made.job)
+        clear_staging(folder)
         with suppress(OSError):
             folder.rmdir()
 

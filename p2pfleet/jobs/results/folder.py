@@ -27,6 +27,8 @@ OTHER_FORMATS = (
 """Suffixes of formats that are not written. Such a name surely does not mean a results folder."""
 MAX_REPORT_BYTES = 256 * 2**20
 EVIDENCE_SUFFIX = ".evidence"
+STAGING = ".p2pfleet-new-"
+"""Starts the name of the folder inside a results folder where new results are written first."""
 
 
 def format_of(path: Path) -> str | None:
@@ -136,8 +138,8 @@ def check_writable(path: Path, folder: bool = False) -> None:
 def check_results_folder(folder: Path, job: str | None = None, create: bool = True) -> Path:
     """Return the absolute path of ``folder``, and ``create`` it if it is missing.
 
-    It must be empty, or hold earlier results of a job whose id starts with ``job``: outputs of two
-    jobs in one folder would prove nothing. Raises :class:`P2pfleetError`.
+    It must be empty, or hold earlier results. For a ``job`` that is published already, these may
+    lack their report. Raises :class:`P2pfleetError`.
     """
     folder = folder.expanduser().absolute()
     try:
@@ -149,40 +151,34 @@ def check_results_folder(folder: Path, job: str | None = None, create: bool = Tr
             f"results cannot be written to {folder}: {error.strerror or error}.",
             "Choose another --output.",
         ) from error
-    if names and (job is None or not _holds_nothing_else(folder, names, job)):
+    is_ours = any(one.startswith(STAGING) for one in names) or job_name(folder) is not None
+    if names and not is_ours and (job is None or not _is_cut_off(names)):
         raise usage_error(
             f"{folder} is not empty ({names[0]!r} is in it).",
-            "Choose a new or empty folder for --output; a results folder contains exactly one job.",
+            "Choose a new or empty folder for --output, or one with earlier results.",
         )
     return folder
 
 
-def clear_results_folder(folder: Path, job: str) -> None:
-    """Delete the results of ``job`` in ``folder``, unless it holds anything else."""
-    from p2pfleet.jobs.results.writer import OWN_NAMES
-
-    with suppress(P2pfleetError, OSError):
-        for entry in check_results_folder(folder, job).iterdir():
-            if entry.name in OWN_NAMES and entry.is_dir():
-                shutil.rmtree(entry)
-            elif entry.name.startswith(OWN_NAMES):  # also a file that is not renamed yet
-                entry.unlink()
+def job_name(folder: Path) -> str | None:
+    """Return the name of the job whose results are in ``folder``; ``None`` if it has none."""
+    report = folder / "report.json"
+    with suppress(OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError):
+        if (folder / "certificates.jsonl").exists() and report.stat().st_size <= MAX_REPORT_BYTES:
+            return str(json.loads(report.read_bytes())["job"].get("name"))
+    return None
 
 
-def _holds_nothing_else(folder: Path, names: list[str], job: str) -> bool:
-    """Whether these are results of ``job``, perhaps cut off before the report was written."""
+def clear_staging(folder: Path) -> None:
+    """Delete what interrupted commands had begun to write into a results folder."""
+    for left in list(folder.glob(f"{STAGING}*")):
+        with suppress(OSError):  # renamed first, so that a command that still writes notices it
+            shutil.rmtree(left.rename(folder / f"{STAGING}{secrets.token_hex(4)}"))
+
+
+def _is_cut_off(names: list[str]) -> bool:
+    """Whether these are outputs without their evidence, as releases up to 0.4.0 could leave."""
     from p2pfleet.jobs.results.writer import OWN_NAMES  # it is slow to import
 
-    if not all(one in OWN_NAMES or one.startswith(".") or one.endswith(".new") for one in names):
-        return False
-    report = folder / "report.json"
-    if not report.exists():
-        # Outputs come first and the report last: a folder without one was cut off, and its outputs
-        # are written again, each under the same name.
-        return "manifest.json" not in names
-    try:
-        if report.stat().st_size > MAX_REPORT_BYTES:
-            return False
-        return str(json.loads(report.read_bytes())["job"]["id"]).startswith(job)
-    except (OSError, ValueError, KeyError, TypeError, RecursionError):
-        return False
+    own = set(OWN_NAMES) - {"manifest.json", "report.json"}
+    return all(one in own or one.startswith(".") or one.endswith(".new") for one in names)

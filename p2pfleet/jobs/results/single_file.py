@@ -15,13 +15,14 @@ import trio
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.adapters.inputs.row_index import read_row_index, row_index_path
 from p2pfleet.adapters.outputs.joined import Written, joined_table, joining, write_joined
+from p2pfleet.adapters.outputs.output_guard import OutputGuard, sha256_of
 from p2pfleet.adapters.outputs.result_rows import IndexedPart, JobInputs, Join, Rows
 from p2pfleet.adapters.outputs.row_digests import Columns, FileDigests, digest_file
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.jobs.group import JobGroup, unit_names
 from p2pfleet.jobs.results.answers import AnswerStream, Value
 from p2pfleet.jobs.results.failures import failure_text, name_of
-from p2pfleet.jobs.results.file_evidence import SignedFile, write_evidence
+from p2pfleet.jobs.results.file_evidence import SignedFile, signed_sha256, write_evidence
 from p2pfleet.jobs.results.folder import (
     FORMATS,
     SUBTITLES,
@@ -33,6 +34,7 @@ from p2pfleet.jobs.results.folder import (
     table_path,
     unsupported_format,
 )
+from p2pfleet.jobs.results.folder_swap import swapping
 from p2pfleet.jobs.results.outcomes import CHANGES
 from p2pfleet.jobs.results.row_text import counted
 from p2pfleet.jobs.results.writer import RowCounts, evicted
@@ -160,8 +162,16 @@ class JobResults:
         except P2pfleetError as error:  # a folder is the way out for outputs that fit no table
             self._note(f"Files beside the folder are missing: {error.message}")
             self.lacks_table, self.beside = True, {}
-        self.write_folder(folder, written, outputs=True)
+        with swapping(folder, self.guard) as new:
+            self.write_folder(new, written, outputs=True)
         return written
+
+    @cached_property
+    def guard(self) -> OutputGuard:
+        """Keeps the earlier files that :meth:`save` must not replace."""
+        with suppress(P2pfleetError):  # a folder can be written without the row index
+            return OutputGuard(self._note, (self.about() or {}).get("limit"))
+        return OutputGuard(self._note)
 
     def write_folder(self, folder: Path, counts: Written, outputs: bool) -> None:
         """Let the node write a results folder, whose report signs the ``counts`` of the rows."""
@@ -189,19 +199,29 @@ class JobResults:
             form = _table_format(about)
             path = self.beside["table"] = table_path(path, form)
         hashed: list[tuple[Columns, FileDigests]] = []
-        evidence, faults = evidence_path(path), list[str]()
+        evidence, faults, digest = evidence_path(path), list[str](), ""
 
         def inspect(file: Path, columns: Columns) -> None:
+            nonlocal digest
             try:
                 hashed.append((columns, digest_file(file, form, columns, check)))
             except P2pfleetError as error:
                 faults.append(error.message.replace(str(file), str(path)))
+            digest = hashed[0][1].sha256 if hashed else sha256_of(file)
+            copy = self.guard.make_room(path, digest, signed_sha256(evidence))
             with suppress(OSError):  # it is of the file that is about to be replaced
-                evidence.unlink()
+                if copy:
+                    evidence.rename(evidence_path(copy))
+                else:
+                    evidence.unlink()
 
-        written = self.write(path, form, stack, check, inspect, subtitles)
+        def then(join: Join) -> None:
+            self.guard.remember(path, digest)
+            subtitles(join)
+
+        written = self.write(path, form, stack, check, inspect, then)
         if about.get("batch_file") and form == "jsonl":
-            errors = write_error_file(path, self._note)
+            errors = write_error_file(path, self._note, self.guard)
             self.beside |= {"error_file": errors} if errors else {}
         for columns, found in hashed:
             signed = msgspec.to_builtins(SignedFile.of(form, written.items, columns, found))
@@ -256,10 +276,11 @@ class JobResults:
             return
         omitted = 0
         if form in SUBTITLES:
-            omitted = write(form, path, (rows.values for rows in join.batches()), True)
+            omitted = write(form, path, (rows.values for rows in join.batches()), self.guard, True)
         if each:
             folder = self.beside["subtitles"] = subtitles_path(path, form)
-            omitted = write(each, folder, (rows.values for rows in join.batches()), False)
+            with self.guard.filling(folder, f".{each}"):
+                omitted = write(each, folder, (rows.values for rows in join.batches()), self.guard)
         if omitted:
             self._note(
                 f"The subtitles leave out {counted(omitted, 'segment')} with a flag or an error; "

@@ -165,7 +165,7 @@ class JobBuilder:
         cuts: Cuts | None = None,
     ) -> None:
         self.model = model
-        self.about: dict[str, Any] = {}
+        self.about: dict[str, Any] = {"limit": rows.limit} if rows.limit else {}
         self.notes: list[str] = []
         self.warnings: list[str] = []
         self.assumptions: list[str] = []

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfleet.adapters.inputs.row_index import ROW_DATA
 from p2pfleet.adapters.inputs.tables.table import add_note
+from p2pfleet.adapters.outputs.output_guard import OutputGuard
 from p2pfleet.core.errors import usage_error
-from p2pfleet.durable_file import replacing
 from p2pfleet.jobs.tasks.sources import BadItem, Chunk
 
 if TYPE_CHECKING:
@@ -230,10 +230,10 @@ def response_lines(
         yield {**ids, "response": response, "error": error}
 
 
-def write_error_file(output: Path, note: Callable[[str], None]) -> Path | None:
+def write_error_file(output: Path, note: Callable[[str], None], guard: OutputGuard) -> Path | None:
     """Copy the failed lines of a batch's ``output`` to a file beside it, and return that, if any.
 
-    The error file of an earlier output is replaced or removed. Any other file is left alone.
+    The error file of an earlier output is left to ``guard``. Any other file is left alone.
     """
     path = output.with_name(f"{output.stem}.errors.jsonl")
     try:
@@ -245,9 +245,9 @@ def write_error_file(output: Path, note: Callable[[str], None]) -> Path | None:
                     note(f"The failed requests get no file of their own, because {path} exists.")
                 return None
             if first is None:
-                path.unlink(missing_ok=True)
+                guard.remove(path)
                 return None
-            with replacing(path) as part, part.open("wb") as errors:
+            with guard.replacing(path) as part, part.open("wb") as errors:
                 errors.writelines(chain([first], failed))
     except OSError as error:
         note(f"{path} cannot be written: {error.strerror or error}.")

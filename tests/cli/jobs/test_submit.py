@@ -351,7 +351,12 @@ def test_waiting_for_a_running_node_writes_the_results(
         "job": DONE, "output": str(files / "out"), "warnings": [], "terms": TERMS,
         "resumed": False, "basis": DONE["basis"],
     }  # fmt: skip
-    assert node.of("results") == [{"job": JOB, "output": str(files / "out"), "outputs": True}]
+    (asked,) = node.of("results")
+    assert (asked["job"], Path(asked["output"]).parent, asked["outputs"]) == (
+        JOB,
+        files / "out",
+        True,
+    )
     assert result.stderr.startswith(f"{JOB}\n"), "the id comes before the end"
 
 

@@ -358,8 +358,7 @@ def test_ctrl_c_while_saving_keeps_the_local_job_and_no_half_written_folder(
     invoke: Invoke, local: FakeApp, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def cut_off(*_: object) -> None:
-        await trio.Path("out/outputs").mkdir()
-        await trio.Path("out/frames.jsonl.7.new").touch()
+        await trio.Path("out/.p2pfleet-new-1/outputs").mkdir(parents=True)
         signal.raise_signal(signal.SIGINT)
         await trio.sleep_forever()
 

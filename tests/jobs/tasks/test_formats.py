@@ -14,6 +14,7 @@ from openai.types.responses import Response
 from pydantic import BaseModel
 
 from p2pfleet.adapters.outputs.joined import write_joined
+from p2pfleet.adapters.outputs.output_guard import OutputGuard
 from p2pfleet.adapters.outputs.row_digests import digest_file
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.tasks.generate import Generate
@@ -273,11 +274,18 @@ def test_failed_requests_also_go_to_an_error_file_that_replaces_only_its_like():
     output, file, notes = Path("out.jsonl"), Path("out.errors.jsonl"), []
     prepared = prepare(batch_file({}, {}))
     lines = responses(prepared, answer("a"))
-    assert write_error_file(output, notes.append) == file
+    assert write_error_file(output, notes.append, OutputGuard()) == file
     assert (len(lines), [json.loads(file.read_text())]) == (2, lines[1:])
     responses(prepared, answer("a"), answer("b"))
-    assert (write_error_file(output, notes.append), file.exists(), notes) == (None, False, [])
+    assert (write_error_file(output, notes.append, OutputGuard()), file.exists(), notes) == (
+        None,
+        False,
+        [],
+    )
     file.write_text("mine")
     responses(prepared, answer("a"))
-    assert (write_error_file(output, notes.append), file.read_text()) == (None, "mine")
+    assert (write_error_file(output, notes.append, OutputGuard()), file.read_text()) == (
+        None,
+        "mine",
+    )
     assert "exists" in notes[0]

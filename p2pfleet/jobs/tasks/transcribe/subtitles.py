@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pfleet.adapters.inputs.row_index import ResultColumns
-from p2pfleet.durable_file import replacing
+from p2pfleet.adapters.outputs.output_guard import OutputGuard
 from p2pfleet.jobs.tasks.sound.windows import END, NAME, RECORDING, START
 
 LINE, LINES = 42, 2
@@ -21,7 +21,7 @@ _RESERVED = re.compile(r"(?i)^(?=(con|prn|aux|nul|com\d|lpt\d)(\.|$))|[\x00-\x1f
 
 
 def write_subtitles(
-    form: str, to: Path, batches: Iterable[ResultColumns], single: bool = False
+    form: str, to: Path, batches: Iterable[ResultColumns], guard: OutputGuard, single: bool = False
 ) -> int:
     """Write the segments that have a text, and count the others. Raises :class:`OSError`.
 
@@ -43,8 +43,7 @@ def write_subtitles(
             continue
         path = to if single else to / _file_name(name, number, form, used)
         path.parent.mkdir(parents=True, exist_ok=True)
-        with replacing(path) as part:
-            part.write_bytes((("WEBVTT\n\n" if form == "vtt" else "") + "".join(blocks)).encode())
+        guard.update(path, (("WEBVTT\n\n" if form == "vtt" else "") + "".join(blocks)).encode())
     return omitted
 
 

@@ -1,0 +1,182 @@
+"""Replace earlier outputs without losing what the user has made of them.
+
+The cache folder has a small record of each path that was written. Whatever does not match its
+record is renamed instead of replaced, so a lost record costs at most a needless copy.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import os
+import unicodedata
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from p2pfleet.core.errors import option
+from p2pfleet.durable_file import make_folder, replacing
+from p2pfleet.system.files import cache_folder, replace
+
+NOTES_MAX = 5
+_REASONS = {
+    "changed": "was changed after p2pfleet wrote it",
+    "unknown": "was already there, and p2pfleet has no record of writing it",
+    "limit": "may have had more rows than this run with {limit}",
+    "other_job": "had the results of another task or model",
+}
+
+
+class Kept(NamedTuple):
+    """What was at ``path`` is now at ``copy``, which is ``path`` if it was left in place."""
+
+    path: Path
+    copy: Path
+    reason: str
+
+
+class _Record(msgspec.Struct, frozen=True):
+    digest: str
+    limit: int | None = None
+
+
+class OutputGuard:
+    """Decides what may be replaced, and keeps the rest. Methods raise :class:`OSError`.
+
+    Args:
+        note: Is told of what was kept.
+        limit: The new results have at most so many of the input's rows.
+    """
+
+    def __init__(
+        self, note: Callable[[str], None] = lambda text: None, limit: int | None = None
+    ) -> None:
+        self.kept: list[Kept] = []
+        self._note, self._limit = note, limit
+        self._written: set[Path] = set()
+        self._folder: tuple[Path, Path] | None = None
+
+    def fields(self) -> dict[str, list[dict[str, str]]]:
+        """Return the JSON field ``kept``, if anything was."""
+        kept = [{key: str(value) for key, value in one._asdict().items()} for one in self.kept]
+        return {"kept": kept} if kept else {}
+
+    def reason(self, path: Path, digest: str, signed: str = "") -> str:
+        """Say why the content ``digest`` must be kept, if so. Its evidence may have ``signed``."""
+        record = _recorded(path)
+        if record is None or record.digest != digest:
+            if digest != signed:
+                return "changed" if record or signed else "unknown"
+            record = _Record(digest)
+        is_cut = self._limit and (record.limit is None or record.limit > self._limit)
+        return "limit" if is_cut else ""
+
+    def remember(self, path: Path, digest: str) -> None:
+        """Record what was just written to ``path``."""
+        self._written.add(path)
+        with suppress(OSError):
+            make_folder((record := _record_path(path)).parent)
+            record.write_bytes(msgspec.json.encode(_Record(digest, self._limit)))
+
+    def tell(self, kept: Kept) -> None:
+        """Report something that was kept."""
+        self.kept.append(kept)
+        why = _REASONS[kept.reason].format(limit=option("limit", self._limit))
+        where = "left as it is" if kept.copy == kept.path else f"kept as {kept.copy}"
+        if len(self.kept) <= NOTES_MAX:
+            self._note(f"{kept.path} {why}, so it is {where}")
+        elif len(self.kept) == NOTES_MAX + 1:
+            self._note(f"further files are kept too; the next is {kept.copy}")
+
+    def make_room(self, path: Path, new: str = "", signed: str = "") -> Path | None:
+        """Rename the file at ``path`` if the content ``new`` must not replace it; say where to."""
+        if not path.is_file() or not path.stat().st_size:
+            return None
+        old = "unreadable"
+        with suppress(PermissionError):
+            old = sha256_of(path)
+        if old == new or not (reason := self.reason(path, old, signed)):
+            return None
+        if self._folder:
+            copy = self._folder[1] / path.relative_to(self._folder[0])
+            copy.parent.mkdir(parents=True, exist_ok=True)
+        else:
+            copy = kept_path(path, path.suffix)
+        replace(path, copy)
+        self.tell(Kept(path, copy, reason))
+        return copy
+
+    @contextmanager
+    def replacing(self, path: Path) -> Iterator[Path]:
+        """Like ``durable_file.replacing``, but keep the earlier file if that is necessary."""
+        with replacing(path) as part:
+            yield part
+            self.make_room(path, digest := sha256_of(part))
+        self.remember(path, digest)
+
+    def update(self, path: Path, data: bytes) -> None:
+        """Write a file, unless the user has edited these very ``data``, as subtitles often are."""
+        record, digest = _recorded(path), hashlib.sha256(data).hexdigest()
+        with suppress(OSError):
+            if record and record.digest == digest and path.read_bytes() not in (data, b""):
+                self._written.add(path)
+                self.tell(Kept(path, path, "changed"))
+                return
+        with self.replacing(path) as part:
+            part.write_bytes(data)
+
+    def remove(self, path: Path) -> None:
+        """Delete or rename an earlier output that the new results do not have."""
+        self.make_room(path)
+        path.unlink(missing_ok=True)
+        with suppress(OSError):
+            _record_path(path).unlink()
+
+    @contextmanager
+    def filling(self, folder: Path, suffix: str) -> Iterator[None]:
+        """After the block, remove the outputs in ``folder`` that it has not written again.
+
+        What must be kept goes into one folder beside it. The user's own files stay.
+        """
+        self._folder = folder, kept_path(folder)
+        try:
+            yield
+            written = set(map(_spelling, self._written))
+            for path in sorted(folder.rglob(f"*{suffix}")):
+                if _spelling(path) not in written and _recorded(path):
+                    self.remove(path)
+        finally:
+            self._folder = None
+
+
+def kept_path(path: Path, suffix: str = "") -> Path:
+    """Return an unused name beside ``path``, such as ``labels.kept-1.csv``."""
+    stem = path.name.removesuffix(suffix)
+    paths = (path.with_name(f"{stem}.kept-{number}{suffix}") for number in itertools.count(1))
+    return next(one for one in paths if not os.path.lexists(one))
+
+
+def sha256_of(path: Path) -> str:
+    """Hash a file."""
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def _spelling(path: Path) -> str:
+    """Return what is equal for two names that some file system takes for one file."""
+    return unicodedata.normalize("NFC", str(path)).casefold()
+
+
+def _record_path(path: Path) -> Path:
+    name = os.fsencode(os.path.normcase(path.parent.resolve() / path.name))
+    return cache_folder() / "written" / hashlib.sha256(name).hexdigest()[:32]
+
+
+def _recorded(path: Path) -> _Record | None:
+    try:
+        return msgspec.json.decode(_record_path(path).read_bytes(), type=_Record)
+    except (OSError, msgspec.MsgspecError):
+        return None
