@@ -188,10 +188,8 @@ class TaskRows:
         """
         concerns: list[str] = []
         first = self._parts.first
-        indexes = {job.id: first.rows}
 
         def published(part: PreparedTask, reply: SubmitReply) -> None:
-            indexes[reply["job"]] = part.rows
             concerns.extend(reply["warnings"])
             for text in reply["notes"]:
                 status.note(text, plain=is_plain(text))
@@ -211,7 +209,7 @@ class TaskRows:
                 f"For the results so far: p2pfleet job results {job.id[:12]} --output FILE"
                 + folder_option(self._data_dir),
             )
-        results = JobResults(ThreadLink(job._link), self._data_dir, job.id, log.info, indexes)
+        results = JobResults(ThreadLink(job._link), self._data_dir, job.id, log.info)
         self.batches = await trio.to_thread.run_sync(_read, results)
         bound = error_bound_of([JobPart.of(with_retries(results.views[0]))])
         concerns += self._missing(job, results)

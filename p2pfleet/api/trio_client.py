@@ -55,7 +55,7 @@ from p2pfleet.jobs.submit.keywords import check_complete, merged, request_from, 
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from p2pfleet.jobs.submit.request import Series, SubmitRequest
 from p2pfleet.jobs.task_request import start_task
-from p2pfleet.jobs.tasks import Task
+from p2pfleet.jobs.tasks import PreparedTask, Task
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.control import ControlMethod, Link
 from p2pfleet.ports.sandbox import ModelSignature
@@ -300,6 +300,10 @@ class TrioClient:
             trio.from_thread.check_cancelled()
             status.update(text)
 
+        def ready(first: PreparedTask) -> None:
+            status.noun = first.noun
+            status.update(f"{first.count:,} rows read; testing the model", now=True)
+
         agreed = source.install_converter
         request, early = self._request({"resume": True, **terms}), list[str]()
 
@@ -323,17 +327,15 @@ class TrioClient:
                     scratch.enter_context(self._files.folder()), converter, progress,
                 )  # fmt: skip
                 scratch.callback(parts.close)
-                task_files = parts.first
                 rows = TaskRows(parts, data_dir, scratch)
-                status.noun = task_files.noun
-                status.update(f"{task_files.count:,} rows read; testing the model", now=True)
+                parts.when_ready(ready)
                 answer = await parts.submit(self._link)
         except BaseException:
             await _closed(scratch.close)
             raise
         finally:
             status.clear()
-        job = self._job(answer)
+        job, task_files = self._job(answer), parts.first
         for text in task_files.notes:
             status.note(text)
         for text in job.notes:

@@ -94,7 +94,8 @@ class JobProgress:
 
     def _row_facts(self, job: JobView, done: int, total: int, now: float) -> str:
         # The time before the first result goes into loading the model, so it is left out.
-        left = self._pace.update(done, total, now) if done else None
+        reused = job.get("reused", 0)
+        left = self._pace.update(done - reused, total - reused, now) if done > reused else None
         if self._rows is not None and self._rows.more:  # the end is not in sight
             left, total = None, done + 1
         volunteers = job["volunteers"]

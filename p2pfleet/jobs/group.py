@@ -33,10 +33,16 @@ class Member(NamedTuple):
         """The id of its job."""
         return JobId(bytes.fromhex(self.job))
 
+    @property
+    def at(self) -> slice | list[int]:
+        """Selects its items from an array of the group's."""
+        items = self.items
+        return slice(items.start, items.stop) if isinstance(items, range) else list(items)
+
 
 @dataclass(frozen=True, slots=True)
 class JobGroup:
-    """The published jobs that make one set of results. The first part's id names them all.
+    """The published jobs that make one set of results.
 
     Attributes:
         parts: Consecutive ranges of the items. An ordinary job has one part.

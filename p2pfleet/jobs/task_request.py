@@ -3,20 +3,30 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sized
+from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
+from typing import Any
 
+from msgspec.structs import replace
+
+from p2pfleet.adapters.inputs.row_index import printable
 from p2pfleet.adapters.inputs.tables.header import parse_header
 from p2pfleet.core.errors import option, usage_error
+from p2pfleet.core.model.ids import sha256
 from p2pfleet.jobs.convert import Converter, find_model
 from p2pfleet.jobs.parts.preparation import Preparation
 from p2pfleet.jobs.submit.input_files import check_exists
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.task_options import check_count
+from p2pfleet.jobs.task_record import Origin
 from p2pfleet.jobs.tasks import PreparedTask, Task, prepare_task
 from p2pfleet.jobs.tasks.builder import Cuts
 from p2pfleet.jobs.tasks.input_state import InputState, copied
+from p2pfleet.jobs.tasks.row_keys import ModelKey, Reuse
+from p2pfleet.jobs.tasks.task_input import TaskInput
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,22 +75,40 @@ def start_task(
     progress: Callable[[int], None],
     detached: bool = False,
     dry_run: bool = False,
+    output: Path | None = None,
 ) -> Preparation:
     """Find the model, and write the task's files into ``folder`` until a first job is ready.
 
     That job is the first part of a long input (see :func:`in_parts`), or a sample for a
-    ``dry_run``. Blocks. For ``progress`` and the errors, see :func:`prepare_task`.
+    ``dry_run``. If earlier results may exist, the node must be asked first: see ``Preparation``.
+    An unfinished task for the same ``output`` is replaced.
+
+    Blocks. For ``progress`` and the errors, see :func:`prepare_task`.
     """
     # The store needs a POSIX system, and this module must import on any.
-    from p2pfleet.jobs.results.unfinished import first_unit_names, has_longer_job, resume_marks
+    from p2pfleet.jobs.results.unfinished import EarlierTasks
 
     task.check(source.items, source.sheet, source.header)
     found = find_model(source.model, task, converter, source.precision)
-    unfinished = first_unit_names(data_dir) | resume_marks(data_dir)
+    earlier, origin = EarlierTasks(data_dir), _origin(source, output)
+    marks = earlier.resume_marks(origin.paths) if request.resume else set()
+    unfinished = earlier.first_unit_names() | marks
+    parts = Preparation(request, source.items, folder, progress)
+
+    def plan(name: str, model: Path, rows: TaskInput, mark: str) -> Reuse:
+        name, parts.model = request.name or name, ModelKey(model)
+        parts.origin = replace(origin, model=parts.model.digest, mark=mark)
+        if request.resume and earlier.may_resume_keyless(name, parts.source, parts.origin):
+            return Reuse()
+        once = request.max_wrong is None  # one wrong result could otherwise spoil many rows
+        if not (request.resume and earlier.has_model(parts.model.digest)):
+            return Reuse(once)
+        least = 0 if once or rows.size is None else rows.size.items
+        return Reuse(once, partial(parts.find, name, least))
 
     def may_cut(name: str, units: int) -> bool:
         """Keep the input whole if it may have been published so, which only that would resume."""
-        return not (request.resume and has_longer_job(data_dir, name, units))
+        return not (request.resume and earlier.has_longer_job(name, units))
 
     @source.state.copying(folder, large=not (dry_run or source.limit))
     def build(count: Callable[[int], None], ready: Callable[[PreparedTask], None]) -> PreparedTask:
@@ -89,6 +117,23 @@ def start_task(
             header=source.header, limit=source.limit, state=source.state,
             sample=dry_run and not _counts_all_rows(request),
             cuts=Cuts(may_cut, ready) if in_parts(request, detached) and not dry_run else None,
+            plan=None if dry_run else plan,
         )  # fmt: skip
 
-    return Preparation(build, request, source.items, folder, progress)
+    parts.start(build)
+    return parts
+
+
+def _origin(source: TaskSource, output: Path | None) -> Origin:
+    items, size, paths = source.items, 0, list[str]()
+    several = isinstance(items, list) and all(isinstance(one, os.PathLike) for one in items)
+    with suppress(OSError, TypeError, ValueError):
+        if several or isinstance(items, str | os.PathLike):
+            given: Any = items if several else [items]
+            paths = [os.path.realpath(os.path.expanduser(one)) for one in given]
+            size = sum(os.path.getsize(one) for one in paths if os.path.isfile(one))
+        elif isinstance(items, Sized):
+            size = len(items)
+    named = sha256(os.fsencode("\0".join(paths))).hex() if paths else ""
+    to = printable(os.path.realpath(output)) if output else ""
+    return Origin(paths=named, size=size, limit=source.limit, output=to)

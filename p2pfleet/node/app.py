@@ -165,6 +165,7 @@ async def _running(machine: Machine, folder: Folder) -> AsyncIterator[RunningNod
                 await services.node.keeper.save()
                 await parts.driver.drained()
         finally:
+            running.job_service.close()
             machine.nodes = [one for one in machine.nodes if one.driver is not parts.driver]
         nursery.cancel_scope.cancel()
 

@@ -38,6 +38,8 @@ class FinishedJobs:
     def fetched(self, job: JobId) -> None:
         """Let a finished job's blobs be evicted when the quota is full. Ignores an active job."""
         stored = self._store.job(job)
+        if stored is None:  # a task whose id is no job's has pinned the outputs that it reuses
+            self._packs.spare(bytes(job))
         if stored is None or not _is_over(stored):
             return
         # Keep the table: only it shows that a job is private and its outputs need decrypting.

@@ -6,7 +6,8 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import compress
 from pathlib import Path
 from typing import Annotated, Any, cast
 
@@ -25,8 +26,9 @@ from p2pfleet.core.rules.jobs_record import jobs_key
 from p2pfleet.core.state.job.job import FAILURES_KEPT, REMOVED, Ended
 from p2pfleet.core.state.node.survey import JobNeeds
 from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.jobs.parts.publisher import JobGroups
-from p2pfleet.jobs.parts.record import PartInfo
+from p2pfleet.jobs.parts.groups import JobGroups
+from p2pfleet.jobs.parts.messages import PartInfo
+from p2pfleet.jobs.parts.publisher import TaskPublisher
 from p2pfleet.jobs.parts.view import joint_account
 from p2pfleet.jobs.results.items import JobItems
 from p2pfleet.jobs.results.outcomes import (
@@ -45,6 +47,8 @@ from p2pfleet.jobs.results.writer import (
     REPORT,
     RETRY,
     ROWS_FORMAT,
+    USAGE,
+    USAGE_FORMAT,
     Parts,
     PublishedJob,
     RowCounts,
@@ -60,6 +64,9 @@ from p2pfleet.jobs.submit.prepare import PreparedJob
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.submit.submission import limits_of
 from p2pfleet.jobs.submit.submitter import Submitter, answer, told_of
+from p2pfleet.jobs.task_record import Origin
+from p2pfleet.jobs.usage import KEY_BYTES, Found
+from p2pfleet.node.data_dir import folder_option
 from p2pfleet.node.job_cleanup import FinishedJobs
 from p2pfleet.node.owner.public_figures import PublicFigures
 from p2pfleet.node.projects import name_and_link
@@ -93,6 +100,7 @@ from p2pfleet.runtime.views import custody_view, ended_view, job_view, spent_vie
 
 SPENT_TIMEOUT_S, SPENT_POLL_S = 1.0, 0.05
 TASK_POLL_S = 0.1
+LISTED_MAX = 64
 DISCOVERY_S, DISCOVERY_POLL_S = 10.0, 0.5
 
 Index = Annotated[int, msgspec.Meta(ge=0, lt=2**32)]
@@ -133,10 +141,16 @@ class JobService:
         self._energy_awaited: set[JobId] = set()
         self._custody_cache: dict[JobId, tuple[float, CustodyView]] = {}
         self._groups = JobGroups(
-            self.config.data_dir / SUBMITTED, self.submitter, self.outcomes, self.packs,
+            self.config.data_dir / SUBMITTED, self.submitter, self.outcomes,
             self._is_stored, self._manifest,
             lambda job: self.driver.carry_out(ev.CancelRequested(job)),
         )  # fmt: skip
+        self._tasks = TaskPublisher(
+            groups=self._groups, submitter=self.submitter, outcomes=self.outcomes, packs=self.packs,
+            manifest_of=self._own_manifest, folder_option=folder_option(self.config.data_dir),
+            active=lambda: [job.id for job in self._node.jobs.values() if job.own],
+        )  # fmt: skip
+        self._records = self._groups.records
         self._public = PublicFigures(
             self.config.data_dir,
             self._node,
@@ -144,8 +158,12 @@ class JobService:
             self.packs,
             self.executor.fetch,
             self.job,
-            self._groups.folded,
+            self._records.folded,
         )
+
+    def close(self) -> None:
+        """Close the files that it has opened."""
+        self._groups.index.close()
 
     # ---- publishing --------------------------------------------------------------------------
 
@@ -157,8 +175,16 @@ class JobService:
 
     @rpc
     async def submit_part(self, request: SubmitRequest, place: PartInfo) -> SubmitReply:
-        """See :meth:`JobGroups.submit`. The other methods treat the parts as one job."""
-        return await self._groups.submit(request, place)
+        """See :meth:`TaskPublisher.submit`. The other methods treat the parts as one job."""
+        return await self._tasks.submit(request, place)
+
+    @rpc
+    async def find_rows(
+        self, request: SubmitRequest, origin: Origin, preparer: str, keys: bytes, rows: int
+    ) -> list[Found | None]:
+        """See :meth:`TaskPublisher.find`. ``keys`` has one after another."""
+        each = [keys[at : at + KEY_BYTES] for at in range(0, len(keys), KEY_BYTES)]
+        return await self._tasks.find(request, origin, preparer, each, rows)
 
     @rpc
     async def retry(self, job: JobId, changes: dict[str, Any]) -> SubmitReply:
@@ -234,14 +260,15 @@ class JobService:
         """Return the job whose id begins with ``prefix``, which needs at least 8 digits."""
         found = [job for job in self._known() if job.hex().startswith(prefix.lower())]
         if not found:  # the core remembers only the jobs that ended last
-            found = self.store.find_jobs(prefix.lower())
+            found = [task for task in self._records if task.hex().startswith(prefix.lower())]
+            found = found or self.store.find_jobs(prefix.lower())
         if len(prefix) < 8 or len(found) != 1:
             raise _unknown_job(prefix, ambiguous=len(found) > 1)
         return found[0]
 
     def views(self) -> list[JobView]:
         """Describe the jobs that the core knows: ended ones, then open ones, each oldest first."""
-        return [self._groups.view(job) for job in self._groups.folded(self._known())]
+        return [self._groups.view(job) for job in self._listed()]
 
     def own_jobs(self) -> tuple[list[JobView], int]:
         """Describe the known own jobs, and count the unknown ones in this node's jobs record."""
@@ -251,7 +278,7 @@ class JobService:
     @rpc
     async def jobs(self) -> list[JobView]:
         """Return :meth:`views`, once the state that they show is durable."""
-        for job in self._groups.folded(self._known()):
+        for job in self._listed():
             await self._groups.refresh(job)
         views = self.views()
         await self.driver.durable_unless_stalled()
@@ -260,7 +287,7 @@ class JobService:
     @rpc
     async def job(self, job: JobId, leaving: bool = False) -> JobView:
         """Describe a job. With ``leaving``, first ask its volunteers to copy its inputs now."""
-        for part in self._groups.parts(job) if leaving else ():
+        for part in self._groups.own_parts(job) if leaving else ():
             await self.driver.submit(ev.PublisherLeaving(part, self._node.me))
         await self._groups.refresh(job)
         view = self._groups.view(job)
@@ -306,6 +333,19 @@ class JobService:
     def _known(self) -> list[JobId]:
         ended = (job for job, known in self._node.ended.items() if known.state != REMOVED)
         return [*ended, *self._node.jobs]
+
+    def _listed(self) -> list[JobId]:
+        """Return the known jobs and tasks, and the latest tasks that have published nothing."""
+        known, records = self._known(), self._records
+        ended = len(known) - len(self._node.jobs)
+        known[ended:ended] = [task for task in records if not records[task].own_jobs][-LISTED_MAX:]
+        return records.folded(known)
+
+    def _own_manifest(self, job: JobId) -> Manifest | None:
+        """Return the manifest of a stored job, unless the identity or network has changed since."""
+        manifest = self._manifest(job) if self._is_stored(job) else None
+        here = self._node.me, self.config.network.id
+        return manifest if manifest and (manifest.publisher, manifest.network) == here else None
 
     def _core_view(self, job: JobId) -> JobView:
         node = self._node
@@ -406,7 +446,8 @@ class JobService:
     async def ended(self, job: JobId, wait_s: float = 0) -> JobView:
         """Return an own job's view when all its parts have ended, or after ``wait_s`` seconds."""
         deadline = trio.current_time() + min(wait_s, WAIT_MAX_S)
-        await self.outcomes.ended(job, wait_s)
+        for first in self._groups.own_parts(job)[:1]:
+            await self.outcomes.ended(first, wait_s)
         while True:  # no event says that a client has stopped preparing
             view = await self.job(job)
             if view["state"] != "active" or trio.current_time() >= deadline:
@@ -416,7 +457,8 @@ class JobService:
     @rpc
     async def follow(self, job: JobId, retries: bool = False) -> Followed:
         """Like :meth:`Outcomes.follow`, for all parts. With ``retries``, their items count too."""
-        followed, group = await self.outcomes.follow(job), self._groups.group(job)
+        group, uses = self._groups.group(job), self._groups.uses(job)
+        followed = await self.outcomes.follow(group.parts[0].id)
         letters = bytearray(followed["letters"], "ascii")
         for part in group.parts[1:]:  # ``batching`` stays that of the first
             letters += (await self.outcomes.letters(part.id)).encode()
@@ -425,6 +467,8 @@ class JobService:
                 retry.items, await self.outcomes.letters(retry.id), strict=True
             ):
                 letters[item] = ord(letter)
+        if uses is not None:
+            letters = bytearray(compress(letters, uses[:, 0].tolist()))
         return {**followed, "letters": letters.decode(), "job": self._groups.view(job)}
 
     @rpc
@@ -452,6 +496,7 @@ class JobService:
             The views of the job and its retries.
         """
         folder, view, group = Path(output), await self.scan(job), self._groups.group(job)
+        usage, uses = self._groups.usage(job), self._groups.uses(job)
         written: WrittenResults = {"job": view}
         inner: dict[str, Any] = {} if file is None else {"file": None}
         # The other members come first, because the first part's signature covers their reports.
@@ -459,6 +504,9 @@ class JobService:
             again = group.retries[0].id, str(folder / RETRY), outputs
             written["retry"] = await self.results(*again, None if file is None else {})
         parts = [await self._published(part.id) for part in group.parts]
+        if uses is not None:
+            used = (uses[part.at, 0].tolist() for part in group.parts)
+            parts = [replace(one, used=rows) for one, rows in zip(parts, used, strict=True)]
 
         def write() -> None:
             names, reports = list[str](), list[str]()
@@ -479,6 +527,8 @@ class JobService:
             if "parts" in view:
                 listed = Parts(len(parts), view["prepared"], tuple(reports))
                 fields |= {"format": ROWS_FORMAT, PARTS: listed}
+            if usage is not None:
+                fields |= {"format": USAGE_FORMAT, USAGE: usage}
             fields = {**msgspec.to_builtins(fields), "unit_names": names}
             write_results(folder, parts[0], (folder, 0) if outputs else None, **fields)
 
@@ -571,7 +621,7 @@ class JobService:
     @rpc
     async def cancel(self, job: JobId) -> None:
         """End an own job. Its certified results stay."""
-        if not self.outcomes.view(job)["own"]:
+        if not self._groups.view(job)["own"]:
             raise usage_error(
                 "Only its publisher can cancel a job.",
                 f"Use the publisher's {option('data_dir')}.",
@@ -584,9 +634,9 @@ class JobService:
         await self.driver.durable()
         if any(retry.id in self._node.jobs for retry in self._groups.group(job).retries):
             return  # the whole table is still to be saved
-        if job not in self._groups.folded([job]) or not await self._groups.close(job):
+        if self._records.owner(job) != job or not await self._groups.close(job):
             return  # the results of the whole task are still to be fetched
-        for part in self._groups.parts(job):
+        for part in dict.fromkeys([job, *self._groups.own_parts(job)]):
             ledger = await self.outcomes.refresh(part)
             if ledger is None or ledger.saved:  # otherwise only the outputs say which items failed
                 await trio.to_thread.run_sync(self.finished.fetched, part)
@@ -600,18 +650,29 @@ class JobService:
         found = list(dict.fromkeys(map(self.find_job, jobs)))
         for job in found:
             self._groups.check_ended(job)
-        parts = [part for job in found for part in self._groups.parts(job)[::-1]]  # the first last
+        parts = [part for job in found for part in self._groups.own_parts(job)]
         await self.driver.durable()
-        unsaved = self._groups.folded(await trio.to_thread.run_sync(self.finished.unfetched, parts))
+        unsaved = self._records.folded(
+            await trio.to_thread.run_sync(self.finished.unfetched, parts)
+        )
         if unsaved and not unfetched:
             return Removal(removed=[], unfetched=[job.hex() for job in unsaved], freed_bytes=0)
-        freed = 0
-        for job in parts:
-            await self.driver.carry_out(ev.RemovalRequested(job))
-            self.outcomes.forget(job)
-            freed += await trio.to_thread.run_sync(self.finished.clear, job)
-            await self._groups.forget(job)
-        return Removal(removed=[job.hex() for job in found], unfetched=[], freed_bytes=freed)
+        done = Removal(removed=[job.hex() for job in found], unfetched=[], freed_bytes=0)
+        async with self._groups.changing:
+            await self._tasks.release()
+            free, users = await self._records.remove(found)
+            for job in set(parts) - set(free):
+                await trio.to_thread.run_sync(self.finished.fetched, job)
+            for job in (*free, *(task for task in found if task not in parts)):
+                if job in free:
+                    await self.driver.carry_out(ev.RemovalRequested(job))
+                self.outcomes.forget(job)
+                done["freed_bytes"] += await trio.to_thread.run_sync(self.finished.clear, job)
+                await self._groups.forget(job)
+            await trio.to_thread.run_sync(self._groups.index.remove, free)
+        if users:
+            done["kept_for"] = [task.hex() for task in users]
+        return done
 
 
 def _unknown_job(prefix: str, ambiguous: bool = False) -> P2pfleetError:

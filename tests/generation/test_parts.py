@@ -47,7 +47,7 @@ def test_parts_and_their_retry_give_the_answers_of_one_job(tmp_path, monkeypatch
             raise P2pfleetError("enough")
 
     with running_testnet(tmp_path / "net", 2) as net:
-        with Client(net.network, "data", own_cores=0) as client:
+        with Client(net.network, "data", own_cores=0, resume=False) as client:
             whole = answers(client)
             assert whole[768] in ('"left"', '"right"')
             assert len({whole[row] for row in REQUESTS}) == len(REQUESTS)

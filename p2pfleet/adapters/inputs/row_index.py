@@ -5,7 +5,8 @@ It holds the input's own columns, so it never goes to volunteers or into a resul
 The file is a sequence of Arrow IPC streams in input order, one for each input table, because
 tables may differ in their columns. The first three columns of a stream are the row's unit, its
 position in that unit and its error; the input's columns follow. The schema's metadata holds the
-table's name and the task.
+table's name and the task. If it says ``references``, three more columns precede the input's: the
+``source``, ``unit`` and ``repeat`` of each :class:`Reference`. Such a row's first column is empty.
 """
 
 from __future__ import annotations
@@ -53,6 +54,18 @@ masked if some rows can lack one."""
 
 class JsonTexts(list[str | None]):
     """A column of nested values, each as JSON."""
+
+
+class Reference(NamedTuple):
+    """The place of a result that was computed for another row, in the job numbered ``source``.
+
+    ``repeat`` says that an earlier row of the same table has that result too.
+    """
+
+    unit: int
+    offset: int
+    source: int
+    repeat: bool
 
 
 class OutputRow(NamedTuple):
@@ -202,6 +215,7 @@ class RowIndexWriter:
         errors: Mapping[int, str],
         *,
         source: str = "",
+        references: Sequence[Reference | None] = (),
     ) -> None:
         """Append rows, in input order.
 
@@ -211,6 +225,7 @@ class RowIndexWriter:
             offsets: Each row's position along the first axis of its unit.
             errors: Why a row was not sent, by its position in this batch.
             source: The name of the table that the rows come from.
+            references: For a task, where each row without a unit has its result, if anywhere.
 
         Raises:
             P2pfleetError: The file cannot be written.
@@ -230,8 +245,16 @@ class RowIndexWriter:
             pa.array(offsets, pa.int64()),
             pa.array(reasons, pa.string()),
         ]
+        if references:
+            own += (
+                pa.array([one and one.source for one in references], pa.int32()),
+                pa.array([one and one.unit for one in references], pa.int32()),
+                pa.array([one is not None and one.repeat for one in references]),
+            )
         fields = [pa.field(f"p2pfleet.{at}", one.type) for at, one in enumerate(own)]
-        about = json.dumps({"source": printable(source), "task": self._task})
+        about = json.dumps(
+            {"source": printable(source), "task": self._task, "references": bool(references)}
+        )
         schema = pa.schema([*fields, *columns.schema], {_KEY: about})
         with self._writing():
             if self._file is None:
@@ -271,11 +294,24 @@ class IndexedRows:
     errors: pa.Array
     columns: pa.RecordBatch
     data: pa.Array
+    references: Sequence[pa.Array] = ()
+
+    def places(self) -> tuple[Array, Array, Array]:
+        """Return each row's source (-1: this job), its unit (-1: none) and whether it repeats."""
+        import numpy as np
+
+        units = self.units.fill_null(-1).to_numpy()
+        if not self.references:
+            return np.full(len(units), -1), units, np.zeros(len(units), bool)
+        sources, others = (one.fill_null(-1).to_numpy() for one in self.references[:2])
+        return sources, np.maximum(units, others), np.asarray(self.references[2])
 
     def slice(self, start: int, count: int) -> IndexedRows:
         """Return up to ``count`` of the rows."""
         arrays = self.units, self.offsets, self.errors, self.columns, self.data
-        return IndexedRows(self.source, self.task, *(one.slice(start, count) for one in arrays))
+        references = [one.slice(start, count) for one in self.references]
+        sliced: list[Any] = [*(one.slice(start, count) for one in arrays), references]
+        return IndexedRows(self.source, self.task, *sliced)
 
 
 def read_row_index(path: Path) -> Iterator[IndexedRows]:
@@ -292,14 +328,15 @@ def read_row_index(path: Path) -> Iterator[IndexedRows]:
             while file.tell() < file.size():
                 stream = pa.ipc.open_stream(file)
                 about = json.loads((stream.schema.metadata or {})[_KEY])
+                own = _OWN_COLUMNS * (2 if about.get("references") else 1)
                 for batch in stream:
-                    columns = batch.select(range(_OWN_COLUMNS, batch.num_columns))
-                    units, offsets, errors = batch.columns[:_OWN_COLUMNS]
+                    columns = batch.select(range(own, batch.num_columns))
+                    units, offsets, errors, *more = batch.columns[:own]
                     data = pa.nulls(len(units))
                     if about["task"] and ROW_DATA in columns.schema.names:
                         data, columns = columns[ROW_DATA], columns.drop_columns(ROW_DATA)
                     yield IndexedRows(
-                        about["source"], about["task"], units, offsets, errors, columns, data
+                        about["source"], about["task"], units, offsets, errors, columns, data, more
                     )
     except (OSError, ValueError, KeyError) as error:
         raise P2pfleetError(

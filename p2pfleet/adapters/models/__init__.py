@@ -9,7 +9,7 @@ neither ``onnx`` nor ``onnxruntime``, only a bounded reader of the protobuf wire
 from __future__ import annotations
 
 from p2pfleet.adapters.models.layout import ModelSource, NotOnnx, Repository
-from p2pfleet.adapters.models.reading import read_model, read_parts
+from p2pfleet.adapters.models.reading import model_files, read_model, read_parts
 from p2pfleet.adapters.models.resolving import hub_spec, open_repository, resolve_model
 from p2pfleet.adapters.models.weights import store_model, with_weights_range, write_weights
 
@@ -18,6 +18,7 @@ __all__ = [
     "NotOnnx",
     "Repository",
     "hub_spec",
+    "model_files",
     "open_repository",
     "read_model",
     "read_parts",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import stat
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from p2pfleet.adapters.models.editor import Edit, GraphEditor, metadata
@@ -45,6 +46,14 @@ def read_model(path: Path) -> tuple[bytes, tuple[str, ...]]:
     """
     model, _, notes = read_parts(path, fold=True)
     return model, notes
+
+
+def model_files(path: Path) -> list[Path]:
+    """Return an ONNX file and its side files. Errors are those of :func:`read_model`."""
+    side_files = SideFiles(path)
+    with suppress(BadMessage):
+        side_files.fold(read_file(path))
+    return [path, *(side_files.used[name].path for name in sorted(side_files.used))]
 
 
 def read_parts(

@@ -153,7 +153,7 @@ def joining(
             f"Leave out {option('stack', True)}.",
         )
     # Only some parts of a generation job may have masks, and with them the second output.
-    optional = job.task.second if job.task and job.task.whole and job.later else ""
+    optional = job.task.second if job.task and job.task.whole and job.indexes else ""
     absent = {optional: np.empty(0, np.float32)} if optional else {}
     try:
         scratch.mkdir(parents=True, exist_ok=True)

@@ -39,21 +39,24 @@ Texts = list[str | None]
 
 
 class IndexedPart(NamedTuple):
-    """A part's ``row_index``, the job's number for its ``first`` item, and the ``task`` there."""
+    """A part's ``row_index``, the job's number for its ``first`` item, and the ``task`` there.
+
+    ``sources`` has the number of the first item of each job that its rows refer to.
+    """
 
     row_index: Path
     first: int
     task: TaskResults | None
+    sources: Sequence[int] = ()
 
     def rows(self) -> Iterator[IndexedRows]:
         """Read its rows, with the job's numbers for their items."""
-        for rows in read_row_index(self.row_index):
-            if not self.first:
-                yield rows
-                continue
-            import pyarrow.compute as pc
+        import pyarrow as pa
 
-            yield replace(rows, units=pc.add(rows.units, self.first))
+        firsts = np.array([*self.sources, self.first])
+        for rows in read_row_index(self.row_index):
+            sources, items, _ = (rows if self.sources else replace(rows, references=())).places()
+            yield replace(rows, units=pa.array(items + firsts[sources], mask=items < 0))
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +71,8 @@ class JobInputs:
         task: How the task that the row index names turns outputs into columns.
         rejected: Receives each item whose output does not fit its rows, and why, before
             ``error_of`` is asked about it.
-        later: The parts after the first.
+        indexes: All row indexes of a task, in place of ``row_index`` alone.
+        sizes: The rows that each item was computed with, if the table does not have them all.
     """
 
     items: int = 0
@@ -77,12 +81,14 @@ class JobInputs:
     row_index: Path | None = None
     task: TaskResults | None = None
     rejected: dict[int, str] = field(default_factory=dict)
-    later: Sequence[IndexedPart] = ()
+    indexes: Sequence[IndexedPart] = ()
+    sizes: Sequence[int] = ()
 
     @property
     def parts(self) -> list[IndexedPart]:
         """All parts; none if there is no row index."""
-        return [IndexedPart(self.row_index, 0, self.task), *self.later] if self.row_index else []
+        alone = [IndexedPart(self.row_index, 0, self.task)] if self.row_index else []
+        return [*self.indexes] or alone
 
     def indexed_rows(self) -> Iterator[IndexedRows]:
         """Read the row indexes as one."""
@@ -203,12 +209,15 @@ class Join(ABC):
         self._unsent = 0
         for batch in self.job.indexed_rows():
             self._survey(batch)
+        wanted = self.sent[:NONE] > 0 if job.sizes else slice(None)
+        if job.sizes:
+            self._input_rows[:NONE] = np.maximum(self._input_rows[:NONE], job.sizes)
         self._loose = np.flatnonzero(self._input_rows[:NONE] == 0)
         self.whole: set[str] = set()
         self.by_input_row = bool(self._sources)
         self.named = len(self._sources) > 1
         self.count = int(self.sent.sum()) + self._unsent
-        self.gaps = bool(self._unsent or not self.done[:NONE].all())
+        self.gaps = bool(self._unsent or not self.done[:NONE][wanted].all())
 
     @abstractmethod
     def batches(self) -> Iterator[Rows]:

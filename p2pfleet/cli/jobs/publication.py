@@ -184,7 +184,7 @@ class _Publication:
 
     async def body(self, start: Start, link: Link) -> JobView:
         output, asked, made = self.output, self.asked, self.made
-        with output.while_busy(lambda: "checking the model and the inputs"):
+        with output.while_busy(self._starting):
             answer = await start(link)
         made.job, made.terms, made.resumed = answer["job"], answer["terms"], answer["resumed"]
         if asked.detach or not asked.plain:
@@ -205,6 +205,10 @@ class _Publication:
             if not made.first:
                 found = made.saved.job  # reading the outputs can reveal malformed ones
         return found
+
+    def _starting(self) -> str:
+        task = self.asked.task
+        return "checking the model and the inputs" + (f": {task.read:,} rows read" if task else "")
 
     async def _wait(self, link: Link) -> JobView | None:
         """Publish the later parts and wait for all. Returns ``None`` if the user detaches."""
@@ -302,6 +306,7 @@ def finish(output: Output, found: JobView, asked: Submission, made: Outcome) -> 
         "warnings": made.warnings,
         "terms": made.terms,
         "resumed": made.resumed,
+        **({"reused": found.get("reused", 0)} if asked.task else {}),
         "basis": whole["basis"],
         **file_fields(saved),
     }

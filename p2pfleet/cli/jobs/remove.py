@@ -6,6 +6,7 @@ from functools import partial
 
 import click
 
+from p2pfleet.cli.hints import command
 from p2pfleet.cli.jobs.saving import results_command
 from p2pfleet.cli.jobs.session import with_job_node
 from p2pfleet.cli.options import located, parse_job_text
@@ -42,7 +43,11 @@ def remove(output: Output, place: DataDir, job_ids: tuple[str, ...], yes: bool) 
         done = _remove(output, place, job_ids, unfetched=True)
     count = len(done["removed"])
     freed = f"{done['freed_bytes'] / 2**20:.1f} MiB freed"
-    output.result(done, [f"removed {count} {'job' if count == 1 else 'jobs'}: {freed}"])
+    lines = [f"removed {count} {'job' if count == 1 else 'jobs'}: {freed}"]
+    if users := [job[:12] for job in done.get("kept_for", ())]:
+        again = command(place, "job", "remove", *users)
+        lines.append(f"data stays for the later jobs that reuse it; to delete it too: {again}")
+    output.result(done, lines)
 
 
 def _remove(output: Output, place: DataDir, job_ids: tuple[str, ...], unfetched: bool) -> Removal:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from p2pfleet.cli.jobs.saving import Saved
-from p2pfleet.jobs.results.row_text import ROW, RowCount, plain_bound
+from p2pfleet.jobs.results.row_text import ROW, RowCount, counted, plain_bound
 from p2pfleet.runtime.replies.jobs import JobView, with_retries
 
 REASONS_SHOWN = 3
@@ -29,6 +29,8 @@ def row_summary(job: JobView, saved: Saved | None = None, noun: str = ROW) -> li
     lines = [f"{done:,} of {count.size} {verb}{state}"]
     if done < count.total and job["state"] != "active":
         lines[0] += f", {count.total - done:,} without a result{why}"
+    if reused := job.get("reused"):
+        lines.append(f"reused: {counted(reused, noun)} of earlier runs (--anew reuses none)")
     if job["settled"] and job["basis"]:
         lines.append(f"checks: {plain_bound(job['basis']['sentence'], noun)}")
     reasons = [job["reason"], *(failure["reason"] for failure in job["failures"])]

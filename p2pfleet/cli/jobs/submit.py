@@ -208,7 +208,7 @@ def launch(
             task, start = None, partial(SUBMIT.call, **job.params())
         else:
             task, start = job, partial(job.submit)
-            made.tell(output, job.first.assumptions + job.first.warnings, job.first.notes)
+            job.when_ready(lambda one: made.tell(output, one.assumptions + one.warnings, one.notes))
         if run is not None:
             run.wait(output)
         if dry_run:

@@ -37,6 +37,7 @@ from p2pfleet.node.scratch import scratch_folder
 if TYPE_CHECKING:
     from p2pfleet.jobs.convert import Converter
     from p2pfleet.jobs.parts.preparation import Preparation
+    from p2pfleet.jobs.tasks import PreparedTask
     from p2pfleet.jobs.tasks.input_state import InputState
 
 _EPILOG = (
@@ -139,7 +140,10 @@ def _run(
             output.note(f"{state.left_out}; leave that option out for the others")
         return state.changes()
 
+    target: Destination | None = None
+
     def destination(to: Path) -> Destination:
+        nonlocal target
         target = checked_destination(to, inputs, transcript="subtitles" in own)
         check_beside(target, inputs, bool(own.get("subtitles")))
         if target.form in SUBTITLES and limit != 1:
@@ -169,16 +173,20 @@ def _run(
             parts = start_task(
                 task, source, request, data_dir, folder,
                 converter, count, options["detach"], options["dry_run"],
+                target.path if target else None,
             )  # fmt: skip
         held.callback(parts.close)
-        prepared = parts.first
-        if own.get("window") and prepared.noun != "window":  # the flag's meaning in submit
-            request = parts.request = msgspec.structs.replace(request, window_s=own["window"])
-        if request.strict and prepared.warnings:
-            raise refused_by_strict(prepared.warnings)
-        if options["verbose"]:
-            first = "" if prepared.last else "the first "
-            output.note(f"prepared {first}{prepared.count:,} rows as {prepared.units:,} units")
+
+        def check(prepared: PreparedTask) -> None:
+            if own.get("window") and prepared.noun != "window":  # its meaning in submit
+                parts.request = msgspec.structs.replace(request, window_s=own["window"])
+            if request.strict and prepared.warnings:
+                raise refused_by_strict(prepared.warnings)
+            if options["verbose"]:
+                first = "" if prepared.last else "the first "
+                output.note(f"prepared {first}{prepared.count:,} rows as {prepared.units:,} units")
+
+        parts.when_ready(check)
         return parts
 
     stem = inputs[0].absolute().stem if len(inputs) == 1 else ""

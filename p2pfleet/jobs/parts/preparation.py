@@ -6,24 +6,30 @@ import contextvars
 import os
 import queue
 import threading
-from collections.abc import Awaitable, Callable, Sized
+from collections.abc import Awaitable, Callable, Sequence, Sized
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.core.rules.terms import OPEN_PARTS
-from p2pfleet.jobs.parts.record import SUBMIT_PART, PartInfo
+from p2pfleet.jobs.parts.messages import FIND_ROWS, SUBMIT_PART, PartInfo
+from p2pfleet.jobs.results.row_text import counted
 from p2pfleet.jobs.submit.keywords import with_files
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.jobs.submit.request import SubmitRequest
+from p2pfleet.jobs.task_record import Origin
 from p2pfleet.jobs.tasks import PreparedTask
+from p2pfleet.jobs.tasks.row_keys import ModelKey
+from p2pfleet.jobs.usage import Found
 from p2pfleet.ports.control import Link
-from p2pfleet.runtime.replies.jobs import JOB, SUBMIT, SubmitReply
+from p2pfleet.runtime.replies.jobs import JOB, SubmitReply
 from p2pfleet.system.files import locked
 from p2pfleet.system.nurseries import ungrouped
 
@@ -32,6 +38,7 @@ Build = Callable[[Callable[[int], None], Callable[[PreparedTask], None]], Prepar
 """Prepares a task. Reports the rows read, hands over each part but the last, and returns that."""
 
 POLL_S: Final = 0.1
+KEYS_A_CALL: Final = 16_384
 ROOM_POLL_S: Final = 0.5
 HEAD_START_S: Final = 2.0
 """How long preparing waits for the first result. It slows down a node in the same process."""
@@ -46,6 +53,8 @@ class _Stopped(BaseException):
 def with_task(request: SubmitRequest, files: PreparedTask) -> SubmitRequest:
     """Add the files of a task, or of one of its parts, to ``request``."""
     fields = {"rows": str(files.rows.absolute()), "decoding": files.decoding}
+    if files.keys is None:  # there is nothing to publish
+        return replace(request, name=request.name or files.name, **fields)
     fields["masks"] = str(files.masks.absolute()) if files.masks else None
     return with_files(request, files.model, [files.inputs], files.name, **fields)
 
@@ -53,46 +62,97 @@ def with_task(request: SubmitRequest, files: PreparedTask) -> SubmitRequest:
 class Preparation:
     """A task that is being prepared, at most one part ahead of what is published.
 
-    Construction blocks until the first part is ready, and raises what ``build`` raises. Call
-    :meth:`close` before ``folder`` is deleted.
+    Call :meth:`start`, then :meth:`submit`; and :meth:`close` before ``folder`` is deleted.
 
     Args:
-        build: Runs in a thread of its own.
         request: The terms of every part.
         source: The user's input.
         folder: Where ``build`` writes.
         progress: Called with the rows read until the first part is ready. It may raise.
 
     Attributes:
-        first: The first part. If it is also the last, the task is an ordinary job.
+        first: The first part, once it is ready; see :meth:`when_ready`.
+        origin: What was asked for. The thread sets it, and ``model``, before its first row.
+        read: The number of rows that the thread has read.
         submitted: The last part was published.
     """
 
     def __init__(
         self,
-        build: Build,
         request: SubmitRequest,
         source: object,
         folder: Path,
         progress: Callable[[int], None],
     ) -> None:
-        self.request, self._source, self._preparer = request, _signature(source), folder / "lock"
-        self._ready = queue.SimpleQueue[PreparedTask | BaseException]()
+        self.request, self.source, self._preparer = request, _signature(source), folder / "lock"
+        self._ready = queue.SimpleQueue[PreparedTask | BaseException | None]()
         self._taken, self._stopping = threading.Semaphore(0), False
-        self._read, self.submitted = 0, False
+        self.read, self.submitted = 0, False
         self._told: set[str] = set()
         self._held = ExitStack()
+        self.origin, self._progress = Origin(), progress
+        self.model: ModelKey | None = None
+        self._first: PreparedTask | None = None
+        self._waiting: list[Callable[[PreparedTask], None]] = []
+        self._node: tuple[Link, trio.lowlevel.TrioToken] | None = None
+
+    def start(self, build: Build) -> None:
+        """Run ``build`` in a thread, and raise what it raises.
+
+        Blocks until the first part is ready, or until the thread needs the node for :meth:`find`.
+        """
         self._preparer.mkdir()
         self._held.enter_context(locked(self._preparer))
         context = contextvars.copy_context()
         self._thread = threading.Thread(target=context.run, args=(self._run, build), daemon=True)
         self._thread.start()
         try:
-            self.first = self._next(lambda: progress(self._read))
+            self._await_first()
         except BaseException:
             self.close()
             raise
-        self._told.update(self.first.notes, self.first.assumptions, self.first.warnings)
+
+    @property
+    def first(self) -> PreparedTask:
+        assert self._first is not None
+        return self._first
+
+    def when_ready(self, check: Callable[[PreparedTask], None]) -> None:
+        """Call ``check`` with the first part: now, or else in :meth:`submit`. It may raise."""
+        if self._first is None:
+            self._waiting.append(check)
+        else:
+            check(self._first)
+
+    def _await_first(self, check: Callable[[], None] = lambda: None) -> None:
+        def tick() -> None:
+            check()
+            self._progress(self.read)
+
+        if (first := self._next(tick)) is not None:
+            self._first = first
+            self._told.update(first.notes, first.assumptions, first.warnings)
+            for waiting in self._waiting:
+                waiting(first)
+
+    def find(self, name: str, rows: int, keys: Sequence[bytes]) -> list[Found | None]:
+        """In the thread, ask the node for earlier results of the task ``name`` of ``rows``."""
+        if self._node is None:
+            self._ready.put(None)
+            self._taken.acquire()
+        found: list[Found | None] = []
+        for start in range(0, len(keys), KEYS_A_CALL):
+            if self._stopping or self._node is None:
+                raise _Stopped
+            params = {
+                "request": replace(self.request, name=name), "origin": self.origin, "rows": rows,
+                "preparer": str(self._preparer.absolute()),
+                "keys": b"".join(keys[start : start + KEYS_A_CALL]),
+            }  # fmt: skip
+            link, token = self._node
+            ask = partial(FIND_ROWS.call, link, **msgspec.to_builtins(params))
+            found += trio.from_thread.run(ask, trio_token=token)
+        return found
 
     def close(self) -> None:
         """Stop preparing. Unless the last part was submitted, the task counts as interrupted."""
@@ -104,21 +164,21 @@ class Preparation:
 
     def _run(self, build: Build) -> None:
         def count(rows: int) -> None:
-            self._read = rows
+            self.read = rows
             if self._stopping:
                 raise _Stopped
 
         def hand_over(part: PreparedTask) -> None:
             self._ready.put(part)
             self._taken.acquire()
-            count(self._read)
+            count(self.read)
 
         try:
             self._ready.put(build(count, hand_over))
         except BaseException as error:
             self._ready.put(error)
 
-    def _next(self, check: Callable[[], None]) -> PreparedTask:
+    def _next(self, check: Callable[[], None]) -> PreparedTask | None:
         """Wait for a part. The thread goes on to the next one when ``_taken`` is released."""
         while True:
             try:
@@ -132,23 +192,30 @@ class Preparation:
             return found
 
     async def submit(self, link: Link) -> SubmitReply:
-        """Publish the first part, whose job names the task."""
-        if self.first.last:
-            reply = await SUBMIT.call(link, **with_task(self.request, self.first).params())
-            self.submitted = True
-            return reply
+        """Submit the first part. The reply has the task's id."""
+        self._node = link, trio.lowlevel.current_trio_token()
+        if self._first is None:
+            self._taken.release()
+            await trio.to_thread.run_sync(self._await_first, trio.from_thread.check_cancelled)
         reply = await self._submit(link, self.first, 0, "")
         self._told.update(reply["notes"], reply["warnings"])
         return reply
 
     async def _submit(self, link: Link, part: PreparedTask, number: int, task: str) -> SubmitReply:
         lock = str(self._preparer.absolute())
-        place = PartInfo(number, part.last, part.count, self._source, lock, task, part.expected)
+        place = PartInfo(
+            number, part.last, part.count, self.source, lock, task, part.expected, self.origin,
+            str(part.keys.absolute()) if part.keys else "", part.sources, part.repeats, part.reused,
+        )  # fmt: skip
+        if self.model is not None:
+            await trio.to_thread.run_sync(self.model.check)
         request = with_task(self.request, part).params()
         reply = await SUBMIT_PART.call(link, request=request, place=msgspec.to_builtins(place))
         self.submitted = part.last
-        with suppress(OSError):  # the node has its own copy
-            await trio.Path(part.inputs).unlink()
+        reply["notes"] += _savings(part) if part.last or not number else ()
+        for file in filter(None, (part.inputs, part.rows, part.keys)):
+            with suppress(OSError):  # the node has its own copy
+                await trio.Path(file).unlink()
         return reply
 
     async def alongside(
@@ -173,26 +240,27 @@ class Preparation:
                 result = await wait()
                 view = await JOB.call(link, job=task)
                 # Otherwise only the reply for the last part is outstanding.
-                if not view["prepared"] or view["preparing"] or view["state"] == "cancelled":
+                if not view.get("prepared", True) or view["state"] == "cancelled":
                     nursery.cancel_scope.cancel()
         return result
 
     async def _publish_others(
         self, link: Link, task: str, published: Callable[[PreparedTask, SubmitReply], None]
     ) -> None:
-        part, jobs = self.first, [task]
+        part, number = self.first, 0
         try:
             with trio.move_on_after(HEAD_START_S):
                 while not (view := await JOB.call(link, job=task))["done"] and not view["votes"]:  # noqa: ASYNC110
                     await trio.sleep(POLL_S)
             self._taken.release()
             while not part.last:
-                if not await _has_room(link, task, len(jobs)):
-                    return
                 ready = await trio.to_thread.run_sync(self._next, trio.from_thread.check_cancelled)
+                assert ready is not None
+                if ready.keys and not await _has_room(link, task):
+                    return
                 self._taken.release()
-                part, reply = ready, await self._submit(link, ready, len(jobs), task)
-                jobs.append(reply["job"])
+                part, number = ready, number + 1
+                reply = await self._submit(link, part, number, task)
                 reply["warnings"] = self._new(*part.assumptions, *part.warnings, *reply["warnings"])
                 reply["notes"] = self._new(*part.notes, *reply["notes"])
                 published(part, reply)
@@ -211,10 +279,21 @@ class Preparation:
         return new
 
 
-async def _has_room(link: Link, task: str, number: int) -> bool:
-    """Wait until the part ``number`` may be published; return ``False`` if the task has ended."""
+def _savings(part: PreparedTask) -> list[str]:
+    """Say how many of the rows up to the end of ``part`` are not computed."""
+    rows, notes = ("" if part.last else "the first ") + counted(part.count, part.noun), []
+    if part.reused:
+        notes.append(f"reusing the results of {part.reused:,} of {rows} from earlier runs")
+    if part.last and (equal := sum((times - 1) * count for times, count in part.repeats)):
+        notes.append(f"equal {part.noun}s share one result: {equal:,} of {rows} repeat another")
+    return notes
+
+
+async def _has_room(link: Link, task: str) -> bool:
+    """Wait until a further part may be published; return ``False`` if the task has ended."""
     while not is_over(view := await JOB.call(link, job=task)):
-        if sum(part["state"] == "active" for part in view["parts"][:number]) < OPEN_PARTS:
+        needed = (part for part in view["parts"] if part.get("used") != 0)
+        if sum(part["state"] == "active" for part in needed) < OPEN_PARTS:
             return True
         await trio.sleep(ROOM_POLL_S)
     return False

@@ -1,290 +1,343 @@
-"""The node's job groups: publish parts and retries, and describe and end them together."""
+"""The node's side of a run of a task: find its earlier rows, and publish the others."""
 
 from __future__ import annotations
 
 import secrets
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from itertools import takewhile
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import trio
 from msgspec.structs import replace
 
+from p2pfleet.adapters.inputs.row_index import row_index_path
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
-from p2pfleet.core.model.ids import JobId, cid_from_sha256, sha256
-from p2pfleet.core.wire.codec import encode
+from p2pfleet.core.model.ids import JobId, cid_from_sha256
+from p2pfleet.core.model.rows import NO_ROWS, RowLayout
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.tables import decode_table
-from p2pfleet.jobs.group import JobGroup, Member, read_retries
-from p2pfleet.jobs.parts.record import Part, PartInfo, Record, part_name, stored_records
-from p2pfleet.jobs.parts.view import retried_view, task_view
+from p2pfleet.jobs.group import first_job
+from p2pfleet.jobs.parts.groups import JobGroups
+from p2pfleet.jobs.parts.messages import PartInfo, part_name
+from p2pfleet.jobs.parts.records import restarted, with_segment
 from p2pfleet.jobs.results.outcomes import Outcomes
+from p2pfleet.jobs.results.row_text import counted
+from p2pfleet.jobs.reuse.index import Entry, dependence_of
+from p2pfleet.jobs.reuse.lookup import Lookup
+from p2pfleet.jobs.reuse.terms import terms_hash
 from p2pfleet.jobs.submit.prepare import PreparedJob
 from p2pfleet.jobs.submit.request import Series, SubmitRequest
-from p2pfleet.jobs.submit.submitter import Submitter, answer
-from p2pfleet.runtime.replies.jobs import JobView, SubmitReply
+from p2pfleet.jobs.submit.rows.staging import StagedRows
+from p2pfleet.jobs.submit.submission import told
+from p2pfleet.jobs.submit.submitter import Submitter, told_of
+from p2pfleet.jobs.task_record import VERSION, Origin, Part, Record, Segment, is_locked
+from p2pfleet.jobs.usage import Found
+from p2pfleet.runtime import job_note
+from p2pfleet.runtime.job_note import JobNote
+from p2pfleet.runtime.replies.jobs import SubmitReply, TermsView, with_retries
 
 KEPT_INPUT_BYTES: Final = 128 * 2**20
 """The inputs of a larger part are deleted once all its items have settled."""
-_RETRIES_CACHED: Final = 10_000
 
 
-class JobGroups:
-    """Knows which of a node's jobs are parts or retries of another. Methods take any job's id.
+@dataclass(kw_only=True)
+class TaskPublisher:
+    """Serves the clients that prepare tasks. Methods raise :class:`P2pfleetError`.
 
-    Args:
-        notes: The folder of the publisher's notes on its jobs.
-        is_stored: Whether a job is in the store, and was not removed.
-        manifest_of: Returns the manifest of such a job.
-        cancel: Cancels one job.
+    Attributes:
+        manifest_of: Returns the manifest of a stored job of this identity in this network.
+        active: Returns the own jobs that are not over.
+        folder_option: What a command needs to select this data folder.
     """
 
-    def __init__(
-        self,
-        notes: Path,
-        submitter: Submitter,
-        outcomes: Outcomes,
-        packs: FilePacks,
-        is_stored: Callable[[JobId], bool],
-        manifest_of: Callable[[JobId], Manifest],
-        cancel: Callable[[JobId], Awaitable[object]],
-    ) -> None:
-        self._notes, self._submitter, self._outcomes = notes, submitter, outcomes
-        self._packs, self._manifest_of, self._cancel = packs, manifest_of, cancel
-        self._records: dict[JobId, Record] = {}
-        self._ended: dict[JobId, JobView] = {}  # a long task has many, and is polled often
-        self._retries: dict[JobId, tuple[Member, ...]] = {}  # so that each note is read once
-        self._is_stored, self._freed = is_stored, set[JobId]()
-        self._changing = trio.Lock()
-        for record in stored_records(notes):
-            # A part is recorded before it is published, and a crash may come between.
-            parts = record.parts[: len([*takewhile(is_stored, record.jobs)])]
-            if parts:
-                prepared = record.prepared and parts == record.parts
-                self._records[record.jobs[0]] = replace(record, parts=parts, prepared=prepared)
+    groups: JobGroups
+    submitter: Submitter
+    outcomes: Outcomes
+    packs: FilePacks
+    manifest_of: Callable[[JobId], Manifest | None]
+    active: Callable[[], list[JobId]]
+    folder_option: str
 
-    def group(self, job: JobId) -> JobGroup:
-        """Return the parts and retries of ``job``."""
-        sizes = ((part.hex(), self._outcomes.batching(part).items) for part in self.parts(job))
-        return JobGroup(JobGroup.of(sizes).parts, self._retries_of(job))
+    def __post_init__(self) -> None:
+        self._records, self._notes = self.groups.records, self.groups.records.notes
+        self._lookups: dict[str, Lookup] = {}  # by preparer
+        self._freed: set[JobId] = set()
 
-    def parts(self, job: JobId) -> list[JobId]:
-        """Return the ids of the parts of ``job``."""
-        return self._records[job].jobs if job in self._records else [job]
+    # ---- earlier rows and tasks --------------------------------------------------------------
 
-    def _retries_of(self, job: JobId) -> tuple[Member, ...]:
-        if job not in self._retries:
-            if len(self._retries) >= _RETRIES_CACHED:
-                self._retries.clear()
-            self._retries[job] = read_retries(self._notes, job.hex())
-        return self._retries[job]
+    async def find(
+        self, request: SubmitRequest, origin: Origin, preparer: str, keys: list[bytes], rows: int
+    ) -> list[Found | None]:
+        """Find the results of ``keys``. A client's first keys decide which task it continues."""
+        index = self.groups.index
+        known = await trio.to_thread.run_sync(index.find, origin.model, keys)
+        entries = [known.get(key, []) for key in keys]
+        if preparer not in self._lookups:
+            async with self.groups.changing:
+                await self.release()
+                lookup = self._lookups[preparer] = Lookup(
+                    request=request, notes=self._notes, outcomes=self.outcomes, packs=self.packs,
+                    manifest_of=self.manifest_of, rows=max(rows, self._rows_before(origin)),
+                    whole_units=await trio.to_thread.run_sync(index.is_dependent, origin.model),
+                )  # fmt: skip
+                if (task := self._to_continue(request, origin, entries)) is not None:
+                    await self._records.keep(replace(task, preparer=preparer, preparing=False))
+                    lookup.task, lookup.continued = task.id, set(task.own_jobs)
+                # Now, or a row could settle there after this client has found it missing.
+                lookup.remarks += await self._stop_replaced(request, origin)
+        return await self._lookups[preparer].find(entries)
 
-    def folded(self, jobs: Iterable[JobId]) -> list[JobId]:
-        """Return ``jobs`` with each task once, in place of its parts."""
-        tasks = {part: task for task, record in self._records.items() for part in record.jobs}
-        return list(dict.fromkeys(tasks.get(job, job) for job in jobs))
+    async def release(self) -> None:
+        """Release the outputs that were pinned for clients that have gone."""
+        for gone in [self._lookups.pop(one) for one in [*self._lookups] if not is_locked(one)]:
+            await trio.to_thread.run_sync(gone.close)
 
-    async def retry(self, job: JobId, changes: dict[str, Any]) -> SubmitReply:
-        """Publish the items that have no result in a finished own job or in its retries."""
-        self.check_ended(job)
-        if (record := self._records.get(job)) is not None:
-            if not record.prepared and not record.cancelled:
-                raise usage_error(
-                    f"The job {job.hex()[:12]} was interrupted before all its rows were published.",
-                    "Run the command that published it again: it continues the job.",
+    def _rows_before(self, origin: Origin) -> int:
+        """Return the rows that these files gave before. One file can give many rows."""
+        same = (one for one in self._records.values() if origin.paths and one.origin == origin)
+        return min((one.rows for one in same if one.prepared), default=0)
+
+    def _to_continue(
+        self, request: SubmitRequest, origin: Origin, entries: Sequence[Sequence[Entry]]
+    ) -> Record | None:
+        """Return the unfinished task whose input is mostly this one, judging by its first rows.
+
+        That saves the results that are not settled yet, and those that only volunteers have.
+        """
+        wanted = terms_hash(request), origin.model, origin.limit
+        best, most = None, 0
+        for record in self._records.values():
+            before = record.origin
+            if (record.terms, before.model, before.limit) != wanted or not record.is_resumable():
+                continue
+            jobs = {part.id for part in record.parts}
+            shared = sum(any(one.job in jobs for one in some) for some in entries)
+            # After sorting, only as many are known as the task had published.
+            whole = record.expected.rows if record.expected and not record.prepared else 0
+            likely = min(record.rows, len(entries) * record.rows / max(1, whole, record.rows))
+            same = before.paths == origin.paths or before.output == origin.output != ""
+            edited = same and 2 * shared >= likely and 2 * origin.size >= before.size
+            copied = record.prepared and shared == len(entries) == record.rows
+            if (edited or copied) and shared >= max(1, most):
+                best, most = record, shared
+        return best
+
+    async def _stop_replaced(self, request: SubmitRequest, origin: Origin) -> list[str]:
+        """Cancel the abandoned tasks for the same output, and say so."""
+        remarks = []
+        for task, record in list(self._records.items()):
+            if not origin.output or record.origin.output != origin.output or record.is_held():
+                continue
+            running = set(self.groups.own_members(task))
+            if running.isdisjoint(self.active()) and (record.prepared or record.cancelled):
+                continue
+            await self.groups.stop(task)
+            await self.groups.refresh(task)
+            rows = with_retries(self.groups.view(task))["rows"]
+            remarks.append(
+                f"stopped the unfinished job {record.task[:12]}, which had the same output; it "
+                f"keeps {counted(rows['settled'] if rows else 0, 'finished row')} for reuse"
+            )
+        return remarks
+
+    def _others(self) -> list[str]:
+        """Name the jobs that this node computes too, although no task's client waits for them."""
+        remarks = []
+        firsts = (first_job(self._notes.parent, job.hex()) for job in self.active())
+        for job in self._records.folded(JobId(bytes.fromhex(one)) for one in firsts):
+            if job not in self._records or not self._records[job].is_held():
+                remarks.append(
+                    f"the unfinished job {job.hex()[:12]} ({self.groups.view(job)['name']}) goes "
+                    f"on too; to stop it: p2pfleet job cancel {job.hex()[:12]}{self.folder_option}"
                 )
-            changes = {"name": record.name, **changes}
-        async with self._changing:
-            if (group := self.group(job)).retries:
-                group = self.group(group.retries[-1].id)
-            items = await self._outcomes.unanswered(*(part.id for part in group.parts))
-            parts = [(part, self._manifest_of(part.id)) for part in group.parts]
-            drafts: list[PreparedJob] = []
-            try:
-                new = await self._submitter.retry(parts, items, changes, drafts.append)
-            finally:
-                self._retries.clear()
-        await self.close(job)
-        return answer(new, drafts)
+        return remarks
 
-    def check_ended(self, job: JobId) -> None:
-        """Raise :class:`P2pfleetError` for a later part, or for a task that has not ended."""
-        if (task := self.folded([job])[0]) != job:
-            raise usage_error(
-                f"The job {job.hex()[:12]} is only a part of the job {task.hex()[:12]}.",
-                "Give that id instead.",
-            )
-        if job in self._records and self.view(job)["state"] == "active":
-            raise P2pfleetError(
-                f"The job {job.hex()[:12]} is not over.",
-                suggest("Wait, or cancel it first: {}", f"job cancel {job.hex()[:12]}"),
-            )
-
-    async def refresh(self, job: JobId, everything: bool = False) -> None:
-        """Prepare for :meth:`view`. With ``everything``, look at the ended parts again too."""
-        for one in (*self.parts(job), *(retry.id for retry in self._retries_of(job))):
-            if everything:
-                self._ended.pop(one, None)
-            if one not in self._ended:
-                await self._outcomes.refresh(one)
-
-    def view(self, job: JobId) -> JobView:
-        """Describe all parts of a job as one, and add what its retries change."""
-        view, retries = self._parts_view(job), self._retries_of(job)
-        again = [self._outcomes.view(retry.id) for retry in retries]
-        return retried_view(view, retries, again) if retries else view
-
-    def _parts_view(self, job: JobId) -> JobView:
-        if (record := self._records.get(job)) is None:
-            return self._outcomes.view(job)
-        issued_ms = [self._manifest_of(part).issued_ms for part in record.jobs]
-        delays_s = [(one - issued_ms[0]) / 1000 for one in issued_ms]
-        return task_view(record, [self._view(part) for part in record.jobs], delays_s)
-
-    def _view(self, part: JobId) -> JobView:
-        view = self._ended.get(part) or self._outcomes.view(part)
-        if view["state"] != "active":
-            self._ended[part] = view
-        return view
+    # ---- publishing --------------------------------------------------------------------------
 
     async def submit(self, request: SubmitRequest, place: PartInfo) -> SubmitReply:
-        """Publish a part, or resume the equal one that an earlier client has published.
+        """Add a segment to a task. Its units, if the request has any, become a new part.
 
         Raises:
             P2pfleetError: As ``Submitter.submit``; or the task was cancelled or removed.
         """
-        async with self._changing:
-            if place.number:
-                record = self._continued(place)
-                earlier = record.jobs[place.number : place.number + 1]
-                rows = [0, *(part.rows for part in record.parts[: place.number])]
-                series = Series(
-                    place.rows, record.parts[place.number - 1].job, (rows[-2], rows[-1])
-                )
-                await self._free_inputs(record.jobs[: place.number])
-            else:
-                record, series = Record(request.name, place.source), Series(place.rows)
-                earlier = [job for job in self._records if self._may_resume(job, place)]
-            drafts: list[PreparedJob] = []
-            before = record
-
-            def drafted(draft: PreparedJob) -> None:
-                nonlocal record
-                part = Part(sha256(encode(draft.manifest)).hex(), len(draft.names), place.rows)
-                parts = (*record.parts[: place.number], part, *record.parts[place.number + 1 :])
-                record = replace(record, parts=parts, prepared=False)
-                record.save(self._notes)  # first, or a crash would leave a job that looks whole
-                drafts.append(draft)
-
-            name = part_name(request.name, place.number + 1)
-            usable = [job for job in earlier if self._view(job)["state"] in ("active", "completed")]
-            try:
-                job = await self._submitter.submit(
-                    replace(request, name=name, series=series),
-                    drafted,
-                    among=usable if request.resume else [],
-                )
-            except BaseException:
-                if drafts and self._is_stored(record.jobs[place.number]):
-                    self._records[record.jobs[0]] = record
-                elif drafts and before.parts:
-                    before.save(self._notes)
-                raise
-            if not drafts and not place.number:
-                before = record = self._records[job]
-            await self._placed(record, place, job)
-            reply = answer(job, drafts)
-            kept = self.parts(record.jobs[0])
-            for old in (one for one in before.jobs if one not in kept):
-                await self._cancel(old)
-                reply["notes"].append(
-                    f"the part {old.hex()[:12]} of the earlier run is replaced: its rows have "
-                    "changed, or it ended early"
-                )
+        async with self.groups.changing:
+            lookup = self._lookups.get(place.preparer)
+            task = place.task or (lookup.task.hex() if lookup and lookup.task else "")
+            record = self._continued(task, place) if task else _new_record(request, place)
+            job, drafts = "", list[PreparedJob]()
+            if request.inputs:
+                await self._free_inputs(record.own_jobs)
+                record, job = await self._publish(request, place, record, drafts)
+            record = await self._append(request, place, record, job)
+            resumed = not drafts if job and (place.number or not task) else bool(task)
+            named = (place.number and job) or record.task
+            reply: SubmitReply = {"job": named, "resumed": resumed, **told_of(drafts)}
+            if lookup is not None:
+                await trio.to_thread.run_sync(lookup.pin_for, record.id)
+                reply["notes"] += lookup.remarks + (lookup.refusals() if place.last else [])
+                lookup.remarks.clear()
+                if place.last:
+                    await trio.to_thread.run_sync(self._lookups.pop(place.preparer).close)
+            if not place.number:
+                for one in set(self.active()).intersection(record.own_jobs if task else ()):
+                    await self.submitter.resume_share(one, request)
+                reply["notes"] += await self._stop_replaced(request, place.origin) + self._others()
+                if not resumed and not drafts:
+                    reply["terms"] = await self._terms_of(record.parts[0].id, request)
+            for part in record.parts if place.last else ():
+                if not part.uses and part.id in self.active():  # its rows have left the input
+                    await self.groups.cancel_job(part.id)
             return reply
 
-    async def _placed(self, record: Record, place: PartInfo, job: JobId) -> None:
-        """Record that the client has come as far as the part ``job``."""
-        end = place.number + 1
-        part = replace(record.parts[place.number], rows=place.rows)
-        assert part.job == job.hex()
-        later = () if place.last else record.parts[end:]
-        await self._keep(
-            replace(
-                record,
-                parts=(*record.parts[: place.number], part, *later),
-                preparer=place.preparer,
-                preparing=not place.last,
-                expected=place.expected or record.expected,
-                prepared=place.last or (record.prepared and bool(later)),
-            )
-        )
-
-    def _continued(self, place: PartInfo) -> Record:
-        record = next(
-            (one for one in self._records.values() if one.parts[0].job == place.task), None
-        )
+    def _continued(self, task: str, place: PartInfo) -> Record:
+        record = next((one for one in self._records.values() if one.task == task), None)
         if record is None or record.cancelled or record.preparer != place.preparer:
             raise P2pfleetError(
-                f"The job {place.task[:12]} was cancelled before all its rows were published.",
-                suggest(
-                    "For the results so far: {}", f"job results {place.task[:12]} --output FILE"
-                ),
+                f"The job {task[:12]} was cancelled before all its rows were published.",
+                suggest("For the results so far: {}", f"job results {task[:12]} --output FILE"),
             )
-        if place.number > len(record.parts):
+        if place.number not in (0, len(record.segments)):
             raise usage_error("The parts of a job must be submitted in order.", "Report this.")
         return record
 
-    def _may_resume(self, job: JobId, place: PartInfo) -> bool:
-        record = self._records[job]
-        over = record.closed or record.cancelled
-        return record.source == place.source and not over and not record.is_held()
+    async def _publish(
+        self, request: SubmitRequest, place: PartInfo, record: Record, drafts: list[PreparedJob]
+    ) -> tuple[Record, str]:
+        """Publish the units, or find the equal job without keys. Returns the task and that job."""
+        before, added = record, list[JobId]()
+
+        async def add(job: JobId, items: int, layout: RowLayout) -> None:
+            nonlocal record
+            if place.keys:
+                dependence = dependence_of(layout, request.decoding is not None)
+                keys = job, place.origin.model, dependence, Path(place.keys)
+                await trio.to_thread.run_sync(self.groups.index.add, *keys)
+            run = record.runs + (0 if place.number else 1) if place.keys else 0
+            parts = {part.job: part for part in record.parts}
+            parts[job.hex()] = Part(job.hex(), items, run=run, whole=False)
+            record = replace(record, task=record.task or job.hex(), parts=tuple(parts.values()))
+
+        async def announce(job: JobId, draft: PreparedJob) -> None:
+            await add(job, len(draft.names), draft.layout)
+            added.append(job)
+            # First, or a crash would leave a job that looks whole.
+            await trio.to_thread.run_sync(record.save, self._notes)
+
+        among = await self._without_keys(request, place, record)
+        try:
+            job = await self.submitter.submit(
+                _as_part(request, place, record), drafts.append, among=among, announce=announce
+            )
+        except BaseException:
+            if added:
+                is_stored = self.manifest_of(added[0]) is not None
+                await self._records.keep(record if is_stored else replace(before, task=record.task))
+            raise
+        if not added:
+            record = self._records.get(self._records.owner(job), record)
+            stored = (await trio.to_thread.run_sync(JobNote.read, self._notes, job.hex())).layout
+            await add(
+                job, self.outcomes.batching(job).items, stored.layout() if stored else NO_ROWS
+            )
+        return record, job.hex()
+
+    async def _without_keys(
+        self, request: SubmitRequest, place: PartInfo, record: Record
+    ) -> list[JobId]:
+        """Return the jobs of the releases up to 0.4.0 that equal units would resume."""
+        if not request.resume or place.preparer in self._lookups:
+            return []
+        if place.number:
+            jobs = [part.id for part in record.parts if not part.uses]
+        elif place.last:
+            jobs = await self.submitter.resumable(request)
+            jobs = [job for job in jobs if self._records.owner(job) not in self._records]
+        else:
+            same = (one for one in self._records.values() if one.source == place.source)
+            jobs = [one.parts[0].id for one in same if not one.has_keys and one.is_resumable()]
+        return [job for job in jobs if self.outcomes.view(job)["state"] in ("active", "completed")]
+
+    async def _append(
+        self, request: SubmitRequest, place: PartInfo, record: Record, job: str
+    ) -> Record:
+        """Record the segment whose new units are in ``job``. A first one replaces all others."""
+        record = record if place.number else restarted(record)
+        jobs = [*(one.job for one in record.segments), job]
+        sources = tuple(jobs[one] if isinstance(one, int) else one for one in place.sources)
+        sizes = {one: self._size(JobId(bytes.fromhex(one))) for one in sources if one}
+        segment = Segment(job or secrets.token_hex(32), job, place.rows, sources)
+
+        def append(record: Record) -> Record:
+            if not job:
+                rows = StagedRows(self._notes)
+                try:
+                    rows.begin(request.rows)
+                    rows.keep(row_index_path(self._notes.parent, segment.index))
+                finally:
+                    rows.discard()
+            if not record.task:
+                record = replace(record, task=segment.index)
+                JobNote(job_note.VERSION).save(self._notes, record.task)
+            return with_segment(record, segment, self._notes, sizes)
+
+        record = replace(
+            await trio.to_thread.run_sync(append, record),
+            source=place.source, origin=place.origin, terms=terms_hash(request),
+            preparer=place.preparer, preparing=not place.last, prepared=place.last,
+            expected=place.expected or record.expected, repeats=dict(place.repeats),
+            reused=place.reused,
+        )  # fmt: skip
+        await self._records.keep(record)
+        return record
+
+    def _size(self, job: JobId) -> int:
+        if self.manifest_of(job) is None:
+            raise P2pfleetError(
+                f"The job {job.hex()[:12]}, whose results this task reuses, was removed meanwhile.",
+                "Run the task again.",
+            )
+        return self.outcomes.batching(job).items
+
+    async def _terms_of(self, job: JobId, request: SubmitRequest) -> TermsView:
+        manifest = self.manifest_of(job)
+        assert manifest is not None
+        table = await trio.to_thread.run_sync(lambda: decode_table(self.packs.read(manifest.table)))
+        return {**told(manifest, request.ringers or 0, table), "max_wrong": request.max_wrong}
 
     async def _free_inputs(self, parts: Sequence[JobId]) -> None:
-        for part in parts:
-            view, manifest = self._view(part), self._manifest_of(part)
-            done = view["state"] == "completed" and view["settled"] == view["units"]
-            if done and manifest.total_bytes > KEPT_INPUT_BYTES and part not in self._freed:
+        for part in (one for one in parts if one not in self._freed):
+            view, manifest = self.outcomes.view(part), self.manifest_of(part)
+            if manifest and view["state"] == "completed" and view["settled"] == view["units"]:
                 self._freed.add(part)
-                await trio.to_thread.run_sync(self._delete_inputs, part, manifest)
+                if manifest.total_bytes > KEPT_INPUT_BYTES:
+                    await trio.to_thread.run_sync(self._delete_inputs, part, manifest)
 
     def _delete_inputs(self, part: JobId, manifest: Manifest) -> None:
         holder = secrets.token_bytes(16)
         with suppress(KeyError):
-            table = decode_table(self._packs.read(manifest.table))
-            if self._packs.pin_present(holder, table.packs):
+            table = decode_table(self.packs.read(manifest.table))
+            if self.packs.pin_present(holder, table.packs):
                 members = (cid_from_sha256(unit.sha256) for unit in table.units)
-                self._packs.unpin(bytes(part), [*table.packs, *members])
-                self._packs.remove(holder)
+                self.packs.unpin(bytes(part), [*table.packs, *members])
+                self.packs.remove(holder)
 
-    async def cancel(self, job: JobId) -> None:
-        """Cancel all parts and retries of a job, which then takes no more parts."""
-        if job in self._records:
-            async with self._changing:
-                if self.view(job)["state"] != "completed":
-                    await self._keep(replace(self._records[job], cancelled=True))
-        for member in self.group(job).members:
-            await self._cancel(member.id)
 
-    async def close(self, job: JobId) -> bool:
-        """Keep the same command from resuming a task; return ``False`` if it still has to."""
-        if (record := self._records.get(job)) is None:
-            return True
-        if self.view(job)["state"] == "active" or not (record.prepared or record.cancelled):
-            return record.closed
-        await self._keep(replace(record, closed=True))
-        return True
+def _new_record(request: SubmitRequest, place: PartInfo) -> Record:
+    terms = terms_hash(request)
+    return Record(request.name, place.source, version=VERSION, origin=place.origin, terms=terms)
 
-    async def forget(self, job: JobId) -> None:
-        """Forget a job that was removed. For a task's first part, delete the record."""
-        self._retries.clear()
-        if (record := self._records.pop(job, None)) is not None:
-            self._ended.clear()
-            await trio.to_thread.run_sync(record.delete, self._notes)
 
-    async def _keep(self, record: Record) -> None:
-        self._records[record.jobs[0]] = record
-        await trio.to_thread.run_sync(record.save, self._notes)
+def _as_part(request: SubmitRequest, place: PartInfo, record: Record) -> SubmitRequest:
+    """Name a part, and let it continue the audits of the one before. A whole task is no part."""
+    if place.last and not place.number and not record.parts:
+        return request
+    earlier = [one for one in record.segments[: place.number] if one.job]
+    series = Series(place.rows - sum((times - 1) * count for times, count in place.repeats))
+    if earlier:
+        passed = earlier[-2].rows if len(earlier) > 1 else 0, earlier[-1].rows
+        series = replace(series, follows=earlier[-1].job, passed=passed)
+    number = len(record.own_jobs) if record.has_keys else place.number
+    return replace(request, name=part_name(request.name, number + 1), series=series)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from msgspec.structs import replace
 
 from p2pfleet.core.state.job.job import FAILURES_KEPT
 from p2pfleet.jobs.group import JobGroup, Member
-from p2pfleet.jobs.parts.record import Record
 from p2pfleet.jobs.results.error_bound import joint_basis
+from p2pfleet.jobs.results.items import LETTERS
 from p2pfleet.jobs.results.summary import (
     DISPUTES_TOLD,
     POINTS_MAX,
@@ -20,7 +20,11 @@ from p2pfleet.jobs.results.summary import (
     JobSummary,
     Share,
 )
-from p2pfleet.runtime.replies.jobs import FailureView, JobView
+from p2pfleet.jobs.task_record import Record
+from p2pfleet.runtime.replies.jobs import FailureView, JobView, PartView
+
+if TYPE_CHECKING:
+    from p2pfleet.jobs.usage import Uses
 
 INTERRUPTED: Final = "interrupted"
 """The state of a task whose parts have ended, but whose last rows were never published."""
@@ -33,12 +37,43 @@ _RETRY_LAST: Final = (
 """A retry takes over all items that are not settled, so only the last one has such items."""
 
 
-def task_view(record: Record, views: Sequence[JobView], delays_s: Sequence[float]) -> JobView:
-    """Merge the ``views`` of the parts, each published ``delays_s`` after the first."""
+def used_view(view: JobView, letters: bytes, uses: Uses, reused: bool) -> tuple[JobView, Uses]:
+    """Count only the items of a job that a task ``uses``; also return the uses of settled ones.
+
+    A job that was ``reused`` costs the task nothing, and the task does not wait for its end.
+    """
+    import numpy as np
+
+    states, used = np.frombuffer(letters, np.uint8), uses[:, 0] > 0
+    found = {name: uses[used & (states == ord(letter))] for name, letter in LETTERS.items()}
+    counts: dict[str, Any] = {name: len(some) for name, some in found.items()}
+    settled, waiting = (int(found[name][:, 0].sum()) for name in ("settled", "certified"))
+    final, active = counts["settled"] + counts["failed"], view["state"] == "active"
+    computed = settled + (waiting if active else 0)
+    counts |= {
+        "units": int(used.sum()),
+        "done": final + counts["certified"],
+        "rows": {"total": int(uses[:, 0].sum()), "computed": computed, "settled": settled},
+        "failures": [one for one in view["failures"] if used[one["unit"]]],
+    }
+    if final == counts["units"] and (reused or not active) and view["state"] != "completed":
+        counts |= {"state": "completed", "reason": "", "waiting": None, "auditing": False}
+    if reused:
+        counts |= {"running": 0, "votes": 0, "volunteers": 0, "seconds": 0.0, "energy": None}
+    return cast("JobView", {**view, **counts}), found["settled"]
+
+
+def task_view(
+    record: Record, group: JobGroup, views: Sequence[JobView], delays_s: Sequence[float]
+) -> JobView:
+    """Merge the ``views`` of the parts, each published ``delays_s`` after the first own one."""
+    reused = {"reused": record.reused} if record.reused else {}
+    if record.prepared and len(views) == 1 and record.usage is None:
+        return cast("JobView", {**views[0], "name": record.name, **reused})
     preparing = record.preparing and not record.cancelled and record.is_held()
     active = [view for view in views if view["state"] == "active"]
     unusual = [view for view in views if view["state"] != "completed"]
-    lead = (active or unusual or views[-1:])[0]
+    lead = (active or unusual or views)[0]
     state, reason = lead["state"], lead["reason"]
     if preparing or active:
         state = "active"
@@ -47,15 +82,21 @@ def task_view(record: Record, views: Sequence[JobView], delays_s: Sequence[float
     elif not record.prepared:
         state = INTERRUPTED
     if not record.prepared and not preparing:
-        reason = f"only the first {record.parts[-1].rows:,} rows of the input were published"
-        then = "starts again" if record.cancelled or record.closed else "continues it"
+        reason = f"only the first {record.rows:,} rows of the input were published"
+        then = "computes the missing rows" if record.cancelled or record.closed else "continues it"
         reason += f"; the command that published the job {then}"
-    group = JobGroup.of((view["id"], view["units"]) for view in views)
+    parts: list[PartView] = [
+        {"job": part.job, "units": len(part.items), "state": view["state"]}
+        for part, view in zip(group.parts, views, strict=True)
+    ]
+    for shown, part, view in zip(parts if record.usage else (), record.parts, views, strict=False):
+        shown["used"], shown["reused"] = view["units"], part.reused
     done, rows = [view["done"] for view in views], [view["rows"] for view in views]
     merged = {
         **lead,
         **{name: sum(cast("Any", view)[name] for view in views) for name in _SUMS},
-        "id": views[0]["id"],
+        **reused,
+        "id": record.task,
         "name": record.name or views[0]["name"],
         "state": state,
         "reason": reason,
@@ -74,14 +115,12 @@ def task_view(record: Record, views: Sequence[JobView], delays_s: Sequence[float
             [view["custody"] for view in active], copies=min, keepers=max, recorded=all
         ),
         "energy": joint_energy([view["energy"] for view in views]),
-        "parts": [
-            {"job": view["id"], "units": view["units"], "state": view["state"]} for view in views
-        ],
+        "parts": parts,
         "prepared": record.prepared,
         "preparing": preparing,
     }
     if record.expected is not None and not record.prepared:
-        left = max(0, record.expected.rows - record.parts[-1].rows)
+        left = max(0, record.expected.rows - record.rows)
         merged["unpublished"] = {"rows": left, "exact": record.expected.exact}
     return cast("JobView", merged)
 

@@ -12,7 +12,6 @@ from typing import Final
 import msgspec
 
 from p2pfleet import __version__
-from p2pfleet.adapters.inputs.row_index import row_index_path
 from p2pfleet.core.errors import Malformed, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.core.wire.verified import VerifiedSnapshot
@@ -36,7 +35,7 @@ def page_of_job(link: BlockingLink, data_dir: Path, job: str, scratch: Path) -> 
 
     results = JobResults(link, data_dir, job)
     with suppress(P2pfleetError):  # the evidence outlives the outputs
-        deque(results.batches() if row_index_path(data_dir, job).is_file() else (), 0)
+        deque(results.batches() if results.first_index().is_file() else (), 0)
     results.write_folder(scratch, results.counts, outputs=False)
     return make_page(scratch, outputs=False)
 

@@ -15,6 +15,7 @@ from p2pfleet.jobs.parts.view import joint_course, joint_energy, joint_summary
 from p2pfleet.jobs.results.summary import POINTS_MAX, JobSummary, account_of
 from p2pfleet.jobs.results.verify import Examined, ExaminedGroup, Verification
 from p2pfleet.jobs.results.writer import RowCounts
+from p2pfleet.jobs.usage import Usage
 from p2pfleet.runtime.job_note import RetryOf
 
 Count = Annotated[int, Meta(ge=0, lt=2**53)]
@@ -67,6 +68,7 @@ class Facts(msgspec.Struct, frozen=True):
     account: JobSummary
     noted: Noted
     newest: Snapshot | None
+    usage: Usage | None = None
 
     @property
     def manifest(self) -> Manifest:
@@ -93,7 +95,7 @@ def facts_of(examined: ExaminedGroup) -> Facts:
         course=_valid(all(courses) and joint_course(group, courses, found.prepared), Course),
         energy=_valid(joint_energy([msgspec.to_builtins(one.energy) for one in rounds]), Energy),
     )
-    return Facts(found, group, jobs, account, noted, newest)
+    return Facts(found, group, jobs, account, noted, newest, examined.usage)
 
 
 def _account(job: Examined) -> JobSummary:

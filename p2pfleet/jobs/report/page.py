@@ -17,7 +17,7 @@ from p2pfleet.core.model.ids import cid_sha256, parse_peer, peer_text
 from p2pfleet.core.model.job import Confidence, Limits
 from p2pfleet.core.rules.certificate import passed
 from p2pfleet.core.rules.credibility import credibility
-from p2pfleet.jobs.parts.record import split_part_name
+from p2pfleet.jobs.parts.messages import split_part_name
 from p2pfleet.jobs.report import format_1, format_2
 from p2pfleet.jobs.report.charts import Bar, bars, progress
 from p2pfleet.jobs.report.facts import Facts
@@ -88,6 +88,8 @@ def page(facts: Facts, evidence: str, version: str = __version__, form: int = FO
 
 
 def _title(facts: Facts, form: int) -> str:
+    if facts.usage is not None:
+        return shown(facts.usage.name)
     name, in_parts = facts.manifest.name, PARTS in facts.jobs[0].report.fields
     return shown(split_part_name(name)[0] if in_parts and form == FORMAT else name)
 
@@ -101,6 +103,12 @@ def _rows(facts: Facts) -> Iterator[str]:
         yield f"<p><strong>{done}{missing}.</strong></p>"
     elif sent := (found.basis or {}).get("rows"):
         yield f"<p><strong>{counted(sent['settled'], 'row')} computed.</strong></p>"
+    if facts.usage is not None:
+        yield (
+            '<p class="soft">Some rows have the result of an equal row of this run or an earlier '
+            "one. Times, executions, votes and certificates cover all units of the jobs that "
+            "computed them, including any that this table does not use.</p>"
+        )
     if not found.prepared:
         yield "<p><strong>Incomplete:</strong> the input has further, unpublished rows.</p>"
 
@@ -190,7 +198,7 @@ def _charts(facts: Facts) -> Iterator[str]:
         start = course.published_ms
         points = [(at - start, certified, over) for at, certified, over in course.progress]
         end_ms = max(points[-1][0], 1)
-        drawn = progress(points, end_ms, facts.verification.units)
+        drawn = progress(points, end_ms, sum(len(part.items) for part in facts.group.parts))
         yield _figure("Progress since publication", drawn)
     yield "<div>"
     if account.replicas and (account.shares or not _own(facts)):
@@ -398,7 +406,7 @@ def _disputes(facts: Facts) -> Iterator[str]:
 def _failed_items(job: Examined) -> Iterable[tuple[int, str]]:
     failed = (line for line in job.lines if line.state == "failed")
     whole = ((item, line.reason or "") for line in failed for item in job.batching.span(line.unit))
-    return merge(whole, job.failures.items())
+    return (one for one in merge(whole, job.failures.items()) if job.is_used(one[0]))
 
 
 def _failures(facts: Facts) -> Iterator[str]:

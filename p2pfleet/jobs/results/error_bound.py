@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from decimal import ROUND_CEILING, Context, Decimal
 from itertools import accumulate
-from typing import Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from msgspec.structs import asdict, replace
 
 from p2pfleet.core.model.audit import COUNTS, AuditTally
 from p2pfleet.core.rules.error_bound import CONFIDENCE, escaped_limit
 from p2pfleet.jobs.results.basis import tally_of
+from p2pfleet.jobs.usage import most_rows
 from p2pfleet.runtime.basis import bound_text, caveats_text, executed_text
 from p2pfleet.runtime.replies.jobs import BasisView, JobView
+
+if TYPE_CHECKING:
+    from p2pfleet.jobs.usage import Uses
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,6 +155,48 @@ def joint_basis(bases: Sequence[BasisView | None]) -> BasisView | None:
     return cast("BasisView", joint)
 
 
+def used_basis(
+    jobs: Sequence[tuple[BasisView | None, Uses]], repeats: Mapping[int, int]
+) -> BasisView | None:
+    """Return the basis of a table that has only some results of its jobs, or some in several rows.
+
+    The bound assumes that the table has all wrong results, and that they are the most repeated.
+    The other counts, apart from ``settled``, stay those of the whole jobs.
+
+    Args:
+        jobs: Each job's basis, and the uses of its settled items.
+        repeats: As in ``Usage``.
+    """
+    parts = [
+        JobPart(basis, int((uses[:, 0] > 0).sum()), 0, (int(uses[:, 1].sum()), 0))
+        for basis, uses in jobs
+        if uses.any()
+    ]
+    joint = joint_basis([part.basis for part in parts] or [jobs[0][0]])
+    if joint is None:
+        return None
+    bound, rows = error_bound_of(parts), sum(int(uses[:, 0].sum()) for _, uses in jobs)
+    share, sentence = bound.wrong_share_max, bound.sentence
+    if bound.rows is not None:
+        counted = [part.in_rows() or part for part in parts]
+        tally = _pooled(counted)
+        if share and rows > bound.rows:
+            share = _rounded(min(rows, most_rows(most_wrong(counted), repeats)), rows)
+            worst = f"under {100 * share:g} %" if share < 1 else "any share"
+            sentence += f"; equal rows share a result, so that is {worst} of all {rows:,} rows"
+            share = share if share < 1 else None
+        elif share == 0 and tally.own == tally.executed:
+            sentence = (
+                f"{rows:,} of {rows:,} rows computed here: every result is the publisher's own"
+            ) + caveats_text(tally, joint["token_gap"], "row")
+    in_rows = joint["rows"] and {**joint["rows"], "settled": rows, "items": bound.units}
+    return {
+        **joint, "settled": bound.units, "unaudited": bound.unchecked, "rows": in_rows,
+        "wrong_share_max": share, "confidence": None if share is None else CONFIDENCE,
+        "sentence": sentence,
+    }  # fmt: skip
+
+
 def _sums(counts: Sequence[Any]) -> dict[str, int]:
     names = [name for name in counts[0] if all(type(one.get(name)) is int for one in counts)]
     return {name: sum(one[name] for one in counts) for name in names}
@@ -173,16 +219,22 @@ def _pooled(parts: Sequence[JobPart]) -> AuditTally:
 
 
 def _share(parts: Sequence[JobPart], results: int) -> float | None:
-    """Bound the share of wrong results. All that the jobs' samples missed may be in these parts.
+    return _rounded(min(results, most_wrong(parts)), results) if results else None
+
+
+def _rounded(wrong: int, results: int) -> float:
+    return float(Context(2, ROUND_CEILING).divide(Decimal(wrong), results))
+
+
+def most_wrong(parts: Sequence[JobPart]) -> int:
+    """Bound the number of wrong results. All that the jobs' samples missed may be in these parts.
 
     Every result was drawn at the lowest of the jobs' rates or more, so one limit holds for all.
     """
     unchecked = sum(part.unchecked for part in parts)
     tally = _pooled(parts)
     blocks = (part.basis["block"] for part in parts if part.basis and part.basis["covered"])
-    escaped = min(escaped_limit(tally, max(blocks, default=1)), tally.covered)
-    most = Decimal(min(results, escaped + unchecked))
-    return float(Context(2, ROUND_CEILING).divide(most, results)) if results else None
+    return min(escaped_limit(tally, max(blocks, default=1)), tally.covered) + unchecked
 
 
 def _sentence(parts: Sequence[JobPart], results: int, share: float | None, noun: str) -> str:

@@ -270,6 +270,7 @@ class JobItems:
         self._ledgers: dict[JobId, ItemLedger] = {}
         self._outputs: dict[JobId, JobOutputs] = {}
         self._early: dict[JobId, dict[int, UnitRow]] = {}
+        self._letters: dict[JobId, bytearray] = {}  # of plain units; 0 where the store must tell
 
     def batching(self, job: JobId, manifest: Manifest) -> Batching | None:
         """Return how a job is batched, or ``None`` if its unit table is not here."""
@@ -319,6 +320,27 @@ class JobItems:
             ledger.note(rows)
         elif saved.job not in self._batchings:  # a recalled job's votes can precede its table
             self._early.setdefault(saved.job, {}).update(rows)
+        else:
+            letters = self._plain_letters(saved.job, manifest)
+            for unit, row in rows.items():
+                letters[unit] = ord(LETTERS[row.state])
+
+    def _plain_letters(self, job: JobId, manifest: Manifest) -> bytearray:
+        if job not in self._letters:
+            self._letters[job] = bytearray(manifest.units)
+        return self._letters[job]
+
+    def letters(self, job: JobId, manifest: Manifest) -> bytes:
+        """Return the state of each item of an own job as its view counts it, in ``LETTERS``."""
+        if (ledger := self.ledger(job, manifest)) is not None:
+            return ledger.letters().encode()
+        if 0 in (letters := self._plain_letters(job, manifest)):
+            for unit, state, _ in self._store.units(job):
+                letters[unit] = letters[unit] or ord(LETTERS[state])
+            letters[:] = letters.replace(b"\0", LETTERS["open"].encode())
+        for unit in self.malformed(job):
+            letters[unit] = ord(LETTERS["failed"])
+        return bytes(letters)
 
     def trim(self, known: Callable[[JobId], bool]) -> None:
         """Forget the jobs that are not ``known``, once there are many."""
@@ -329,6 +351,7 @@ class JobItems:
     def forget(self, job: JobId) -> None:
         """Drop what is in memory of a job."""
         self._generated.pop(job, None)
+        self._letters.pop(job, None)
         for kept in (self._batchings, self._token_gaps, self._outputs, self._ledgers, self._early):
             kept.pop(job, None)
 

@@ -176,27 +176,31 @@ class Outcomes:
         expected = await trio.to_thread.run_sync(outputs.expected)
         return expected, outputs.failures if ledger is None else ledger.current_failures
 
-    async def unanswered(self, *jobs: JobId) -> list[int]:
-        """Return the items without a result of a finished own job, or of the parts of one.
+    async def expected(self, job: JobId) -> Expected:
+        """Return the outputs that an item of an own job must have."""
+        outputs = self._items.outputs(job, self._manifest_of(job))
+        await self._driver.durable()
+        return () if outputs is None else await trio.to_thread.run_sync(outputs.expected)
+
+    def current_letters(self, job: JobId) -> bytes:
+        """Like :meth:`letters`, for the states that the last :meth:`view` has counted."""
+        return self._items.letters(job, self._manifest_of(job))
+
+    async def unanswered(self, job: JobId) -> list[int]:
+        """Return the items without a result of a finished own job.
 
         Raises:
-            P2pfleetError: There is nothing to retry.
+            P2pfleetError: The job is active, or another publisher's.
         """
-        if any(not view["own"] or view["state"] == "active" for view in map(self._core_view, jobs)):
+        if not (view := self._core_view(job))["own"] or view["state"] == "active":
             raise usage_error(
                 "Only a job that you published and that has ended can be retried.",
                 suggest("See `{}`.", "job list --own"),
             )
-        letters = ""
-        for job in jobs:
-            await self.scan(job)
-            letters += await self.letters(job)
+        await self.scan(job)
+        letters = await self.letters(job)
         # A certified item of an ended job never settles, and so is in no results file.
-        items = [item for item, letter in enumerate(letters) if letter != LETTERS["settled"]]
-        if not items:
-            done = f"Every unit of the job {jobs[0].hex()[:12]} has an answer."
-            raise usage_error(done, "There is nothing to retry.")
-        return items
+        return [item for item, letter in enumerate(letters) if letter != LETTERS["settled"]]
 
     def forget(self, job: JobId) -> None:
         """Drop what is in memory of a job that was removed."""

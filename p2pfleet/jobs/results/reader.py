@@ -48,6 +48,7 @@ from p2pfleet.jobs.results.writer import (
     SNAPSHOTS,
     TABLE,
     UNSIGNED_FORMAT,
+    USAGE_FORMAT,
     BatchLine,
     FailureLine,
     FrameLine,
@@ -92,7 +93,7 @@ class Report(msgspec.Struct, frozen=True):
     def batched(self) -> bool:
         """Whether the folder has the files of a job in batches."""
         return self.format == BATCH_FORMAT or (
-            self.format == ROWS_FORMAT and "batch" in self.fields
+            self.format >= ROWS_FORMAT and "batch" in self.fields
         )
 
     @property
@@ -116,8 +117,8 @@ def read_report(folder: Path) -> Report:
     version = fields.get("format", UNSIGNED_FORMAT)
     if type(version) is not int or version < UNSIGNED_FORMAT:
         return Report(b"", {})
-    if version > ROWS_FORMAT:
-        raise newer_format(folder, version, ROWS_FORMAT)
+    if version > USAGE_FORMAT:
+        raise newer_format(folder, version, USAGE_FORMAT)
     return Report(data, fields)
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import msgspec
+import numpy as np
 import trio
 
 from p2pfleet.adapters.inputs import Array
@@ -19,7 +20,7 @@ from p2pfleet.adapters.outputs.output_guard import OutputGuard, sha256_of
 from p2pfleet.adapters.outputs.result_rows import IndexedPart, JobInputs, Join, Rows
 from p2pfleet.adapters.outputs.row_digests import Columns, FileDigests, digest_file
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
-from p2pfleet.jobs.group import JobGroup, unit_names
+from p2pfleet.jobs.group import JobGroup, Member, unit_names
 from p2pfleet.jobs.results.answers import AnswerStream, Value
 from p2pfleet.jobs.results.failures import failure_text, name_of
 from p2pfleet.jobs.results.file_evidence import SignedFile, signed_sha256, write_evidence
@@ -38,6 +39,7 @@ from p2pfleet.jobs.results.folder_swap import swapping
 from p2pfleet.jobs.results.outcomes import CHANGES
 from p2pfleet.jobs.results.row_text import counted
 from p2pfleet.jobs.results.writer import RowCounts, evicted
+from p2pfleet.jobs.task_record import Record, segments_of
 from p2pfleet.jobs.tasks import task_results
 from p2pfleet.jobs.tasks.openai_batch import write_error_file
 from p2pfleet.jobs.tasks.sound.windows import WindowSpan
@@ -83,8 +85,6 @@ class JobResults:
         data_dir: The node's data folder, which has the outputs and the columns of input tables.
         job: The job's full id.
         note: Receives remarks for the user, such as a renamed column.
-        indexes: The caller's own row index of each part, by its job. The node keeps only that of
-            the last caller who published the same units, perhaps for other rows.
 
     Attributes:
         views: The views of the job and of its retries, once their results have been read.
@@ -101,20 +101,19 @@ class JobResults:
         data_dir: Path,
         job: str,
         note: Callable[[str], None] = lambda text: None,
-        indexes: Mapping[str, Path] | None = None,
     ) -> None:
         self.views: list[JobView] = []
         self.beside: dict[str, Path] = {}
         self.counts, self.noun, self.lacks_table = Written(0, None), "row", False
         self._link, self._data_dir, self._job, self._note = link, data_dir, job, note
-        self._indexes, self._group = indexes, JobGroup(())
+        self._group, self._used = JobGroup(()), b""
         self._names = lru_cache(1)(partial(unit_names, data_dir))  # of one part at a time
         self._reasons: dict[int, str] = {}
         self._rejected: dict[int, str] = {}
 
     def about(self) -> Mapping[str, Any] | None:
         """Return the description of the job's task, if this data folder has one."""
-        index = self._index(self._job)
+        index = self.first_index()
         return _about(index) if index.is_file() and self._noted.retry_of is None else None
 
     def check(self, path: Path, form: str | None) -> None:
@@ -291,23 +290,29 @@ class JobResults:
     def _noted(self) -> JobNote:
         return JobNote.read(self._data_dir / SUBMITTED, self._job)
 
-    def _index(self, job: str) -> Path:
-        return self._indexes[job] if self._indexes else row_index_path(self._data_dir, job)
+    def first_index(self) -> Path:
+        """Return where the job's first row index is, if it has any."""
+        record = Record.read(self._data_dir / SUBMITTED, self._job)
+        return row_index_path(self._data_dir, segments_of(record, self._job)[0].index)
 
     def _inputs(self) -> JobInputs:
         self.views = [SCAN.call_sync(self._link, job=self._job)]
         self._group, noted = JobGroup.read(self._data_dir, self.views[0]), self._noted
-        names = self._name if self._names(self._job) else None
-        inputs = JobInputs(self.views[0]["units"], names, self._error, rejected=self._rejected)
+        names = self._name if self._names(self._group.parts[0].job) else None
+        items = sum(len(part.items) for part in self._group.parts)
+        inputs = JobInputs(items, names, self._error, rejected=self._rejected)
         if noted.retry_of is not None:  # it numbers its items anew, so no row index describes it
             self._note(
                 f"These are only the retried units of job {noted.retry_of.job[:12]}. The results "
                 "of that job include them, in input order."
             )
-        elif self._index(self._job).is_file():
-            (index, _, task), *later = self._parts()
+        elif self.first_index().is_file():
+            record = Record.read(self._data_dir / SUBMITTED, self._job)
+            indexes = list(self._indexes(record))
+            index, task = indexes[0].row_index, indexes[0].task
             self.noun = "window" if task and task.splits else "row"
-            return replace(inputs, row_index=index, task=task, later=later)
+            inputs = replace(inputs, row_index=index, task=task, indexes=indexes)
+            return self._restricted(inputs) if record and record.usage else inputs
         elif noted.request.get("rows") if noted.request else not names:
             self._note(
                 "This data folder has no record of the job's inputs, so their names and columns "
@@ -316,38 +321,53 @@ class JobResults:
             )
         return inputs
 
-    def _parts(self) -> Iterator[IndexedPart]:
-        if self._indexes and list(self._indexes) != [part.job for part in self._group.parts]:
-            raise P2pfleetError(
-                f"another caller has continued the job {self._job[:12]} with other rows.",
-                "Run the task again once that one has ended.",
-            )
-        before, task, first = None, None, 0
-        for part in self._group.parts:
-            index = self._index(part.job)
+    def _indexes(self, record: Record | None) -> Iterator[IndexedPart]:
+        firsts = {"": 0} | {part.job: part.items[0] for part in self._group.parts}
+        before, task = None, None
+        for number, segment in enumerate(segments_of(record, self._job)):
+            if not firsts.keys() >= {segment.job, *segment.sources}:  # newer than the view
+                if number:
+                    return
+                raise P2pfleetError(f"the job {self._job[:12]} is being resumed.", "Try again.")
+            index = row_index_path(self._data_dir, segment.index)
             if (about := _about(index)) and about != before:  # equal ones share their tokenizer
                 before, task = about, task_results(about)
-            yield IndexedPart(index, first, task)
-            first += len(part.items)
+            sources = [firsts[job] for job in segment.sources]
+            yield IndexedPart(index, firsts[segment.job], task, sources)
+
+    def _restricted(self, inputs: JobInputs) -> JobInputs:
+        """Read only the items that the rows refer to. The outputs of others may be deleted."""
+        used, sizes = np.zeros(inputs.items, bool), list[int]()
+        for rows in inputs.indexed_rows():
+            used[rows.units.drop_null().to_numpy()] = True
+        for part in self._group.parts:
+            layout = JobNote.read(self._data_dir / SUBMITTED, part.job).layout
+            sizes += (layout and layout.layout().counts) or [1] * len(part.items)
+        self._used = used.tobytes()
+        return replace(inputs, sizes=sizes)
+
+    def _is_used(self, member: Member, *items: int) -> bool:
+        return not self._used or any(self._used[member.items[item]] for item in items)
 
     def _outputs(self) -> Iterator[tuple[int, Mapping[str, Array]]]:
         """Yield the outputs of all parts and retries, and keep the reasons of failures."""
         self.views += [SCAN.call_sync(self._link, job=one.job) for one in self._group.retries]
         for member in self._group.members:
-            for item, value in self._final_values(member.job):
+            for item, value in self._final_values(member):
                 if isinstance(value, str):
                     self._reasons[member.items[item]] = value
-                else:
+                elif self._is_used(member, item):
                     yield member.items[item], value
 
-    def _final_values(self, job: str) -> Iterator[tuple[int, Value]]:
-        """Yield the items of ``job`` that are settled or failed now, one unit at a time."""
-        stream, stalled = AnswerStream(final=True), 0
+    def _final_values(self, member: Member) -> Iterator[tuple[int, Value]]:
+        """Yield the items of a job that are settled or failed now, one unit at a time."""
+        job, stream, stalled = member.job, AnswerStream(final=True), 0
         while True:
             before = stream.delivered
             found = stream.receive(CHANGES.call_sync(self._link, job=job, **stream.request()))
             for answer in stream.due(found.answers, over=False):
-                yield from stream.read(answer, found.batching, found.expected)
+                if self._is_used(member, *found.batching.span(answer.unit)):
+                    yield from stream.read(answer, found.batching, found.expected)
             if not found.more and not stream.owed:
                 return
             stalled += not found.more and stream.delivered == before

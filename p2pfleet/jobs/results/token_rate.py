@@ -27,7 +27,8 @@ class TokenRate:
         """Return the mean rate since the first call, without the answers of an earlier run."""
         with suppress(P2pfleetError):  # whoever waits for the job reports it
             view = await JOB.call(self._link, job=self._job)
-            for part in [one["job"] for one in view.get("parts", ())] or [self._job]:
+            own = [one["job"] for one in view.get("parts", ()) if not one.get("reused")]
+            for part in own if "parts" in view else [self._job]:
                 more = part in self._open or part not in self._tokens
                 while more:
                     more = await self._count(part)

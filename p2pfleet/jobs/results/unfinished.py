@@ -1,4 +1,4 @@
-"""Look up a data folder's unfinished jobs without a node."""
+"""Look up a data folder's earlier tasks without a node."""
 
 from __future__ import annotations
 
@@ -10,38 +10,63 @@ from p2pfleet.adapters.store.pack_index import spare_owners
 from p2pfleet.adapters.store.sqlite_store import active_own_jobs
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.group import unit_names
+from p2pfleet.jobs.task_record import Origin, stored_records
+from p2pfleet.jobs.tasks.builder import SAME_INPUT
 from p2pfleet.runtime.job_note import SUBMITTED, JobNote
 
 
-def first_unit_names(data_dir: Path) -> set[str]:
-    """Return the name of the first unit of each unfinished job published from ``data_dir``."""
-    jobs = active_own_jobs(data_dir / "node.sqlite")
-    return {names[0] for job in jobs if (names := unit_names(data_dir, job.hex()))}
+class EarlierTasks:
+    """What ``data_dir`` held when this was created.
 
+    The jobs of the releases up to 0.4.0 have no row keys. Only exactly the same units resume one.
+    """
 
-def resume_marks(data_dir: Path) -> set[str]:
-    """Return the ``resume_mark`` that tasks left in the row indexes of jobs that can be resumed."""
-    marks = set()
-    for job in _resumable(data_dir):
-        with suppress(P2pfleetError, StopIteration):
-            about = next(read_row_index(row_index_path(data_dir, job))).task or {}
-            marks.add(about.get("resume_mark", ""))
-    return marks - {""}
+    def __init__(self, data_dir: Path) -> None:
+        self._data_dir, store = data_dir, data_dir / "node.sqlite"
+        self._records = list(stored_records(data_dir / SUBMITTED))
+        self._active = [job.hex() for job in active_own_jobs(store)]
+        keyed = {part.id for one in self._records if one.has_keys for part in one.parts}
+        if jobs := set(active_own_jobs(store, "completed")) - keyed:
+            jobs -= spare_owners(data_dir / "packs" / "packs.sqlite")
+        jobs |= set(active_own_jobs(store)) - keyed
+        self._keyless = [one.hex() for one in jobs if row_index_path(data_dir, one.hex()).exists()]
 
+    def first_unit_names(self) -> set[str]:
+        """Return the name of the first unit of each unfinished job."""
+        return {names[0] for job in self._active if (names := unit_names(self._data_dir, job))}
 
-def has_longer_job(data_dir: Path, name: str, items: int) -> bool:
-    """Whether a job ``name`` with more than ``items`` is active, or completed but not fetched."""
-    return any(
-        JobNote.read(data_dir / SUBMITTED, job).request.get("name") == name
-        and len(unit_names(data_dir, job)) > items
-        for job in _resumable(data_dir)
-    )
+    def resume_marks(self, paths: str) -> set[str]:
+        """Return each task's ``resume_mark``. Those with the input ``paths`` count as the same."""
+        marks = set()
+        for job in self._keyless:
+            with suppress(P2pfleetError, StopIteration):
+                about = next(read_row_index(row_index_path(self._data_dir, job))).task or {}
+                marks.add(about.get("resume_mark", ""))
+        for origin in (one.origin for one in self._records if one.origin.mark and not one.removed):
+            key, _, value = origin.mark.partition(" ")
+            marks.add(f"{SAME_INPUT if paths and origin.paths == paths else key} {value}")
+        return marks - {""}
 
+    def has_model(self, model: str) -> bool:
+        """Whether any has the ``Origin.model``, and so may have rows to reuse."""
+        return any(one.origin.model == model for one in self._records)
 
-def _resumable(data_dir: Path) -> list[str]:
-    """Return the own jobs that are active, or completed but not fetched."""
-    store = data_dir / "node.sqlite"
-    jobs = set(active_own_jobs(store, "completed"))
-    if jobs:
-        jobs -= spare_owners(data_dir / "packs" / "packs.sqlite")
-    return [job.hex() for job in (*active_own_jobs(store), *jobs)]
+    def may_resume_keyless(self, name: str, source: str, origin: Origin) -> bool:
+        """Whether a task may be one that a release began, and that no run has replaced since."""
+        same = [one for one in self._records if one.name == name]
+        if any(
+            one.has_keys and (one.origin.model, one.origin.paths) == (origin.model, origin.paths)
+            for one in same
+            if one.origin.limit == origin.limit and (origin.paths or one.source == source)
+        ):
+            return False
+        cut = (one for one in same if one.source == source and not one.has_keys)
+        return any(one.is_resumable() for one in cut) or self.has_longer_job(name, 0)
+
+    def has_longer_job(self, name: str, items: int) -> bool:
+        """Whether a job ``name`` without keys has more than ``items``, and can be resumed."""
+        return any(
+            JobNote.read(self._data_dir / SUBMITTED, job).request.get("name") == name
+            and len(unit_names(self._data_dir, job)) > items
+            for job in self._keyless
+        )

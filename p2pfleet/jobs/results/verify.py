@@ -7,11 +7,11 @@ caller must know the publisher and require its signature (``Verification.signed`
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from msgspec.structs import replace
@@ -28,7 +28,7 @@ from p2pfleet.core.wire.verified import VerifiedFrame, VerifiedManifest, Verifie
 from p2pfleet.jobs.group import JobGroup
 from p2pfleet.jobs.results.basis import checked_basis, restated
 from p2pfleet.jobs.results.batches import Batching
-from p2pfleet.jobs.results.error_bound import joint_basis
+from p2pfleet.jobs.results.error_bound import joint_basis, used_basis
 from p2pfleet.jobs.results.reader import (
     Problems,
     Report,
@@ -53,13 +53,18 @@ from p2pfleet.jobs.results.writer import (
     RETRY,
     SIGNATURE,
     UNSIGNED_FORMAT,
+    USAGE,
     Parts,
     UnitLine,
     malformed_path,
     part_folder,
 )
+from p2pfleet.jobs.usage import Usage, unpacked
 from p2pfleet.runtime.crypto.private_jobs import encrypted_output
 from p2pfleet.runtime.job_note import RetryOf
+
+if TYPE_CHECKING:
+    from p2pfleet.jobs.usage import Uses
 
 RETRIES_MAX = 64
 
@@ -96,7 +101,8 @@ class Verification(msgspec.Struct, frozen=True):
     are among the ``problems``, because the rest cannot change what the folder proves.
     A task may have been published as several jobs, its ``parts``; the counts then cover all. Its
     ``retries`` have their own counts, but ``basis``, ``problems`` and ``unsigned`` cover them too.
-    Unless it is ``prepared``, the last rows of its input were never published.
+    Unless it is ``prepared``, the last rows of its input were never published. If it reuses
+    results, the counts cover only the items that its rows need.
     """
 
     job: str
@@ -151,6 +157,16 @@ class Examined(msgspec.Struct, frozen=True):
     batching: Batching
     failures: Mapping[int, str]
     report: Report
+    used: Sequence[int] = ()
+
+    def is_used(self, item: int) -> bool:
+        """Whether a row of the task needs ``item``."""
+        return not self.used or self.used[item] > 0
+
+    def settled_uses(self, uses: Uses) -> Uses:
+        """Select the settled items from the ``uses`` of all its items."""
+        spans = (self.batching.span(line.unit) for line in self.lines if line.state == "settled")
+        return uses[[item for span in spans for item in span if item not in self.failures]]
 
 
 class ExaminedGroup(msgspec.Struct, frozen=True):
@@ -159,6 +175,7 @@ class ExaminedGroup(msgspec.Struct, frozen=True):
     verification: Verification
     group: JobGroup
     jobs: Sequence[Examined]
+    usage: Usage | None = None
 
 
 def verify_results(folder: Path, trust: VerifiedSnapshot | None = None) -> Verification:
@@ -182,14 +199,16 @@ def examine(
         alone: Describe only the first part, as HTML reports up to format 3 do.
     """
     first = _Examiner(folder, outputs, trust)
+    alone = alone and first.usage is None
     if (holder := outputs if alone else folder) is not None:
         first.examine_parts(holder)
     jobs = [first.run(), *(examined for _, examined in first.later if not alone)]
-    group = JobGroup.of((one.verification.job, one.batching.items) for one in jobs)
+    group = JobGroup.of((one.manifest.job.hex(), one.batching.items) for one in jobs)
     found, problems = _summed([one.verification for one in jobs]), first.problems
     bases: list[Any] = [one.verification.basis for one in jobs]
     bases, unsigned, last, where = [joint_basis(bases)], list(found.unsigned), jobs[0], ""
-    voters, items = first.voters.union(*(part.voters for part, _ in first.later)), found.units
+    voters = first.voters.union(*(part.voters for part, _ in first.later))
+    items = sum(one.batching.items for one in jobs)
     while not alone:
         if last.verification.signed:
             check_retry(folder / where, last.report, problems)
@@ -208,17 +227,31 @@ def examine(
         group, voters = group.retried(again.job, retried), voters | examiner.voters
         jobs.append(last)
         bases.append(again.basis)
+    basis = None if problems.found else joint_basis(bases)
+    if (usage := first.usage) is not None and not problems.found:
+        rules = (one.verification.rule for one in jobs if one.verification.units)
+        found = replace(found, rule=", or ".join(dict.fromkeys(rules)))
+        try:
+            uses = usage.uses([len(part.items) for part in group.parts])
+        except Malformed as error:
+            problems.add(f"the usage in {REPORT} is invalid: {error}")
+        else:
+            each: list[Any] = [
+                (job.verification.basis, job.settled_uses(uses[member.at]))
+                for member, job in zip(group.members, jobs, strict=True)
+            ]
+            basis = used_basis(each, usage.repeats)
     found = replace(
         found,
         voters=len(voters),
-        basis=None if problems.found else joint_basis(bases),
+        basis=None if problems.found else basis,
         problems=tuple(problems.found),
         unsigned=tuple(unsigned),
         parts=1 if first.parts is None or alone else first.parts.count,
         retries=tuple(one.verification for one in jobs[len(group.parts) :]),
         prepared=alone or first.parts is None or first.parts.prepared,
     )
-    return ExaminedGroup(found, group, jobs)
+    return ExaminedGroup(found, group, jobs, usage)
 
 
 def _summed(each: Sequence[Verification]) -> Verification:
@@ -281,11 +314,27 @@ class _Examiner:
         self.failed = Counter(map(self.batching.unit_of, self.failures))
         self.lines: dict[int, UnitLine] = {}
         self.answers: dict[int, Certificate] = {}
-        self.counts: Counter[str] = Counter(failed=len(self.failures))
+        self.counts: Counter[str] = Counter()
+        self.usage: Usage | None = None
+        self.used: list[int] = []  # the rows of each item, if a task does not need them all
         self.files: set[str] = set()
         self.records: set[str] = set()  # the files of malformed items that a digest covers
         self.voters: set[PeerId] = set()
         self.weighed: Counter[Digest] = Counter()
+        try:
+            self.usage = msgspec.convert(report.fields.get(USAGE), Usage | None, str_keys=True)
+        except msgspec.ValidationError as error:
+            problems.add(f"the usage in {REPORT} is invalid: {error}")
+        self._restrict(self.usage, 0)
+
+    def _restrict(self, usage: Usage | None, number: int) -> None:
+        """Count only the items that a task needs of this job, its part ``number``."""
+        for data in usage.parts[number : number + 1] if usage else ():
+            with suppress(Malformed):  # ``examine`` reports it
+                self.used = unpacked(data, self.batching.items)[:, 0].tolist()
+
+    def _needed(self, items: Collection[int]) -> int:
+        return sum(self.used[item] > 0 for item in items) if self.used else len(items)
 
     def examine_parts(self, folder: Path) -> None:
         """Verify the later parts of this job, which the results in ``folder`` name and hold."""
@@ -310,6 +359,7 @@ class _Examiner:
                 )
                 return
             part = _Examiner(inner, self.outputs, self.trust, first)
+            part._restrict(self.usage, number)
             examined = part.run()
             found = examined.verification
             if found.publisher != self.manifest.publisher or not found.signed:
@@ -333,6 +383,7 @@ class _Examiner:
 
     def run(self) -> Examined:
         manifest, problems, counts = self.manifest, self.problems, self.counts
+        counts["failed"] = self._needed(self.failures)
         self._check_lines()
         unsigned = self._unsigned()
         for path, like_result in unsigned:
@@ -347,14 +398,15 @@ class _Examiner:
         basis = None if problems.found else self._basis(signed, settled)
         certified = counts["certified"] + counts["settled"]
         used = ((name, self.snapshots[name].snapshot, n) for name, n in self.weighed.items())
+        items = self._needed(range(self.batching.items))
         verification = Verification(
-            job=self.job.hex(),
+            job=self.usage.task if self.usage else self.job.hex(),
             publisher=manifest.publisher,
-            units=self.batching.items,
+            units=items,
             settled=counts["settled"],
             certified=certified,
             failed=counts["failed"],
-            open=self.batching.items - certified - counts["failed"],
+            open=items - certified - counts["failed"],
             outputs=len(self.files),
             voters=len(self.voters),
             ringers=ringers,
@@ -376,7 +428,9 @@ class _Examiner:
             unsigned=tuple(unsigned),
         )
         evidence = self.sealed, self.frames, self.snapshots, self.answers, [*self.lines.values()]
-        return Examined(verification, *evidence, self.batching, self.failures, self.report)
+        return Examined(
+            verification, *evidence, self.batching, self.failures, self.report, self.used
+        )
 
     def _unsigned(self) -> list[Unsigned]:
         if self.outputs is None or self.first:
@@ -394,9 +448,15 @@ class _Examiner:
         """Return how many items of a unit are not listed as failures."""
         return len(self.batching.span(unit)) - self.failed[unit]
 
+    def _counted(self, unit: int) -> int:
+        """Return how many of those the task needs."""
+        if not self.used:
+            return self._answered(unit)
+        return self._needed([one for one in self.batching.span(unit) if one not in self.failures])
+
     def _basis(self, signed: bool, settled: set[int]) -> dict[str, Any] | None:
         """Return what the ``settled`` units rest on. A tally counts only in a signed report."""
-        job = self.manifest, self.batching, self.counts["settled"]
+        job = self.manifest, self.batching, sum(map(self._answered, settled))
         if not signed:
             return dict(restated(None, *job))
         audited = (unit for unit in settled if self.lines[unit].audit is not None)
@@ -416,7 +476,7 @@ class _Examiner:
             elif line.state not in _STATES or not 0 <= line.unit < self.manifest.units:
                 self.problems.add(f"{where}: no such unit or state")
             else:
-                self.counts[line.state] += self._answered(line.unit)
+                self.counts[line.state] += self._counted(line.unit)
                 self.lines[line.unit] = line
                 if line.state in ("certified", "settled") and (why := self._check_unit(line)):
                     self.problems.add(f"{label}{why}")
@@ -439,12 +499,12 @@ class _Examiner:
             used = self.trust.snapshot
             if (why := check({}, output, used)) is not None:
                 return f": its certificate is not supported by your trust snapshot: {why}"
-        items = self._answered(line.unit)
+        items = self._counted(line.unit)
         if named is not None:
             self.weighed[named] += items
         self.answers[line.unit] = certificate
         voters = [self.frames[vote.frame].author for vote in certificate.votes]
-        self.voters.update(voters)
+        self.voters.update(voters if items or not self.used else ())
         if certificate.audit is not None:
             self.counts["audited"] += items
             return ""
@@ -460,9 +520,9 @@ class _Examiner:
 
         A private job's output is encrypted again, with the line's key.
         """
-        if line.state != "settled" or self.outputs is None:
-            return None
         span, where = self.batching.span(line.unit), self.batching.label(line.unit)
+        if line.state != "settled" or self.outputs is None or not self._needed(span):
+            return None
         items: list[Item] = []
         files = []
         for item in span:

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -84,6 +84,9 @@ FORMAT = 2
 BATCH_FORMAT = 3
 ROWS_FORMAT = 4
 """Format 2 or 3 whose error bound counts rows, or that has parts."""
+USAGE_FORMAT = 5
+"""Format 4 of a task that reuses or repeats results, which its field ``USAGE`` lists."""
+USAGE = "usage"
 
 
 class Parts(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -307,6 +310,7 @@ class PublishedJob:
         signer: The publisher's key. Without it the folder is unsigned.
         failures_of: Returns the failed items of a settled unit, without reading its output.
         expected: An item that does not have these outputs is written as a failure.
+        used: The rows of a task that each item answers. Units without any get no output files.
     """
 
     stored: StoredJob
@@ -320,6 +324,7 @@ class PublishedJob:
     signer: Signer | None = None
     failures_of: Callable[[int], list[Failure]] = lambda unit: []
     expected: Expected = ()
+    used: Sequence[int] = ()
 
 
 class _Decided(NamedTuple):
@@ -383,7 +388,7 @@ def _write_outputs(job: PublishedJob, outputs: tuple[Path, int] | None) -> _Deci
     def decided(state: str, certificate: Certificate) -> Iterator[tuple[int, bytes]]:
         unit, key, failed = certificate.unit, None, list[Failure]()
         span = batching.span(unit)
-        if state == "settled" and outputs:
+        if state == "settled" and outputs and any(job.used[span.start : span.stop] or [1]):
             data = _output(job.packs, batching.label(unit), certificate.digest)
             cipher = None if lock is None else lock.unit(unit)
             key = None if cipher is None else cipher.output_key.hex()

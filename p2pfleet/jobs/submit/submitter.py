@@ -4,7 +4,15 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -58,6 +66,8 @@ OFFERS_S = 60.0
 LISTED_S = 6.0
 """How much longer it waits for a description that lists it as a publisher."""
 
+Announce = Callable[[JobId, PreparedJob], Awaitable[None]]
+
 
 class Submitter:
     """Publishes the jobs of one node, and remembers where each came from.
@@ -98,6 +108,7 @@ class Submitter:
         drafted: Callable[[PreparedJob], None] | None = None,
         retried: Retried | None = None,
         among: Sequence[JobId] | None = None,
+        announce: Announce | None = None,
     ) -> JobId:
         """Read, check and publish a job. It is durable when this returns.
 
@@ -105,19 +116,13 @@ class Submitter:
             drafted: Receives the checked job before it is published. It is not called if an
                 unfinished job is resumed.
             among: The only jobs that may be resumed.
+            announce: Like ``drafted``, for what has to be durable before the job is.
 
         Raises:
             P2pfleetError: The request, the model or an input is invalid.
         """
         node = self._driver.node
-        own = [job.id for job in node.jobs.values() if job.own] if request.resume else []
-        if among is not None:
-            own = list(among)
-        elif request.resume and (request.resume_completed or request.rows):
-            ended = [job.id for job in node.ended.values() if job.own and job.state == "completed"]
-            if ended:
-                await self._driver.durable()  # the store must know that they have ended
-                own[:0] = await trio.to_thread.run_sync(self._unfetched, ended)
+        own = await self.resumable(request) if among is None else among
         notes = await trio.to_thread.run_sync(lambda: {job: self._read(job) for job in own})
         async with self._staging(request) as (holder, rows):
             try:
@@ -129,11 +134,13 @@ class Submitter:
             except SameJob as same:
                 # The units are the same, but the inputs' other columns may have changed.
                 await trio.to_thread.run_sync(rows.keep, self._rows_of(same.job))
-                await self._resume_share(same.job, request, notes[same.job])
+                await self.resume_share(same.job, request)
                 return same.job
             if drafted is not None:
                 drafted(draft)
             sealed_id = JobId(sha256(encode(draft.manifest)))
+            if announce is not None:
+                await announce(sealed_id, draft)
             await trio.to_thread.run_sync(self._packs.pin, sealed_id, list(draft.blobs))
             if retried is None:  # a retry's results are joined through the first job's index
                 await trio.to_thread.run_sync(rows.keep, self._rows_of(sealed_id))
@@ -162,13 +169,24 @@ class Submitter:
                 await self._driver.carry_out(ev.OwnCoresSet(sealed_id, cores, _unit_ms(draft)))
             return sealed_id
 
+    async def resumable(self, request: SubmitRequest) -> list[JobId]:
+        """Return the jobs that ``request`` would resume if their fingerprint were equal."""
+        node = self._driver.node
+        own = [job.id for job in node.jobs.values() if job.own] if request.resume else []
+        if request.resume and (request.resume_completed or request.rows):
+            ended = [job.id for job in node.ended.values() if job.own and job.state == "completed"]
+            if ended:
+                await self._driver.durable()  # the store must know that they have ended
+                own[:0] = await trio.to_thread.run_sync(self._unfetched, ended)
+        return own
+
     def own_cores(self, request: SubmitRequest) -> int:
         """Return on how many cores this node computes the job of a request."""
         return request.cores_here(usable_cores(), self._testnet)
 
-    async def _resume_share(self, job: JobId, request: SubmitRequest, note: JobNote) -> None:
+    async def resume_share(self, job: JobId, request: SubmitRequest) -> None:
         """Apply ``own_cores`` to a resumed job. One of 0.3.0 or earlier keeps 0 by default."""
-        cores = self.own_cores(request)
+        cores, note = self.own_cores(request), await trio.to_thread.run_sync(self._read, job)
         given = note.own_cores is not None or request.own_cores is not None
         if given and cores != (note.own_cores or 0):
             await trio.to_thread.run_sync(partial(self._amend, job, own_cores=cores))
@@ -317,20 +335,22 @@ class Submitter:
 
     async def retry(
         self,
+        job: JobId,
+        like: tuple[Member, Manifest],
         parts: Sequence[tuple[Member, Manifest]],
         units: Sequence[int],
         changes: Mapping[str, Any],
-        drafted: Callable[[PreparedJob], None],
+        announce: Announce,
     ) -> JobId:
         """Publish these ``units`` of an ended job's ``parts`` again, with some terms changed.
 
-        Limits that neither the first request nor ``changes`` give are fitted again.
+        The model and the terms are ``like`` those of one part. Limits that neither its request nor
+        ``changes`` give are fitted again.
 
         Raises:
             P2pfleetError: The stored inputs were evicted, and the files are gone or have changed.
         """
-        # The last part has the token limit and the masks that suit the prompts of all parts.
-        job, (last, manifest) = parts[0][0].id, parts[-1]
+        last, manifest = like
         note = await trio.to_thread.run_sync(self._read, last.id)
         # The time may be over, and the budget was for all units.
         over: dict[str, Any] = dict.fromkeys(
@@ -353,7 +373,7 @@ class Submitter:
                 suggest("Publish the failed units with '{}'.", "submit"),
             ) from error
         retried = Retried(job, manifest, tuple(units), note.inputs, *found)
-        made = await self.submit(request_of(asked), drafted, retried)
+        made = await self.submit(request_of(asked), retried=retried, announce=announce)
         await trio.to_thread.run_sync(partial(self._amend, job, retry=made.hex()))
         return made
 

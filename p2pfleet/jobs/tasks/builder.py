@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from p2pfleet.adapters.inputs import Array, bundle_from_arrays
 from p2pfleet.adapters.inputs.bundle_file import SUFFIX, BundleWriter
-from p2pfleet.adapters.inputs.row_index import RowIndexWriter
+from p2pfleet.adapters.inputs.row_index import Reference, RowIndexWriter
 from p2pfleet.adapters.models import ModelSource, read_parts, write_weights
 from p2pfleet.core.errors import option, usage_error
 from p2pfleet.core.model.decoding import Decoding
@@ -22,6 +22,7 @@ from p2pfleet.jobs.group import ExpectedRows
 from p2pfleet.jobs.submit import legacy
 from p2pfleet.jobs.submit.request import MAX_NAME_CHARS
 from p2pfleet.jobs.tasks.medium import TEXTS, Medium
+from p2pfleet.jobs.tasks.row_keys import Reuse, RowPlaces, inputs_key
 from p2pfleet.jobs.tasks.sources import BadItem, Choose, Chunk
 from p2pfleet.jobs.tasks.task_input import Size, TaskInput
 
@@ -34,7 +35,13 @@ SMALL_UNITS_MAX = MAX_UNITS // 2
 """Further units are large ones, so that the rows of a very large job fit into ``MAX_UNITS``."""
 WINDOW_BYTES = 64 * 2**20
 
-RowLocation = tuple[int, int] | BadItem
+SAME_INPUT = "same-input"
+"""Stands for the first word of a ``resume_mark`` that an earlier task on this input has left."""
+
+PlanReuse = Callable[[str, Path, TaskInput, str], Reuse]
+"""Decides what is reused, given the task's name, finished model, input and ``resume_mark``."""
+
+RowLocation = tuple[int, int] | Reference | BadItem
 """A row's unit and its position in that unit, or why the row is not sent."""
 
 
@@ -61,6 +68,8 @@ class PreparedTask:
         expected: The ``count`` that the last part will have, if the size of the input is known.
         scale: For a sample, how many times larger the input is.
         rest_s: For a sample, how long preparing the other rows would take.
+        keys: The file with the keys of this part's units; ``None`` if no row needs a unit.
+        sources: As in ``RowPlaces``, like ``repeats`` and ``reused``.
     """
 
     model: Path
@@ -80,6 +89,10 @@ class PreparedTask:
     expected: ExpectedRows | None = None
     scale: float = 1.0
     rest_s: float = 0.0
+    keys: Path | None = None
+    sources: tuple[str | int, ...] = ()
+    repeats: tuple[tuple[int, int], ...] = ()
+    reused: int = 0
 
 
 class Cuts(NamedTuple):
@@ -152,6 +165,7 @@ class JobBuilder:
         decoding: How the job generates text, if it does.
         masks: What ``Masks.encoded`` returns, if prompts name masks.
         count: The number of rows added so far.
+        places: Where the rows have their results.
         progress: Takes the number of rows read so far. It raises if the user has cancelled.
     """
 
@@ -163,6 +177,7 @@ class JobBuilder:
         progress: Callable[[int], None],
         unfinished: Collection[str] = (),
         cuts: Cuts | None = None,
+        plan: PlanReuse | None = None,
     ) -> None:
         self.model = model
         self.about: dict[str, Any] = {"limit": rows.limit} if rows.limit else {}
@@ -178,6 +193,7 @@ class JobBuilder:
         self._first_fault = ""
         self._cuts, self._part = cuts, 0
         self._open, self._files = ExitStack(), ExitStack()
+        self.places, self._plan = self._open.enter_context(closing(RowPlaces(folder))), plan
 
     def build(self, kind: str, prepare: Callable[[JobBuilder], None]) -> PreparedTask:
         """Run a task's ``prepare``, close the files, and check that some row is usable."""
@@ -189,7 +205,7 @@ class JobBuilder:
         rows, medium = self._input, self._input.medium
         if not self.count:
             raise usage_error("the input has no rows.", f"Give one or more {medium.plural}.")
-        if not self._units:
+        if self.count == self._failed:
             tried = "sample" if rows.sample else "input"
             raise usage_error(
                 f"no row of the {tried} can be used; {self._first_fault}.",
@@ -220,6 +236,8 @@ class JobBuilder:
         self._bundles = self._files.enter_context(closing(BundleWriter(self._inputs)))
         rows = self._folder / f"rows{number}.arrow"
         self._index = self._files.enter_context(RowIndexWriter(rows, self.about))
+        self._keys = self._inputs.with_suffix(".keys")
+        self._files.enter_context(self.places.segment(self._part, self._keys))
         self._part_units = self._part_bytes = self._part_length = 0
 
     def _prepared(self, one_row_each: bool) -> PreparedTask:
@@ -234,15 +252,15 @@ class JobBuilder:
             self._onnx, self._inputs, self._index.path, self._title, self.count,
             tuple(dict.fromkeys(self.notes)), tuple(self.warnings), self._failed, self._units,
             self.decoding, tuple(dict.fromkeys(self.assumptions)), noun, masks=masks,
+            keys=self._keys if self._part_units else None, sources=tuple(self.places.sources),
+            repeats=tuple(self.places.repeats.items()), reused=self.places.reused,
         )  # fmt: skip
 
     def cut(self, first_part: int, read: Size, rows: int, describe: Callable[[], None]) -> None:
-        """Hand over the current part if it is full. Call it only if a further unit follows.
-
-        Only the rows decide, so that the same command makes the same parts and can resume them.
+        """Hand over the current part if it is full. Call it only if a further usable row follows.
 
         Args:
-            first_part: The summed ``length`` of the units of a first part.
+            first_part: The summed ``length`` of the rows of a first part.
             read: Some of the input, which has given ``rows``. The others are extrapolated from it.
             describe: Brings the builder's attributes up to date for the part.
         """
@@ -300,7 +318,16 @@ class JobBuilder:
             done += len(chunk.items)
             self.progress(done)
 
-    def add_unit(self, bundle: bytes, name: str = "", length: int = 1) -> int:
+    def look_up(self, keys: list[bytes], length: int) -> list[bytes]:
+        """Begin a window of rows with this summed ``length``; see :meth:`RowPlaces.begin`."""
+        if keys and self._plan is not None:
+            mark = self.about.get("resume_mark", "")
+            self.places.reuse = self._plan(self._title, self._onnx, self._input, mark)
+            self._plan = None
+        self._part_length += length
+        return self.places.begin(keys)
+
+    def add_unit(self, bundle: bytes, name: str = "") -> int:
         """Append a unit and return its number in the part. By default its number names it."""
         if self._part_units == MAX_UNITS:
             raise usage_error(
@@ -309,7 +336,6 @@ class JobBuilder:
                 "or split the input.",
             )
         self._bundles.add(bundle, name or f"{self._units:06d}")
-        self._part_length += length
         self._units += 1
         self._part_units += 1
         self._part_bytes += len(bundle)
@@ -323,9 +349,12 @@ class JobBuilder:
             unnumbered = self._input.sample and not chunk.of_files
             name = "this" if unnumbered else chunk.name(at, self.count + at)
             self._first_fault = f"{name}: {errors[at]}"
-        units = [None if isinstance(one, BadItem) else one[0] for one in places]
+        units = [None if isinstance(one, BadItem | Reference) else one[0] for one in places]
         offsets = [0 if isinstance(one, BadItem) else one[1] for one in places]
-        self._index.add(chunk.columns, units, offsets, errors, source=chunk.source)
+        others = [one if isinstance(one, Reference) else None for one in places]
+        self._index.add(
+            chunk.columns, units, offsets, errors, source=chunk.source, references=others
+        )
         self._failed += len(errors)
         self.count += len(places)
 
@@ -349,7 +378,7 @@ class JobBuilder:
             if full or len(items) >= encoder.at_once:
                 rows, items = rows + _encoded(encoder, items), []
             if full:
-                if not all(isinstance(row, BadItem) for row in rows):  # a part needs a unit
+                if not all(isinstance(row, BadItem) for row in rows):
                     self.cut(encoder.first_part, read, made, describe)
                 self._write_window(graph, encoder, window, rows)
                 window, rows, size = [], [], 0
@@ -364,18 +393,25 @@ class JobBuilder:
     ) -> None:
         usable = {at: row for at, row in enumerate(rows) if not isinstance(row, BadItem)}
         places: list[RowLocation] = [row if isinstance(row, BadItem) else (0, 0) for row in rows]
-        if usable and not self._units:
+        if usable and self.count == self._failed:
             began = time.monotonic()
             self._write_model(graph, encoder, usable)
             self._input.task_s -= time.monotonic() - began  # it does not grow with the input
         large = self._word == legacy.LARGE_UNITS or self._part_units >= SMALL_UNITS_MAX
-        for group in _groups(usable, graph, encoder, large):
-            filler = group[-1:] * (-len(group) % (graph.batch or 1))
-            arrays = encoder.batch([usable[at] for at in group + filler])
-            name, length = self._name(self._word, group), sum(len(usable[at]) for at in group)
-            unit = self.add_unit(bundle_from_arrays(arrays, graph.signature), name, length)
-            for offset, at in enumerate(group):
-                places[at] = unit, offset
+        hashed = [inputs_key(encoder.batch([row])) for row in usable.values()]
+        hashed, order = self.look_up(hashed, sum(map(len, usable.values()))), list(usable)
+        keys = dict(zip(order, hashed, strict=True))
+        new = {order[at]: usable[order[at]] for at in self.places.missing(hashed)}
+        units = [(one, [keys[at] for at in one]) for one in _groups(new, graph, encoder, large)]
+        self.places.find_units(own for _, own in units)
+        for group, own in units:
+            if self.places.missing(own):
+                filler = group[-1:] * (-len(group) % (graph.batch or 1))
+                arrays = encoder.batch([usable[at] for at in group + filler])
+                bundle = bundle_from_arrays(arrays, graph.signature)
+                self.places.add(own, self.add_unit(bundle, self._name(self._word, group)))
+        for at, key in keys.items():
+            places[at] = self.places.use(key)
         start = 0
         for chunk in chunks:
             self.add_rows(chunk, places[start : start + chunk.columns.num_rows])

@@ -12,7 +12,7 @@ from typing import Any, ClassVar, Protocol, TypeVar
 from p2pfleet.adapters.inputs.row_index import TaskResults
 from p2pfleet.adapters.models import ModelSource, resolve_model
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.jobs.tasks.builder import Cuts, JobBuilder, PreparedTask
+from p2pfleet.jobs.tasks.builder import Cuts, JobBuilder, PlanReuse, PreparedTask
 from p2pfleet.jobs.tasks.input_state import InputState
 from p2pfleet.jobs.tasks.task_input import TaskInput
 
@@ -84,6 +84,7 @@ def prepare_task(
     sample: bool = False,
     limit: int | None = None,
     state: InputState | None = None,
+    plan: PlanReuse | None = None,
 ) -> PreparedTask:
     """Write the model, units and row index of a task. Equal arguments give equal files.
 
@@ -102,6 +103,7 @@ def prepare_task(
         sample: Prepare only a sample of a long input, for an estimate.
         limit: Prepare only so many rows, files or recordings from the start.
         state: Keeps the input as it is, and records what was read.
+        plan: Without it, every row gets a place in a unit.
 
     Returns:
         The files to publish as an ordinary job.
@@ -112,5 +114,5 @@ def prepare_task(
     """
     found = model if isinstance(model, ModelSource) else resolve_model(model)
     rows = TaskInput(source, sheet, header, sample, limit=limit, state=state or InputState())
-    builder = JobBuilder(found, rows, folder, progress, unfinished, cuts)
+    builder = JobBuilder(found, rows, folder, progress, unfinished, cuts, plan)
     return builder.build(task.kind, task.prepare)

@@ -25,7 +25,7 @@ from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.tables import START_BYTES, is_private
 from p2pfleet.durable_file import make_folder, os_errors_explained
-from p2pfleet.jobs.parts.record import split_part_name
+from p2pfleet.jobs.parts.messages import split_part_name
 from p2pfleet.jobs.results.row_text import RowCount
 from p2pfleet.node.project import PROJECT_FILE
 from p2pfleet.node.receipts import stored_receipts

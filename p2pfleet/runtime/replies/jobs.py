@@ -173,9 +173,14 @@ class CoreView(LabelView, StopView, EffortView):
 
 
 class PartView(TypedDict):
+    """If a task reuses or repeats results, ``used`` counts the part's units that its rows need, and
+    ``reused`` says whether another task published the part."""
+
     job: str
     units: int
     state: str
+    used: NotRequired[int]
+    reused: NotRequired[bool]
 
 
 class UnpublishedView(TypedDict):
@@ -219,7 +224,7 @@ class JobView(CoreView, total=False):
     ``Outcomes.view`` sets ``batch`` and failures' names. A task that was published as several jobs
     has ``parts``. It is ``prepared`` once they have all rows of its input, and ``preparing`` while
     a client may publish more of them. Until then, ``unpublished`` counts the other rows, if the
-    size of the input is known.
+    size of the input is known. ``reused`` counts the rows that had a result from an earlier run.
 
     A retried job lists its ``retries``. Its counts stay its own, and ``with_retries`` has the
     fields that differ for all of them together.
@@ -229,6 +234,7 @@ class JobView(CoreView, total=False):
     prepared: bool
     preparing: bool
     unpublished: UnpublishedView
+    reused: int
     retries: list[str]
     with_retries: JointView
     own_cores: int
@@ -261,11 +267,13 @@ class WrittenResults(TypedDict):
 
 
 class Removal(TypedDict):
-    """If any job is ``unfetched``, none was removed."""
+    """If any job is ``unfetched``, none was removed. ``kept_for`` are the tasks that reuse
+    results of the removed jobs, which stay on disk until those tasks are removed too."""
 
     removed: list[str]
     unfetched: list[str]
     freed_bytes: int
+    kept_for: NotRequired[list[str]]
 
 
 class SizesView(TypedDict):

@@ -169,7 +169,7 @@ def test_a_late_fault_loses_no_work_and_leaves_nothing_that_looks_complete(
     packs.close()
 
 
-def test_a_changed_input_replaces_its_part_and_cancel_and_retry_cover_all_parts(
+def test_a_changed_input_adds_a_part_and_cancel_and_retry_cover_all_parts(
     net: Testnet, running: ControlClient
 ) -> None:
     order = [*range(20), 100, *range(21, 40)]
@@ -179,10 +179,10 @@ def test_a_changed_input_replaces_its_part_and_cancel_and_retry_cover_all_parts(
             with ended_once(running, lambda job: job["prepared"] and parts_of(job) not in jobs):
                 client.classify("model", map(picture, rows))
             jobs.append(parts_of(tasks(running)[0]))
-        assert (jobs[0][0], jobs[0][1] != jobs[1][1]) == (jobs[1][0], True)
-        assert running.call("job", job=jobs[0][1])["state"] == "cancelled"
+        assert jobs[1][:2] == jobs[0]
+        assert running.call("job", job=jobs[1][2])["rows"]["total"] == 1
         cancelled = command("job", "cancel", jobs[1][0])
-        assert [part["state"] for part in cancelled["parts"]] == ["cancelled"] * 2
+        assert [part["state"] for part in cancelled["parts"]] == ["cancelled"] * 3
 
     again = command("job", "retry", jobs[1][0], "--output", "all.csv")
 

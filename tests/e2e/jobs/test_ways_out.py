@@ -132,10 +132,12 @@ def transcribe(model):
     whisper.graph.node.extend(onnx.parser.parse_graph(extra).node)
     onnx.save(whisper, model / "model.onnx")
     short, *clips = (
-        str(sound.wav(model.parent / f"{at}.wav", sound.bursts(0.5 + 2 * at, at)))
-        for at in range(4)
+        str(sound.wav(model.parent / f"{at}.wav", sound.bursts(0.5 + 2 * min(at, 1 + at % 3), at)))
+        for at in range(ROWS)
     )
-    items = spoiled([clips[row % 3] for row in range(ROWS)], str(model / "whisper.json"), short)
+    items = spoiled(
+        [clips[row % len(clips)] for row in range(ROWS)], str(model / "whisper.json"), short
+    )
     return of_objects(items, reference, text="text", flagged_text="flagged_text")
 
 
@@ -159,7 +161,7 @@ def task(request, tmp_path_factory):
     return request.param.__name__, model, request.param(model)
 
 
-@pytest.fixture(params=["whole", "parts", "retried"])
+@pytest.fixture(params=["whole", "parts", "retried", "reused"])
 def way_in(request, home, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("P2PFLEET_DATA_DIR", str(home.data_dir))
@@ -211,6 +213,15 @@ def test_every_way_out_agrees(task, way_in, home, monkeypatch):
     pq.write_table(table, "in.parquet")
     options = case.options | {"own_cores": 0, "quorum": 2, "audit": 0.5}
     code = int(kind == "generate")  # there, NaN fails the prompt's unit
+    options["resume"] = way_in == "reused"  # the other ways have left their results
+    flags = [
+        f"--{name.replace('_', '-')}={one}" for name, one in options.items() if name != "resume"
+    ]
+    if way_in == "reused":
+        for old in home.client.call("jobs"):
+            home.client.call("remove", jobs=[old["id"]], unfetched=True)
+        pq.write_table(table.take([6, 4, 3]), "some.parquet")
+        command(kind, model, "some.parquet", *flags)
     before, said, bounds = {job["id"] for job in home.client.call("jobs")}, [], []
 
     @cache
@@ -227,7 +238,7 @@ def test_every_way_out_agrees(task, way_in, home, monkeypatch):
 
     # Audits are random, so Python must read the same job as the commands.
     if way_in == "whole":
-        flags = (f"--{name.replace('_', '-')}={value}" for name, value in options.items())
+        flags.append("--anew")
         said.append(
             command(kind, model, "in.parquet", *flags, "--output", "first.parquet", code=code)
         )
@@ -251,7 +262,7 @@ def test_every_way_out_agrees(task, way_in, home, monkeypatch):
         with kept:
             shutil.unpack_archive(archive, "zip")
     assert read(min(Path("zip").glob("*.table.*")), case) == rows
-    assert way_in == "parts" or read("first.parquet", case) == rows
+    assert way_in in ("parts", "reused") or read("first.parquet", case) == rows
     for value, row in zip(map(case.python, values), rows, strict=True):
         assert value == row[1 : 1 + len(value)]
 
@@ -268,7 +279,7 @@ def test_every_way_out_agrees(task, way_in, home, monkeypatch):
         checked = command("verify", name, "--json")
         assert checked["basis"]["sentence"] == bound.sentence
         assert checked["basis"]["wrong_share_max"] == bound.wrong_share_max
-        assert (checked["voters"], checked["parts"]) == (2, 1 + (way_in == "parts"))
+        assert (checked["voters"], checked["parts"]) == (2, 1 + (way_in in ("parts", "reused")))
     assert (bound.rows, bound.own) == (ROWS - 1 - code, 0)
     jobs = [saved["job"], *saved["retries"]]
     assert [one["settled"] > 0 for one in jobs] == [True] * (1 + (way_in == "retried"))

@@ -6,13 +6,14 @@ import hashlib
 import json
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from itertools import islice
 from typing import Any, NamedTuple
 
 from p2pfleet.adapters.inputs.row_index import ROW_DATA
 from p2pfleet.adapters.inputs.tables.table import add_note
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.wire.generation import UnitDecoding, prompt_bundle
-from p2pfleet.jobs.tasks.builder import JobBuilder, RowLocation
+from p2pfleet.jobs.tasks.builder import SAME_INPUT, JobBuilder, RowLocation
 from p2pfleet.jobs.tasks.generate.answers import ASKED, CONTEXT, OPENED, REQUEST, USUAL
 from p2pfleet.jobs.tasks.generate.chat_template import Conversation, Messages
 from p2pfleet.jobs.tasks.generate.formats import AnswerFormat
@@ -20,6 +21,7 @@ from p2pfleet.jobs.tasks.generate.requests import Request
 from p2pfleet.jobs.tasks.generate.thinking import Thinking, switched
 from p2pfleet.jobs.tasks.generate.tokenizer import PromptEncoder
 from p2pfleet.jobs.tasks.openai_batch import PROMPT_TOKENS, custom_ids, repeated
+from p2pfleet.jobs.tasks.row_keys import key_of
 from p2pfleet.jobs.tasks.sources import BadItem, Chunk
 from p2pfleet.jobs.tasks.task_input import Size
 
@@ -34,6 +36,11 @@ _STREAM_STEP = 0x9E3779B97F4A7C15
 class _Prompt(NamedTuple):
     conversation: Conversation
     think: bool | None
+
+
+class _Unit(NamedTuple):
+    bundle: bytes
+    key: bytes
 
 
 class UnitWriter:
@@ -90,12 +97,18 @@ class UnitWriter:
         return _Prompt(Conversation(messages, {**request.values, **switched(think)}), think)
 
     def _keep_date(self, first: Sequence[Conversation]) -> None:
-        """Give the template the time of the job that this one resumes, if it asks for the time."""
+        """Give the template the time of an earlier run on this input, if it asks for the time."""
         template = self._encoder.template
         if template is not None and "strftime_now" in template.source:
             key = hashlib.sha256(json.dumps([template.source, first]).encode()).hexdigest()[:16]
-            earlier = (one.partition(" ")[2] for one in self._job.unfinished if one.startswith(key))
-            template.now = max(earlier, default=template.now)
+            marks = (one for one in self._job.unfinished if one.startswith((key, SAME_INPUT)))
+            today = template.now[:10]
+            template.now = max((one.partition(" ")[2] for one in marks), default=template.now)
+            if template.now[:10] != today:
+                self._job.notes.append(
+                    f"the chat template gets the date of the earlier run, {template.now[:10]}, so "
+                    "that its answers can be reused"
+                )
             self._job.about["resume_mark"] = f"{key} {template.now}"
 
     def _flush(self) -> None:
@@ -114,7 +127,7 @@ class UnitWriter:
         encoded: Iterator[tuple[_Prompt, list[int] | BadItem]],
     ) -> None:
         job = self._job
-        answers: list[tuple[bytes | BadItem, int]] = []  # each with its number of rows
+        answers: list[tuple[_Unit | BadItem, int]] = []  # each with its number of rows
         own: dict[str, list[int | str | None]] = {CHOICE: [], PROMPT_TOKENS: [], ROW_DATA: []}
         counts = [len(request.prompts) * request.n for request in requests]
         for number, (request, count) in enumerate(zip(requests, counts, strict=True)):
@@ -133,12 +146,17 @@ class UnitWriter:
                     answers.append((fault.with_traceback(None), request.n))
                 own[PROMPT_TOKENS] += [length] * request.n
                 own[ROW_DATA] += [data] * request.n
-        if any(isinstance(answer, bytes) for answer, _ in answers):
+        units = [answer for answer, _ in answers if isinstance(answer, _Unit)]
+        if units:
             read = Size(self._requests, self._requests)
             job.cut(FIRST_PART_ANSWERS, read, job.count, self._describe)
-        places: list[RowLocation] = []
+        keys = job.look_up([unit.key for unit in units], len(units))
+        for at in job.places.missing(keys):
+            job.places.add([keys[at]], job.add_unit(units[at].bundle), batch=False)
+        places, each = list[RowLocation](), iter(keys)
         for answer, rows in answers:
-            places += [answer if isinstance(answer, BadItem) else (job.add_unit(answer), 0)] * rows
+            place = answer if isinstance(answer, BadItem) else job.places.use(next(each), rows)
+            places += [place] * rows
         if job.about["batch_file"]:
             chunk = replace(chunk, columns=custom_ids(chunk.columns))
         job.add_rows(repeated(chunk, self._requests, counts, [], own), places)
@@ -206,7 +224,7 @@ class UnitWriter:
 
     def _units(
         self, request: Request, tokens: list[int], reading: dict[str, Any], streams: Iterator[int]
-    ) -> Sequence[tuple[bytes, int]]:
+    ) -> Sequence[tuple[_Unit, int]]:
         """Return the units of one prompt, each with the number of answers that it gives."""
         encoder, thinks = self._encoder, bool(reading["thinking"])
         mask = self._mask(request, thinks)
@@ -233,11 +251,15 @@ class UnitWriter:
         shared = 1 if sampling[0] else request.n
         if shared > 1:
             add_note(self._job.notes, "at temperature 0, all answers to a prompt are equal")
-        bundles = (
-            prompt_bundle(tokens, limit, next(streams), own, mask=mask)
-            for _ in range(request.n // shared)
-        )
-        return [(bundle, shared) for bundle in bundles]
+        # The bundle is no key: it depends on other rows, and has a stream that may not matter.
+        allowed = b"" if mask is None else encoder.masks.digests[mask]
+        settings = [limit, shared, encoder.end_tokens, stops, allowed.hex()]
+        units = []
+        for stream in islice(streams, request.n // shared):
+            noise = [*sampling, int(self._seed), stream] if sampling[0] else []
+            key = key_of(json.dumps([tokens, settings, noise]).encode())
+            units.append((_Unit(prompt_bundle(tokens, limit, stream, own, mask=mask), key), shared))
+        return units
 
     def _mask(self, request: Request, thinks: bool) -> int | None:
         """Return the number of the mask that gives answers the request's format."""

@@ -7,6 +7,7 @@ tokens of the ``vocabulary``. Volunteers only look up the table (``protocol/gene
 from __future__ import annotations
 
 import base64
+import hashlib
 import zlib
 from collections import Counter
 from collections.abc import Sequence
@@ -73,6 +74,7 @@ class Masks:
         self._tokenizer, self._ends = tokenizer, end_tokens
         self._numbers: dict[object, int] = {}
         self._parts: list[bytes] = []
+        self.digests: list[bytes] = []  # by number, which depends on the order of the rows
         self._most_tokens: dict[int, int] = {}
 
     def schema(self, schema: object, think_end: Sequence[int] = ()) -> int:
@@ -160,4 +162,5 @@ class Masks:
                 "Put the requests into several files." if self._parts else SMALLER,
             )
         self._parts.append(part)
+        self.digests.append(hashlib.sha256(part).digest())
         return len(self._parts) - 1

@@ -1,0 +1,219 @@
+"""Choose, for one run of a task, the earlier result that each row gets."""
+
+from __future__ import annotations
+
+import secrets
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+import trio
+
+from p2pfleet.adapters.store import FilePacks
+from p2pfleet.core.errors import P2pfleetError, option
+from p2pfleet.core.model.ids import Cid, Digest, JobId, cid_from_sha256
+from p2pfleet.core.model.rows import RowLayout
+from p2pfleet.core.wire.messages import Manifest
+from p2pfleet.jobs.results.batches import Batching
+from p2pfleet.jobs.results.error_bound import JobPart, most_wrong
+from p2pfleet.jobs.results.outcomes import Answer, Outcomes
+from p2pfleet.jobs.results.row_text import counted
+from p2pfleet.jobs.results.screening import Expected, fits
+from p2pfleet.jobs.reuse.index import DEPENDENT, UNTESTED, Entry
+from p2pfleet.jobs.reuse.terms import weaker_term
+from p2pfleet.jobs.submit.request import SubmitRequest
+from p2pfleet.jobs.usage import WHOLE_UNIT, Found
+from p2pfleet.runtime.job_note import JobNote
+
+if TYPE_CHECKING:
+    from p2pfleet.adapters.inputs import Array
+
+_UNKNOWN, _PENDING, _SETTLED, _UNUSABLE = range(4)
+_GONE: Final = "their results were deleted to make room, or are damaged"
+_IN_UNITS: Final = "with this model a row's result may depend on the other rows of its unit"
+
+
+@dataclass
+class _Job:
+    """What a lookup has learnt of an earlier job.
+
+    Attributes:
+        states: The state of each item.
+        faulty: The rows of settled items whose output is NaN or infinite, as item and offset.
+        gone: The settled units whose output cannot be read.
+    """
+
+    batching: Batching
+    layout: RowLayout
+    expected: Expected
+    states: bytearray
+    faulty: set[tuple[int, int]] = field(default_factory=set)
+    gone: set[int] = field(default_factory=set)
+
+
+@dataclass(kw_only=True)
+class Lookup:
+    """Answers one client. It reads each output before it offers it, and pins it.
+
+    Attributes:
+        request: The terms that results must meet.
+        manifest_of: Returns the manifest of a job that can be part of the task, or else ``None``.
+        rows: With ``max_wrong``, the least number of rows that the table will have.
+        whole_units: The rows of the model are known to depend on their unit.
+        continued: The jobs of the ``task`` that the client continues. Their open items count too.
+        remarks: What the client is still to be told.
+    """
+
+    request: SubmitRequest
+    notes: Path
+    outcomes: Outcomes
+    packs: FilePacks
+    manifest_of: Callable[[JobId], Manifest | None]
+    rows: int
+    whole_units: bool
+    task: JobId | None = None
+    continued: Collection[JobId] = ()
+    remarks: list[str] = field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        self._holder, self._pinned = secrets.token_bytes(16), list[Cid]()
+        self._jobs: dict[JobId, _Job | str] = {}
+        self._bounded: list[JobPart] = []
+        self._refused = Counter[str]()
+
+    async def find(self, entries: Sequence[Sequence[Entry]]) -> list[Found | None]:
+        """Choose among the ``entries`` of each key: the continued task's first, then the newest."""
+        waiting = {
+            at: sorted(some, key=lambda one: one.job not in self.continued)[::-1]
+            for at, some in enumerate(entries)
+            if some
+        }
+        found: list[Found | None] = [None] * len(entries)
+        reasons: dict[int, str] = {}
+        while waiting:
+            tried = {at: some.pop() for at, some in waiting.items()}
+            await self._inspect(tried.values())
+            for at, entry in tried.items():
+                if isinstance(verdict := self._judge(entry), Found):
+                    found[at] = verdict
+                elif verdict and entry.offset != WHOLE_UNIT:
+                    reasons[at] = verdict
+            waiting = {at: some for at, some in waiting.items() if some and found[at] is None}
+        self._refused.update(why for at, why in reasons.items() if found[at] is None)
+        return found
+
+    def refusals(self) -> list[str]:
+        """Say why rows that earlier jobs had are computed again."""
+        return [
+            f"only unchanged units are reused: {why}"
+            if why == _IN_UNITS
+            else f"{counted(rows, 'row')} of earlier jobs cannot be reused: {why}"
+            for why, rows in self._refused.items()
+        ]
+
+    def pin_for(self, task: JobId) -> None:
+        """Keep the outputs that were offered so far until ``task`` is fetched. Blocks."""
+        pinned = self._pinned[:]
+        self.packs.pin(bytes(task), pinned)
+        del self._pinned[: len(pinned)]
+
+    def close(self) -> None:
+        """Release the other pins. Blocks."""
+        self.packs.unpin(self._holder)
+
+    def _judge(self, entry: Entry) -> Found | str:
+        """Return a usable result, or else the reason that the user should hear, if any."""
+        job, item = self._jobs[entry.job], entry.item
+        if isinstance(job, str):
+            return job
+        if job.states[item] == _UNUSABLE or (item, entry.offset) in job.faulty:
+            return _GONE if job.batching.unit_of(item) in job.gone else ""
+        dependent = DEPENDENT, *((UNTESTED,) if self.whole_units else ())
+        if entry.offset != WHOLE_UNIT and entry.dependence in dependent:
+            return _IN_UNITS
+        return Found(entry.job.hex(), item, entry.offset, job.states[item] == _SETTLED)
+
+    async def _inspect(self, entries: Collection[Entry]) -> None:
+        """Find out the states of the items of ``entries``."""
+        items: dict[JobId, set[int]] = {}
+        for entry in entries:
+            items.setdefault(entry.job, set()).add(entry.item)
+        for name, some in items.items():
+            if name not in self._jobs:
+                self._jobs[name] = await self._admit(name)
+            if isinstance(job := self._jobs[name], str):
+                continue
+            units = {job.batching.unit_of(item) for item in some if job.states[item] == _UNKNOWN}
+            if units:
+                goes_on = name in self.continued and self.outcomes.view(name)["state"] == "active"
+                answers = {one.unit: one for one in await self.outcomes.answers(name, [*units])}
+                known = [answers.get(unit) or Answer(unit, "open") for unit in sorted(units)]
+                await trio.to_thread.run_sync(self._read, job, known, goes_on)
+
+    async def _admit(self, job: JobId) -> _Job | str:
+        """Open a job whose results meet the request, or say why they do not."""
+        manifest = self.manifest_of(job)
+        note = await trio.to_thread.run_sync(JobNote.read, self.notes, job.hex())
+        if manifest is None or note.layout is None:
+            return ""
+        if job not in self.continued:
+            earlier = msgspec.convert(note.request, SubmitRequest)
+            term = weaker_term(earlier, manifest.trust.audit_ppm, self.request)
+            if term := term or await self._exceeds_bound(job):
+                return f"they were not checked as {option(term)} asks now"
+        batching, expected = self.outcomes.batching(job), await self.outcomes.expected(job)
+        return _Job(batching, note.layout.layout(), expected, bytearray(batching.items))
+
+    async def _exceeds_bound(self, job: JobId) -> str:
+        """Check ``max_wrong`` as if all wrong results of ``job`` were among the reused ones."""
+        if self.request.max_wrong is not None:
+            part = JobPart.of(await self.outcomes.own_view(job))
+            parts = [*self._bounded, part.in_rows() or part]
+            if most_wrong(parts) > self.request.max_wrong * self.rows:
+                return "max_wrong"
+            self._bounded = parts
+        return ""
+
+    def _read(self, job: _Job, answers: Sequence[Answer], goes_on: bool) -> None:
+        from p2pfleet.jobs.results.answers import read_items  # it imports numpy
+
+        settled = (one for one in answers if one.state == "settled")
+        cids = {one.unit: cid_from_sha256(Digest(bytes.fromhex(one.digest))) for one in settled}
+        self._pinned += self.packs.pin_present(self._holder, [*cids.values()])
+        for answer in answers:
+            span, values = job.batching.span(answer.unit), None
+            is_open = goes_on and answer.state not in ("settled", "failed")
+            job.states[span.start : span.stop] = [_PENDING if is_open else _UNUSABLE] * len(span)
+            if answer.state != "settled":
+                continue
+            if (values := read_items(answer, job.batching, job.expected)) is None:
+                job.gone.add(answer.unit)
+                # Reading deletes a damaged blob, which would otherwise stand for the new output.
+                with suppress(KeyError, P2pfleetError):
+                    self.packs.read(cids[answer.unit])
+            for item, value in zip(span, values or (), strict=False):
+                if not isinstance(value, str):
+                    _check(job, item, value)
+
+
+def _check(job: _Job, item: int, outputs: Mapping[str, Array]) -> None:
+    """Accept a settled item, except for the rows that a table would show as errors."""
+    import numpy as np
+
+    layout = job.layout
+    if layout.vocabulary:
+        tokens = outputs["tokens"]
+        if not tokens.size or tokens.min() < 0 or tokens.max() >= layout.vocabulary:
+            return
+    for name, shape in layout.outputs:
+        output = outputs[name]
+        if not fits(output.shape, (layout.lengths[item], *shape[1:])):
+            return
+        finite = np.isfinite(output).reshape(layout.lengths[item], -1).all(axis=1)
+        if rows := np.flatnonzero(~finite).tolist():
+            job.faulty.update((item, offset) for offset in (WHOLE_UNIT, *rows))
+    job.states[item] = _SETTLED

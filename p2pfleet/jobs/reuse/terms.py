@@ -1,0 +1,51 @@
+"""Compare the terms of a new task with those under which earlier results were checked."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from p2pfleet.core.model.ids import sha256
+from p2pfleet.core.rules import audit
+from p2pfleet.core.rules.terms import ASSUME_FAULTY
+from p2pfleet.jobs.submit.request import TERMS, SubmitRequest
+
+_DEFAULT_AUDIT_MAX: Final = audit.default_ppm(1) / audit.MILLION
+
+
+def terms_hash(request: SubmitRequest) -> str:
+    """Hash the terms that must be equal for a client to continue a task's unfinished jobs."""
+    given = request.params()
+    names = {*TERMS, "name", "tolerances"} - {"own_cores", "resume", "tolerance", "window_s"}
+    terms = {name: given[name] for name in names & given.keys()} | {"exact": request.exact}
+    return sha256(msgspec.json.encode(terms, order="sorted")).hex()
+
+
+def weaker_term(earlier: SubmitRequest, audit_ppm: int, asked: SubmitRequest) -> str:
+    """Name a term of ``asked`` that a job's results do not meet; empty if they meet all.
+
+    The job was published as ``earlier``, and audited at ``audit_ppm``. ``max_wrong`` depends on
+    the whole table, so the lookup checks it.
+    """
+    faulty = [one.assume_faulty or ASSUME_FAULTY for one in (earlier, asked)]
+    if asked.audit is not None:
+        audited = audit_ppm >= round(asked.audit * audit.MILLION)
+    else:  # the default rate falls as a job grows
+        usual = earlier.audit is None and earlier.max_wrong is None
+        audited = usual or audit_ppm >= _DEFAULT_AUDIT_MAX * audit.MILLION
+    met = {
+        "quorum": earlier.least_votes >= asked.least_votes,
+        "confidence": (earlier.confidence or 0) >= (asked.confidence or 0),
+        "assume_faulty": asked.confidence is None or faulty[0] >= faulty[1],
+        "model_class": asked.confidence is None or earlier.model_class == asked.model_class,
+        "exact": earlier.exact or not asked.exact,
+        "tolerance": earlier.exact or earlier.tolerances == asked.tolerances,
+        "audit": audited or asked.max_wrong is not None,
+        "ringers": (earlier.ringers or 0) >= (asked.ringers or 0),
+        "strict": earlier.strict or not asked.strict,
+        "private": earlier.private == asked.private,
+        "volunteers": not asked.volunteers
+        or {*asked.volunteers} >= {*(earlier.volunteers or [""])},
+    }
+    return next((name for name, holds in met.items() if not holds), "")

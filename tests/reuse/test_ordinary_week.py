@@ -1,0 +1,254 @@
+"""Whatever has happened, the same command gives the right table and computes only what is missing.
+
+A seed draws changes of the input, the options and the model, and mishaps that end a run early.
+Two honest volunteers and a liar compute. ``WEEK_SEEDS=200`` runs that many seeds.
+
+The expected rows come from numpy or plain onnxruntime. What was computed is read from the store
+and from the texts in the row indexes, without any key.
+"""
+
+import csv
+import json
+import os
+import random
+import sqlite3
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import onnx
+import pyarrow.parquet as pq
+import pytest
+from onnx import numpy_helper
+
+from p2pfleet.adapters.inputs.row_index import read_row_index
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.jobs.tasks.medium import TEXTS
+from p2pfleet.jobs.tasks.text.encoder import TextEncoder
+from p2pfleet.runtime.job_note import JobNote
+from tests.e2e.local import publisher, running_testnet
+from tests.generation import tiny_model
+from tests.generation.tiny import decoder
+from tests.jobs.tasks import tiny
+from tests.reuse.commands import command, invoke
+
+pytestmark = pytest.mark.e2e
+
+SEEDS, STEPS, WINDOW = int(os.environ.get("WEEK_SEEDS", "4")), 3, 16
+WORDS = tiny.WORDS[5:10]
+
+
+class Embed:
+    name, column = "embed", "embedding"
+    options = ((), ("--no-normalize",), ("--prefix", "é "))
+
+    def write_model(self, version):
+        model = onnx.load(tiny.text_model(Path("model")) / "model.onnx")
+        model.graph.initializer[0].CopyFrom(numpy_helper.from_array(tiny.TABLE + version, "table"))
+        onnx.save(model, "model/model.onnx")
+
+    def expected(self, text, version, option):
+        mean = tiny.tokens_of(f"é {text}" if option == 2 else text).mean(0) + version
+        return pytest.approx((mean if option == 1 else tiny.unit(mean)).tolist(), abs=1e-4)
+
+
+class Generate:
+    name, column = "generate", "answer"
+    options = tuple(("--max-tokens", count) for count in (2, 3, 4))
+
+    def write_model(self, version):
+        tiny_model.write_model(Path("model"))
+        Path("model/model.onnx").write_bytes(decoder(vocabulary=tiny_model.END + 1, seed=version))
+
+    def expected(self, text, version, option):
+        return tiny_model.tokenizer().decode(tiny_model.expected(Path("model"), text, 2 + option))
+
+
+class Week:
+    def __init__(self, seed, node):
+        self.random, self.node = random.Random(seed), node
+        self.task = Generate() if seed % 4 == 3 else Embed()
+        self.version = self.option = 0
+        self.rows = [self.text() for _ in range(self.random.randint(8, 40))]
+        self.jobs = {}  # what each item of each job computes
+        self.task.write_model(0)
+        self.save()
+
+    def text(self):
+        return " ".join(self.random.choices(WORDS, k=self.random.randint(2, 6)))
+
+    def save(self):
+        with Path("in.csv").open("w", newline="") as file:
+            csv.writer(file).writerows([("id", "text"), *enumerate(self.rows)])
+
+    def change(self, kind):
+        draw, rows = self.random, self.rows
+        at = draw.randrange(len(rows))
+        match kind:
+            case "append":
+                rows += [self.text() for _ in range(draw.randint(1, 10))]
+            case "correct":
+                rows[at] = self.text()
+            case "delete":
+                del rows[max(6, at) : at + draw.randint(1, 10)]
+            case "shuffle":
+                draw.shuffle(rows)
+            case "repeat":
+                rows[at:at] = draw.choices(rows, k=3)
+            case "unreadable":
+                rows[at] = ""
+            case "option":
+                self.option = (self.option + draw.randint(1, 2)) % 3
+            case "model":
+                self.version = 1 - self.version
+                self.task.write_model(self.version)
+        self.save()
+
+    def mishap(self, kind):
+        def interrupt():
+            raise P2pfleetError("interrupted.", code=ExitCode.INTERRUPTED)
+
+        def unplug():
+            Path("drive").rename("away")
+            Path("drive").touch()
+
+        match kind:
+            case "interrupt":
+                self.run(midway=interrupt)
+            case "kill":
+                self.run(midway=self.node.kill)
+                self.node.start()
+            case "sort midway":
+                before = self.rows[:]
+                assert self.run(midway=lambda: self.change("shuffle")).exit_code == 0
+                self.check(before)
+            case "unwritable":
+                self.run(midway=unplug)
+                Path("drive").unlink()
+                Path("away").rename("drive")
+            case "limit":
+                self.run("--limit", 6)
+            case "failures":
+                self.run("--budget", 6, "--batch", 1)
+            case "expire":
+                self.run("--expires-h", self.random.uniform(0.5, 2) / 3600)
+            case "detach":
+                self.run("--detach")
+
+    def run(self, *more, midway=None):
+        """Run the command, and check that it publishes no row that had a settled result."""
+        settled, known = self.settled(), set(self.jobs)
+        output = () if "--detach" in more else ("--output", "drive/out.parquet")
+        options = "--column", "text", "--own-cores", 0, *self.task.options[self.option]
+        with once_computed(self.random.random(), midway):
+            done = invoke(self.task.name, "model", "in.csv", *options, *output, *more)
+        print(done.output)
+        assert "Internal error" not in done.output
+        for index in Path("data/submitted").glob("*.rows.arrow"):
+            self.jobs.setdefault(index.name[:64], list(self.computed(index)))
+        sent = [row for job in self.jobs.keys() - known for _, row in self.jobs[job]]
+        assert not settled.intersection(sent), "settled rows were computed again"
+        assert len(sent) == len(set(sent)), "equal rows were computed twice"
+        return done
+
+    def computed(self, index):
+        for rows in read_row_index(index):
+            texts = rows.columns["text"].to_pylist()
+            for item, text in zip(rows.units.to_pylist(), texts, strict=True):
+                if item is not None:
+                    yield item, (self.version, self.option, text)
+
+    def settled(self):
+        with closing(sqlite3.connect("file:data/node.sqlite?mode=ro", uri=True)) as store:
+            units = set(store.execute("SELECT job, unit FROM units WHERE state = 'settled'"))
+        found = set()
+        for job, rows in self.jobs.items():
+            if layout := JobNote.read(Path("data/submitted"), job).layout:
+                name, batch = bytes.fromhex(job), layout.batch or 1
+                found |= {row for item, row in rows if (name, item // batch) in units}
+        return found
+
+    def check(self, texts):
+        rows, task = pq.read_table("drive/out.parquet").to_pylist(), self.task
+        assert [(int(row["id"]), row["text"] or "", row[task.column]) for row in rows] == [
+            (at, text, task.expected(text, self.version, self.option) if text else None)
+            for at, text in enumerate(texts)
+        ], "the table is not that of a fresh run"
+        assert {(self.version, self.option, text) for text in texts if text} <= self.settled()
+        checked = command("verify", "drive/out.parquet")
+        assert checked["voters"] >= 2
+        assert checked["basis"] == command("job", "show", checked["job"])["basis"]
+
+
+@contextmanager
+def once_computed(share, act):
+    """Call ``act`` when a command's progress first shows that share of its rows."""
+    waiting = [act] if act else []
+
+    def update(_, job):
+        if waiting and job["rows"] and job["rows"]["computed"] >= share * job["rows"]["total"]:
+            waiting.pop()()
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("p2pfleet.cli.progress.JobProgress.update", update)
+        yield
+    assert not waiting
+
+
+@pytest.fixture(scope="module")
+def net(tmp_path_factory):
+    with running_testnet(tmp_path_factory.mktemp("week") / "net", 3, liars=1) as network:
+        yield network
+
+
+@pytest.fixture
+def node(net, tmp_path, monkeypatch):
+    """A new publisher, which does not know the liar. Longer inputs have several parts."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("P2PFLEET_DATA_DIR", str(tmp_path / "data"))
+    monkeypatch.setattr(TextEncoder, "window", WINDOW)
+    monkeypatch.setattr("p2pfleet.jobs.tasks.builder.part_is_full", lambda _, size, *__: size > 0)
+    Path("drive").mkdir()
+    chunk = TEXTS.chunk
+    object.__setattr__(TEXTS, "chunk", WINDOW)
+    with publisher(tmp_path / "data", net.network) as running:
+        yield running
+    object.__setattr__(TEXTS, "chunk", chunk)
+
+
+CHANGES = "append", "correct", "delete", "shuffle", "repeat", "unreadable", "option", "model"
+MISHAPS = (
+    "interrupt", "interrupt", "kill", "kill", "sort midway", "unwritable", "limit", "failures",
+    "expire", "detach", "none",
+)  # fmt: skip
+
+
+def play(seed, node):
+    week = Week(seed, node)
+    draw = week.random
+    for _ in range(STEPS):
+        for event in (
+            draw.choice(CHANGES),
+            draw.choice(MISHAPS),
+            *draw.sample(CHANGES, draw.randrange(3)),
+        ):
+            print("---", event)
+            (week.change if event in CHANGES else week.mishap)(event)
+        assert week.run().exit_code == 0
+        week.check(week.rows)
+
+
+@pytest.mark.parametrize("seed", range(SEEDS))
+def test_the_same_command_completes_the_table(seed, node):
+    play(seed, node)
+
+
+def test_a_key_without_the_token_limit_is_noticed(node, monkeypatch):
+    from p2pfleet.jobs.tasks.generate import units
+
+    def without_limit(text, key_of=units.key_of):
+        tokens, (_, *settings), noise = json.loads(text)
+        return key_of(json.dumps([tokens, settings, noise]).encode())
+
+    monkeypatch.setattr(units, "key_of", without_limit)
+    with pytest.raises(AssertionError, match="not that of a fresh run"):
+        play(3, node)
