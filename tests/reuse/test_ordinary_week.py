@@ -34,6 +34,9 @@ from tests.reuse.commands import command, invoke
 pytestmark = pytest.mark.e2e
 
 SEEDS, STEPS, WINDOW = int(os.environ.get("WEEK_SEEDS", "4")), 3, 16
+SETTLED = (
+    "SELECT jobs.job, unit FROM units JOIN jobs ON number = units.job WHERE units.state = 'settled'"
+)
 WORDS = tiny.WORDS[5:10]
 
 
@@ -159,7 +162,7 @@ class Week:
 
     def settled(self):
         with closing(sqlite3.connect("file:data/node.sqlite?mode=ro", uri=True)) as store:
-            units = set(store.execute("SELECT job, unit FROM units WHERE state = 'settled'"))
+            units = set(store.execute(SETTLED))
         found = set()
         for job, rows in self.jobs.items():
             if layout := JobNote.read(Path("data/submitted"), job).layout:

@@ -213,7 +213,8 @@ class Preparation:
         reply = await SUBMIT_PART.call(link, request=request, place=msgspec.to_builtins(place))
         self.submitted = part.last
         reply["notes"] += _savings(part) if part.last or not number else ()
-        for file in filter(None, (part.inputs, part.rows, part.keys)):
+        # The first row index stays for the estimate of the disk space.
+        for file in filter(None, (part.inputs, part.keys, part.rows if number else None)):
             with suppress(OSError):  # the node has its own copy
                 await trio.Path(file).unlink()
         return reply

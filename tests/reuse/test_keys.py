@@ -1,0 +1,131 @@
+"""What enters a row's key and a model's, and which terms and bounds earlier results meet."""
+
+from itertools import combinations
+from pathlib import Path
+from tempfile import mkdtemp
+
+import numpy as np
+import onnx
+import pytest
+
+from p2pfleet.core.errors import Malformed, P2pfleetError
+from p2pfleet.core.model.comparison import OutputTolerance
+from p2pfleet.jobs.reuse.terms import weaker_term
+from p2pfleet.jobs.submit.request import TERMS, SubmitRequest
+from p2pfleet.jobs.tasks import prepare_task, row_keys
+from p2pfleet.jobs.tasks.classify import Classify
+from p2pfleet.jobs.tasks.embed import Embed
+from p2pfleet.jobs.tasks.generate import Generate
+from p2pfleet.jobs.tasks.row_keys import ModelKey, Reuse
+from p2pfleet.jobs.tasks.transcribe import Transcribe
+from p2pfleet.jobs.usage import KEY_ENTRY, WHOLE_UNIT, Usage, most_rows, packed
+from tests.generation import tiny_model
+from tests.jobs.tasks import tiny
+from tests.sound import tiny as sound
+
+
+def keys(task, model, items):
+    """Return the model's key with that of each row that is computed."""
+    folder = Path(mkdtemp(dir=model.parent))
+    made = prepare_task(task, model, items, folder, plan=lambda *_: Reuse(once=True))
+    digest, entries = ModelKey(made.model).digest, KEY_ENTRY.iter_unpack(made.keys.read_bytes())
+    return {(digest, key) for key, _, offset in entries if offset != WHOLE_UNIT}
+
+
+def assert_all_differ(task, model, items, *options):
+    found = [(one, keys(task(**one), model, items)) for one in ({}, *options)]
+    for (first, some), (second, others) in combinations(found, 2):
+        assert some.isdisjoint(others), (first, second)
+    assert found[0][1] == keys(task(), model, items[::-1] * 2)
+
+
+def test_options_that_change_a_vector_or_a_label_change_the_key(tmp_path):
+    model, texts = tiny.text_model(tmp_path / "text"), ["red cat", "blue dog dog"]
+    assert_all_differ(
+        Embed, model, texts, {"normalize": False}, {"pooling": "cls"}, {"prefix": "é "}
+    )
+    model = tiny.pair_model(tmp_path / "pair", ["entailment", "neutral", "contradiction"])
+    labels = ({"labels": one} for one in (["red", "cat"], ["cat", "red"], ["red", "dog"]))
+    assert_all_differ(Classify, model, texts, *labels)
+    assert keys(Classify(top=2), model, texts) == keys(Classify(), model, texts)
+
+
+def test_options_that_change_a_transcript_change_the_key(tmp_path):
+    clips = [sound.wav(tmp_path / f"{at}.wav", sound.bursts(2, at)) for at in range(2)]
+    model = sound.whisper(tmp_path / "model")
+    assert_all_differ(Transcribe, model, clips, {"language": "en"}, {"translate": True})
+
+
+def test_options_that_change_an_answer_change_the_key(tmp_path):
+    model, warm = tiny_model.write_model(tmp_path / "model"), {"temperature": 0.5}
+    assert_all_differ(
+        Generate, model, ["Hi", "Ho"], {"max_tokens": 3}, {"system": "Be brief"}, {"raw": True},
+        {"stop": ["a"]}, {"n": 2}, warm, {"temperature": 0.6}, warm | {"top_p": 0.5},
+        warm | {"seed": 1}, *({"choices": ["a", one], "hint": False} for one in "bc"),
+    )  # fmt: skip
+    assert len(keys(Generate(**warm), model, ["Hi"] * 3)) == 3, "samples are drawn for each row"
+    before = keys(Generate(), model, ["Hi"])
+    tiny_model.write_model(model, ends=(tiny_model.END, 5))
+    assert before.isdisjoint(keys(Generate(), model, ["Hi"]))
+
+
+def test_a_model_key_covers_side_files_and_the_rules(tmp_path, monkeypatch):
+    path = tiny.text_model(tmp_path) / "model.onnx"
+    onnx.save(onnx.load(path), path, save_as_external_data=True, location="w", size_threshold=0)
+    first = ModelKey(path)
+    first.check()
+    (tmp_path / "new").write_bytes((tmp_path / "w").read_bytes()[::-1])
+    (tmp_path / "new").replace(tmp_path / "w")
+    with pytest.raises(P2pfleetError, match="has changed"):
+        first.check()
+    second = ModelKey(path)
+    monkeypatch.setattr(row_keys, "RULES", row_keys.RULES + 1)
+    assert len({first.digest, second.digest, ModelKey(path).digest}) == 3
+
+
+SURE, PRIVATE = {"confidence": 0.99}, {"private": True}
+STRICTER = {
+    "quorum": ({"quorum": 1}, {}),
+    "confidence": (SURE, {"confidence": 0.999}),
+    "assume_faulty": (SURE, SURE | {"assume_faulty": 0.3}),
+    "model_class": (SURE, SURE | {"model_class": "text"}),
+    "exact": ({}, {"tolerance": False}),
+    "tolerance": ({"tolerances": (OutputTolerance("y", 10**12, 0),)}, {}),
+    "audit": ({"audit": 0.05}, {}),
+    "ringers": ({}, {"ringers": 3}),
+    "strict": ({}, {"strict": True}),
+    "private": ({}, PRIVATE),
+    "volunteers": (PRIVATE, PRIVATE | {"volunteers": ("a",)}),
+}
+
+
+@pytest.mark.parametrize("term", STRICTER)
+def test_weaker_terms_do_not_meet_stricter_ones(term):
+    weak, strict = (SubmitRequest(**one) for one in STRICTER[term])
+    assert weaker_term(weak, 50_000, strict) == term
+    assert weaker_term(strict, 50_000, strict) == weaker_term(weak, 50_000, weak) == ""
+    unordered = term in ("model_class", "tolerance", "private")
+    assert weaker_term(strict, 50_000, weak) == (term if unordered else "")
+
+
+def test_every_term_is_compared_or_does_not_concern_the_checks():
+    assert TERMS.keys() - STRICTER.keys() - {"max_wrong"} == {
+        "replicas_max", "purpose", "subject", "licence", "own_cores", "memory_mb", "cpu_s",
+        "output_mb", "lease_s", "window_s", "shards", "batch", "expires_h", "priority", "deadline",
+        "budget", "key_delegate", "resume",
+    }  # fmt: skip
+
+
+def test_wrong_results_are_taken_to_be_the_most_repeated():
+    times = [1, 5, 2, 1, 2, 1]
+    for wrong in range(7):
+        assert most_rows(wrong, {2: 2, 5: 1}) == max(map(sum, combinations(times, wrong)))
+
+
+@pytest.mark.parametrize(
+    ("uses", "repeats"), [([[3, 1]], {}), ([[1, 2]], {}), ([[1, 0]], {2: 1}), ([[1, 1]] * 2, {})]
+)
+def test_a_usage_that_does_not_add_up_is_refused(uses, repeats):
+    assert Usage("", "", (packed(np.array([[3, 1]])),), {3: 1}).uses([1]).tolist() == [[3, 1]]
+    with pytest.raises(Malformed):
+        Usage("", "", (packed(np.array(uses)),), repeats).uses([1])

@@ -1,0 +1,167 @@
+"""Tasks that reuse rows: their bound, their ways out, and what they must not reuse."""
+
+import csv
+from itertools import product
+from pathlib import Path
+
+import numpy as np
+import onnx
+import pyarrow.parquet as pq
+import pytest
+
+from p2pfleet import Client
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+from tests.e2e.jobs.test_parts import paused
+from tests.e2e.jobs.test_ways_out import poison
+from tests.e2e.local import publisher, running_testnet
+from tests.jobs.tasks import tiny
+from tests.reuse.commands import command
+from tests.reuse.test_ordinary_week import once_computed
+
+pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore:model has no modules")]
+
+TEXTS = [" ".join(words) for words in product(tiny.WORDS[5:9], repeat=5)]
+
+
+@pytest.fixture(scope="module")
+def net(tmp_path_factory):
+    with running_testnet(tmp_path_factory.mktemp("reuse") / "net", 2) as network:
+        yield network
+
+
+@pytest.fixture(autouse=True)
+def node(net, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("P2PFLEET_DATA_DIR", str(tmp_path / "data"))
+    tiny.text_model(Path("model"))
+    with publisher(tmp_path / "data", net.network) as running:
+        yield running
+
+
+def embed(texts, *options, output="out.parquet", code=0):
+    with Path("in.csv").open("w", newline="") as file:
+        csv.writer(file).writerows([("id", "text"), *enumerate(texts)])
+    options = "--column", "text", "--output", output, *options
+    return command("embed", "model", "in.csv", *options, code=code)
+
+
+def vectors(file="out.parquet"):
+    return pq.read_table(file)["embedding"].to_pylist()
+
+
+def assert_right(found, texts):
+    expected = [tiny.unit(tiny.tokens_of(text).mean(0)) for text in texts]
+    np.testing.assert_allclose(found, expected, atol=1e-5)
+
+
+def interrupted(*arguments, **options):
+    def interrupt():
+        raise P2pfleetError("interrupted.", code=ExitCode.INTERRUPTED)
+
+    with once_computed(0, interrupt):
+        return embed(*arguments, **options, code=ExitCode.INTERRUPTED)
+
+
+def test_the_bound_assumes_that_the_table_has_all_wrong_rows():
+    wrong = 1000 * embed(TEXTS[:1000])["basis"]["wrong_share_max"]
+    assert wrong > 20
+    for texts, most in ((TEXTS[:200], wrong), (TEXTS[:200] + TEXTS[:1] * 50, wrong + 50)):
+        done = embed(texts)
+        assert done["reused"] == len(texts)
+        assert done["basis"]["wrong_share_max"] == pytest.approx(most / len(texts), abs=0.011)
+        checked = command("verify", "out.parquet")
+        assert (checked["basis"], checked["voters"]) == (done["basis"], 2)
+        assert_right(vectors(), texts)
+    assert embed(TEXTS[:10])["basis"]["wrong_share_max"] is None
+
+    assert embed(TEXTS[:1000], "--max-wrong", "10%")["reused"] == 1000
+    done = embed(TEXTS[:200] + TEXTS[:1] * 50, "--max-wrong", "10%")
+    assert (done["reused"], "--max-wrong" in done["said"]) == (0, True)
+    assert done["basis"]["wrong_share_max"] <= 0.1
+
+
+def test_stricter_terms_and_anew_compute_again():
+    embed(TEXTS[:20], "--quorum", 1)
+    done = embed(TEXTS[:20])
+    assert (done["reused"], "--quorum" in done["said"]) == (0, True)
+    assert embed(TEXTS[:20], "--anew")["reused"] == 0
+    assert embed(TEXTS[:30], "--quorum", 1)["reused"] == 20
+    rule = command("verify", "out.parquet")["rule"]
+    assert ("1 volunteer " in rule, "2 volunteers" in rule) == (True, True)
+
+
+def test_a_task_without_new_rows_is_a_job_like_any_other(node):
+    first, texts = embed(TEXTS[:40], "--batch", 1)["job"]["id"], TEXTS[6:1:-1]
+    done = embed(texts, output="folder")
+    job = done["job"]["id"]
+    assert (done["job"]["votes"], done["terms"]["quorum"]) == (0, 2)
+    assert len(list(Path("folder/outputs").iterdir())) == done["job"]["units"] == 2
+    assert command("verify", "folder")["job"] == job
+    assert node.client.call("follow", job=job)["letters"] == "ss"
+    assert "nothing to retry" in str(command("job", "retry", job, code=2))
+    with Client() as client:
+        assert_right(client.embed("model", texts), texts)
+    (python,) = {one["id"] for one in command("job", "list", "--own")} - {first, job}
+
+    assert command("job", "remove", first, python)["kept_for"] == [job]
+    node.kill()
+    node.start()
+    assert [one["id"] for one in command("job", "list", "--own")] == [job]
+    command("job", "results", job, "--output", "again.parquet")
+    assert_right(vectors("again.parquet"), texts)
+    command("job", "report", job, "--html", "page.html")
+    command("verify", "page.html", "--results", "folder")
+    min(Path("folder/outputs").iterdir()).unlink()
+    command("verify", "folder", code=1)
+
+    assert command("job", "remove", job)["freed_bytes"] > 0
+    assert not list(Path("data/submitted").iterdir())
+    assert embed(texts)["reused"] == 0
+
+
+def test_damaged_and_unusable_results_are_computed_again(node):
+    poison(Path("model"), tiny.WORDS.index("dog"))
+    texts = [*TEXTS[:39], "dog"]
+    job = embed(texts, "--batch", 1)["job"]["id"]
+    assert embed(texts)["reused"] == 39
+    (answer,) = node.client.call("answers", job=job, units=[0])
+    with Path(answer["path"]).open("r+b") as file:
+        file.seek(answer["offset"])
+        file.write(b"rot")
+    done = embed(texts)
+    assert (done["reused"] <= 34, "damaged" in done["said"]) == (True, True)
+    assert_right(vectors()[:39], texts[:39])
+
+
+def test_a_model_whose_rows_depend_on_their_unit_reuses_whole_units():
+    model = onnx.load("model/model.onnx")
+    del model.graph.node[1]
+    centred = """more () => () {
+        mean = ReduceMean<axes=[0]>(embedding)  last_hidden_state = Add(embedding, mean)
+    }"""
+    model.graph.node.extend(onnx.parser.parse_graph(centred).node)
+    onnx.save(model, "model/model.onnx")
+    embed(TEXTS[:40])
+    texts = [TEXTS[500], *TEXTS[1:40]]
+    assert embed(texts)["reused"] == 35
+    embed(texts, "--anew", output="fresh.parquet")
+    assert vectors() == vectors("fresh.parquet")
+
+
+def test_an_abandoned_job_is_continued_stopped_or_named(net, node):
+    with paused(net):
+        first = interrupted(TEXTS[:20])["job"]["id"]
+        assert interrupted(TEXTS[1:25])["job"]["id"] == first
+        other = interrupted(TEXTS[100:120], output="other.parquet")
+        assert f"job cancel {first[:12]}" in other["said"]
+        corrected = interrupted(TEXTS[1:25], "--prefix", "é ")
+        assert f"stopped the unfinished job {first[:12]}" in corrected["said"]
+        states = {one["id"]: one["state"] for one in node.client.call("jobs")}
+        assert (states[first], states[other["job"]["id"]]) == ("cancelled", "active")
+
+    command("job", "retry", first, "--output", "retried.parquet")
+    assert_right(vectors("retried.parquet"), TEXTS[1:25])
+    command("verify", "retried.parquet")
+    assert embed(TEXTS[24:0:-1])["reused"] == 24
+    assert_right(vectors(), TEXTS[24:0:-1])
+    command("verify", "out.parquet")
