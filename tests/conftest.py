@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import gc
 import os
+import secrets
+import shutil
 import signal
 import sys
+import tempfile
 from collections.abc import Callable, Generator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -15,6 +19,7 @@ from hypothesis.internal.conjecture import providers
 
 # Sets the environment that onnxruntime reads when it is imported.
 import p2pfleet
+from p2pfleet.testnet import kept
 from tests import timeouts
 from tests.durations import Durations, slow_files
 from tests.foreground import sitecustomize  # noqa: F401 - for nodes in this process
@@ -55,6 +60,8 @@ os.environ["PYTHONPATH"] = os.pathsep.join(
 QUICK = ("core", "properties", "spec", "adapters")
 SLOW = ("packaging", "e2e")
 
+KEPT = pytest.StashKey[Path]()
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
@@ -72,6 +79,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(timeouts)
+    config.stash[KEPT] = Path(tempfile.mkdtemp(prefix="kept-"))
+    config.add_cleanup(lambda: shutil.rmtree(config.stash[KEPT], ignore_errors=True))
     if (group := config.getoption("--group")) and not hasattr(config, "workerinput"):
         config.pluginmanager.register(Durations(group, 30 if os.environ.get("CI") else 10))
 
@@ -108,6 +117,19 @@ def pytest_sessionstart() -> None:
         # Hypothesis also draws the constants of whichever modules are imported, so its examples
         # would depend on what a worker ran before. There is no setting for this.
         providers._get_local_constants = lambda: providers._local_constants
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Give each test, with the fixtures of any scope that it starts, its own kept folders."""
+    home = item.config.stash[KEPT] / secrets.token_hex(4)
+    os.environ[kept.HOME_VARIABLE] = str(home)
+    try:
+        return (yield)
+    finally:
+        with suppress(OSError), kept.surveyed(home) as (idle, _):
+            for folder in idle:
+                folder.delete()
 
 
 @pytest.hookimpl(wrapper=True)

@@ -60,7 +60,11 @@ PLACEHOLDER = "/example"
 
 
 def environment(folder: Path) -> dict[str, str]:
-    return {"P2PFLEET_DATA_DIR": str(folder / "data"), "XDG_CACHE_HOME": str(folder / "cache")}
+    return {
+        "P2PFLEET_DATA_DIR": str(folder / "data"),
+        "XDG_CACHE_HOME": str(folder / "cache"),
+        "P2PFLEET_LOCAL_DIR": "",
+    }
 
 
 @contextmanager

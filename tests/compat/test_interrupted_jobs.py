@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from p2pfleet.testnet.kept import KeptFolder
 from tests.archives import extract
 from tests.compat import interrupted
 from tests.compat.interrupted import CASES, COLOURS, PLACEHOLDER, PROMPTS, TEXTS
@@ -67,7 +68,8 @@ def check_that_it_goes_on(case: str) -> None:
     rows = list(map(json.loads, Path("rows.jsonl").read_bytes().splitlines()))
     check_rows(case.partition("-")[0], rows)
     assert command("verify", "rows.jsonl")["verified"]
-    assert list(Path().glob("cache/*/local/*")) == []
+    kept = [KeptFolder(path).is_saved for path in Path().glob("cache/*/local/*")]
+    assert kept == [True] * case.endswith("-local")
 
 
 @pytest.mark.parametrize("case", STORED)

@@ -142,7 +142,7 @@ def test_local_volunteers_divide_the_memory(monkeypatch, tmp_path, quorum, share
     written = []
     monkeypatch.setattr(local_network, "usable_memory", lambda: Memory(16_384 * MIB, 0))
     monkeypatch.setattr(local_network, "usable_cores", lambda: 8)
-    monkeypatch.setattr(local_network, "_command_key", lambda: "key")
+    monkeypatch.setattr(local_network, "_purpose", Mock())
     monkeypatch.setattr(local_network, "kept_folder", lambda *_: nullcontext(Mock(path=tmp_path)))
     monkeypatch.setattr(local_network, "write_file", lambda _, text: written.append(text))
     monkeypatch.setattr(local_network.LocalNetwork, "up", Mock())

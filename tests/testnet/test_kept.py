@@ -1,49 +1,146 @@
-"""The folder of an unfinished ``--local`` job: its reuse, locking and deletion."""
+"""The kept folders of local networks: which one a command gets, and when they are deleted."""
 
 from __future__ import annotations
 
+import json
 import os
 import tempfile
 import time
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
+import trio
+from click.testing import CliRunner
 
+from p2pfleet.cli.main import cli
 from p2pfleet.node.signals import Interruptions
-from p2pfleet.testnet.kept import KEPT_DAYS, kept_folder
+from p2pfleet.testnet import kept
+from p2pfleet.testnet.kept import SAVED_DAYS, UNSAVED_DAYS, KeptFolder, Purpose, key_of
+from p2pfleet.testnet.kept_jobs import trim
+
+JOB_BYTES = 100_000
 
 
-@pytest.fixture(autouse=True)
-def _cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+def claim(model: str = "m", command: str = "typed", inputs: str = "i"):
+    return kept.kept_folder(Purpose(key_of(model), key_of(command), inputs), Interruptions())
 
 
-def test_concurrent_commands_get_separate_folders_and_a_later_one_resumes() -> None:
-    with kept_folder("a", Interruptions()) as first, kept_folder("a", Interruptions()) as second:
-        assert first.path.exists()
-        assert first != second
-        second.keep("job")
-    assert not first.path.exists()
-    with kept_folder("a", Interruptions()) as later:
-        assert (later, later.is_kept) == (second, True)
-        later.release()
-    assert not second.path.exists()
+def run(model: str, job: str, days_ago: float = 0, saved: bool = True) -> Path:
+    """Leave a job as its command would have; return the file that stands for its results."""
+    then = time.time() - days_ago * 86_400
+    with patch("time.time", lambda: then), claim(model, job) as folder:
+        folder.keep(job, saved)
+        (folder.path / job).write_bytes(bytes(JOB_BYTES))
+    return folder.path / job
 
 
-@pytest.mark.parametrize(("days", "stays"), [(KEPT_DAYS - 1, True), (KEPT_DAYS + 1, False)])
-def test_any_command_deletes_an_abandoned_folder(days: int, stays: bool) -> None:
-    with kept_folder("a", Interruptions()) as old:
-        old.keep("job")
-    (mark,) = old.path.iterdir()
-    os.utime(mark, (time.time() - days * 86_400,) * 2)
-    with kept_folder("b", Interruptions()):
-        assert old.path.exists() == stays
+def trimmed(model: str) -> set[str]:
+    """Enforce the limits as a command for ``model`` does; return the jobs that stay anywhere."""
+
+    class Node:
+        async def call(self, method, jobs, unfetched):
+            (folder.path / jobs[0]).unlink()
+            return {"removed": jobs, "unfetched": [], "freed_bytes": 0}
+
+    with claim(model) as folder:
+        trio.run(trim, folder, Node())
+    return {path.name for path in folder.path.parent.glob("*/?")}
+
+
+def test_concurrent_commands_get_a_folder_each_and_return_to_it() -> None:
+    with claim("m", "a", "a.csv") as first:
+        first.keep("1", saved=True)
+        with claim("m", "b", "b.csv") as second, claim() as unused:
+            second.keep("2", saved=True)
+    assert (first.displaced, second.displaced) == (False, True)
+    assert set(first.path.parent.iterdir()) == {first.path, second.path} - {unused.path}
+    for command, inputs, folder in [("a", "", first), ("x", "a.csv", first), ("x", "", second)]:
+        with claim("m", command, inputs) as found:
+            assert found.path == folder.path
+    with claim("another model", "x") as found:
+        assert not found.record.jobs
+
+
+@pytest.mark.parametrize(("saved", "days"), [(True, SAVED_DAYS), (False, UNSAVED_DAYS)])
+def test_a_command_deletes_old_folders_but_never_its_own(saved: bool, days: int) -> None:
+    files = [run(name, "1", days + more, saved) for name, more in (("a", 2), ("b", 1), ("c", -1))]
+    with claim("a"):
+        assert [file.exists() for file in files] == [True, False, True]
+
+
+def test_old_jobs_leave_a_folder_that_stays_in_use() -> None:
+    run("m", "1", UNSAVED_DAYS + 1, saved=False)
+    run("m", "2", SAVED_DAYS + 2, saved=False)
+    run("m", "3", SAVED_DAYS + 1)
+    run("m", "4", SAVED_DAYS - 1)
+    run("m", "5")
+    assert trimmed("m") == set("245")
+
+
+@pytest.mark.parametrize(("room", "stay"), [(5, "123"), (4, "23"), (3, "3"), (2, ""), (0, "")])
+def test_the_oldest_saved_results_make_room_but_never_the_latest(
+    room: int, stay: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run("m", "u", 9, saved=False)
+    run("interrupted", "v", 9, saved=False)
+    run("busy", "w", 9)
+    for job, model in enumerate("ambm", 1):
+        run(model, str(job), 5 - job)
+    monkeypatch.setattr(kept, "SAVED_BYTES", (room + 0.5) * JOB_BYTES)
+    with claim("busy"):
+        assert trimmed("m") == set(f"uvw{stay}4")
+
+
+def test_only_its_command_gets_the_folder_of_a_release_until_that_job_is_saved() -> None:
+    path = kept.homes()[0] / f"{key_of('old')}-1"
+    path.mkdir(parents=True)
+    (path / "unfinished-job").write_text("1")
+    for saved in (False, True):
+        assert run("m", "2").parent != path
+        with claim("m", "old") as folder:
+            assert (folder.path, folder.is_of_release, folder.is_interrupted) == (path, True, True)
+            folder.keep("1", saved)
+    with claim("m", "new") as folder:
+        assert (folder.path, folder.is_of_release) == (path, False)
+
+
+def test_a_damaged_record_loses_no_unsaved_work() -> None:
+    file = run("m", "1", saved=False)
+    file.with_name("kept.json").write_text("{")
+    with claim("m") as folder:
+        assert (folder.path, folder.is_saved, file.exists()) == (file.parent, False, True)
+
+
+def test_remove_spares_folders_in_use_and_foreign_ones_and_asks_about_unsaved_work(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def command(*words: str):
+        result = CliRunner().invoke(cli, ["kept", *words, "--json"])
+        return result.exit_code, json.loads(result.stdout)
+
+    assert command("list") == (0, [])
+    (foreign := kept.homes()[0] / "photos").mkdir(parents=True)
+    saved, unsaved, busy, read = (run(name, "1", saved=name != "b").parent for name in "abcd")
+    monkeypatch.setattr(KeptFolder, "has_node", lambda folder: folder.path == read)
+    with claim("c"):
+        listed = {Path(one["path"]): (one["saved"], one["in_use"]) for one in command("list")[1]}
+        assert listed == {saved: (1, 0), unsaved: (0, 0), busy: (1, 1), read: (1, 1)}
+        assert command("remove")[0] == command("remove", "photos")[0] == 2
+        assert "--yes" in command("remove", "--all")[1]["error"]["advice"]
+        code, done = command("remove", saved.name)
+        assert (code, done["freed_bytes"] // JOB_BYTES, unsaved.exists()) == (0, 1, True)
+        code, done = command("remove", "--all", "--yes")
+        assert (code, done["removed"]) == (1, [unsaved.name])
+    assert set(foreign.parent.iterdir()) == {foreign, busy, read}
 
 
 def test_the_temporary_folder_replaces_an_unusable_cache(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "cache").touch()
+    monkeypatch.delenv(kept.HOME_VARIABLE)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    with kept_folder("a", Interruptions()) as folder:
+    with claim() as folder:
         assert folder.path.parent == tmp_path / f"p2pfleet-local-{os.getuid()}"

@@ -1,14 +1,15 @@
-"""``--local``: a temporary network on this machine, for one job.
+"""``--local``: a network on this machine that runs as long as the command.
 
 Its only node is a publisher inside the command, which computes each row once. Volunteers are
-started only for options that concern them.
+started only for options that concern them. Tasks with the same model share a kept folder, so that
+they reuse rows. The folder of ``submit`` is kept only until its results are saved.
 """
 
 from __future__ import annotations
 
 import math
 import os
-import tempfile
+import shutil
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -20,29 +21,28 @@ import click
 from click.core import ParameterSource
 from msgspec.structs import replace
 
-from p2pfleet.cli.hints import without_commands
-from p2pfleet.cli.jobs.destination import Destination, unused_path
+from p2pfleet.cli.hints import command, without_commands
+from p2pfleet.cli.jobs.local_rescue import rescue_results
 from p2pfleet.cli.jobs.publication import Outcome, Start, Submission, publish
-from p2pfleet.cli.jobs.saving import Saved, saved_lines
 from p2pfleet.cli.jobs.session import with_job_node
+from p2pfleet.cli.jobs.waiting import succeeded
 from p2pfleet.cli.output import Output
 from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.config.toml_file import write_file
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import sha256
-from p2pfleet.jobs.results.row_text import ROW, RowCount, counted
 from p2pfleet.jobs.submit import legacy
-from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.jobs.submit.request import VOLUNTEER_MEMORY_MB, SubmitRequest
 from p2pfleet.jobs.submit.submission import LEAST_LIMITS
 from p2pfleet.node.data_dir import DataDir, make_folder
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.ports.control import Link
-from p2pfleet.runtime.replies.jobs import JOB, JOBS, JobView, SubmitReply
+from p2pfleet.runtime.replies.jobs import JobView, SubmitReply
 from p2pfleet.system import usable_cores, usable_memory
 from p2pfleet.system.signals import KILL
 from p2pfleet.testnet.cluster import LocalNetwork
-from p2pfleet.testnet.kept import KEPT_DAYS, KeptFolder, kept_folder
+from p2pfleet.testnet.kept import UNSAVED_DAYS, KeptFolder, Purpose, kept_folder, key_of
+from p2pfleet.testnet.kept_jobs import cancel_others, is_finished, trim
 
 MAX_VOLUNTEERS = 4
 SLOTS_A_VOLUNTEER = 8
@@ -50,7 +50,9 @@ SLOTS_A_VOLUNTEER = 8
 CONFIDENCE_VOLUNTEERS = 6
 """With ``--confidence``, unknown volunteers need several votes for each unit."""
 DISK_MB = 2**20
-"""No quota in effect: the nodes hold one job, and notice a full disk themselves."""
+"""No quota in effect: kept folders have their own limit, and nodes notice a full disk."""
+EXPIRES_H = 14 * 24.0
+"""The lifetime for ``submit``, and for tasks up to 0.4.0. Only an equal one resumes their jobs."""
 ALONE = 'listen = ["/ip4/127.0.0.1/tcp/0"]\nupnp = false\nrelay = "off"\nheard_days = 0\n'
 """The further settings of a publisher without volunteers."""
 _NOT_THE_JOB = (
@@ -99,22 +101,27 @@ class LocalRun:
         folder: The folder of all nodes.
         wait: Waits until the nodes are connected.
         own_cores: How many cores the publisher gives the job.
+        is_task: Later commands can reuse the rows.
     """
 
     place: DataDir
     folder: KeptFolder
     wait: Callable[[Output], None]
     own_cores: int
+    is_task: bool
 
     def terms(self, request: SubmitRequest) -> SubmitRequest:
-        """Adapt a request to this network. Its job lives as long as the folder is kept."""
-        hours = request.expires_h or 24.0 * KEPT_DAYS
+        """Adapt a request to this network."""
+        fixed = not self.is_task or self.folder.is_of_release
+        hours = request.expires_h or (EXPIRES_H if fixed else None)
         return replace(request, own_cores=self.own_cores, expires_h=hours, resume_completed=True)
 
     def publish(
         self, output: Output, asked: Submission, made: Outcome, start: Start, resume: bool
     ) -> JobView:
-        """Run the job, or resume that of the interrupted command; then give up the folder."""
+        """Run the job, or resume that of the interrupted command, and record what is kept."""
+        if self.folder.displaced and self.is_task and resume:
+            output.note("another command is using this model's kept rows, so they are not reused")
         try:
             found = publish(output, asked, made, partial(self._start, output, start, resume))
         except BaseException as error:
@@ -122,8 +129,10 @@ class LocalRun:
                 asked.task.close()
             if made.job:
                 interrupted = getattr(error, "code", None) == ExitCode.INTERRUPTED
-                _rescue_results(output, self.folder, asked, made, interrupted)
-                if isinstance(error, P2pfleetError) and not self.folder.is_kept:
+                with suppress(P2pfleetError):  # its age counts from now
+                    self.folder.keep(made.job)
+                rescue_results(output, self.folder, asked, made, interrupted)
+                if isinstance(error, P2pfleetError) and not self.folder.is_interrupted:
                     error.advice = "The results were saved elsewhere instead, as shown above."
             raise
         if made.saved is not None and made.saved.lacks_table:
@@ -131,26 +140,47 @@ class LocalRun:
                 f"{made.saved.path} has the model's raw outputs, but not your rows.",
                 "Choose another --output.",
             )
-        self.folder.release()
+        if self.is_task:
+            # The table is saved, and the next command tries this again.
+            with suppress(P2pfleetError):
+                ended = is_finished(found) and found["done"] == found["units"]
+                self.folder.keep(made.job, saved=ended)
+                if self.folder.make_room() is not None:
+                    with_job_node(output, self.place, partial(trim, self.folder))
+        elif succeeded(found) or not found["settled"]:
+            self.folder.release()
         return found
+
+    def tell_kept(self, output: Output, asked: Submission, made: Outcome) -> None:
+        """Say what stays on disk. Call it once the nodes have ended."""
+        if self.is_task:
+            output.note(f"rows kept for reuse in {self.folder.whereabouts()}")
+        elif self.folder.is_interrupted:
+            if self.own_cores and asked.to:
+                retry = command(
+                    self.place, "job", "retry", made.job[:12], "--output", asked.to.path
+                )
+                output.note(f"to try the missing units again: {retry}")
+            output.note(f"the job is kept in {self.folder.whereabouts()}")
 
     async def _start(self, output: Output, start: Start, resume: bool, link: Link) -> SubmitReply:
         answer = await start(link)
-        if self.folder.is_kept and not answer["resumed"]:
-            if resume:
-                output.note(
-                    "starting anew: the model, the inputs or how they are read have changed since "
-                    "the interruption, or that job has expired"
-                )
-            for job in await JOBS.call(link):
-                if job["id"] != answer["job"] and not _is_finished(job):
-                    await link.call("cancel", job=job["id"])
+        if resume and self.folder.is_interrupted and not (self.is_task or answer["resumed"]):
+            output.note(
+                "starting anew: the model, the inputs or how they are read have changed since "
+                "the last run, or its job has ended"
+            )
+        was_used = bool(self.folder.record.jobs)
         self.folder.keep(answer["job"])
+        if was_used:
+            await cancel_others(link, answer["job"])
         return answer
 
 
 @contextmanager
-def local_run(interruptions: Interruptions, request: SubmitRequest) -> Iterator[LocalRun]:
+def local_run(
+    interruptions: Interruptions, request: SubmitRequest, is_task: bool = False
+) -> Iterator[LocalRun]:
     """Set up the nodes that suit ``request``. Volunteers start while the block prepares the job.
 
     The nodes of an interrupted command are started again with their data. Errors in the block say
@@ -163,32 +193,52 @@ def local_run(interruptions: Interruptions, request: SubmitRequest) -> Iterator[
     unit_mb = min(2**20, max(memory_mb // nodes, VOLUNTEER_MEMORY_MB, request.memory_mb or 0))
     limits = f"memory_mb = {unit_mb}\nunit_cpu_s = 86400\ndisk_mb = {DISK_MB}\nmdns = false\n"
     limits += f"total_memory_mb = {unit_mb}\n"
-    with kept_folder(_command_key(), interruptions) as folder:
+    with kept_folder(_purpose(request, is_task), interruptions) as folder:
         try:
             network = LocalNetwork(folder.path, lambda _: None)
             network.down(interruptions)  # the nodes of a killed command may still be ending
             place = DataDir(network.folder(0), None)
             if wants_volunteers(request):
                 with _running(network, interruptions, nodes, slots, limits) as wait:
-                    yield LocalRun(place, folder, wait, request.own_cores or 0)
+                    yield LocalRun(place, folder, wait, request.own_cores or 0, is_task)
+                if is_task and folder.is_latest_saved:  # the publisher has all results
+                    for volunteer in set(folder.path.glob("node-*")) - {folder.publisher}:
+                        shutil.rmtree(volunteer, ignore_errors=True)
             else:
                 network.set_up_alone()
                 write_file(place.folder / NODE_FILE, limits + ALONE)
-                yield LocalRun(place, folder, lambda _: None, slots)
+                yield LocalRun(place, folder, lambda _: None, slots, is_task)
         except (P2pfleetError, KeyboardInterrupt) as caught:
             stop = P2pfleetError("interrupted.", code=ExitCode.INTERRUPTED)
             error = caught if isinstance(caught, P2pfleetError) else stop
             error.advice = without_commands(error.suggestion)
-            if folder.is_kept:
+            if folder.is_interrupted:
                 cause = "" if error.code == ExitCode.INTERRUPTED else error.advice
                 error.advice = (
                     f"{cause} To go on, run the same command again in this folder"
                     f"{'' if request.resume else ', without --anew'}. The finished work is kept "
-                    f"for up to {KEPT_DAYS} days in {folder.path}"
+                    f"for up to {UNSAVED_DAYS} days in {folder.whereabouts()}"
                 ).lstrip()
+            elif error.code == ExitCode.DAMAGED and folder.record.jobs:
+                error.advice += f" Earlier rows are kept in {folder.whereabouts()}"
             if error is stop:
                 raise stop from None
             raise
+
+
+def _purpose(request: SubmitRequest, is_task: bool) -> Purpose:
+    """Describe this command. A model's name is enough, because rows are found by its content."""
+    params, typed = click.get_current_context().params, _command_key()
+    model = params["model"]
+    model = model if model.startswith("hf:") else _real_path(model)
+    if not is_task:
+        return Purpose(typed, typed, title=f"submit {model}")
+    inputs = key_of(*map(_real_path, params["inputs"]))
+    return Purpose(key_of(model, wants_volunteers(request)), typed, inputs, model)
+
+
+def _real_path(path: str | Path) -> str:
+    return os.path.normcase(os.path.realpath(os.path.expanduser(path)))
 
 
 def _command_key() -> str:
@@ -233,51 +283,3 @@ def _running(
             for node in network.nodes:  # a node stores each result before it announces it
                 network.signal(node.number, KILL)
             network.down(interruptions)
-
-
-def _is_finished(job: JobView) -> bool:
-    return is_over(job) and job.get("prepared", True)
-
-
-def _rescue_results(
-    output: Output, kept: KeptFolder, asked: Submission, made: Outcome, interrupted: bool
-) -> None:
-    """Save what is settled beside the output, which stays free for the whole results.
-
-    If no file can be written, a results folder is, in the system's temporary folder as a last
-    resort. A job that has ended is saved only if the output could not be written.
-    """
-    to = asked.to
-    assert to is not None
-
-    async def body(link: Link) -> list[Saved]:
-        found = await JOB.call(link, job=made.job)
-        if not found["settled"] or ((interrupted or asked.is_preparing) and _is_finished(found)):
-            return []
-        stem, parent = to.path.name if to.form is None else to.path.stem, to.path.parent
-        choices = [
-            Destination(unused_path(f"{stem}-results", "", folder))
-            for folder in (parent, Path(tempfile.gettempdir()))
-        ]
-        if not _is_finished(found):
-            suffix = "" if to.form is None else to.path.suffix
-            choices.insert(0, Destination(unused_path(f"{stem}-partial", suffix, parent), to.form))
-        for choice in choices:
-            with suppress(P2pfleetError):
-                saved = await made.save(link, output, asked, choice)
-                if _is_finished(found) and not saved.lacks_table:
-                    kept.release()
-                return [saved]
-        return []
-
-    with suppress(P2pfleetError):  # the error that brought us here is the one to report
-        for saved in with_job_node(output, asked.place, body):
-            job, count = saved.job, RowCount(asked.noun or ROW)
-            done, total = job["settled"], counted(job["units"], "unit")
-            if asked.noun and count.update(job) and (rows := job["rows"]):
-                done, total = rows["settled"], count.size
-            if not job.get("prepared", True) and not (asked.noun and "unpublished" in job):
-                total = f"the first {total}"
-            output.note(f"saved the {done:,} of {total} that were computed")
-            for line in saved_lines(saved, None):
-                output.note(line)

@@ -195,7 +195,7 @@ def launch(
             from p2pfleet.cli.jobs.local_network import local_run
 
             held.callback(_remove_unfinished, made)  # once the nodes have ended
-            run = held.enter_context(local_run(interruptions, request))
+            run = held.enter_context(local_run(interruptions, request, source.always_saves))
             place, request = run.place, run.terms(request)
         from p2pfleet.jobs.convert.preflight import Preflight
 
@@ -225,7 +225,10 @@ def launch(
         else:
             found = run.publish(output, asked, made, start, request.resume)
     made.tell(output, source.afterwards(), ())
-    return finish(output, found, asked, made)
+    code = finish(output, found, asked, made)
+    if run is not None:
+        run.tell_kept(output, asked, made)
+    return code
 
 
 def _remove_unfinished(made: Outcome) -> None:
@@ -250,7 +253,7 @@ def _check_local(place: DataDir, terms: dict[str, Any], detach: bool) -> None:
     for option, given, reason in (
         ("--detach", detach, "the temporary network ends with this command"),
         ("--network", place.network, "it starts a network of its own"),
-        ("--data-dir", place.data_dir, "it uses a temporary data folder"),
+        ("--data-dir", place.data_dir, "it uses a data folder of its own"),
         ("--volunteers", terms["volunteers"], "its volunteers get new peer ids"),
         ("--key-delegate", terms["key_delegate"], "its volunteers get new peer ids"),
     ):

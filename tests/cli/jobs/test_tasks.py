@@ -213,7 +213,6 @@ def local(home: Path, monkeypatch: pytest.MonkeyPatch) -> FakeApp:
         join_network(network.folder(0), NETWORK)
 
     app = FakeApp()
-    monkeypatch.setenv("XDG_CACHE_HOME", str(home.with_name("cache")))
     monkeypatch.setitem(sys.modules, "p2pfleet.node.app", app)
     monkeypatch.setattr(LocalNetwork, "up", up)
     for name in ("model.onnx", "in.npz"):
@@ -351,7 +350,7 @@ def test_an_interrupted_local_job_keeps_its_nodes_for_the_same_command(
     assert local.cancelled == ["of the earlier inputs"]
     assert local.configs[-1].data_dir == kept
     assert local.requests[-1].resume_completed
-    assert list(Path("cache/p2pfleet/local").iterdir()) == []
+    assert list(kept.parents[1].iterdir()) == []
 
 
 def test_ctrl_c_while_saving_keeps_the_local_job_and_no_half_written_folder(

@@ -131,12 +131,12 @@ def test_a_detached_job_gives_the_same_table_later_without_a_node(net: Testnet) 
     succeed("verify", "later.parquet")
 
 
-def test_local_needs_no_set_up_survives_ctrl_c_and_leaves_only_the_results(
+def test_local_needs_no_set_up_survives_ctrl_c_and_says_how_to_delete_what_it_keeps(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     temporary = tmp_path_factory.mktemp("tmp")
     monkeypatch.setenv("TMPDIR", str(temporary))
-    monkeypatch.setenv("XDG_CACHE_HOME", str(temporary))
+    monkeypatch.setenv("P2PFLEET_LOCAL_DIR", str(temporary / "kept"))
     command = (*EMBED, "--no-normalize", "--local", "--output", "vectors.parquet")
 
     first = subprocess.run(
@@ -151,25 +151,29 @@ def test_local_needs_no_set_up_survives_ctrl_c_and_leaves_only_the_results(
     done = succeed(*command)
 
     check_table("vectors.parquet")
-    assert "p2pfleet job" not in done.stderr
+    assert "p2pfleet run" not in done.stderr
     succeed("verify", "vectors.parquet")
     assert [path.name for path in (tmp_path / "my data").iterdir()] == ["own-publishers"]
     assert "resuming the job" in done.stderr
     assert "2 of 2 rows computed here" in done.stderr
     assert "volunteer" not in first.stderr + done.stderr
-    assert list(temporary.glob("p2pfleet/local/*")) == []
+    succeed(*done.stderr.partition("to delete: p2pfleet")[2].split())
+    assert list(temporary.glob("kept/*")) == []
     for process in psutil.process_iter():
         with suppress(psutil.Error):
             assert str(temporary) not in " ".join(process.cmdline())
 
 
-def test_local_with_a_quorum_is_computed_by_volunteers(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+def test_local_with_a_quorum_is_computed_by_volunteers() -> None:
     options = ("--no-normalize", "--local", "--quorum", "2", "--output", "v.parquet", "--json")
     job = json.loads(succeed(*EMBED, *options).stdout)["job"]
     check_table("v.parquet")
     assert (job["volunteers"], job["basis"]["own"]) == (2, 0)
     assert job["votes"] >= 2
+    (kept,) = json.loads(succeed("kept", "list", "--json").stdout)
+    assert [path.name for path in Path(kept["path"]).glob("node-*")] == ["node-0"]
+    again = json.loads(succeed(*EMBED, *options, "--anew").stdout)["job"]
+    assert (again["publisher"], again["volunteers"]) == (job["publisher"], 2)
 
 
 def test_a_dry_run_takes_the_given_or_the_remembered_upload(net: Testnet, tmp_path: Path) -> None:

@@ -1,0 +1,99 @@
+"""Save the results of a ``--local`` command that was interrupted or cannot write its output."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from urllib.parse import quote, unquote_to_bytes
+
+from p2pfleet.cli.jobs.destination import Destination, unused_path
+from p2pfleet.cli.jobs.publication import Outcome, Submission
+from p2pfleet.cli.jobs.saving import Saved, saved_lines
+from p2pfleet.cli.jobs.session import with_job_node
+from p2pfleet.cli.jobs.waiting import succeeded
+from p2pfleet.cli.output import Output
+from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.jobs.results.row_text import ROW, RowCount, counted
+from p2pfleet.ports.control import Link
+from p2pfleet.runtime.replies.jobs import JOB
+from p2pfleet.testnet.kept import KeptFolder, key_of
+from p2pfleet.testnet.kept_jobs import is_finished
+
+
+def rescue_results(
+    output: Output, kept: KeptFolder, asked: Submission, made: Outcome, interrupted: bool
+) -> None:
+    """Save what is settled beside the output, which stays free for the whole results.
+
+    If no file can be written, a results folder is, in the system's temporary folder as a last
+    resort. A job that has ended is saved only if the output could not be written.
+    """
+    to = asked.to
+    assert to is not None
+
+    async def body(link: Link) -> list[Saved]:
+        found = await JOB.call(link, job=made.job)
+        if not found["settled"] or ((interrupted or asked.is_preparing) and is_finished(found)):
+            return []
+        _delete_earlier(kept, to.path)
+        stem, parent = to.path.name if to.form is None else to.path.stem, to.path.parent
+        choices = [
+            Destination(unused_path(f"{stem}-results", "", folder))
+            for folder in (parent, Path(tempfile.gettempdir()))
+        ]
+        if not is_finished(found):
+            suffix = "" if to.form is None else to.path.suffix
+            choices.insert(0, Destination(unused_path(f"{stem}-partial", suffix, parent), to.form))
+        for choice in choices:
+            with suppress(P2pfleetError):
+                saved = await made.save(link, output, asked, choice)
+                _remember(kept, to.path, saved)
+                # Only a task's results folder has the table beside it.
+                lacks_table = saved.lacks_table or (to.form and found["rows"])
+                whole = is_finished(found) and succeeded(saved.job) and not lacks_table
+                if whole and asked.task is None:
+                    kept.release()
+                return [saved]
+        return []
+
+    with suppress(P2pfleetError):  # the error that brought us here is the one to report
+        for saved in with_job_node(output, asked.place, body):
+            job, count = saved.job, RowCount(asked.noun or ROW)
+            done, total = job["settled"], counted(job["units"], "unit")
+            if asked.noun and count.update(job) and (rows := job["rows"]):
+                done, total = rows["settled"], count.size
+            if not job.get("prepared", True) and not (asked.noun and "unpublished" in job):
+                total = f"the first {total}"
+            output.note(f"saved the {done:,} of {total} that were computed")
+            for line in saved_lines(saved, None):
+                output.note(line)
+
+
+def _remember(kept: KeptFolder, output: Path, saved: Saved) -> None:
+    """Record the files that stand in for ``output``. Their names need not be valid UTF-8."""
+    with suppress(OSError, P2pfleetError):
+        files = saved.path, *saved.beside.values()
+        stamps = {quote(os.fsencode(path)): _stamp(path) for path in files if path.exists()}
+        kept.record.partials[key_of(str(output))] = stamps
+        kept.save()
+
+
+def _delete_earlier(kept: KeptFolder, output: Path) -> None:
+    """Delete the files that last stood in for ``output``, unless the user changed or moved any."""
+    stamps = kept.record.partials.pop(key_of(str(output)), {})
+    files = {Path(os.fsdecode(unquote_to_bytes(name))): stamp for name, stamp in stamps.items()}
+    with suppress(OSError):
+        if all(_stamp(path) == stamp for path, stamp in files.items()):
+            for path in files:
+                if path.is_dir():
+                    shutil.rmtree(path)
+                else:
+                    path.unlink()
+
+
+def _stamp(path: Path) -> str:
+    files = sorted(path.rglob("*")) if path.is_dir() else [path]
+    return key_of([(str(one), (found := one.lstat()).st_size, found.st_mtime_ns) for one in files])

@@ -1,0 +1,43 @@
+"""Stop and remove the jobs that earlier runs have left in a kept folder."""
+
+from __future__ import annotations
+
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
+from p2pfleet.ports.control import Link
+from p2pfleet.runtime.replies.jobs import JOBS, REMOVE, JobView
+from p2pfleet.testnet.kept import KeptFolder
+
+
+def is_finished(job: JobView) -> bool:
+    """Return whether a job has ended with all its rows published."""
+    return is_over(job) and job.get("prepared", True)
+
+
+async def cancel_others(link: Link, job: str = "") -> None:
+    """Cancel the unfinished jobs other than ``job``. Their settled rows can still be reused."""
+    for other in await JOBS.call(link):
+        if other["id"] != job and not is_finished(other) and other["state"] != "cancelled":
+            await link.call("cancel", job=other["id"])
+
+
+async def remove_job(link: Link, job: str) -> None:
+    """Delete an ended job, unless the node does not know it."""
+    try:
+        await REMOVE.call(link, jobs=[job], unfetched=True)
+    except P2pfleetError as error:
+        if error.code != ExitCode.USAGE:
+            raise
+
+
+async def trim(folder: KeptFolder, link: Link) -> list[str]:
+    """Enforce the limits on age and size; return the jobs that were removed from ``folder``."""
+    import trio
+
+    removed = []
+    while (job := await trio.to_thread.run_sync(folder.make_room)) is not None:
+        await remove_job(link, job)
+        del folder.record.jobs[job]
+        await trio.to_thread.run_sync(folder.save)
+        removed.append(job)
+    return removed
