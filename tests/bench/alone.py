@@ -63,14 +63,14 @@ def measure(folder: Path, kind: str, quick: bool) -> dict[str, float]:
     expected, figures = folder / "plain.npy", {}
     if kind == "sentences":
         rows = loads.write_sentences(folder / "rows.txt", 50 if quick else 5_000, 0)
-        task, plain = ["embed", f"hf:{MODEL}", rows], ["embed", rows, expected]
+        task, plain = ["embed", f"hf:{MODEL}", rows, "--anew"], ["embed", rows, expected]
         document(*task, "--local", "--dry-run")  # downloads the model
     else:
         rows, model = (
             loads.write_photos(folder / "rows", 10 if quick else 1_000, 0),
             loads.resnet_50(),
         )
-        task, plain = ["classify", model, rows], ["classify", rows, expected, model]
+        task, plain = ["classify", model, rows, "--anew"], ["classify", rows, expected, model]
     script = ["-m", "tests.bench.plain_job"]
     for name, volunteers, cores in (("none", [], CORES), ("one", [()], OWN)):
         figures[f"plain_{name}"], figures[f"plain_{name}_cpu"] = timed(
@@ -95,4 +95,5 @@ def measure(folder: Path, kind: str, quick: bool) -> dict[str, float]:
 
 if __name__ == "__main__":
     with TemporaryDirectory(prefix="p2pfleet-bench-") as temporary:
+        os.environ["P2PFLEET_LOCAL_DIR"] = temporary
         print(json.dumps(measure(Path(temporary), sys.argv[1], "--quick" in sys.argv)))

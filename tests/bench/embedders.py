@@ -9,6 +9,7 @@ length themselves. Rates include tokenising, but not loading the model.
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import random
@@ -35,13 +36,24 @@ Embed = Callable[[list[str]], Any]
 
 
 def sentences(count: int) -> list[str]:
-    """Return sentences of the Python language reference, shuffled. They repeat after 2,000."""
+    """Return distinct sentences of the Python language reference, in random order.
+
+    A task computes equal rows once. So after 2,000, they return with their words shuffled.
+    """
     text = " ".join(" ".join(topics[name] for name in sorted(topics)).split())
     found = list(
         dict.fromkeys(one for one in re.split(r"(?<=[.?!]) ", text) if 15 < len(one) < 400)
     )
-    random.Random(0).shuffle(found)
-    return [found[at % min(2000, len(found))] for at in range(count)]
+    luck, distinct = random.Random(0), dict[str, str]()
+    luck.shuffle(found)
+    del found[2000:]
+    for at, line in enumerate(itertools.cycle(found)):
+        if len(distinct) == count:
+            break
+        words = line.split()
+        text = line if at < len(found) else " ".join(luck.sample(words, len(words)))
+        distinct.setdefault(text.lower().replace(" ", ""), text)  # as an uncased tokenizer sees it
+    return list(distinct.values())
 
 
 def _file(name: str) -> str:

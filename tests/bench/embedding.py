@@ -78,13 +78,13 @@ def jobs(peer: Ask, texts: list[str]) -> dict[str, float]:
 
         def job(name: str, **terms: Any) -> Any:
             before = cpu_s(os.getpid())
-            vectors = client.embed(f"hf:{MODEL}", texts, **terms)
+            vectors = client.embed(f"hf:{MODEL}", texts, resume=False, **terms)
             spent = {kind: used - before[kind] for kind, used in cpu_s(os.getpid()).items()}
             figures.update({f"{name}: {SHARES[kind]}": used for kind, used in spent.items()})
             figures[name] = sum(spent.values())
             return vectors
 
-        client.embed(f"hf:{MODEL}", texts[:8])
+        client.embed(f"hf:{MODEL}", texts[:8], resume=False)
         twice = job("default terms")
         figures["fastembed_s"], expected = peer("fastembed", texts)
         assert np.ptp([twice, job("quorum 1", quorum=1), expected], axis=0).max() < 1e-4
@@ -101,4 +101,5 @@ def measure(count: int, scratch: Path) -> dict[str, float]:
 
 if __name__ == "__main__":
     with TemporaryDirectory(prefix="p2pfleet-bench-") as temporary:
+        os.environ["P2PFLEET_LOCAL_DIR"] = temporary
         print(json.dumps(measure(int(sys.argv[1]), Path(temporary))))

@@ -42,10 +42,10 @@ def first_result(model, prompts):
     """Return the seconds until the progress bar shows a result, and the peak memory in MiB."""
     ours, theirs = pty.openpty()
     with TemporaryDirectory(prefix="p2pfleet-bench-", ignore_cleanup_errors=True) as folder:
-        homes = dict.fromkeys(("XDG_CACHE_HOME", "P2PFLEET_DATA_DIR"), folder)
+        homes = dict.fromkeys(("XDG_CACHE_HOME", "P2PFLEET_DATA_DIR", "P2PFLEET_LOCAL_DIR"), folder)
         began, shown = time.monotonic(), b""
         command = subprocess.Popen(
-            [*PROGRAM, "generate", model, prompts, "--max-tokens", "2", "--local"],
+            [*PROGRAM, "generate", model, prompts, "--max-tokens", "2", "--local", "--anew"],
             cwd=folder, env={**os.environ, **homes, "TERM": "xterm", "COLUMNS": "200"},
             stdin=subprocess.DEVNULL, stderr=theirs, start_new_session=True,
         )  # fmt: skip

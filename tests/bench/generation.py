@@ -166,9 +166,9 @@ def job(
     """Return the answers of a job on warm volunteers, and its CPU seconds by kind of process."""
     # A child serves only jobs with equal limits, which follow from the longest text and answer.
     longest = max((text for text, _ in asked), key=len), max(limit for _, limit in asked)
-    client.generate(folder, batch_file(scratch, [longest]))
+    client.generate(folder, batch_file(scratch, [longest]), resume=False)
     batch, loaded, before = batch_file(scratch, asked), sandboxes(), cpu_s(os.getpid())
-    answers = client.generate(folder, batch, **terms)
+    answers = client.generate(folder, batch, resume=False, **terms)
     spent = {SHARES[kind]: used - before[kind] for kind, used in cpu_s(os.getpid()).items()}
     return {
         "answers": [list(one.tokens) for one in answers],
@@ -219,4 +219,5 @@ def measure(name: str, count: int, scratch: Path) -> dict[str, float]:
 if __name__ == "__main__":
     os.environ["ORT_DISABLE_TELEMETRY"] = "1"
     with TemporaryDirectory(prefix="p2pfleet-bench-") as temporary:
+        os.environ["P2PFLEET_LOCAL_DIR"] = temporary
         print(json.dumps(measure(sys.argv[1], int(sys.argv[2]), Path(temporary))))

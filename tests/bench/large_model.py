@@ -65,7 +65,8 @@ def measure(count: int, model: str, folder: Path) -> dict[str, object]:
     schema.write_text(json.dumps(SCHEMA))
     with small_network(folder / "net") as net:
         watches = [Watch(net.volunteer(**asdict(DEFAULTS))) for _ in range(2)]
-        words = ["generate", model, table, "--prompt", "Rate this review of a film: {text}"]
+        words = ["generate", model, table, "--anew"]
+        words += ["--prompt", "Rate this review of a film: {text}"]
         words += ["--schema", schema, "--output", output, "--own-cores", "0", "--yes"]
         words += ["--precision", "int4"] * model.startswith("hf:")
         began = time.monotonic()

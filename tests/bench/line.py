@@ -47,18 +47,18 @@ def per_row(folder: Path, task: list[object], write: Write, rows: int) -> Figure
 
 
 def sentences(folder: Path, quick: bool) -> Figures:
-    task = ["embed", loads.light_minilm(folder / "model")]
+    task = ["embed", "--anew", loads.light_minilm(folder / "model")]
     return per_row(folder, task, loads.write_sentences, 200 if quick else 20_000)
 
 
 def pictures(folder: Path, quick: bool) -> Figures:
-    task = ["classify", loads.light_resnet(folder / "model")]
+    task = ["classify", "--anew", loads.light_resnet(folder / "model")]
     return per_row(folder, task, loads.write_photos, 20 if quick else 1_000)
 
 
 def prompts(folder: Path, quick: bool) -> Figures:
     write_model(folder / "model", ends=())
-    task = ["generate", "--max-tokens", 64, folder / "model"]
+    task = ["generate", "--anew", "--max-tokens", 64, folder / "model"]
     return per_row(folder, task, loads.write_prompts, 20 if quick else 4_000)
 
 
@@ -91,7 +91,9 @@ def dozen(folder: Path, quick: bool) -> Figures:
     model = loads.light_resnet(folder / "model", weights_mb=30)
     photos = loads.write_photos(folder / "photos", rows, 0)
     with home_line(folder / "nodes", [()] * 11) as line:
-        real = line.by_volunteers("classify", model, photos, "--output", folder / "labels.parquet")
+        real = line.by_volunteers(
+            "classify", "--anew", model, photos, "--output", folder / "labels.parquet"
+        )
     sample = prepare_task(Classify(), model, sorted(photos.iterdir())[:20], folder)
     job = replace(
         WORKLOADS["resnet"],

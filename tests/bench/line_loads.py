@@ -26,14 +26,9 @@ _info, _node = helper.make_tensor_value_info, helper.make_node
 
 
 def write_sentences(path: Path, count: int, seed: int) -> Path:
-    """Write a line for each sentence. Repeats have their words shuffled, or they would compress."""
+    """Write a line for each sentence."""
     luck, lines = random.Random(seed), sentences(count)
     luck.shuffle(lines)
-    seen: set[str] = set()
-    for at, line in enumerate(lines):
-        if line in seen:
-            lines[at] = " ".join(luck.sample(words := line.split(), len(words)))
-        seen.add(line)
     path.write_text("\n".join(lines) + "\n", "utf-8")
     return path
 

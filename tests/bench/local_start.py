@@ -29,9 +29,9 @@ ROWS = 20
 
 def _seconds(code: Path, rows: Path) -> float:
     """Run the command with the package in the folder ``code``."""
-    command = [*PROGRAM, "embed", MODEL, str(rows), "--local", "--output", "vectors.parquet"]
-    environment = {**os.environ, "PYTHONPATH": str(code)}
+    command = [*PROGRAM, "embed", MODEL, str(rows), "--local", "--anew", "--output", "v.parquet"]
     with TemporaryDirectory(prefix="p2pfleet-bench-") as folder:
+        environment = {**os.environ, "PYTHONPATH": str(code), "P2PFLEET_LOCAL_DIR": folder}
         began = time.monotonic()
         done = subprocess.run(
             command, cwd=folder, env=environment, capture_output=True, text=True, check=False
@@ -46,7 +46,9 @@ def measure(rounds: int) -> dict[str, list[float]]:
         release, rows = Path(folder, "release"), Path(folder, "rows.txt")
         archive = ["git", "archive", RELEASE]
         extract(subprocess.check_output(archive, cwd=CHECKOUT), release)
-        sentences = re.split(r"(?<=\.) ", " ".join(" ".join(topics.values()).split()))
+        sentences = dict.fromkeys(
+            re.split(r"(?<=\.) ", " ".join(" ".join(topics.values()).split()))
+        )
         rows.write_text("\n".join([one for one in sentences if 40 < len(one) < 300][:ROWS]))
         codes = {"ours_s": CHECKOUT, "release_s": release}
         for code in codes.values():

@@ -33,11 +33,12 @@ def _busy_s() -> float:
 
 def _run(code: Path, rows: Path) -> tuple[float, str]:
     """Return the processor time and the bound's sentence, with the package in ``code``."""
-    command = [*PROGRAM, "embed", MODEL, str(rows), "--local", "--output", "out.parquet", "--json"]
+    command = [*PROGRAM, "embed", MODEL, str(rows), "--local", "--anew", "--json"]
+    command += ["--output", "out.parquet"]
     command += ["--quorum", "2"]  # or there would be no volunteers
     before = _busy_s()
     with TemporaryDirectory(prefix="p2pfleet-bench-") as folder:
-        environment = {**os.environ, "PYTHONPATH": str(code)}
+        environment = {**os.environ, "PYTHONPATH": str(code), "P2PFLEET_LOCAL_DIR": folder}
         done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, check=True)
     job = json.loads(done.stdout)["job"]
     assert job["basis"]["executed"] < job["units"] / 2, "volunteers must have computed it"

@@ -58,7 +58,9 @@ async def in_sandbox(task: PreparedTask) -> float:
 
 def job(client: Client, model: Path, files: list[Path], **terms: Any) -> dict[str, float]:
     before, bounds = cpu_s(os.getpid()), []
-    segments = client.transcribe(model, files, language="en", on_bound=bounds.append, **terms)
+    segments = client.transcribe(
+        model, files, language="en", on_bound=bounds.append, resume=False, **terms
+    )
     spent = {SHARES[kind]: used - before[kind] for kind, used in cpu_s(os.getpid()).items()}
     assert any(one.text for one in segments)
     assert bounds[0].executed < bounds[0].units or bounds[0].units == 1, "volunteers computed it"
@@ -81,7 +83,7 @@ def measure(name: str, minutes: float, scratch: Path, alone: bool) -> dict[str, 
         for precision in ("float32", "int8") * (name != "random"):
             figures[precision] = recordings.rival(name, files[0], precision, BATCH)["s"]
         with Client.local(2) as client:
-            client.transcribe(model, tiny.wav(scratch / "warm.wav", samples[:48_000]))
+            client.transcribe(model, tiny.wav(scratch / "warm.wav", samples[:48_000]), resume=False)
             for terms, given in (("default terms", {}), ("quorum 1", {"quorum": 1})):
                 spent = job(client, model, files, **given)
                 figures |= {terms + key: used / len(files) for key, used in spent.items()}
@@ -91,5 +93,6 @@ def measure(name: str, minutes: float, scratch: Path, alone: bool) -> dict[str, 
 if __name__ == "__main__":
     os.environ["ORT_DISABLE_TELEMETRY"] = "1"
     with TemporaryDirectory(prefix="p2pfleet-bench-") as temporary:
+        os.environ["P2PFLEET_LOCAL_DIR"] = temporary
         found = measure(sys.argv[1], float(sys.argv[2]), Path(temporary), "--sandbox" in sys.argv)
         print(json.dumps(found))

@@ -58,7 +58,7 @@ def generate(prompts: Sequence[str], model: Path | None, max_tokens: int, option
     model = model or published_model()
     with options.client(liars=1) as client:
         note(f"publishing {len(prompts)} prompts")
-        answers = client.generate(model, list(prompts), max_tokens=max_tokens)
+        answers = client.generate(model, list(prompts), max_tokens=max_tokens, resume=False)
     note("generating the same answers with plain ONNX Runtime")
     wanted = plain_answers(model, prompts, max_tokens)
     rows = [
