@@ -207,6 +207,8 @@ class Installation:
                 with suppress(OSError):
                     folder.rmdir()
         print(f"Removed p2pfleet from {self.prefix}. Data folders and identities are kept.")
+        for folder in kept_folders():
+            print(f"{folder} has results of --local, with their inputs. You may delete it.")
 
     def _fill_environment(self, scratch: Path) -> None:
         tools, python = _program(scratch, "python"), self.python
@@ -332,6 +334,23 @@ def default_prefix() -> Path:
         local = os.environ.get("LOCALAPPDATA") or Path.home() / "AppData" / "Local"
         return Path(local, "Programs", "p2pfleet")
     return Path.home() / ".local"
+
+
+def kept_folders() -> list[Path]:
+    """Return what ``p2pfleet kept list`` shows, without needing a working installation."""
+    usual = Path.home() / ("Library/Caches" if sys.platform == "darwin" else ".cache")
+    caches = {Path(one, "p2pfleet") for one in (usual, os.environ.get("XDG_CACHE_HOME") or usual)}
+    if WINDOWS:
+        caches = {default_prefix().parents[1] / "p2pfleet-cache"}
+    homes = {cache / "local" for cache in caches}
+    homes.update(Path(tempfile.gettempdir()).glob("p2pfleet-local-*"))
+    if os.environ.get("P2PFLEET_LOCAL_DIR"):
+        homes.add(Path(os.environ["P2PFLEET_LOCAL_DIR"]).expanduser())
+    found: list[Path] = []
+    for home in homes:
+        with suppress(OSError):
+            found += home.glob("[0-9a-f]" * 12 + "-[0-9]*")
+    return sorted(found)
 
 
 def smart_app_control() -> bool:

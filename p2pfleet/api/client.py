@@ -92,7 +92,9 @@ class Client(TaskMethods):
     def local(cls, nodes: int = 4, *, liars: int = 0, **terms: Unpack[Terms]) -> Self:
         """Create a client with its own test network, one process per volunteer.
 
-        The network starts in the background and stops with the client or the interpreter.
+        The network starts in the background and stops with the client or the interpreter. Without
+        ``liars``, the rows of tasks and their inputs stay on disk, and later clients reuse them;
+        ``p2pfleet kept`` lists and deletes them.
 
         Args:
             nodes: Number of volunteers.
@@ -330,7 +332,7 @@ class Client(TaskMethods):
             job, rows, concerns = call(client._publish_task, asked)
             try:
                 warn_caller(concerns)
-                bound, concerns = call(rows.collect, job, asked.status)
+                bound, concerns = call(client._collect, asked, job, rows)
             finally:
                 rows.close()
             asked.report(bound, concerns + asked.source.state.changes())

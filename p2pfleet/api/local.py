@@ -1,22 +1,48 @@
-"""A client with its own test network of local processes, which stop when it closes."""
+"""A client with its own test network of local processes, which stop when it closes.
+
+Without liars, its publisher works in a kept folder, where the tasks stay. The volunteers are new
+each time, so they know no earlier job.
+"""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator
-from contextlib import ExitStack, asynccontextmanager
+import os
+import shutil
+import sys
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
 from functools import partial
+from operator import length_hint
 
 import trio
+from msgspec.structs import replace
 
+from p2pfleet.api.background import CLOSE_TIMEOUT_S
+from p2pfleet.api.task_methods import TaskCall
 from p2pfleet.api.trio_client import TrioClient, open_client
-from p2pfleet.core.errors import usage_error
-from p2pfleet.node.data_dir import DataDir
+from p2pfleet.config.network_file import save_network
+from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
+from p2pfleet.core.model.network import NetworkFile
+from p2pfleet.jobs.group import first_job
+from p2pfleet.node.data_dir import DataDir, make_folder, remembered_network
 from p2pfleet.node.signals import Interruptions
-from p2pfleet.testnet.cluster import MAX_NODES
+from p2pfleet.ports.control import Link
+from p2pfleet.runtime.job_note import SUBMITTED
+from p2pfleet.testnet.cluster import MAX_NODES, LocalNetwork
+from p2pfleet.testnet.kept import KeptFolder, Purpose, kept_folder, key_of
+from p2pfleet.testnet.kept_jobs import cancel_others, remove_job, trim
 from p2pfleet.testnet.temporary import temporary_network
 
 log = logging.getLogger(__name__)
+
+TITLE = "Client.local"
+HANDOVER_S = 0.2
+TIDY_S = CLOSE_TIMEOUT_S / 2
+"""How long a closing client deletes jobs. The next one deletes the rest."""
+
+_closing: dict[KeptFolder, bool] = {}
+"""For each folder that this process uses, whether its client is closing."""
 
 
 @asynccontextmanager
@@ -31,16 +57,105 @@ async def local_client(nodes: int, liars: int) -> AsyncIterator[TrioClient]:
             f"Use 1 to {MAX_NODES} nodes, and no more liars than nodes.",
         )
     interruptions, held = Interruptions(), ExitStack()
-    folder, network = held.enter_context(temporary_network("local", interruptions, log.info))
-    home = folder / "publisher"
+    if liars:
+        folder, network = held.enter_context(temporary_network("local", interruptions, log.info))
+        kept, home = None, folder / "publisher"
+    else:
+        await _await_handover()
+        kept, network = held.enter_context(_kept_network(interruptions))
+        home = kept.publisher
     up = partial(
         network.up, nodes, liars, interruptions,
         while_we_live=True, foreground=True, only_for=[DataDir(home, None)],
     )  # fmt: skip
     try:
         await trio.to_thread.run_sync(up)
-        async with open_client(network.network_file, home) as client:
+        async with (
+            open_client(network.network_file, home) as client,
+            nullcontext() if kept is None else _keeping_tasks(client, kept),
+        ):
             yield client
+    except P2pfleetError as error:
+        if kept is not None and kept.record.jobs and error.code == ExitCode.DAMAGED:
+            error.suggestion += f" Earlier rows are kept in {kept.whereabouts()}"
+        raise
     finally:
         with trio.CancelScope(shield=True):
             await trio.to_thread.run_sync(held.close)
+
+
+async def _await_handover() -> None:
+    """Wait for closing clients. A notebook's cell drops its old one just after the new starts."""
+    with trio.move_on_after(CLOSE_TIMEOUT_S):
+        while _closing:
+            await trio.sleep(HANDOVER_S)
+            if not any(_closing.copy().values()):
+                return
+
+
+@contextmanager
+def _kept_network(interruptions: Interruptions) -> Iterator[tuple[KeptFolder, LocalNetwork]]:
+    """Yield a kept folder, and a network for its publisher that is not started yet."""
+    program = key_of(os.path.abspath(sys.argv[0]) if sys.argv else "")
+    with (
+        ExitStack() as last,
+        kept_folder(Purpose(key_of(TITLE), program, title=TITLE), interruptions) as kept,
+    ):
+        _closing[kept] = False
+        last.callback(_closing.pop, kept)
+        network = LocalNetwork(kept.path / "network", log.info)
+
+        def clear() -> None:
+            network.down(interruptions)
+            shutil.rmtree(network.directory, ignore_errors=True)
+
+        clear()  # what a killed program has left
+        kept.forget_volunteers()
+        if known := remembered_network(kept.publisher):
+            make_folder(network.directory)
+            save_network(network.network_file, NetworkFile(known.parameters))
+        try:
+            yield kept, network
+        finally:
+            clear()
+
+
+@asynccontextmanager
+async def _keeping_tasks(client: TrioClient, kept: KeptFolder) -> AsyncIterator[None]:
+    """Record the client's tasks in ``kept``. Afterwards stop all jobs, and delete the others."""
+    one_at_a_time = trio.CapacityLimiter(1)
+
+    def keep(asked: TaskCall, job: str, saved: bool) -> None:
+        items = asked.source.items
+        source = items if isinstance(items, str | os.PathLike) else length_hint(items)
+        kept.purpose = replace(kept.purpose, inputs=key_of(asked.source.model, source))
+        with suppress(P2pfleetError):  # a full disk must not withhold the results
+            kept.keep(job, saved)
+        if saved and asked.status.shown:
+            asked.status.note(f"rows kept for reuse in {kept.whereabouts()}")
+        elif not saved and kept.displaced:
+            asked.status.note("another client is using the kept rows, so they are not reused")
+
+    client._keep = lambda *facts: trio.to_thread.run_sync(keep, *facts, limiter=one_at_a_time)
+    await cancel_others(client._link)
+    try:
+        yield
+    finally:
+        _closing[kept] = True
+        if kept.record.jobs:  # otherwise the whole folder goes
+            client._nursery.cancel_scope.cancel()  # so that it publishes no more
+            deadline = trio.current_time() + TIDY_S
+            with trio.CancelScope(deadline=deadline, shield=True), suppress(P2pfleetError):
+                await _tidy(client._link, kept)
+
+
+async def _tidy(link: Link, kept: KeptFolder) -> None:
+    def unrecorded() -> list[str]:
+        # The node lists only its latest jobs. It refuses to remove a task's part by itself.
+        jobs = sorted(note.stem for note in (kept.publisher / SUBMITTED).glob(f"{'?' * 64}.json"))
+        return [job for job in jobs if first_job(kept.publisher, job) not in kept.record.jobs]
+
+    await cancel_others(link)
+    for job in await trio.to_thread.run_sync(unrecorded):
+        await remove_job(link, job)
+    await trim(kept, link)

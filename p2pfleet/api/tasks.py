@@ -29,6 +29,7 @@ from p2pfleet.jobs.parts.preparation import Preparation
 from p2pfleet.jobs.results.error_bound import ErrorBound, JobPart, error_bound_of
 from p2pfleet.jobs.results.row_text import ROW, RowCount, counted, is_plain, plain_bound
 from p2pfleet.jobs.results.single_file import JobResults, ThreadLink
+from p2pfleet.jobs.results.so_far import tell_so_far
 from p2pfleet.jobs.results.token_rate import TokenRate
 from p2pfleet.jobs.submit.expiry import outlast_expiry
 from p2pfleet.jobs.tasks import PreparedTask
@@ -198,6 +199,9 @@ class TaskRows:
         ended = partial(outlast_expiry, job._link, request, job._retries_ended, status.note)
         async with background() as nursery:
             if status.shown:
+                nursery.start_soon(
+                    tell_so_far, job._link, self._data_dir, job.id, None, status.note
+                )
                 nursery.start_soon(_show_progress, job, status, first.decoding is not None)
             try:
                 view = await self._parts.alongside(job._link, job.id, ended, published)

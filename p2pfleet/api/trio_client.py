@@ -8,7 +8,15 @@ from __future__ import annotations
 
 import os
 import warnings
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from contextlib import (
     AbstractContextManager,
     ExitStack,
@@ -49,6 +57,7 @@ from p2pfleet.api.terms import Terms
 from p2pfleet.core.errors import P2pfleetError, for_caller, usage_error
 from p2pfleet.jobs.convert import Converter
 from p2pfleet.jobs.convert.preflight import Preflight
+from p2pfleet.jobs.results.error_bound import ErrorBound
 from p2pfleet.jobs.results.row_text import is_plain
 from p2pfleet.jobs.submit.input_files import input_files
 from p2pfleet.jobs.submit.keywords import check_complete, merged, request_from, with_files
@@ -169,6 +178,7 @@ class TrioClient:
         self._token = trio.lowlevel.current_trio_token()
         self._looking = trio.Lock()
         self._known: dict[Any, KnownModel] = {}
+        self._keep: Callable[[TaskCall, str, bool], Awaitable[None]] | None = None
 
     # ---- single units ------------------------------------------------------------------------
 
@@ -273,12 +283,23 @@ class TrioClient:
         job, rows, concerns = await self._publish_task(asked)
         try:
             warn_caller(concerns)
-            bound, concerns = await rows.collect(job, asked.status)
+            bound, concerns = await self._collect(asked, job, rows)
         finally:
             await _closed(rows.close)
         concerns += await trio.to_thread.run_sync(asked.source.state.changes)
         asked.report(bound, concerns)
         return await trio.to_thread.run_sync(read, rows.batches)
+
+    async def _collect(
+        self, asked: TaskCall, job: TrioJob, rows: TaskRows
+    ) -> tuple[ErrorBound, list[str]]:
+        """Collect a task's rows. A local client records before and after whether it has them."""
+        if self._keep is not None:
+            await self._keep(asked, job.id, False)
+        found = await rows.collect(job, asked.status)
+        if self._keep is not None:
+            await self._keep(asked, job.id, True)
+        return found
 
     async def _publish_task(self, asked: TaskCall) -> tuple[TrioJob, TaskRows, list[str]]:
         """Publish a task; return its job, its empty rows and its warnings. Used by ``Client``.

@@ -13,12 +13,13 @@ import shutil
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
 import msgspec
 
 from p2pfleet.adapters.control.client import ControlClient, NoAnswer
+from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.durable_file import make_folder, os_errors_explained, replace_file
 from p2pfleet.node.signals import Interruptions
@@ -142,6 +143,14 @@ class KeptFolder:
         with suppress(NoAnswer):  # it is suspended
             return ControlClient(self.publisher).alive()
         return True
+
+    def forget_volunteers(self) -> None:
+        """Keep the stopped publisher from dialling volunteers that were deleted."""
+        from p2pfleet.adapters.store import SqliteStore
+
+        if (file := self.publisher / "node.sqlite").exists() and not self.has_node():
+            with suppress(P2pfleetError), closing(SqliteStore.open(file)) as store:
+                store.forget_addresses()
 
     def whereabouts(self) -> str:
         """Say where it is, how large, and how to delete it."""

@@ -5,26 +5,27 @@ from __future__ import annotations
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.ports.control import Link
-from p2pfleet.runtime.replies.jobs import JOBS, REMOVE, JobView
+from p2pfleet.runtime.replies.jobs import JOB, JOBS, REMOVE, JobView, fold_retries, with_retries
 from p2pfleet.testnet.kept import KeptFolder
 
 
 def is_finished(job: JobView) -> bool:
-    """Return whether a job has ended with all its rows published."""
-    return is_over(job) and job.get("prepared", True)
+    """Return whether a job and its retries have ended with all its rows published."""
+    return is_over(with_retries(job)) and job.get("prepared", True)
 
 
 async def cancel_others(link: Link, job: str = "") -> None:
     """Cancel the unfinished jobs other than ``job``. Their settled rows can still be reused."""
-    for other in await JOBS.call(link):
+    for other in fold_retries(await JOBS.call(link)):
         if other["id"] != job and not is_finished(other) and other["state"] != "cancelled":
             await link.call("cancel", job=other["id"])
 
 
 async def remove_job(link: Link, job: str) -> None:
-    """Delete an ended job, unless the node does not know it."""
+    """Delete an ended job with its retries, unless the node does not know it."""
     try:
-        await REMOVE.call(link, jobs=[job], unfetched=True)
+        retries = (await JOB.call(link, job=job)).get("retries", [])
+        await REMOVE.call(link, jobs=[job, *retries], unfetched=True)
     except P2pfleetError as error:
         if error.code != ExitCode.USAGE:
             raise

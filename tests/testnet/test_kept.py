@@ -13,6 +13,7 @@ import pytest
 import trio
 from click.testing import CliRunner
 
+import install
 from p2pfleet.cli.main import cli
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.testnet import kept
@@ -38,13 +39,11 @@ def run(model: str, job: str, days_ago: float = 0, saved: bool = True) -> Path:
 def trimmed(model: str) -> set[str]:
     """Enforce the limits as a command for ``model`` does; return the jobs that stay anywhere."""
 
-    class Node:
-        async def call(self, method, jobs, unfetched):
-            (folder.path / jobs[0]).unlink()
-            return {"removed": jobs, "unfetched": [], "freed_bytes": 0}
+    async def remove(_, job: str) -> None:
+        (folder.path / job).unlink()
 
-    with claim(model) as folder:
-        trio.run(trim, folder, Node())
+    with claim(model) as folder, patch("p2pfleet.testnet.kept_jobs.remove_job", remove):
+        trio.run(trim, folder, None)
     return {path.name for path in folder.path.parent.glob("*/?")}
 
 
@@ -133,6 +132,13 @@ def test_remove_spares_folders_in_use_and_foreign_ones_and_asks_about_unsaved_wo
         code, done = command("remove", "--all", "--yes")
         assert (code, done["removed"]) == (1, [unsaved.name])
     assert set(foreign.parent.iterdir()) == {foreign, busy, read}
+
+
+@pytest.mark.parametrize("variable", [kept.HOME_VARIABLE, "XDG_CACHE_HOME"])
+def test_the_uninstaller_finds_the_kept_folders(variable: str, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.delenv(kept.HOME_VARIABLE)
+    monkeypatch.setenv(variable, str(tmp_path))
+    assert run("m", "1").parent in install.kept_folders()
 
 
 def test_the_temporary_folder_replaces_an_unusable_cache(

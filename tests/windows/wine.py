@@ -176,6 +176,7 @@ def _environment(place: Path) -> dict[str, str]:
     foreign = ("PYTHON", "XDG_", "LC_", "WINE", "VIRTUAL_ENV", "TMPDIR", "DISPLAY", "WAYLAND")
     return {name: value for name, value in os.environ.items() if not name.startswith(foreign)} | {
         "WINEPREFIX": str(place),
+        "P2PFLEET_LOCAL_DIR": rf"C:\kept\{Path(os.environ.get('P2PFLEET_LOCAL_DIR', '')).name}",
         "WINEDEBUG": os.environ.get("WINEDEBUG", "-all"),
         # Microsoft's C library from conda-forge; no debugger, menu entries or installer dialogs.
         "WINEDLLOVERRIDES": "ucrtbase=n,b;winedbg.exe,winemenubuilder.exe=d;mscoree,mshtml=",

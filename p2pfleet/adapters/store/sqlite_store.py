@@ -167,6 +167,11 @@ class SqliteStore:
 
     # ---- reading -----------------------------------------------------------------------------
 
+    def forget_addresses(self) -> None:
+        """Delete all saved addresses."""
+        with self._database.transaction() as connection:
+            connection.execute("DELETE FROM addresses")
+
     def load_addresses(self) -> list[tuple[PeerId, str]]:
         rows = self._database.rows(
             "SELECT peer, address FROM addresses ORDER BY useful_ms DESC, number DESC"

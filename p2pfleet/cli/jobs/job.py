@@ -175,9 +175,20 @@ def watch(output: Output, place: DataDir, job_id: str, wait_for_peers: bool) -> 
     help="Write a single file in this format, regardless of its name.",
 )  # fmt: skip
 @click.option("--stack", is_flag=True, help="For a file: stack units along a new first axis.")
+@click.option(
+    "--so-far", is_flag=True,
+    help="Write what the data folder has now: do not wait for volunteers or count the results as "
+    "saved, and exit with 0 even if some are missing.",
+)  # fmt: skip
 @located
 def results(
-    output: Output, place: DataDir, job_id: str, to: Path, asked: str | None, stack: bool
+    output: Output,
+    place: DataDir,
+    job_id: str,
+    to: Path,
+    asked: str | None,
+    stack: bool,
+    so_far: bool,
 ) -> int:
     """Write a job's results to a folder, or its outputs to one file.
 
@@ -198,6 +209,9 @@ def results(
     target = checked_destination(to, (), asked, stack, job="", transcript=True)
 
     async def body(link: Link) -> Saved:
+        if so_far:
+            job = (await JOB.call(link, job=job_id))["id"]
+            return await save_results(link, output, place.folder, job, target, final=False)
         job = await reattach.collectable_job(link, output, job_id)
         return await save_results(link, output, place.folder, job, target)
 
@@ -218,7 +232,7 @@ def results(
         "retries": saved.retries, "basis": with_retries(saved.job)["basis"], **file_fields(saved),
     }  # fmt: skip
     output.result(document, [*lines, *saved_lines(saved, place)])
-    return ExitCode.OK if complete else ExitCode.FAILED
+    return ExitCode.OK if complete or so_far else ExitCode.FAILED
 
 
 @job.command(epilog=_EXIT_CODES)

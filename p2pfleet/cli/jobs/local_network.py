@@ -37,7 +37,7 @@ from p2pfleet.jobs.submit.submission import LEAST_LIMITS
 from p2pfleet.node.data_dir import DataDir, make_folder
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.ports.control import Link
-from p2pfleet.runtime.replies.jobs import JobView, SubmitReply
+from p2pfleet.runtime.replies.jobs import JobView, SubmitReply, with_retries
 from p2pfleet.system import usable_cores, usable_memory
 from p2pfleet.system.signals import KILL
 from p2pfleet.testnet.cluster import LocalNetwork
@@ -143,7 +143,7 @@ class LocalRun:
         if self.is_task:
             # The table is saved, and the next command tries this again.
             with suppress(P2pfleetError):
-                ended = is_finished(found) and found["done"] == found["units"]
+                ended = is_finished(found) and with_retries(found)["state"] == "completed"
                 self.folder.keep(made.job, saved=ended)
                 if self.folder.make_room() is not None:
                     with_job_node(output, self.place, partial(trim, self.folder))
@@ -204,6 +204,7 @@ def local_run(
                 if is_task and folder.is_latest_saved:  # the publisher has all results
                     for volunteer in set(folder.path.glob("node-*")) - {folder.publisher}:
                         shutil.rmtree(volunteer, ignore_errors=True)
+                    folder.forget_volunteers()
             else:
                 network.set_up_alone()
                 write_file(place.folder / NODE_FILE, limits + ALONE)

@@ -18,7 +18,7 @@ from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.results.row_text import ROW, RowCount, counted
 from p2pfleet.ports.control import Link
-from p2pfleet.runtime.replies.jobs import JOB
+from p2pfleet.runtime.replies.jobs import JOB, with_retries
 from p2pfleet.testnet.kept import KeptFolder, key_of
 from p2pfleet.testnet.kept_jobs import is_finished
 
@@ -35,7 +35,7 @@ def rescue_results(
     assert to is not None
 
     async def body(link: Link) -> list[Saved]:
-        found = await JOB.call(link, job=made.job)
+        found = with_retries(await JOB.call(link, job=made.job))
         if not found["settled"] or ((interrupted or asked.is_preparing) and is_finished(found)):
             return []
         _delete_earlier(kept, to.path)
@@ -61,7 +61,7 @@ def rescue_results(
 
     with suppress(P2pfleetError):  # the error that brought us here is the one to report
         for saved in with_job_node(output, asked.place, body):
-            job, count = saved.job, RowCount(asked.noun or ROW)
+            job, count = with_retries(saved.job), RowCount(asked.noun or ROW)
             done, total = job["settled"], counted(job["units"], "unit")
             if asked.noun and count.update(job) and (rows := job["rows"]):
                 done, total = rows["settled"], count.size

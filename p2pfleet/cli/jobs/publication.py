@@ -135,7 +135,7 @@ class Outcome:
                 error.suggestion += f"   The results are kept: {results_command(asked.place, job)}"
             raise
         self.unfinished.discard(to.path.absolute())
-        if asked.local and "evidence" in saved.beside:  # its identity is about to be deleted
+        if asked.local and "evidence" in saved.beside:  # verify does not know its data folder
             remember_publisher(saved.job["publisher"])
         return saved
 
@@ -212,7 +212,9 @@ class _Publication:
 
     async def _wait(self, link: Link) -> JobView | None:
         """Publish the later parts and wait for all. Returns ``None`` if the user detaches."""
+        from p2pfleet.jobs.results.so_far import tell_so_far
         from p2pfleet.jobs.results.token_rate import TokenRate
+        from p2pfleet.system.nurseries import background
 
         asked, job, task = self.asked, self.made.job, self.asked.task
         tokens = TokenRate(link, job, self.made.resumed)
@@ -227,7 +229,10 @@ class _Publication:
             wait = partial(self.prompt.wait, ended, partial(link.call, "cancel", job=job))
         if task is None:
             return await wait()
-        found = await task.alongside(link, job, wait, lambda _, answer: self._findings(answer))
+        async with background() as nursery:
+            to = asked.to.path if asked.to else None
+            nursery.start_soon(tell_so_far, link, asked.place.folder, job, to, self.output.note)
+            found = await task.alongside(link, job, wait, lambda _, answer: self._findings(answer))
         if found is None and not (await JOB.call(link, job=job)).get("prepared", True):
             raise P2pfleetError(
                 "interrupted before all rows were published.", asked.again, ExitCode.INTERRUPTED

@@ -18,7 +18,7 @@ from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.scratch import scratch_folder
 from p2pfleet.ports.control import Link
-from p2pfleet.runtime.replies.jobs import JOB, JobView
+from p2pfleet.runtime.replies.jobs import JOB, JobView, with_retries
 
 
 @dataclass(frozen=True)
@@ -55,9 +55,9 @@ async def check_for_job(link: Link, data_dir: Path, job: str, to: Destination) -
 
 
 async def save_results(
-    link: Link, output: Output, data_dir: Path, job: str, to: Destination
+    link: Link, output: Output, data_dir: Path, job: str, to: Destination, final: bool = True
 ) -> Saved:
-    """Write the results of the job with the full id ``job``, then let the node evict them."""
+    """Write the results of the job with the full id ``job``; ``final`` ones may be evicted."""
     import trio
 
     from p2pfleet.jobs.results.single_file import JobResults, ThreadLink
@@ -69,9 +69,11 @@ async def save_results(
         items, rows = await trio.to_thread.run_sync(save)
     units, retries, lacks_table = items if to.form else None, results.views[1:], results.lacks_table
     output.fields |= results.guard.fields()
-    found = await JOB.call(link, job=job)
+    found = results.views[0]
+    if is_over(with_retries(found)):  # otherwise it may have ended since, with more results
+        found = await JOB.call(link, job=job)
     with suppress(P2pfleetError):  # the data then stays on disk, which is no reason to fail
-        for one in () if lacks_table else filter(is_over, (found, *retries)):
+        for one in () if lacks_table or not final else filter(is_over, (found, *retries)):
             await link.call("fetched", job=one["id"])
     return Saved(to.path, found, retries, units, rows, results.beside, results.noun, lacks_table)
 

@@ -353,6 +353,29 @@ def test_an_interrupted_local_job_keeps_its_nodes_for_the_same_command(
     assert list(kept.parents[1].iterdir()) == []
 
 
+def test_partial_results_are_replaced_unless_the_user_changed_them(
+    invoke: Invoke, local: FakeApp
+) -> None:
+    def interrupted() -> list[str]:
+        local.states = [job(settled=4)]
+        signal_once(local, signal.SIGINT)
+        result = invoke("submit", "model.onnx", "in.npz", "--local", "--output", "out")
+        assert result.exit_code == ExitCode.INTERRUPTED
+        return sorted(map(str, Path().glob("out*")))
+
+    assert interrupted() == interrupted() == ["out-partial"]
+    Path("out-partial/report.json").write_text("mine")
+    assert interrupted() == interrupted() == ["out-partial", "out-partial-2"]
+    assert Path("out-partial/report.json").read_text() == "mine"
+
+
+def test_a_local_job_with_missing_units_is_kept_for_a_retry(invoke: Invoke, local: FakeApp) -> None:
+    local.states = [job(state="expired", settled=4)]
+    result = invoke("submit", "model.onnx", "in.npz", "--local", "--output", "out")
+    assert "job retry" in result.stderr
+    assert local.configs[0].data_dir.exists()
+
+
 def test_ctrl_c_while_saving_keeps_the_local_job_and_no_half_written_folder(
     invoke: Invoke, local: FakeApp, monkeypatch: pytest.MonkeyPatch
 ) -> None:
