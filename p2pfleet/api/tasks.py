@@ -23,13 +23,13 @@ from p2pfleet.adapters.outputs.output_guard import OutputGuard
 from p2pfleet.adapters.outputs.result_rows import FILE, NONE, Rows
 from p2pfleet.api.errors import UnitFailed
 from p2pfleet.api.job import JobWarning, Progress, TrioJob
+from p2pfleet.api.so_far import tell_so_far
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.disk_need import disk_needs, disk_warnings
 from p2pfleet.jobs.parts.preparation import Preparation
 from p2pfleet.jobs.results.error_bound import ErrorBound, JobPart, error_bound_of
 from p2pfleet.jobs.results.row_text import ROW, RowCount, counted, is_plain, plain_bound
 from p2pfleet.jobs.results.single_file import JobResults, ThreadLink
-from p2pfleet.jobs.results.so_far import tell_so_far
 from p2pfleet.jobs.results.token_rate import TokenRate
 from p2pfleet.jobs.submit.expiry import outlast_expiry
 from p2pfleet.jobs.tasks import PreparedTask

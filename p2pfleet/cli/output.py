@@ -59,7 +59,7 @@ class Output:
     """Prints a command's result on standard output and everything else on standard error.
 
     Suggested commands get the options that select ``place``, the command's data folder. ``fields``
-    are added to the document of the result.
+    are added to the document of the result. ``above_bar`` prints notes while a progress bar shows.
     """
 
     def __init__(self, as_json: bool = False, debug: bool = False) -> None:
@@ -67,10 +67,15 @@ class Output:
         self.debug = debug
         self.place: DataDir | None = None
         self.fields: dict[str, Any] = {}
+        self.above_bar: Callable[[str], None] | None = None
 
     def note(self, text: str | Advice) -> None:
         """Print a line on standard error."""
-        click.echo(clean(rendered(text, self.place)), err=True)
+        line = clean(rendered(text, self.place))
+        if self.above_bar is None:
+            click.echo(line, err=True)
+        else:
+            self.above_bar(line)
 
     @contextmanager
     def while_busy(self, status: Callable[[], str]) -> Iterator[None]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import time
+from functools import partial
 from typing import TYPE_CHECKING
 
 from p2pfleet.cli.output import Output, duration
@@ -58,10 +59,12 @@ class JobProgress:
                 transient=True,
             )
             self._bar.start()
+            self._output.above_bar = partial(self._bar.console.out, highlight=False)
         return self
 
     def __exit__(self, *_: object) -> None:
         if self._bar is not None:
+            self._output.above_bar = None
             self._bar.stop()
 
     def update(self, job: JobView) -> None:

@@ -116,3 +116,13 @@ def test_a_terminal_shows_the_whole_of_a_long_reason():
     code, seen = on_a_terminal(SHOW.replace("running=4", f"running=4, reason={reason!r}"))
     assert code == 0, seen
     assert "end-of-reason" in seen
+
+
+def test_a_note_gets_an_unbroken_line_above_the_bar(monkeypatch, capsys) -> None:
+    monkeypatch.setattr("sys.stderr.isatty", lambda: True)
+    monkeypatch.setenv("TERM", "xterm")
+    output, text = Output(), "[a] command " * 30 + "."
+    with JobProgress(output) as progress:
+        progress.update(job())
+        output.note(text)
+    assert f"\x1b[2K{text}\n" in capsys.readouterr().err

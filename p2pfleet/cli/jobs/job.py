@@ -26,7 +26,7 @@ from p2pfleet.cli.jobs.session import is_embedded, with_job_node
 from p2pfleet.cli.jobs.waiting import outcome, succeeded, wait_for_job
 from p2pfleet.cli.options import located, parse_job_text
 from p2pfleet.cli.output import CommandFailed, Output, duration, exit_codes, table
-from p2pfleet.core.errors import ExitCode
+from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.results.folder import FORMATS
 from p2pfleet.jobs.results.row_text import expected_units
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S, is_over
@@ -209,11 +209,16 @@ def results(
     target = checked_destination(to, (), asked, stack, job="", transcript=True)
 
     async def body(link: Link) -> Saved:
-        if so_far:
+        if not so_far:
+            job = await reattach.collectable_job(link, output, job_id)
+            return await save_results(link, output, place.folder, job, target)
+        try:
             job = (await JOB.call(link, job=job_id))["id"]
             return await save_results(link, output, place.folder, job, target, final=False)
-        job = await reattach.collectable_job(link, output, job_id)
-        return await save_results(link, output, place.folder, job, target)
+        except P2pfleetError as error:
+            if error.code == ExitCode.NO_NODE:
+                error.advice = "The task's command may just have ended. Run this one again."
+            raise
 
     advice = "The data folder keeps what was collected. Run the command again for the rest."
     saved = with_job_node(output, place, body, advice)
@@ -227,6 +232,8 @@ def results(
     lines = by_row or outcome(saved.job)
     if not by_row:
         lines += [f"retried as {one['id'][:12]}: {outcome(one)[0]}" for one in saved.retries]
+    if so_far and not over:  # the task's own command says what it is waiting for
+        lines = lines[:1]
     document = {
         "output": str(saved.path), "complete": complete, "job": saved.job,
         "retries": saved.retries, "basis": with_retries(saved.job)["basis"], **file_fields(saved),

@@ -212,7 +212,7 @@ class _Publication:
 
     async def _wait(self, link: Link) -> JobView | None:
         """Publish the later parts and wait for all. Returns ``None`` if the user detaches."""
-        from p2pfleet.jobs.results.so_far import tell_so_far
+        from p2pfleet.api.so_far import tell_so_far
         from p2pfleet.jobs.results.token_rate import TokenRate
         from p2pfleet.system.nurseries import background
 

@@ -18,10 +18,10 @@ from click.testing import CliRunner
 from p2pfleet import Client
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.adapters.store import SqliteStore
+from p2pfleet.api import so_far
 from p2pfleet.cli.main import cli
 from p2pfleet.cli.output import Output
 from p2pfleet.core.state.node.handlers import units
-from p2pfleet.jobs.results import so_far
 from p2pfleet.testnet import kept
 from tests.compat.released import command
 from tests.e2e.local import PATIENCE_S, affine_model, document, wait_until
