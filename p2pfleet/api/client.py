@@ -550,7 +550,7 @@ class PublishedJob:
     def remove(self) -> None:
         """Delete the job's inputs and results from the data folder. Saved copies are kept.
 
-        Otherwise a finished job is deleted only if it was saved and the quota ``disk_mb`` is full.
+        Otherwise a finished job is deleted only if it was saved and its room is needed.
 
         Raises:
             P2pfleetError: The job is still active.

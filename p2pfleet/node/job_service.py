@@ -96,7 +96,7 @@ from p2pfleet.runtime.replies.jobs import (
 from p2pfleet.runtime.replies.public import PublicView, Tabs
 from p2pfleet.runtime.replies.sandbox import UnitRun
 from p2pfleet.runtime.uploads import UploadMeter, with_upload
-from p2pfleet.runtime.views import custody_view, ended_view, job_view, spent_view
+from p2pfleet.runtime.views import custody_view, ended_view, job_view, spent_view, stalled_view
 
 SPENT_TIMEOUT_S, SPENT_POLL_S = 1.0, 0.05
 TASK_POLL_S = 0.1
@@ -291,7 +291,10 @@ class JobService:
             await self.driver.submit(ev.PublisherLeaving(part, self._node.me))
         await self._groups.refresh(job)
         view = self._groups.view(job)
-        await self.driver.durable_unless_stalled()
+        if not await self.driver.durable_unless_stalled():
+            stored = (self.store.job(member.id) for member in self._groups.group(job).members)
+            if any(one and one.state == "active" for one in stored):  # its end may not be durable
+                return stalled_view(view, self.driver.disk_trouble)
         return view
 
     @rpc
@@ -358,7 +361,7 @@ class JobService:
                 if works_alone(view) and is_summary(view):
                     view["reason"] = alone_text(view, self._project_link(job))
             if trouble := self.driver.disk_trouble:
-                view.update({"reason": trouble, "disk_trouble": trouble, "waiting": None})
+                view = stalled_view(view, trouble)
         else:
             ended = self._ended(job)
             view = cast("JobView", ended_view(ended))

@@ -87,6 +87,13 @@ def job_view(node: Node, job: Job, now: Millis, custody: CustodyView) -> JobView
     }
 
 
+def stalled_view(job: JobView, trouble: str) -> JobView:
+    """Show a job, and its retries, as waiting for nothing but the disk."""
+    stalled = {"state": "active", "reason": trouble, "disk_trouble": trouble, "waiting": None}
+    joint = {"with_retries": {**job["with_retries"], **stalled}} if "with_retries" in job else {}
+    return cast("JobView", {**job, **stalled, **joint})
+
+
 def delegate_view(job: Job) -> DelegateView | None:
     """Describe a private job's key delegate; ``None`` if none is known."""
     delegation = None if job.private is None else job.private.delegation

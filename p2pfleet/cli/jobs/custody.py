@@ -60,7 +60,8 @@ class CustodyWait:
         if is_over(job):
             return True
         custody, delegate = job["custody"], job["key_delegate"]
-        assert custody is not None, "an active job has one"
+        if custody is None:  # it has ended, but the disk does not record that yet
+            return False
         if delegate is not None and (reason := REFUSALS.get(delegate["answer"])):
             raise CommandFailed(
                 f"the key delegate {delegate['peer']} refuses the keys: {reason}.",

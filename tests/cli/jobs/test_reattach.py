@@ -126,4 +126,7 @@ def test_an_active_job_is_shown_and_cancelled_while_the_network_is_unreachable(
 def test_a_dry_run_needs_no_running_node(invoke: Invoke, peers: list[Any], tmp_path: Path) -> None:
     for name in ("model.onnx", "in.npz"):
         (tmp_path / name).write_bytes(b"x")
-    assert document(invoke("submit", "model.onnx", "in.npz", "--dry-run", "--json")) == ESTIMATE
+    assert document(invoke("submit", "model.onnx", "in.npz", "--dry-run", "--json")) == {
+        **ESTIMATE,
+        "disk": [],
+    }

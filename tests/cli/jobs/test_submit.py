@@ -10,6 +10,7 @@ import sys
 import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from datetime import datetime
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any
@@ -540,6 +541,21 @@ def test_detached_it_returns_when_everything_is_kept_and_recorded(
     assert result.stdout.splitlines() == [JOB]
     for text in ("1 of 4 files kept by 3 volunteers", "4 of 4", "may go offline"):
         assert text in result.stderr
+
+
+def test_the_expiry_and_a_disk_that_is_too_small_are_named(
+    invoke: Invoke, files: Path, node: FakeNode
+) -> None:
+    noon_ms = round(datetime(2031, 3, 4, 12).astimezone().timestamp() * 1000)
+    sizes = {"model_bytes": 1, "input_bytes": 1, "output_bytes": 10**17, "rows": 1}
+    told = {"warnings": [], "notes": [], "terms": {"expires_ms": noon_ms, "sizes": sizes}}
+    node.answers["submit"] = lambda _: {"job": JOB, "resumed": False, **told}
+    node.answers["estimate"] = lambda _: {**ESTIMATE, **told}
+    node.answers["job"] = lambda _: job(custody=KEPT, expires_ms=noon_ms)
+    for flag in ("--detach", "--dry-run"):
+        result = invoke("submit", "model.onnx", "in", flag)
+        assert "2031-03-04 12:00" in result.stdout + result.stderr
+        assert "may not fit" in result.stderr
 
 
 def delegated(answer: str) -> dict[str, Any]:

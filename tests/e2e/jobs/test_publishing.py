@@ -450,7 +450,10 @@ async def test_a_confident_job_says_all_that_it_asks_for(tmp_path: Path) -> None
     assert len(draft.ringers) == 2, "2 % of 60"
     assert trust.ringers == ringers_hash(OpenRingers(draft.ringers_secret, draft.ringers))
     assert draft.warnings == draft.notes == ()
-    assert draft.terms() == {
+    terms = draft.terms()
+    assert terms.pop("expires_ms") >= draft.manifest.issued_ms + 14 * 86_400_000
+    assert terms.pop("sizes")["output_bytes"] == len(draft.names) * len(draft.first.outputs)
+    assert terms == {
         "stop": "confidence", "confidence": 0.999, "assume_faulty": 0.1, "replicas_max": 11,
         "comparison": "tolerance", "tolerances": {}, "audit": 0.1, "ringers": 2,
         "model_class": "faces", "snapshot": bytes(range(32)).hex(), "crowd": 9, "work": 528,

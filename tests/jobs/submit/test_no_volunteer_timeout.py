@@ -144,3 +144,16 @@ def test_a_publisher_that_works_alone_gives_the_projects_link() -> None:
         "8 cores; volunteers can join at https://example.org/p#abc"
     )
     assert alone_text(job, None).endswith("8 cores")
+
+
+def test_neither_a_sleep_nor_a_full_disk_counts_as_waiting(monkeypatch) -> None:
+    now_s, job = 0, view(*publisher({}))
+    monkeypatch.setattr("time.monotonic", lambda: now_s)  # on Windows it counts through sleep
+    monkeypatch.setattr("p2pfleet.system.clocks.elapsed_ns", lambda: now_s * 10**9)
+    timeout = NoVolunteerTimeout(10)
+    for step_s, trouble in ((9, ""), (86_400, ""), (9, ""), (9, "the disk is full"), (9, "")):
+        now_s += step_s
+        timeout.check({**job, "disk_trouble": trouble}, "")
+    now_s += 1
+    with pytest.raises(P2pfleetError):
+        timeout.check(job, "")

@@ -2,7 +2,8 @@
 
 Models, weights and tables of open jobs take at most ``Node.model_bytes``. Beyond that, jobs are
 suspended: the node stops working on them and unpins these. It keeps their outputs and what it has
-in custody, so a flood of jobs can delay a job but cannot delete its results.
+in custody, so a flood of jobs can delay a job but cannot delete its results. The jobs of absent
+publishers have a further limit (``abandoned``).
 """
 
 from __future__ import annotations
