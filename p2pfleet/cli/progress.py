@@ -99,12 +99,16 @@ class JobProgress:
         # The time before the first result goes into loading the model, so it is left out.
         reused = job.get("reused", 0)
         left = self._pace.update(done - reused, total - reused, now) if done > reused else None
+        if reused and job.get("preparing"):  # the later rows may have results too
+            left = None
         if self._rows is not None and self._rows.more:  # the end is not in sight
             left, total = None, done + 1
         volunteers = job["volunteers"]
         explained = upload_summary(job) or _here(job) or job.get("disk_trouble")
         nobody = "" if explained else "waiting for volunteers"
         present = counted(volunteers, "volunteer") if volunteers else nobody
+        if job.get("preparing") and all(part["state"] != "active" for part in job["parts"]):
+            present = "reading the input"
         return _joined(
             job,
             _here(job),

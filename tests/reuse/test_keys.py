@@ -37,10 +37,11 @@ def assert_all_differ(task, model, items, *options):
     for (first, some), (second, others) in combinations(found, 2):
         assert some.isdisjoint(others), (first, second)
     assert found[0][1] == keys(task(), model, items[::-1] * 2)
+    assert found[0][1] > keys(task(), model, items[-1:])
 
 
 def test_options_that_change_a_vector_or_a_label_change_the_key(tmp_path):
-    model, texts = tiny.text_model(tmp_path / "text"), ["red cat", "blue dog dog"]
+    model, texts = tiny.text_model(tmp_path / "text"), ["red cat", "blue dog dog", "dog cat"]
     assert_all_differ(
         Embed, model, texts, {"normalize": False}, {"pooling": "cls"}, {"prefix": "é "}
     )

@@ -22,7 +22,7 @@ from p2pfleet.jobs.group import ExpectedRows
 from p2pfleet.jobs.submit import legacy
 from p2pfleet.jobs.submit.request import MAX_NAME_CHARS
 from p2pfleet.jobs.tasks.medium import TEXTS, Medium
-from p2pfleet.jobs.tasks.row_keys import Reuse, RowPlaces, inputs_key
+from p2pfleet.jobs.tasks.row_keys import Reuse, RowPlaces, input_keys
 from p2pfleet.jobs.tasks.sources import BadItem, Choose, Chunk
 from p2pfleet.jobs.tasks.task_input import Size, TaskInput
 
@@ -398,7 +398,7 @@ class JobBuilder:
             self._write_model(graph, encoder, usable)
             self._input.task_s -= time.monotonic() - began  # it does not grow with the input
         large = self._word == legacy.LARGE_UNITS or self._part_units >= SMALL_UNITS_MAX
-        hashed = [inputs_key(encoder.batch([row])) for row in usable.values()]
+        hashed = input_keys([*usable.values()], encoder.batch)
         hashed, order = self.look_up(hashed, sum(map(len, usable.values()))), list(usable)
         keys = dict(zip(order, hashed, strict=True))
         new = {order[at]: usable[order[at]] for at in self.places.missing(hashed)}

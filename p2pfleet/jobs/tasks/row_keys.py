@@ -26,6 +26,7 @@ RULES: Final = 1
 it decodes. Raise it with any change that can give equal inputs another result."""
 
 _KEYS_A_QUERY: Final = 900
+_SHORT_BYTES: Final = 4_096
 
 Find = Callable[[Sequence[bytes]], Sequence[Found | None]]
 """Asks the node for the results of earlier jobs."""
@@ -36,10 +37,27 @@ def key_of(*pieces: bytes) -> bytes:
     return hashlib.sha256(b"".join(pieces)).digest()[:KEY_BYTES]
 
 
-def inputs_key(inputs: Mapping[str, Array]) -> bytes:
-    """Return the key of a row that gives the model these ``inputs`` when it runs alone."""
-    head = repr([(name, one.dtype.str, one.shape) for name, one in inputs.items()])
-    return key_of(head.encode(), *(one.tobytes() for one in inputs.values()))
+def input_keys(
+    rows: Sequence[Array], batch: Callable[[Sequence[Array]], Mapping[str, Array]]
+) -> list[bytes]:
+    """Hash the model's inputs that ``batch`` makes of each row alone.
+
+    Short rows of one shape need no padding, so they are batched together, which is faster.
+    """
+    keys, alike = [b""] * len(rows), dict[object, list[int]]()
+    for at, row in enumerate(rows):
+        alike.setdefault(row.shape if row.nbytes <= _SHORT_BYTES else at, []).append(at)
+    groups = list(alike.values())
+    for group in groups:
+        inputs, count = batch([rows[at] for at in group]), len(group)
+        if any(len(one) % count for one in inputs.values()):  # sound is laid end to end
+            groups += ([at] for at in group)  # noqa: B909
+            continue
+        split = [one.reshape(count, len(one) // count, *one.shape[1:]) for one in inputs.values()]
+        head = repr([*inputs, *((one.dtype.str, one.shape[1:]) for one in split)]).encode()
+        for number, at in enumerate(group):
+            keys[at] = key_of(head, *[one[number].tobytes() for one in split])
+    return keys
 
 
 class ModelKey:
