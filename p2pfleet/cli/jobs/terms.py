@@ -30,7 +30,7 @@ _MODES = {
     "then go offline and fetch the results later.",
 }
 _FLAGS = {
-    "--anew": "Publish a new job even if one with the same model, inputs and options is active.",
+    "--anew": "Compute everything again: reuse no earlier rows, and resume no unfinished job.",
     "--wait": "Wait until the job ends.",
     "--wait-for-peers": "Wait for volunteers without a time limit.",
 }

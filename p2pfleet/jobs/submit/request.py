@@ -241,7 +241,8 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
         "read all data. Its owner must run: p2pfleet work allow YOUR-PEER.", metavar="PEER",
     )] = None
     resume: Annotated[bool, Term(
-        "In ``publish``, continue an identical unfinished job instead of starting a new one.",
+        "In ``publish``, continue an identical unfinished job instead of starting a new one. "
+        "Tasks reuse earlier rows unless it is ``False``.",
     )] = False
     # fmt: on
 
