@@ -28,7 +28,14 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.disk_need import disk_needs, disk_warnings
 from p2pfleet.jobs.parts.preparation import Preparation
 from p2pfleet.jobs.results.error_bound import ErrorBound, JobPart, error_bound_of
-from p2pfleet.jobs.results.row_text import ROW, RowCount, counted, is_plain, plain_bound
+from p2pfleet.jobs.results.row_text import (
+    ROW,
+    RowCount,
+    counted,
+    is_plain,
+    missed_bound,
+    plain_bound,
+)
 from p2pfleet.jobs.results.single_file import JobResults, ThreadLink
 from p2pfleet.jobs.results.token_rate import TokenRate
 from p2pfleet.jobs.submit.expiry import outlast_expiry
@@ -217,6 +224,7 @@ class TaskRows:
         self.batches = await trio.to_thread.run_sync(_read, results)
         bound = error_bound_of([JobPart.of(with_retries(results.views[0]))])
         concerns += self._missing(job, results)
+        concerns += missed_bound(with_retries(results.views[0]), request.max_wrong)
         status.note(plain_bound(bound.sentence, status.noun))
         for one in (job.id, *view.get("retries", ())):
             await job._link.call("fetched", job=one)

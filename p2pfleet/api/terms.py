@@ -65,6 +65,7 @@ class Terms(TypedDict, total=False):
         key_delegate: With ``private``: a volunteer that distributes keys while this machine is
             offline, and can read all data. Its owner must run: p2pfleet work allow YOUR-PEER.
         resume: In ``publish``, continue an identical unfinished job instead of starting a new one.
+            Tasks reuse earlier rows unless it is ``False``.
     """
 
     quorum: int

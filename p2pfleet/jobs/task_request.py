@@ -93,6 +93,8 @@ def start_task(
     earlier, origin = EarlierTasks(data_dir), _origin(source, output)
     marks = earlier.resume_marks(origin.paths) if request.resume else set()
     unfinished = earlier.first_unit_names() | marks
+    if dry_run and request.resume and earlier.has_input(origin.paths):
+        converter.note("the estimate counts all rows, although an earlier run may have some")
     parts = Preparation(request, source.items, folder, progress)
 
     def plan(name: str, model: Path, rows: TaskInput, mark: str) -> Reuse:

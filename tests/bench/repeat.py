@@ -18,7 +18,6 @@ from tempfile import TemporaryDirectory
 
 import numpy as np
 import onnx
-import psutil
 from onnx import numpy_helper
 
 from p2pfleet.testnet.fork_server import PROGRAM

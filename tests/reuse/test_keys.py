@@ -10,6 +10,7 @@ import pytest
 
 from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.model.comparison import OutputTolerance
+from p2pfleet.jobs.results.row_text import missed_bound
 from p2pfleet.jobs.reuse.terms import weaker_term
 from p2pfleet.jobs.submit.request import TERMS, SubmitRequest
 from p2pfleet.jobs.tasks import prepare_task, row_keys
@@ -103,10 +104,20 @@ STRICTER = {
 @pytest.mark.parametrize("term", STRICTER)
 def test_weaker_terms_do_not_meet_stricter_ones(term):
     weak, strict = (SubmitRequest(**one) for one in STRICTER[term])
-    assert weaker_term(weak, 50_000, strict) == term
-    assert weaker_term(strict, 50_000, strict) == weaker_term(weak, 50_000, weak) == ""
+    assert weaker_term(weak, 100, 50_000, strict) == term
+    assert weaker_term(strict, 100, 50_000, strict) == weaker_term(weak, 100, 50_000, weak) == ""
     unordered = term in ("model_class", "tolerance", "private")
-    assert weaker_term(strict, 50_000, weak) == (term if unordered else "")
+    assert weaker_term(strict, 100, 50_000, weak) == (term if unordered else "")
+
+
+def test_more_audits_than_the_default_meet_it():
+    assert weaker_term(SubmitRequest(max_wrong=0.001), 100_000, 43_000, SubmitRequest()) == ""
+
+
+@pytest.mark.parametrize(("share", "warned"), [(0.01, 0), (0.011, 1), (None, 1)])
+def test_a_bound_above_max_wrong_is_reported(share, warned):
+    view = {"reused": 5, "basis": {"wrong_share_max": share}}
+    assert (len(missed_bound(view, 0.01)), missed_bound(view, None)) == (warned, [])
 
 
 def test_every_term_is_compared_or_does_not_concern_the_checks():

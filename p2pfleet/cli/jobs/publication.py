@@ -27,7 +27,7 @@ from p2pfleet.cli.output import CommandFailed, Output
 from p2pfleet.core.errors import Advice, ExitCode, P2pfleetError
 from p2pfleet.jobs.disk_need import disk_needs, disk_warnings
 from p2pfleet.jobs.results.folder import ARRAY_FORMATS, check_results_folder
-from p2pfleet.jobs.results.row_text import ROW, counted, is_plain
+from p2pfleet.jobs.results.row_text import ROW, counted, is_plain, missed_bound
 from p2pfleet.jobs.submit.expiry import outlast_expiry
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.node.data_dir import DataDir
@@ -305,6 +305,8 @@ def finish(output: Output, found: JobView, asked: Submission, made: Outcome) -> 
     """Print the job's state and the next step, and return the command's exit code."""
     saved, place = made.saved, asked.place
     whole = with_retries(found if saved is None else saved.job)
+    if asked.task is not None and is_over(whole):
+        made.tell(output, missed_bound(whole, asked.task.request.max_wrong), ())
     document = {
         "job": found,
         "output": None if saved is None else str(saved.path),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+from p2pfleet.core.errors import option
 from p2pfleet.runtime.replies.jobs import JobView, UnpublishedView
 
 ROW = "row"
@@ -64,6 +65,17 @@ def plain_bound(sentence: str, noun: str = ROW) -> str:
     """Reword the sentence of an error bound for ``noun``, and without the gap in logits."""
     sentence = _TOKEN_GAP.sub("where two tokens are almost tied, either counts as right", sentence)
     return re.sub(rf"\b{ROW}(?=s?\b)", noun, sentence)
+
+
+def missed_bound(job: JobView, max_wrong: float | None) -> list[str]:
+    """Warn if reused rows have widened a task's bound, as with fewer usable rows than expected."""
+    share = job["basis"]["wrong_share_max"] if job["basis"] else None
+    if max_wrong is None or not job.get("reused") or (share is not None and share <= max_wrong):
+        return []
+    return [
+        f"with the reused rows, the error bound does not meet {option('max_wrong', max_wrong)}. "
+        "Compute all rows again with --anew (in Python, resume=False)."
+    ]
 
 
 def is_plain(note: str) -> bool:

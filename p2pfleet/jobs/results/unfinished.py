@@ -51,6 +51,10 @@ class EarlierTasks:
         """Whether any has the ``Origin.model``, and so may have rows to reuse."""
         return any(one.origin.model == model for one in self._records)
 
+    def has_input(self, paths: str) -> bool:
+        """Whether any has read the files with the hash ``paths``."""
+        return bool(paths) and any(one.origin.paths == paths for one in self._records)
+
     def may_resume_keyless(self, name: str, source: str, origin: Origin) -> bool:
         """Whether a task may be one that a release began, and that no run has replaced since."""
         same = [one for one in self._records if one.name == name]

@@ -160,13 +160,15 @@ class Lookup:
         note = await trio.to_thread.run_sync(JobNote.read, self.notes, job.hex())
         if manifest is None or note.layout is None:
             return ""
+        layout = note.layout.layout()
         if job not in self.continued:
             earlier = msgspec.convert(note.request, SubmitRequest)
-            term = weaker_term(earlier, manifest.trust.audit_ppm, self.request)
+            rows = sum(layout.counts) or 1
+            term = weaker_term(earlier, rows, manifest.trust.audit_ppm, self.request)
             if term := term or await self._exceeds_bound(job):
                 return f"they were not checked as {option(term)} asks now"
         batching, expected = self.outcomes.batching(job), await self.outcomes.expected(job)
-        return _Job(batching, note.layout.layout(), expected, bytearray(batching.items))
+        return _Job(batching, layout, expected, bytearray(batching.items))
 
     async def _exceeds_bound(self, job: JobId) -> str:
         """Check ``max_wrong`` as if all wrong results of ``job`` were among the reused ones."""

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 import msgspec
 
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.core.rules import audit
 from p2pfleet.core.rules.terms import ASSUME_FAULTY
 from p2pfleet.jobs.submit.request import TERMS, SubmitRequest
-
-_DEFAULT_AUDIT_MAX: Final = audit.default_ppm(1) / audit.MILLION
 
 
 def terms_hash(request: SubmitRequest) -> str:
@@ -22,18 +18,18 @@ def terms_hash(request: SubmitRequest) -> str:
     return sha256(msgspec.json.encode(terms, order="sorted")).hex()
 
 
-def weaker_term(earlier: SubmitRequest, audit_ppm: int, asked: SubmitRequest) -> str:
+def weaker_term(earlier: SubmitRequest, rows: int, audit_ppm: int, asked: SubmitRequest) -> str:
     """Name a term of ``asked`` that a job's results do not meet; empty if they meet all.
 
-    The job was published as ``earlier``, and audited at ``audit_ppm``. ``max_wrong`` depends on
-    the whole table, so the lookup checks it.
+    The job of ``rows`` was published as ``earlier``, and audited at ``audit_ppm``. ``max_wrong``
+    depends on the whole table, so the lookup checks it.
     """
     faulty = [one.assume_faulty or ASSUME_FAULTY for one in (earlier, asked)]
     if asked.audit is not None:
         audited = audit_ppm >= round(asked.audit * audit.MILLION)
     else:  # the default rate falls as a job grows
         usual = earlier.audit is None and earlier.max_wrong is None
-        audited = usual or audit_ppm >= _DEFAULT_AUDIT_MAX * audit.MILLION
+        audited = usual or audit_ppm >= audit.default_ppm(rows)
     met = {
         "quorum": earlier.least_votes >= asked.least_votes,
         "confidence": (earlier.confidence or 0) >= (asked.confidence or 0),

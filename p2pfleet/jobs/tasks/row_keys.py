@@ -51,7 +51,7 @@ def input_keys(
     for group in groups:
         inputs, count = batch([rows[at] for at in group]), len(group)
         if any(len(one) % count for one in inputs.values()):  # sound is laid end to end
-            groups += ([at] for at in group)  # noqa: B909
+            groups += ([at] for at in group)
             continue
         split = [one.reshape(count, len(one) // count, *one.shape[1:]) for one in inputs.values()]
         head = repr([*inputs, *((one.dtype.str, one.shape[1:]) for one in split)]).encode()
