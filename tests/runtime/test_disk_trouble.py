@@ -196,3 +196,15 @@ def test_a_disk_without_room_for_anybody_is_told_from_one_without_room_for_this_
     with pytest.raises(DiskTrouble, match="must stay free"):
         full.check_room()
     full.close()
+
+
+@guarded()
+async def test_the_core_hears_which_jobs_fill_the_quota(tmp_path: Path) -> None:
+    packs = FilePacks(tmp_path / "packs", 2**20, 0)
+    async with bench(packs, falsify=lambda output: bytes(2**19)) as one:
+        await one.open(job_of(packs, b"input"))
+        packs.add(b"x" * 2**19, None, b"other")
+        one.act(Execute(JOB, 0, ()))
+        told = await one.next(ev.QuotaReached)
+        assert (told.lost_output, dict(told.held)[b"other"]) == (True, 2**19)
+    packs.close()

@@ -15,6 +15,7 @@ import pytest
 from p2pfleet import Client, JobWarning
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.adapters.store import FilePacks, SqliteStore
+from p2pfleet.adapters.store.pack_index import PackIndex
 from p2pfleet.durable_file import explain_os_error
 from p2pfleet.node import app
 from p2pfleet.node.disk_use import open_packs
@@ -89,3 +90,16 @@ def test_a_full_disk_is_named_until_there_is_room(
         classify(client, 8)
     (text,) = told()
     assert "free 200 MB" in text
+
+
+def test_results_beyond_the_quota_are_reused_again_and_again(client: Client, monkeypatch) -> None:
+    written: list[bytes] = []
+    before_outputs(monkeypatch, written.append)
+    minutes, spare = itertools.count(), PackIndex.spare
+    monkeypatch.setattr(
+        PackIndex, "spare", lambda *given: spare(*given[:-1], given[-1] + 120 * next(minutes))
+    )
+    with client:
+        for rows in (8, 7, 6, 5):
+            classify(client, rows)
+    assert len(set(written)) == 1
