@@ -16,14 +16,18 @@ from PIL import Image
 
 from p2pfleet.adapters.inputs import Split, file_state, units_from_files
 from p2pfleet.adapters.inputs.file_state import InputChanged, Snapshot
+from p2pfleet.jobs.convert import Converter
 from p2pfleet.jobs.submit.input_files import watched
-from p2pfleet.jobs.task_request import TaskSource
+from p2pfleet.jobs.submit.request import SubmitRequest
+from p2pfleet.jobs.task_request import TaskSource, start_task
+from p2pfleet.jobs.tasks.embed import Embed
 from p2pfleet.jobs.tasks.medium import PICTURES
 from p2pfleet.jobs.tasks.pictures.reader import load
 from p2pfleet.jobs.tasks.sound.reader import read_sound
 from p2pfleet.jobs.tasks.sources import BadItem
 from p2pfleet.jobs.tasks.task_input import TaskInput
 from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
+from tests.jobs.tasks.tiny import text_model
 
 TEXTS = ["a " + hashlib.shake_128(b"%d" % at).hexdigest(1000) for at in range(2000)]
 WRITERS = {
@@ -165,3 +169,20 @@ def test_submit_stops_at_a_table_that_was_saved(tmp_path: Path, name, text):
     with pytest.raises(InputChanged, match=f"{name}.csv"):
         list(units)
     assert f"{name}.csv" in changes()[0]
+
+
+def test_a_started_task_keeps_its_table(tmp_path):
+    path = written(tmp_path / "in.txt", "red\nred")
+
+    class Saving(Embed):
+        def prepare(self, job):
+            next(job.read({"column": None}))
+            path.write_text("red")
+            super().prepare(job)
+
+    source = TaskSource(text_model(tmp_path / "model"), path, None, False)
+    converter = Converter(lambda _: False, print, False)
+    parts = start_task(Saving(), source, SubmitRequest(), tmp_path, tmp_path, converter, print)
+    with closing(parts):
+        assert parts.first.count == 2
+    assert "in.txt" in source.state.changes()[0]
