@@ -80,6 +80,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(timeouts)
     config.stash[KEPT] = Path(tempfile.mkdtemp(prefix="kept-"))
+    os.environ["P2PFLEET_TEST_RECORDS"] = str(config.stash[KEPT])
     config.add_cleanup(lambda: shutil.rmtree(config.stash[KEPT], ignore_errors=True))
     if (group := config.getoption("--group")) and not hasattr(config, "workerinput"):
         config.pluginmanager.register(Durations(group, 30 if os.environ.get("CI") else 10))

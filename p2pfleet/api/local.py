@@ -128,7 +128,8 @@ async def _keeping_tasks(client: TrioClient, kept: KeptFolder) -> AsyncIterator[
     def keep(asked: TaskCall, job: str, saved: bool) -> None:
         items = asked.source.items
         source = items if isinstance(items, str | os.PathLike) else length_hint(items)
-        kept.purpose = replace(kept.purpose, inputs=key_of(asked.source.model, source))
+        inputs = key_of(asked.source.model, source, asked.source.limit)
+        kept.purpose = replace(kept.purpose, inputs=inputs)
         with suppress(P2pfleetError):  # a full disk must not withhold the results
             kept.keep(job, saved)
         if saved and asked.status.shown:

@@ -3,11 +3,14 @@
 At idle priority they starve beside other tests. ``tests/conftest.py`` puts this folder on
 ``PYTHONPATH``, so the change reaches nodes however they are started: by a fork, in a network
 namespace, or by another command. ``tests.e2e.local.real_priority`` turns it off.
+
+In the same way, the records of written outputs are kept out of the user's cache.
 """
 
 import os
 import sys
 from importlib.machinery import PathFinder
+from pathlib import Path
 
 
 def _patch(machine):
@@ -22,18 +25,26 @@ def _patch(machine):
     machine.SandboxConfig = config
 
 
+def _move_records(guard):
+    real = guard.cache_folder
+    guard.cache_folder = lambda: Path(os.environ.get("P2PFLEET_TEST_RECORDS") or real())
+
+
+_PATCHES = {"p2pfleet.node.machine": _patch, "p2pfleet.adapters.outputs.output_guard": _move_records}
+
+
 class _Finder:
-    """Patches the module when it is imported; importing it here would slow every process."""
+    """Patches a module when it is imported; importing it here would slow every process."""
 
     @staticmethod
     def find_spec(name, path=None, target=None):
-        if name != "p2pfleet.node.machine" or (spec := PathFinder.find_spec(name, path)) is None:
+        if name not in _PATCHES or (spec := PathFinder.find_spec(name, path)) is None:
             return None
         load = spec.loader.exec_module
 
         def load_and_patch(module):
             load(module)
-            _patch(module)
+            _PATCHES[name](module)
 
         spec.loader.exec_module = load_and_patch
         return spec

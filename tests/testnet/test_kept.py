@@ -14,6 +14,7 @@ import trio
 from click.testing import CliRunner
 
 import install
+from p2pfleet.adapters.outputs import output_guard
 from p2pfleet.cli.main import cli
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.testnet import kept
@@ -139,6 +140,11 @@ def test_the_uninstaller_finds_the_kept_folders(variable: str, tmp_path: Path, m
     monkeypatch.delenv(kept.HOME_VARIABLE)
     monkeypatch.setenv(variable, str(tmp_path))
     assert run("m", "1").parent in install.kept_folders()
+
+
+def test_the_suite_keeps_its_folders_and_records_out_of_the_cache() -> None:
+    for folder in (*kept.homes(), output_guard.cache_folder()):
+        assert not folder.is_relative_to(kept.cache_folder())
 
 
 def test_the_temporary_folder_replaces_an_unusable_cache(

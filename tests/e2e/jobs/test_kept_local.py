@@ -91,7 +91,7 @@ def test_a_look_an_interruption_and_later_tasks_in_one_folder(monkeypatch) -> No
 
 
 @pytest.mark.filterwarnings("ignore:model has no modules.json")
-def test_a_local_client_keeps_its_tasks_and_no_other_data() -> None:
+def test_a_local_client_keeps_its_tasks_and_no_other_data(capsys) -> None:
     model, secret = text_model(Path("model")), np.random.default_rng(0).random((1, 16), np.float32)
 
     def has_secret() -> bool:
@@ -107,6 +107,9 @@ def test_a_local_client_keeps_its_tasks_and_no_other_data() -> None:
     with Client.local(1, quorum=1) as client:
         assert client.status()["data_dir"] == home
         assert [job["rows"]["settled"] for job in ControlClient(Path(home)).call("jobs")] == [2]
-        np.testing.assert_allclose(client.embed(model, WORDS[5:8])[:2], first, atol=1e-6)
+        np.testing.assert_array_equal(client.embed(model, WORDS[5:8], progress=True)[:2], first)
+    told = capsys.readouterr().err
+    assert "results of 2 of 3 rows" in told
+    assert "p2pfleet kept remove" in told
     with closing(SqliteStore.open(Path(home, "node.sqlite"))) as store:
         assert len(dict(store.load_addresses())) == 1
