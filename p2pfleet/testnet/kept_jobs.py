@@ -14,11 +14,16 @@ def is_finished(job: JobView) -> bool:
     return is_over(with_retries(job)) and job.get("prepared", True)
 
 
-async def cancel_others(link: Link, job: str = "") -> None:
-    """Cancel the unfinished jobs other than ``job``. Their settled rows can still be reused."""
-    for other in fold_retries(await JOBS.call(link)):
-        if other["id"] != job and not is_finished(other) and other["state"] != "cancelled":
-            await link.call("cancel", job=other["id"])
+async def cancel_others(link: Link, job: str = "") -> list[str]:
+    """Cancel and return the unfinished jobs but ``job``. Their settled rows can still be reused."""
+    others = [
+        other["id"]
+        for other in fold_retries(await JOBS.call(link))
+        if other["id"] != job and not is_finished(other) and other["state"] != "cancelled"
+    ]
+    for other in others:
+        await link.call("cancel", job=other)
+    return others
 
 
 async def remove_job(link: Link, job: str) -> None:

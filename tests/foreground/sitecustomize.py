@@ -30,7 +30,10 @@ def _move_records(guard):
     guard.cache_folder = lambda: Path(os.environ.get("P2PFLEET_TEST_RECORDS") or real())
 
 
-_PATCHES = {"p2pfleet.node.machine": _patch, "p2pfleet.adapters.outputs.output_guard": _move_records}
+_PATCHES = {
+    "p2pfleet.node.machine": _patch,
+    "p2pfleet.adapters.outputs.output_guard": _move_records,
+}
 
 
 class _Finder:

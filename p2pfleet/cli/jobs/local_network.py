@@ -172,8 +172,11 @@ class LocalRun:
             )
         was_used = bool(self.folder.record.jobs)
         self.folder.keep(answer["job"])
-        if was_used:
-            await cancel_others(link, answer["job"])
+        for other in await cancel_others(link, answer["job"]) if was_used else ():
+            # The node has said that it goes on.
+            answer["notes"] = [one for one in answer["notes"] if f"cancel {other[:12]}" not in one]
+            if self.is_task:
+                output.note(f"note: stopped the unfinished job {other[:12]}; its checked rows stay")
         return answer
 
 

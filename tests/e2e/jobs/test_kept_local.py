@@ -41,9 +41,10 @@ def test_a_look_an_interruption_and_later_tasks_in_one_folder(monkeypatch) -> No
     write_model(Path("model"))
     Path("a.txt").write_text("one\ntwo\nthree\n")
     options = "--local", "--max-tokens", "2", "--batch", "1", "--output", "my rows.jsonl"
-    hints, executed = SimpleQueue[str](), units._executed
+    hints, said, executed = SimpleQueue[str](), [], units._executed
 
     def note(_, text) -> None:
+        said.append(str(text))
         if "--so-far" in str(text):
             hints.put(text.partition(": p2pfleet")[2])
 
@@ -84,6 +85,8 @@ def test_a_look_an_interruption_and_later_tasks_in_one_folder(monkeypatch) -> No
         latest = command("generate", "../model/", name, *options)["job"]["id"]
     states = {job["id"]: job["state"] for job in command("job", "list", "--data-dir", home)}
     assert states == {seen["job"]["id"]: "cancelled", latest: "completed"}
+    assert sum("stopped the unfinished job" in text for text in said) == 1
+    assert not any("job cancel" in text for text in said)
 
     job = seen["job"]["id"], "--data-dir", home
     command("job", "results", *job, "--so-far", "--output", "look.csv")
