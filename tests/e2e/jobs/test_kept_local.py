@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 from click.testing import CliRunner
 
-from p2pfleet import Client
+from p2pfleet import Client, Job
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.adapters.store import SqliteStore
 from p2pfleet.api import so_far
@@ -103,7 +103,7 @@ def test_a_local_client_keeps_its_tasks_and_no_other_data(capsys) -> None:
 
     with Client.local(1, quorum=1) as client:
         first, home = client.embed(model, WORDS[5:7]), client.status()["data_dir"]
-        client.submit(affine_model(Path("affine.onnx")), x=secret).result()
+        client.publish(Job(affine_model(Path("affine.onnx")), {"x": secret}))
         assert has_secret()
     assert not has_secret()
     assert [one["saved"] for one in command("kept", "list")] == [True]
