@@ -77,6 +77,8 @@ def test_the_last_saved_task_stays_whatever_its_size(packs: FilePacks, tmp_path:
     with closing(opened(tmp_path)) as again:
         add(again, 1_000, b"other")
         add(again, 2_000, b"own3")
+        with pytest.raises(QuotaFull):
+            add(again, 1, b"other")
         assert here(again, *parts) == [True, True]
         save(again, b"own3", 2_000)
         add(again, 1, b"own4")

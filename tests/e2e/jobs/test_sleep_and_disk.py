@@ -99,7 +99,7 @@ def test_results_beyond_the_quota_are_reused_again_and_again(client: Client, mon
     monkeypatch.setattr(
         PackIndex, "spare", lambda *given: spare(*given[:-1], given[-1] + 120 * next(minutes))
     )
-    with client:
-        for rows in (8, 7, 6, 5):
-            classify(client, rows)
+    for rows, each in ((8, client), (7, Client("n.toml", "data")), (6, Client("n.toml", "data"))):
+        with each:  # opening the folder applies the quota
+            classify(each, rows)
     assert len(set(written)) == 1

@@ -124,3 +124,9 @@ def test_a_full_table_of_tombstones_seldom_starts_an_incarnation(monkeypatch) ->
         close(bench, work(bench, offer(bench, PAULA, str(number))))
         incarnations.add(bench.node.incarnation)
     assert len(incarnations) == 3
+
+
+def test_an_old_job_is_not_abandoned_while_its_publisher_is_here() -> None:
+    bench, first, _, live = later()
+    bench.node.jobs[first].note_presence(lambda peer: True, bench.now)
+    assert full(bench, live, {first: 0.9}) == []
