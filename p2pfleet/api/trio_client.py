@@ -58,7 +58,7 @@ from p2pfleet.core.errors import P2pfleetError, for_caller, usage_error
 from p2pfleet.jobs.convert import Converter
 from p2pfleet.jobs.convert.preflight import Preflight
 from p2pfleet.jobs.results.error_bound import ErrorBound
-from p2pfleet.jobs.results.row_text import is_plain
+from p2pfleet.jobs.results.row_text import counted, is_plain
 from p2pfleet.jobs.submit.input_files import input_files
 from p2pfleet.jobs.submit.keywords import check_complete, merged, request_from, with_files
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
@@ -315,7 +315,7 @@ class TrioClient:
 
         def progress(count: int) -> None:
             trio.from_thread.check_cancelled()
-            status.update(f"{count:,} rows read")
+            status.update(f"{counted(count, 'row')} read")
 
         def step(text: str) -> None:
             trio.from_thread.check_cancelled()
@@ -323,7 +323,7 @@ class TrioClient:
 
         def ready(first: PreparedTask) -> None:
             status.noun = first.noun
-            status.update(f"{first.count:,} rows read; testing the model", now=True)
+            status.update(f"{counted(first.count, 'row')} read; testing the model", now=True)
 
         agreed = source.install_converter
         request, early = self._request({"resume": True, **terms}), list[str]()

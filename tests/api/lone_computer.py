@@ -7,6 +7,7 @@ ever, and run in the sandbox.
 from __future__ import annotations
 
 import secrets
+import shutil
 import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
@@ -16,6 +17,7 @@ from typing import Any
 import msgspec
 import trio
 
+from p2pfleet.adapters.inputs.row_index import row_index_path
 from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.errors import ExitCode, P2pfleetError
@@ -126,6 +128,15 @@ class LoneComputer:
             rows=Path(request.rows or self._folder / secrets.token_hex(8)),
             pin=lambda cids: self._packs.pin(b"everything", cids),
         )
+
+    async def _submit_part(self, request: Any, place: Any) -> Any:
+        assert (place["number"], place["last"], place["repeats"]) == (0, True, ())
+        reply = await self._submit(**request)
+        data_dir = next(one.parent for one in Path(request["rows"]).parents if one.name == "client")
+        index = row_index_path(data_dir, reply["job"])
+        index.parent.mkdir(exist_ok=True)
+        shutil.copy(request["rows"], index)
+        return reply
 
     async def _submit(self, **params: Any) -> Any:
         draft = await self._draft(params)

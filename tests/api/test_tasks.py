@@ -77,7 +77,7 @@ def test_an_unfinished_job_of_0_2_0_gets_its_units_again(
 ) -> None:
     first = "batch 000000, row 2"
     monkeypatch.setattr(
-        "p2pfleet.jobs.results.unfinished.first_unit_names", lambda data_dir: {first}
+        "p2pfleet.jobs.results.unfinished.EarlierTasks.first_unit_names", lambda data_dir: {first}
     )
     np.testing.assert_allclose(client.embed(model, TEXTS), VECTORS, atol=1e-5)
     assert computers[0].new_jobs[-1].draft.names[0] == first

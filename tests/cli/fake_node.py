@@ -136,6 +136,7 @@ class FakeNode:
             "remove": lambda _: {"removed": [JOB], "unfetched": [], "freed_bytes": 3 * 2**19},
             "fetched": lambda _: {},
             "submit": lambda _: SUBMITTED,
+            "submit_part": lambda params: self.answers["submit"](params["request"]),
             "estimate": lambda _: ESTIMATE,
             "results": lambda _: {"job": DONE},
             "reputation": lambda _: [

@@ -1,6 +1,7 @@
 """Tasks that reuse rows: their bound, their ways out, and what they must not reuse."""
 
 import csv
+from contextlib import ExitStack
 from itertools import product
 from pathlib import Path
 
@@ -11,6 +12,7 @@ import pytest
 
 from p2pfleet import Client
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.jobs.tasks.text.encoder import TextEncoder
 from tests.e2e.jobs.test_parts import paused
 from tests.e2e.jobs.test_ways_out import poison
 from tests.e2e.local import publisher, running_testnet
@@ -67,7 +69,7 @@ def test_the_bound_assumes_that_the_table_has_all_wrong_rows():
     assert wrong > 20
     for texts, most in ((TEXTS[:200], wrong), (TEXTS[:200] + TEXTS[:1] * 50, wrong + 50)):
         done = embed(texts)
-        assert done["reused"] == len(texts)
+        assert (done["reused"], "widens the bound" in done["said"]) == (len(texts), True)
         assert done["basis"]["wrong_share_max"] == pytest.approx(most / len(texts), abs=0.011)
         checked = command("verify", "out.parquet")
         assert (checked["basis"], checked["voters"]) == (done["basis"], 2)
@@ -165,3 +167,17 @@ def test_an_abandoned_job_is_continued_stopped_or_named(net, node):
     assert embed(TEXTS[24:0:-1])["reused"] == 24
     assert_right(vectors(), TEXTS[24:0:-1])
     command("verify", "out.parquet")
+
+
+def test_results_that_await_their_checks_survive_a_restart_and_a_cancel(net, node, monkeypatch):
+    monkeypatch.setattr(TextEncoder, "rows_per_unit", lambda *_: 1)
+    with ExitStack() as held:
+
+        def crash():
+            held.enter_context(paused(net))
+            node.kill()
+
+        with once_computed(0.1, crash):
+            job = embed(TEXTS, "--batch", 2, code=ExitCode.NO_NODE)["job"]["id"]
+        node.start()
+        assert command("job", "cancel", job)["rows"]["settled"] > 50

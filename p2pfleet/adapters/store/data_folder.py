@@ -108,5 +108,6 @@ def _held(folder: Path, content: bytes) -> P2pfleetError:
         )
     return P2pfleetError(
         f"another node (pid {holder or 'unknown'}) is using {folder}.",
-        f"Stop that node, or choose another {option('data_dir')} for this one.",
+        f"Stop that node, or choose another {option('data_dir')} for this one. If it is just "
+        "starting, try again in a moment.",
     )

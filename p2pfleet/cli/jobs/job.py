@@ -120,7 +120,10 @@ def show(output: Output, place: DataDir, job_id: str) -> None:
     lines += [f"{'expires':<14}{date_text(found['expires_ms'])}"] if "expires_ms" in found else []
     lines += [f"{'custody':<14}{custody_text(found['custody'])}"] if found["custody"] else []
     lines += [f"{'energy':<14}{energy_text(found['energy'])}"] if found["energy"] else []
-    lines += account_lines(account, found["units"]) if account else []
+    if account and any(part.get("reused") for part in parts or ()):
+        lines.append("the times and votes below include the earlier jobs whose rows it reuses")
+    units = sum(part["units"] for part in parts or ()) or found["units"]
+    lines += account_lines(account, units) if account else []
     output.result({**view, "account": account}, lines + outcome(found)[1:])
 
 

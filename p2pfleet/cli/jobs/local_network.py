@@ -217,9 +217,10 @@ def local_run(
             error = caught if isinstance(caught, P2pfleetError) else stop
             error.advice = without_commands(error.suggestion)
             if folder.is_interrupted:
+                where = "" if is_task else " in this folder"
                 cause = "" if error.code == ExitCode.INTERRUPTED else error.advice
                 error.advice = (
-                    f"{cause} To go on, run the same command again in this folder"
+                    f"{cause} To go on, run the same command again{where}"
                     f"{'' if request.resume else ', without --anew'}. The finished work is kept "
                     f"for up to {UNSAVED_DAYS} days in {folder.whereabouts()}"
                 ).lstrip()

@@ -321,7 +321,8 @@ def finish(output: Output, found: JobView, asked: Submission, made: Outcome) -> 
     if not is_over(whole):
         output.result(document, [])
         if made.detached and "expires_ms" in whole:
-            output.note(f"Volunteers keep the results until {date_text(whole['expires_ms'])}.")
+            until = date_text(whole["expires_ms"])
+            output.note(f"Volunteers keep the results until {until}. Those short of room may not.")
         rows = found["rows"]
         size = counted(rows["total"], noun) if noun and rows else f"{found['units']} units"
         watch = command(place, "job", "watch", found["id"][:12])

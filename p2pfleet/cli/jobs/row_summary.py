@@ -7,6 +7,7 @@ from p2pfleet.jobs.results.row_text import ROW, RowCount, counted, plain_bound
 from p2pfleet.runtime.replies.jobs import JobView, with_retries
 
 REASONS_SHOWN = 3
+UNUSED_FACTOR = 1.1
 
 
 def row_summary(job: JobView, saved: Saved | None = None, noun: str = ROW) -> list[str]:
@@ -29,10 +30,17 @@ def row_summary(job: JobView, saved: Saved | None = None, noun: str = ROW) -> li
     lines = [f"{done:,} of {count.size} {verb}{state}"]
     if done < count.total and job["state"] != "active":
         lines[0] += f", {count.total - done:,} without a result{why}"
+    if job["state"] == "active" and saved and (waiting := rows["computed"] - rows["settled"]):
+        lines.append(f"computed, but left out until their checks end: {counted(waiting, noun)}")
     if reused := job.get("reused"):
         lines.append(f"reused: {counted(reused, noun)} of earlier runs (--anew reuses none)")
     if job["settled"] and job["basis"]:
         lines.append(f"checks: {plain_bound(job['basis']['sentence'], noun)}")
+        if job["basis"]["wrong_share_max"] != 0 and _has_unused_rows(job):
+            lines.append(
+                f"the checks also count earlier {noun}s that are not in this table, which widens "
+                "the bound; --max-wrong asks for a narrower one"
+            )
     reasons = [job["reason"], *(failure["reason"] for failure in job["failures"])]
     lines += [
         f"reason: {one}" for one in list(dict.fromkeys(filter(None, reasons)))[:REASONS_SHOWN]
@@ -40,3 +48,9 @@ def row_summary(job: JobView, saved: Saved | None = None, noun: str = ROW) -> li
     if advice := job["waiting"] and job["waiting"]["advice"]:
         lines.append(f"to do: {advice}")
     return lines
+
+
+def _has_unused_rows(job: JobView) -> bool:
+    """Whether the jobs behind a table have clearly more settled rows than it takes from them."""
+    rows = job["basis"]["rows"] if job["basis"] and job.get("reused") else None
+    return rows is not None and rows["executed"] + rows["covered"] > UNUSED_FACTOR * rows["settled"]

@@ -69,7 +69,8 @@ def check_used(place: DataDir) -> None:
             f"No node is running in {place.folder}, and no job is stored there.",
             f"For the jobs of another network, add{named}"
             if others
-            else "Give the --network or --data-dir that the job was published with.",
+            else "Give the --network or --data-dir that the job was published with. "
+            "For the results of --local, see: p2pfleet kept list",
             ExitCode.NO_NODE,
         )
 

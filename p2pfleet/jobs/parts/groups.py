@@ -29,6 +29,9 @@ from p2pfleet.runtime.replies.jobs import JobView, SubmitReply
 if TYPE_CHECKING:
     from p2pfleet.jobs.usage import Uses
 
+LAST_AUDITS_S: Final = 20.0
+"""How long a task that is cancelled may go on checking the results that it has."""
+_POLL_S, _QUIET_POLLS = 0.1, 5
 _RETRIES_CACHED: Final = 10_000
 
 
@@ -232,8 +235,24 @@ class JobGroups:
         """Like :meth:`cancel`, for a caller that holds ``changing``."""
         if job in self.records and self.view(job)["state"] != "completed":
             await self.records.keep(replace(self.records[job], cancelled=True))
+        deadline = trio.current_time() + (LAST_AUDITS_S if job in self.records else 0)
         for one in self.own_members(job):
+            with trio.move_on_at(deadline):
+                await self._audits_caught_up(one)
             await self.cancel_job(one)
+
+    async def _audits_caught_up(self, job: JobId) -> None:
+        """Wait until a job's audits pause, because cancelling settles only what they have passed.
+
+        They lag after a restart, and in a part that has waited for the one before it.
+        """
+        quiet = 0
+        while quiet < _QUIET_POLLS:
+            view = self._outcomes.view(job)
+            if view["state"] != "active" or not view["certified"]:
+                return
+            quiet = 0 if view["auditing"] else quiet + 1
+            await trio.sleep(_POLL_S)
 
     def own_members(self, job: JobId) -> list[JobId]:
         """Return the own parts and the retries of ``job``."""

@@ -284,9 +284,9 @@ def _savings(part: PreparedTask) -> list[str]:
     """Say how many of the rows up to the end of ``part`` are not computed."""
     rows, notes = ("" if part.last else "the first ") + counted(part.count, part.noun), []
     if part.reused:
-        notes.append(f"reusing the results of {part.reused:,} of {rows} from earlier runs")
+        notes.append(f"reusing the checked results of {part.reused:,} of {rows} from earlier runs")
     if part.last and (equal := sum((times - 1) * count for times, count in part.repeats)):
-        notes.append(f"equal {part.noun}s share one result: {equal:,} of {rows} repeat another")
+        notes.append(f"equal {part.noun}s share one result, which saves {equal:,} of {rows}")
     return notes
 
 

@@ -7,14 +7,15 @@ import os
 import secrets
 import shutil
 import stat
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
 from p2pfleet.adapters.outputs.output_guard import Kept, OutputGuard, kept_path
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.results.folder import STAGING, clear_staging, job_name
-from p2pfleet.jobs.results.writer import OWN_NAMES, REPORT
+from p2pfleet.jobs.results.reader import read_report
+from p2pfleet.jobs.results.writer import OWN_NAMES, REPORT, RETRY
 from p2pfleet.system.files import replace, sync_folder
 
 _OF_FILE_MANAGERS = (".DS_Store", "Thumbs.db")
@@ -56,6 +57,14 @@ def swapping(folder: Path, guard: OutputGuard) -> Iterator[Path]:
             "Fix that or choose another folder, then fetch the results again.",
         ) from error
     clear_staging(folder)
+
+
+def carry_removed_retry(folder: Path, new: Path, jobs: Sequence[str]) -> None:
+    """Copy a retry that only ``folder`` still has. ``jobs`` are a job and its stored retries."""
+    inner = Path(*[RETRY] * len(jobs))
+    retried = read_report(folder / inner).fields.get("retry_of")
+    if isinstance(retried, dict) and retried.get("job") == jobs[-1]:
+        shutil.copytree(folder / inner, new / inner)
 
 
 def _entries(folder: Path) -> list[str]:

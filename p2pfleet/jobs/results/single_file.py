@@ -20,7 +20,7 @@ from p2pfleet.adapters.outputs.output_guard import OutputGuard, sha256_of
 from p2pfleet.adapters.outputs.result_rows import IndexedPart, JobInputs, Join, Rows
 from p2pfleet.adapters.outputs.row_digests import Columns, FileDigests, digest_file
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
-from p2pfleet.jobs.group import JobGroup, Member, unit_names
+from p2pfleet.jobs.group import JobGroup, Member, read_retries, unit_names
 from p2pfleet.jobs.results.answers import AnswerStream, Value
 from p2pfleet.jobs.results.failures import failure_text, name_of
 from p2pfleet.jobs.results.file_evidence import SignedFile, signed_sha256, write_evidence
@@ -35,7 +35,7 @@ from p2pfleet.jobs.results.folder import (
     table_path,
     unsupported_format,
 )
-from p2pfleet.jobs.results.folder_swap import swapping
+from p2pfleet.jobs.results.folder_swap import carry_removed_retry, swapping
 from p2pfleet.jobs.results.outcomes import CHANGES
 from p2pfleet.jobs.results.row_text import counted
 from p2pfleet.jobs.results.writer import RowCounts, evicted
@@ -162,6 +162,8 @@ class JobResults:
             self._note(f"Files beside the folder are missing: {error.message}")
             self.lacks_table, self.beside = True, {}
         with swapping(folder, self.guard) as new:
+            retries = read_retries(self._data_dir / SUBMITTED, self._job)
+            carry_removed_retry(folder, new, [self._job, *(one.job for one in retries)])
             self.write_folder(new, written, outputs=True)
         return written
 

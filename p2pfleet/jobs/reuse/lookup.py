@@ -166,7 +166,7 @@ class Lookup:
             rows = sum(layout.counts) or 1
             term = weaker_term(earlier, rows, manifest.trust.audit_ppm, self.request)
             if term := term or await self._exceeds_bound(job):
-                return f"they were not checked as {option(term)} asks now"
+                return f"their terms do not meet this task's {option(term)}"
         batching, expected = self.outcomes.batching(job), await self.outcomes.expected(job)
         return _Job(batching, layout, expected, bytearray(batching.items))
 

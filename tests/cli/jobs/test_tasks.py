@@ -50,11 +50,15 @@ def prepared(home: Path, monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...
             (folder / name).write_bytes(b"x")
         files = (folder / name for name in ("task.onnx", "units", "rows.arrow"))
         model_file, units, rows = files
-        return PreparedTask(model_file, units, rows, "mini", 3, (), (UNREADABLE,), 1, 1)
+        return PreparedTask(
+            model_file, units, rows, "mini", 3, (), (UNREADABLE,), 1, 1, keys=folder / "keys"
+        )
 
     monkeypatch.setattr("p2pfleet.jobs.task_request.prepare_task", prepare)
     monkeypatch.setattr("p2pfleet.jobs.task_request.find_model", lambda model, *_: model)
-    monkeypatch.setattr("p2pfleet.jobs.results.unfinished.first_unit_names", lambda _: {home})
+    monkeypatch.setattr(
+        "p2pfleet.jobs.results.unfinished.EarlierTasks.first_unit_names", lambda _: {home}
+    )
     Path("texts.csv").write_text("text\na\n")
     return calls
 
@@ -139,7 +143,7 @@ def test_a_task_is_an_ordinary_job_with_the_terms_given(
 
     assert result.exit_code == ExitCode.OK, result.output
     assert prepared == [(Embed(column="text", normalize=False), "hf:a/b", Path("texts.csv"))]
-    (sent,) = node.of("submit")
+    (sent,) = (one["request"] for one in node.of("submit_part"))
     assert (sent["name"], sent["quorum"], sent["resume"]) == ("mini", 3, True)
     assert Path(sent["rows"]).name == "rows.arrow"
     assert not {"memory_mb", "cpu_s", "output_mb", "lease_s"} & set(sent), "these are fitted"
@@ -191,7 +195,7 @@ def test_a_dry_run_publishes_and_writes_nothing(
     options = ("--top", 3, "--output", "out/labels.csv", "--dry-run", "--json")
     assert document(invoke("classify", "m", "a.jpg", "b.jpg", *options)) == {**ESTIMATE, "disk": []}
     assert prepared == [(Classify(top=3), "m", [Path("a.jpg"), Path("b.jpg")])]
-    assert node.of("submit") == []
+    assert node.of("submit_part") == []
     assert not Path("out").exists()
 
 
@@ -201,7 +205,7 @@ def test_strict_refuses_unreadable_rows_and_leaves_no_folder(
     result = invoke("classify", "m", "texts.csv", "--strict", "--output", "out")
     assert result.exit_code == ExitCode.FAILED
     assert UNREADABLE in result.stderr
-    assert node.of("submit") == []
+    assert node.of("submit_part") == []
     assert not Path("out").exists()
 
 

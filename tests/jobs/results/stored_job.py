@@ -18,6 +18,7 @@ from p2pfleet.core.wire.batches import encode_batch
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.tables import with_options
 from p2pfleet.core.wire.tensors import Tensor, encode_bundle
+from p2pfleet.jobs.parts.messages import SUBMIT_PART
 from p2pfleet.node.data_dir import join_network
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.replies.jobs import SUBMIT
@@ -82,5 +83,6 @@ def resuming(data, job, monkeypatch):
 
     monkeypatch.setenv("P2PFLEET_DATA_DIR", str(data))
     monkeypatch.setattr(SUBMIT, "call", resume)
+    monkeypatch.setattr(SUBMIT_PART, "call", lambda link, request, place: resume(link, **request))
     with Client() as client:
         yield client

@@ -161,7 +161,7 @@ def test_a_task_loses_only_the_rows_of_misshapen_units(tmp_path, monkeypatch, ta
     items = [bundle(**{name: np.resize(F32([0, 1, 0, 0]), shape)}) for shape in shapes]
     with resuming(data, store_job(data, items), monkeypatch) as client:
         with pytest.warns(JobWarning, match="4 of 6 rows have no result.*malformed"):
-            found = getattr(client, task)(model, ["red"] * 6)
+            found = getattr(client, task)(model, ["red", "green", "blue", "cat", "dog", "é"])
         rows = saved_rows(client, tmp_path / "all.jsonl")
     answered = [False, True, False, False, True, False]
     assert [row["error"] is None for row in rows] == answered
@@ -183,7 +183,10 @@ def test_answers_that_cannot_be_decoded_fail_alone(tmp_path, monkeypatch):
     with resuming(data, job, monkeypatch) as client:
         with pytest.warns(JobWarning, match="4 of 6 rows have no result.*no token 70000"):
             found = client.generate(
-                write_model(tmp_path / "model"), ["Hi"] * 6, max_tokens=8, on_bound=bounds.append
+                write_model(tmp_path / "model"),
+                list("abcdef"),
+                max_tokens=8,
+                on_bound=bounds.append,
             )
         rows = saved_rows(client, tmp_path / "all.jsonl")
         folder = client.publish(Job(doubler(), [np.zeros((1, 4), F32)])).save(tmp_path / "results")

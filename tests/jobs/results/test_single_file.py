@@ -24,6 +24,7 @@ from p2pfleet.adapters.outputs import result_rows
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.results.batches import Batching
 from p2pfleet.jobs.results.single_file import JobResults
+from p2pfleet.jobs.task_record import Part, Record
 from tests.jobs.results.served import Served
 
 JOB, RETRY = "ab" * 32, "cd" * 32
@@ -177,16 +178,12 @@ def test_each_part_has_its_own_names_and_description(job: Job) -> None:
         task = {"kind": "classify", "labels": list(labels), "top": top}
         job.rows(("a.csv", {"id": list(labels)}, [(1, 0), (0, 0)]), task=task)
     parts = [{"job": part, "units": 2, "state": "completed"} for part in indexes]
+    Record("", "", (Part(JOB, 2, 2), Part(RETRY, 2, 4)), task=JOB).save(job.index.parent)
     view = {**job.node.scan(JOB), "units": 4, "parts": parts}
     job.node.scan = lambda job: view
     found = job.read("parquet")
     assert (found["label"], found["score_2"]) == ([None, "b", None, "d"], [None] * 3 + [0.25])
     assert found["error"][::2] == ["ab: unit 1 failed: broken", "cd: unit 3 failed: broken"]
-
-    own = {JOB: indexes[RETRY], RETRY: indexes[JOB]}
-    assert JobResults(job.node, job.root, JOB, indexes=own).table()["id"].to_pylist() == [*"cdab"]
-    with pytest.raises(P2pfleetError, match="other rows"):
-        JobResults(job.node, job.root, JOB, indexes={JOB: indexes[JOB]}).table()
 
 
 def test_subtitles_are_refused_for_other_tasks_and_for_several_recordings(embedded: Job) -> None:

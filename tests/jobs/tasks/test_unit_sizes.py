@@ -13,7 +13,7 @@ import pytest
 
 from p2pfleet.adapters.inputs import arrays_from_bundle
 from p2pfleet.adapters.inputs.bundle_file import read_bundles
-from p2pfleet.jobs.results.unfinished import first_unit_names
+from p2pfleet.jobs.results.unfinished import EarlierTasks
 from p2pfleet.jobs.tasks import builder, prepare_task
 from p2pfleet.jobs.tasks.classify import Classify
 from p2pfleet.jobs.tasks.embed import Embed
@@ -79,15 +79,15 @@ def test_a_call_holds_one_picture(tmp_path: Path, unfinished: str, sizes: list[i
 
 def test_unfinished_jobs_are_found_in_a_data_folder_of_0_2_0(tmp_path: Path) -> None:
     release, data = Release("0.2.0"), tmp_path / "data"
-    assert first_unit_names(data) == set()
+    assert EarlierTasks(data).first_unit_names() == set()
     release.unpack(tmp_path)
     job = release.facts["jobs"]["embed"]["id"]
     first = json.loads((data / "submitted" / f"{job}.json").read_text())["unit_names"][0]
     assert first.startswith("batch 000000, row ")
-    assert first not in first_unit_names(data)
+    assert first not in EarlierTasks(data).first_unit_names()
     with closing(sqlite3.connect(data / "node.sqlite")) as store:
         store.execute("UPDATE jobs SET state = 'active' WHERE job = ?", [bytes.fromhex(job)])
         store.commit()
-        assert first in first_unit_names(data)
+        assert first in EarlierTasks(data).first_unit_names()
     (data / "node.sqlite").write_text("damaged" * 100)
-    assert first_unit_names(data) == set()
+    assert EarlierTasks(data).first_unit_names() == set()
