@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from itertools import product
 from pathlib import Path
 
 import numpy as np
@@ -32,13 +33,16 @@ def birds(tmp_path_factory):
 
 
 def embed(birds, cheat, seed):
-    """Embed 100 long and 2,000 short texts; return the bound and the number of wrong rows."""
+    """Embed 100 long and 2,000 short distinct texts; return the bound and the wrong rows' count."""
     chance, bounds = np.random.default_rng(seed), []
-    texts = [" ".join(chance.choice(WORDS, n)) for n in [500] * 100 + [4] * 2_000]
+    texts = [" ".join(chance.choice(WORDS, 500)) for _ in range(100)]
+    texts += map(" ".join, chance.permutation([*product(WORDS, repeat=5)])[:2_000])
     client = Client(data_dir=birds.gateway.data_dir, network=birds.network.network_file)
     addresses = [f"11.{seed}.{n}.1" for n in range(2)]
     with scripted_tabs(birds, [cheat, cheat], addresses), client:
-        vectors = client.embed(birds.model, texts, progress=False, on_bound=bounds.append)
+        vectors = client.embed(
+            birds.model, texts, progress=False, resume=False, on_bound=bounds.append
+        )
     right = np.array([unit(tokens_of(text).mean(0)) for text in texts])
     return bounds[0], int((~np.isclose(vectors, right, atol=1e-4)).any(axis=1).sum())
 
