@@ -340,7 +340,7 @@ class Submitter:
         parts: Sequence[tuple[Member, Manifest]],
         units: Sequence[int],
         changes: Mapping[str, Any],
-        announce: Announce,
+        announce: Announce | None,
     ) -> JobId:
         """Publish these ``units`` of an ended job's ``parts`` again, with some terms changed.
 

@@ -209,7 +209,9 @@ def test_results_are_asked_for_with_an_absolute_folder(
     result = invoke("job", "results", JOB[:8], "--output", "out", "--json")
     assert result.exit_code == 0
     assert document(result)["complete"] is True
-    assert node.of("results") == [{"job": JOB, "output": str(tmp_path / "out"), "outputs": True}]
+    (asked,) = node.of("results")
+    assert Path(asked.pop("output")).parent == tmp_path / "out"
+    assert asked == {"job": JOB, "outputs": True}
     assert node.of("fetched") == [{"job": JOB}], "from now on it may make room"
 
 
@@ -227,14 +229,13 @@ def test_results_never_mix_with_anything_else(
     node.answers["job"] = lambda _: DONE
     folder = tmp_path / "out"
     folder.mkdir()
-    (folder / "report.json").write_text(json.dumps({"job": {"id": JOB}}))
-    (folder / "manifest.json").write_text("{}")
-    assert invoke("job", "results", JOB, "--output", folder).exit_code == 0
-    (folder / "report.json").write_text(json.dumps({"job": {"id": "cd" * 32}}))
-    assert invoke("job", "results", JOB, "--output", folder).exit_code == ExitCode.USAGE
-    (folder / "report.json").write_text(json.dumps({"job": {"id": JOB}}))
     (folder / "thesis.tex").write_text("")
     assert invoke("job", "results", JOB, "--output", folder).exit_code == ExitCode.USAGE
+    (folder / "report.json").write_text(json.dumps({"job": {"id": "cd" * 32}}))
+    (folder / "certificates.jsonl").write_text("")
+    assert invoke("job", "results", JOB, "--output", folder).exit_code == 0
+    assert [one.name for one in folder.iterdir()] == ["thesis.tex"]
+    assert (tmp_path / "out.kept-1" / "certificates.jsonl").exists()
     file = tmp_path / "file"
     file.write_text("")
     assert invoke("job", "results", JOB, "--output", file / "x").exit_code == ExitCode.USAGE

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import product
+
 import numpy as np
 import pytest
 from onnx import TensorProto, helper
@@ -14,7 +16,8 @@ from tests.jobs.tasks.tiny import pair_model, text_model
 
 pytestmark = pytest.mark.filterwarnings("ignore::p2pfleet.JobWarning")
 
-TEXTS = [" ".join(["red", "cat", "dog"][: 1 + n % 3]) for n in range(100)]
+WORDS = ("red", "green", "blue", "cat", "dog")
+TEXTS = [" ".join(words) for n in (2, 3) for words in product(WORDS, repeat=n)][:100]
 
 
 @pytest.fixture(scope="module")
@@ -64,7 +67,7 @@ def test_a_text_with_all_its_labels_is_one_row(lone, tmp_path):
 
 def test_a_prompt_is_one_row(lone, tmp_path):
     client, draft = lone
-    client.generate(write_model(tmp_path / "model"), ["Hi"] * 3, max_tokens=2)
+    client.generate(write_model(tmp_path / "model"), ["Hi", "Ho", "Ha"], max_tokens=2)
     layout = draft().layout
     assert (layout.counts, layout.vocabulary) == ((1, 1, 1), tokenizer().get_vocab_size())
 

@@ -89,7 +89,7 @@ class Desk:
     def retry(self, job: JobId, *units: int, **changes: Any) -> JobId:
         manifest = msgspec.structs.replace(Folder().manifest, model=self.model)
         parts = [(Member(job.hex(), range(max(units) + 1)), manifest)]
-        return trio.run(self.submitter.retry, parts, units, changes, lambda _: None)
+        return trio.run(self.submitter.retry, parts[0][0].id, parts[0], parts, units, changes, None)
 
 
 @pytest.fixture

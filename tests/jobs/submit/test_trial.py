@@ -142,7 +142,13 @@ class Publisher:
 
     def retry(self, job: Any, manifest: Any, *rest: Any) -> Any:
         whole = Member(job.hex(), range(len(self.submitter.unit_names(job))))
-        return self.run(self.submitter.retry, [(whole, manifest)], *rest)
+        *asked, drafted = rest
+
+        async def announce(_, draft):
+            drafted(draft)
+
+        part = whole, manifest
+        return self.run(self.submitter.retry, whole.id, part, [part], *asked, announce)
 
     def submit(self, model: bytes, *inputs: Any, **terms: Any) -> JobId:
         request = self.request(model, *inputs, **terms)

@@ -191,8 +191,9 @@ async def test_an_audit_runs_in_the_child_of_the_publishers_group(packs, script,
         there.act(Execute(JOB, 1, (), cores=1))
         await script.until(range(3, 6))
         there.act(CheckItems(JOB, 0, sha256(claimed), (1,), False))
-        assert (await there.next(ItemsChecked)).verdict == "same"
-        assert (await there.next(UnitExecuted)).unit == 1
+        # The group goes on while the audit's output is compared, so either may end first.
+        ended = {type(one): one for one in [await there.answers.receive() for _ in range(2)]}
+        assert (ended[ItemsChecked].verdict, ended[UnitExecuted].unit) == ("same", 1)
         assert len(there.own.started) == 1
 
 
