@@ -78,7 +78,7 @@ _GROUPS = {
         "jobs.submit:submit": "Publish a job that runs MODEL on each of INPUTS.",
         "jobs.convert:convert": "Convert MODEL to ONNX, and check it against its own library.",
         "jobs.job:job": "Inspect and manage jobs.",
-        "jobs.kept:kept": (
+        "tasks.kept:kept": (
             "List or delete the results that --local and Client.local keep for reuse."
         ),
         "jobs.verify:verify": (

@@ -30,6 +30,9 @@ POSITIONED = sys.platform != "win32"
 REPLACE_S: Final = 5.0
 _POSITION_LOCKS: Final = [threading.Lock() for _ in range(64)]
 
+HOLDS_OPEN = sys.platform != "win32"
+"""An open file survives its replacement, but on Windows it keeps some programs from saving."""
+
 
 def open_file(path: Path, flags: int) -> int:
     """Return a binary descriptor, which does not keep others from renaming or deleting the file.

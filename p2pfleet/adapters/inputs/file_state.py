@@ -5,7 +5,6 @@ from __future__ import annotations
 import io
 import os
 import shutil
-import sys
 import tempfile
 import threading
 import time
@@ -19,15 +18,13 @@ from typing import IO, Any
 from p2pfleet.adapters.inputs.reading import open_regular
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.durable_file import write_all
-from p2pfleet.system.files import read_at
+from p2pfleet.system.files import HOLDS_OPEN, read_at
 
 QUICK_COPY_BYTES = 256 * 2**20
 FREE_SHARE = 0.25
 """The share of the free disk that a copy may take."""
 QUIET_S, ATTEMPTS = 0.2, 25
 """A file that was written more recently may be half saved. It is tried so many times."""
-HOLDS_OPEN = sys.platform != "win32"
-"""An open file survives its replacement, but on Windows it keeps some programs from saving."""
 _BLOCK_BYTES = 2**20
 
 FileState = tuple[int, int] | None
