@@ -87,7 +87,7 @@ class TaskPublisher:
                     await self._records.keep(replace(task, preparer=preparer, preparing=False))
                     lookup.task, lookup.continued = task.id, set(task.own_jobs)
                 # Now, or a row could settle there after this client has found it missing.
-                lookup.remarks += await self._stop_replaced(request, origin)
+                lookup.remarks += await self._stop_replaced(origin)
         return await self._lookups[preparer].find(entries)
 
     async def release(self) -> None:
@@ -125,7 +125,7 @@ class TaskPublisher:
                 best, most = record, shared
         return best
 
-    async def _stop_replaced(self, request: SubmitRequest, origin: Origin) -> list[str]:
+    async def _stop_replaced(self, origin: Origin) -> list[str]:
         """Cancel the abandoned tasks for the same output, and say so."""
         remarks = []
         for task, record in list(self._records.items()):
@@ -184,7 +184,7 @@ class TaskPublisher:
             if not place.number:
                 for one in set(self.active()).intersection(record.own_jobs if task else ()):
                     await self.submitter.resume_share(one, request)
-                reply["notes"] += await self._stop_replaced(request, place.origin) + self._others()
+                reply["notes"] += await self._stop_replaced(place.origin) + self._others()
                 if not resumed and not drafts:
                     reply["terms"] = await self._terms_of(record.parts[0].id, request)
             for part in record.parts if place.last else ():
