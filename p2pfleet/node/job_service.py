@@ -5,10 +5,8 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import compress
-from pathlib import Path
 from typing import Annotated, Any, cast
 
 import msgspec
@@ -19,13 +17,14 @@ from p2pfleet.adapters.store import FilePacks, SqliteStore
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import Malformed, P2pfleetError, option, suggest, usage_error
-from p2pfleet.core.model.ids import Digest, JobId, Millis, cid_sha256, peer_text, sha256
+from p2pfleet.core.model.ids import Digest, JobId, Millis, peer_text
 from p2pfleet.core.model.job import BlobRef, Limits, PrivateTable
 from p2pfleet.core.model.memory import Sharing
 from p2pfleet.core.rules.jobs_record import jobs_key
 from p2pfleet.core.state.job.job import FAILURES_KEPT, REMOVED, Ended
 from p2pfleet.core.state.node.survey import JobNeeds
 from p2pfleet.core.wire.messages import Manifest
+from p2pfleet.jobs.parts.exporter import ResultsExporter
 from p2pfleet.jobs.parts.groups import JobGroups
 from p2pfleet.jobs.parts.messages import PartInfo
 from p2pfleet.jobs.parts.publisher import TaskPublisher
@@ -40,20 +39,9 @@ from p2pfleet.jobs.results.outcomes import (
     Followed,
     Outcomes,
 )
-from p2pfleet.jobs.results.reader import signed_retry
 from p2pfleet.jobs.results.summary import Account, account_at
 from p2pfleet.jobs.results.writer import (
-    PARTS,
-    REPORT,
-    RETRY,
-    ROWS_FORMAT,
-    USAGE,
-    USAGE_FORMAT,
-    Parts,
-    PublishedJob,
     RowCounts,
-    part_folder,
-    write_results,
 )
 from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate, with_offers
 from p2pfleet.jobs.submit.estimate.figures import MODEL_COPIES
@@ -71,18 +59,15 @@ from p2pfleet.node.job_cleanup import FinishedJobs
 from p2pfleet.node.owner.public_figures import PublicFigures
 from p2pfleet.node.projects import name_and_link
 from p2pfleet.node.rpc import rpc
-from p2pfleet.ports.bulk import BlobNotFound
 from p2pfleet.ports.sandbox import ModelSignature
 from p2pfleet.ports.store import StoredJob
 from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.crypto.jobs_records import opened_record
-from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.crypto.signing import Signer, stored_manifest
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.executor import Executor
-from p2pfleet.runtime.executor.unit_keys import delegate_of, own_lock
 from p2pfleet.runtime.executor.unit_run import UNIT_RUN, decided_unit
-from p2pfleet.runtime.job_note import SUBMITTED, JobNote
+from p2pfleet.runtime.job_note import SUBMITTED
 from p2pfleet.runtime.offers import refresh_offers
 from p2pfleet.runtime.replies.jobs import (
     Capacity,
@@ -98,7 +83,6 @@ from p2pfleet.runtime.replies.sandbox import UnitRun
 from p2pfleet.runtime.uploads import UploadMeter, with_upload
 from p2pfleet.runtime.views import custody_view, ended_view, job_view, spent_view, stalled_view
 
-SPENT_TIMEOUT_S, SPENT_POLL_S = 1.0, 0.05
 TASK_POLL_S = 0.1
 LISTED_MAX = 64
 DISCOVERY_S, DISCOVERY_POLL_S = 10.0, 0.5
@@ -138,7 +122,6 @@ class JobService:
         self._unit_runs = trio.Lock()
         self._started = time.monotonic()
         self._link: tuple[JobId, str | None] | None = None
-        self._energy_awaited: set[JobId] = set()
         self._custody_cache: dict[JobId, tuple[float, CustodyView]] = {}
         self._groups = JobGroups(
             self.config.data_dir / SUBMITTED, self.submitter, self.outcomes,
@@ -149,6 +132,11 @@ class JobService:
             groups=self._groups, submitter=self.submitter, outcomes=self.outcomes, packs=self.packs,
             manifest_of=self._own_manifest, folder_option=folder_option(self.config.data_dir),
             active=lambda: [job.id for job in self._node.jobs.values() if job.own],
+        )  # fmt: skip
+        self._exporter = ResultsExporter(
+            config=self.config, driver=self.driver, store=self.store, packs=self.packs,
+            executor=self.executor, signer=self.signer, submitter=self.submitter,
+            outcomes=self.outcomes, groups=self._groups, stored=self._stored,
         )  # fmt: skip
         self._records = self._groups.records
         self._public = PublicFigures(
@@ -488,105 +476,13 @@ class JobService:
         file: dict[str, Any] | None = None,
         rows: RowCounts | None = None,
     ) -> WrittenResults:
-        """Write and sign a results folder with what all parts and retries have decided so far.
-
-        Args:
-            outputs: With ``False``, only the evidence is written.
-            file: Makes the folder the evidence of a results file with these hashes.
-            rows: The counts of the user's rows, which only a reader of the results knows.
-
-        Returns:
-            The views of the job and its retries.
-        """
-        folder, view, group = Path(output), await self.scan(job), self._groups.group(job)
-        usage, uses = self._groups.usage(job), self._groups.uses(job)
-        written: WrittenResults = {"job": view}
-        inner: dict[str, Any] = {} if file is None else {"file": None}
-        # The other members come first, because the first part's signature covers their reports.
-        if group.retries:
-            again = group.retries[0].id, str(folder / RETRY), outputs
-            written["retry"] = await self.results(*again, None if file is None else {})
-        parts = [await self._published(part.id) for part in group.parts]
-        if uses is not None:
-            used = (uses[part.at, 0].tolist() for part in group.parts)
-            parts = [replace(one, used=rows) for one, rows in zip(parts, used, strict=True)]
-
-        def write() -> None:
-            names, reports = list[str](), list[str]()
-            for number, (part, published) in enumerate(zip(group.parts, parts, strict=True)):
-                own = list(self.submitter.unit_names(part.id)) if file is None else []
-                names += own
-                if number:
-                    into, to = part_folder(folder, number), (folder, part.items[0])
-                    write_results(into, published, to if outputs else None, unit_names=own, **inner)
-                    reports.append(sha256((into / REPORT).read_bytes()).hex())
-            fields: dict[str, Any] = {
-                "job": view,
-                "retry_of": JobNote.read(self.config.data_dir / SUBMITTED, job.hex()).retry_of,
-                "retry_report": signed_retry(folder, self._node.me, job),
-                **({"file": file} if file else inner),
-                **({"rows": rows} if rows else {}),
-            }
-            if "parts" in view:
-                listed = Parts(len(parts), view["prepared"], tuple(reports))
-                fields |= {"format": ROWS_FORMAT, PARTS: listed}
-            if usage is not None:
-                fields |= {"format": USAGE_FORMAT, USAGE: usage}
-            fields = {**msgspec.to_builtins(fields), "unit_names": names}
-            write_results(folder, parts[0], (folder, 0) if outputs else None, **fields)
-
-        await trio.to_thread.run_sync(write)
-        return written
+        """See :meth:`ResultsExporter.write`."""
+        return await self._exporter.write(job, output, outputs, file, rows)
 
     @rpc
     async def scan(self, job: JobId) -> JobView:
-        """Screen an own job's settled outputs; return its view, which counts malformed items."""
-        if not await self.driver.durable_unless_stalled():
-            raise P2pfleetError(f"{self.driver.disk_trouble}.", "Then save the results again.")
-        for member in self._groups.group(job).members:
-            await self._published(member.id)
-        await self._groups.refresh(job, everything=True)
-        return self._groups.view(job)
-
-    async def _published(self, job: JobId) -> PublishedJob:
-        """Screen the outputs of one part or retry, and gather what its results folder needs."""
-        await self._await_energy_reports(job)
-        view = await self.outcomes.own_view(job)
-        # What follows reads the disk, which lags a moment behind the core.
-        await self.driver.durable()
-        stored = await trio.to_thread.run_sync(self._stored, job)
-        manifest = stored_manifest(stored.manifest)
-        lock, delegate = await self._cipher(job, manifest), None
-        expected, failures_of = await self.outcomes.scan(job)
-        if view["batch"] is None or view["state"] != "active":
-            view = self.outcomes.view(job)  # the table may be new, or an item malformed
-        if lock is not None:
-            delegate = await trio.to_thread.run_sync(delegate_of, self.packs, manifest)
-        return PublishedJob(
-            stored=stored, view=view, batching=self.outcomes.batching(job),
-            network=self.config.network.parameters, store=self.store, packs=self.packs, lock=lock,
-            delegate=delegate, signer=self.signer, failures_of=failures_of, expected=expected,
-        )  # fmt: skip
-
-    async def _await_energy_reports(self, job: JobId) -> None:
-        """Wait briefly, once per ended own job, for its volunteers to report their energy use."""
-        ended = self._node.ended.get(job)
-        if ended is None or not ended.own or job in self._energy_awaited:
-            return
-        self._energy_awaited = {*self._energy_awaited, job} & self._node.ended.keys()
-        with trio.move_on_after(SPENT_TIMEOUT_S):
-            while True:
-                reports, expected = await trio.to_thread.run_sync(self.store.spent, job)
-                if len(reports) >= expected:
-                    return
-                await trio.sleep(SPENT_POLL_S)
-
-    async def _cipher(self, job: JobId, manifest: Manifest) -> JobCipher | None:
-        """Return the cipher of a private own job. Only its table says so: fetch it if lost."""
-        ref = BlobRef(manifest.table, 0, manifest.table_bytes, cid_sha256(manifest.table))
-        with suppress(BlobNotFound):
-            await self.executor.fetch(job, ref, self._node.membership.present())
-        return await trio.to_thread.run_sync(own_lock, self.packs, manifest, self.signer.job_secret)
+        """See :meth:`ResultsExporter.scan`."""
+        return await self._exporter.scan(job)
 
     @rpc
     async def unit_run(self, job: JobId, unit: int) -> UnitRun:
