@@ -61,7 +61,9 @@ class RunningNode:
         self.peer = node_service.driver.node.me
         self.addresses = node_service.network.addresses
         services = (node_service, self.job_service, bans)
-        self.methods = rpc_methods(services, self.job_service.find_job)
+        self.methods = rpc_methods(
+            services, self.job_service.find_job, self.job_service.config.data_dir
+        )
 
     async def call(self, method: str, /, **params: Any) -> object:
         """Call a control method directly. Raises :class:`P2pfleetError`."""

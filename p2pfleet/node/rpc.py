@@ -11,14 +11,16 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from pathlib import Path
 from types import NoneType
 from typing import Any, TypeVar, get_type_hints
 
 import msgspec
 
 from p2pfleet.adapters.control.server import Method
-from p2pfleet.core.errors import usage_error
+from p2pfleet.core.errors import DiskTrouble, usage_error
 from p2pfleet.core.model.ids import JobId
+from p2pfleet.durable_file import explain_os_error
 
 Handler = Callable[..., Awaitable[Any]]
 H = TypeVar("H", bound=Handler)
@@ -31,17 +33,22 @@ def rpc(handler: H) -> H:
     return handler
 
 
-def rpc_methods(services: Iterable[object], find_job: Callable[[str], JobId]) -> dict[str, Method]:
-    """Return the ``@rpc`` methods of ``services`` by name; ``find_job`` resolves an id prefix."""
+def rpc_methods(
+    services: Iterable[object], find_job: Callable[[str], JobId], data_dir: Path = Path()
+) -> dict[str, Method]:
+    """Return the ``@rpc`` methods of ``services`` by name; ``find_job`` resolves an id prefix.
+
+    A disk's error that names no file is reported as one of ``data_dir``.
+    """
     return {
-        name: _checked(getattr(service, name), find_job)
+        name: _checked(getattr(service, name), find_job, data_dir)
         for service in services
         for name, member in vars(type(service)).items()
         if inspect.isfunction(member) and member in _declared
     }
 
 
-def _checked(handler: Handler, find_job: Callable[[str], JobId]) -> Method:
+def _checked(handler: Handler, find_job: Callable[[str], JobId], data_dir: Path) -> Method:
     types = get_type_hints(handler, include_extras=True)
     declared = inspect.signature(handler).parameters.values()
     whole = next((types[one.name] for one in declared if one.kind is one.POSITIONAL_ONLY), None)
@@ -64,11 +71,17 @@ def _checked(handler: Handler, find_job: Callable[[str], JobId]) -> Method:
                 f"The request {handler.__name__!r} is invalid: {error}.",
                 "If the command and the node are of different releases, restart the node.",
             ) from error
-        if whole:
-            reply = await handler(request)
-        else:
-            found = {name: find_job(getattr(request, name)) for name in jobs}
-            reply = await handler(**msgspec.structs.asdict(request) | found)
+        try:
+            if whole:
+                reply = await handler(request)
+            else:
+                found = {name: find_job(getattr(request, name)) for name in jobs}
+                reply = await handler(**msgspec.structs.asdict(request) | found)
+        except OSError as error:
+            explained = explain_os_error(error, Path(str(error.filename or data_dir)))
+            if isinstance(explained, DiskTrouble):
+                raise explained from error
+            raise
         return {} if types["return"] is NoneType else msgspec.to_builtins(reply, str_keys=True)
 
     return method

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import re
 from pathlib import Path
 from typing import Any
@@ -91,3 +92,13 @@ def test_every_method_that_the_package_calls_exists() -> None:
     called = {name for file in sources for name in re.findall(r'\.call\("(\w+)"', file.read_text())}
     assert {"cancel", "stop"} <= called
     assert {*called, *STABLE_METHODS} <= METHODS.keys()
+
+
+def test_a_full_disk_is_named_and_is_no_internal_error(tmp_path):
+    class Writer:
+        @rpc
+        async def write(self) -> None:
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    with pytest.raises(P2pfleetError, match=f"{tmp_path.name} is full"):
+        trio.run(rpc_methods([Writer()], None, tmp_path)["write"], {})

@@ -12,10 +12,13 @@ import json
 import os
 import random
 import sqlite3
+import time
 from contextlib import closing, contextmanager
 from pathlib import Path
+from threading import Timer
 
 import onnx
+import psutil
 import pyarrow.parquet as pq
 import pytest
 from onnx import numpy_helper
@@ -114,7 +117,23 @@ class Week:
             Path("drive").rename("away")
             Path("drive").touch()
 
+        def sleep():
+            process.suspend()
+            time.sleep(2)
+            process.resume()
+
+        def fill_disk():
+            process.rlimit(psutil.RLIMIT_FSIZE, (0, -1))  # every write fails
+            freed.start()
+
+        process = psutil.Process(self.node.process.pid)
+        freed = Timer(1, process.rlimit, (psutil.RLIMIT_FSIZE, (-1, -1)))
         match kind:
+            case "sleep":
+                self.run("--expires-h", 2 / 3600, midway=sleep)
+            case "full disk":
+                self.run(midway=fill_disk)
+                freed.join()
             case "interrupt":
                 self.run(midway=interrupt)
             case "kill":
@@ -188,7 +207,8 @@ def once_computed(share, act):
     waiting = [act] if act else []
 
     def update(_, job):
-        if waiting and job["rows"] and job["rows"]["computed"] >= share * job["rows"]["total"]:
+        reached = job["rows"] and job["rows"]["computed"] >= share * job["rows"]["total"]
+        if waiting and (reached or job["state"] == "expired"):
             waiting.pop()()
 
     with pytest.MonkeyPatch.context() as patch:
@@ -221,7 +241,7 @@ def node(net, tmp_path, monkeypatch):
 CHANGES = "append", "correct", "delete", "shuffle", "repeat", "unreadable", "option", "model"
 MISHAPS = (
     "interrupt", "interrupt", "kill", "kill", "sort midway", "unwritable", "limit", "failures",
-    "expire", "detach", "none",
+    "expire", "detach", "sleep", "full disk", "none",
 )  # fmt: skip
 
 
@@ -253,5 +273,9 @@ def test_a_key_without_the_token_limit_is_noticed(node, monkeypatch):
         return key_of(json.dumps([tokens, settings, noise]).encode())
 
     monkeypatch.setattr(units, "key_of", without_limit)
+    week = Week(3, node)
+    week.run()
+    week.change("option")
+    week.run()
     with pytest.raises(AssertionError, match="not that of a fresh run"):
-        play(3, node)
+        week.check(week.rows)
