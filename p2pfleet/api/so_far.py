@@ -38,7 +38,9 @@ async def tell_so_far(
 
     await trio.sleep(QUIET_S)
     with suppress(P2pfleetError, OSError):  # a hint must not end the task
-        note(f"the rows so far: {await trio.to_thread.run_sync(command)}")
+        text = await trio.to_thread.run_sync(command)
+        await trio.lowlevel.checkpoint_if_cancelled()
+        note(f"the rows so far: {text}")
 
 
 def _unclaimed(output: Path, form: str) -> Path:

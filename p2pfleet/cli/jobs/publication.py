@@ -208,7 +208,8 @@ class _Publication:
 
     def _starting(self) -> str:
         task = self.asked.task
-        return "checking the model and the inputs" + (f": {task.read:,} rows read" if task else "")
+        read = f": {counted(task.read, 'row')} read" if task else ""
+        return f"checking the model and the inputs{read}"
 
     async def _wait(self, link: Link) -> JobView | None:
         """Publish the later parts and wait for all. Returns ``None`` if the user detaches."""

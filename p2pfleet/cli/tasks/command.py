@@ -28,6 +28,7 @@ from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output
 from p2pfleet.core.model.job import WINDOW_MAX_MS, WINDOW_MIN_MS
 from p2pfleet.jobs.results.folder import SUBTITLES
+from p2pfleet.jobs.results.row_text import counted
 from p2pfleet.jobs.submit.input_files import check_exists
 from p2pfleet.jobs.submit.request import SubmitRequest, refused_by_strict
 from p2pfleet.jobs.task_options import TaskOptions, check_count
@@ -137,7 +138,7 @@ def _run(
         state = states[-1]
         if state.left_out:
             output.fields["limit"] = limit
-            output.note(f"{state.left_out}; leave that option out for the others")
+            output.note(f"For the other rows, run the same command without --limit {limit}.")
         return state.changes()
 
     target: Destination | None = None
@@ -169,7 +170,7 @@ def _run(
         output.note(f"loading the model {model}")
         source = TaskSource(model, items, sheet, options["yes"], precision, header, limit)
         states.append(source.state)
-        with output.while_busy(lambda: f"preparing: {read:,} rows read" if read else ""):
+        with output.while_busy(lambda: f"preparing: {counted(read, 'row')} read" if read else ""):
             parts = start_task(
                 task, source, request, data_dir, folder,
                 converter, count, options["detach"], options["dry_run"],
@@ -184,7 +185,7 @@ def _run(
                 raise refused_by_strict(prepared.warnings)
             if options["verbose"]:
                 first = "" if prepared.last else "the first "
-                output.note(f"prepared {first}{prepared.count:,} rows as {prepared.units:,} units")
+                output.note(f"prepared {first}{counted(prepared.count, 'row')}")
 
         parts.when_ready(check)
         return parts

@@ -131,8 +131,8 @@ class Trial:
             found = await batch_dependence(bench.run, signature, axis, unit.inputs, done.outputs)
             if found:
                 text = (
-                    "a row's result depends on the other rows of its unit: when a row of "
-                    f"{unit.name} is run alone, {found}"
+                    "a row's result depends on the other rows of its unit: when a row is run "
+                    f"alone, {found} (tested in unit {unit.number})"
                 )
                 remedy = (
                     "Results will vary with the order of the inputs and the size of the units. "
