@@ -98,10 +98,10 @@ def test_each_field_is_a_typed_column_in_every_format():
 
 
 @pytest.mark.parametrize(
-    ("schema", "given", "limit"), [(RATING, None, 50), (RATING, 9, 9), ({"type": "string"}, 99, 99)]
+    ("schema", "given", "limit"), [(RATING, None, 14), (RATING, 9, 9), ({"type": "string"}, 99, 99)]
 )
 def test_no_answer_reserves_more_tokens_than_its_schema_allows(schema, given, limit):
-    """The longest rating has 12 characters, 37 of whitespace, and an end token."""
+    """The longest rating has 13 characters and an end token."""
     prepared = prepare(["a"], schema=schema, hint=False, max_tokens=given)
     assert units(prepared, "max_tokens") == [limit]
 

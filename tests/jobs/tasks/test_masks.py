@@ -137,15 +137,15 @@ def test_random_walks_are_valid_and_valid_instances_are_allowed(kind, schema, in
         validator.validate(json.loads(text))
         if schema.get("title") == "Review":
             Review.model_validate_json(text)
-    spellings = {}, {"indent": 2}, {"indent": 4}, {"separators": (",", ":")}
-    counted = "maxLength" in schema.get("items", ()) or "anyOf" in schema
-    for instance, spelling, escaped in itertools.product(
-        instances, spellings, (False, not counted)
-    ):
+    unprefixed = Tokenizer.from_str(tokenizer.to_str())
+    if kind == "pieces":
+        unprefixed.normalizer = normalizers.Replace(" ", "▁")
+    unprefixed.encode_special_tokens = True
+    for instance in instances:
         validator.validate(instance)
-        text = json.dumps(instance, ensure_ascii=escaped, **spelling)
+        text = json.dumps(instance, ensure_ascii=False)
         # Training put the special token's text into no other token, so it is spelt in two.
-        parts = tokenizer.encode(text).ids
+        parts = unprefixed.encode(text).ids
         split = [tokenizer.token_to_id(char) for char in '"}']
         tokens = [one for token in parts for one in (split if token == 1 else [token])]
         assert allows(mask, [*tokens, END]), text
@@ -201,7 +201,7 @@ def test_reasoning_is_free_until_its_closing_tokens(tag):
     tokenizer = trained("bytes")
     closing = [tokenizer.token_to_id(one) for one in ([tag] if "<" in tag else tag)]
     mask = compiled(tokenizer, {"enum": ["a"]}, closing)
-    free, answer = tokenizer.encode("Hm \x02 {é a").ids, tokenizer.encode('\n\n"a"').ids
+    free, answer = tokenizer.encode("Hm \x02 {é a").ids, tokenizer.encode('"a"').ids
     assert allows(mask, [*free, *closing, *answer, END])
     assert not allows(mask, [*free, *answer, END])
     assert not allows(mask, [*free, *closing, *free])

@@ -36,6 +36,7 @@ from p2pfleet.jobs.tasks.sources import BadItem
 
 FINISH_REASON, COMPLETION_TOKENS = "finish_reason", "completion_tokens"
 REASONING, REASONING_TOKENS = "reasoning", "reasoning_tokens"
+CHOICES_SHARE = "choices_share"
 OPENED, ASKED = "opened", "asked"
 """A row's ``thinking``: its prompt ends within the reasoning, or the model may open one."""
 CONTEXT, REQUEST = "context", "request"
@@ -55,6 +56,7 @@ class Answer(NamedTuple):
     value: Any = None
     probabilities: dict[str, float] | None = None
     error: str | None = None
+    choices_share: float | None = None
 
 
 class Detokenizer:
@@ -142,6 +144,7 @@ class AnswerDecoder:
         self._tags: Sequence[str] = about.get("tags", ())
         self._fields = [Field(*one) for one in about.get("fields", ())]
         self._choices = (about.get("format") or ("", ()))[1]
+        self._version = about.get("masks", 1)
         self._has_text = not self._fields or bool(about["batch_file"])
         self._text = Detokenizer(self._tokenizer)
 
@@ -170,6 +173,9 @@ class AnswerDecoder:
         for choice in self._choices:
             shares = [(one.probabilities or {}).get(choice, np.nan) for one in answers]
             found[f"probability_{choice}"] = np.ma.masked_invalid(np.array(shares, np.float32))
+        if self._choices and self._version > 1:
+            held = np.array([one.choices_share for one in answers], np.float32)
+            found[CHOICES_SHARE] = np.ma.masked_invalid(held)
         if self._tags:
             found[REASONING] = [one.reasoning for one in answers]
             found[REASONING_TOKENS] = np.array([one.reasoning_tokens for one in answers], np.int64)
@@ -203,7 +209,7 @@ class AnswerDecoder:
                 raise BadItem(f"a stop string ended the answer after {text!r:.80}; leave it out")
             parsed = form.value(text) if form else None
             if form and form.choices:
-                answer = answer._replace(probabilities=_probabilities(form.choices, shares))
+                answer = _scored(answer, form.choices, shares, self._version > 1)
         except BadItem as fault:
             return answer._replace(error=printable(str(fault)))
         return answer._replace(text=text, value=parsed)
@@ -249,7 +255,17 @@ def _cut_off(count: int, limit: str, text: str | None) -> str:
     return f"the answer was cut off after {count:,} tokens, at {text[-40:]!r}: {remedy}"
 
 
-def _probabilities(choices: Sequence[str], shares: Array | None) -> dict[str, float]:
-    if shares is None or shares.shape != (len(choices),) or not abs(shares.sum() - 1) < 0.01:
-        raise BadItem(f"{MALFORMED}: it lacks the probabilities of the {len(choices)} choices")
-    return dict(zip(choices, shares.tolist(), strict=True))
+def _scored(answer: Answer, choices: Sequence[str], given: Array | None, has_share: bool) -> Answer:
+    """Add the probabilities of the choices. Their share follows them if ``has_share``."""
+    count = len(choices)
+    if (
+        given is None
+        or given.shape != (count + has_share,)
+        or not ((given >= 0) & (given < 1.01)).all()
+        or abs(given[:count].sum() - 1) >= 0.01
+    ):
+        raise BadItem(f"{MALFORMED}: it lacks the probabilities of the {count} choices")
+    return answer._replace(
+        probabilities=dict(zip(choices, given[:count].tolist(), strict=True)),
+        choices_share=min(1.0, float(given[count])) if has_share else None,
+    )

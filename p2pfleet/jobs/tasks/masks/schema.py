@@ -31,8 +31,6 @@ COUNT_MAX = 1_000
 REGEX_MAX = 1_000_000
 SMALLER = "Lower or remove maxLength and maxItems, simplify patterns, or give every value a type."
 
-_SPACE = r"(?: |\n[ \t]{0,16})?"
-_COMMA = f",{_SPACE}"
 _ANNOTATIONS = frozenset((
     "$comment", "$defs", "$schema", "default", "definitions", "deprecated", "description",
     "examples", "readOnly", "title", "writeOnly",
@@ -68,7 +66,7 @@ def schema_regex(schema: object) -> str:
     except (TypeError, ValueError, RecursionError, OverflowError) as error:
         _refuse("$", f"it cannot be read as JSON Schema ({error!s:.200})", "Fix it.")
     top = {key: value for key, value in root.items() if key != "$id"}
-    return r"[ \n]{0,2}" + _Translation(root).value(top, "$")
+    return _Translation(root).value(top, "$")
 
 
 def _refuse(path: str, problem: str, remedy: str) -> NoReturn:
@@ -146,21 +144,21 @@ class _Translation:
             if values is False:
                 return r"\{\}"
             value = self.value(values, f"{path}.additionalProperties", levels)
-            return _enclosed(r"\{", f'"{CHARACTER}*": ?{value}', r"\}", 0, None)
+            return _enclosed(r"\{", f'"{CHARACTER}*": {value}', r"\}", 0, None)
         found, may_be_empty = "", True
         for name, one in properties.items():
-            member = f"{literal(name)}: ?{self.value(one, f'{path}.properties.{name}')}"
+            member = f"{literal(name)}: {self.value(one, f'{path}.properties.{name}')}"
             if not found:
                 found = member
             elif not may_be_empty:
-                found += f"(?:{_COMMA}{member}){'' if name in required else '?'}"
+                found += f"(?:, {member}){'' if name in required else '?'}"
             elif name in required:
-                found = f"(?:{found}{_COMMA})?{member}"
+                found = f"(?:{found}, )?{member}"
             else:
-                found = f"(?:{found}(?:{_COMMA}{member})?|{member})"
+                found = f"(?:{found}(?:, {member})?|{member})"
             may_be_empty &= name not in required
             _bounded(found, path)
-        return rf"\{{(?:{_SPACE}{found}{_SPACE}){'?' if may_be_empty else ''}\}}"
+        return rf"\{{(?:{found}){'?' if may_be_empty else ''}\}}"
 
     def _target(self, reference: str, path: str) -> tuple[Any, str]:
         """Return the schema that a reference names, and its path."""
@@ -212,8 +210,8 @@ def _counts(schema: Schema, what: str, path: str) -> tuple[int, int | None]:
 def _enclosed(opening: str, item: str, closing: str, least: int, most: int | None) -> str:
     if most == 0:
         return opening + closing
-    more = f"(?:{_COMMA}{item}){{{max(0, least - 1)},{'' if most is None else most - 1}}}"
-    return f"{opening}(?:{_SPACE}{item}{more}{_SPACE}){'' if least else '?'}{closing}"
+    more = f"(?:, {item}){{{max(0, least - 1)},{'' if most is None else most - 1}}}"
+    return f"{opening}(?:{item}{more}){'' if least else '?'}{closing}"
 
 
 def _string(schema: Schema, path: str) -> str:

@@ -43,10 +43,9 @@ _PIECE = re.compile(
 
 
 def literal(value: object) -> str:
-    """Return the expression for ``value`` as JSON, with or without escapes beyond ASCII."""
-    plain, escaped = (json.dumps(value, ensure_ascii=one) for one in (False, True))
-    spellings = [escaped] if re.search("[\ud800-\udfff]", plain) else sorted({plain, escaped})
-    return f"(?:{'|'.join(map(_verbatim, spellings))})"
+    """Return the expression for the one spelling of ``value`` as JSON."""
+    plain = json.dumps(value, ensure_ascii=False)
+    return _verbatim(plain.encode(errors="backslashreplace").decode())
 
 
 def _verbatim(text: str) -> str:
