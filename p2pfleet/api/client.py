@@ -97,7 +97,8 @@ class Client(TaskMethods):
         ``p2pfleet kept`` lists and deletes them.
 
         Args:
-            nodes: Number of volunteers.
+            nodes: Number of volunteers. With one, the default quorum is 1. A job whose quorum is
+                above this number is refused, unless it has ``own_cores``.
             liars: How many of them return wrong results.
             **terms: Default :class:`Terms` for every job.
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import warnings
 from dataclasses import dataclass, field
 from typing import Any
@@ -9,6 +10,7 @@ from typing import Any
 from p2pfleet.adapters.inputs.row_index import ROW_ERROR, ROW_VALUE
 from p2pfleet.api.job import JobWarning
 from p2pfleet.api.tasks import Batches, cells, input_cells
+from p2pfleet.jobs.tasks.generate.choices import read_choices
 from p2pfleet.jobs.tasks.openai_batch import CUSTOM_ID, PROMPT_TOKENS
 
 
@@ -25,8 +27,11 @@ class Completion:
         error: Why the prompt has no result; otherwise ``None``.
         custom_id: The request's id, if the input was an OpenAI batch file.
         parsed: With a schema, the answer as Python values or as an instance of the pydantic class.
-        probabilities: With choices, the probability of each.
+            With choices, the chosen one as it was given, such as a number or a member of an Enum.
+        probabilities: With choices, the probability of each, by its text.
         reasoning: With ``think=True``, what the model thought.
+        choices_share: With choices, the share of the model's probability that they hold together.
+        cut_fields: The fields whose text has reached its ``maxLength`` and may be cut short.
     """
 
     text: str | None
@@ -38,6 +43,8 @@ class Completion:
     parsed: Any = field(default=None, hash=False)
     probabilities: dict[str, float] | None = field(default=None, hash=False)
     reasoning: str | None = field(default=None, repr=False)
+    choices_share: float | None = field(default=None, repr=False)
+    cut_fields: tuple[str, ...] = field(default=(), repr=False)
 
     @property
     def completion_tokens(self) -> int:
@@ -45,13 +52,18 @@ class Completion:
         return len(self.tokens)
 
 
-def completions(batches: Batches, schema: object = None) -> list[Completion]:
-    """Return one result per answer, in the order of the prompts. ``schema`` is the caller's."""
+def completions(
+    batches: Batches, schema: object = None, choices: object = None
+) -> list[Completion]:
+    """Return one result per answer, in order. ``schema`` and ``choices`` are the caller's."""
     inputs = (input_cells(batches, name) for name in (PROMPT_TOKENS, CUSTOM_ID))
     rows = zip(cells(batches, ROW_VALUE, ROW_ERROR), *inputs, strict=True)
+    own = {} if isinstance(choices, str | os.PathLike | None) else read_choices(choices)
     found, refused = [], []
     for row, ((one, reason), length, custom_id) in enumerate(rows):
         parsed, error, name = one.value, reason, None if custom_id is None else str(custom_id)
+        if error is None and own:
+            parsed = own.get(one.text, parsed)
         if error is None and hasattr(schema, "model_validate_json"):
             try:
                 parsed = schema.model_validate_json(one.text)
@@ -61,7 +73,7 @@ def completions(batches: Batches, schema: object = None) -> list[Completion]:
         found.append(
             Completion(
                 one.text, one.finish_reason, length or 0, tuple(one.tokens), error, name, parsed,
-                one.probabilities, one.reasoning,
+                one.probabilities, one.reasoning, one.choices_share, one.cut_fields,
             )
         )  # fmt: skip
     if refused:

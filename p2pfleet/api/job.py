@@ -329,7 +329,7 @@ class TrioJob:
         notes: list[str] = []
         results = JobResults(ThreadLink(self._link), self._files.data_dir, self.id, notes.append)
         joined = await trio.to_thread.run_sync(join, results)
-        for text in notes:
+        for text in notes + results.warnings:
             warnings.warn(text, JobWarning, stacklevel=3)
         return joined
 

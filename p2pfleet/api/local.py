@@ -74,6 +74,7 @@ async def local_client(nodes: int, liars: int) -> AsyncIterator[TrioClient]:
             open_client(network.network_file, home) as client,
             nullcontext() if kept is None else _keeping_tasks(client, kept),
         ):
+            client._volunteers = nodes
             yield client
     except P2pfleetError as error:
         if kept is not None and kept.record.jobs and error.code == ExitCode.DAMAGED:

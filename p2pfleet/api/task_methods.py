@@ -8,6 +8,7 @@ import warnings
 from collections.abc import (
     Awaitable,
     Callable,
+    Collection,
     Coroutine,
     Iterable,
     Mapping,
@@ -318,7 +319,7 @@ class TaskMethods:
         n: int | None = None,
         prompt: str | os.PathLike[str] | None = None,
         schema: Mapping[str, Any] | str | os.PathLike[str] | type | None = None,
-        choices: Sequence[str] | None = None,
+        choices: Collection[Any] | os.PathLike[str] | None = None,
         think: bool | None = None,
         hint: bool = True,
         precision: Precision | None = None,
@@ -342,7 +343,7 @@ class TaskMethods:
             column: A table's column of prompts. The default is ``prompt``, ``messages`` or the only
                 plausible one.
             max_tokens: The longest answer. The default is a batch request's own limit, or 256;
-                2048 with ``think``.
+                2048 with ``think``, and more for a schema with many fields.
             temperature: From 0 (greedy) to 10. The default is that of a batch file, or 0.
             top_p: Sample from the most probable tokens that together have this probability.
             seed: The seed for sampling.
@@ -353,7 +354,8 @@ class TaskMethods:
             prompt: Makes each prompt from a table's columns or a dict's keys, as in
                 ``"Rate {title}: {text}"``. A ``Path`` names its file.
             schema: The answers' JSON schema: a dict, a file or a pydantic class.
-            choices: The possible answers.
+            choices: The possible answers: texts or numbers in a list or array, an Enum, or the
+                ``Path`` of a file with one on each line.
             think: Switch thinking on, which gives ``reasoning``, or off.
             hint: Add the schema or choices to the prompts.
             precision: Store the weights in fewer bits; the loss is reported.
@@ -375,7 +377,9 @@ class TaskMethods:
             P2pfleetError: The model is no such decoder, the input cannot be read or has an option
                 that is not supported, or no volunteer joined in time.
         """
-        return self._run_task(Generate, prompts, locals(), lambda rows: completions(rows, schema))
+        return self._run_task(
+            Generate, prompts, locals(), lambda rows: completions(rows, schema, choices)
+        )
 
     def _run_task(
         self, task: type[Task], items: Items, given: Mapping[str, Any], read: Reader[Result]

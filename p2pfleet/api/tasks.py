@@ -223,7 +223,7 @@ class TaskRows:
         results = JobResults(ThreadLink(job._link), self._data_dir, job.id, log.info)
         self.batches = await trio.to_thread.run_sync(_read, results)
         bound = error_bound_of([JobPart.of(with_retries(results.views[0]))])
-        concerns += self._missing(job, results)
+        concerns += self._missing(job, results) + results.warnings
         concerns += missed_bound(with_retries(results.views[0]), request.max_wrong)
         status.note(plain_bound(bound.sentence, status.noun))
         for one in (job.id, *view.get("retries", ())):

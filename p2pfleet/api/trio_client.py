@@ -179,6 +179,7 @@ class TrioClient:
         self._looking = trio.Lock()
         self._known: dict[Any, KnownModel] = {}
         self._keep: Callable[[TaskCall, str, bool], Awaitable[None]] | None = None
+        self._volunteers: int | None = None  # of a local network, which cannot grow
 
     # ---- single units ------------------------------------------------------------------------
 
@@ -213,6 +214,7 @@ class TrioClient:
         async with self._looking:
             known = self._known.get(key)
             if known is None:
+                self._request(terms)  # refuses them before a unit is queued
                 signature = await self._signature(path, terms)
 
                 async def publish(bundles: Sequence[bytes], series: Series | None) -> TrioJob:
@@ -380,7 +382,7 @@ class TrioClient:
                 await trio.to_thread.run_sync(input_files, map(_expanded, inputs))
         path = await trio.to_thread.run_sync(self._files.model, job.model)
         name = self._files.model_name(job.model) if job.name is None else job.name
-        request = self._request(terms, name=name, **job._fields())
+        request = self._request(terms, method is ESTIMATE, name=name, **job._fields())
         if is_table(inputs):
             with self._files.folder() as folder, self._plain():
                 table = await trio.to_thread.run_sync(write_table_input, inputs, folder)
@@ -439,11 +441,22 @@ class TrioClient:
             request = await trio.to_thread.run_sync(with_files, request, model, paths)
             return await method.call(self._link, **request.params())
 
-    def _request(self, terms: Mapping[str, Any], **fields: Any) -> SubmitRequest:
+    def _request(
+        self, terms: Mapping[str, Any], estimate: bool = False, **fields: Any
+    ) -> SubmitRequest:
         """Return a checked request that lacks only its files."""
+        nodes = self._volunteers
+        if nodes == 1 and terms.get("quorum") is None and terms.get("confidence") is None:
+            terms = {**terms, "quorum": 1}
         with self._plain():
             request = request_from(terms, **fields)
             check_complete(request)
+            if nodes and request.least_votes > nodes and not request.own_cores and not estimate:
+                raise usage_error(
+                    f"the quorum is {request.least_votes}, but this local network has only "
+                    f"{counted(nodes, 'volunteer')}.",
+                    f"Pass quorum={nodes}, or start Client.local({request.least_votes}).",
+                )
         return request
 
     def folder(self) -> AbstractContextManager[Path]:

@@ -175,15 +175,17 @@ class GenerateOptions(TaskOptions):
     raw: Annotated[bool, Option(
         PROMPTS, "Continue each text as it is, without the chat template.")] = False
     schema: Annotated[str | object, Option(RESULTS, "Answers fit this JSON schema.", "FILE")] = None
-    choices: Annotated[str | Sequence[str] | None, Option(
+    choices: Annotated[str | object, Option(
         RESULTS, "Answers are one of these, each with its probability.", "A,B,C")] = None
+    choices_file: Annotated[str | PathLike[str] | None, Option(
+        RESULTS, "Read --choices from a file, one on each line.", "FILE")] = None
     hint: Annotated[bool, Option(
         RESULTS, "Do not add the schema or choices to the prompts.", flag="--no-hint")] = True
     think: Annotated[bool | None, Option(
         RESULTS, "Switch a model's thinking on, which adds a column 'reasoning', or off.")] = None
     max_tokens: Annotated[int | None, Option(
         RESULTS, "The longest answer (default: a batch request's own limit, 2048 with --think, "
-        "or 256).", "N")] = None
+        "or 256; more for a schema with many fields).", "N")] = None
     stop: Annotated[str | Sequence[str], Option(
         RESULTS, "End an answer before this text. May be repeated.", "TEXT")] = ()
     temperature: Annotated[float | None, Option(

@@ -195,6 +195,14 @@ def test_without_volunteers_it_says_so(tmp_path: Path) -> None:
             job.wait()
 
 
+def test_one_local_volunteer_completes_a_job_and_a_higher_quorum_is_refused() -> None:
+    x = np.ones(2, F32)
+    with Client.local(1) as alone:
+        with pytest.raises(P2pfleetError, match="only 1 volunteer"):
+            list(alone.map(DOUBLE, [x], quorum=2))
+        assert alone.submit(DOUBLE, x=x).result(120)["y"].tolist() == [2, 2]
+
+
 # ---- however the interpreter ends ----------------------------------------------------------------
 
 HOLD = """

@@ -58,6 +58,18 @@ def test_volunteers_label_a_table_whose_file_verifies(net):  # noqa: F811
     assert not JARGON.search(cut)
 
 
+def test_unlikely_choices_are_a_warning_wherever_the_results_are_saved(net):  # noqa: F811
+    Path("in.txt").write_text("Hello\n")
+    Path("c.txt").write_text("yes, sure\nnever\n")
+    usual = "--output", "out.jsonl", "--network", net.network, "--json"
+    first = succeed("generate", "tiny", "in.txt", "--choices-file", "c.txt", *usual)
+    again = succeed("job", "results", json.loads(first.stdout)["job"]["id"], *usual)
+    for done in (first, again):
+        assert done.stderr.count("warning: in 1 of 1 answers") == 1
+        assert "choices_share" in json.loads(done.stdout)["warnings"][-1]
+    assert 0 <= lines("out.jsonl")[0]["choices_share"] < 0.1
+
+
 def test_a_job_whose_template_writes_the_time_is_resumed(net, model):  # noqa: F811
     write_model(model, '{{ strftime_now("%S.%f") }}' + TEMPLATE)
     Path("in.txt").write_text("Hello\n")
@@ -85,7 +97,8 @@ def test_a_fault_of_the_user_is_reported_before_the_model_is_looked_for():
 def test_the_client_gives_objects_and_probabilities(net, model):  # noqa: F811
     with Client(net.network, own_cores=0) as client:
         rated = client.generate(model, ROWS, prompt=PROMPT, schema=Rating, hint=False)
-        chosen = client.generate(model, ROWS, prompt=PROMPT, choices=["yes", "no"])
+        with pytest.warns(JobWarning, match="2 of 2 answers, the choices hold less"):
+            chosen = client.generate(model, ROWS, prompt=PROMPT, choices=["yes", "no"])
         with pytest.warns(JobWarning, match="refuses 1 of the answers"):
             (refused,) = client.generate(model, ["a"], schema=Never, hint=False)
         with pytest.warns(JobWarning, match="higher max_tokens"):

@@ -37,6 +37,9 @@ ROW_DATA = "p2pfleet.data"
 ROW_ERROR = "p2pfleet.error"
 """A column of texts in a task's results: why a row's output, though checked, is no answer."""
 
+ROW_DOUBT = "p2pfleet.doubt"
+"""A column of texts in a task's results: which of the task's ``doubts`` applies to a row."""
+
 ROW_VALUE = "p2pfleet.value"
 """A column of objects in a task's results, which only the Python API reads."""
 
@@ -120,6 +123,7 @@ class TaskResults:
         not_finite: The error of a row whose output is NaN or infinite.
         table_format: The format of the table that is saved beside a results folder.
         write_subtitles: For a transcript, its function of that name.
+        doubts: Warnings about results, each with the share of the rows up to which it is omitted.
     """
 
     output: str
@@ -132,6 +136,7 @@ class TaskResults:
     not_finite: str = NOT_FINITE
     table_format: str = "csv"
     write_subtitles: Callable[..., int] | None = None
+    doubts: Mapping[str, float] | None = None
 
     @property
     def whole(self) -> bool:

@@ -73,6 +73,7 @@ class JobInputs:
             ``error_of`` is asked about it.
         indexes: All row indexes of a task, in place of ``row_index`` alone.
         sizes: The rows that each item was computed with, if the table does not have them all.
+        warnings: Receives the task's doubts, once all rows have been read.
     """
 
     items: int = 0
@@ -83,6 +84,7 @@ class JobInputs:
     rejected: dict[int, str] = field(default_factory=dict)
     indexes: Sequence[IndexedPart] = ()
     sizes: Sequence[int] = ()
+    warnings: list[str] = field(default_factory=list)
 
     @property
     def parts(self) -> list[IndexedPart]:

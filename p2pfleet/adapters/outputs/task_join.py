@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from itertools import repeat
 
@@ -11,6 +12,7 @@ from p2pfleet.adapters.inputs.bundles import Array
 from p2pfleet.adapters.inputs.reading import Refused
 from p2pfleet.adapters.inputs.row_index import (
     HIDDEN,
+    ROW_DOUBT,
     ROW_ERROR,
     ROW_SOURCE,
     ROW_VALUE,
@@ -93,7 +95,8 @@ class TaskJoin(Join):
             if isinstance(one, list)
             else ResultColumn(one.dtype, one.ndim - 1, one.shape[1:], optional=np.ma.isMA(one))
             for name, one in task.columns(self._read(_NO_ROWS, _NO_ROWS, [])).items()
-            if name not in (ROW_ERROR, ROW_VALUE) and not (task.splits and name.startswith(HIDDEN))
+            if name not in (ROW_DOUBT, ROW_ERROR, ROW_VALUE)
+            and not (task.splits and name.startswith(HIDDEN))
         }
 
     def _has_non_finite_row(self) -> bool:
@@ -107,15 +110,24 @@ class TaskJoin(Join):
     def batches(self) -> Iterator[Rows]:
         """Read all rows in input order. Memory holds one batch."""
         limit, number = self._batch_rows(), 0
+        doubts, answered = Counter[str | None](), 0
         for part in self.job.parts:
             for batch in part.rows():
                 for start in range(0, len(batch.units), limit):
                     rows = self._rows(
                         part.task or self.task, batch.slice(start, limit), number + start
                     )
+                    if self.task.doubts:
+                        doubts.update(rows.values[ROW_DOUBT])
+                        answered += rows.errors.count(None)
                     if len(rows.items):
                         yield rows
                 number += len(batch.units)
+        self.job.warnings[:] = (
+            f"in {doubts[text]:,} of {answered:,} answers, {text}"
+            for text, share in (self.task.doubts or {}).items()
+            if doubts[text] > share * answered
+        )
 
     def _rows(self, task: TaskResults, batch: IndexedRows, number: int) -> Rows:
         items, offsets = places_of(batch)

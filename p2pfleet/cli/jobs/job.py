@@ -240,6 +240,7 @@ def results(
     document = {
         "output": str(saved.path), "complete": complete, "job": saved.job,
         "retries": saved.retries, "basis": with_retries(saved.job)["basis"], **file_fields(saved),
+        "warnings": saved.warnings,
     }  # fmt: skip
     output.result(document, [*lines, *saved_lines(saved, place)])
     return ExitCode.OK if complete or so_far else ExitCode.FAILED

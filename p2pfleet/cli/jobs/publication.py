@@ -311,7 +311,7 @@ def finish(output: Output, found: JobView, asked: Submission, made: Outcome) -> 
     document = {
         "job": found,
         "output": None if saved is None else str(saved.path),
-        "warnings": made.warnings,
+        "warnings": made.warnings + (saved.warnings if saved else []),
         "terms": made.terms,
         "resumed": made.resumed,
         **({"reused": found.get("reused", 0)} if asked.task else {}),

@@ -30,7 +30,7 @@ class Saved:
         retries: The states of its retries, in order.
         units: Number of units in a file; ``None`` for a folder.
         rows: The rows of a task or of an input table, and those without a result.
-        beside: As in ``JobResults``, like ``noun`` and ``lacks_table``.
+        beside: As in ``JobResults``, like ``noun``, ``lacks_table`` and ``warnings``.
     """
 
     path: Path
@@ -41,6 +41,7 @@ class Saved:
     beside: Mapping[str, Path] = field(default_factory=dict)
     noun: str = "row"
     lacks_table: bool = False
+    warnings: list[str] = field(default_factory=list)
 
 
 async def check_for_job(link: Link, data_dir: Path, job: str, to: Destination) -> None:
@@ -75,7 +76,12 @@ async def save_results(
     with suppress(P2pfleetError):  # the data then stays on disk, which is no reason to fail
         for one in () if lacks_table or not final else filter(is_over, (found, *retries)):
             await link.call("fetched", job=one["id"])
-    return Saved(to.path, found, retries, units, rows, results.beside, results.noun, lacks_table)
+    for text in results.warnings:
+        output.note(f"warning: {text}")
+    return Saved(
+        to.path, found, retries, units, rows, results.beside, results.noun, lacks_table,
+        results.warnings,
+    )  # fmt: skip
 
 
 def file_fields(saved: Saved | None) -> dict[str, Any]:

@@ -93,6 +93,7 @@ class JobResults:
             ``subtitles``, and the ``error_file`` with the failed requests of an OpenAI batch.
         lacks_table: It wrote a folder without its table, so the job is still needed.
         noun: What the counted rows are.
+        warnings: What is doubtful about the rows, once they have been read.
     """
 
     def __init__(
@@ -103,6 +104,7 @@ class JobResults:
         note: Callable[[str], None] = lambda text: None,
     ) -> None:
         self.views: list[JobView] = []
+        self.warnings: list[str] = []
         self.beside: dict[str, Path] = {}
         self.counts, self.noun, self.lacks_table = Written(0, None), "row", False
         self._link, self._data_dir, self._job, self._note = link, data_dir, job, note
@@ -302,7 +304,9 @@ class JobResults:
         self._group, noted = JobGroup.read(self._data_dir, self.views[0]), self._noted
         names = self._name if self._names(self._group.parts[0].job) else None
         items = sum(len(part.items) for part in self._group.parts)
-        inputs = JobInputs(items, names, self._error, rejected=self._rejected)
+        inputs = JobInputs(
+            items, names, self._error, rejected=self._rejected, warnings=self.warnings
+        )
         if noted.retry_of is not None:  # it numbers its items anew, so no row index describes it
             self._note(
                 f"These are only the retried units of job {noted.retry_of.job[:12]}. The results "

@@ -194,7 +194,7 @@ def test_a_schema_file_is_read_as_people_save_it(content):
         ("{“type”: “object”}", "curly quotes"),
         ('{"type": "object",}', "line 1 column"),
         ('{"type": "string", "type": "null"}', "'type' is there twice"),
-        ('{"type": "array", "uniqueItems": true}', "s.json: .*uniqueItems"),
+        ('{"type": "array", "uniqueitems": true}', "s.json: .*uniqueitems"),
         ('{"rating": "integer"}', "s.json: "),
         ("[1]", "s.json: "),
         ("", "empty"),

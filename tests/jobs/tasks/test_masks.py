@@ -21,6 +21,7 @@ from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers,
 from p2pfleet.adapters.sandbox.inside.generation.masks import read_masks
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.tasks import masks as masks_module
+from p2pfleet.jobs.tasks.generate.formats import AnswerFormat
 from p2pfleet.jobs.tasks.masks import ANY_OBJECT, Masks, check_choices, check_schema, table
 from p2pfleet.jobs.tasks.masks.numbers import number_regex
 
@@ -64,10 +65,9 @@ REVIEW = {
 }  # fmt: skip
 OPTIONAL = {"properties": {name: {"type": "boolean"} for name in "abc"}}
 CASES = [
-    (Review.model_json_schema(), [REVIEW, {k: v for k, v in REVIEW.items() if k != "price"}]),
+    (Review.model_json_schema(), [REVIEW, REVIEW | {"price": None}]),
     (ANY_OBJECT, [{}, {"a": [{"b": "é\x01😀", "c": 1.5}, None, True], "d": {"e": []}}]),
-    (OPTIONAL, [dict.fromkeys(keys, True) for keys in ("", "a", "b", "c", "ac", "bc", "abc")]),
-    (OPTIONAL | {"required": ["b"]}, [dict.fromkeys(keys, False) for keys in ("b", "ab", "bc")]),
+    (OPTIONAL | {"required": ["b"]}, [dict.fromkeys("abc", False)]),
     ({"type": ["integer", "null"], "enum": [1, 10, "1", None, 2.5]}, [1, 10, None]),
     ({"type": "array", "items": {"maxLength": 2}, "minItems": 2, "maxItems": 3}, [["é😀", ""]]),
     ({"type": "number", "exclusiveMinimum": -0.5, "exclusiveMaximum": 100}, [0, -0.49, 99.999]),
@@ -132,8 +132,9 @@ def test_random_walks_are_valid_and_valid_instances_are_allowed(kind, schema, in
     tokenizer, random = trained(kind), np.random.default_rng(0)
     mask = compiled(tokenizer, schema)
     validator = Draft202012Validator(schema, format_checker=FormatChecker())
+    form = AnswerFormat(json.dumps(schema))
     for _ in range(40):
-        text = tokenizer.decode(walk(mask, random))
+        text, _, _ = form.read(tokenizer.decode(walk(mask, random)))
         validator.validate(json.loads(text))
         if schema.get("title") == "Review":
             Review.model_validate_json(text)
@@ -214,29 +215,20 @@ def nested(depth, leaf):
 @pytest.mark.parametrize(
     ("schema", "said"),
     [
-        *(({key: value}, f"$.properties.x: the keyword '{key}'") for key, value in {
-            "multipleOf": 2, "uniqueItems": True, "not": {}, "oneOf": [{}], "allOf": [{}, {}],
-            "if": {}, "contains": {}, "patternProperties": {}, "minProperties": 1,
-            "prefixItems": [{}], "propertyNames": {}, "dependentRequired": {}, "maximun": 5,
-        }.items()),
-        ({"anyOf": [{}], "maximum": 5}, "'maximum' is not supported beside anyOf"),
-        ({"$ref": "#/$defs/loop", "maximum": 5}, "beside $ref"),
+        ({"maximun": 5}, "$.properties.x: the keyword 'maximun'"),
         ({"$ref": "#/$defs/loop"}, "recursive"),
         ({"$ref": "#"}, "recursive"),
-        ({"$ref": "other.json"}, "not in $defs"),
-        ({"format": "uri"}, "the format 'uri'"),
-        ({"pattern": "a", "maxLength": 3}, "pattern is not supported beside maxLength"),
-        *(({"pattern": one}, "its pattern") for one in (
-            "(?=a)b", r"(a)\1", r"\ba", "a$b", "(^a)", "a++", "(?i)a", "[]a]", r"\x01",
-        )),
-        ({"required": ["y"]}, "required names 'y'"),
+        ({"not": {"$ref": "other.json"}}, "no path in this schema"),
+        *(({"pattern": one}, "its pattern") for one in ("(", r"\p{Nothing}")),
+        ({"properties": {"rating": {}}, "required": ["ratng"]}, "required names 'ratng'"),
+        ({"items": {"enum": [1]}, "uniqueItems": True, "minItems": 2}, "only 1 can"),
+        ({"anyOf": [{"minimum": 2, "maximum": 1}, {"type": "null"}]}, "no number"),
         ({"type": "integer", "minimum": 1.2, "maximum": 1.8}, "no number"),
         ({"type": "string", "enum": [1]}, "none of its values"),
         ({"minItems": 2, "maxItems": 1}, "minItems is above maxItems"),
-        ({"maxLength": 10**9}, "maxLength is above 1,000"),
         ({"type": "int"}, "not valid JSON Schema"),
         ({"maximum": float("nan")}, "cannot be read"),
-        (False, "no value fits"),
+        ({"properties": {"y": False}, "required": ["y"]}, "no value fits"),
         (nested(25, {}), "too large"),
         (nested(40, {}), "more than 32 levels"),
     ],
@@ -256,11 +248,12 @@ def test_a_schema_may_have_hundreds_of_properties():
 def test_compiling_is_limited_in_time_states_and_size(monkeypatch):
     monkeypatch.setattr(table, "CPU_S", 1)
     with pytest.raises(P2pfleetError, match="more than 1 s"):
-        check_schema({"pattern": "a.{40}$"})
+        table.byte_automaton("[a-z]*a[a-z]{40}")
     monkeypatch.undo()
     monkeypatch.setattr(table, "STATES_MAX", 50)
     with pytest.raises(P2pfleetError, match="more than 50 states"):
-        check_schema({"maxLength": 9})
+        check_schema({"const": "a" * 60})
+    assert "maxLength at $" in AnswerFormat('{"maxLength": 19}').plan.notes[0]
     monkeypatch.setattr(masks_module, "MASKS_BYTES_MAX", 1500)
     masks = Masks(trained("bytes"), [END])
     assert [masks.schema({"const": 1, "title": title}) for title in "ab"] == [0, 0]

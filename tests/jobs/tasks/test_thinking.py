@@ -44,7 +44,7 @@ def texts(prepared):
         (CLOSES, {}, "", 256, "makes the model think"),
         (CLOSES, {"think": False}, "<think></think>", 256, ""),
         (CLOSES, {"think": True}, "", 2048, ""),
-        (CLOSES, {"schema": {"type": "boolean"}}, "<think></think>", 8, ""),
+        (CLOSES, {"schema": {"type": "boolean"}}, "<think></think>", 6, ""),
         (CLOSES, {"schema": {"type": "boolean"}, "think": True}, "<think>\n", 2048, ""),
         (OPENS, {}, "</think>", 256, ""),
         (OPENS, {"think": True}, "<think>", 2048, ""),
@@ -53,7 +53,7 @@ def texts(prepared):
         (FORCED, {"choices": "a,b"}, "<think>\n", 2048, "cannot stop"),
         (HEAD, {"think": False}, "", 256, "no switch"),
         (HEAD, {"think": True}, "", 2048, "no switch"),
-        (HEAD, {"schema": {"type": "boolean"}}, "", 8, ""),
+        (HEAD, {"schema": {"type": "boolean"}}, "", 6, ""),
     ],
 )
 def test_the_switch_the_limit_and_the_warning(source, options, ending, limit, warned):
@@ -61,6 +61,18 @@ def test_the_switch_the_limit_and_the_warning(source, options, ending, limit, wa
     prepared = prepare(["a"], hint=False, **options)
     assert (texts(prepared), units(prepared, "max_tokens")) == ([f"a|{ending}"], [limit])
     assert [warned in one for one in prepared.assumptions] == [True] * bool(warned)
+
+
+@pytest.mark.parametrize("form", [{"choices": "a,b"}, {"schema": {"type": "boolean"}}])
+def test_a_mask_waits_for_reasoning_only_if_the_model_knows_its_tags(form):
+    template(HEAD)
+    with pytest.raises(P2pfleetError, match="cannot think"):
+        prepare(["a"], think=True, **form)
+    assert prepare(["a"], think=True, system="Reason in <think> tags.", **form).units == 1
+    special = tokenizer()
+    special.add_tokens(["</think>"])
+    special.save("tiny/tokenizer.json")
+    assert "fails unless" in prepare(["a"], think=True, **form).assumptions[0]
 
 
 def test_a_model_that_cannot_stop_thinking_is_refused_with_no_think():

@@ -13,15 +13,19 @@ from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
+from pathlib import Path
 from typing import Any
 
 from p2pfleet.adapters.inputs.row_index import TaskResults
 from p2pfleet.adapters.inputs.tables import is_table
+from p2pfleet.adapters.inputs.tables.table import add_note
 from p2pfleet.core.errors import option, usage_error
 from p2pfleet.jobs.task_options import GenerateOptions
 from p2pfleet.jobs.tasks.builder import JobBuilder
 from p2pfleet.jobs.tasks.generate.answers import (
     COMPLETION_TOKENS,
+    CUT_FIELDS,
+    DOUBTS,
     FINISH_REASON,
     REASONING,
     REASONING_TOKENS,
@@ -38,7 +42,7 @@ from p2pfleet.jobs.tasks.generate.requests import (
 )
 from p2pfleet.jobs.tasks.generate.responses import response_body
 from p2pfleet.jobs.tasks.generate.settings import ModelSettings
-from p2pfleet.jobs.tasks.generate.thinking import Thinking
+from p2pfleet.jobs.tasks.generate.thinking import TAGS, Thinking
 from p2pfleet.jobs.tasks.generate.tokenizer import PromptEncoder
 from p2pfleet.jobs.tasks.generate.units import CHOICE, DEFAULT_ANSWER_TOKENS, UnitWriter
 from p2pfleet.jobs.tasks.medium import CHUNK_TEXTS
@@ -83,6 +87,11 @@ class Generate(GenerateOptions, Task):
         for first, second, given in (
             (option("prompt"), prompt, None not in (self.prompt, self.prompt_file)),
             (prompt, option("column"), self.column and (self.prompt or self.prompt_file)),
+            (
+                option("choices"),
+                option("choices_file"),
+                self.choices is not None and self.choices_file,
+            ),
             (option("think", True), option("raw", True), self.think and self.raw),
         ):
             if given:
@@ -95,7 +104,11 @@ class Generate(GenerateOptions, Task):
         elif not isinstance(text, str | None):
             raise usage_error(f"{prompt} cannot be {text!r:.80}.", "Give a string or a Path.")
         object.__setattr__(self, "_prompt", text)
-        object.__setattr__(self, "_format", option_format(self.schema, self.choices))
+        if self.choices_file is None:
+            form = option_format(self.schema, self.choices)
+        else:
+            form = option_format(self.schema, Path(self.choices_file), "choices_file")
+        object.__setattr__(self, "_format", form)
 
     def check(self, source: object, sheet: str | None, header: int | str | None) -> None:
         """Read the first rows, or ``CHECKED_REQUESTS``, unless that would use them up."""
@@ -133,6 +146,9 @@ class Generate(GenerateOptions, Task):
         writer = None
         for chunk in job.read({"column": self.column}, choose=reader.column, names=reader.names):
             requests = list(reader.read(chunk))
+            for form in filter(None, dict.fromkeys(one.format for one in requests)):
+                for text in form.plan.notes:
+                    add_note(job.notes, text)
             if writer is None:
                 writer = self._writer(job, reader, settings)
             writer.write(chunk, requests)
@@ -174,15 +190,23 @@ class Generate(GenerateOptions, Task):
                 f"{option('system')} needs a chat template, and these prompts get none.",
                 "Put the text into each prompt.",
             )
-        thinking = Thinking(job.model.name, encoder.template, self.think, job.assumptions)
+        told = f"{self.system} {self._prompt}"
+        known = [tags for tags in TAGS if tags[0] in told or encoder.has_token(tags[1])]
+        thinking = Thinking(job.model.name, encoder.template, self.think, job.assumptions, known)
         taken = ["error", PROMPT_TOKENS, FINISH_REASON, COMPLETION_TOKENS]
         taken += [ANSWER, CUSTOM_ID, CHOICE] if batch else ([CHOICE] if reader.usual.n > 1 else [])
         requests_may = batch and self.think is None and (thinking.switch or thinking.forced)
         if self.think or requests_may or (self._format and thinking.forced):
             job.about["tags"] = thinking.tags
             taken += [REASONING, REASONING_TOKENS]
+        if self._format.plan.can_cut if self._format else batch:  # any later request may
+            job.about["can_cut"] = True
+            taken.append(CUT_FIELDS)
         if form := self._format:
-            fields = [] if form.choices else fields_of(form.schema, taken)
+            if self.choices_file or isinstance(self.choices, os.PathLike):  # a header would be one
+                first, *_, last = form.choices
+                job.notes.append(f"read {len(form.choices)} choices, from {first!r} to {last!r}")
+            fields = [] if form.choices else fields_of(form.normalized, taken)
             job.about.update(format=(form.schema_text, form.choices), fields=fields)
             job.notes += (
                 f"the field {one.key!r} is written as {one.column!r}: the results use that name"
@@ -198,4 +222,6 @@ class Generate(GenerateOptions, Task):
         decoder, lines = AnswerDecoder(about), None
         if about.get("batch_file"):
             lines = partial(response_lines, partial(response_body, about))
-        return TaskResults("tokens", decoder, None, decoder.fault, lines, "probabilities")
+        return TaskResults(
+            "tokens", decoder, None, decoder.fault, lines, "probabilities", doubts=DOUBTS
+        )

@@ -20,6 +20,7 @@ import numpy as np
 
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.adapters.inputs.row_index import (
+    ROW_DOUBT,
     ROW_ERROR,
     ROW_VALUE,
     OutputRow,
@@ -36,7 +37,18 @@ from p2pfleet.jobs.tasks.sources import BadItem
 
 FINISH_REASON, COMPLETION_TOKENS = "finish_reason", "completion_tokens"
 REASONING, REASONING_TOKENS = "reasoning", "reasoning_tokens"
-CHOICES_SHARE = "choices_share"
+CHOICES_SHARE, CUT_FIELDS = "choices_share", "cut_fields"
+LOW_SHARE = 0.1
+_UNLIKELY = (
+    f"the choices hold less than {LOW_SHARE:.0%} of the model's probability (see {CHOICES_SHARE}), "
+    "so it would rather have written something else. Try a few rows without choices, then reword "
+    "the prompt or the choices, or use a larger model."
+)
+_CUT = (
+    f"a text has reached its maxLength and may be cut short (see {CUT_FIELDS}). Raise maxLength, "
+    "or ask for a shorter text in the prompt."
+)
+DOUBTS = {_UNLIKELY: 0.1, _CUT: 0.0}
 OPENED, ASKED = "opened", "asked"
 """A row's ``thinking``: its prompt ends within the reasoning, or the model may open one."""
 CONTEXT, REQUEST = "context", "request"
@@ -57,6 +69,14 @@ class Answer(NamedTuple):
     probabilities: dict[str, float] | None = None
     error: str | None = None
     choices_share: float | None = None
+    cut_fields: tuple[str, ...] = ()
+
+    @property
+    def doubt(self) -> str | None:
+        """Which of ``DOUBTS`` applies."""
+        if self.choices_share is not None and self.choices_share < LOW_SHARE:
+            return _UNLIKELY
+        return _CUT if self.cut_fields else None
 
 
 class Detokenizer:
@@ -145,6 +165,7 @@ class AnswerDecoder:
         self._fields = [Field(*one) for one in about.get("fields", ())]
         self._choices = (about.get("format") or ("", ()))[1]
         self._version = about.get("masks", 1)
+        self._can_cut = about.get("can_cut", False)
         self._has_text = not self._fields or bool(about["batch_file"])
         self._text = Detokenizer(self._tokenizer)
 
@@ -176,6 +197,8 @@ class AnswerDecoder:
         if self._choices and self._version > 1:
             held = np.array([one.choices_share for one in answers], np.float32)
             found[CHOICES_SHARE] = np.ma.masked_invalid(held)
+        if self._can_cut:
+            found[CUT_FIELDS] = [", ".join(one.cut_fields) or None for one in answers]
         if self._tags:
             found[REASONING] = [one.reasoning for one in answers]
             found[REASONING_TOKENS] = np.array([one.reasoning_tokens for one in answers], np.int64)
@@ -183,6 +206,7 @@ class AnswerDecoder:
             FINISH_REASON: [one.finish_reason for one in answers],
             COMPLETION_TOKENS: np.array([len(one.tokens) for one in answers], np.int64),
             ROW_ERROR: [one.error for one in answers],
+            ROW_DOUBT: [one.doubt for one in answers],
             ROW_VALUE: np.fromiter(answers, object, len(answers)),
         }
 
@@ -207,12 +231,12 @@ class AnswerDecoder:
             text = text.strip() if form else text if reasoning is None else text.lstrip()
             if form and cut:
                 raise BadItem(f"a stop string ended the answer after {text!r:.80}; leave it out")
-            parsed = form.value(text) if form else None
+            text, parsed, full = form.read(text) if form else (text, None, ())
             if form and form.choices:
                 answer = _scored(answer, form.choices, shares, self._version > 1)
         except BadItem as fault:
             return answer._replace(error=printable(str(fault)))
-        return answer._replace(text=text, value=parsed)
+        return answer._replace(text=text, value=parsed, cut_fields=full if self._can_cut else ())
 
     def _reasoning(
         self, tokens: list[int], own: Mapping[str, Any]

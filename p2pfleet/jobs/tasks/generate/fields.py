@@ -10,11 +10,12 @@ import numpy as np
 
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.adapters.inputs.row_index import JsonTexts
+from p2pfleet.jobs.tasks.masks.forms import forms_of
 
 ANSWER = "answer"
 _DTYPES = {"integer": np.int64, "number": np.float64, "boolean": np.bool_}
 _TYPES = {type(None): "null", bool: "boolean", int: "integer", float: "number", str: "string"}
-_ANY, _DEPTH_MAX = "any", 32
+_ANY = "any"
 
 
 class Field(NamedTuple):
@@ -42,17 +43,17 @@ class Field(NamedTuple):
 def fields_of(schema: Mapping[str, Any], taken: Collection[str]) -> list[Field]:
     """Return a field for each property. One whose name is ``taken`` gets a prefix.
 
-    A schema that is not an object with properties has the one field ``ANSWER``.
+    ``schema`` is normalized. Unless it is an object with properties, its one field is ``ANSWER``.
     """
-    forms = _forms(schema, schema)
-    objects = [one.get("properties") for one in forms if one.get("type") != "null"]
-    mixed = _kind([one for one in forms if "type" in one] or [{"type": "object"}]) != "object"
+    forms = forms_of(schema)
+    objects = [one.get("properties") for one in forms if one.get("type") != ["null"]]
+    mixed = _kind([one for one in forms if "type" in one] or [{"type": ["object"]}]) != "object"
     if mixed or not objects or not all(objects):
         return [Field(ANSWER, None, _kind(forms))] if ANSWER not in taken else []
     properties: dict[str, list[Mapping[str, Any]]] = {}
     for some in objects:
         for key, own in (some or {}).items():
-            properties.setdefault(key, []).extend(_forms(own, schema))
+            properties.setdefault(key, []).extend(forms_of(own))
     fields, used = [], {*taken, *properties}
     for key, own in properties.items():
         name = key
@@ -63,32 +64,14 @@ def fields_of(schema: Mapping[str, Any], taken: Collection[str]) -> list[Field]:
     return fields
 
 
-def _forms(schema: Any, root: Any, depth: int = 0) -> list[Mapping[str, Any]]:
-    """Return the alternatives of ``schema``, with references resolved."""
-    if not isinstance(schema, Mapping) or depth > _DEPTH_MAX:
-        return [{}]
-    if "$ref" in schema:
-        target = root
-        for step in schema["$ref"].split("/")[1:]:
-            name = step.replace("~1", "/").replace("~0", "~")
-            target = target.get(name) if isinstance(target, Mapping) else None
-        return _forms(target, root, depth + 1)
-    for word in ("anyOf", "oneOf", "allOf"):
-        if word in schema and "properties" not in schema:
-            return [form for one in schema[word] for form in _forms(one, root, depth + 1)]
-    return [schema]
-
-
 def _kind(forms: Sequence[Mapping[str, Any]]) -> str:
     """Return the JSON type of all values other than null, or ``_ANY``."""
     kinds: set[str] = set()
     for form in forms:
-        if "enum" in form or "const" in form:
-            values = [form["const"]] if "const" in form else form["enum"]
-            kinds |= {_TYPES.get(type(one), _ANY) for one in values}
+        if "enum" in form:
+            kinds |= {_TYPES.get(type(one), _ANY) for one in form["enum"]}
         else:
-            stated = form.get("type", _ANY)
-            kinds |= {stated} if isinstance(stated, str) else set(stated)
+            kinds.update(form.get("type", [_ANY]))
     kinds.discard("null")
     if kinds == {"integer", "number"}:
         return "number"

@@ -11,10 +11,15 @@ from functools import cached_property, lru_cache
 from typing import Any
 
 from p2pfleet.core.errors import P2pfleetError, option, usage_error
-from p2pfleet.extras import require
 from p2pfleet.jobs.tasks.generate.chat_template import Messages
+from p2pfleet.jobs.tasks.generate.choices import read_choices
+from p2pfleet.jobs.tasks.generate.fields import ANSWER
 from p2pfleet.jobs.tasks.generate.prompt_template import read_text_file
-from p2pfleet.jobs.tasks.masks import ANY_OBJECT, check_choices, check_schema
+from p2pfleet.jobs.tasks.masks import ANY_OBJECT, check_schema
+from p2pfleet.jobs.tasks.masks.dialects import from_pydantic
+from p2pfleet.jobs.tasks.masks.drafts import Normalized, validator
+from p2pfleet.jobs.tasks.masks.reading import Reader
+from p2pfleet.jobs.tasks.masks.schema import Plan, plan_of
 from p2pfleet.jobs.tasks.sources import BadItem
 
 _EXAMPLE = '{"type": "object", "properties": {"rating": {"enum": [1, 2, 3]}}, "required": ["rating"]}'  # fmt: skip  # noqa: E501
@@ -33,41 +38,62 @@ class AnswerFormat:
         """The parsed schema."""
         return json.loads(self.schema_text)
 
+    @cached_property
+    def normalized(self) -> Any:
+        """The schema's constraints, without references."""
+        return Normalized(self.schema).schema
+
+    @cached_property
+    def plan(self) -> Plan:
+        """How the schema is enforced; an empty plan for choices."""
+        return Plan("", (), False, False, 0) if self.choices else plan_of(self.schema)
+
     def described(self, messages: Messages) -> Messages:
         """Tell the model the format. A schema goes first, where all prompts share its cost."""
         found = [dict(one) for one in messages]
         asking = [one for one in found if one["role"] == "user"] or found
         if self.choices:
-            asking[-1]["content"] += f"\n\nAnswer with exactly one of: {', '.join(self.choices)}"
+            quote = '"' if "," in "".join(self.choices) else ""
+            names = ", ".join(quote + one + quote for one in self.choices)
+            asking[-1]["content"] += f"\n\nAnswer with exactly one of: {names}"
         elif self.schema != ANY_OBJECT:
-            start = f"Answer in JSON that follows this schema:\n{self.schema_text}\n\n"
+            start = f"Answer in JSON that follows this schema:\n{self.schema_text}\n"
+            start += (
+                "Write null for a value that is not given.\n\n" if self.plan.has_optional else "\n"
+            )
             asking[0]["content"] = start + asking[0]["content"]
         return found
 
-    def value(self, text: str) -> Any:
-        """Return the choice or the parsed JSON. Raises :class:`BadItem` unless ``text`` is one."""
+    def read(self, text: str) -> tuple[str, Any, tuple[str, ...]]:
+        """Return an answer's final text, its value, and the fields that ``maxLength`` ended.
+
+        Raises :class:`BadItem` unless ``text`` is a choice or fits the schema.
+        """
         if self.choices:
             if text not in self.choices:
                 raise BadItem(f"the answer {text!r:.80} is none of the choices")
-            return text
+            return text, text, ()
         try:
-            value = json.loads(text, parse_int=_integer, parse_constant=_integer)
-            json.dumps(value, ensure_ascii=False, allow_nan=False).encode()
+            written = json.loads(text, parse_int=_integer, parse_constant=_integer)
+            json.dumps(written, ensure_ascii=False, allow_nan=False).encode()
+            value, cut = self._reader.read(written)
             fault = next(self._validator.iter_errors(value), None)
         except (ValueError, RecursionError) as error:
             raise BadItem(f"the answer {text!r:.80} is not valid JSON: {error!s:.99}") from None
         if fault is not None:
-            raise BadItem(
-                f"the answer breaks the schema at {fault.json_path}: {fault.message:.200}"
-            )
-        return value
+            said = fault.message.replace(repr(fault.instance), f"{fault.instance!r:.80}", 1)
+            raise BadItem(f"the answer breaks the schema at {fault.json_path}: {said:.200}")
+        if value != written:
+            text = json.dumps(value, ensure_ascii=False)
+        return text, value, tuple(path or ANSWER for path in cut)
+
+    @cached_property
+    def _reader(self) -> Reader:
+        return Reader(self.normalized)
 
     @cached_property
     def _validator(self) -> Any:
-        require("jsonschema", "checking answers against their schema")
-        from jsonschema.validators import validator_for
-
-        return validator_for(self.schema)(self.schema)
+        return validator()(self.normalized)
 
 
 def _integer(text: str) -> int:
@@ -76,29 +102,25 @@ def _integer(text: str) -> int:
     return number
 
 
-def option_format(schema: object, choices: object) -> AnswerFormat | None:
-    """Return the format that the task's options give. Raises :class:`P2pfleetError`."""
+def option_format(schema: object, choices: object, word: str = "choices") -> AnswerFormat | None:
+    """Return the format that the task's options give. Raises :class:`P2pfleetError`.
+
+    ``word`` is the option that has the choices.
+    """
     if schema is not None and choices is not None:
         raise usage_error(
-            f"{option('schema')} and {option('choices')} cannot be combined.",
+            f"{option('schema')} and {option(word)} cannot be combined.",
             "Give one. A field of a schema can list its choices as an enum.",
         )
     if choices is not None:
-        names = re.split("[,，]", choices) if isinstance(choices, str) else choices
-        if not isinstance(names, Sequence) or not all(isinstance(one, str) for one in names):
-            raise usage_error(
-                f"{option('choices')} cannot be {choices!r:.80}.", "Give a list of texts."
-            )
-        names = tuple(one.strip() for one in names)
-        check_choices(names)
-        return AnswerFormat(choices=names)
+        return AnswerFormat(choices=tuple(read_choices(choices, word)))
     if schema is None:
         return None
     where = option("schema")
     if isinstance(schema, str | os.PathLike):
         where, schema = os.fspath(schema), _read_schema(schema)
     elif hasattr(schema, "model_json_schema"):
-        schema = schema.model_json_schema()
+        schema = from_pydantic(schema.model_json_schema())
     if isinstance(schema, Mapping) and schema.get("type") == "json_schema":
         return response_format(schema, where)
     if isinstance(schema, Mapping) and "schema" in schema and "type" not in schema:

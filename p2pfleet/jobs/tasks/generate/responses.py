@@ -9,6 +9,7 @@ from typing import Any
 from p2pfleet.adapters.inputs.row_index import ROW_DATA
 from p2pfleet.jobs.tasks.generate.answers import (
     COMPLETION_TOKENS,
+    CUT_FIELDS,
     FINISH_REASON,
     REASONING,
     REASONING_TOKENS,
@@ -30,7 +31,7 @@ def response_body(about: Mapping[str, Any], rows: list[Row], name: str, created:
             message["reasoning_content"] = row[REASONING]  # as vLLM and DeepSeek name it
         answer = {"message": message} if is_chat else {"text": row[ANSWER]}
         end = {"logprobs": None, FINISH_REASON: row[FINISH_REASON]}
-        choices.append({"index": index, **answer, **end})
+        choices.append({"index": index, **answer, **end, **_cut(row)})
     n = json.loads(rows[0][ROW_DATA] or "{}").get("n", about.get("n", 1))
     usage = {
         PROMPT_TOKENS: sum(row[PROMPT_TOKENS] for row in rows[::n]),
@@ -46,13 +47,17 @@ def response_body(about: Mapping[str, Any], rows: list[Row], name: str, created:
     }
 
 
+def _cut(row: Row) -> Row:
+    return {CUT_FIELDS: row[CUT_FIELDS]} if row.get(CUT_FIELDS) else {}
+
+
 def _response(model: str, row: Row, name: str, created: int) -> Row:
     is_whole = row[FINISH_REASON] == "stop"
     status = "completed" if is_whole else "incomplete"
     text = {"type": "output_text", "text": row[ANSWER], "annotations": []}
     output = [
         {"id": f"msg_{name}", "type": "message", "role": "assistant", "status": status,
-         "content": [text]},
+         "content": [text], **_cut(row)},
     ]  # fmt: skip
     if thought := row.get(REASONING_TOKENS) or 0:
         content = [{"type": "reasoning_text", "text": row[REASONING]}]

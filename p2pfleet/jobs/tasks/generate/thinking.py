@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from p2pfleet.adapters.inputs.tables.table import add_note
@@ -19,6 +19,7 @@ class Thinking:
     """The thinking of the model ``name``. ``think`` is the task's option.
 
     The template is tried with its switch on and off, since its text does not show what it does.
+    ``known`` has the tags that the vocabulary or the user's instructions contain.
 
     Attributes:
         tags: The texts around the model's reasoning.
@@ -30,11 +31,17 @@ class Thinking:
     """
 
     def __init__(
-        self, name: str, template: ChatTemplate | None, think: bool | None, warnings: list[str]
+        self,
+        name: str,
+        template: ChatTemplate | None,
+        think: bool | None,
+        warnings: list[str],
+        known: Sequence[tuple[str, str]] = (),
     ) -> None:
         self._name, self._think, self._warnings = name, think, warnings
         source = "" if template is None else template.source
-        self.tags = next((pair for pair in TAGS if pair[0] in source), TAGS[0])
+        known = [*(pair for pair in TAGS if pair[0] in source or pair[1] in source), *known]
+        self.tags, self._has_tags = (known or TAGS)[0], bool(known)
         on = off = usual = ""
         if template is not None and "think" in source.lower():
             hello = [{"role": "user", "content": "Hi"}]
@@ -66,6 +73,17 @@ class Thinking:
         """
         own = next((bool(values[name]) for name in SWITCHES if name in values), None)
         think = own if self._think is None else self._think
+        if self._think and constrained and not self.switch and not self.forced:
+            if not self._has_tags:  # the mask would wait for the closing tag until the limit
+                raise usage_error(
+                    f"{self._name} cannot think: it has no switch for thinking, and no "
+                    f"{self.tags[1]} in its chat template or vocabulary.",
+                    f"Leave out {option('think', True)}, or use a model such as Qwen3 or SmolLM3.",
+                )
+            self._warn(
+                f"has no switch for thinking; a row fails unless the model writes {self.tags[1]}"
+            )
+            return True
         if think is not None and not self.switch and not self.forced:
             self._warn("has no switch for thinking, so the model thinks only if it does so anyway")
             return self._think

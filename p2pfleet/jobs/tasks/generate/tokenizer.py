@@ -143,6 +143,10 @@ class PromptEncoder:
         text: str = self._tokenizer.decode(tokens[-32:], skip_special_tokens=False)
         return text
 
+    def has_token(self, text: str) -> bool:
+        """Whether ``text`` is one token of the vocabulary."""
+        return self._tokenizer.token_to_id(text) is not None
+
     def tokens_of(self, text: str) -> list[int]:
         """Return the tokens of a text that is added to a prompt; none if it has none."""
         tokens = _tokens(self._tokenizer, text)

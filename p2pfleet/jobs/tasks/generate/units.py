@@ -230,6 +230,7 @@ class UnitWriter:
         mask = self._mask(request, thinks)
         most = None if mask is None else encoder.masks.most_tokens(mask)
         default = DEFAULT_THINKING_TOKENS if thinks else DEFAULT_ANSWER_TOKENS
+        default = max(default, request.format.plan.key_tokens if request.format else 0)
         limits = filter(None, (request.max_tokens, self._max_tokens))
         asked = int(min(limits, default=default))
         # Each prompt reserves memory and time for its limit, so it is no higher than needed.

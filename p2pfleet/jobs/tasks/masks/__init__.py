@@ -24,11 +24,12 @@ from p2pfleet.adapters.sandbox.inside.generation.mask_format import (
     MASKS_MAX,
 )
 from p2pfleet.core.errors import usage_error
-from p2pfleet.jobs.tasks.masks.schema import SMALLER, schema_regex
+from p2pfleet.jobs.tasks.masks.schema import schema_regex
 from p2pfleet.jobs.tasks.masks.table import (
     END,
     NO_MOVE,
     NO_TEXT,
+    SMALLER,
     Table,
     after_reasoning,
     byte_automaton,
@@ -45,7 +46,7 @@ ANY_OBJECT = {"type": "object"}
 
 def check_schema(schema: object) -> None:
     """Raise :class:`P2pfleetError` for a schema that no model could be held to."""
-    byte_automaton(schema_regex(schema))
+    schema_regex(schema)
 
 
 def check_choices(choices: Sequence[str]) -> None:

@@ -14,6 +14,7 @@ INTEGER_MAX = 10**18 - 1
 FRACTION_MAX = 2**53
 """A bounded number above this would not compare exactly as a float."""
 DECIMALS = 6
+MULTIPLES_MAX = 1_000
 ANY_NUMBER = r"-?(?:0|[1-9][0-9]{0,17})(?:\.[0-9]{1,20})?(?:[eE][+-]?[0-9]{1,2})?"
 
 
@@ -22,9 +23,29 @@ def number_regex(schema: Mapping[str, Any], whole: bool) -> str:
 
     A bounded number has no exponent, and up to ``DECIMALS`` decimals or one more than a bound.
     """
-    given = {key: schema[key] for key in BOUNDS if key in schema}
-    if not whole and not given:
+    if not whole and schema.keys().isdisjoint(BOUNDS):
         return ANY_NUMBER
+    return _between(*_range(schema, whole))
+
+
+def multiples_regex(schema: Mapping[str, Any], whole: bool) -> str | None:
+    """Like ``number_regex`` with ``multipleOf``; ``None`` if there are too many to list."""
+    low, high, _ = _range(schema, whole)
+    step = Fraction(repr(schema["multipleOf"]))
+    step = Fraction(step.numerator) if whole else step
+    if step.numerator == 1 and str(step.denominator).rstrip("0") == "1":
+        return _between(low, high, min(20, len(str(step.denominator)) - 1))
+    first, last = math.ceil(low / step), math.floor(high / step)
+    if last - first > MULTIPLES_MAX:
+        return None
+    texts = (f"{Decimal(n * step.numerator) / step.denominator:f}" for n in range(first, last + 1))
+    zero = "" if whole else r"(?:\.0)?"
+    return "|".join(one.replace(".", r"\.") if "." in one else one + zero for one in texts)
+
+
+def _range(schema: Mapping[str, Any], whole: bool) -> tuple[Fraction, Fraction, int]:
+    """Return the inclusive bounds and the number of decimals."""
+    given = {key: schema[key] for key in BOUNDS if key in schema}
     high = Fraction(INTEGER_MAX if whole else FRACTION_MAX)
     low, decimals = -high, 0 if whole else DECIMALS
     for key, stated in given.items():
@@ -37,6 +58,10 @@ def number_regex(schema: Mapping[str, Any], whole: bool) -> str:
             value = math.nextafter(value, math.inf if is_low else -math.inf)
         bound = Fraction(value if whole else repr(value))
         low, high = (max(low, bound), high) if is_low else (low, min(high, bound))
+    return low, high, decimals
+
+
+def _between(low: Fraction, high: Fraction, decimals: int) -> str:
     found: list[str] = []
     for places in range(decimals + 1):
         first, last = math.ceil(low * 10**places), math.floor(high * 10**places)

@@ -16,8 +16,8 @@ from p2pfleet.adapters.inputs import Array
 from p2pfleet.adapters.sandbox.inside.generation.mask_format import MASKS_BYTES_MAX
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.extras import require
-from p2pfleet.jobs.tasks.masks.schema import SMALLER
 
+SMALLER = "Lower or remove maxLength and maxItems, simplify patterns, or give every value a type."
 STATES_MAX = 30_000
 CLASSES_MAX = 60_000
 CPU_S, WALL_S = 10, 120
