@@ -203,7 +203,7 @@ def weights(case: dict[str, Any]) -> Iterator[Any]:
 def offers(case: dict[str, Any]) -> Iterator[Any]:
     operators = {False: [], None: ["contrib_ops"], True: ["all_contrib_ops", "contrib_ops"]}
     always = ["batches", "drafts", "full_optimization", "generation", "many_tensors", "weights"]
-    always += ["few_logits", "long_rope", "masks", "prompt_batches", "unit_decoding"]
+    always += ["few_logits", "long_rope", "masks", "masks_2", "prompt_batches", "unit_decoding"]
     accepts = sorted([*operators[case["contrib_ops"]], *always])
     yield accepts, case["accepts"]
     yield any(need not in accepts for need in case["needs"]), case["skips"]

@@ -92,27 +92,37 @@ def calls(prompt: int, answer: int, short_tokens: int) -> list[list[int]]:
     return found
 
 
-Mask = tuple[list[int], list[list[int]], list[list[int]]]
+Mask = tuple[list[int], list[list[int]], list[int], list[list[list[int]]]]
+"""Classes, moves, forced tokens (none in version 1), and the spellings of each choice."""
 
 
 def masks(entry: str) -> list[Mask] | None:
-    """The classes, moves and choices of each mask in a metadata entry; ``None`` if malformed."""
+    """The masks in a metadata entry; ``None`` if malformed."""
     found: list[Mask] = []
+    second = entry.startswith("2:")
     try:
-        data = zlib.decompress(base64.b64decode(entry, validate=True))
+        data = zlib.decompress(base64.b64decode(entry[2 * second :], validate=True))
         while data or not found:
             n, s, c, k = struct.unpack_from("<4I", data)
-            layout = f"<16x{n}H{s * c}h{k}i"
+            layout = f"<16x{n}H{s * c}h{s * second + k}i"
             values, data = list(struct.unpack_from(layout, data)), data[struct.calcsize(layout) :]
             classes, moves = values[:n], values[n : n + s * c]
-            runs = "".join(f"{one} " if one >= 0 else "|" for one in values[n + s * c :])
-            choices = [list(map(int, run.split())) for run in runs.split("|") if run]
-            begun = sum(one == other[: len(one)] for one in choices for other in choices)
-            if max(classes) >= c or max(moves) >= s or begun > len(choices):
+            rows, rest = [moves[at : at + c] for at in range(0, s * c, c)], values[n + s * c :]
+            forced, listed = rest[: s * second], rest[s * second :]
+            marks = (f"{x} " if x >= 0 else "," if second and x != -2 else "|" for x in listed)
+            runs = (run.split(",") for run in "".join(marks).split("|") if run.strip(","))
+            choices = [[[*map(int, one.split())] for one in run if one] for run in runs]
+            every = [one for own in choices for one in own]
+            begun = sum(a == (b if second else b[: len(a)]) for a in every for b in every)
+            if max(classes) >= c or max(moves) >= s or begun > len(every):
                 return None
-            if k > 16_640 or len(choices) > 256 or any(len(one) > 64 for one in choices):
+            if k > (133_120 if second else 16_640) or len(choices) > 256:
                 return None
-            found.append((classes, [moves[at : at + c] for at in range(0, s * c, c)], choices))
+            if any(len(one) > 64 for one in every) or any(len(own) > 8 for own in choices):
+                return None
+            if any(t >= n or rows[at][classes[t]] < 0 for at, t in enumerate(forced) if t >= 0):
+                return None
+            found.append((classes, rows, forced, choices))
     except (ValueError, struct.error, zlib.error):
         return None
     return found if len(found) <= 1024 else None
@@ -122,7 +132,9 @@ def masked_answer(
     logits_after: Callable[[int], Sequence[float]], mask: Mask, fields: dict[str, Any]
 ) -> tuple[list[int], list[float], list[list[float]]]:
     """The tokens, probabilities and sketch of an answer under a mask, for such a model."""
-    (classes, moves, choices), ends, limit = mask, fields["end_tokens"], fields["max_tokens"]
+    classes, moves, forced, spellings = mask
+    ends, limit, unsketched = fields["end_tokens"], fields["max_tokens"], set[int]()
+    choices = [own[0] + (ends[:1] if forced else []) for own in spellings]
     prompt, draft, state = fields["prompt"], fields["draft"], 0
     tokens: list[int] = []
     shares: list[float] = []
@@ -140,6 +152,16 @@ def masked_answer(
         children = {one[len(node)] for one in choices if one[: len(node)] == node}
         return weight(node, token) / sum(weight(node, child) for child in children)
 
+    def softmax(node: list[int], token: int) -> float:
+        weights = [*map(math.exp, logits_after([*prompt, *tokens, *node][-1]))]
+        return weights[token] / sum(weights)
+
+    def whole(one: list[int]) -> float:
+        begun = [other[: len(one) + 1] for own in spellings for other in own]
+        last = (t for t, c in enumerate(classes) if moves[-1][c] >= 0 and [*one, t] not in begun)
+        text = math.prod(softmax(one[:at], token) for at, token in enumerate(one))
+        return text * sum(softmax(one, token) for token in last)
+
     while not (choices and state == len(moves) - 1):
         if len(tokens) == limit or (tokens and tokens[-1] in ends):
             break
@@ -148,15 +170,25 @@ def masked_answer(
             for token, logit in enumerate(logits_after([*prompt, *tokens][-1]))
         ]
         followed = draft[: len(tokens)] == tokens and len(draft) > len(tokens)
-        tokens.append(pick(logits, draft[len(tokens)] if followed else -1))
+        if forced and forced[state] >= 0:
+            unsketched.add(len(tokens))
+            tokens.append(forced[state])
+        else:
+            tokens.append(pick(logits, draft[len(tokens)] if followed else -1))
         state = moves[state][classes[tokens[-1]]]
     else:
-        shares = [math.prod(share(c[:at], c[at]) for at in range(len(c))) for c in choices]
-        rest = draft[len(tokens) :]
-        number = pick([*map(math.log, shares)], choices.index(rest) if rest in choices else -1)
+        if forced:
+            weights = [sum(map(whole, own)) for own in spellings]
+            shares = [*(one / sum(weights) for one in weights), sum(weights)]
+            unsketched.update(range(len(tokens) + 1, limit))
+        else:
+            shares = [math.prod(share(c[:at], c[at]) for at in range(len(c))) for c in choices]
+        rest, scores = draft[len(tokens) :], [*map(math.log, shares[: len(choices)])]
+        number = pick(scores, choices.index(rest) if rest in choices else -1)
         tokens = [*tokens, *choices[number]][:limit]
     pairs = zip([prompt[-1], *tokens], tokens, strict=False)
-    return tokens, shares, [Row(logits_after(a), 0, fields).sketch(b) for a, b in pairs]
+    rows = (Row(logits_after(a), 0, fields).sketch(b) for a, b in pairs)
+    return tokens, shares, [[0.0] * 4 if at in unsketched else row for at, row in enumerate(rows)]
 
 
 def batch_drafts(data: bytes, count: int) -> list[list[int]] | None:

@@ -80,6 +80,7 @@ def generation() -> Iterable[dict[str, Any]]:
             }
     yield from _batch_drafts()
     yield from _masks()
+    yield from _second_masks()
     yield from map(_calls, (297, 298, 300, 301, 600))
 
 
@@ -104,11 +105,12 @@ def _layout(**options: Any) -> Layout:
     return Layout([ids, cache], outputs, **options)
 
 
-def _entry(*masks: tuple[list[int], list[list[int]], list[int]], after: bytes = b"") -> str:
+def _entry(*masks: tuple[list[Any], ...], after: bytes = b"") -> str:
     data = b""
-    for classes, moves, choices in masks:
+    for classes, moves, *forced, choices in masks:
         sizes = [len(classes), len(moves), len(moves[0]), len(choices)]
-        for values, dtype in ((sizes, "<u4"), (classes, "<u2"), (moves, "<i2"), (choices, "<i4")):
+        fields: tuple[Any, ...] = sizes, classes, moves, forced, choices
+        for values, dtype in zip(fields, ("<u4", "<u2", "<i2", "<i4", "<i4"), strict=True):
             data += np.array(values, dtype).tobytes()
     # Stored, since versions of zlib compress differently.
     return base64.b64encode(zlib.compress(data + after, 0)).decode()
@@ -121,7 +123,36 @@ def _masks() -> Iterable[dict[str, Any]]:
         ([0], [[-1]], choices),
         ([0, 1, 1, 2, 1, 2, 1], [[-1, 0, 1], [-1, -1, -1]], choices),
     )
-    names = "an automaton", "choices", "choices after reasoning"
+    yield from _masked_answers(entry, "an automaton", "choices", "choices after reasoning")
+    yield from _loading(
+        ("the smallest", _entry(([0], [[0]], []))),
+        ("none", _entry()),
+        ("a class that does not exist", _entry(([1], [[0]], []))),
+        ("a state that does not exist", _entry(([0], [[1]], []))),
+        ("a byte too many", _entry(([0], [[0]], []), after=b"\0")),
+        ("a choice that begins with another", _entry(([0], [[0]], [1, 2, -1, 1]))),
+        ("a choice of 65 tokens", _entry(([0], [[0]], [1] * 65))),
+    )
+
+
+def _second_masks() -> Iterable[dict[str, Any]]:
+    choices = [2, -1, 4, 2, -2, 2, 3, -2, 5, 4, -1, 6, -2, 5, 6, 6]
+    moves = [[-1, 1, -1], [-1, -1, 2], [-1, 3, -1], [-1, 4, 1], [4, -1, -1]]
+    entry = "2:" + _entry(
+        ([0, 1, 1, 2, 2, 1, 2], moves, [5, -1, 2, -1, 0], []),
+        ([0, 1, 1, 0, 1, 1, 1, 0], [[0, -1]], [-1], choices),
+        ([0, 1, 1, 2, 1, 2, 1], [[-1, 0, 1], [1, -1, -1]], [-1, -1], choices),
+    )
+    yield from _masked_answers(entry, "forced tokens", "spellings", "spellings after reasoning")
+    yield from _loading(
+        ("a spelling that begins with another", "2:" + _entry(([0], [[0]], [0], [1, 2, -2, 1]))),
+        ("a repeated spelling", "2:" + _entry(([0], [[0]], [0], [1, -2, 1]))),
+        ("a forced token that is not allowed", "2:" + _entry(([0], [[-1]], [0], []))),
+        ("a forced token without a class", "2:" + _entry(([0], [[0]], [1], []))),
+    )
+
+
+def _masked_answers(entry: str, *names: str) -> Iterable[dict[str, Any]]:
     samplings = Sampling(0, 1, 0, 0), Sampling(1, 0.9, 7, 1)
     for (number, mask), sampling, limit in product(enumerate(read_masks(entry)), samplings, (8, 2)):
         right: list[int] = []
@@ -136,15 +167,10 @@ def _masks() -> Iterable[dict[str, Any]]:
                 **{"masks": entry, "mask": number, "draft": draft, "gap": GAP, "answer": right},
                 **{"sketch": sketches, "probabilities": [round(one, 5) for one in shares]},
             }
-    for about, text in (
-        ("the smallest", _entry(([0], [[0]], []))),
-        ("none", _entry()),
-        ("a class that does not exist", _entry(([1], [[0]], []))),
-        ("a state that does not exist", _entry(([0], [[1]], []))),
-        ("a byte too many", _entry(([0], [[0]], []), after=b"\0")),
-        ("a choice that begins with another", _entry(([0], [[0]], [1, 2, -1, 1]))),
-        ("a choice of 65 tokens", _entry(([0], [[0]], [1] * 65))),
-    ):
+
+
+def _loading(*cases: tuple[str, str]) -> Iterable[dict[str, Any]]:
+    for about, text in cases:
         try:
             loads = bool(read_masks(text))
         except ModelError:

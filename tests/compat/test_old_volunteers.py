@@ -147,11 +147,11 @@ def test_prompts_stay_plain_for_a_release_that_the_job_needs(
     assert owner.call("bans") == released.client.call("bans") == []
 
 
-@pytest.mark.parametrize("old", ["0.2.0", "0.3.0"], indirect=True)
+@pytest.mark.parametrize("old", ["0.2.0", "0.3.0", "0.4.0"], indirect=True)
 def test_a_release_skips_a_job_with_masks(net: small.SmallNetwork, old: Path) -> None:
     owner, released = net.owner.client, released_volunteer(net, old)
     masks = [masked.JSON, masked.CHOSEN, None]
-    job = publish(net, decoder(), [[1], [2], [3]], Decoding(40, masked.ENDS), masks, quorum=1)
+    job = publish(net, decoder(), [[1], [2], [3]], Decoding(40, masked.ENDS), masks, 2, quorum=1)
     wait_until(
         "it skips the job",
         lambda: [one["state"] for one in released.client.call("jobs")] == ["refused"],

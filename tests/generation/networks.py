@@ -36,10 +36,10 @@ def volunteer(net, role="honest", package=None, **keys):
         return net.volunteer(**{"slots": 1, **keys})
 
 
-def publish(net, model, prompts, decoding, masks=(), **terms):
+def publish(net, model, prompts, decoding, masks=(), version=1, **terms):
     """Publish ``prompts`` for the ONNX bytes or file ``model``, and return the job's id.
 
-    ``masks`` has the number of each prompt's mask in ``masked.encoded``.
+    ``masks`` has the number of each prompt's mask in ``masked.encoded(version)``.
     """
     folder = net.folder / f"job-{len(list(net.folder.iterdir()))}"
     folder.mkdir()
@@ -52,7 +52,7 @@ def publish(net, model, prompts, decoding, masks=(), **terms):
         with closing(BundleWriter(files[0])) as writer:
             for prompt, mask in zip(prompts, masks, strict=True):
                 writer.add(prompt_bundle(prompt, mask=mask), "")
-        (folder / "masks.txt").write_text(masked.encoded())
+        (folder / "masks.txt").write_text(masked.encoded(version))
         terms["masks"] = str(folder / "masks.txt")
     return net.submit(
         model, files, decoding=msgspec.to_builtins(decoding), **{"quorum": 2, **terms}

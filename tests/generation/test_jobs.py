@@ -124,14 +124,15 @@ def test_the_publisher_penalises_only_beyond_twice_the_gap(net, gaps, caught, ba
     assert penalised(net, before) == [crook] * caught
 
 
-def under(mask, prompt):
+def under(mask, prompt, version=1):
     """Return the tokens that the tiny decoder should answer under one of ``masked``'s masks."""
     model = Plain(decoder())
     if mask == masked.CHOSEN:
-        choice = masked.CHOICES[masked.probabilities(model, prompt).argmax()]
+        rule = masked.probabilities if version == 1 else masked.whole_probabilities
+        choice = masked.CHOICES[rule(model, prompt)[: len(masked.CHOICES)].argmax()]
         return [*masked.spelled(choice), masked.ENDS[0]]
     if mask == masked.JSON:
-        return masked.greedy_json(model, prompt)
+        return masked.greedy_json(model, prompt, version)
     return model.greedy(prompt, MASKED.max_tokens, masked.ENDS)
 
 
@@ -163,4 +164,21 @@ def test_a_cheat_is_caught_under_a_mask(net, cheat, mask):
     (one, _, crook), before = net.volunteers, net.records()
     found = staged(net, decoder(), crook, one, MASKED, name=cheat, masks=[mask] * len(PROMPTS))
     assert found == [under(mask, prompt) for prompt in PROMPTS]
+    assert penalised(net, before) == [crook]
+
+
+@pytest.mark.parametrize(
+    ("cheat", "mask"),
+    [
+        ("changed-run", masked.JSON),
+        ("unread-run", masked.JSON),
+        ("false-probabilities", masked.CHOSEN),
+        ("false-share", masked.CHOSEN),
+    ],
+)
+def test_a_cheat_on_a_forced_run_or_a_whole_choice_is_caught(net, cheat, mask):
+    (one, _, crook), before = net.volunteers, net.records()
+    terms = {"name": cheat, "masks": [mask] * len(PROMPTS), "version": 2, "audit": 1.0}
+    found = staged(net, decoder("genai"), crook, one, MASKED, **terms)
+    assert found == [under(mask, prompt, 2) for prompt in PROMPTS]
     assert penalised(net, before) == [crook]

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from p2pfleet.adapters.inputs import arrays_from_bundle
 from p2pfleet.adapters.sandbox.inside.generation.mask_format import MASKS_KEY
+from p2pfleet.adapters.sandbox.inside.generation.sampling import sketch
 from p2pfleet.cli.main import main
 from p2pfleet.core.wire.generation import draft_of, with_draft
 from p2pfleet.core.wire.tensors import Tensor, decode_bundle, encode_bundle
@@ -28,7 +29,7 @@ from p2pfleet.node import machine
 from p2pfleet.ports.sandbox import Execution, ExecutionFault
 from p2pfleet.runtime.executor.pipeline.calls import NativeCalls
 from tests.generation.masked import with_masks
-from tests.generation.tiny import decoder
+from tests.generation.tiny import Plain, decoder
 
 honest_child = NativeCalls.child
 COPIES = {
@@ -96,6 +97,16 @@ async def run(kind, sandboxed, inputs):
         values = np.frombuffer(last.data, np.float32)
         flatter = 0.9 * values + np.float32(0.1 / len(values))
         done = replace(done, outputs=encode_bundle((*rest, replace(last, data=flatter.tobytes()))))
+    if kind in ("changed-run", "unread-run", "false-share"):
+        found = {k: v.copy() for k, v in arrays_from_bundle(done.outputs, 2**20).items()}
+        tokens, decided = found["tokens"], np.flatnonzero(found["sketch"].any(1))
+        tokens[1] ^= kind == "changed-run"
+        found["probabilities"][-1:] += 0.01
+        if kind == "unread-run":  # the right tokens, from a pass over the decisions alone
+            rows = Plain(decoder()).step([*given["prompt"], *tokens[decided[:-1]]])[0]
+            found["sketch"][decided] = list(map(sketch, rows[-len(decided) :], tokens[decided]))
+        tensors = (Tensor(k, v.dtype.name, v.shape, v.tobytes()) for k, v in found.items())
+        done = replace(done, outputs=encode_bundle(tuple(tensors)))
     if kind == "early-stop":
         found = arrays_from_bundle(done.outputs, len(done.outputs))
         done = replace(done, outputs=answer(found["tokens"][:-1], found["sketch"][:-1]))

@@ -35,7 +35,7 @@ class Spec(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
 
 
 Specs = Annotated[tuple[Spec, ...], Meta(max_length=MAX_TENSORS)]
-Need = Literal["all_contrib_ops", "contrib_ops", "few_logits", "many_tensors", "masks"]
+Need = Literal["all_contrib_ops", "contrib_ops", "few_logits", "many_tensors", "masks", "masks_2"]
 
 
 class _Reply(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -47,7 +47,7 @@ class Ready(_Reply, frozen=True, tag="ready"):
 
     inputs: Specs
     outputs: Specs
-    needs: Annotated[tuple[Need, ...], Meta(max_length=5)] = ()
+    needs: Annotated[tuple[Need, ...], Meta(max_length=6)] = ()
     quantised: bool = False
 
     def signature(self) -> ModelSignature:

@@ -27,6 +27,8 @@ UNIT_DECODING = "unit_decoding"
 """Some prompts have their own temperature, top-p and stop sequences."""
 MASKS = "masks"
 """Some answers must fit a mask in the model's metadata."""
+MASKS_2 = "masks_2"
+"""The masks force tokens and score whole choices, and the model may have tree attention."""
 FEW_LOGITS = "few_logits"
 """The memory limit allows only for the logits that an answer needs."""
 LONG_ROPE = "long_rope"
@@ -40,7 +42,7 @@ NEEDS_MAX = 16
 EVERY_NEED = frozenset(
     {ALL_CONTRIB_OPS, CLASS, CONTRIB_OPS, MANY_TENSORS}
     | {BATCHES, DRAFTS, FULL_OPTIMIZATION, GENERATION, PROMPT_BATCHES, UNIT_DECODING, WEIGHTS}
-    | {FEW_LOGITS, LONG_ROPE, MASKS}
+    | {FEW_LOGITS, LONG_ROPE, MASKS, MASKS_2}
 )
 """The needs that this version knows. ``CLASS`` stands for the need of a node's own class."""
 DEFAULT_ACCEPTS = tuple(sorted(EVERY_NEED - {ALL_CONTRIB_OPS, CLASS}))

@@ -23,8 +23,6 @@ import trio
 from msgspec.structs import replace
 
 from p2pfleet.adapters.models import store_model
-from p2pfleet.adapters.models.editor import metadata
-from p2pfleet.adapters.sandbox.inside.generation.mask_format import MASKS_KEY
 from p2pfleet.adapters.sandbox.quantisation import is_quantised
 from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.core.model.ids import Cid, Digest, JobId, NetworkId, PeerId, cid_of
@@ -60,6 +58,7 @@ from p2pfleet.jobs.submit.fitting_bench import DEFAULT_NODE, FittingBench, Spare
 from p2pfleet.jobs.submit.generation import trial as generation
 from p2pfleet.jobs.submit.generation.decoder import FEW_LOGITS_ENTRY, store_decoder, with_few_logits
 from p2pfleet.jobs.submit.generation.long_texts import needs_of, repaired
+from p2pfleet.jobs.submit.generation.packing import with_masks
 from p2pfleet.jobs.submit.generation.timing import TRIAL_TOKENS
 from p2pfleet.jobs.submit.items import InputFiles, Items, Sample, Samples, pack_items, stored_items
 from p2pfleet.jobs.submit.keywords import check_complete
@@ -428,7 +427,9 @@ async def _read_model(job: _Job, request: SubmitRequest, stored: StoredUnits | N
         if request.masks is not None:
             with os_errors_explained(Path(request.masks)):
                 masks = await trio.Path(request.masks).read_text("ascii", "replace")
-            model = model._replace(data=model.data + metadata(MASKS_KEY, masks))
+            model = model._replace(
+                data=await trio.to_thread.run_sync(with_masks, model.data, masks)
+            )
         elif drafts:
             model = model._replace(data=with_few_logits(model.data, model.weights))
     else:

@@ -107,6 +107,7 @@ def test_the_native_back_ends_offer_what_the_releases_offer() -> None:
     released = ("batches", "drafts", "full_optimization", "generation", "many_tensors", "weights")
     released += ("unit_decoding",)
     released += ("prompt_batches", "masks", "long_rope", "few_logits")  # after 0.3.0
+    released += ("masks_2",)  # after 0.4.0
     own = class_need(bytes(32))
     for backend in selector.BACKENDS:
         report = SandboxReport(Capability("A", bytes(32), "1.32.0"), (), "", "", backend)

@@ -70,7 +70,7 @@ class UnitWriter:
         self._prompts: list[_Prompt] = []
         self._masks: dict[tuple[AnswerFormat, bool], int] = {}
         self._size = self._requests = self._longest = self._shortened = self._continued = 0
-        job.about.update(end_tokens=encoder.end_tokens, tokenizer=encoder.packed)
+        job.about.update(end_tokens=encoder.end_tokens, tokenizer=encoder.packed, masks=2)
         job.about["vocabulary"] = encoder.vocabulary
         job.about["continues"] = encoder.template is None
 
@@ -273,7 +273,7 @@ class UnitWriter:
             self._masks[form, thinks] = (
                 encoder.masks.choices(form.choices, space, end)
                 if form.choices
-                else encoder.masks.schema(form.schema, end)
+                else encoder.masks.schema(form.schema, end, space)
             )
         return self._masks[form, thinks]
 

@@ -11,20 +11,28 @@ import hashlib
 import zlib
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import cached_property
+from itertools import product
 from typing import Any
 
 import numpy as np
 
+from p2pfleet.adapters.inputs import Array
 from p2pfleet.adapters.sandbox.inside.generation.mask_format import (
     CHOICE_TOKENS_MAX,
     CHOICES_MAX,
     HEAD,
     MASKS_BYTES_MAX,
     MASKS_MAX,
+    NEXT_CHOICE,
+    NEXT_SPELLING,
+    VERSION_2,
 )
-from p2pfleet.core.errors import usage_error
+from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.jobs.tasks.masks.forced import forced_tokens
 from p2pfleet.jobs.tasks.masks.schema import schema_regex
+from p2pfleet.jobs.tasks.masks.spellings import ends_a_choice, usual_spellings
 from p2pfleet.jobs.tasks.masks.table import (
     END,
     NO_MOVE,
@@ -78,16 +86,18 @@ class Masks:
         self.digests: list[bytes] = []  # by number, which depends on the order of the rows
         self._most_tokens: dict[int, int] = {}
 
-    def schema(self, schema: object, think_end: Sequence[int] = ()) -> int:
-        """Return the number of the mask whose answers are JSON that fits ``schema``."""
-        key = repr(schema), tuple(think_end)
+    def schema(self, schema: object, think_end: Sequence[int] = (), before: str = "") -> int:
+        """Return the number of the mask for the white space ``before`` and JSON of ``schema``."""
+        key = repr(schema), before, tuple(think_end)
         if key not in self._numbers:
-            regex = schema_regex(schema)
+            regex = f"{before}(?:{schema_regex(schema)})" if before else schema_regex(schema)
             # Requests often differ only in their descriptions.
             if (same := (regex, tuple(think_end))) not in self._numbers:
-                table = token_table(byte_automaton(regex), self._spellings, self._ends)
-                number = self._numbers[same] = self._add(table, think_end)
-                if not think_end and (most := longest_answer(table)):
+                by_byte, spellings = byte_automaton(regex), self._spellings
+                table = token_table(by_byte, spellings, self._ends)
+                forced = forced_tokens(by_byte, table, spellings, self._encode, self._ends[0])
+                number = self._numbers[same] = self._add(table, think_end, forced)
+                if not think_end and (most := longest_answer(table, forced)):
                     self._most_tokens[number] = most
             self._numbers[key] = self._numbers[same]
         return self._numbers[key]
@@ -100,14 +110,18 @@ class Masks:
         if key not in self._numbers:
             check_choices(choices)
             classes = np.array([NO_MOVE if one else NO_TEXT for one in self._spellings], np.uint16)
-            classes[[one for one in self._ends if one < len(classes)]] = END
-            table = Table(classes if think_end else classes[:1], np.full((1, 3), -1, np.int16))
-            listed = [(*self._tokens(choice, before), self._ends[0]) for choice in choices]
-            number = self._numbers[key] = self._add(table, think_end, listed)
+            classes[list(map(ends_a_choice, self._spellings))] = END + 1
+            classes = np.pad(classes, (0, max(0, max(self._ends) + 1 - len(classes))))
+            classes[list(self._ends)] = END
+            table = Table(classes, np.array([[-1, -1, 0, 0]], np.int16))
+            spelled, listed = self._spelled(choices, before), []
+            for own in spelled:
+                listed += [token for one in own for token in (*one, NEXT_SPELLING)]
+                listed[-1] = NEXT_CHOICE
+            number = self._numbers[key] = self._add(table, think_end, np.array([-1]), listed)
             if not think_end:
-                paths = {one[:n] for one in listed for n in range(2, len(one) + 1)}
-                branches = sum(count > 1 for count in Counter(one[:-1] for one in paths).values())
-                self._most_tokens[number] = max(map(len, listed)) + 2 * branches
+                longest = max(len(one) for own in spelled for one in own)
+                self._most_tokens[number] = longest + 2 * len(choices)
         return self._numbers[key]
 
     def most_tokens(self, number: int) -> int | None:
@@ -119,7 +133,8 @@ class Masks:
 
     def encoded(self) -> bytes:
         """Return the value of the model's metadata entry; empty if there are no masks."""
-        return base64.b64encode(zlib.compress(b"".join(self._parts))) if self._parts else b""
+        packed = base64.b64encode(zlib.compress(b"".join(self._parts)))
+        return VERSION_2.encode() + packed if self._parts else b""
 
     @cached_property
     def _spellings(self) -> list[bytes]:
@@ -130,9 +145,23 @@ class Masks:
             )
         return token_bytes(self._tokenizer)
 
+    def _encode(self, text: str) -> list[int]:
+        return list(self._tokenizer.encode(text, add_special_tokens=False).ids)
+
+    def _spelled(self, choices: Sequence[str], before: str) -> list[list[list[int]]]:
+        """Return the tokens of each choice's spellings, first the one that answers have."""
+        found = [[self._tokens(choice, before)] for choice in choices]
+        other = "" if before == " " else f"{before} "
+        for own, forms in zip(found, usual_spellings(choices), strict=True):
+            for form, start in product(forms, (before, other)):
+                with suppress(P2pfleetError):
+                    if (tokens := self._tokens(form, start)) not in own:
+                        own.append(tokens)
+        return found
+
     def _tokens(self, choice: str, before: str) -> list[int]:
         text = (before + choice).encode(errors="replace").decode()
-        tokens: list[int] = self._tokenizer.encode(text, add_special_tokens=False).ids
+        tokens = self._encode(text)
         spelled = b"".join(self._spellings[token] for token in tokens).decode(errors="replace")
         if spelled.strip() != choice.strip() or not {*tokens}.isdisjoint(self._ends):
             raise usage_error(
@@ -147,11 +176,11 @@ class Masks:
         return tokens
 
     def _add(
-        self, table: Table, think_end: Sequence[int], choices: Sequence[Sequence[int]] = ()
+        self, table: Table, think_end: Sequence[int], forced: Array, listed: Sequence[int] = ()
     ) -> int:
         classes, moves = after_reasoning(table, think_end) if think_end else table
-        listed = np.array([token for one in choices for token in (*one, -1)], "<i4")
-        arrays = classes.astype("<u2"), moves.astype("<i2"), listed
+        forced = np.append([-1] * len(think_end), forced).astype("<i4")
+        arrays = classes.astype("<u2"), moves.astype("<i2"), forced, np.array(listed, "<i4")
         head = HEAD.pack(len(classes), *moves.shape, len(listed))
         part = head + b"".join(array.tobytes() for array in arrays)
         size = len(part) + sum(map(len, self._parts))

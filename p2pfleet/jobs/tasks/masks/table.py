@@ -120,9 +120,11 @@ def _without_dead_ends(moves: Array) -> Array:
     return moves
 
 
-def longest_answer(table: Table) -> int | None:
+def longest_answer(table: Table, forced: Array) -> int | None:
     """Return the most tokens that the table allows, with the end token; ``None`` if unbounded."""
     targets = {state: set(row[row >= 0].tolist()) for state, row in enumerate(table.moves[:-1])}
+    for state in np.flatnonzero(forced >= 0).tolist():
+        targets[state] = {int(table.moves[state, table.classes[forced[state]]])}
     most: dict[int, int] = {}
     try:
         for state in TopologicalSorter(targets).static_order():

@@ -89,6 +89,7 @@ def test_a_volunteer_offers_its_limits_and_what_it_accepts() -> None:
         "long_rope",
         "many_tensors",
         "masks",
+        "masks_2",
         "prompt_batches",
         "unit_decoding",
         "weights",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -10,7 +10,10 @@ import numpy as np
 from ..model import ModelError
 from .choices import ChoiceTree, Tokens
 from .masks import Mask
-from .sampling import Array, Sampling, sketch
+from .sampling import SKETCH_COLUMNS, Array, Sampling, sketch
+from .whole_choices import ChoiceScores
+
+_NO_SKETCH = np.zeros(SKETCH_COLUMNS, np.float32)
 
 
 @dataclass
@@ -24,12 +27,13 @@ class Answer:
         has_probabilities: The job has masks, so there is a third output: empty without choices.
         tokens: The tokens so far, with the end token if there was one.
         sketch: One row for each token.
+        unforced: How many tokens have followed the last forced one.
     """
 
     prompt: list[int]
     limit: int
     sampling: Sampling
-    ends: Collection[int]
+    ends: Sequence[int]
     draft: list[int]
     gap: float
     stops: Collection[tuple[int, ...]] = ()
@@ -37,62 +41,133 @@ class Answer:
     has_probabilities: bool = False
     tokens: list[int] = field(default_factory=list, init=False)
     sketch: list[Array] = field(default_factory=list, init=False)
+    unforced: int = field(default=0, init=False)
     _state: int = field(default=0, init=False)
-    _tree: ChoiceTree | None = field(default=None, init=False)
+    _tree: ChoiceTree | ChoiceScores | None = field(default=None, init=False)
     _probabilities: list[float] = field(default_factory=list, init=False)
+
+    def __post_init__(self) -> None:
+        self._follow_mask()
 
     @property
     def complete(self) -> bool:
-        """Whether it has reached its limit, an end token, a stop or its choices.
+        """Whether it has ended or reached its choices. :meth:`conclude` has to follow."""
+        return self._tree is not None or self.ended
 
-        The prompt must have been read. :meth:`conclude` has to follow.
-        """
-        if self.mask is not None and self.mask.chooses(self._state):
-            return True
-        tokens, last = self.tokens, self.tokens[-1]
-        if len(tokens) >= self.limit or last in self.ends:
+    @property
+    def ended(self) -> bool:
+        """Whether it has reached its limit, an end token or a stop."""
+        if not (tokens := self.tokens):
+            return False
+        if len(tokens) >= self.limit or (last := tokens[-1]) in self.ends:
             return True
         return any(one[-1] == last and tuple(tokens[-len(one) :]) == one for one in self.stops)
 
+    def rest_of_draft(self) -> list[int]:
+        """Return what the draft has after the tokens so far, if it begins with them."""
+        done = len(self.tokens)
+        return self.draft[done : self.limit] if self.draft[:done] == self.tokens else []
+
     def extend(self, logits: Array, proposed: int | None = None) -> bool:
-        """Append ``proposed`` if the gap rule accepts it, else the chosen token. Return which."""
+        """Append ``proposed`` if the gap rule accepts it, else the chosen token; then forced ones.
+
+        Returns:
+            Whether all these tokens are those of the draft.
+        """
         logits = logits.astype(np.float32, copy=False)
         if not np.isfinite(logits.max()):
             raise ModelError("model", "its logits are not finite")
-        mask = self.mask
-        if mask is not None and mask.chooses(self._state):
-            self._tree = ChoiceTree(mask.choices, self.ends)
+        if self._tree is not None:
             self._tree.see((), logits)
             return False
+        mask, done = self.mask, len(self.tokens) + 1
         token = self._pick(logits if mask is None else mask.apply(self._state, logits), proposed)
-        if mask is not None:
-            self._state = mask.after(self._state, token)
-        self.tokens.append(token)
         # Masked logits would leave a sketch that can be guessed without the model.
-        self.sketch.append(sketch(logits, token))
-        return token == proposed
+        self._append(token, sketch(logits, token))
+        self.unforced += 1
+        self._follow_mask()
+        return token == proposed and self.tokens[done:] == self.draft[done : len(self.tokens)]
+
+    def _append(self, token: int, row: Array) -> None:
+        if self.mask is not None:
+            self._state = self.mask.after(self._state, token)
+        self.tokens.append(token)
+        self.sketch.append(row)
+
+    def _follow_mask(self) -> None:
+        if (mask := self.mask) is None:
+            return
+        while (token := mask.forces(self._state)) >= 0 and not self.ended:
+            self._append(token, _NO_SKETCH)
+            self.unforced = 0
+        if mask.chooses(self._state) and mask.spellings:
+            self._tree = ChoiceScores(mask, prunes=not self.sampling.temperature)
+        elif mask.chooses(self._state):
+            self._tree = ChoiceTree(mask.choices, self.ends)
+
+    def wanted(self, most: int) -> list[Tokens]:
+        """Return the continuations of ``tokens`` whose logits :meth:`see` should get next.
+
+        Of a draft, these are the first ``most``.
+        """
+        if isinstance(self._tree, ChoiceScores):
+            return [node for chain in self._tree.unread() for node in chain]
+        if self.complete:
+            return []
+        found: list[Tokens] = [()]
+        mask, state, draft = self.mask, self._state, tuple(self.rest_of_draft())
+        for count, token in enumerate(draft[:-1], 1):
+            state = 0 if mask is None else mask.after(state, token)
+            if state < 0 or len(found) == most or (mask is not None and mask.chooses(state)):
+                break
+            if mask is None or mask.forces(state) < 0:
+                found.append(draft[:count])
+        return found
+
+    def see(self, rows: Iterable[tuple[Tokens, Array]]) -> None:
+        """Take the logits of the first :meth:`wanted` continuations."""
+        if isinstance(self._tree, ChoiceScores):
+            for node, logits in rows:
+                self._tree.see(node, logits.astype(np.float32, copy=False))
+            self._tree.weights()  # raises now what would otherwise fail a later call
+            return
+        draft = self.rest_of_draft()
+        for path, logits in rows:
+            if not self.extend(logits, draft[len(path)] if draft else None) or self.complete:
+                break
 
     def conclude(self, read: Callable[..., None]) -> None:
         """Append a choice if the mask asks for one now. ``read`` is that of a ``Reader``."""
-        if self.mask is None or not self.mask.chooses(self._state) or self._probabilities:
+        if self.mask is None or (tree := self._tree) is None or self._probabilities:
             return
         choices, text = self.mask.choices, self.prompt + self.tokens
-        tree = self._tree or ChoiceTree(choices, self.ends)
 
         def follow(path: Tokens) -> None:
             probe = _Probe(text, len(path), self.sampling, (), list(path), 0)
-            probe._tree = tree
+            probe.record = tree.see
             read(probe, reuse=True)
 
-        for path in tree.unread():
-            follow(path)
-        scores, drafted = tree.log_probabilities(), tuple(self.draft[len(self.tokens) :])
-        chosen = choices[self._pick(scores, choices.index(drafted) if drafted in choices else None)]
-        if not tree.knows(chosen):
-            follow(chosen)
+        if isinstance(tree, ChoiceScores):
+            while chains := tree.unread():
+                follow((*chains[0][-1], 0))  # a probe does not feed its last token
+            share = np.logaddexp.reduce(weights := tree.weights())
+            chosen = self._choose([(*one, *self.ends[:1]) for one in choices], weights - share)
+            rows = [tree.first_sketch[chosen[0]], *[_NO_SKETCH] * (len(chosen) - 1)]
+            self._probabilities.append(min(1.0, np.exp(share)))
+        else:
+            for path in tree.unread():
+                follow(path)
+            chosen = self._choose(choices, tree.log_probabilities())
+            if not tree.knows(chosen):
+                follow(chosen)
+            rows = tree.sketches(chosen)
         self.tokens = [*self.tokens, *chosen][: self.limit]
-        self.sketch = [*self.sketch, *tree.sketches(chosen)][: self.limit]
+        self.sketch = [*self.sketch, *rows][: self.limit]
+
+    def _choose(self, choices: Sequence[Tokens], scores: Array) -> Tokens:
+        drafted = tuple(self.draft[len(self.tokens) :])
         self._probabilities = np.exp(scores).tolist()
+        return choices[self._pick(scores, choices.index(drafted) if drafted in choices else None)]
 
     def _pick(self, logits: Array, proposed: int | None) -> int:
         position = len(self.tokens)
@@ -111,9 +186,10 @@ class Answer:
 class _Probe(Answer):
     """Follows its draft, a path in the trie of choices, and records the logits on the way."""
 
+    record: Callable[[Tokens, Array], None]
+
     def extend(self, logits: Array, proposed: int | None = None) -> bool:
-        assert self._tree is not None
         assert proposed is not None
-        self._tree.see(tuple(self.tokens), logits.astype(np.float32, copy=False))
+        self.record(tuple(self.tokens), logits.astype(np.float32, copy=False))
         self.tokens.append(proposed)
         return True

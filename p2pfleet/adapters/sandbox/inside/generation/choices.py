@@ -1,4 +1,4 @@
-"""The probability of each of a mask's choices (``protocol/generation.md``, *Choices*)."""
+"""The probabilities of choices under a mask of version 1, which release 0.4.0 publishes."""
 
 from __future__ import annotations
 

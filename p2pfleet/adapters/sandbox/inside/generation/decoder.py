@@ -16,10 +16,12 @@ from .answer import Answer
 from .group import Group
 from .layout import Layout
 from .loop import Reader
-from .mask_format import MASKS_KEY
+from .mask_format import MASKS_KEY, VERSION_2
 from .masks import read_masks, sequences
 from .names import FEW_LOGITS
+from .packer import Packer
 from .sampling import SKETCH_COLUMNS, Sampling
+from .tree_cache import TreeCache
 
 INPUTS = (
     Spec("prompt", "int32", (None,)),
@@ -69,10 +71,15 @@ class Decoder(Model):
             metadata,
             [one.name for one in session.get_overridable_initializers()],
         )
+        if metadata.get(MASKS_KEY, "").startswith(VERSION_2) or self._layout.has_tree_inputs:
+            self.needs += ("masks_2",)
         self._texts = Reader(session.run, self._layout, bool(self._masks) or FEW_LOGITS in metadata)
         free = terms.memory_bytes - 3 * terms.model_bytes - self._packed_bytes
         free -= sum(mask.classes.nbytes + mask.moves.nbytes for mask in self._masks)
-        self.group = Group(session, self._layout, self._texts, free, terms.cpu_ms)
+        slots = min(self._layout.tree_tokens, free // max(1, self._layout.token_bytes) // 2)
+        size = terms.model_bytes + terms.weights_bytes
+        packer = Packer(TreeCache(session, self._layout), slots, size, terms.cpu_ms)
+        self.group = Group(session, self._layout, self._texts, packer, free, terms.cpu_ms)
         self.inputs, self.outputs = INPUTS, OUTPUTS + ((PROBABILITIES,) if self._masks else ())
         self._unranked = frozenset()
 
@@ -140,7 +147,8 @@ class Decoder(Model):
 
     def _alone(self, answer: Answer) -> list[Any]:
         # Jobs that regenerate have no drafts, and need the same bytes from every release.
-        self._texts.read(answer, reference=not answer.draft)
+        if not (answer.draft and self.group.pack_alone(answer)):
+            self._texts.read(answer, reference=not answer.draft)
         self._texts.finish(answer)
         answer.conclude(self._texts.read)
         return answer.outputs()

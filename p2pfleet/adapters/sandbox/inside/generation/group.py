@@ -1,7 +1,8 @@
 """Continuous batching: decode many answers together, and replace finished ones by waiting ones.
 
 A call of the model reads all of its weights, which takes longer than multiplying a dozen rows with
-them. So each prompt or draft is read on its own, and then joins the group for one token a call.
+them. So each prompt or draft is read, and then joins the group for one token a call. If the model
+has tree attention, the waiting prompts are read together, and most labels end without joining.
 A call has one set of rotary factors, so the rows are either all short texts or all long ones.
 """
 
@@ -13,17 +14,21 @@ from collections.abc import Collection
 
 import onnxruntime as ort
 
+from ..model import ModelError
 from ..terms import CALL_UNITS_MAX
 from .answer import Answer
 from .caches import GroupCache, PaddedCache, SharedCache, fill_gap
 from .layout import Layout
 from .loop import Reader
 from .names import SHARED
+from .packer import Packer
 
 CACHE_SHARE = 2 / 3
 """The share of the free memory for the group's cache. The rest is for reading and for logits."""
 READING_COPIES = 3
 """Reading takes so many times a text's cache: past, present, and the allocator's waste."""
+STEPS_SHARE = 1 / 4
+"""While prompts keep coming, the rows get this much time for each second of reading them."""
 
 
 class Group:
@@ -46,6 +51,7 @@ class Group:
         session: ort.InferenceSession,
         layout: Layout,
         reader: Reader,
+        packer: Packer,
         free_bytes: int,
         cpu_ms: int,
     ) -> None:
@@ -53,7 +59,9 @@ class Group:
         self.used_us: Counter[int] = Counter()
         self._session, self._layout, self._reader, self._cpu_ms = session, layout, reader, cpu_ms
         self._free_tokens: int = free_bytes // max(1, layout.token_bytes)
-        self._cache_tokens = 0
+        self._packer = packer
+        self._cache_tokens = self._owed_us = 0
+        self._fed: dict[int, int] = {}  # how many tokens of each row's answer its cache holds
         self._waiting: dict[int, Answer] = {}
         self._rows: list[tuple[int, Answer]] = []
         self._cache: GroupCache | None = None
@@ -70,7 +78,7 @@ class Group:
         for row in reversed(range(len(self._rows))):
             if self._rows[row][0] not in numbers:
                 self._leave(row)
-        for known in (self._waiting, self.finished, self.used_us):
+        for known in (self._waiting, self.finished, self.used_us, self._fed):
             for number in known.keys() - numbers:
                 del known[number]
 
@@ -82,26 +90,66 @@ class Group:
             self._waiting[number] = answer
 
     def advance(self) -> None:
-        """Read the first waiting unit if it has room; otherwise add a token to every row."""
+        """Read the first waiting units if they have room; otherwise add a token to every row."""
         began_ns = time.thread_time_ns()
-        number = next(iter(self._waiting), None)
-        if number is not None and self._has_room(self._waiting[number]):
-            charged = [number]
+        number, first = next(iter(self._waiting.items()), (0, None))
+        packs, owed = first is not None and self._packer.takes(first), 0.0
+        if packs and not (self._rows and self._owed_us > 0):
+            shares, owed = self._pack(), STEPS_SHARE
+        elif first is not None and not packs and self._has_room(first):
+            shares = {number: 1}
             self._read(number, self._waiting.pop(number))
         else:
-            charged = [number for number, _ in self._rows]
+            shares, owed = {number: 1 for number, _ in self._rows}, -1
             self._step()
-        share_us = (time.thread_time_ns() - began_ns) // 1000 // len(charged)
-        self.used_us.update(dict.fromkeys(charged, share_us))
+        used_us, total = (time.thread_time_ns() - began_ns) // 1000, max(1, sum(shares.values()))
+        self._owed_us = max(0, self._owed_us + int(owed * used_us)) if self._rows else 0
+        for number, share in shares.items():
+            self.used_us[number] += used_us * share // total
+            if self.used_us[number] > 1000 * self._cpu_ms and number in self._waiting:
+                del self._waiting[number]
+                self.finished[number] = None
         for row in reversed(range(len(self._rows))):
             number, answer = self._rows[row]
-            if answer.complete or self.used_us[number] > 1000 * self._cpu_ms:
-                self.finished.setdefault(number, answer if answer.complete else None)
+            done = answer.complete and number not in self.finished and not answer.wanted(1)
+            if done or self.used_us[number] > 1000 * self._cpu_ms:
+                self.finished.setdefault(number, answer if done else None)
             if number in self.finished:
                 self._leave(row)
-            elif self._reader.is_long(answer) != self._long:
+            elif answer.complete or self._reader.is_long(answer) != self._long:
                 self._leave(row)
                 self._waiting = {number: answer} | self._waiting
+
+    def pack_alone(self, answer: Answer) -> bool:
+        """Advance an answer outside the group by tree attention; return whether that completed it.
+
+        Otherwise the reader is left with its cache.
+        """
+        packed = False
+        while self._packer.takes(answer):
+            packed = True
+            if None in self._packer.advance([answer], self._packer.fitting(self._waiting.values())):
+                raise ModelError("model", "its logits are not finite, or do not fit its mask")
+        if not answer.complete:
+            self._hand_over(answer)
+        return packed and answer.complete
+
+    def _pack(self) -> dict[int, int]:
+        """Advance the first waiting units in one call, and return the tokens read for each."""
+        counts = self._packer.advance(self._packer.fitting(self._waiting.values()))
+        shares = {}
+        for (number, answer), count in zip(list(self._waiting.items()), counts, strict=False):
+            shares[number] = count or 0
+            if count is None:
+                del self._waiting[number]
+                self.finished[number] = None
+            elif answer.complete and not answer.wanted(1):
+                self._read(number, self._waiting.pop(number), needed=False)
+        return shares
+
+    def _hand_over(self, answer: Answer) -> None:
+        text = answer.prompt + answer.tokens
+        self._reader.adopt(text, self._packer.cache.past(text[:-1]))
 
     def _has_room(self, answer: Answer) -> bool:
         if self._cache is None:
@@ -115,12 +163,14 @@ class Group:
 
     def _tokens_beside(self, length: int) -> int:
         """Return the positions that the cache may hold while a text of ``length`` is read."""
-        free = self._free_tokens
+        free = self._free_tokens - self._packer.reserved
         return min(int(free * CACHE_SHARE), free - READING_COPIES * length)
 
-    def _read(self, number: int, answer: Answer) -> None:
+    def _read(self, number: int, answer: Answer, needed: bool = True) -> None:
         try:
-            self._reader.read(answer)
+            if needed:
+                self._hand_over(answer)
+                self._reader.read(answer)
             answer.conclude(self._reader.read)
         except Exception:
             self.finished[number] = None
@@ -129,7 +179,7 @@ class Group:
             self.finished[number] = answer
             return
         self._rows.append((number, answer))
-        self._long = self._reader.long
+        self._long, self._fed[number] = self._reader.long, self._reader.length - len(answer.prompt)
         try:
             self._cache = self._cache or self._new_cache(len(answer.prompt) + answer.limit)
             self._cache.add(self._reader.past, len(answer.prompt) + answer.limit)
@@ -139,15 +189,18 @@ class Group:
     def _step(self) -> None:
         assert self._cache is not None
         try:
-            logits = self._cache.step([answer.tokens[-1] for _, answer in self._rows])
+            logits = self._cache.step([answer.tokens[self._fed[n]] for n, answer in self._rows])
             pairs = [(*each, row) for each, (row,) in zip(self._rows, logits, strict=True)]
         except Exception:
             self._restart()
             return
         for number, answer, row in pairs:
+            self._fed[number] += 1
             try:
-                answer.extend(row)
-                answer.conclude(self._reader.read)
+                if self._fed[number] == len(answer.tokens):  # otherwise a forced token follows
+                    answer.extend(row)
+                if answer.complete and not self._packer.takes(answer):
+                    answer.conclude(self._reader.read)
             except Exception:
                 self.finished[number] = None
 

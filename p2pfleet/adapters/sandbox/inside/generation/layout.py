@@ -17,12 +17,26 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ..model import ModelError, Spec
-from .names import GROUPING, LOGITS_FROM, LONG, PADDED, PAST, PRESENT, SHARED, SHORT_TOKENS
+from .names import (
+    BIAS,
+    GROUPING,
+    LOGITS_AT,
+    LOGITS_FROM,
+    LONG,
+    PADDED,
+    PAST,
+    POSITIONS,
+    PRESENT,
+    SHARED,
+    SHORT_TOKENS,
+    TREE_TOKENS,
+)
 
 Array = np.ndarray[Any, Any]
 Shapes = Callable[[], Mapping[str, tuple[int, ...]]]
 
-_STEP_INPUTS = ("input_ids", "attention_mask", "position_ids", "use_cache_branch")
+_TREE_INPUTS = (POSITIONS, BIAS, LOGITS_AT)
+_STEP_INPUTS = ("input_ids", "attention_mask", "position_ids", "use_cache_branch", *_TREE_INPUTS)
 _REMEDY = (
     "Name the original model, which is converted, or export it with `optimum-cli export onnx "
     "--task text-generation-with-past`."
@@ -50,6 +64,7 @@ class Layout:
         grouping: ``SHARED`` or ``PADDED``; empty if a call can take only one text.
         token_bytes: The size of the cache for one position.
         short_tokens: A longer text is computed with other rotary factors, from its first token.
+        tree_tokens: The most slots of a cache with tree attention; 0 if the model has none.
     """
 
     def __init__(
@@ -85,6 +100,10 @@ class Layout:
         stated = metadata.get(SHORT_TOKENS, "")
         self._switches = LONG in optional and re.fullmatch("[0-9]{1,9}", stated) is not None
         self.short_tokens = int(stated) if self._switches else sys.maxsize
+        self.has_tree_inputs = not self._dtypes.keys().isdisjoint(_TREE_INPUTS)
+        stated = metadata.get(TREE_TOKENS, "") if self.grouping == SHARED else ""
+        has_tree = self._dtypes.keys() >= {*_TREE_INPUTS} and re.fullmatch("[0-9]{1,9}", stated)
+        self.tree_tokens = min(int(stated), self.short_tokens) if has_tree else 0
 
     def feeds(
         self,
@@ -109,6 +128,9 @@ class Layout:
             "position_ids": mask.sum(1, keepdims=True) + np.arange(-new, 0),
             "use_cache_branch": np.array([mask.shape[1] > new]),
         }
+        if self.has_tree_inputs:
+            values |= {POSITIONS: values["position_ids"], LOGITS_AT: np.arange(new)}
+            values[BIAS] = np.zeros((1, 1, new, mask.shape[1]), np.float32)
         feeds = {name: values[name].astype(dtype) for name, dtype in self._dtypes.items()}
         feeds.update(zip((one.name for one in self.caches), past, strict=False))
         if logits and self._skips_logits:
@@ -116,6 +138,15 @@ class Layout:
         if self._switches:
             feeds[LONG] = np.array(long or mask.shape[1] > self.short_tokens)
         return feeds
+
+    def tree_feeds(
+        self, tokens: Sequence[int], positions: Array, bias: Array, logits_at: Sequence[int]
+    ) -> dict[str, Array]:
+        """Return the inputs, without the cache, of a call with tree attention."""
+        feeds = self.feeds([tokens], (), np.ones((1, bias.shape[1]), np.int64))
+        values = {BIAS: bias[None, None], LOGITS_AT: np.array(logits_at)}
+        values |= dict.fromkeys(feeds.keys() & {POSITIONS, "position_ids"}, positions[None])
+        return feeds | {name: one.astype(self._dtypes[name]) for name, one in values.items()}
 
     def truncated(self, past: Sequence[Array], length: int) -> list[Array]:
         """Return the first ``length`` positions of a cache."""

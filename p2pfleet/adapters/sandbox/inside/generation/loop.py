@@ -39,6 +39,16 @@ class Reader:
         self._run = run
         self._layout = layout
 
+    @property
+    def length(self) -> int:
+        """The number of tokens in ``past``."""
+        return len(self._text)
+
+    def adopt(self, text: list[int], past: list[Array]) -> None:
+        """Take over the cache of the beginning of a short ``text``, unless it knows as much."""
+        if past and (length := past[0].shape[2]) > common_length(self._text, text):
+            self.past, self._text, self.long = past, text[:length], False
+
     def is_long(self, answer: Answer) -> bool:
         """Whether the answer's next token needs a cache with the factors for long texts."""
         return len(answer.prompt) + len(answer.tokens) > self._layout.short_tokens
@@ -46,37 +56,43 @@ class Reader:
     def read(self, answer: Answer, *, reference: bool = False, reuse: bool = False) -> None:
         """Give an answer its next token, or its draft up to the first wrong token.
 
-        Unless the answer is then complete, ``past`` holds all of its text but the last token.
+        Unless the answer is then complete, ``past`` holds its text without the last chosen
+        token and the forced ones after it, or more if the draft had them.
 
         Args:
             reference: Make exactly the calls of ``protocol/generation.md``. Otherwise a prepared
                 model keeps the prefix shared with the last text and skips unused logits.
             reuse: Keep that prefix in any model.
         """
+        if answer.ended:
+            return
         text, done, long = answer.prompt + answer.tokens, len(answer.tokens), self.is_long(answer)
-        draft = answer.draft[done : answer.limit] if answer.draft[:done] == answer.tokens else []
+        draft = answer.rest_of_draft()
         count = len(draft) if long else self._layout.short_tokens + 1 - len(text)
         draft, later = draft[:count], draft[count:]
         fast = self._layout.prepared and not reference
         keeps = (fast or reuse) and long == self.long
-        self._truncate(_common_length(self._text, text[:-1]) if keeps else 0)
+        self._truncate(common_length(self._text, text[:-1]) if keeps else 0)
         self.long = long
         # The last token needs no pass: nothing follows it unless the draft was cut short.
         rows = self._rows([*text[len(self._text) :], *draft[:-1]], max(1, len(draft)), fast)
         for position, logits in enumerate(rows):
+            if done + position < len(answer.tokens):  # it was forced
+                continue
             if not answer.extend(logits, draft[position] if draft else None) or answer.complete:
                 break
         else:
             if later:  # the text has turned long, and is read again from its beginning
                 self.read(answer, reference=reference)
         if not answer.complete:
-            self._truncate(len(answer.prompt) + len(answer.tokens) - 1)
+            self._truncate(common_length(self._text, [*answer.prompt, *answer.tokens[:-1]]))
 
     def finish(self, answer: Answer) -> None:
-        """Generate the rest of the answer that was just read, with one call for each token."""
+        """Generate the rest of the answer that was just read, with a call for each decision."""
         while not answer.complete:
             if self.is_long(answer) == self.long:
-                answer.extend(next(self._rows(answer.tokens[-1:], 1, fast=False)))
+                unread = answer.tokens[self.length - len(answer.prompt) :]
+                answer.extend(next(self._rows(unread, 1, fast=False)))
             else:
                 self.read(answer, reference=True)
 
@@ -105,6 +121,7 @@ class Reader:
             del feeds, logits
 
 
-def _common_length(one: Sequence[int], other: Sequence[int]) -> int:
+def common_length(one: Sequence[int], other: Sequence[int]) -> int:
+    """Return the length of two texts' common prefix."""
     differing = (at for at, (a, b) in enumerate(zip(one, other, strict=False)) if a != b)
     return next(differing, min(len(one), len(other)))

@@ -11,3 +11,8 @@ MASKS_BYTES_MAX = 64 * 2**20
 MASKS_MAX = 1_024
 CHOICES_MAX = 256
 CHOICE_TOKENS_MAX = 64
+VERSION_2 = "2:"
+"""The start of an entry whose masks force tokens and score choices as whole answers."""
+SPELLINGS_MAX = 8
+"""Of one choice."""
+NEXT_SPELLING, NEXT_CHOICE = -1, -2

@@ -8,15 +8,24 @@ from __future__ import annotations
 import binascii
 import struct
 import zlib
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import groupby, pairwise
 
 import numpy as np
 
 from ..model import ModelError
-from .mask_format import CHOICE_TOKENS_MAX, CHOICES_MAX, HEAD, MASKS_BYTES_MAX, MASKS_MAX
+from .mask_format import (
+    CHOICE_TOKENS_MAX,
+    CHOICES_MAX,
+    HEAD,
+    MASKS_BYTES_MAX,
+    MASKS_MAX,
+    NEXT_CHOICE,
+    SPELLINGS_MAX,
+    VERSION_2,
+)
 from .sampling import Array
 
 CACHED_STATES = 32
@@ -30,11 +39,20 @@ class Mask:
         classes: The class of each token. Tokens beyond it are never allowed.
         moves: The next state by state and class; negative if the class is not allowed.
         choices: Token sequences. If there are any, one of them follows in the last state.
+        forced: By state, the token that follows without the model, or a negative number. A mask
+            of version 1 has ``None``.
+        spellings: In version 2, the number of the choice that each sequence counts as.
     """
 
     classes: Array
     moves: Array
     choices: Sequence[tuple[int, ...]] = ()
+    forced: Array | None = None
+    spellings: Mapping[tuple[int, ...], int] = field(default_factory=dict)
+
+    def forces(self, state: int) -> int:
+        """Return the token that ``state`` forces, or a negative number."""
+        return -1 if self.forced is None or self.chooses(state) else int(self.forced[state])
 
     def apply(self, state: int, logits: Array) -> Array:
         """Return ``logits`` with minus infinity for the tokens that ``state`` does not allow."""
@@ -44,8 +62,8 @@ class Mask:
         return masked
 
     def after(self, state: int, token: int) -> int:
-        """Return the state after an allowed token."""
-        return int(self.moves[state, self.classes[token]])
+        """Return the state after a token; negative if it is not allowed."""
+        return int(self.moves[state, self.classes[token]]) if 0 <= token < len(self.classes) else -1
 
     def chooses(self, state: int) -> bool:
         """Whether one of the choices follows."""
@@ -66,36 +84,58 @@ def read_masks(text: str) -> list[Mask]:
         return []
     try:
         stream = zlib.decompressobj()
-        data = stream.decompress(binascii.a2b_base64(text, strict_mode=True), MASKS_BYTES_MAX + 1)
+        packed = binascii.a2b_base64(text.removeprefix(VERSION_2), strict_mode=True)
+        data = stream.decompress(packed, MASKS_BYTES_MAX + 1)
         if len(data) > MASKS_BYTES_MAX or not stream.eof or stream.unused_data:
             raise ValueError(f"they are not one stream of at most {MASKS_BYTES_MAX} bytes")
-        return list(_masks(data))
+        return list(_masks(data, text.startswith(VERSION_2)))
     except (ValueError, struct.error, zlib.error) as error:
         raise ModelError("model", f"its masks are malformed: {error}") from None
     except MemoryError:
         raise ModelError("memory", "its masks need more memory than its limit") from None
 
 
-def _masks(data: bytes) -> Iterator[Mask]:
-    at = 0
+def _masks(data: bytes, second: bool) -> Iterator[Mask]:
+    at, most = 0, CHOICES_MAX * (CHOICE_TOKENS_MAX + 1) * (SPELLINGS_MAX if second else 1)
     for _ in range(MASKS_MAX):
         tokens, states, width, numbers = HEAD.unpack_from(data, at)
         at += HEAD.size
-        if not (tokens and states and width) or numbers > CHOICES_MAX * (CHOICE_TOKENS_MAX + 1):
+        if not (tokens and states and width) or numbers > most:
             raise ValueError("a size is out of bounds")
         arrays = []
-        for dtype, count in (("<u2", tokens), ("<i2", states * width), ("<i4", numbers)):
+        counts = tokens, states * width, states * second, numbers
+        for dtype, count in zip(("<u2", "<i2", "<i4", "<i4"), counts, strict=True):
             if count > len(data):
                 raise ValueError("a table is cut off")
             arrays.append(np.frombuffer(data, dtype, count, at))
             at += arrays[-1].nbytes
-        classes, moves, listed = arrays
+        classes, moves, forced, listed = arrays
         if classes.max() >= width or moves.max() >= states:
             raise ValueError("a class or a state does not exist")
-        yield Mask(classes, moves.reshape(states, width), _choices(listed.tolist()))
+        moves = moves.reshape(states, width)
+        if second:
+            yield _second_version(classes, moves, forced, listed.tolist())
+        else:
+            yield Mask(classes, moves, _choices(listed.tolist()))
         if at == len(data):
             return
     raise ValueError(f"there are more than {MASKS_MAX}")
+
+
+def _second_version(classes: Array, moves: Array, forced: Array, numbers: list[int]) -> Mask:
+    states = np.flatnonzero(forced >= 0)
+    if forced.max() >= len(classes) or (moves[states, classes[forced[states]]] < 0).any():
+        raise ValueError("a forced token is not allowed")
+    runs = (sequences(list(run)) for _, run in groupby(numbers, lambda one: one == NEXT_CHOICE))
+    choices = list(filter(None, runs))
+    spellings = {one: number for number, own in enumerate(choices) for one in own}
+    if len(choices) > CHOICES_MAX or any(len(own) > SPELLINGS_MAX for own in choices):
+        raise ValueError("there are too many choices or spellings")
+    if len(spellings) < sum(map(len, choices)) or any(
+        len(x) > CHOICE_TOKENS_MAX for x in spellings
+    ):
+        raise ValueError("a spelling is repeated or too long")
+    return Mask(classes, moves, [own[0] for own in choices], forced, spellings)
 
 
 def _choices(numbers: list[int]) -> list[tuple[int, ...]]:

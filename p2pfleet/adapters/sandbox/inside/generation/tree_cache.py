@@ -1,0 +1,169 @@
+"""Tree attention: one call of the model extends many texts, each by any number of tokens.
+
+The KV cache is one sequence that holds the trie of the texts, so a common prefix is computed and
+stored once. Each token gets its depth as its position, and attends only to its ancestors.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+import onnxruntime as ort
+
+from .choices import Tokens
+from .layout import Layout
+from .sampling import Array
+
+_ROOT = 0
+"""An empty slot that nothing attends to. Without a past, onnxruntime ignores the positions."""
+_HIDDEN = np.float32(-1e30)
+
+
+class Request(NamedTuple):
+    """A ``text`` to keep in the cache, and the continuations after which logits are ``wanted``."""
+
+    text: Sequence[int]
+    wanted: Sequence[Tokens] = ()
+
+
+class Reply(NamedTuple):
+    """The logits for the first wanted continuations, and the number of tokens that were read."""
+
+    logits: list[Array]
+    tokens: int
+
+
+class _Call:
+    """Chooses the cached slots that stay, and the new ones, which are numbered from ``first``."""
+
+    def __init__(self, slots: dict[tuple[int, int], int], first: int, new: int, total: int) -> None:
+        self.slots, self.first, self._new_max, self._total_max = slots, first, new, total
+        self.parents = {_ROOT: _ROOT}
+        self.tokens: list[int] = []
+
+    def follow(self, slot: int | None, tokens: Sequence[int], grow: bool) -> int | None:
+        """Keep the path from ``slot``, and return its end; ``None`` if that is out of reach."""
+        for token in tokens:
+            if slot is None:
+                break
+            parent, slot = slot, self.slots.get((slot, token))
+            if slot is None:
+                slot = self._add(parent, token) if grow else None
+            elif slot not in self.parents:
+                if len(self.parents) >= self._total_max:
+                    return None
+                self.parents[slot] = parent
+        return slot
+
+    def compute(self, parent: int, token: int) -> int | None:
+        """Return a new slot for ``token``, even if it is cached: its logits are not."""
+        slot = self.slots.get((parent, token), _ROOT)
+        return slot if slot >= self.first else self._add(parent, token)
+
+    def _add(self, parent: int, token: int) -> int | None:
+        if len(self.tokens) >= self._new_max or len(self.parents) >= self._total_max:
+            return None
+        slot = self.first + len(self.tokens)
+        self.slots.setdefault((parent, token), slot)
+        self.parents[slot] = parent
+        self.tokens.append(token)
+        return slot
+
+
+class TreeCache:
+    """The cache of the last call's texts. After an exception it must be cleared."""
+
+    def __init__(self, session: ort.InferenceSession, layout: Layout) -> None:
+        self._session, self._layout = session, layout
+        self.clear()
+
+    def clear(self) -> None:
+        """Forget all texts."""
+        self.size = 1
+        self._slots: dict[tuple[int, int], int] = {}  # by parent and token
+        self._buffers: list[Array] = []
+
+    def past(self, text: Sequence[int]) -> list[Array]:
+        """Return the cache of as much of ``text`` as is here, in the form of a single text."""
+        path = [_ROOT]
+        for token in text:
+            if (path[-1], token) not in self._slots:
+                break
+            path.append(self._slots[path[-1], token])
+        return [one.take(path[1:], 2) for one in self._buffers] if path[1:] else []
+
+    def call(self, requests: Sequence[Request], new: int, rows: int, total: int) -> list[Reply]:
+        """Serve the requests in order as far as the limits allow, and forget all other texts.
+
+        Args:
+            new: The most tokens to read. A text may be read in part.
+            rows: The most rows of logits.
+            total: The most slots.
+        """
+        call, served = _Call(self._slots, self.size, new, total), []
+        at: list[int] = []
+        for text, wanted in requests:
+            before, start, grow = len(call.tokens), len(at), bool(wanted) and len(at) < rows
+            stem = call.follow(_ROOT, text[:-1], grow)
+            for path in wanted:
+                *through, last = text[-1], *path
+                parent = call.follow(stem, through, grow)
+                slot = call.compute(parent, last) if grow and parent is not None else None
+                at += [] if slot is None else [slot - call.first]
+                grow = slot is not None and len(at) < rows
+            call.follow(stem, text[-1:], False)
+            served.append((slice(start, len(at)), len(call.tokens) - before))
+        if not call.tokens:
+            raise MemoryError("the first text does not fit the cache")
+        logits = self._run(call, at)
+        return [Reply(list(logits[own]), count) for own, count in served]
+
+    def _run(self, call: _Call, at: list[int]) -> Array:
+        order = sorted(call.parents)  # a parent comes before its children, and new slots last
+        moved, kept = {slot: n for n, slot in enumerate(order)}, order[: -len(call.tokens)]
+        self.size = len(order)
+        self._slots = {
+            (moved[parent], token): moved[slot]
+            for (parent, token), slot in self._slots.items()
+            if slot in moved
+        }
+        visible = _ancestors([moved[call.parents[slot]] for slot in order], len(kept))
+        bias = np.where(visible, np.float32(0), _HIDDEN)
+        layout, binding = self._layout, self._session.io_binding()
+        feeds = layout.tree_feeds(call.tokens, visible.sum(1) - 1, bias, at or [0])
+        for name, array in feeds.items():
+            binding.bind_ortvalue_input(name, ort.OrtValue.ortvalue_from_numpy(array))
+        binding.bind_output("logits")
+        old, self._buffers = self._buffers, []
+        for one, name in zip(layout.caches, layout.outputs[1:], strict=True):
+            _, heads, _, size = one.empty.shape
+            self._buffers.append(buffer := np.zeros((1, heads, self.size, size), one.empty.dtype))
+            if old:
+                buffer[:, :, : len(kept)] = old.pop(0).take(kept, 2)
+            value = ort.OrtValue.ortvalue_from_numpy(buffer)
+            binding.bind_ortvalue_input(one.name, value)
+            binding.bind_ortvalue_output(name, value)
+        self._session.run_with_iobinding(binding)
+        logits: Array = binding.get_outputs()[0].numpy()[0]
+        if logits.ndim != 2 or len(logits) != max(1, len(at)):
+            raise ValueError("the model does not return the wanted logits")
+        return logits
+
+
+def _ancestors(parents: list[int], first: int) -> Array:
+    """Return, for each slot from ``first`` on, which slots are on its path."""
+    found = np.zeros((len(parents) - first, len(parents)), bool)
+    cached: dict[int, list[int]] = {}
+    for slot, row in enumerate(found, first):
+        if (parent := parents[slot]) >= first:
+            row[:] = found[parent - first]
+        else:
+            if not (path := cached.setdefault(parent, [])):
+                while parent != _ROOT:
+                    path.append(parent)
+                    parent = parents[parent]
+            row[path] = True
+        row[slot] = True
+    return found

@@ -1,0 +1,131 @@
+"""Measure the accuracy of ``--choices`` on public labelled data.
+
+    python -m tests.bench.label_accuracy rules DATA ROWS before|after MODEL
+    python -m tests.bench.label_accuracy models DATA ROWS before|after MODEL...
+
+``rules`` compares ways to score choices, and ``models`` compares converted model folders with the
+first. The list of choices stands ``before`` or ``after`` the text. ``DATA`` is ``reviews``, for the
+sentence polarity dataset (Pang and Lee, ACL 2005), or the file ``banking_data/test.csv`` of
+github.com/PolyAI-LDN/task-specific-datasets (BANKING77; Casanueva and others, 2020).
+"""
+
+import csv
+import json
+import os
+import sys
+import time
+from itertools import product
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from unittest.mock import patch
+
+import numpy as np
+
+from p2pfleet.adapters.inputs import arrays_from_bundle
+from p2pfleet.adapters.inputs.bundle_file import read_bundles
+from p2pfleet.adapters.sandbox.inside.generation.choices import ChoiceTree
+from p2pfleet.adapters.sandbox.inside.generation.tree_cache import Request
+from p2pfleet.adapters.sandbox.inside.generation.whole_choices import ChoiceScores
+from p2pfleet.jobs.convert import loading
+from p2pfleet.jobs.submit.generation.decoder import store_decoder
+from p2pfleet.jobs.submit.generation.packing import with_masks
+from p2pfleet.jobs.tasks import prepare_task
+from p2pfleet.jobs.tasks.generate import Generate
+from tests.generation.test_labelled_reviews import reviews
+
+
+def labelled(data, count):
+    """Return the prompts and the choices. Row ``n`` has the choice ``n`` modulo their number."""
+    if data == "reviews":
+        return [f"Is this review positive? {text}" for text in reviews()[1:] + reviews()[:1]][
+            :count
+        ], ["yes", "no"]
+    texts = {}
+    for row in csv.DictReader(Path(data).read_text("utf-8").splitlines()):
+        texts.setdefault(row["category"].replace("_", " "), []).append(row["text"])
+    choices = list(texts)[::8]
+    rows = [text for some in zip(*map(texts.get, choices), strict=True) for text in some]
+    return [f"What is the topic of this message to a bank? {one}" for one in rows[:count]], choices
+
+
+def loaded(folder, prompts, choices, place):
+    """Return the model as a volunteer has it, and the units."""
+    hint = f"Answer with exactly one of: {', '.join(choices)}"
+    prompts = [f"{hint}\n\n{one}" if place == "before" else f"{one}\n\n{hint}" for one in prompts]
+    with TemporaryDirectory() as scratch:
+        task = prepare_task(Generate(choices=choices, hint=False), folder, prompts, Path(scratch))
+        units, masks = [one for _, one in read_bundles(task.inputs)], task.masks.read_text()
+
+    def store(*given, **named):
+        model, *rest = store_decoder(*given, **named)
+        return with_masks(model, masks), *rest
+
+    with patch.object(loading, "store_decoder", store):
+        return loading.LoadedModel(Path(folder) / "model.onnx", task.decoding).model, units
+
+
+def scores_by_rule(model, prompt):
+    """Return each rule's scores. A spelling that the product skips as negligible counts as 0."""
+    (mask,), ends, seen = model._masks, list(model._ends), {}
+    ours, old = ChoiceScores(mask, True), ChoiceTree([(*x, ends[0]) for x in mask.choices], ends)
+    wanted = typed = sorted({one[:n] for one in mask.choices for n in range(len(one) + 1)})
+    while wanted:
+        (reply,) = model.group._packer.cache.call([Request(prompt, wanted)], 4096, 4096, 4096)
+        for node, logits in zip(wanted, reply.logits, strict=True):
+            seen[node] = logits - logits.max() - np.log(np.exp(logits - logits.max()).sum())
+            ours.see(node, logits)
+        wanted = [node for chain in ours.unread() for node in chain]
+    for node in typed:
+        old.see(node, seen[node])
+    found = {"0.4.0": old.log_probabilities(), "product": np.exp(ours.weights())}
+    endings = {"no end": None, "end token": ends, "end or mark": ours._trie.terminators}
+    for forms, (ending, last) in product(("as typed", "spellings"), endings.items()):
+        scores = found[f"{forms}, {ending}"] = np.zeros(len(mask.choices))
+        for one in mask.choices if forms == "as typed" else mask.spellings.keys() & seen.keys():
+            text = np.exp(sum(float(seen[one[:n]][token]) for n, token in enumerate(one)))
+            scores[mask.spellings[one]] += text * (
+                1 if last is None else np.exp(seen[one][last]).sum()
+            )
+    return found
+
+
+def summary(scores):
+    """Count the right rows, and give the mean loss in nats and the median sum of the scores."""
+    scores = np.array(scores, float)
+    right, rows = np.arange(len(scores)) % scores.shape[1], range(len(scores))
+    return {
+        "right": int((scores.argmax(1) == right).sum()),
+        "log_loss": round(-np.log(np.maximum(1e-4, scores[rows, right] / scores.sum(1))).mean(), 3),
+        "share": round(np.median(scores.sum(1)), 4),
+    }
+
+
+def rules(prompts, choices, place, folder):
+    model, units = loaded(folder, prompts, choices, place)
+    tokens = (arrays_from_bundle(one, len(one))["prompt"].tolist() for one in units)
+    rows = [scores_by_rule(model, prompt) for prompt in tokens]
+    for rule in rows[0]:
+        print(rule, summary([np.exp(x[rule]) if rule == "0.4.0" else x[rule] for x in rows]))
+
+
+def models(prompts, choices, place, *folders):
+    first = None
+    for folder in folders:
+        model, units = loaded(folder, prompts, choices, place)
+        began = time.process_time()
+        for number, unit in enumerate(units):
+            model.join(number, memoryview(unit))
+        while model.group.busy:
+            model.group.advance()
+        found = np.array([model.group.finished[n].outputs()[2] for n in range(len(units))])
+        scores, chosen = found[:, :-1] * found[:, -1:], found[:, :-1].argmax(1)
+        first = chosen if first is None else first
+        more = {"as_first": int((chosen == first).sum()), "s": round(time.process_time() - began)}
+        print(folder, json.dumps(summary(scores) | more), "".join(map(str, chosen)), flush=True)
+        del model
+
+
+if __name__ == "__main__":
+    os.environ["ORT_DISABLE_TELEMETRY"] = "1"
+    mode, data, count, *rest = sys.argv[1:]
+    {"rules": rules, "models": models}[mode](*labelled(data, int(count)), *rest)
