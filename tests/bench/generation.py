@@ -19,32 +19,20 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Sequence
-from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
 import numpy as np
 import trio
+from huggingface_hub import snapshot_download
 
 from p2pfleet import Client
-from p2pfleet.adapters.inputs import arrays_from_bundle
-from p2pfleet.adapters.inputs.bundle_file import read_bundles
-from p2pfleet.adapters.models.editor import metadata
-from p2pfleet.adapters.sandbox import open_sandbox
-from p2pfleet.adapters.sandbox.config import SandboxConfig
-from p2pfleet.adapters.sandbox.inside.generation.mask_format import MASKS_KEY
-from p2pfleet.core.model.decoding import Decoding
-from p2pfleet.core.model.ids import Cid, cid_of
-from p2pfleet.core.model.job import Limits, RunOptions
-from p2pfleet.core.wire.generation import prompt_bundle
-from p2pfleet.jobs.submit.generation.decoder import store_decoder
 from p2pfleet.jobs.tasks import prepare_task
-from p2pfleet.jobs.tasks.builder import PreparedTask
 from p2pfleet.jobs.tasks.generate import Generate
 from tests.bench.accounting import SHARES, cpu_s, volunteers
-from tests.bench.generators import Answers, Work
+from tests.bench.generators import Work
+from tests.bench.sandboxed import MOST_TOKENS, in_sandbox, work_of
 from tests.generation import tiny
 from tests.generation.classes import TASKS, TOPICS
 from tests.generation.exports import FOLDER, MODEL, exported, tools
@@ -52,7 +40,7 @@ from tests.generation.tiny_model import END, write_model
 
 VOLUNTEERS = 2
 TOGETHER = 32
-LEAST_TOKENS, MOST_TOKENS = 16, 112
+LEAST_TOKENS = 16
 PLAIN_TOGETHER = 128
 LLAMA = {"ubatch": 512, "flash": True, "unified": True}
 """The fastest of nine combinations, with batches of 16 to 512 tokens."""
@@ -62,6 +50,7 @@ MORE_TASKS = (
     "subject. How should I begin, and what should I leave out?",
     "Suggest a title for a book about {}, and say in one sentence who should read it.",
 )
+ONE_THREAD = {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
 GENERATORS = ("-m", "tests.bench.generators")
 
 
@@ -86,71 +75,26 @@ def batch_file(folder: Path, asked: list[tuple[str, int]]) -> Path:
 def rival(python: Path | str, name: str, model: Path, work: Work, **settings: Any) -> Any:
     """Run a contestant of ``generators.py`` in a process of its own."""
     command = [python, *GENERATORS, name, model, json.dumps(settings)]
-    environment = os.environ | {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
     given = json.dumps(work).encode()
-    return json.loads(subprocess.check_output(command, input=given, env=environment))
+    return json.loads(subprocess.check_output(command, input=given, env=os.environ | ONE_THREAD))
 
 
-def gguf(name: str, published: str, weights: str = "f16") -> Path:
+def gguf(published: str, weights: str = "f16") -> Path:
     """Return llama.cpp's file of a published model, writing it if necessary."""
-    path = FOLDER / f"{name}-{weights}.gguf"
+    path = FOLDER / f"{Path(published).name}-{weights}.gguf"
     if not path.exists():
-        how = (
-            ("gguf", published)
-            if weights == "f16"
-            else ("quantise", gguf(name, published), weights)
-        )
+        if weights == "f16":
+            files = ["config.json", "tokenizer.json", "model*.safetensors"]
+            how = "gguf", snapshot_download(published, allow_patterns=files)
+        else:
+            how = "quantise", gguf(published), weights
         subprocess.run([tools("llama") / "python", *GENERATORS, *how, path], check=True)
     return path
 
 
 def with_llama(work: Work) -> Any:
-    python, model = tools("llama") / "python", gguf("smollm2", MODEL)
+    python, model = tools("llama") / "python", gguf(MODEL)
     return rival(python, "llama", model, work, together=TOGETHER, **LLAMA)
-
-
-def work_of(task: PreparedTask) -> Work:
-    units = [arrays_from_bundle(one, len(one)) for _, one in read_bundles(task.inputs)]
-    limits = [min(int(unit["max_tokens"]), task.decoding.max_tokens) for unit in units]
-    return Work([unit["prompt"].tolist() for unit in units], limits, list(task.decoding.end_tokens))
-
-
-async def in_sandbox(
-    folder: Path,
-    work: Work,
-    together: int = TOGETHER,
-    bundles: Sequence[bytes] = (),
-    masks: str = "",
-) -> dict[str, Any]:
-    """Return the answers and their CPU seconds, with the model as a publisher prepares it.
-
-    ``bundles`` are the units' inputs, if they name ``masks``.
-    """
-    stored: dict[Cid, bytes] = {}
-
-    def keep(data: bytes) -> Cid:
-        stored[cid := cid_of(data)] = data
-        return cid
-
-    model, weights, _ = store_decoder(folder / "model.onnx", keep)
-    model += metadata(MASKS_KEY, masks) if masks else b""
-    limits = Limits(2**31 + 2 * sum(blob.length for blob in weights), 600_000, 2**26)
-    options = RunOptions(decoding=Decoding(MOST_TOKENS, tuple(work.ends)), weights=weights)
-    waiting = {n: prompt_bundle(prompt, work.limits[n], n) for n, prompt in enumerate(work.prompts)}
-    waiting |= dict(enumerate(bundles))
-    answers: Answers = [[] for _ in waiting]
-    spent_us = 0
-    # At the rivals' priority, so that a busy machine cannot starve it.
-    async with open_sandbox(SandboxConfig(idle=False, nice=0), stored.__getitem__) as sandbox:
-        child = await sandbox.load(model, limits, options)
-        while waiting:
-            ended = await child.advance(dict(islice(waiting.items(), together)))
-            for number, execution in ended.items():
-                assert execution is not None, f"prompt {number} was set aside"
-                answers[number] = tiny.tokens_of(execution.outputs)
-                spent_us += execution.cpu_us
-                del waiting[number]
-    return {"answers": answers, "s": spent_us / 1e6}
 
 
 def sandboxes() -> set[int]:
@@ -197,10 +141,10 @@ def measure(name: str, count: int, scratch: Path) -> dict[str, float]:
         plain = rival(sys.executable, "plain", pruned, work, together=together, **settings)
         runs["plain"] = plain | {"s": plain["s"] + plain["load_s"]}
         runs["quorum 1"] = job(client, builder, asked, scratch, quorum=1)
-    runs["builder"] = trio.run(in_sandbox, builder, half)
+    runs["builder"] = trio.run(in_sandbox, builder, half, TOGETHER)
     if name != "tiny":
         runs["genai"] = rival(tools("genai") / "python", "genai", builder, half, together=TOGETHER)
-    runs["optimum"] = trio.run(in_sandbox, optimum, half)
+    runs["optimum"] = trio.run(in_sandbox, optimum, half, TOGETHER)
     if name != "tiny" and shutil.which("c++"):
         runs["llama"] = with_llama(half)
 

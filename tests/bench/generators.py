@@ -1,10 +1,11 @@
 """Answer prompts greedily on one thread, as people would without p2pfleet.
 
-    python -m tests.bench.generators plain|genai|llama MODEL SETTINGS < work.json
+    python -m tests.bench.generators plain|genai|llama MODEL SETTINGS [--wait] < work.json
 
 This runs in each library's own environment and imports nothing of p2pfleet. ``SETTINGS`` is a JSON
 object with the arguments of the function of that name, and the input has the fields of ``Work``.
-The output has the answers, and the CPU seconds of loading and of generating.
+The output has the answers, and the CPU seconds of loading and of generating. With ``--wait``, the
+program prints an empty line once it has loaded the model, and starts when its input is closed.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import time
 from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -139,14 +141,14 @@ def genai(model: Path, work: Work, together: int) -> Callable[[], Answers]:
     return generate
 
 
-def write_gguf(name: str, path: Path) -> None:
-    """Convert a published model of Llama's shape to float16, without the tokenizer."""
+def write_gguf(folder: Path, path: Path) -> None:
+    """Convert the bfloat16 checkpoint of SmolLM2 or SmolLM3 to float16."""
     gguf = import_module("gguf")
-    model = import_module("transformers").AutoModelForCausalLM.from_pretrained(name, dtype="auto")
-    config, partial = model.config, path.with_suffix(".partial")
-    writer = gguf.GGUFWriter(partial, "llama")
-    writer.add_tokenizer_model("no_vocab")
-    writer.add_vocab_size(config.vocab_size)
+    config = SimpleNamespace(**json.loads((folder / "config.json").read_bytes()))
+    partial = path.with_suffix(".partial")
+    writer = gguf.GGUFWriter(partial, config.model_type, use_temp_file=True)
+    _add_vocabulary(writer, json.loads((folder / "tokenizer.json").read_bytes()))
+    writer.add_eos_token_id(config.eos_token_id)
     writer.add_context_length(config.max_position_embeddings)
     writer.add_embedding_length(config.hidden_size)
     writer.add_feed_forward_length(config.intermediate_size)
@@ -156,21 +158,35 @@ def write_gguf(name: str, path: Path) -> None:
     writer.add_layer_norm_rms_eps(config.rms_norm_eps)
     writer.add_rope_freq_base(config.rope_theta)
     names = gguf.get_tensor_name_map(gguf.MODEL_ARCH.LLAMA, config.num_hidden_layers)
-    heads = {"q_proj": config.num_attention_heads, "k_proj": config.num_key_value_heads}
-    for key, parameter in model.named_parameters():
-        values = parameter.detach().float().numpy()
-        if "q_proj" in key or "k_proj" in key:  # llama.cpp rotates neighbours, not halves
-            halves = values.reshape(
-                -1, 2, len(values) // heads[key.split(".")[-2]] // 2, config.hidden_size
-            )
-            values = halves.swapaxes(1, 2).reshape(values.shape)
-        kind = np.float16 if values.ndim == 2 else np.float32
-        writer.add_tensor(names.get_name(key, try_suffixes=(".weight",)), values.astype(kind))
+    half_head = config.hidden_size // config.num_attention_heads // 2
+    for file in sorted(folder.glob("model*.safetensors")):
+        for key, tensor in gguf.utility.SafetensorsLocal(file).tensors.items():
+            assert tensor.dtype == "BF16", f"{key} is {tensor.dtype}"
+            bits = np.left_shift(tensor.mmap_bytes().view(np.uint16), 16, dtype=np.uint32)
+            values = bits.view(np.float32)
+            if "q_proj" in key or "k_proj" in key:  # llama.cpp rotates neighbours, not halves
+                values = values.reshape(-1, 2, half_head, config.hidden_size).swapaxes(1, 2)
+            kind = np.float16 if len(tensor.shape) == 2 else np.float32
+            name = names.get_name(key, try_suffixes=(".weight",))
+            writer.add_tensor(name, values.reshape(tensor.shape).astype(kind))
     writer.write_header_to_file()
     writer.write_kv_data_to_file()
     writer.write_tensors_to_file()
     writer.close()
     partial.rename(path)
+
+
+def _add_vocabulary(writer: Any, tokenizer: dict[str, Any]) -> None:
+    """Add the tokens' texts, which a grammar needs. llama.cpp never has to split a prompt."""
+    kinds, model = import_module("gguf").TokenType, tokenizer["model"]
+    added = {one["content"]: one["id"] for one in tokenizer["added_tokens"]}
+    numbers = model["vocab"] | added
+    tokens = sorted(numbers, key=numbers.get)
+    writer.add_tokenizer_model("gpt2")
+    writer.add_tokenizer_pre("default")
+    writer.add_token_list(tokens)
+    writer.add_token_types([kinds.CONTROL if one in added else kinds.NORMAL for one in tokens])
+    writer.add_token_merges([m if isinstance(m, str) else " ".join(m) for m in model["merges"]])
 
 
 def quantise_gguf(source: Path, kind: str, path: Path) -> None:
@@ -184,10 +200,35 @@ def quantise_gguf(source: Path, kind: str, path: Path) -> None:
     partial.rename(path)
 
 
+def _best_allowed(library: Any, grammar: Any, logits: Any) -> int:
+    """Return the best token that a grammar allows, and advance the grammar.
+
+    Checking the whole vocabulary is slow. Like llama.cpp's own sampler, this checks the best token
+    first. It then also tries a short list.
+    """
+    for count in (1, 64, len(logits)):
+        found = np.zeros(count, np.dtype(library.llama_token_data))
+        found["id"] = logits.argmax() if count == 1 else logits.argpartition(-count)[-count:]
+        found["logit"] = logits[found["id"]]
+        data = found.ctypes.data_as(library.llama_token_data_p)
+        library.llama_sampler_apply(grammar, library.llama_token_data_array(data, count, -1, False))
+        token, logit, _ = found[found["logit"].argmax()].tolist()
+        if logit > -np.inf:
+            library.llama_sampler_accept(grammar, token)
+            return token
+    raise RuntimeError("the grammar allows no token")
+
+
 def llama(
-    model: Path, work: Work, together: int, ubatch: int, flash: bool, unified: bool
+    model: Path,
+    work: Work,
+    together: int,
+    ubatch: int,
+    flash: bool,
+    unified: bool,
+    grammar: str = "",
 ) -> Callable[[], Answers]:
-    """Load llama.cpp for parallel sequences.
+    """Load llama.cpp for parallel sequences, whose answers follow the GBNF ``grammar`` if given.
 
     The common prefix is computed once, and a waiting prompt replaces each finished one.
     """
@@ -203,7 +244,9 @@ def llama(
     context = library.llama_init_from_model(loaded, options)
     memory = library.llama_get_memory(context)
     batch = library.llama_batch_init(options.n_batch, 0, 1)
-    vocabulary = library.llama_vocab_n_tokens(library.llama_model_get_vocab(loaded))
+    vocabulary = library.llama_model_get_vocab(loaded)
+    shape = (library.llama_vocab_n_tokens(vocabulary),)
+    grammars: dict[int, Any] = {}
 
     def call(texts: dict[int, list[int]]) -> list[int]:
         """Read what is new in each sequence's text, and return the next tokens."""
@@ -221,7 +264,11 @@ def llama(
         if library.llama_decode(context, batch):
             raise RuntimeError("llama_decode failed")
         logits = (library.llama_get_logits_ith(context, at) for at in last)
-        return [int(np.ctypeslib.as_array(row, (vocabulary,)).argmax()) for row in logits]
+        rows = (np.ctypeslib.as_array(row, shape) for row in logits)
+        return [
+            _best_allowed(library, grammars[one], row) if one in grammars else int(row.argmax())
+            for one, row in zip(texts, rows, strict=True)
+        ]
 
     def generate() -> Answers:
         waiting = work.longest_first()
@@ -233,6 +280,9 @@ def llama(
                 if waiting and sequence not in rows:
                     rows[sequence] = waiting.pop(0)
                     library.llama_memory_seq_cp(memory, together, sequence, -1, -1)
+                    if grammar:
+                        rules = vocabulary, grammar.encode(), b"root"
+                        grammars[sequence] = library.llama_sampler_init_grammar(*rules)
             active = sorted(rows.items())
             tokens = call({sequence: work.prompts[n] + answers[n] for sequence, n in active})
             for (sequence, number), token in zip(active, tokens, strict=True):
@@ -245,10 +295,18 @@ def llama(
     return generate
 
 
+def wait_for_start() -> None:
+    """With ``--wait``, report that the model is loaded and wait until the input is closed."""
+    if "--wait" in sys.argv:
+        print(flush=True)
+        sys.stdin.read()
+
+
 def timed(name: str, model: Path, work: Work, settings: dict[str, Any]) -> dict[str, Any]:
     loaders: dict[str, Callable[..., Any]] = {"plain": plain, "genai": genai, "llama": llama}
     began = time.process_time()
     generate = loaders[name](model, work, **settings)
+    wait_for_start()
     loaded = time.process_time()
     answers = generate()
     return {"answers": answers, "load_s": loaded - began, "s": time.process_time() - loaded}
@@ -256,9 +314,9 @@ def timed(name: str, model: Path, work: Work, settings: dict[str, Any]) -> dict[
 
 if __name__ == "__main__":
     if sys.argv[1] == "gguf":
-        write_gguf(sys.argv[2], Path(sys.argv[3]))
+        write_gguf(Path(sys.argv[2]), Path(sys.argv[3]))
     elif sys.argv[1] == "quantise":
         quantise_gguf(Path(sys.argv[2]), sys.argv[3], Path(sys.argv[4]))
     else:
-        given = Work(*json.load(sys.stdin)), json.loads(sys.argv[3])
+        given = Work(*json.loads(input())), json.loads(sys.argv[3])
         print(json.dumps(timed(sys.argv[1], Path(sys.argv[2]), *given)))

@@ -200,6 +200,30 @@ def quantised(setting: Setting) -> list[Row]:
     ]
 
 
+def labelling(setting: Setting) -> list[Row]:
+    """Reviews labelled under a schema by SmolLM3-3B at 4 bits, beside llama.cpp and 0.4.0."""
+    found = _measured(setting, "labelling", *(("tiny", 4) if setting.quick else ("smollm3", 32)))
+    names = {"ours": "the sandbox", "llama": "llama.cpp's Q4_0", "0.4.0": "release 0.4.0"}
+    first, rows = found[0], []
+    rates = {
+        who: Series(f"{names[who]}, rows/s", tuple(each[who]["rows_per_s"] for each in found))
+        for who in first
+    }
+    for who, least in (("llama", 1), ("0.4.0", 1.5)):
+        what = f"labelling at int4: rows for a second of a core over {names[who]}"
+        target = Target(least, True, CPU_NOISE)
+        if who in first:
+            note = (
+                f"{first[who]['equal']['all']:.0%} of the rows are equal; an answer has "
+                f"{first['ours']['tokens']:.1f} tokens against {first[who]['tokens']:.1f}"
+            )
+            over = ratios(rates["ours"].rounds, rates[who].rounds)
+            rows.append(Row(what, over, target, peers=(rates["ours"], rates[who]), note=note))
+        else:
+            rows.append(Row(what, (), target, note=f"{names[who]} is not measured"))
+    return rows
+
+
 def speech(setting: Setting) -> list[Row]:
     """whisper-tiny on real speech, beside faster-whisper in float32 and int8."""
     found = _measured(
@@ -492,6 +516,7 @@ PARTS: dict[str, Callable[[Setting], list[Row]]] = {
     "data": data,
     "generation": generation,
     "quantised": quantised,
+    "labelling": labelling,
     "speech": speech,
     "slots": slots,
     "million": million,

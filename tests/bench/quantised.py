@@ -24,19 +24,11 @@ from typing import Any
 
 import trio
 
-from p2pfleet.adapters.inputs.bundle_file import read_bundles
 from p2pfleet.jobs.tasks import prepare_task
 from p2pfleet.jobs.tasks.generate import Generate
-from tests.bench.generation import (
-    MOST_TOKENS,
-    batch_file,
-    gguf,
-    in_sandbox,
-    requests,
-    rival,
-    work_of,
-)
+from tests.bench.generation import batch_file, gguf, requests, rival
 from tests.bench.generators import Work
+from tests.bench.sandboxed import in_sandbox, under_schema, work_of
 from tests.generation.exports import FOLDER, MODEL, tools
 from tests.generation.tiny_model import write_model
 
@@ -45,16 +37,8 @@ TOGETHER = 64
 LLAMA = {"ubatch": 64, "flash": True, "unified": True}
 LLAMA_WEIGHTS = "Q4_0"
 """The fastest weights and settings that ``--tune`` finds."""
-SCHEMA = {
-    "type": "object",
-    "properties": {
-        "topic": {"type": "string", "maxLength": 40},
-        "level": {"enum": ["beginner", "advanced"]},
-        "rating": {"type": "integer", "minimum": 1, "maximum": 5},
-        "is_question": {"type": "boolean"},
-    },
-    "required": ["topic", "level", "rating", "is_question"],
-}
+SCHEMA = {"type": "string", "minLength": 100, "maxLength": 200}
+"""It leaves nearly every token to the model. Forced tokens would hide the cost of the mask."""
 
 
 def converted(name: str, precision: str) -> Path:
@@ -71,16 +55,14 @@ def rate(run: dict[str, Any]) -> float:
 
 
 def llama_rate(name: str, work: Work, weights: str = LLAMA_WEIGHTS, **settings: Any) -> float:
-    model, settings = gguf(name, MODELS[name], weights), {"together": TOGETHER, **LLAMA, **settings}
+    model, settings = gguf(MODELS[name], weights), {"together": TOGETHER, **LLAMA, **settings}
     return rate(rival(tools("llama") / "python", "llama", model, work, **settings))
 
 
-def schema_cost(folder: Path, texts: list[str], scratch: Path) -> float:
+def schema_cost(folder: Path, texts: list[str]) -> float:
     """Return the time under ``SCHEMA`` over the time without it."""
-    generate = Generate(schema=SCHEMA, hint=False, max_tokens=MOST_TOKENS)
-    task = prepare_task(generate, folder, texts, scratch)
-    bundles, work = [one for _, one in read_bundles(task.inputs)], work_of(task)
-    masked = {"bundles": bundles, "masks": task.masks.read_text("ascii")}
+    work, bundles, masks = under_schema(folder, SCHEMA, texts, hint=False)
+    masked = {"bundles": bundles, "masks": masks}
     runs = {}
 
     async def run(key: str, work: Work, **more: Any) -> None:
@@ -113,7 +95,7 @@ def measure(name: str, count: int, scratch: Path, tune: bool) -> dict[str, float
     if name == "smollm2":
         figures["int8"] = rate(trio.run(in_sandbox, converted(name, "int8"), work, TOGETHER))
     if name != "smollm3":  # the smallest model shows the mask's time best
-        figures["schema"] = schema_cost(folder, [text for text, _ in asked[::2]], scratch)
+        figures["schema"] = schema_cost(folder, [text for text, _ in asked[::2]])
     return figures
 
 

@@ -52,7 +52,7 @@ def tools(name: str = "env") -> Path:
     root = FOLDER / name
     if not (root / "installed").exists():
         call(sys.executable, "-m", "venv", name)
-        if name != "env":
+        if name == "genai":
             (below,), (above,) = (e.glob("lib/*/site-packages") for e in (tools().parent, root))
             (above / "env.pth").write_text(f"{below}\n")
         call(root / "bin" / "pip", "install", "--quiet", *ENVIRONMENTS[name])

@@ -1,0 +1,151 @@
+"""Label film reviews under a schema with 4-bit weights: here, in release 0.4.0 and in llama.cpp.
+
+    python -m tests.bench.labelling smollm3|smollm2|tiny ROWS [--only ours,0.4.0,llama] [--tune]
+
+The release reads the same model folder, and makes its own prompts and masks. llama.cpp gets this
+checkout's prompt tokens, and a grammar that allows the same texts. Each computes the prompts'
+common prefix once, and that counts. Loading the model and preparing the prompts and masks do not.
+
+The contestants start together once all have loaded, and share one core, so that a change in the
+machine's speed affects all that are still running. Rates are by processor time.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import shutil
+import subprocess
+import sys
+from contextlib import ExitStack
+from itertools import cycle, product
+from pathlib import Path
+from statistics import fmean
+from tempfile import TemporaryDirectory
+from typing import Any, NamedTuple
+
+import jsonschema
+from tokenizers import Tokenizer
+
+from p2pfleet.core.model.decoding import GROUP_UNITS
+from tests.archives import extract
+from tests.bench.generation import GENERATORS, ONE_THREAD, gguf
+from tests.bench.quantised import MODELS, converted
+from tests.bench.sandboxed import under_schema
+from tests.generation.exports import tools
+from tests.generation.test_labelled_reviews import COUNT, PROMPT, SCHEMA, reviews
+from tests.generation.tiny_model import write_model
+
+CHECKOUT = Path(__file__).parents[2]
+RELEASE = "150d2d1"
+CONTESTANTS = "ours", "0.4.0", "llama"
+GRAMMAR = r'root ::= "{\"sentiment\": \"" ("positive" | "negative") "\", \"stars\": " [1-5] "}"'
+LLAMA = {"ubatch": 512, "flash": True, "unified": True}
+"""The fastest settings on two layers of SmolLM3-3B."""
+TUNING = (
+    *({"flash": a, "unified": b} for a, b in product((True, False), repeat=2)),
+    *({"ubatch": size} for size in (64, 512)),
+)
+
+
+class Contestant(NamedTuple):
+    """A command that takes ``--wait``, its input, and the folder in which it runs."""
+
+    command: list[Any]
+    given: Any
+    folder: Path = CHECKOUT
+
+
+def race(contestants: dict[str, Contestant]) -> dict[str, Any]:
+    """Load the contestants in turn, run them at once, and return what each prints."""
+    environment = os.environ | ONE_THREAD | {"PYTHONPATH": str(CHECKOUT)}
+    options = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    started, runs = {}, {}
+    with ExitStack() as stack:
+        for who, (command, given, folder) in contestants.items():
+            process = subprocess.Popen([*command, "--wait"], cwd=folder, env=environment, **options)
+            started[who] = stack.enter_context(process)
+            stack.callback(process.kill)
+            print(json.dumps(given), file=process.stdin, flush=True)
+            assert process.stdout.readline() == "\n", f"{who} failed to load the model"
+        for process in started.values():
+            process.stdin.close()
+        for who, process in started.items():
+            printed = process.stdout.read()
+            assert process.wait() == 0, f"{who} failed"
+            runs[who] = json.loads(printed)
+            print(f"{who}: {runs[who]['s']:.1f} s", file=sys.stderr)
+    return runs
+
+
+def figures(runs: dict[str, Any], tokenizer: Tokenizer) -> dict[str, Any]:
+    """Check all answers against the schema, and return the figures of each contestant.
+
+    ``tokens`` is the mean length of an answer. ``equal`` has the share of rows that agree with the
+    first contestant's, and ``right`` the share whose sentiment is that of the data set.
+    """
+    found, first = {}, None
+    for who, run in runs.items():
+        labels = list(map(json.loads, tokenizer.decode_batch(run["answers"])))
+        jsonschema.validate(labels, {"items": SCHEMA})
+        first = first or labels
+        pairs = list(zip(labels, first, strict=True))
+        equal = {key: fmean(a[key] == b[key] for a, b in pairs) for key in SCHEMA["required"]}
+        truths = zip(labels, cycle(("negative", "positive")))
+        found[who] = {
+            "rows_per_s": len(labels) / run["s"],
+            "tokens": fmean(map(len, run["answers"])),
+            "equal": equal | {"all": fmean(a == b for a, b in pairs)},
+            "right": fmean(label["sentiment"] == truth for label, truth in truths),
+        }
+    return found
+
+
+def measure(
+    name: str, rows: int, only: list[str], together: int, tune: bool, scratch: Path
+) -> dict[str, Any]:
+    """Return the :func:`figures` of the contestants in ``only``."""
+    folder = write_model(scratch / "tiny") if name == "tiny" else converted(name, "int4").resolve()
+    texts = range(rows) if name == "tiny" else reviews()[:rows]
+    asked = SCHEMA, [PROMPT.format(text) for text in texts]
+    work, _, _ = under_schema(folder, *asked)
+    length, common = fmean(map(len, work.prompts)), len(work.prefix())
+    print(f"A prompt has {length:.1f} tokens, of which {common} are common.", file=sys.stderr)
+    sandbox = [sys.executable, "-m", "tests.bench.sandboxed", folder, str(together)]
+    contestants = {}
+    if "ours" in only:
+        contestants["ours"] = Contestant(sandbox, asked)
+    if "0.4.0" in only:
+        archive = subprocess.check_output(["git", "archive", RELEASE, "p2pfleet"], cwd=CHECKOUT)
+        extract(archive, scratch / "release")
+        contestants["0.4.0"] = Contestant(sandbox, asked, scratch / "release")
+    if "llama" in only and name != "tiny" and shutil.which("c++"):
+        command = [tools("llama") / "python", *GENERATORS, "llama", gguf(MODELS[name], "Q4_0")]
+        for change in TUNING if tune else [{}]:
+            settings = {"together": min(rows, together), "grammar": GRAMMAR, **LLAMA, **change}
+            who = f"llama {change}" if tune else "llama"
+            contestants[who] = Contestant([*command, json.dumps(settings)], work)
+    os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
+    return figures(race(contestants), Tokenizer.from_file(str(folder / "tokenizer.json")))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("name", choices=[*MODELS, "tiny"])
+    parser.add_argument("rows", type=int)
+    parser.add_argument("--only", type=lambda text: text.split(","), default=CONTESTANTS)
+    parser.add_argument("--together", type=int, default=GROUP_UNITS, help="rows in progress")
+    parser.add_argument("--tune", action="store_true", help="run llama.cpp with several settings")
+    given = parser.parse_args()
+    if unknown := [who for who in given.only if who not in CONTESTANTS]:
+        parser.error(f"there is no contestant {unknown[0]!r}; there are {', '.join(CONTESTANTS)}")
+    if not 1 <= given.rows <= COUNT or given.together < 1:
+        parser.error(f"give 1 to {COUNT} rows, and at least 1 for --together")
+    os.environ["ORT_DISABLE_TELEMETRY"] = "1"
+    with TemporaryDirectory(prefix="p2pfleet-bench-") as scratch:
+        print(json.dumps(measure(**vars(given), scratch=Path(scratch))))
+
+
+if __name__ == "__main__":
+    main()
