@@ -340,8 +340,9 @@ class TrioClient:
 
         announce = Preflight(request, ask, tell, patient=self._timeout_s is None)
         converter = Converter(
-            lambda _: agreed, step, status.shown, agreed, status.note, announce=announce
-        )
+            lambda _: agreed, step, status.shown, agreed, status.note, announce=announce,
+            warn=lambda text: tell([text], ()),
+        )  # fmt: skip
         scratch, data_dir = ExitStack(), self._files.data_dir
         try:
             with self._plain(), staying_awake():

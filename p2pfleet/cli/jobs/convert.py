@@ -36,7 +36,10 @@ precision_option = click.option(
 
 
 def converter(
-    output: Output, yes: bool, announce: Callable[[Footprint], None] = lambda model: None
+    output: Output,
+    yes: bool,
+    announce: Callable[[Footprint], None] = lambda model: None,
+    warn: Callable[[str], None] | None = None,
 ) -> Converter:
     """Return a converter that asks on the terminal, unless ``yes``, and prints its steps."""
     from p2pfleet.jobs.convert import Converter
@@ -69,6 +72,7 @@ def converter(
         note=note,
         record=output.fields.__setitem__,
         announce=announce,
+        warn=warn or (lambda text: output.note(f"warning: {text}")),
     )
 
 

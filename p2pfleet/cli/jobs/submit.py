@@ -202,7 +202,8 @@ def launch(
         ask = None if local else partial(ask_capacity, output, place, upload_mbit)
         announce = Preflight(request, ask, partial(made.tell, output), wait_for_peers)
         began = time.monotonic()
-        job = source.prepare(held, place.folder, request, converter(output, yes, announce))
+        convert = converter(output, yes, announce, lambda text: made.tell(output, [text], ()))
+        job = source.prepare(held, place.folder, request, convert)
         prepared_s = time.monotonic() - began
         if isinstance(job, SubmitRequest):
             task, start = None, partial(SUBMIT.call, **job.params())

@@ -38,6 +38,8 @@ if TYPE_CHECKING:
 
 VERSION = 1
 """Raise this when earlier conversions must not be used again."""
+ROUNDING = 2
+"""Raise this when rounding improves. Earlier conversions stay in use, so that their jobs resume."""
 RECORD = "conversion.json"
 LANGUAGE_MODEL = "language model"
 EXPORTER = Path(__file__).with_name("exporter.py")
@@ -65,8 +67,23 @@ def find_model(
     """
     check_precision(precision)
     found = _find(spec, task, converter, precision)
-    report_loss(_record(found), converter)
+    report_loss(record := _record(found), converter)
+    if record.get("precision") in _ROUNDED and record.get("rounding", 1) in range(ROUNDING):
+        _report_earlier_rounding(found.onnx.parent, record["precision"], converter)
     return found
+
+
+def _report_earlier_rounding(folder: Path, precision: str, converter: Converter) -> None:
+    is_cached = folder.is_relative_to(cache_folder())
+    remedy = "delete that folder and run this again" if is_cached else "convert the original again"
+    tell, gain = converter.note, "smaller"
+    if precision == "int4":
+        tell, gain = converter.warn, "smaller and more accurate"
+    tell(
+        f"The {precision} weights in {folder} are from an earlier release. They are used so that "
+        f"jobs that began with them can continue. A new conversion can be {gain}, but reuses no "
+        f"rows of those jobs. When they have ended, {remedy}."
+    )
 
 
 def _record(model: ModelSource) -> dict[str, Any]:
@@ -180,7 +197,7 @@ def quantise(model: ModelSource, precision: str, converter: Converter) -> ModelS
         # The original's weights are copied to measure the loss.
         _check_disk(model.name, (decoder.size + converted_bytes({}, decoder.size, precision)) // 2)
         loss = decoder.write(precision, work / "target", converter.status)
-        return {"precision": precision, "loss": loss, "distances": {}}
+        return {"precision": precision, "rounding": ROUNDING, "loss": loss, "distances": {}}
 
     _make(folder, converter, {"source": revision, "kind": LANGUAGE_MODEL}, write)
     return ModelSource(folder / "model.onnx", model.name)
@@ -247,7 +264,7 @@ def _convert(
             record: dict[str, object] = {"distances": prove(model, probes, status=converter.status)}
             if precision != "float32":
                 converter.status("measuring the loss")
-                record["loss"] = loss_of(model, probes)
+                record |= {"rounding": ROUNDING, "loss": loss_of(model, probes)}
         except Mismatch as mismatch:
             failure = failure or str(mismatch)
         else:

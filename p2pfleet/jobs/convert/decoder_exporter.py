@@ -35,6 +35,9 @@ else:
 
 ANSWER_TOKENS = 12
 LOSS_TOKENS = 256
+CALIBRATION = Path(__file__).with_name("calibration.txt")
+"""A text of mixed kinds. It shares no sentence with the passage on which the loss is measured."""
+CALIBRATION_TOKENS = 512
 SKETCH_COLUMNS = 4
 EXPORT_BYTES_PER_WEIGHT = 6
 """The memory that torch's exporter needs."""
@@ -81,6 +84,14 @@ def export(
     arrays = quantiser.mapped(model, lambda name, offset: (folder / name, offset))
     quantiser.write_model(model, arrays, rounding, target, progress)
     return False
+
+
+def calibrate(source: Path, tokenizer: Any, rounding: quantiser.Rounding) -> None:
+    """Show ``rounding`` the inputs of each product, in one pass with the original weights."""
+    library = load(source)
+    context = getattr(library.model.config, "max_position_embeddings", CALIBRATION_TOKENS)
+    ids = tokenizer(CALIBRATION.read_text("utf-8"))["input_ids"][: min(CALIBRATION_TOKENS, context)]
+    library.logits(ids, 1, quantiser.Rounding("float32"), rounding.calibrate)
 
 
 def load(source: Path, whole: bool = False) -> mapped_model.MappedModel:
@@ -216,6 +227,9 @@ def main(_kind: str, source: Path, target: Path, probes_file: Path) -> None:
     rounding = quantiser.Rounding(probes.get("precision", "float32"))
     tokenizer = exporter.tokenizer_of(source, target)
     if not probes.get("record_only"):
+        if rounding.precision == "int4":
+            step("computing a calibration text with the original weights")
+            calibrate(source, tokenizer, rounding)
         try:
             built = export(source, target, probes["builder"], rounding, probes["memory"], step)
         except quantiser.Unsuitable as error:

@@ -53,6 +53,7 @@ class Converter:
         note: Tells the user a finding.
         record: Takes the name and the value of a field for the JSON document.
         announce: Gets the ``Footprint`` of a model before its download, and may raise to refuse it.
+        warn: Tells the user a finding that puts the results in doubt.
     """
 
     agrees: Callable[[str], bool] = lambda question: False
@@ -62,6 +63,7 @@ class Converter:
     note: Callable[[str], None] = lambda text: None
     record: Callable[[str, object], None] = lambda name, value: None
     announce: Callable[[Any], None] = lambda model: None
+    warn: Callable[[str], None] = lambda text: None
 
     def python(self, model: str) -> Path:
         """Return the environment's interpreter. Raises :class:`P2pfleetError`.

@@ -5,10 +5,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import ml_dtypes
 import numpy as np
@@ -16,6 +16,11 @@ import torch
 import transformers
 from safetensors import safe_open
 from torch.nn import functional
+
+if TYPE_CHECKING:
+    from p2pfleet.jobs.convert import quantiser
+else:
+    import quantiser
 
 Array = np.ndarray[Any, Any]
 
@@ -112,12 +117,22 @@ class MappedModel:
             for weight, data in weights:
                 weight.data = data
 
-    def logits(self, ids: list[int], last: int, rounding: Any) -> Any:
-        """Return the logits of the ``last`` tokens, with the weights of a quantiser's Rounding."""
+    def logits(
+        self,
+        ids: list[int],
+        last: int,
+        rounding: quantiser.Rounding,
+        observe: Callable[[Array, Array], None] = lambda rows, inputs: None,
+    ) -> Any:
+        """Return the logits of the ``last`` tokens, and let ``observe`` see each product."""
         table = self.model.get_input_embeddings().weight
+        head = self.model.get_output_embeddings().weight
+        is_tied = quantiser.is_tied(as_array(self.stored(table)), as_array(self.stored(head)))
+        embedding = rounding.of_product(len(head), len(table)) if is_tied else rounding
 
         def product(given: Any, weight: Any, bias: Any = None) -> Any:
             rows = as_array(self.stored(weight))
+            observe(rows, as_array(given))
             values = rounding.of_product(len(rows), len(table)).values
             tiles = (values(rows[at : at + TILE_ROWS]) for at in range(0, len(rows), TILE_ROWS))
             found = torch.cat([given @ torch.from_numpy(tile).T for tile in tiles], -1)
@@ -131,7 +146,7 @@ class MappedModel:
             if function is functional.embedding:
                 rows = self.stored(given[1])[given[0].flatten()]
                 if given[1] is table:
-                    rows = torch.from_numpy(rounding.values(as_array(rows)))
+                    rows = torch.from_numpy(embedding.values(as_array(rows)))
                 return rows.float().reshape(*given[0].shape, -1)
             return function(*given, **named or {})
 

@@ -11,6 +11,8 @@ from p2pfleet.jobs.convert.environment import Converter
 
 Precision = Literal["float32", "int8", "int4"]
 PRECISIONS: tuple[Precision, ...] = get_args(Precision)
+LARGE_LOSS = 0.05
+"""Above this KL divergence, the user is warned. int8 usually has less than a tenth of it."""
 
 # At int4, each block of 32 weights also has a float32 scale and a 4-bit zero point.
 _BYTES = {"float32": 4, "int8": 1.005, "int4": (16 + 4 + 0.5) / 32}
@@ -29,11 +31,10 @@ def converted_bytes(config: Mapping[str, Any], file_bytes: int, precision: str) 
     is_half = (config.get("dtype") or config.get("torch_dtype")) in ("bfloat16", "float16")
     weights = file_bytes / (2 if is_half else 4)
     sizes = config.get("vocab_size"), config.get("hidden_size")
-    is_tied = config.get("tie_word_embeddings", True)
     if precision == "float32" or not (isinstance(sizes[0], int) and isinstance(sizes[1], int)):
         return int(weights * _BYTES[precision])
-    head = sizes[0] * sizes[1]  # has 8 bits, and is stored apart from a tied embedding
-    return int((weights - (0 if is_tied else head)) * _BYTES[precision] + head * _BYTES["int8"])
+    head = sizes[0] * sizes[1]  # has 8 bits, and also serves as a tied embedding
+    return int((weights - head) * _BYTES[precision] + head * _BYTES["int8"])
 
 
 def report_loss(record: Mapping[str, Any], converter: Converter) -> None:
@@ -47,3 +48,15 @@ def report_loss(record: Mapping[str, Any], converter: Converter) -> None:
         )
         converter.record("precision", precision)
         converter.record("loss", loss)
+        warn_of_loss(loss, "int8" if precision == "int4" else "float32", converter)
+
+
+def warn_of_loss(loss: Mapping[str, float], better: Precision, converter: Converter) -> None:
+    """Warn if ``loss`` is large, and name the ``better`` precision."""
+    if loss["kl_divergence"] > LARGE_LOSS:
+        converter.warn(
+            f"Rounding has changed this model noticeably (KL divergence "
+            f"{loss['kl_divergence']:.2g}; up to {LARGE_LOSS} counts as small). Some answers will "
+            "differ from the original's, and the share of a label can shift. Use the original "
+            f"model with {option('precision', better)}, or compare the two on your first rows."
+        )

@@ -16,6 +16,7 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError, option, usage_error, u
 from p2pfleet.durable_file import replace_file
 from p2pfleet.extras import need
 from p2pfleet.jobs.convert.environment import DOWNLOAD_MB, Converter
+from p2pfleet.jobs.convert.precision import warn_of_loss
 from p2pfleet.system.console import quote
 from p2pfleet.system.files import cache_folder
 
@@ -104,6 +105,8 @@ def is_usable(
     converter.record("model_check", asdict(replace(verdict, message=message)))
     if verdict.status != "passed":
         converter.note(message)
+    if verdict.loss:
+        warn_of_loss(verdict.loss, "int8", converter)
     return verdict.status != "failed"
 
 

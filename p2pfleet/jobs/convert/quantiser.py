@@ -11,7 +11,7 @@ import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, NamedTuple
 
 import numpy as np
 from onnx import TensorProto, helper, numpy_helper
@@ -28,8 +28,12 @@ HEAD_INPUT = "p2pfleet/head_input"
 """The value that all tiles of the output layer read; a prepared model slices it."""
 DATA_FILE = "model.onnx.data"
 
-_RANGES = (1.04, 0.97, 0.9)
+_RANGES = (1.1, 1.04, 0.99, 0.94, 0.87)
 """The shares of a block's range that are tried. A smaller one clips, and has finer steps."""
+_DAMPING = 0.1
+"""This share of the median importance is added to each, for inputs that calibration left idle."""
+_SPLIT_OPSET = 13
+"""From this opset on, ``Split`` takes computed sizes."""
 _INLINE_BYTES, _ALIGNMENT, _CHUNK_BYTES = 1024, 64, 2**24
 _CONTRIB = "com.microsoft"
 
@@ -44,6 +48,18 @@ class Rounding:
     def __init__(self, precision: str) -> None:
         self.precision = precision
         self._searched: dict[tuple[int, bytes], tuple[Array, ...]] = {}
+        self._importance: dict[tuple[int, bytes], Array] = {}
+
+    def calibrate(self, rows: Array, inputs: Array) -> None:
+        """Weight the int4 errors of ``rows`` by the mean squares of sample ``inputs``.
+
+        Call this before any rounding. Rows are recognised by their values, because exporters
+        rename, stack and split matrices.
+        """
+        means = np.square(inputs.reshape(-1, rows.shape[1]), dtype=np.float64).mean(0) + 1e-30
+        means /= means.mean()
+        importance = (means + _DAMPING * np.median(means) + 1e-6).astype(np.float32)
+        self._importance.update(dict.fromkeys(_row_keys(rows), importance))
 
     def applies(self, rows: Array) -> bool:
         """Whether a matrix with one row for each output is rounded."""
@@ -76,8 +92,21 @@ class Rounding:
         rows = np.ascontiguousarray(rows)
         key = len(rows), hashlib.sha256(rows.view(np.uint8).data).digest()
         if key not in self._searched:
-            self._searched[key] = _int4(rows.astype(np.float32))
+            equal = np.ones(rows.shape[1], np.float32)
+            importance = np.stack([self._importance.get(one, equal) for one in _row_keys(rows)])
+            self._searched[key] = _int4(rows.astype(np.float32), importance)
         return self._searched[key]
+
+
+def _row_keys(rows: Array) -> list[tuple[int, bytes]]:
+    return [(rows.shape[1], start.tobytes()) for start in rows[:, :16].astype(np.float32)]
+
+
+def is_tied(table: Array, rows: Array) -> bool:
+    """Whether a product's ``rows`` have the values of the embedding ``table``."""
+    if table.__array_interface__ == rows.__array_interface__:
+        return True
+    return table.shape == rows.shape and all(map(np.array_equal, table, rows))
 
 
 def _int8(rows: Array) -> tuple[Array, ...]:
@@ -85,9 +114,11 @@ def _int8(rows: Array) -> tuple[Array, ...]:
     return np.rint(rows / scales[:, None]).astype(np.int8), scales
 
 
-def _int4(rows: Array) -> tuple[Array, ...]:
-    """Round to the best of a few grids for each block, with the least-squares scale for it."""
-    weights = np.ascontiguousarray(rows.reshape(-1, BLOCK).T)  # numpy is slow along a short axis
+def _int4(rows: Array, importance: Array) -> tuple[Array, ...]:
+    """Round to the best of a few grids for each block, with its weighted least-squares scale."""
+    # numpy is slow along a short axis.
+    weights, importance = (one.reshape(-1, BLOCK).T.copy() for one in (rows, importance))
+    weighted = weights * importance
     low, high = np.minimum(weights.min(0), 0), np.maximum(weights.max(0), 0)
     step = np.maximum(high - low, 1e-30) / 15
     zero = np.rint(-low / step)
@@ -100,8 +131,9 @@ def _int4(rows: Array) -> tuple[Array, ...]:
     best, scale = np.zeros_like(step), step
     for share in _RANGES:
         steps = rounded(step * share)
-        product = (steps * weights).sum(0)
-        fitted = product / np.maximum(np.square(steps, out=steps).sum(0), 1)
+        product = np.einsum("ij,ij->j", steps, weighted)
+        norm = np.einsum("ij,ij->j", np.square(steps, out=steps), importance)
+        fitted = product / np.maximum(norm, 1e-30)
         explained = product * fitted
         scale, best = np.where(explained > best, fitted, scale), np.maximum(explained, best)
     codes = (rounded(scale) + zero).astype(np.uint8)
@@ -148,7 +180,7 @@ def write_model(
     """
     graph = model.graph
     with (folder / DATA_FILE).open("wb") as file:
-        writer = _Writer(graph, arrays, rounding, file)
+        writer = _Writer(model, arrays, rounding, file)
         for at, node in enumerate(graph.node):
             progress(at / len(graph.node))
             writer.add(node)
@@ -161,12 +193,22 @@ def write_model(
     (folder / "model.onnx").write_bytes(model.SerializeToString())
 
 
+class _Tiles(NamedTuple):
+    """The tensors of an int8 matrix. Each of ``codes`` but the last is ``width`` by ``size``."""
+
+    codes: list[str]
+    scales: str
+    width: int
+    size: int
+
+
 class _Writer:
     """Builds the new nodes and initialisers of a graph, and appends their data to ``file``."""
 
     def __init__(
-        self, graph: Any, arrays: Mapping[str, Array], rounding: Rounding, file: BinaryIO
+        self, model: Any, arrays: Mapping[str, Array], rounding: Rounding, file: BinaryIO
     ) -> None:
+        graph = model.graph
         self._graph, self._arrays, self._rounding, self._file = graph, arrays, rounding, file
         self._nodes: list[Any] = []
         self._tensors: list[Any] = []
@@ -175,6 +217,14 @@ class _Writer:
             for one in graph.initializer
             if len(one.dims) == 2 and one.data_type == TensorProto.FLOAT
         }
+        for node in graph.node:
+            is_swap = node.op_type == "Transpose" and _given(node).get("perm", [1, 0]) == [1, 0]
+            if is_swap and node.input[0] in self._matrices:
+                self._matrices[node.output[0]] = self._matrices[node.input[0]].T
+        self._opset = max(
+            (one.version for one in model.opset_import if one.domain in ("", "ai.onnx")), default=0
+        )
+        self._tied: dict[str, _Tiles] = {}
         self._tokens, self._vocabulary = {"input_ids"}, 0
         self._logits = "logits"
         for node in reversed(graph.node):
@@ -186,11 +236,8 @@ class _Writer:
     def add(self, node: Any) -> None:
         """Take over the graph's next node, or nodes that compute it from rounded weights."""
         op, inputs = "" if node.domain else node.op_type, list(node.input)
-        given = {one.name: helper.get_attribute_value(one) for one in node.attribute}
-        first, second = (self._matrices.get(name) for name in [*inputs, "", ""][:2])
-        if op == "Transpose" and first is not None and given.get("perm", [1, 0]) == [1, 0]:
-            self._matrices[node.output[0]] = first.T
-        elif op in ("Reshape", "Cast", "Identity") and inputs[0] in self._tokens:
+        given, first = _given(node), self._matrices.get(inputs[0]) if inputs else None
+        if op in ("Reshape", "Cast", "Identity") and inputs[0] in self._tokens:
             self._tokens.add(node.output[0])
         elif op == "Gather" and first is not None and inputs[1] in self._tokens:
             self._vocabulary = first.shape[given.get("axis", 0)]
@@ -201,16 +248,13 @@ class _Writer:
                 self._look_up(first.T, inputs[1], rows := self._name())
                 self._node("Transpose", [rows], node.output[0], perm=[2, 0, 1])
                 return None
-        elif op in ("MatMul", "Gemm") and second is not None:
-            weights = second if given.get("transB") else second.T
-            is_plain = given.get("alpha", 1) == given.get("beta", 1) == 1
-            if is_plain and not given.get("transA") and self._rounding.applies(weights):
-                bias = inputs[2] if len(inputs) > 2 else ""
-                product = self._name() if bias else node.output[0]
-                self._multiply(inputs[0], weights, product)
-                if bias:
-                    self._node("Add", [product, bias], node.output[0])
-                return None
+        elif (weights := self._rows(node)) is not None:
+            bias = inputs[2] if len(inputs) > 2 else ""
+            product = self._name() if bias else node.output[0]
+            self._multiply(inputs[0], weights, product, self._tied.get(node.output[0]))
+            if bias:
+                self._node("Add", [product, bias], node.output[0])
+            return None
         return self._nodes.append(node)
 
     def finish(self) -> None:
@@ -237,7 +281,17 @@ class _Writer:
             graph.ClearField(field)
             getattr(graph, field).extend(items)
 
-    def _multiply(self, value: str, rows: Array, output: str) -> None:
+    def _rows(self, node: Any) -> Array | None:
+        """Return the weights of a product that is rounded, with one row for each output."""
+        is_product = not node.domain and node.op_type in ("MatMul", "Gemm")
+        if not is_product or (matrix := self._matrices.get(node.input[1])) is None:
+            return None
+        given = _given(node)
+        rows = matrix if given.get("transB") else matrix.T
+        is_plain = given.get("alpha", 1) == given.get("beta", 1) == 1 and not given.get("transA")
+        return rows if is_plain and self._rounding.applies(rows) else None
+
+    def _multiply(self, value: str, rows: Array, output: str, tiles: _Tiles | None) -> None:
         self.products += 1
         count, width = rows.shape
         rounding = self._rounding.of_product(count, self._vocabulary)
@@ -248,15 +302,48 @@ class _Writer:
         # MatMulNBits computes with 8 bits in float32 too, but at a tenth of this speed.
         if output == self._logits:
             value = self._node("Identity", [value], HEAD_INPUT)
-        codes, scales = rounding.parts(rows)
-        tiles = -(-count // max(16, TILE_WEIGHTS // width // 16 * 16))
-        size, products = -(-count // (16 * tiles)) * 16, []
-        for at in range(0, count, size):
-            tile = self._node("Cast", [self._tensor(codes[at : at + size].T)], to=TensorProto.FLOAT)
+        tiles, products = tiles or self._tiles(rows), []
+        for name in tiles.codes:
+            tile = self._node("Cast", [name], to=TensorProto.FLOAT)
             products.append(self._node("MatMul", [value, tile]))
-        self._node("Mul", [self._node("Concat", products, axis=-1), self._tensor(scales)], output)
+        self._node("Mul", [self._node("Concat", products, axis=-1), tiles.scales], output)
+
+    def _tiles(self, rows: Array) -> _Tiles:
+        count, width = rows.shape
+        codes, scales = Rounding("int8").parts(rows)
+        tiles = -(-count // max(16, TILE_WEIGHTS // width // 16 * 16))
+        size = -(-count // (16 * tiles)) * 16
+        names = [self._tensor(codes[at : at + size].T) for at in range(0, count, size)]
+        return _Tiles(names, self._tensor(scales), width, size)
+
+    def _look_up_in_tiles(self, tiles: _Tiles, tokens: str, output: str) -> None:
+        """Read embeddings from the output layer. Each tile is asked only for its own tokens."""
+        node = self._node
+
+        def integers(values: Any) -> str:
+            return self._tensor(np.array(values, np.int64))
+
+        flat = node("Reshape", [node("Cast", [tokens], to=TensorProto.INT64), integers([-1])])
+        ascending, _, places = self._outputs("Unique", [flat], 3)
+        size, numbers = integers(tiles.size), integers(np.arange(len(tiles.codes))[:, None])
+        is_inside = node("Equal", [node("Div", [ascending, size]), numbers])
+        ones = node("Cast", [is_inside], to=TensorProto.INT64)
+        counts = node("ReduceSum", [ones, integers([1])], keepdims=0)
+        columns = self._outputs("Split", [node("Mod", [ascending, size]), counts], len(tiles.codes))
+        parts = [node("Gather", pair, axis=1) for pair in zip(tiles.codes, columns, strict=True)]
+        codes = node("Cast", [node("Concat", parts, axis=1)], to=TensorProto.FLOAT)
+        values = node("Mul", [codes, node("Gather", [tiles.scales, ascending])])
+        rows = node("Gather", [node("Transpose", [values], perm=[1, 0]), places])
+        # The work of all later nodes is counted from this shape, so it must not depend on values.
+        shape = node("Concat", [node("Shape", [tokens]), integers([tiles.width])], axis=0)
+        node("Reshape", [rows, shape], output)
 
     def _look_up(self, rows: Array, tokens: str, output: str) -> None:
+        for node in self._graph.node if self._opset >= _SPLIT_OPSET else ():
+            if (head := self._rows(node)) is not None and is_tied(rows, head):
+                self._tied[node.output[0]] = tiles = self._tiles(rows)
+                self._look_up_in_tiles(tiles, tokens, output)
+                return
         codes, scales, *zeros = self._parts(rows)
         shape = self._tensor(np.array([len(rows), -1], np.int64))
         table = self._node("Reshape", [codes if zeros else scales, shape])
@@ -284,6 +371,11 @@ class _Writer:
         self._nodes.append(helper.make_node(op, inputs, [output], domain=domain or None, **given))
         return output
 
+    def _outputs(self, op: str, inputs: Sequence[str], count: int) -> list[str]:
+        outputs = [self._name() for _ in range(count)]
+        self._nodes.append(helper.make_node(op, inputs, outputs))
+        return outputs
+
     def _tensor(self, array: Array, name: str = "", dtype: Any = None) -> str:
         name, dtype = name or self._name(), np.dtype(dtype or array.dtype)
         size = array.size * dtype.itemsize
@@ -305,6 +397,10 @@ class _Writer:
             self._file.write(np.ascontiguousarray(array[at : at + step], dtype).tobytes())
         self._tensors.append(tensor)
         return name
+
+
+def _given(node: Any) -> dict[str, Any]:
+    return {one.name: helper.get_attribute_value(one) for one in node.attribute}
 
 
 def _reads(nodes: Iterable[Any]) -> Iterator[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import sys
 from pathlib import Path
@@ -15,10 +16,11 @@ import pytest
 from click.testing import CliRunner
 from onnx import TensorProto, helper, numpy_helper
 
-from p2pfleet import P2pfleetError
+from p2pfleet import Client, JobWarning, P2pfleetError
 from p2pfleet.adapters.sandbox.inside.generation.names import LOGITS_FROM
 from p2pfleet.adapters.sandbox.inside.generation.sampling import sketch
 from p2pfleet.adapters.sandbox.inside.model import session_options
+from p2pfleet.adapters.sandbox.inside.work import count
 from p2pfleet.adapters.sandbox.quantisation import is_quantised
 from p2pfleet.cli.main import cli
 from p2pfleet.jobs.convert import Converter, conversion, environment, find_model, proof, quantiser
@@ -128,13 +130,66 @@ def test_a_tied_model_with_an_odd_number_of_blocks_has_the_estimated_size(tmp_pa
     values = (rounding := quantiser.Rounding(precision)).values
     quantiser.write_model(model, {}, rounding, tmp_path)
     session = ort.InferenceSession(tmp_path / "model.onnx", session_options())
-    table, ids = values(arrays["table"]), np.array([0, 1, 2, 4999])
+    ids = np.array([0, 1, 2, 4999])
     head = quantiser.Rounding("int8").values(arrays["table"])
-    expected = (table[ids] @ values(arrays["w0"]).T + arrays["bias"]) @ head.T
+    expected = (head[ids] @ values(arrays["w0"]).T + arrays["bias"]) @ head.T
     np.testing.assert_allclose(session.run(None, {"input_ids": ids})[0], expected, atol=1e-3)
     config = {"vocab_size": 5000, "hidden_size": 288, "torch_dtype": "bfloat16"}
     estimate = converted_bytes(config, 2 * sum(one.size for one in arrays.values()), precision)
     assert (tmp_path / quantiser.DATA_FILE).stat().st_size == pytest.approx(estimate, 0.02)
+
+
+@pytest.mark.parametrize("precision", ROUNDED)
+@pytest.mark.parametrize("head", ["shared", "copy", "other", "old opset"])
+def test_every_token_finds_its_embedding_which_is_stored_once_if_tied(
+    tmp_path, monkeypatch, precision, head
+):
+    monkeypatch.setattr(quantiser, "TILE_WEIGHTS", 48 * 64)
+    random = np.random.default_rng(0)
+    model, _ = tied(table := random.normal(size=(500, 64)).astype("f4"))
+    model.graph.output.append(helper.make_tensor_value_info("x0", TensorProto.FLOAT, ["n", 64]))
+    if head == "old opset":
+        model.opset_import[0].version = 12
+    elif head != "shared":
+        copy = table.T.copy()
+        copy[-1, -1] += head == "other"
+        del model.graph.node[1]
+        model.graph.initializer.append(numpy_helper.from_array(copy, "head"))
+    quantiser.write_model(model, {}, quantiser.Rounding(precision), tmp_path)
+    once = head in ("shared", "copy")
+    assert ((tmp_path / quantiser.DATA_FILE).stat().st_size < 1.1 * table.size) == once
+    expected = quantiser.Rounding("int8" if once else precision).values(table)
+    session = ort.InferenceSession(tmp_path / "model.onnx", session_options())
+    for ids in ([7, 7, 7], [499, 0, 499], [48, 47, 96], [499], random.permutation(500)):
+        found = session.run(["x0"], {"input_ids": np.int64(ids)})[0]
+        np.testing.assert_array_equal(found, expected[ids])
+
+
+def test_a_tied_model_earns_the_credit_of_its_original(tmp_path):
+    model, _ = tied(np.ones((4000, 640), "f4"), layers=3)
+    expected = count(model.SerializeToString(), shapes := {"input_ids": (100,)})
+    quantiser.write_model(model, {}, quantiser.Rounding("int4"), tmp_path)
+    written = onnx.load(tmp_path / "model.onnx").SerializeToString()
+    assert count(written, shapes) == pytest.approx(expected, 0.02)
+
+
+def test_calibration_spares_the_weights_of_large_inputs_however_rows_are_stacked():
+    random, rounding = np.random.default_rng(0), quantiser.Rounding("int4")
+    rows, others = random.normal(size=(2, 100, 96)).astype("f4")
+    seen, unseen = random.normal(size=(2, 200, 96)) * np.where(np.arange(96) % 32, 1, 30)
+    rounding.calibrate(rows, seen)
+    rounding.calibrate(others, seen * 0)
+    values, plain = rounding.values(rows), quantiser.Rounding("int4").values
+    errors = [np.linalg.norm((one - rows) @ unseen.T) for one in (values, plain(rows))]
+    assert errors[0] < 0.5 * errors[1]
+    stacked = rounding.values(np.concatenate([others[:5], rows[7:]]))
+    np.testing.assert_array_equal(stacked[5:], values[7:])
+    np.testing.assert_allclose(stacked[:5], plain(others[:5]), 1e-5)
+
+
+def test_the_loss_is_not_measured_on_the_calibration_text():
+    text = Path(quantiser.__file__).with_name("calibration.txt").read_text("utf-8")
+    assert not any(PASSAGE[at : at + 25] in text for at in range(len(PASSAGE) - 25))
 
 
 def test_onnxruntime_holds_one_int8_tile_in_float32_at_a_time(tmp_path):
@@ -147,7 +202,7 @@ def test_onnxruntime_holds_one_int8_tile_in_float32_at_a_time(tmp_path):
     events = json.loads(Path(session.end_profiling()).read_bytes())
     ran = [one["args"] for one in events if one["cat"] == "Node"]
     casts = [at for at, one in enumerate(ran) if one["op_name"] == "Cast"]
-    assert [ran[at + 1]["op_name"] for at in casts[1:]] == ["MatMul"] * 6
+    assert [ran[at + 1]["op_name"] for at in casts[2:]] == ["MatMul"] * 6
     assert max(int(ran[at]["output_size"]) for at in casts) <= 4 * 2**20
 
 
@@ -165,6 +220,45 @@ def test_each_precision_is_cached_by_itself_and_its_loss_is_reported_at_every_us
     assert rounded(model, "int8") != first
     (model / "model.onnx").write_bytes(decoder(seed=1))
     assert rounded(model, "int4") != first
+
+
+def cached(model, precision, divergence, without=""):
+    """Convert ``model``, and change the record of that."""
+    path = rounded(model, precision).with_name(conversion.RECORD)
+    record = json.loads(path.read_bytes())
+    record["loss"]["kl_divergence"] = divergence
+    record.pop(without, None)
+    path.write_text(json.dumps(record))
+    return path.parent
+
+
+@pytest.mark.parametrize(
+    ("precision", "divergence", "advice"),
+    [("int4", 0.06, ["int8"]), ("int8", 0.06, ["float32"]), ("int4", 0.04, [])],
+)
+def test_a_large_loss_is_a_warning_that_names_a_precision(model, precision, divergence, advice):
+    cached(model, precision, divergence)
+    done = CliRunner().invoke(cli, ["convert", str(model), "out", "--precision", precision])
+    assert done.exit_code == 0
+    assert re.findall(r"warning: .*--precision\s(\w+)", done.stderr, re.S) == advice
+
+
+@pytest.mark.e2e
+def test_python_warns_of_a_large_loss(model):
+    cached(model, "int4", 0.2)
+    with Client.local(2) as client, pytest.warns(JobWarning, match="precision=.int8"):
+        client.generate(model, ["Hello"], precision="int4", max_tokens=1)
+
+
+def test_a_conversion_of_an_earlier_release_is_kept_for_its_jobs_with_a_warning(model):
+    folder, warnings = cached(model, "int4", 0.01, without="rounding"), []
+    converter = Converter(warn=warnings.append)
+    assert rounded(model, "int4", converter).parent == folder
+    assert [str(folder) in one and "delete" in one for one in warnings] == [True]
+    rounded(shutil.move(folder, "mine"), None, converter)
+    assert "convert the original again" in warnings[1]
+    rounded(model, "int4", converter)
+    assert sum("earlier release" in one for one in warnings) == 2
 
 
 def test_what_cannot_be_rounded_is_refused(model, tmp_path):
@@ -233,6 +327,7 @@ def test_a_full_disk_is_noticed_before_converting(original, monkeypatch):
 @pytest.mark.parametrize("precision", ROUNDED)
 def test_generate_answers_with_drafts_and_reports_the_loss(model, precision):
     Path("in.txt").write_text("Hello\n")
+    cached(model, precision, 0.2 if precision == "int4" else 0.004)
     options = ("--precision", precision, "--max-tokens", "8", "--local", "--json", "--verbose")
     done = p2pfleet("generate", "tiny", "in.txt", *options)
     assert done.returncode == 0, done.stderr
@@ -240,6 +335,8 @@ def test_generate_answers_with_drafts_and_reports_the_loss(model, precision):
     assert f"precision: {precision}" in done.stderr
     assert "generates the answer again" not in done.stderr
     assert json.loads(done.stdout)["precision"] == precision
+    advised = any("--precision" in one for one in json.loads(done.stdout)["warnings"])
+    assert advised == ("warning: Rounding" in done.stderr) == (precision == "int4")
     same = Plain(with_rounded_floats((model / "model.onnx").read_bytes(), precision))
     answer = tokenizer().decode(same.greedy(chat("user Hello"), 8))
     assert json.loads(Path("in-answers.jsonl").read_bytes())["answer"] == answer
