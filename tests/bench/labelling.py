@@ -32,7 +32,7 @@ from p2pfleet.core.model.decoding import GROUP_UNITS
 from tests.archives import extract
 from tests.bench.generation import GENERATORS, ONE_THREAD, gguf
 from tests.bench.quantised import MODELS, converted
-from tests.bench.sandboxed import under_schema
+from tests.bench.sandboxed import MOST_TOKENS, under_schema
 from tests.generation.exports import tools
 from tests.generation.test_labelled_reviews import COUNT, PROMPT, SCHEMA, reviews
 from tests.generation.tiny_model import write_model
@@ -42,10 +42,10 @@ RELEASE = "150d2d1"
 CONTESTANTS = "ours", "0.4.0", "llama"
 GRAMMAR = r'root ::= "{\"sentiment\": \"" ("positive" | "negative") "\", \"stars\": " [1-5] "}"'
 LLAMA = {"ubatch": 512, "flash": True, "unified": True}
-"""The fastest settings on two layers of SmolLM3-3B."""
+"""The fastest of ``TUNING`` for 32 rows on two layers of SmolLM3-3B; the two batch sizes tie."""
 TUNING = (
     *({"flash": a, "unified": b} for a, b in product((True, False), repeat=2)),
-    *({"ubatch": size} for size in (64, 512)),
+    {"ubatch": 64},
 )
 
 
@@ -122,6 +122,7 @@ def measure(
         contestants["0.4.0"] = Contestant(sandbox, asked, scratch / "release")
     if "llama" in only and name != "tiny" and shutil.which("c++"):
         command = [tools("llama") / "python", *GENERATORS, "llama", gguf(MODELS[name], "Q4_0")]
+        work = work._replace(limits=[MOST_TOKENS] * rows)  # a grammar allows longer spellings
         for change in TUNING if tune else [{}]:
             settings = {"together": min(rows, together), "grammar": GRAMMAR, **LLAMA, **change}
             who = f"llama {change}" if tune else "llama"
