@@ -19,7 +19,7 @@ from tests.jobs.tasks.test_seam import tasks_of_the_package
 KINDS = sorted(tasks_of_the_package())
 OF_EVERY_METHOD = {"sheet", "header", "limit", "install_converter", "progress", "on_bound"}
 NO_FIELD = {"generate": {"precision"}, "transcribe": {"subtitles_dir"}}
-NO_KEYWORD = {"prompt_file"}  # in Python, ``prompt`` takes a Path
+NO_KEYWORD = {"prompt_file", "choices_file"}  # in Python, ``prompt`` takes a Path
 
 
 def defaults(kind):
