@@ -154,7 +154,8 @@ def test_a_full_context_is_named_as_the_cause():
 
 def test_choices_have_a_probability_each():
     prepared = prepare(["a", "", "b", "c", "d"], choices="yes, no")
-    outputs = chosen("no", 0.25, 0.75), chosen("maybe", 0.5, 0.5), chosen("no"), chosen("no", 1, 1)
+    outputs = chosen("no", 0.25, 0.75, 1), chosen("maybe", 0.5, 0.5, 1)
+    outputs += chosen("no", 0, 1), chosen("no", 1, 1, 1)
     rows = results(prepared, *outputs)
     assert [(row["answer"], row["probability_yes"], row["probability_no"]) for row in rows] == [
         ("no", 0.25, 0.75), *[(None, None, None)] * 4,

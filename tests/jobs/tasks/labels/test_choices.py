@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from p2pfleet.adapters.inputs.row_index import OutputRows, read_row_index
 from p2pfleet.adapters.outputs.joined import joining
 from p2pfleet.api.completions import completions
 from p2pfleet.core.errors import P2pfleetError
@@ -40,6 +41,17 @@ def test_the_caller_gets_its_own_value(choices, texts, last):
     (one,), _ = labelled(choices, chosen(texts[1], 0.25, 0.75, 0.5))
     assert (one.parsed, type(one.parsed), one.choices_share) == (last, type(last), 0.5)
     assert list(one.probabilities) == texts
+
+
+def test_a_job_of_an_earlier_release_has_no_share():
+    about = dict(next(read_row_index(prepare(["a"], choices="a,b").rows)).task)
+    del about["masks"]
+    output = chosen("b", 0.25, 0.75)
+    rows = OutputRows(
+        output["tokens"][None], np.ones(1, bool), [None], output["probabilities"][None]
+    )
+    columns = Generate.results(about).columns(rows)
+    assert (columns["probability_b"][0], "choices_share" in columns) == (0.75, False)
 
 
 @pytest.mark.parametrize(("low", "warned"), [(1, []), (2, [True])])
