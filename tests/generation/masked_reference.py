@@ -2,8 +2,8 @@
 
     python masked_reference.py MODEL < request.json
 
-The request has ``prompts``, the ``regex`` of a schema, ``choices``, and ``asked``, the prompts for
-those. The mask is outlines-core's own guide over the real vocabulary, not p2pfleet's table.
+The request has ``prompts``, and either ``choices``, or the ``regex`` of a schema and ``answers``.
+The mask is outlines-core's own guide over the real vocabulary, not p2pfleet's table.
 """
 
 import json
@@ -18,6 +18,11 @@ from transformers.convert_slow_tokenizer import bytes_to_unicode
 tokenizer = AutoTokenizer.from_pretrained(sys.argv[1])
 model = AutoModelForCausalLM.from_pretrained(sys.argv[1]).float()
 END = tokenizer.eos_token_id
+TEXTS = tokenizer.backend_tokenizer.decode_batch([[one] for one in range(len(tokenizer))])
+MARKS = set(".,;:!。，！")
+LAST = [END] + [
+    n for n, x in enumerate(TEXTS) if x.rstrip() in MARKS or (x.isspace() and "\n" in x)
+]
 
 
 def chat(text):
@@ -34,38 +39,34 @@ def index_of(regex):
     return Index(regex, Vocabulary(END, dict(tokens)))
 
 
-def greedy(text, index):
-    """Return the prompt's length, the tokens, and the two best tokens of each step."""
-    guide, new, past, tokens, best = Guide(index), chat(text), None, [], []
-    while END not in tokens:
-        found = model(torch.tensor([new]), past_key_values=past, logits_to_keep=1)
-        masked, allowed = torch.full_like(found.logits[0, -1], -1e9), guide.get_tokens()
-        masked[allowed] = found.logits[0, -1, allowed]
-        values, (token, second) = (one.tolist() for one in masked.topk(2))
-        tokens.append(token)
-        best.append({"second": second, "gap": values[0] - values[1]})
-        new, past = [token], found.past_key_values
-        if token != END:
-            guide.advance(token)
-    return {"prompt": len(chat(text)), "tokens": tokens, "best": best}
+def checked(text, tokens, index):
+    """Return the prompt's length, and by how much a token for another text beats each token."""
+    guide, gaps = Guide(index), []
+    rows = model(torch.tensor([chat(text) + tokens[:-1]]), logits_to_keep=len(tokens)).logits[0]
+    for token, row in zip(tokens[:-1], rows, strict=False):
+        own, texts = TEXTS[token], {one: TEXTS[one] for one in guide.get_tokens()}
+        rivals = [one for one, x in texts.items() if not (x.startswith(own) or own.startswith(x))]
+        gaps.append((row[[token, *rivals]].max() - row[token]).item())
+        guide.advance(token)
+    return {"prompt": len(chat(text)), "gaps": gaps}
 
 
 def probabilities(text, choices):
-    paths = [[*tokenizer(one, add_special_tokens=False).input_ids, END] for one in choices]
-    found = []
-    for path in paths:
-        rows = model(torch.tensor([chat(text) + path[:-1]]), logits_to_keep=len(path)).logits[0]
-        share = 1.0
-        for at, token in enumerate(path):
-            allowed = sorted({one[at] for one in paths if one[:at] == path[:at]})
-            share *= rows[at, allowed].softmax(0)[allowed.index(token)].item()
-        found.append(share)
-    return found
+    found = torch.zeros(len(choices), dtype=torch.float64)
+    for number, choice in enumerate(choices):
+        for form in {choice, choice.capitalize(), choice.title()}:
+            for path in tokenizer([form, f" {form}"], add_special_tokens=False).input_ids:
+                rows = model(torch.tensor([chat(text) + path]), logits_to_keep=len(path) + 1)
+                rows = rows.logits[0].double().softmax(1)
+                found[number] += rows[range(len(path)), path].prod() * rows[-1, LAST].sum()
+    return [*(found / found.sum()).tolist(), found.sum().item()]
 
 
 with torch.inference_mode():
     request = json.load(sys.stdin)
-    index = index_of(request["regex"])
-    answers = [greedy(text, index) for text in request["prompts"]]
-    shares = [probabilities(text, request["choices"]) for text in request["asked"]]
-    print(json.dumps({"answers": answers, "probabilities": shares}))
+    if "choices" in request:
+        print(json.dumps([probabilities(text, request["choices"]) for text in request["prompts"]]))
+    else:
+        index = index_of(request["regex"])
+        pairs = zip(request["prompts"], request["answers"], strict=True)
+        print(json.dumps([checked(*pair, index) for pair in pairs]))

@@ -62,16 +62,8 @@ def reviews():
     return [text for pair in zip(texts[:100], texts[100:], strict=True) for text in pair][:COUNT]
 
 
-@pytest.fixture(scope="module")
-def expected(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("library")
+def library(folder, **request):
     (folder / "outlines_core").symlink_to(Path(outlines_core.__file__).parent)
-    request = {
-        "regex": schema_regex(SCHEMA),
-        "prompts": [PROMPT.format(text) for text in reviews()],
-        "choices": CHOICES,
-        "asked": [QUESTION.format(text) for text in reviews()[:4]],
-    }
     command = [tools() / "python", Path(__file__).with_name("masked_reference.py"), MODEL]
     environment = os.environ | {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(folder)}
     printed = subprocess.check_output(command, input=json.dumps(request).encode(), env=environment)
@@ -115,23 +107,21 @@ def labels(net, precision):
     return answers
 
 
-def test_float32_equals_transformers_under_the_same_mask(net, expected):
-    ties = 0
-    for ours, theirs in zip(labels(net, "float32"), expected["answers"], strict=True):
+def test_float32_equals_transformers_under_the_same_mask(net, tmp_path):
+    answers, prompts = labels(net, "float32"), [PROMPT.format(text) for text in reviews()]
+    tokens = [one.tokens for one in answers]
+    expected = library(tmp_path, regex=schema_regex(SCHEMA), prompts=prompts, answers=tokens)
+    for ours, theirs in zip(answers, expected, strict=True):
         assert ours.prompt_tokens == theirs["prompt"]
-        pairs = enumerate(zip(ours.tokens, theirs["tokens"], strict=False))
-        if (at := next((at for at, (one, other) in pairs if one != other), None)) is not None:
-            assert ours.tokens[at] == theirs["best"][at]["second"]
-            assert theirs["best"][at]["gap"] < TIE
-            ties += 1
-    kinds = len({one.text for one in labels(net, "float32")})
-    print(f"\n{COUNT} valid, {COUNT - ties} equal to transformers, {ties} ties; {kinds} distinct")
+        assert max(theirs["gaps"]) < TIE
 
 
-def test_the_probabilities_of_choices_equal_those_of_transformers(net, expected):
+def test_the_probabilities_of_choices_equal_those_of_transformers(net, tmp_path):
     before, prompts = net.records(), [QUESTION.format(text) for text in reviews()[:4]]
     answers = generate(net, prompts, "float32", choices=CHOICES)
-    for ours, theirs in zip(answers, expected["probabilities"], strict=True):
+    expected = library(tmp_path, prompts=prompts, choices=CHOICES)
+    for ours, (*theirs, share) in zip(answers, expected, strict=True):
+        assert ours.choices_share == pytest.approx(share, rel=1e-3)
         assert ours.probabilities == pytest.approx(
             dict(zip(CHOICES, theirs, strict=True)), abs=2e-4
         )
