@@ -34,6 +34,9 @@ _DAMPING = 0.1
 """This share of the median importance is added to each, for inputs that calibration left idle."""
 _SPLIT_OPSET = 13
 """From this opset on, ``Split`` takes computed sizes."""
+_SPAN_MAX, _ALIASED = 3072, 512
+"""Products of wider inputs overflow the L2 cache. If the width is a multiple of the second number,
+the rows of the input evict each other from the L1 cache. Either costs a third of the speed."""
 _INLINE_BYTES, _ALIGNMENT, _CHUNK_BYTES = 1024, 64, 2**24
 _CONTRIB = "com.microsoft"
 
@@ -146,6 +149,17 @@ def _unpacked(packed: Array) -> Array:
     wide = packed.astype("<u2")
     spread: Array = (wide | wide << 4) & 0x0F0F
     return spread.view(np.uint8)
+
+
+def spans(width: int) -> list[slice]:
+    """Cut a product's inputs into ranges of a fast width, each starting at an even block."""
+    count, step = -(-width // _SPAN_MAX), 2 * BLOCK  # two zero points share a byte
+    while True:
+        even = -(-width // (count * step)) * step
+        for size in range(even, even + 3 * step, step):
+            if size % _ALIASED and (width % size or size) % _ALIASED:
+                return [slice(at, min(width, at + size)) for at in range(0, width, size)]
+        count += 1
 
 
 def mapped(model: Any, locate: Callable[[str, int], tuple[Path, int]]) -> dict[str, Array]:
@@ -295,26 +309,51 @@ class _Writer:
         self.products += 1
         count, width = rows.shape
         rounding = self._rounding.of_product(count, self._vocabulary)
+        is_whole = count == self._vocabulary or output == self._logits or self._opset < _SPLIT_OPSET
+        ranges = [slice(0, width)] if is_whole else spans(width)
         if rounding.precision == "int4":
-            sizes = {"K": width, "N": count, "bits": 4, "block_size": BLOCK, "accuracy_level": 1}
-            self._node("MatMulNBits", [value, *self._parts(rows)], output, _CONTRIB, **sizes)
+            self._multiply_int4(value, rounding.parts(rows), ranges, output)
             return
         # MatMulNBits computes with 8 bits in float32 too, but at a tenth of this speed.
         if output == self._logits:
             value = self._node("Identity", [value], HEAD_INPUT)
-        tiles, products = tiles or self._tiles(rows), []
-        for name in tiles.codes:
-            tile = self._node("Cast", [name], to=TensorProto.FLOAT)
-            products.append(self._node("MatMul", [value, tile]))
-        self._node("Mul", [self._node("Concat", products, axis=-1), tiles.scales], output)
+        terms, each = [], [tiles] if tiles else self._tiles(rows, ranges)
+        for part, own in zip(self._split(value, ranges), each, strict=True):
+            floats = (self._node("Cast", [name], to=TensorProto.FLOAT) for name in own.codes)
+            products = [self._node("MatMul", [part, tile]) for tile in floats]
+            terms.append(self._node("Concat", products, axis=-1))
+        total = self._node("Sum", terms) if terms[1:] else terms[0]
+        self._node("Mul", [total, each[0].scales], output)
 
-    def _tiles(self, rows: Array) -> _Tiles:
-        count, width = rows.shape
+    def _multiply_int4(
+        self, value: str, parts: list[Array], ranges: list[slice], output: str
+    ) -> None:
+        (codes, scales, zeros), terms = parts, []
+        for part, span in zip(self._split(value, ranges), ranges, strict=True):
+            start, stop = span.start // BLOCK, span.stop // BLOCK
+            own = codes[:, start:stop], scales[:, start:stop], zeros[:, start // 2 : -(-stop // 2)]
+            sizes = {"K": span.stop - span.start, "N": len(codes), "bits": 4, "block_size": BLOCK}
+            inputs, to = [part, *map(self._tensor, own)], "" if ranges[1:] else output
+            terms.append(self._node("MatMulNBits", inputs, to, _CONTRIB, accuracy_level=1, **sizes))
+        if terms[1:]:
+            self._node("Sum", terms, output)
+
+    def _split(self, value: str, ranges: list[slice]) -> list[str]:
+        if len(ranges) == 1:
+            return [value]
+        sizes = self._tensor(np.array([one.stop - one.start for one in ranges], np.int64))
+        return self._outputs("Split", [value, sizes], len(ranges), axis=-1)
+
+    def _tiles(self, rows: Array, ranges: list[slice]) -> list[_Tiles]:
         codes, scales = Rounding("int8").parts(rows)
-        tiles = -(-count // max(16, TILE_WEIGHTS // width // 16 * 16))
-        size = -(-count // (16 * tiles)) * 16
-        names = [self._tensor(codes[at : at + size].T) for at in range(0, count, size)]
-        return _Tiles(names, self._tensor(scales), width, size)
+        found, stored = [], self._tensor(scales)
+        for span in ranges:
+            count, width = codes[:, span].shape
+            tiles = -(-count // max(16, TILE_WEIGHTS // width // 16 * 16))
+            size = -(-count // (16 * tiles)) * 16
+            names = [self._tensor(codes[at : at + size, span].T) for at in range(0, count, size)]
+            found.append(_Tiles(names, stored, width, size))
+        return found
 
     def _look_up_in_tiles(self, tiles: _Tiles, tokens: str, output: str) -> None:
         """Read embeddings from the output layer. Each tile is asked only for its own tokens."""
@@ -341,7 +380,7 @@ class _Writer:
     def _look_up(self, rows: Array, tokens: str, output: str) -> None:
         for node in self._graph.node if self._opset >= _SPLIT_OPSET else ():
             if (head := self._rows(node)) is not None and is_tied(rows, head):
-                self._tied[node.output[0]] = tiles = self._tiles(rows)
+                self._tied[node.output[0]] = tiles = self._tiles(rows, [slice(None)])[0]
                 self._look_up_in_tiles(tiles, tokens, output)
                 return
         codes, scales, *zeros = self._parts(rows)
@@ -371,9 +410,9 @@ class _Writer:
         self._nodes.append(helper.make_node(op, inputs, [output], domain=domain or None, **given))
         return output
 
-    def _outputs(self, op: str, inputs: Sequence[str], count: int) -> list[str]:
+    def _outputs(self, op: str, inputs: Sequence[str], count: int, **given: Any) -> list[str]:
         outputs = [self._name() for _ in range(count)]
-        self._nodes.append(helper.make_node(op, inputs, outputs))
+        self._nodes.append(helper.make_node(op, inputs, outputs, **given))
         return outputs
 
     def _tensor(self, array: Array, name: str = "", dtype: Any = None) -> str:

@@ -340,3 +340,26 @@ def test_generate_answers_with_drafts_and_reports_the_loss(model, precision):
     same = Plain(with_rounded_floats((model / "model.onnx").read_bytes(), precision))
     answer = tokenizer().decode(same.greedy(chat("user Hello"), 8))
     assert json.loads(Path("in-answers.jsonl").read_bytes())["answer"] == answer
+
+
+def test_products_are_cut_into_widths_that_suit_the_caches():
+    for width in range(32, 30_000, 32):
+        sizes = [one.stop - one.start for one in quantiser.spans(width)]
+        assert sum(sizes) == width
+        assert all(size % 512 and size <= 3200 for size in sizes)
+
+
+@pytest.mark.parametrize("precision", ROUNDED)
+@pytest.mark.parametrize("width", [512, 672])
+def test_a_cut_product_has_the_same_values_and_credit(tmp_path, monkeypatch, precision, width):
+    monkeypatch.setattr(quantiser, "_SPAN_MAX", 512)
+    model, arrays = tied(np.random.default_rng(0).normal(size=(900, width)).astype("f4"), layers=1)
+    work = count(model.SerializeToString(), shapes := {"input_ids": (900,)})
+    quantiser.write_model(model, {}, rounding := quantiser.Rounding(precision), tmp_path)
+    assert [len(node.input) for node in model.graph.node if node.op_type == "Sum"] == [2]
+    written = onnx.load(tmp_path / "model.onnx").SerializeToString()
+    (found,) = ort.InferenceSession(written, session_options()).run(None, {"input_ids": [3, 1]})
+    head = quantiser.Rounding("int8").values(arrays["table"])
+    expected = (head[[3, 1]] @ rounding.values(arrays["w0"]).T + arrays["bias"]) @ head.T
+    np.testing.assert_allclose(found, expected, atol=1e-3)
+    assert count(written, shapes) == pytest.approx(work, 0.02)
