@@ -196,7 +196,7 @@ def test_free_text_moves_to_the_group_with_its_cache(calls, steps):  # noqa: F81
     run = reader._run
     reader._run = lambda names, feeds: lengths.append(feeds["input_ids"].size) or run(names, feeds)
     child([prompt_bundle(one) for one in PROMPTS])
-    assert (lengths, max(rows for _, rows in steps)) == ([1] * 8, 8)
+    assert (lengths, max(rows for _, rows in steps)) == ([], 8)
 
 
 def test_a_bad_prompt_is_set_aside_and_the_others_finish():

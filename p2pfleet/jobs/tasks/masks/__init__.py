@@ -121,7 +121,7 @@ class Masks:
             number = self._numbers[key] = self._add(table, think_end, np.array([-1]), listed)
             if not think_end:
                 longest = max(len(one) for own in spelled for one in own)
-                self._most_tokens[number] = longest + 2 * len(choices)
+                self._most_tokens[number] = longest + 2 * (len(choices) - 1)
         return self._numbers[key]
 
     def most_tokens(self, number: int) -> int | None:

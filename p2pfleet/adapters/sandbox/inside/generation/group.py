@@ -147,9 +147,11 @@ class Group:
                 self._read(number, self._waiting.pop(number), needed=False)
         return shares
 
-    def _hand_over(self, answer: Answer) -> None:
-        text = answer.prompt + answer.tokens
-        self._reader.adopt(text, self._packer.cache.past(text[:-1]))
+    def _hand_over(self, answer: Answer) -> bool:
+        """Give the reader what the tree has of a text; return whether only steps remain."""
+        text = (answer.prompt + answer.tokens)[:-1]
+        whole = self._reader.adopt(text, self._packer.cache.past(text))
+        return whole and bool(answer.tokens) and not answer.rest_of_draft()
 
     def _has_room(self, answer: Answer) -> bool:
         if self._cache is None:
@@ -168,8 +170,7 @@ class Group:
 
     def _read(self, number: int, answer: Answer, needed: bool = True) -> None:
         try:
-            if needed:
-                self._hand_over(answer)
+            if needed and not self._hand_over(answer):
                 self._reader.read(answer)
             answer.conclude(self._reader.read)
         except Exception:

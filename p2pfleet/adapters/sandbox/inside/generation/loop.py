@@ -44,10 +44,16 @@ class Reader:
         """The number of tokens in ``past``."""
         return len(self._text)
 
-    def adopt(self, text: list[int], past: list[Array]) -> None:
-        """Take over the cache of the beginning of a short ``text``, unless it knows as much."""
-        if past and (length := past[0].shape[2]) > common_length(self._text, text):
-            self.past, self._text, self.long = past, text[:length], False
+    def adopt(self, text: list[int], past: list[Array]) -> bool:
+        """Take over the cache of a short text's beginning, unless it already holds more of it.
+
+        Returns:
+            Whether it has taken over all of ``text``.
+        """
+        if not past or (length := past[0].shape[2]) < common_length(self._text, text):
+            return False
+        self.past, self._text, self.long = past, text[:length], False
+        return len(self._text) == len(text)
 
     def is_long(self, answer: Answer) -> bool:
         """Whether the answer's next token needs a cache with the factors for long texts."""
