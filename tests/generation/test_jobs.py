@@ -182,3 +182,19 @@ def test_a_cheat_on_a_forced_run_or_a_whole_choice_is_caught(net, cheat, mask):
     found = staged(net, decoder("genai"), crook, one, MASKED, **terms)
     assert found == [under(mask, prompt, 2) for prompt in PROMPTS]
     assert penalised(net, before) == [crook]
+
+
+def test_a_slightly_false_share_is_replaced_without_a_penalty(net):
+    terms, before = (
+        {"name": "near-share", "model_class": "near", "quorum": 1, "audit": 1.0},
+        net.records(),
+    )
+    with paused(*net.volunteers[:2]):
+        job = publish(net, decoder("genai"), PROMPTS[:1], MASKED, [masked.CHOSEN], 2, **terms)
+        basis = finished(net.owner.client, job)["basis"]
+        assert basis["wrong"] == 1
+    found = arrays_from_bundle(outputs(net, job, 1)[0], 2**20)["probabilities"]
+    assert found == pytest.approx(
+        masked.whole_probabilities(Plain(decoder()), PROMPTS[0]), abs=2e-4
+    )
+    assert penalised(net, before) == []

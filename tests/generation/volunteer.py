@@ -97,13 +97,13 @@ async def run(kind, sandboxed, inputs):
         values = np.frombuffer(last.data, np.float32)
         flatter = 0.9 * values + np.float32(0.1 / len(values))
         done = replace(done, outputs=encode_bundle((*rest, replace(last, data=flatter.tobytes()))))
-    if kind in ("changed-run", "unread-run", "false-share"):
+    if kind in ("changed-run", "unread-run", "false-share", "near-share"):
         found = {k: v.copy() for k, v in arrays_from_bundle(done.outputs, 2**20).items()}
         tokens, decided = found["tokens"], np.flatnonzero(found["sketch"].any(1))
         tokens[1] ^= kind == "changed-run"
-        found["probabilities"][-1:] += 0.01
+        found["probabilities"][-1:] += 0.01 if kind == "near-share" else 0.2
         if kind == "unread-run":  # the right tokens, from a pass over the decisions alone
-            rows = Plain(decoder()).step([*given["prompt"], *tokens[decided[:-1]]])[0]
+            rows = Plain(decoder()).step(np.r_[given["prompt"], tokens[decided[:-1]]].tolist())[0]
             found["sketch"][decided] = list(map(sketch, rows[-len(decided) :], tokens[decided]))
         tensors = (Tensor(k, v.dtype.name, v.shape, v.tobytes()) for k, v in found.items())
         done = replace(done, outputs=encode_bundle(tuple(tensors)))

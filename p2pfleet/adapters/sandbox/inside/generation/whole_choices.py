@@ -56,7 +56,8 @@ class ChoiceScores:
             raise ModelError("model", "a choice has a token that it does not know")
         if not np.isfinite(top):
             raise ModelError("model", "its logits are not finite")
-        base = self._frontier.pop(node) - top - np.log(np.exp(logits - top).sum(dtype=np.float64))
+        # In float32, the last digits would depend on numpy's version, which exact jobs would show.
+        base = self._frontier.pop(node) - top - np.log(np.exp(logits.astype(float) - top).sum())
         self._frontier.update({(*node, one): base + float(logits[one]) for one in children})
         if (number := self._mask.spellings.get(node)) is not None:
             ends = self._trie.terminators
