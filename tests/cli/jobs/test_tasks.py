@@ -184,7 +184,7 @@ def test_a_task_speaks_of_rows_unless_it_is_asked_for_more(
 
 def test_the_help_repeats_the_choices_and_defaults_of_the_tasks(invoke: Invoke) -> None:
     assert "--pooling [mean|cls|max|last]" in invoke("embed", "--help").stdout
-    assert f"or {DEFAULT_ANSWER_TOKENS})" in " ".join(invoke("generate", "--help").stdout.split())
+    assert f"or {DEFAULT_ANSWER_TOKENS};" in " ".join(invoke("generate", "--help").stdout.split())
 
 
 def test_a_dry_run_publishes_and_writes_nothing(
