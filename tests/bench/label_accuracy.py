@@ -77,7 +77,7 @@ def scores_by_rule(model, prompt):
         wanted = [node for chain in ours.unread() for node in chain]
     for node in typed:
         old.see(node, seen[node])
-    found = {"0.4.0": old.log_probabilities(), "product": np.exp(ours.weights())}
+    found = {"0.4.0": np.exp(old.log_probabilities()), "product": np.exp(ours.weights())}
     endings = {"no end": None, "end token": ends, "end or mark": ours._trie.terminators}
     for forms, (ending, last) in product(("as typed", "spellings"), endings.items()):
         scores = found[f"{forms}, {ending}"] = np.zeros(len(mask.choices))
@@ -105,7 +105,7 @@ def rules(prompts, choices, place, folder):
     tokens = (arrays_from_bundle(one, len(one))["prompt"].tolist() for one in units)
     rows = [scores_by_rule(model, prompt) for prompt in tokens]
     for rule in rows[0]:
-        print(rule, summary([np.exp(x[rule]) if rule == "0.4.0" else x[rule] for x in rows]))
+        print(rule, json.dumps(summary([row[rule] for row in rows])))
 
 
 def models(prompts, choices, place, *folders):

@@ -81,7 +81,8 @@ async def in_sandbox(
     answers: Answers = [[] for _ in waiting]
     spent_us = 0
     # At the rivals' priority, so that a busy machine cannot starve it.
-    async with open_sandbox(SandboxConfig(idle=False, nice=0), stored.__getitem__) as sandbox:
+    config = SandboxConfig(idle=False, nice=0, weights_on_top=True)
+    async with open_sandbox(config, stored.__getitem__) as sandbox:
         child = await sandbox.load(model, limits, options)
         wait_for_start()
         before_s = _whole_s()
