@@ -13,6 +13,9 @@ from p2pfleet.jobs.convert import Converter, find_model
 from p2pfleet.jobs.convert.loading import LoadedModel
 from p2pfleet.jobs.convert.loss import PASSAGE
 from p2pfleet.jobs.tasks.generate import Generate
+from tests.bench.label_accuracy import loaded as with_choices
+from tests.generation.test_labels import calls  # noqa: F401
+from tests.generation.test_masks import arrays
 from tests.generation.tiny_model import END, chat, write_model
 from tests.jobs.convert.families import FAMILIES, LONG_TOKENS
 from tests.jobs.convert.test_models import library
@@ -77,3 +80,21 @@ def test_rounded_weights_pass_the_check_of_the_conversion_and_of_drafts(answers,
     assert fields["precision"] == precision
     assert 0 < fields["loss"]["kl_divergence"] < (0.01 if precision == "int8" else 1)
     assert (b"MatMulNBits" in model.onnx.read_bytes()) == (precision == "int4")
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_tree_attention_gives_the_probabilities_of_single_texts(answers, family, calls):  # noqa: F811
+    """The last text is longer than the model's sliding window or its short rotary table."""
+    texts = [PASSAGE[at:][: 20 + at] for at in range(0, 200, 25)]
+    texts.append((PASSAGE * 5)[: LONG_TOKENS.get(family, 300)])
+    folder = find_model(family, Generate(), Converter()).onnx.parent
+    model, units = with_choices(folder, texts, ["ab", "ac", "d"], "after")
+    alone = [arrays(bytes(model.run(memoryview(one), 2**20)))["probabilities"] for one in units]
+    assert not calls
+    for number, unit in enumerate(units):
+        model.join(number, memoryview(unit))
+    while model.group.busy:
+        model.group.advance()
+    for number, expected in enumerate(alone):
+        assert model.group.finished[number].outputs()[2] == pytest.approx(expected, rel=1e-3)
+    assert bool(calls) == (family != "gpt2")
