@@ -30,7 +30,7 @@ from p2pfleet.api.background import Background, wait_for_all
 from p2pfleet.api.errors import checked_terms, fresh
 from p2pfleet.api.files import Arrays, Model, named
 from p2pfleet.api.fit import TrainStep, Volunteers, step_of
-from p2pfleet.api.job import Progress, TrioJob, UnitResult
+from p2pfleet.api.job import Progress, TrioJob, UnitResult, warn_caller
 from p2pfleet.api.local import local_client
 from p2pfleet.api.pending import MapCall, MapFutures, PendingUnit
 from p2pfleet.api.task_methods import (
@@ -39,7 +39,6 @@ from p2pfleet.api.task_methods import (
     Result,
     TaskCall,
     TaskMethods,
-    warn_caller,
 )
 from p2pfleet.api.terms import Terms
 from p2pfleet.api.trio_client import Job, KnownModel, TrioClient, open_client

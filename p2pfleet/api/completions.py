@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import os
-import warnings
 from dataclasses import dataclass, field
 from typing import Any
 
 from p2pfleet.adapters.inputs.row_index import ROW_ERROR, ROW_VALUE
-from p2pfleet.api.job import JobWarning
+from p2pfleet.api.job import warn_caller
 from p2pfleet.api.tasks import Batches, cells, input_cells
 from p2pfleet.jobs.tasks.generate.choices import read_choices
 from p2pfleet.jobs.tasks.openai_batch import CUSTOM_ID, PROMPT_TOKENS
@@ -43,8 +42,8 @@ class Completion:
     parsed: Any = field(default=None, hash=False)
     probabilities: dict[str, float] | None = field(default=None, hash=False)
     reasoning: str | None = field(default=None, repr=False)
-    choices_share: float | None = field(default=None, repr=False)
-    cut_fields: tuple[str, ...] = field(default=(), repr=False)
+    choices_share: float | None = None
+    cut_fields: tuple[str, ...] = ()
 
     @property
     def completion_tokens(self) -> int:
@@ -78,5 +77,5 @@ def completions(
         )  # fmt: skip
     if refused:
         text = f"the schema's class refuses {len(refused):,} of the answers; {refused[0]}"
-        warnings.warn(text, JobWarning, stacklevel=3)
+        warn_caller([text])
     return found

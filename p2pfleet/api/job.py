@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import warnings
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -49,6 +50,15 @@ MISSING_MAX = 100
 
 class JobWarning(UserWarning):
     """Warns that volunteers may disagree, the disk is too full, or saved results are unusual."""
+
+
+def warn_caller(concerns: Iterable[str]) -> None:
+    """Issue each as a :class:`JobWarning` from the line that called p2pfleet."""
+    level, frame = 1, inspect.currentframe()
+    while frame is not None and frame.f_globals.get("__name__", "").startswith("p2pfleet."):
+        level, frame = level + 1, frame.f_back
+    for text in concerns:
+        warnings.warn(text, JobWarning, stacklevel=level)
 
 
 @dataclass(frozen=True, slots=True)

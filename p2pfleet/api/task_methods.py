@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import os
-import warnings
 from collections.abc import (
     Awaitable,
     Callable,
@@ -21,7 +20,7 @@ from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, Unpack, cast
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.api.completions import Completion, completions
 from p2pfleet.api.errors import checked_terms
-from p2pfleet.api.job import JobWarning
+from p2pfleet.api.job import warn_caller
 from p2pfleet.api.tasks import (
     Batches,
     Classification,
@@ -421,12 +420,3 @@ def asynchronous(
         return await cast("Awaitable[Result]", method(self, *args, **kwargs))
 
     return run
-
-
-def warn_caller(concerns: Iterable[str]) -> None:
-    """Issue each as a :class:`JobWarning` from the line that called p2pfleet."""
-    level, frame = 1, inspect.currentframe()
-    while frame is not None and frame.f_globals.get("__name__", "").startswith("p2pfleet."):
-        level, frame = level + 1, frame.f_back
-    for text in concerns:
-        warnings.warn(text, JobWarning, stacklevel=level)

@@ -6,7 +6,6 @@ import logging
 import os
 import sys
 import time
-import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
@@ -22,7 +21,7 @@ from p2pfleet.adapters.inputs.row_index import ROW_ERROR, taken
 from p2pfleet.adapters.outputs.output_guard import OutputGuard
 from p2pfleet.adapters.outputs.result_rows import FILE, NONE, Rows
 from p2pfleet.api.errors import UnitFailed
-from p2pfleet.api.job import JobWarning, Progress, TrioJob
+from p2pfleet.api.job import Progress, TrioJob, warn_caller
 from p2pfleet.api.so_far import tell_so_far
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.disk_need import disk_needs, disk_warnings
@@ -306,7 +305,7 @@ def segments(
         except OSError as error:  # the transcript is not lost for that
             notes.append(f"The subtitles cannot be written: {error}")
         for text in notes:
-            warnings.warn(text, JobWarning, stacklevel=3)
+            warn_caller([text])
     names = "language", "text", "flag", "flagged_text", ROW_ERROR
     return [Segment(*row) for row in cells(batches, *_PLACE, *names)]
 

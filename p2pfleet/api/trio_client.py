@@ -39,7 +39,7 @@ from p2pfleet.adapters.inputs.tables import is_table, write_table_input
 from p2pfleet.api.batching import SubmitBatcher
 from p2pfleet.api.errors import checked_terms, fresh
 from p2pfleet.api.files import Arrays, Files, Model, named, write_arrays
-from p2pfleet.api.job import JobWarning, TrioJob
+from p2pfleet.api.job import JobWarning, TrioJob, warn_caller
 from p2pfleet.api.link import EmbeddedLink, open_link
 from p2pfleet.api.pending import Outputs, PendingUnit
 from p2pfleet.api.task_methods import (
@@ -50,7 +50,6 @@ from p2pfleet.api.task_methods import (
     TaskCall,
     TaskMethods,
     asynchronous,
-    warn_caller,
 )
 from p2pfleet.api.tasks import TaskRows
 from p2pfleet.api.terms import Terms

@@ -46,7 +46,7 @@ _UNLIKELY = (
 )
 _CUT = (
     f"a text has reached its maxLength and may be cut short (see {CUT_FIELDS}). Raise maxLength, "
-    "or ask for a shorter text in the prompt."
+    "or ask for a shorter text in the prompt. For a code of fixed length, give a pattern."
 )
 DOUBTS = {_UNLIKELY: 0.1, _CUT: 0.0}
 OPENED, ASKED = "opened", "asked"

@@ -82,7 +82,8 @@ class AnswerFormat:
             raise BadItem(f"the answer {text!r:.80} is not valid JSON: {error!s:.99}") from None
         if fault is not None:
             said = fault.message.replace(repr(fault.instance), f"{fault.instance!r:.80}", 1)
-            raise BadItem(f"the answer breaks the schema at {fault.json_path}: {said:.200}")
+            raw = f" (after dropping repeats and nulls from {text:.200})" * (value != written)
+            raise BadItem(f"the answer breaks the schema at {fault.json_path}: {said:.200}{raw}")
         if value != written:
             text = json.dumps(value, ensure_ascii=False)
         return text, value, tuple(path or ANSWER for path in cut)

@@ -62,11 +62,13 @@ def check_choices(choices: Sequence[str]) -> None:
     if isinstance(choices, str) or not 2 <= len(choices) <= CHOICES_MAX:
         raise usage_error(
             f"the choices must be a list of 2 to {CHOICES_MAX} texts.",
-            "For more, use a schema with enum.",
+            "For more, use a schema with enum."
+            if len(choices) > CHOICES_MAX
+            else "Give two or more.",
         )
     for choice in choices:
         if not isinstance(choice, str) or not choice.strip():
-            raise usage_error(f"the choice {choice!r} is empty or no text.", "Remove or quote it.")
+            raise usage_error(f"the choice {choice!r} is empty or no text.", "Remove it.")
     ((choice, count),) = Counter(one.strip() for one in choices).most_common(1)
     if count > 1:
         raise usage_error(f"the choice {choice!r} is given {count} times.", "Give it once.")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import defaultdict
 from collections.abc import Sequence
 from itertools import combinations
 from typing import Any
@@ -26,6 +27,20 @@ def forms_of(schema: Schema | bool) -> list[Schema]:
         names = [*form.get("properties", ()), *keys, *form.get("required", ())]
         members = {name: member(form, name) for name in names if isinstance(name, str)}
         found.append({**form, "properties": members} if members else form)
+    return found
+
+
+def with_tags(forms: list[Schema]) -> list[Schema]:
+    """Require the constants that tell a union's objects apart, or a reader would take the first."""
+    constants = defaultdict[str, list[Any]](list)
+    for form in forms if len(forms) > 1 else ():
+        for name, schema in form.get("properties", {}).items():
+            constants[name] += values if len(values := listed(schema) or []) == 1 else []
+    tags = {name for name, values in constants.items() if len(distinct(values)) > 1}
+    found = []
+    for form in forms:
+        own = [n for n, one in form.get("properties", {}).items() if n in tags and listed(one)]
+        found.append({**form, "required": [*form.get("required", ()), *own]} if own else form)
     return found
 
 

@@ -59,7 +59,8 @@ def _plan(text: str) -> Plan:
     if normal.faults:
         raise normal.faults[0]
     for error in validator()(validator().META_SCHEMA).iter_errors(normal.schema):
-        problem = f"it is not valid JSON Schema ({error.message:.200})"
+        cause = error.context[0] if error.context else error  # such as the list of types
+        problem = f"it is not valid JSON Schema ({cause.message:.200})"
         raise refusal(error.json_path, problem, "Fix it.")
     tried = ""
     for effort in EFFORTS:

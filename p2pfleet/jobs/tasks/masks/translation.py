@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.tasks.masks.drafts import BY_TYPE, Schema, fits, refusal
-from p2pfleet.jobs.tasks.masks.forms import LOST, forms_of, item, listed
+from p2pfleet.jobs.tasks.masks.forms import LOST, forms_of, item, listed, with_tags
 from p2pfleet.jobs.tasks.masks.numbers import multiples_regex, number_regex
 from p2pfleet.jobs.tasks.masks.strings import (
     CHARACTER,
@@ -82,7 +82,7 @@ class Translation:
         """
         found, fault = [], refusal(path, "no value fits it", "Correct its type or values.")
         before = most = self.key_tokens
-        for form in forms_of(schema):
+        for form in with_tags(forms_of(schema)):
             self.key_tokens = before
             try:
                 found.append(self._form(form, path, levels))
@@ -102,7 +102,11 @@ class Translation:
         if "enum" in form:
             if values := listed(form):
                 return _either(map(literal, values))
-            problem = "none of its values fits its other keywords"
+            problem = (
+                "none of its values fits its other keywords"
+                if form["enum"]
+                else "its enum is empty"
+            )
             raise refusal(path, problem, "Correct its type or values.")
         self._leave(path, form.keys() & _NEVER_ENFORCED)
         kinds = form.get("type") or [kind for kind, keys in BY_TYPE.items() if form.keys() & keys]

@@ -10,6 +10,7 @@ import pytest
 from pydantic import Field, HttpUrl, RootModel, create_model
 
 from p2pfleet.adapters.outputs.joined import joined_table
+from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.tasks.generate.formats import AnswerFormat, option_format
 from p2pfleet.jobs.tasks.masks.table import byte_automaton
 from p2pfleet.jobs.tasks.sources import BadItem
@@ -48,6 +49,7 @@ def matching(pattern):
         (list[Cat], [{"age": None, "kind": None}], [Cat(age=7)], [[{"kind": "cat"}], [{}]]),
         (list[Pet], [{"kind": "cat", "age": None}, {"kind": "dog", "age": None}],
          [Cat(age=7), Dog(age=None)], [[{"kind": None, "age": 1}]]),
+        (Cat | Dog, {"age": 1, "kind": "dog"}, Dog(age=1), [{"age": 1, "kind": None}]),
         (set[Topic], ["c", "a"], {"a", "c"}, [["a", "a"], ["d"]]),
         (set[Literal[*"abcdefgh"]], ["h", "a", "h"], {"a", "h"}, [["a"] * 9]),
         (dict[Topic, int], {"a": None, "b": 2, "c": None}, {"b": 2}, [{"b": 2}]),
@@ -142,3 +144,17 @@ def test_the_default_limit_has_room_for_every_key():
     schema = {"properties": {name: {"type": "boolean"} for name in names}}
     (limit,) = units(prepare(["a"], schema=schema, hint=False), "max_tokens")
     assert limit > len(json.dumps(dict.fromkeys(names, False)))
+
+
+def test_an_error_shows_what_the_model_wrote():
+    form = option_format({"items": INTEGER, "uniqueItems": True, "minItems": 2}, None)
+    with pytest.raises(BadItem, match=r"\[7, 7\]"):
+        form.read("[7, 7]")
+
+
+@pytest.mark.parametrize(
+    ("schema", "said"), [({"type": "int"}, "'integer'"), ({"enum": []}, "empty")]
+)
+def test_a_refusal_names_the_mistake(schema, said):
+    with pytest.raises(P2pfleetError, match=said):
+        option_format(schema, None)
