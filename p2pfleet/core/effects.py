@@ -442,7 +442,10 @@ class SetPaused(_Effect, frozen=True, tag="SetPaused"):
 
 
 class Fetch(_Effect, frozen=True, tag="Fetch"):
-    """Fetch a blob from one of ``sources`` and pin it for the job."""
+    """Fetch a blob from one of ``sources`` and pin it for the job.
+
+    Without sources it is looked for on disk, and its length may be 0 for unknown.
+    """
 
     job: JobId
     ref: BlobRef

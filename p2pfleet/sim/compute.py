@@ -276,6 +276,8 @@ class Compute:
             self._fetched_pack(effect, digest)
         elif manifest is not None and ref.cid == manifest.model and job in self.host.disk.models:
             self.host.tell(ev.BlobArrived(job, ref))
+        elif not ref.length and digest in self.host.disk.outputs.get(job, {}):
+            self.host.tell(ev.BlobArrived(job, ref))
         elif self._can_be_had(job, digest, ref.length, effect.sources):
             self.host.disk.outputs.setdefault(job, {})[digest] = ref.length
             self.host.tell(ev.BlobArrived(job, ref))

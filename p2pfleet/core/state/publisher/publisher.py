@@ -109,17 +109,20 @@ class Publisher(msgspec.Struct):
                 continue
             voters, length = self._voters(settlement, digest)
             made = (settlement.units[number].audit for number in self.wanted[digest])
-            if not voters and any(audit is not None and audit[0] == digest for audit in made):
-                self._later(digest, now)  # the publisher's own output, lost in a restart
+            own = not voters and any(audit is not None and audit[0] == digest for audit in made)
+            # Look on disk first: a second execution may give other bytes than the Audit entry.
+            if own and digest not in self.stored:
+                self._later(digest, now)
                 continue
-            if not voters:  # the unit's certified answer has changed
+            if not (voters or own):  # the unit's certified answer has changed
                 del self.wanted[digest]
                 self.failures.pop(digest, None)
                 self.unreached.pop(digest, None)
                 continue
             nodes = settlement.nodes_of(voters)
             sources = tuple(filter(here, nodes))
-            sources += tuple(peer for peer in keepers(digest, here) if peer not in sources)
+            if not own:  # only a vote gives the length that a download needs
+                sources += tuple(peer for peer in keepers(digest, here) if peer not in sources)
             local = self.stored.pop(digest, False) or settlement.manifest.publisher in nodes
             if not (local or sources):
                 since = self.unreached.setdefault(digest, now)

@@ -7,7 +7,7 @@ import pytest
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.audit import AuditTally
-from p2pfleet.core.model.job import Effort, Trust
+from p2pfleet.core.model.job import Effort, RunOptions, Trust
 from p2pfleet.core.rules.error_bound import wrong_share_max
 from p2pfleet.core.state.publisher import publisher as downloads
 from p2pfleet.core.wire import messages as ms
@@ -185,6 +185,23 @@ def test_the_budget_counts_own_executions_also_after_a_restart():
     told = attend(bench, computes(bench, job)) + bench.wait(120_000)
     assert executed_units(told) == [2, 3, 4]
     assert bench.node.ended[job].counts == {"settled": 5, "failed": 5}
+
+
+@pytest.mark.parametrize("on_disk", [True, False])
+def test_an_own_output_from_before_a_restart_is_computed_again_only_if_it_is_gone(on_disk):
+    bench = Bench(PAULA, slots=0)
+    job, bench.screens = bench.publish(units=1), False
+    bench.tell(ev.InputsKnown(job, (), options=RunOptions(batch=4, items=4)))
+    computes(bench, job)
+    done(bench, job, 0)
+    assert bench.state(0) == "certified"
+    bench = restarted(bench)
+    (fetch,) = only(ef.Fetch, bench.effects)
+    assert (fetch.ref.sha256, fetch.sources) == (GOOD, ())
+    computes(bench, job)
+    bench.tell(ev.BlobArrived(job, fetch.ref) if on_disk else ev.BlobFailed(job, fetch.ref, "gone"))
+    assert executed_units(bench.wait(60_000)) == ([] if on_disk else [0])
+    assert (job in bench.node.ended) == on_disk
 
 
 def test_no_unit_is_taken_after_the_deadline():
