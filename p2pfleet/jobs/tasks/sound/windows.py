@@ -61,6 +61,12 @@ class WindowSpan(NamedTuple):
         return cls(*json.loads(data or ""))
 
 
+class NothingToSend(BadItem):
+    """No part of a recording is worth a window. Its one row gets ``more``."""
+
+    more: Any = None
+
+
 Cut = Callable[[Iterator[Array]], Iterator[Window]]
 """Cuts blocks of samples into windows, or raises :class:`BadItem` if none is worth sending."""
 
@@ -112,7 +118,7 @@ def _windows(item: object, rate: int, cut: Cut, progress: Callable[[], None]) ->
         faults.append(fault)
         length = length if len(faults) > 1 else 0
     if faults:
-        yield Window(faults[0], length, None)
+        yield Window(faults[0], length, None, getattr(faults[-1], "more", None))
 
 
 def placed(
