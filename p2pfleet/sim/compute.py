@@ -272,14 +272,13 @@ class Compute:
             self.host.tell(ev.BlobArrived(job, ref))
             return
         manifest = self._manifest(job)
+        length = ref.length or self.host.disk.outputs.get(job, {}).get(digest, 0)
         if digest in self.host.packs(job):
             self._fetched_pack(effect, digest)
         elif manifest is not None and ref.cid == manifest.model and job in self.host.disk.models:
             self.host.tell(ev.BlobArrived(job, ref))
-        elif not ref.length and digest in self.host.disk.outputs.get(job, {}):
-            self.host.tell(ev.BlobArrived(job, ref))
-        elif self._can_be_had(job, digest, ref.length, effect.sources):
-            self.host.disk.outputs.setdefault(job, {})[digest] = ref.length
+        elif self._can_be_had(job, digest, length, effect.sources):
+            self.host.disk.outputs.setdefault(job, {})[digest] = length
             self.host.tell(ev.BlobArrived(job, ref))
         else:
             self.host.tell(ev.BlobFailed(job, ref, "nobody here has the output"))
