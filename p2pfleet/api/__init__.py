@@ -16,11 +16,12 @@ if TYPE_CHECKING:
     from p2pfleet.api.fit import fit_here
     from p2pfleet.api.job import JobWarning, Progress, TrioJob, UnitResult
     from p2pfleet.api.pending import MapFutures
-    from p2pfleet.api.tasks import Classification, Segment
+    from p2pfleet.api.tasks import Classification, Segment, Transcript
     from p2pfleet.api.terms import Terms
     from p2pfleet.api.trio_client import Job, TrioClient, open_client
     from p2pfleet.core.errors import P2pfleetError
     from p2pfleet.jobs.results.error_bound import ErrorBound
+    from p2pfleet.jobs.tasks.transcribe.recordings import Recording
     from p2pfleet.training import SGD, Adam, Fitted, Round
 
 __all__ = [
@@ -37,9 +38,11 @@ __all__ = [
     "P2pfleetError",
     "Progress",
     "PublishedJob",
+    "Recording",
     "Round",
     "Segment",
     "Terms",
+    "Transcript",
     "TrioClient",
     "TrioJob",
     "UnitFailed",
@@ -54,7 +57,7 @@ _MODULES = {
     ".fit": ("fit_here",),
     ".job": ("JobWarning", "Progress", "TrioJob", "UnitResult"),
     ".pending": ("MapFutures",),
-    ".tasks": ("Classification", "Segment"),
+    ".tasks": ("Classification", "Recording", "Segment", "Transcript"),
     ".completions": ("Completion",),
     ".terms": ("Terms",),
     ".errors": ("UnitFailed",),

@@ -24,8 +24,8 @@ from p2pfleet.api.job import warn_caller
 from p2pfleet.api.tasks import (
     Batches,
     Classification,
-    Segment,
     Status,
+    Transcript,
     classifications,
     embeddings,
     numbers,
@@ -207,6 +207,8 @@ class TaskMethods:
         *,
         column: str | None = None,
         language: str | None = None,
+        vocabulary: str | os.PathLike[str] | Sequence[str] | None = None,
+        mel_bits: int = 8,
         translate: bool = False,
         subtitles: str | None = None,
         subtitles_dir: str | os.PathLike[str] = "subtitles",
@@ -218,7 +220,7 @@ class TaskMethods:
         progress: bool | None = None,
         on_bound: Callable[[ErrorBound], object] | None = None,
         **terms: Unpack[Terms],
-    ) -> list[Segment]:
+    ) -> Transcript:
         """Write down the speech in each recording with Whisper, on the volunteer network.
 
         After an interruption, the same call continues the same job.
@@ -229,6 +231,9 @@ class TaskMethods:
                 a table, a folder or a file.
             column: A table's column of paths. The default is the only plausible one.
             language: Its code or English name. The default detects it in each window.
+            vocabulary: Names and terms that the model should spell as you do: a text, a list, or
+                the path of a file with one on each line.
+            mel_bits: The precision of the spectrograms that are sent, 8 or 16.
             translate: Write English, whatever the language.
             subtitles: ``"srt"`` or ``"vtt"``, to also write a file for each recording.
             subtitles_dir: The folder for those.
@@ -243,7 +248,8 @@ class TaskMethods:
 
         Returns:
             Each :class:`Segment`, in input order. A file that is damaged or has no speech gives
-            one with an ``error``, and a :class:`JobWarning` is issued.
+            one with an ``error``. The list's ``recordings`` say what was heard in each, and a
+            :class:`JobWarning` names those that need a listen.
 
         Raises:
             UnitFailed: Volunteers could compute nothing.

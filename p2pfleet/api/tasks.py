@@ -42,6 +42,7 @@ from p2pfleet.jobs.tasks import PreparedTask
 from p2pfleet.jobs.tasks.openai_batch import CUSTOM_ID, PROMPT_TOKENS
 from p2pfleet.jobs.tasks.sound import windows
 from p2pfleet.jobs.tasks.text.chunking import DOCUMENT, END, START
+from p2pfleet.jobs.tasks.transcribe.recordings import Recording, listen_warnings, recordings
 from p2pfleet.jobs.tasks.transcribe.subtitles import write_subtitles
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.runtime.replies.jobs import JOB, SubmitReply, TermsView, with_retries
@@ -100,7 +101,7 @@ class Segment:
         end: Likewise; ``None`` in the row of a file that cannot be used from ``start`` on.
         language: The code of the spoken language.
         text: What is said; ``None`` with a ``flag`` or an ``error``.
-        flag: ``"no speech"``, ``"repetition"`` or ``"unfinished"``.
+        flag: ``"no speech"``, ``"repetition"``, ``"skipped"`` or ``"unfinished"``.
         flagged_text: What the model wrote there.
         error: Why speech may be missing here.
     """
@@ -114,6 +115,16 @@ class Segment:
     flag: str | None
     flagged_text: str | None
     error: str | None
+
+
+class Transcript(list[Segment]):
+    """A list of segments.
+
+    Attributes:
+        recordings: A :class:`Recording` for each recording, in input order.
+    """
+
+    recordings: Sequence[Recording] = ()
 
 
 class Status:
@@ -293,9 +304,7 @@ def _is_sound(batches: Batches) -> bool:
     return not batches or windows.RECORDING in batches[0].values
 
 
-def segments(
-    batches: Batches, subtitles: str | None, folder: str | os.PathLike[str]
-) -> list[Segment]:
+def segments(batches: Batches, subtitles: str | None, folder: str | os.PathLike[str]) -> Transcript:
     """Return a transcript, and write its ``subtitles`` into ``folder`` if any are asked for."""
     if subtitles:
         notes: list[str] = []
@@ -307,7 +316,10 @@ def segments(
         for text in notes:
             warn_caller([text])
     names = "language", "text", "flag", "flagged_text", ROW_ERROR
-    return [Segment(*row) for row in cells(batches, *_PLACE, *names)]
+    found = Transcript(Segment(*row) for row in cells(batches, *_PLACE, *names))
+    found.recordings = list(recordings(rows.values for rows in batches))
+    warn_caller(listen_warnings(found.recordings))
+    return found
 
 
 def embeddings(batches: Batches, chunk: bool = False) -> Array:

@@ -155,6 +155,12 @@ class TranscribeOptions(TaskOptions):
     column: Column = None
     language: Annotated[str | None, Option(
         FOR_SOUND, "The spoken language, as in de or German (default: detect it).", "CODE")] = None
+    vocabulary: Annotated[str | PathLike[str] | Sequence[str] | None, Option(
+        FOR_SOUND, "Names and terms that the model should spell as you do, or a .txt file with "
+        "one on each line.", "A,B,...")] = None
+    mel_bits: Annotated[int, Option(
+        FOR_SOUND, "Send spectrograms with 8 bits (default), or with 16 at over twice the size.",
+        "BITS", lambda value: None if value in (8, 16) else "Give 8 or 16.")] = 8
     translate: Annotated[bool, Option(RESULTS, "Translate the speech into English.")] = False
     subtitles: Annotated[str | None, Option(
         RESULTS, "Also write a subtitle file for each recording.", choices=("srt", "vtt"))] = None

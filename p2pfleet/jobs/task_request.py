@@ -23,7 +23,7 @@ from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.task_options import check_count
 from p2pfleet.jobs.task_record import Origin
 from p2pfleet.jobs.tasks import PreparedTask, Task, prepare_task
-from p2pfleet.jobs.tasks.builder import Cuts
+from p2pfleet.jobs.tasks.builder import Cuts, job_title
 from p2pfleet.jobs.tasks.input_state import InputState, copied
 from p2pfleet.jobs.tasks.row_keys import ModelKey, Reuse
 from p2pfleet.jobs.tasks.task_input import TaskInput
@@ -91,6 +91,9 @@ def start_task(
     task.check(source.items, source.sheet, source.header)
     found = find_model(source.model, task, converter, source.precision)
     earlier, origin = EarlierTasks(data_dir), _origin(source, output)
+    title = request.name or job_title(task.kind, found)
+    if found.earlier and request.resume and earlier.has_longer_job(title, 0):
+        found = found.earlier
     marks = earlier.resume_marks(origin.paths) if request.resume else set()
     unfinished = earlier.first_unit_names() | marks
     if dry_run and request.resume and earlier.has_input(origin.paths):

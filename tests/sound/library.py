@@ -18,15 +18,18 @@ transformers = import_module("transformers")
 
 
 def tokens(name, sounds):
-    """Return the greedy tokens for each language and task."""
+    """Return the language and the greedy tokens for each of ``CASES``."""
     model = transformers.WhisperForConditionalGeneration.from_pretrained(name, dtype=torch.float32)
     extractor, found = transformers.WhisperFeatureExtractor.from_pretrained(name), []
-    for (language, task), sound in product(CASES, sounds):
+    tokenizer = transformers.WhisperTokenizer.from_pretrained(name)
+    for (language, task, vocabulary), sound in product(CASES, sounds):
         features = extractor(sound, sampling_rate=16_000, return_tensors="pt").input_features
         options = {"language": language, "task": task, "num_beams": 1, "return_timestamps": True}
-        found.append(
-            model.generate(features, **options, force_unique_generate_call=True)[0, 1:].tolist()
-        )
+        if vocabulary:
+            options["prompt_ids"] = tokenizer.get_prompt_ids(vocabulary, return_tensors="pt")
+        own = model.generate(features, **options, force_unique_generate_call=True)[0].tolist()
+        start = own.index(model.config.decoder_start_token_id)
+        found.append([own[start + 1], *own[start + 3 :]])
     return found
 
 
@@ -71,7 +74,10 @@ def read(path):
         return np.frombuffer(file.readframes(file.getnframes()), "<i2") / np.float32(32768)
 
 
-CASES = (None, "transcribe"), ("en", "transcribe"), (None, "translate")
+CASES = (
+    (None, "transcribe", ""), ("en", "transcribe", ""), (None, "translate", ""),
+    (None, "transcribe", "Dashwood, Norland, Digium, Zoë Ng"),
+)  # fmt: skip
 
 if __name__ == "__main__":
     with torch.no_grad():

@@ -60,7 +60,7 @@ def words(text: str) -> list[str]:
     """Return the words without case and punctuation, and with each digit spelled."""
     digits = "zero one two three four five six seven eight nine".split()  # noqa: SIM905
     spelled = re.sub(r"\d", lambda found: f" {digits[int(found[0])]} ", text.lower())
-    return re.findall("[a-z']+", spelled)
+    return re.findall(r"[\w']+", spelled)
 
 
 def word_errors(right: str, found: str) -> dict:
@@ -75,11 +75,15 @@ def word_errors(right: str, found: str) -> dict:
     return json.loads(subprocess.check_output([rival_python(), "-c", program], input=texts))
 
 
-def rival(name: str, file: Path, precision: str = "float32", batch: int = 0) -> dict:
+def rival(
+    name: str, file: Path, precision: str = "float32", batch: int = 0, language: str = "en"
+) -> dict:
     """Return the ``text`` of faster-whisper, and its processor time ``s``."""
     command = rival_python(), Path(__file__).with_name("rival.py"), rival_model(name), file
     variables = os.environ | {"ORT_DISABLE_TELEMETRY": "1", "OPENBLAS_NUM_THREADS": "1"}
-    return json.loads(subprocess.check_output([*command, precision, str(batch)], env=variables))
+    return json.loads(
+        subprocess.check_output([*command, precision, str(batch), language], env=variables)
+    )
 
 
 def rival_python() -> Path:

@@ -1,7 +1,8 @@
 """Transcribe with faster-whisper, greedily and on one thread. This runs in its own environment.
 
-``python rival.py MODEL FILE PRECISION BATCH`` prints the text, and the processor time without
-loading. ``BATCH`` 0 is its sequential mode, and any other its batched pipeline with Silero VAD.
+``python rival.py MODEL FILE PRECISION BATCH LANGUAGE`` prints the text, and the processor time
+without loading. ``BATCH`` 0 is its sequential mode, and any other its batched pipeline with Silero
+VAD. An empty ``LANGUAGE`` is detected in each window.
 """
 
 import json
@@ -11,9 +12,10 @@ import time
 import faster_whisper
 
 if __name__ == "__main__":
-    folder, file, precision, batch = sys.argv[1:]
+    folder, file, precision, batch, language = sys.argv[1:]
     model = faster_whisper.WhisperModel(folder, "cpu", compute_type=precision, cpu_threads=1)
-    options = {"beam_size": 1, "temperature": 0, "without_timestamps": False, "language": "en"}
+    options = {"beam_size": 1, "temperature": 0, "without_timestamps": False}
+    options |= {"language": language} if language else {"multilingual": True}
     if int(batch):
         model, options["batch_size"] = faster_whisper.BatchedInferencePipeline(model), int(batch)
     start = time.process_time()

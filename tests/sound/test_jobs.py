@@ -52,10 +52,13 @@ def test_the_clients_return_rows_with_their_times(tmp_path):
     paths = [wav(tmp_path / "a.wav", bursts(50)), tmp_path / "missing.wav"]
     calls = [str(wav(tmp_path / "b.wav", noise(10 * SIZE), 1_000)), str(paths[1])]
     with Client.local(2) as client:
-        *said, lost = client.transcribe(model, paths, subtitles="vtt", subtitles_dir=tmp_path / "s")
+        *said, lost = transcript = client.transcribe(
+            model, paths, subtitles="vtt", subtitles_dir=tmp_path / "s"
+        )
         found = client.classify(birds, calls, rate=1_000, overlap=1, min_score=0.5, labels=NAMES)
         vectors = client.embed(birds, calls, rate=1_000)
 
+    assert [one.length_s for one in transcript.recordings] == [50, 0]
     expected = computed(Transcribe(), model, paths)[:-1]
     assert [(s.start, s.end, s.text) for s in said] == [
         (r["start"], r["end"], r["text"]) for r in expected
@@ -140,6 +143,26 @@ def test_a_local_job_leaves_its_text_and_errors_under_any_name(tmp_path):
         assert [w for cue in pysubs2.load(out / subtitles) for w in cue.plaintext.split()] == words
         assert table(out / f"{name}.table.csv")[-1]["error"] == expected[-1]["error"]
         assert f"an error; see {out / name}.table.csv" in done.stderr
+
+
+def test_each_recording_is_accounted_for_and_doubtful_ones_are_named(tmp_path):
+    model, folder = tiny.whisper(tmp_path / "whisper"), tmp_path / "in"
+    hum = np.sin(np.arange(40 * tiny.RATE)) * 0.009
+    wav(folder / "=hum.wav", hum), (folder / "empty.wav").touch()
+    wav(folder / "talk.wav", np.r_[hum * 9, hum * 0])
+    done = local.document("transcribe", model, folder, "--output", tmp_path / "t.csv", "--local")
+    assert done["recordings"] == str(tmp_path / "t-recordings.csv")
+    noise, empty, talk = table(tmp_path / "t-recordings.csv")
+    assert (noise["file"], float(noise["length_s"]), float(noise["speech_s"])) == (
+        "'=hum.wav",
+        40,
+        0,
+    )
+    assert float(noise["other_sound_s"]) == pytest.approx(40, abs=1)
+    assert empty["listen"] == "the file is empty"
+    assert (float(talk["length_s"]), round(float(talk["speech_s"]))) == (80, 40)
+    assert round(float(talk["text_s"]) + float(talk["flagged_s"])) == 40
+    assert any("listen to '=hum.wav'" in one and "39.7 s" in one for one in done["warnings"])
 
 
 def outputs_on(package, files):

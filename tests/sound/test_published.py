@@ -30,6 +30,7 @@ from tests.sound.recordings import RATE, words
 from tests.sound.tiny import UNLIMITED, LoadedModel, arrays_from_bundle, computed, read_bundles, wav
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
+NAMES = "Dashwood", "Norland", "Digium", "Zoë Ng"
 whispers = pytest.mark.parametrize("name", ["whisper-tiny", "whisper-base"])
 
 
@@ -59,12 +60,13 @@ def test_short_recordings_get_the_tokens_of_transformers(name, tmp_path):
     files = [wav(tmp_path / f"{one[1]}.wav", recordings.prompt(*one)) for one in prompts]
     files += recordings.read_sentences()[:3]
     found, model = [], LoadedModel(converted(name) / "model.onnx")
-    for task in (Transcribe(), Transcribe(language="en"), Transcribe(translate=True)):
+    for options in ({}, {"language": "en"}, {"translate": True}, {"vocabulary": NAMES}):
+        task = Transcribe(mel_bits=16, **options)
         for file in files:
             (folder := tmp_path / str(len(found))).mkdir()
             ((_, unit),) = read_bundles(prepare_task(task, converted(name), file, folder).inputs)
             (folder / "model.onnx").unlink()
-            tokens = model.run(arrays_from_bundle(unit, UNLIMITED))[TIED_CHOICES][0].tolist()
+            tokens = model.run(arrays_from_bundle(unit, UNLIMITED))[TIED_CHOICES][0, 3:].tolist()
             found.append(tokens[: tokens.index(50257) + 1])
     assert found == library("tokens", f"openai/{name}", files)
     languages = {row["language"] for row in computed(Transcribe(), converted(name), files[:3])}
@@ -108,6 +110,17 @@ def test_silence_noise_a_tone_and_music_give_no_text(name, tmp_path):
     speech = recordings.read_sentences()[1]
     rows = computed(Transcribe(), converted(name), [*recordings.music(), speech])
     assert {row["file"] for row in rows if row["text"]} == {str(speech)}
+    rows = computed(Transcribe(vocabulary=NAMES, vad=False), converted(name), files)
+    print([(row["text"], row["flag"], (row["flagged_text"] or "")[:40]) for row in rows])
+    assert not set(words(text_of(rows))) & set(words(" ".join(NAMES)))
+
+
+@whispers
+def test_speech_after_a_change_of_language_is_transcribed(name, tmp_path):
+    english = [soundfile.read(one, dtype="int16")[0] for one in recordings.read_sentences()[:3]]
+    file = wav(tmp_path / "a.wav", np.concatenate([*english, recordings.prompt("vm-intro", "fr")]))
+    first, *_, last = computed(Transcribe(), converted(name), file)
+    assert (first["language"], last["language"], last["flag"]) == ("en", "fr", None)
 
 
 @whispers

@@ -1,30 +1,30 @@
-"""The publisher's side of transcribe: windows, segments and subtitles."""
+"""The publisher's side of transcribe: windows, inputs and subtitles."""
 
 from __future__ import annotations
 
-import json
+import hashlib
 from itertools import pairwise
 
 import numpy as np
 import pysubs2
 import pytest
+from tokenizers import Tokenizer, pre_tokenizers
 
 from p2pfleet import P2pfleetError
-from p2pfleet.adapters.inputs.row_index import ROW_ERROR, OutputRow
 from p2pfleet.adapters.models import read_parts
 from p2pfleet.adapters.outputs.output_guard import OutputGuard
 from p2pfleet.core.rules.comparison import TIE_MARGINS, TIED_CHOICES
 from p2pfleet.jobs.convert import whisper_graph
 from p2pfleet.jobs.convert.proof import Mismatch, _same_tokens
 from p2pfleet.jobs.tasks import prepare_task
-from p2pfleet.jobs.tasks.model_config import packed_tokenizer
 from p2pfleet.jobs.tasks.sound.windows import NAME, RECORDING
-from p2pfleet.jobs.tasks.transcribe import Transcribe, segments
+from p2pfleet.jobs.tasks.transcribe import Transcribe, graph_format
 from p2pfleet.jobs.tasks.transcribe.features import FeatureEncoder
 from p2pfleet.jobs.tasks.transcribe.pauses import Detector, SpeechCutter
 from p2pfleet.jobs.tasks.transcribe.subtitles import write_subtitles
+from p2pfleet.jobs.tasks.transcribe.vocabulary import prompt_tokens, vocabulary_text
 from tests.sound import tiny
-from tests.sound.tiny import END, FRENCH, RATE, STAMP, TRANSCRIBE, bursts, computed, wav
+from tests.sound.tiny import FRENCH, RATE, TRANSCRIBE, bursts, computed, wav
 
 
 @pytest.fixture(scope="module")
@@ -38,8 +38,9 @@ def cut(model, samples, block=50_000):
 
 
 def test_the_graph_and_the_task_agree_on_the_format():
-    for name in ("FRAMES", "PASSES", "LEVELS", "QUIETEST", "REST_FRAMES"):
-        assert getattr(whisper_graph, name) == getattr(segments, name)
+    theirs = vars(whisper_graph.schedule) | vars(whisper_graph)
+    for name in set(filter(str.isupper, vars(graph_format))) - {"RATE", "HOP", "TICK", "HEADER"}:
+        assert theirs[name] == getattr(graph_format, name)
     assert whisper_graph.OUTPUTS[:2] == (TIED_CHOICES, TIE_MARGINS)
 
 
@@ -69,10 +70,14 @@ def test_speech_without_a_pause_is_cut_where_it_is_quietest(model):
     assert 22 * RATE < first.end == second.start < 22 * RATE + 4000
 
 
-def test_a_minute_of_speech_has_at_most_1_1_mb():
-    encoder = FeatureEncoder(np.ones((201, 80)), (-1, -1), 1)
-    arrays = encoder.batch(encoder.encode([(bursts(20), 0)] * 3))
-    assert 0.9e6 < sum(one.nbytes for one in arrays.values()) < 1.1e6
+def test_8_bits_are_the_16_rounded():
+    found = []
+    for bits in (8, 16):
+        encoder = FeatureEncoder(np.eye(201, 80), (-1, -1), 1, [0], bits)
+        found.append(encoder.batch(encoder.encode([(bursts(20), 0)] * 3))["mels"][0])
+    (coarse,), (high, low) = (one.astype(int) for one in found)
+    assert [one.nbytes for one in found] == [480_720, 961_440]
+    assert np.array_equal(coarse, np.minimum(255, high + (low >= 128)))
 
 
 def test_a_folder_gives_timed_rows_and_bad_files_cost_their_own(model, tmp_path):
@@ -135,49 +140,102 @@ def test_the_proof_of_a_conversion_allows_other_tokens_only_after_a_near_tie():
         _same_tokens(check, 0, "speech", [1, 2, 3], sure, [-4.1])
 
 
-def decoded(*passes, speech=((0, 20),), pieces=((0, 20),), scores=(-9, -0.2)):
-    """Return the rows of a window. In ``passes`` a float is a time, and an integer a word."""
-    tokens = np.full((3, 447), END)
-    for row, some in zip(tokens, passes, strict=False):
-        some = [STAMP + round(50 * one) if isinstance(one, float) else one for one in some]  # noqa: PLW2901
-        row[: len(some) + 2] = FRENCH, TRANSCRIBE, *some
-    spec = packed_tokenizer(json.loads(tiny.TOKENIZER.to_str()))
-    about = tiny.SETTINGS | {"languages": {str(FRENCH): "fr"}, "rate": RATE, "tokenizer": spec}
-    more = {
-        "speech": (RATE * np.array(speech)).tolist(),
-        "pieces": (RATE * np.array(pieces)).tolist(),
+def first_passes(task, model, source, folder):
+    """Return the header and the tokens of each pass, for the windows by length."""
+    folder.mkdir()
+    files, found = prepare_task(task, model, source, folder), {}
+    for _, bundle in tiny.read_bundles(files.inputs):
+        unit = tiny.arrays_from_bundle(bundle, tiny.UNLIMITED)
+        (row,) = tiny.LoadedModel(files.model).run(unit)[TIED_CHOICES]
+        found[int(unit["windows"][0, 5])] = row.reshape(whisper_graph.PASSES, -1)
+    return [found[key] for key in sorted(found)]
+
+
+@pytest.mark.parametrize(("lead", "expected"), [(1.0, "en"), (3.0, "fr")])
+def test_a_short_utterance_takes_its_recordings_language_unless_the_model_is_sure(
+    tmp_path, monkeypatch, lead, expected
+):
+    """The model hears English where sound goes on after 5 s, and else French, by ``lead``."""
+    g, layers = whisper_graph.Builder, whisper_graph.Whisper
+    decode, cross_cache = layers.decode, layers.cross_cache
+
+    def encode(self, features):
+        nonlocal g
+        g = self._g
+        late = g.ReduceMax(g.Slice(features, [500], [3000], [2]), keepdims=0)
+        odds = g.Where(g.Greater(late, g.ReduceMin(features, keepdims=0)), -9.0, lead)
+        return g.Expand(odds, [1500, tiny.WIDTH])
+
+    def decode_language(self, given, past, cross):
+        scores, present = decode(self, given, past, cross)
+        tokens, odds = g.Range(0, tiny.STAMP + 1501, 1), g.Gather(g.Flatten(cross[0]), [0], axis=1)
+        scores = g.Where(g.Equal(tokens, tiny.ENGLISH), 0.0, scores)
+        return g.Where(g.Equal(tokens, FRENCH), odds, scores), present
+
+    monkeypatch.setattr(layers, "encode", encode)
+    monkeypatch.setattr(layers, "decode", decode_language)
+    monkeypatch.setattr(
+        layers,
+        "cross_cache",
+        lambda self, x: [g.Reshape(x, [2, -1, 1500]), cross_cache(self, x)[1]],
+    )
+    model, pause = tiny.whisper(tmp_path / "m"), np.zeros(15 * RATE)
+    path = wav(tmp_path / "a.wav", np.r_[bursts(1), pause, bursts(12), pause, bursts(1, 1)])
+    first, *_, last = (one for one in computed(Transcribe(), model, path) if one["language"])
+    assert (first["end"] < 2, last["start"] > 42) == (True, True)
+    assert (first["language"], last["language"]) == (expected, expected)
+    assert {row["language"] for row in computed(Transcribe(language="en"), model, path)} <= {
+        "en",
+        None,
     }
-    window = OutputRow(tokens.ravel(), json.dumps([0, "a", 0, 20 * RATE, more]), np.tile(scores, 3))
-    columns = segments.SegmentDecoder(about).columns([window])
-    names = "start", "end", "text", "flag"
-    assert [bool(one) for one in columns[ROW_ERROR]] == [
-        flag in ("repetition", "unfinished") for flag in columns["flag"]
-    ]
-    return list(zip(*(list(columns[name]) for name in names), strict=True))
 
 
-def test_times_are_those_of_the_recording():
-    rows = decoded([0.0, 1, 2, 4.0, 4.0, 3, 12.0, 12.0, 4, 19.0], pieces=((100, 12), (118, 8)))
-    assert rows == [(100, 104, "w1 w2", None), (104, 112, "w3", None), (118, 125, "w4", None)]
+def test_a_vocabulary_changes_the_tokens_but_not_the_language(model, tmp_path):
+    path = wav(tmp_path / "a.wav", bursts(3))
+    (plain,), (prompted,) = (
+        first_passes(Transcribe(vocabulary=one), model, path, tmp_path / f"in{one}")
+        for one in ("", "w5")
+    )
+    assert plain[0, :4].tolist() == prompted[0, :4].tolist()
+    assert plain[0, 4:12].tolist() != prompted[0, 4:12].tolist()
 
 
-def test_an_unfinished_segment_comes_from_the_next_pass_and_only_once():
-    assert decoded([0.0, 1, 8.0, 8.0, 2], [0.0, 2, 3, 11.0]) == [
-        (0, 8, "w1", None),
-        (8, 19, "w2 w3", None),
-    ]
-    assert decoded(*[[0.0, n, 2.0, 2.0] for n in range(3)])[2:] == [
-        (4, 6, "w2", None), (6, 20, None, "unfinished"),
-    ]  # fmt: skip
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_a_vocabulary_may_be_a_text_a_list_or_a_file(tmp_path, encoding):
+    (file := tmp_path / "names.txt").write_bytes("Zoe\u0308 Ng \r\n\r\nONNX,\r\n".encode(encoding))
+    forms = "Zoë Ng, ONNX", ["Zoë Ng", "ONNX"], np.array(["Zoë Ng", "ONNX"]), file, str(file)
+    assert set(map(vocabulary_text, forms)) == {"Zoë Ng, ONNX"}
 
 
-def test_text_without_speech_and_loops_are_not_passed_as_speech():
-    assert decoded([0.0, 1, 4.0, 10.0, 2, 12.0], speech=((0, 5),))[1] == (10, 12, None, "no speech")
-    assert decoded([0.0, 1, 4.0], scores=(-0.1, -1.2)) == [(0, 4, None, "no speech")]
-    assert decoded([0.0, *[1, 2] * 60, 9.0]) == [(0, 9, None, "repetition")]
-    loop = [one for n in range(19) for one in (float(n), 1, 2, 3, n + 1.0)]
-    assert [row[2:] for row in decoded(loop)] == [("w1 w2 w3", None)] + [(None, "repetition")] * 18
-    assert [row[3] for row in decoded([*loop[:10], 2.0, 5, 19.0])] == [None] * 3
+def test_a_wrong_vocabulary_is_refused():
+    for given, reason in (
+        ("missing.txt", "missing.txt"),
+        ([1], "list of texts"),
+        ("\udcff", "UTF-8"),
+    ):
+        with pytest.raises(P2pfleetError, match=reason):
+            Transcribe(vocabulary=given)
+    tokenizer = Tokenizer.from_str(tiny.TOKENIZER.to_str())
+    tokenizer.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+    tokenizer.add_special_tokens(["<|endoftext|>"])
+    assert prompt_tokens("w1 " * 7, tokenizer, tiny.SETTINGS)[1:] == [1] * 7 + [tiny.START]
+    for given, reason in (("w1 " * 8, "8 tokens; the model takes 7"), ("<|endoftext|>", "control")):
+        with pytest.raises(P2pfleetError, match=reason):
+            prompt_tokens(given, tokenizer, tiny.SETTINGS)
+
+
+def test_a_conversion_of_release_0_4_0_gets_the_inputs_of_that_release(model):
+    encoder = FeatureEncoder(np.array(tiny.SETTINGS["filters"]), (-1, TRANSCRIBE), 1)
+    arrays = encoder.batch(encoder.encode([one.item for one in cut(model, bursts(70))]))
+    data = b"".join(one.tobytes() for one in arrays.values())
+    assert hashlib.sha256(data).hexdigest()[:16] == "d600ae41d603a2af"
+
+
+def test_loud_sound_without_speech_is_counted_and_a_quiet_room_is_not(model):
+    hum = np.sin(np.arange(20 * RATE, dtype=np.float32)) * 0.009
+    samples = np.r_[hum[: 9 * RATE] * 2, hum, hum / 10, hum[: 3 * RATE], hum / 10]
+    more = cut(model, samples)[-1].more
+    assert (more["length"], round(more["other_sound"] / RATE)) == (72 * RATE, 19)  # whole seconds
 
 
 @pytest.mark.parametrize("form", ["srt", "vtt"])

@@ -25,7 +25,8 @@ END, START, ENGLISH, FRENCH, TRANSLATE, TRANSCRIBE, NO_SPEECH, NO_STAMPS, STAMP 
 SETTINGS = {
     "end": END, "first_stamp": STAMP, "languages": {"en": ENGLISH, "fr": FRENCH}, "language": None,
     "codes": {"french": "fr"}, "tasks": {"translate": TRANSLATE, "transcribe": TRANSCRIBE},
-    "distilled": False, "weights": 10**5,
+    "distilled": False, "weights": 10**5, "format": 2, "start": START, "previous": TRANSLATE,
+    "positions": 16,
     "filters": (np.arange(201)[:, None] // 6 == np.arange(MELS)).astype(float).tolist(),
 }  # fmt: skip
 TOKENIZER = Tokenizer(models.WordLevel({f"w{at}": at for at in range(WORDS)}, "w0"))
@@ -71,6 +72,9 @@ def whisper(folder: Path, twins: float | None = None) -> Path:
                 add(f"{layer}.{kind}.{part}_proj", WIDTH, WIDTH, bias=part != "k")
     head = weights["proj_out.weight"] = random.normal(0, 0.1, (STAMP + 1501, WIDTH))
     head[:WORDS] *= 12
+    # The last position outweighs all else and points at the end token, so that every pass ends.
+    last = weights["model.decoder.embed_positions.weight"][14] = np.resize([1e3, -1e3], WIDTH)
+    head[END] = last / 1e3 * np.sign(weights["model.decoder.layer_norm.weight"])
     if twins is not None:
         head[1:WORDS:2] = head[:WORDS:2] + random.normal(0, twins, (WORDS // 2, WIDTH))
     config = {"d_model": WIDTH, "max_target_positions": 16, "num_mel_bins": MELS}

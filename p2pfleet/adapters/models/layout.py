@@ -27,12 +27,14 @@ class ModelSource:
         name: A short name, suitable for a job.
         root: The top folder of the model, if it is not the folder of the ONNX file.
         repository: The files that it was chosen from, unless it was named by its path.
+        earlier: An earlier release's conversion, which that release's unfinished jobs need.
     """
 
     onnx: Path
     name: str
     root: Path | None = None
     repository: Repository | None = field(default=None, compare=False)
+    earlier: ModelSource | None = field(default=None, compare=False)
 
     def file(self, relative: str) -> Path | None:
         """Find a companion file beside the ONNX file, or else in the model's top folder.

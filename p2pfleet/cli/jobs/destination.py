@@ -21,6 +21,7 @@ from p2pfleet.jobs.results.folder import (
     destination,
     evidence_path,
     job_name,
+    recordings_path,
     subtitles_path,
     table_path,
 )
@@ -80,8 +81,11 @@ def checked_destination(
     return Destination(path, form, stack)
 
 
-def check_beside(to: Destination, reads: Iterable[Path], subtitles: bool) -> None:
-    """Check the places of a task's table and ``subtitles``, where they go beside ``to``."""
+def check_beside(to: Destination, reads: Iterable[Path], subtitles: bool, transcript: bool) -> None:
+    """Check the places of the files that a task saves beside ``to``."""
+    if transcript:
+        check_writable(listed := recordings_path(to.path, to.form))
+        _check_no_input(listed, reads)
     if subtitles:
         check_writable(subtitles_path(to.path, to.form), folder=True)
     # The table's format is known only once the input has been read.

@@ -30,7 +30,7 @@ class Saved:
         retries: The states of its retries, in order.
         units: Number of units in a file; ``None`` for a folder.
         rows: The rows of a task or of an input table, and those without a result.
-        beside: As in ``JobResults``, like ``noun``, ``lacks_table`` and ``warnings``.
+        beside: As in ``JobResults``, like ``noun``, ``lacks_table``, ``warnings`` and ``heard``.
     """
 
     path: Path
@@ -42,6 +42,7 @@ class Saved:
     noun: str = "row"
     lacks_table: bool = False
     warnings: list[str] = field(default_factory=list)
+    heard: str = ""
 
 
 async def check_for_job(link: Link, data_dir: Path, job: str, to: Destination) -> None:
@@ -80,7 +81,7 @@ async def save_results(
         output.note(f"warning: {text}")
     return Saved(
         to.path, found, retries, units, rows, results.beside, results.noun, lacks_table,
-        results.warnings,
+        results.warnings, results.heard,
     )  # fmt: skip
 
 
@@ -124,8 +125,12 @@ def saved_lines(saved: Saved, place: DataDir | None) -> list[str]:
         lines.append(f"to save them with their proof: {results_command(place, saved.job['id'])}")
     if errors := saved.beside.get("error_file"):
         lines.append(f"the failed requests are also in {errors}")
-    shown = (kind for kind in ("table", "subtitles") if kind in saved.beside)
-    return lines + [f"{kind}: {saved.beside[kind]}" for kind in shown]
+    shown = (kind for kind in ("table", "subtitles", "recordings") if kind in saved.beside)
+    return (
+        [saved.heard] * bool(saved.heard)
+        + lines
+        + [f"{kind}: {saved.beside[kind]}" for kind in shown]
+    )
 
 
 def results_command(place: DataDir, job: str, to: Path | None = None) -> str:

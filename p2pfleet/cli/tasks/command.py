@@ -146,7 +146,7 @@ def _run(
     def destination(to: Path) -> Destination:
         nonlocal target
         target = checked_destination(to, inputs, transcript="subtitles" in own)
-        check_beside(target, inputs, bool(own.get("subtitles")))
+        check_beside(target, inputs, bool(own.get("subtitles")), "subtitles" in own)
         if target.form in SUBTITLES and limit != 1:
             check_one_recording(target, items, own["column"], sheet, header)
         return target

@@ -165,6 +165,10 @@ def convert(
     config = json.loads(repository.fetch("config.json").read_bytes())
     # Releases up to 0.3.0 converted YaRN's frequencies inexactly, which long texts show.
     again = " yarn" if kind == LANGUAGE_MODEL and "'yarn'" in repr(config) else ""
+    earlier = None
+    if kind == "speech recogniser":  # release 0.4.0 wrote another graph
+        again, old = " 2", _folder(kind, revision)
+        earlier = ModelSource(old / "model.onnx", repository.name) if _is_whole(old) else None
     folder = _folder(kind + again if stored == "float32" else f"{kind} {stored}", revision)
     if not _is_whole(folder):
         need("models")
@@ -176,7 +180,7 @@ def convert(
         python = converter.python(repository.spec)
         record = {"source": revision, "kind": kind, "assumes_pooling": checkpoint.assumes_pooling}
         _make(folder, converter, record, partial(_convert, checkpoint, stored, converter, python))
-    return ModelSource(folder / "model.onnx", repository.name)
+    return ModelSource(folder / "model.onnx", repository.name, earlier=earlier)
 
 
 def quantise(model: ModelSource, precision: str, converter: Converter) -> ModelSource:

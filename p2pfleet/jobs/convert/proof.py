@@ -26,6 +26,7 @@ from p2pfleet.jobs.convert.loss import PASSAGE, logits_of, measure_loss
 from p2pfleet.jobs.convert.whisper_graph import CLEAR
 from p2pfleet.jobs.tasks import prepare_task, task_class, task_results
 from p2pfleet.jobs.tasks.text.encoder import DEFAULT_MAX_TOKENS
+from p2pfleet.jobs.tasks.transcribe.graph_format import HEADER
 
 TOLERANCE = 1e-3
 """The largest relative difference of two vectors, scores or probabilities."""
@@ -179,7 +180,8 @@ def _run(
                 yield about, units[unit], loaded.run
             elif TIED_CHOICES in outputs(unit):
                 names = TIED_CHOICES, TIE_MARGINS, results.second
-                yield about, units[unit], [outputs(unit)[name][offset] for name in names]
+                *steps, scores = (outputs(unit)[name][offset] for name in names)
+                yield about, units[unit], [*(one[HEADER - 1 :] for one in steps), scores]
             else:
                 found = outputs(unit)[results.output]
                 yield about, units[unit], found if results.whole else found[offset]

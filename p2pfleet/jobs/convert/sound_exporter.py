@@ -66,6 +66,10 @@ def speech_recogniser(source: Path, target: Path, probes: Mapping[str, Any]) -> 
     weights = {name: one.numpy() for name, one in model.state_dict().items()}
     whisper_graph.write_whisper(target / "model.onnx", weights, config.to_dict(), rules)
     settings = {
+        "format": whisper_graph.FORMAT,
+        "start": rules["decoder_start_token_id"],
+        "previous": rules.get("prev_sot_token_id") or rules["no_timestamps_token_id"] - 2,
+        "positions": config.max_target_positions,
         "end": rules["eos_token_id"],
         "first_stamp": rules["no_timestamps_token_id"] + 1,
         "languages": {name.strip("<|>"): token for name, token in rules["lang_to_id"].items()},
@@ -93,10 +97,11 @@ def speech_recogniser(source: Path, target: Path, probes: Mapping[str, Any]) -> 
         features = extractor(sound, sampling_rate=16_000, return_tensors="pt").input_features
         given = {"encoder_outputs": model.model.encoder(features)}
         sequence = model.generate(**given, **options, max_new_tokens=most, do_sample=False)
-        tokens.append(sequence[0, 1:].tolist())
+        found = sequence[0].tolist()  # the graph has the language or the start token, and no task
+        tokens.append([found[1], *found[3:]] if is_multilingual else found)
         scores = model(**given, decoder_input_ids=sequence[:, :1]).logits[0, 0].log_softmax(0)
         silent.append(float(scores[rules["no_timestamps_token_id"] - 1]))
-    check = {"task": "transcribe", "probes": "sounds", "options": {"vad": False}}
+    check = {"task": "transcribe", "probes": "sounds", "options": {"vad": False, "mel_bits": 16}}
     return [check | {"tokens": tokens, "silent": silent}]
 
 

@@ -56,6 +56,11 @@ def subtitles_path(output: Path, form: str | None) -> Path:
     return _beside(output if form is None else output.with_suffix(""), "-subtitles")
 
 
+def recordings_path(output: Path, form: str | None) -> Path:
+    """Return where the list of a transcript's recordings is saved."""
+    return _beside(output if form is None else output.with_suffix(""), "-recordings.csv")
+
+
 def _beside(path: Path, ending: str) -> Path:
     return Path(f"{path.resolve() if path.name in ('', '..') else path}{ending}")
 

@@ -31,6 +31,7 @@ from p2pfleet.jobs.results.folder import (
     check_writable,
     destination,
     evidence_path,
+    recordings_path,
     subtitles_path,
     table_path,
     unsupported_format,
@@ -43,6 +44,7 @@ from p2pfleet.jobs.task_record import Record, segments_of
 from p2pfleet.jobs.tasks import task_results
 from p2pfleet.jobs.tasks.openai_batch import write_error_file
 from p2pfleet.jobs.tasks.sound.windows import WindowSpan
+from p2pfleet.jobs.tasks.transcribe import recordings
 from p2pfleet.ports.control import BlockingLink, Link
 from p2pfleet.runtime.job_note import SUBMITTED, JobNote
 from p2pfleet.runtime.replies.jobs import RESULTS, SCAN, JobView
@@ -89,8 +91,9 @@ class JobResults:
     Attributes:
         views: The views of the job and of its retries, once their results have been read.
         counts: What :meth:`batches` has yielded, once it has ended.
-        beside: What :meth:`save` also wrote, by kind: ``evidence``, a task's ``table`` and
-            ``subtitles``, and the ``error_file`` with the failed requests of an OpenAI batch.
+        beside: What :meth:`save` also wrote, by kind: ``evidence``, a task's ``table``,
+            ``subtitles`` and ``recordings``, and the ``error_file`` of an OpenAI batch.
+        heard: The line that sums up a saved transcript.
         lacks_table: It wrote a folder without its table, so the job is still needed.
         noun: What the counted rows are.
         warnings: What is doubtful about the rows, once they have been read.
@@ -105,6 +108,7 @@ class JobResults:
     ) -> None:
         self.views: list[JobView] = []
         self.warnings: list[str] = []
+        self.heard, self._listen = "", list[str]()
         self.beside: dict[str, Path] = {}
         self.counts, self.noun, self.lacks_table = Written(0, None), "row", False
         self._link, self._data_dir, self._job, self._note = link, data_dir, job, note
@@ -197,7 +201,7 @@ class JobResults:
     ) -> Written:
         self.check(path, form)
         about = self.about() or {}
-        subtitles = partial(self._write_subtitles, path, form, about.get("subtitles"))
+        extras = partial(self._write_beside_transcript, path, form, about.get("subtitles"))
         if form is None or form in SUBTITLES:
             form = _table_format(about)
             path = self.beside["table"] = table_path(path, form)
@@ -220,9 +224,10 @@ class JobResults:
 
         def then(join: Join) -> None:
             self.guard.remember(path, digest)
-            subtitles(join)
+            extras(join)
 
         written = self.write(path, form, stack, check, inspect, then)
+        self.warnings += self._listen
         if about.get("batch_file") and form == "jsonl":
             errors = write_error_file(path, self._note, self.guard)
             self.beside |= {"error_file": errors} if errors else {}
@@ -273,8 +278,10 @@ class JobResults:
             yield from join.batches()
             self.counts = Written(int(join.done.sum()), join.row_counts())
 
-    def _write_subtitles(self, path: Path, form: str | None, each: str | None, join: Join) -> None:
-        """Write ``path`` if it names subtitles, and a file of the format ``each`` per recording."""
+    def _write_beside_transcript(
+        self, path: Path, form: str | None, each: str | None, join: Join
+    ) -> None:
+        """Write subtitles to ``path`` and in the format ``each``, and list the recordings."""
         if join.task is None or (write := join.task.write_subtitles) is None:
             return
         omitted = 0
@@ -289,6 +296,14 @@ class JobResults:
                 f"The subtitles leave out {counted(omitted, 'segment')} with a flag or an error; "
                 f"see {self.beside.get('table', path)}"
             )
+        found = list(recordings.recordings(rows.values for rows in join.batches()))
+        listed = recordings_path(path, form)
+        try:
+            self.guard.update(listed, recordings.as_csv(found))
+            self.beside["recordings"] = listed
+        except OSError as error:  # it is often open in a spreadsheet program
+            self._note(f"{listed} cannot be written: {error.strerror or error}")
+        self.heard, self._listen = recordings.heard_line(found), recordings.listen_warnings(found)
 
     @cached_property
     def _noted(self) -> JobNote:

@@ -17,6 +17,7 @@ import trio
 from p2pfleet.adapters.sandbox.config import own_memory, own_packed_bytes
 from p2pfleet.core.errors import option
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
+from p2pfleet.core.rules.comparison import TIED_CHOICES
 from p2pfleet.jobs.submit.limits import BY_FAULT, CPU, MEMORY, MIB, OUTPUT, Resource, Usage
 from p2pfleet.jobs.submit.request import VOLUNTEER_CPU_S, VOLUNTEER_MEMORY_MB, SubmitRequest
 from p2pfleet.jobs.submit.ringers import Bench
@@ -34,6 +35,8 @@ LOAD_FACTOR: Final = 3
 """Loading a model takes about this many times its size."""
 CPU_OVERRUN: Final = 3
 """A unit that exceeds a given time limit is measured for at most this many times as long."""
+DECODING_FACTOR: Final = 8
+"""A graph that decodes, as Whisper's does, can take so many times as long for a hard input."""
 KEEP_SPARE_S: Final = 15.0
 
 
@@ -78,13 +81,16 @@ class FittingBench(Bench):
         self._released = False
         self.limits = limits_of(request)
         weights_bytes = options.weights_bytes + own_packed_bytes(model, options)
-        self.usage = Usage(weights_bytes=weights_bytes)
+        decodes = TIED_CHOICES.encode() in model
+        self.usage = Usage(
+            weights_bytes=weights_bytes, cpu_factor=DECODING_FACTOR if decodes else 1
+        )
         self.exceeded: list[Resource] = []
         if not OUTPUT.given(request) and request.unit_seconds is not None:
             self._raise(OUTPUT)
         if not CPU.given(request) and request.unit_seconds is not None:
             self.allow_time(round(request.unit_seconds * CPU.margin * 1000))
-        if options.decoding is not None:
+        if decodes or options.decoding is not None:
             self.allow_time(CPU.usual * CPU.scale)
         # Units of a target duration should not be cut short by a limit that nobody asked for.
         large = LOAD_FACTOR * len(model) + weights_bytes > self.limits.memory_bytes

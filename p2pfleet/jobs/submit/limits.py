@@ -32,6 +32,8 @@ class Usage(msgspec.Struct, frozen=True):
     output_bytes: int = 0
     weights_bytes: int = 0
     """The part of ``memory_bytes`` that is the same for every unit, and so needs no margin."""
+    cpu_factor: int = 1
+    """How many times as long as those of the trial another unit of equal size may take."""
 
     def __or__(self, other: Usage) -> Usage:
         return Usage(*map(max, msgspec.structs.astuple(self), msgspec.structs.astuple(other)))
@@ -106,6 +108,9 @@ def fitted(request: SubmitRequest, usage: Usage, left_ms: int | None = None) -> 
         for one in (MEMORY, CPU, OUTPUT, LEASE)
         if not one.given(request)
     }
+    if CPU in chosen:
+        hardest = min(usage.cpu_ms * usage.cpu_factor, CPU.usual * CPU.scale)
+        chosen[CPU] = max(chosen[CPU], CPU.fit(hardest))
     if MEMORY in chosen and usage.weights_bytes:
         weights_mb = -(-usage.weights_bytes // (64 * MIB)) * 64
         # Round in small steps, since a volunteer reserves this part once for each slot.

@@ -198,7 +198,7 @@ class JobBuilder:
     def build(self, kind: str, prepare: Callable[[JobBuilder], None]) -> PreparedTask:
         """Run a task's ``prepare``, close the files, and check that some row is usable."""
         self.about["kind"] = kind
-        self._title = "".join(filter(str.isprintable, f"{kind} {self.model.name}"))[:MAX_NAME_CHARS]
+        self._title = job_title(kind, self.model)
         with self._files, self._open:
             self._begin_part()
             prepare(self)
@@ -435,6 +435,11 @@ class JobBuilder:
         """Name the next unit. Messages show the name, and the job's fingerprint includes it."""
         name = f"{word} {self._units:06d}, row {self.count + min(group) + 1}"
         return f"{name} and {len(group) - 1} more" if len(group) > 1 else name
+
+
+def job_title(kind: str, model: ModelSource) -> str:
+    """Return the name that a task's job has by default."""
+    return "".join(filter(str.isprintable, f"{kind} {model.name}"))[:MAX_NAME_CHARS]
 
 
 def _encoded(encoder: Encoder, items: Sequence[object]) -> list[Array | BadItem]:

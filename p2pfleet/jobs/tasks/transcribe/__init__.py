@@ -1,8 +1,9 @@
 """The task ``transcribe``: speech to timed text, with Whisper.
 
 ``pauses`` cuts a recording into windows, and ``features`` encodes them. The model, which
-``whisper_graph`` writes during the conversion, returns their tokens. ``segments`` turns those into
-rows, and ``subtitles`` into files.
+``whisper_graph`` writes during the conversion, returns the tokens of its ``passes``. ``segments``
+judges those, and ``timeline`` merges them into rows. ``recordings`` sums the rows, and
+``subtitles`` turns them into files.
 """
 
 from __future__ import annotations
@@ -21,12 +22,13 @@ from p2pfleet.jobs.tasks.model_config import interpreting, packed_tokenizer, rea
 from p2pfleet.jobs.tasks.sound.windows import PACKAGES, read_windows
 from p2pfleet.jobs.tasks.task import Task, register
 from p2pfleet.jobs.tasks.transcribe.features import FeatureEncoder
+from p2pfleet.jobs.tasks.transcribe.graph_format import FORMAT, RATE
 from p2pfleet.jobs.tasks.transcribe.segments import SegmentDecoder
 from p2pfleet.jobs.tasks.transcribe.subtitles import write_subtitles
+from p2pfleet.jobs.tasks.transcribe.vocabulary import prompt_tokens, vocabulary_text
 
 SETTINGS, DETECTOR = "whisper.json", "vad.onnx"
 """What a conversion has besides the model and its tokenizer."""
-SKIPPED_SHARE = 0.1
 
 
 @register
@@ -37,9 +39,16 @@ class Transcribe(TranscribeOptions, Task):
     packages = ("onnx", "pyarrow", "tokenizers", *PACKAGES)
     models = ("speech recogniser",)
 
+    _vocabulary: str
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        text = "" if self.vocabulary is None else vocabulary_text(self.vocabulary)
+        object.__setattr__(self, "_vocabulary", text)
+
     def prepare(self, job: JobBuilder) -> None:
         """Cut the recordings at pauses, and write their features in batches."""
-        from p2pfleet.jobs.tasks.transcribe.pauses import RATE, Detector, SpeechCutter
+        from p2pfleet.jobs.tasks.transcribe.pauses import Detector, SpeechCutter
 
         settings, detector = read_json(job.model, SETTINGS), job.model.file(DETECTOR)
         if not settings or detector is None:
@@ -51,23 +60,42 @@ class Transcribe(TranscribeOptions, Task):
         graph = job.graph()
         graph.keep()
         with interpreting(job.model, SETTINGS):
-            prompt = self._prompt(job, settings)
-            encoder = FeatureEncoder(np.array(settings["filters"]), prompt, settings["weights"])
             languages = {str(token): code for code, token in settings["languages"].items()}
             job.about.update(end=settings["end"], first_stamp=settings["first_stamp"])
         tokenizer = packed_tokenizer(read_json(job.model, "tokenizer.json"))
         job.about.update(rate=RATE, languages=languages, tokenizer=tokenizer)
         job.about["subtitles"] = self.subtitles
-        cutter = SpeechCutter(Detector(detector) if self.vad else None)
+        with interpreting(job.model, SETTINGS):
+            task, prompt = self._task(job, settings), self._prompt(job, settings)
+            filters, bits = np.array(settings["filters"]), self.mel_bits
+            encoder = FeatureEncoder(filters, task, settings["weights"], prompt, bits)
+        cutter = SpeechCutter(Detector(detector), not self.vad, bool(prompt) and task[0] < 0)
         job.write_batches(graph, encoder, read_windows(job, self.column, RATE, cutter.cut))
-        if self.vad and (skipped := cutter.heard - cutter.sent) > SKIPPED_SHARE * cutter.heard:
-            job.notes.append(
-                f"{skipped / RATE / 60:,.1f} of {cutter.heard / RATE / 60:,.1f} minutes seem to "
-                f"have no speech, and are not sent; {option('vad', False)} sends them"
-            )
 
-    def _prompt(self, job: JobBuilder, settings: Mapping[str, Any]) -> tuple[int, int]:
-        """Return the tokens of the language and the task, or -1 for each that is not given."""
+    def _prompt(self, job: JobBuilder, settings: Mapping[str, Any]) -> list[int]:
+        """Return the tokens before the language; none for a graph of format 1."""
+        if settings.get("format") == FORMAT:
+            job.about.update(format=FORMAT, vocabulary=self._vocabulary)
+            return prompt_tokens(self._vocabulary, SegmentDecoder(job.about).tokenizer, settings)
+        if "format" in settings:
+            raise usage_error(
+                f"{job.model.name} was converted by a later release.", "Upgrade p2pfleet."
+            )
+        fault = f"{job.model.name} was converted by release 0.4.0, so it"
+        remedy = (
+            "Name the original model, such as hf:openai/whisper-small. While a job of that release "
+            "is unfinished, also give --anew (in Python, resume=False)."
+        )
+        if self._vocabulary:
+            raise usage_error(f"{fault} takes no {option('vocabulary')}.", remedy)
+        job.assumptions.append(
+            f"{fault} flags skipped speech without decoding it again, and needs over twice the "
+            f"upload. {remedy}"
+        )
+        return []
+
+    def _task(self, job: JobBuilder, settings: Mapping[str, Any]) -> tuple[int, int]:
+        """Return the tokens of the language, or -1 to detect it, and of the task."""
         name, known = job.model.name, settings["languages"]
         asked = str(self.language or settings["language"] or "").strip("<|>").lower()
         code = settings["codes"].get(asked, asked)
@@ -76,7 +104,7 @@ class Transcribe(TranscribeOptions, Task):
                 raise usage_error(
                     f"{name} knows only English.", "Use a model without .en in its name."
                 )
-            return -1, -1
+            return settings.get("start", -1), -1  # the graph reads neither
         if code and code not in known:
             raise usage_error(
                 f"{name} does not know the language {asked!r:.80}.",

@@ -14,10 +14,14 @@ from p2pfleet.adapters.models.reading import read_file
 from p2pfleet.adapters.sandbox.inside.admission import admit
 from p2pfleet.adapters.sandbox.inside.model import open_session
 from p2pfleet.core.errors import option, usage_error
-from p2pfleet.jobs.tasks.sound.windows import Window
-from p2pfleet.jobs.tasks.sources import BadItem
+from p2pfleet.jobs.tasks.sound.windows import NothingToSend, Window
+from p2pfleet.jobs.tasks.transcribe.features import Sound
+from p2pfleet.jobs.tasks.transcribe.graph_format import RATE, SHORT, TICK
+from p2pfleet.jobs.tasks.transcribe.passes import runs
+from p2pfleet.jobs.tasks.transcribe.recordings import NO_SPEECH_FOUND
+from p2pfleet.jobs.tasks.transcribe.timeline import size
 
-RATE, FRAME, CONTEXT = 16_000, 512, 64
+FRAME, CONTEXT = 512, 64
 """The detector judges frames of 32 ms, each with the end of the one before."""
 WHOLE_SAMPLES = 30 * RATE
 """A recording up to this length is one window, as in Whisper's own library."""
@@ -32,6 +36,12 @@ PAUSE = 16
 """A pause of half a second is as good for a cut as a longer one."""
 SURE, LIKELY, SURE_FRAMES = 0.5, 0.3, 4
 """Speech is a run of likely frames with some sure ones."""
+SECOND, OTHER_SECONDS = 31, 5
+"""Sound without speech is counted where it stays loud for so long."""
+LOUD_SHARE, AUDIBLE = 0.1, 1e-6
+"""Loud is within 10 dB of a recording's median speech. Without speech, it is over -60 dBFS."""
+CONTEXT_SAMPLES = 8 * RATE
+"""The speech that tells the language of a short utterance."""
 
 Detect = Callable[[Array], Array]
 """Returns the probability of speech for the next frames of one recording."""
@@ -66,39 +76,48 @@ class Detector:
 
 
 class SpeechCutter:
-    """Cuts recordings. Without a ``detector``, all but digital silence counts as speech.
+    """Cuts recordings.
 
-    Attributes:
-        heard: The samples of all recordings so far.
-        sent: Those in windows.
+    Args:
+        everything: Send all but digital silence, whatever the ``detector`` says.
+        contexts: Give short utterances some other speech, to tell their language.
     """
 
-    def __init__(self, detector: Detector | None) -> None:
-        self.heard = self.sent = 0
-        self._detector = detector
+    def __init__(
+        self, detector: Detector, everything: bool = False, contexts: bool = False
+    ) -> None:
+        self._detector, self._everything, self._contexts = detector, everything, contexts
 
     def cut(self, blocks: Iterator[Array]) -> Iterator[Window]:
-        """Yield the windows of one recording, or raise :class:`BadItem` if it has no speech.
+        """Yield the windows of one recording, or raise :class:`NothingToSend` if it has no speech.
 
-        A window's ``more`` has its ``pieces`` of the recording, and the spans of ``speech`` in it.
+        A window's ``more`` has its ``pieces`` of the recording, and the spans of possible
+        ``speech`` in it; also those that were ``detected``, if they differ. The last one has the
+        recording's ``length`` and ``other_sound``.
         """
-        before, first = self.sent, list[Array]()
+        first, meter, last = list[Array](), _Meter(), None
         while sum(map(len, first)) <= WHOLE_SAMPLES and (block := next(blocks, None)) is not None:
             first.append(block)
-        frames = self._frames(chain(first, blocks))
+        frames = map(meter.add, self._frames(chain(first, blocks)))
         is_short = sum(map(len, first)) <= WHOLE_SAMPLES
         groups = [np.concatenate([_NONE, *frames])] if is_short else _windows(_kept(frames))
-        for group in groups:
-            if (speech := _speech(group["score"]) | group["speech"]).any():
-                window = _window(group, speech)
-                self.sent += int(group["count"].sum())
-                yield window
-        if self.sent == before:
-            remedy = f"; {option('vad', False)} sends it anyway" if self._detector else ""
-            raise BadItem(f"no speech was found{remedy}")
+        windows = (
+            _window(group, speech, _speech(group["voice"]) if self._everything else speech)
+            for group in groups
+            if (speech := _speech(group["score"]) | group["speech"]).any()
+        )
+        for window in _with_contexts(windows) if self._contexts and not is_short else windows:
+            yield from [last] if last else ()
+            last = window
+        if last is None:
+            remedy = "" if self._everything else f"; {option('vad', False)} sends it anyway"
+            fault = NothingToSend(NO_SPEECH_FOUND + remedy)
+            fault.more = meter.totals()
+            raise fault
+        yield last._replace(more=last.more | meter.totals())
 
     def _frames(self, blocks: Iterable[Array]) -> Iterator[Array]:
-        detect = self._detector.start() if self._detector else lambda frames: frames.any(axis=1)
+        detect = self._detector.start()
         rest, number = np.zeros(0, np.float32), 0
         for block in chain(blocks, [None]):
             rest = rest if block is None else np.concatenate([rest, block])
@@ -106,28 +125,64 @@ class SpeechCutter:
             if size:
                 frames = np.zeros(-(-size // FRAME), _NONE.dtype)
                 frames["samples"] = np.pad(rest[:size], (0, -size % FRAME)).reshape(-1, FRAME)
-                frames["score"] = detect(np.ascontiguousarray(frames["samples"]))
+                frames["voice"] = detect(np.ascontiguousarray(frames["samples"]))
+                frames["score"] = frames["samples"].any(1) if self._everything else frames["voice"]
                 frames["number"] = number + np.arange(len(frames))
                 frames["count"] = np.minimum(FRAME, size - FRAME * np.arange(len(frames)))
                 rest, number = rest[size:], number + len(frames)
-                self.heard += size
                 yield frames
 
 
 _NONE = np.zeros(
     0,
-    [("samples", "f4", FRAME), ("count", "i4"), ("number", "i8"), ("score", "f4"), ("speech", "?")],
-)
+    [
+        ("samples", "f4", FRAME), ("count", "i4"), ("number", "i8"), ("voice", "f4"),
+        ("score", "f4"), ("speech", "?"),
+    ],
+)  # fmt: skip
 
 
-def _runs(flags: Array) -> list[list[int]]:
-    """Return the start and the end of each run of true values."""
-    return list(np.flatnonzero(np.diff(flags, prepend=False, append=False)).reshape(-1, 2).tolist())
+class _Meter:
+    """Measures a recording's length, and its loud sound without speech. It keeps 1 MB an hour."""
+
+    def __init__(self) -> None:
+        self._length, self._frames = 0, [np.zeros((0, 2), np.float32)]
+
+    def add(self, frames: Array) -> Array:
+        self._length += int(frames["count"].sum())
+        self._frames.append(np.c_[frames["samples"].var(axis=1), frames["score"]])
+        return frames
+
+    def totals(self) -> dict[str, int]:
+        power, scores = np.concatenate(self._frames).T
+        speech, whole = _speech(scores), len(power) // SECOND * SECOND
+        least = LOUD_SHARE * np.median(power[speech]) if speech.any() else AUDIBLE
+        loud = power[:whole].reshape(-1, SECOND).mean(1) > least
+        spans = runs(loud & ~speech[:whole].reshape(-1, SECOND).any(1))
+        other = size([(start, end) for start, end in spans if end - start >= OTHER_SECONDS])
+        return {"length": self._length, "other_sound": other * SECOND * FRAME}
+
+
+def _with_contexts(windows: Iterable[Window]) -> Iterator[Window]:
+    """Give each window with little speech the speech up to it; the first ones also what follows."""
+    waiting, recent = list[Any](), np.zeros(0, np.float32)
+    for window in chain(windows, [None]):
+        if window is not None:
+            waiting.append(window)
+            samples, _, speech, *_ = waiting[-1].item
+            recent = np.concatenate([recent[-CONTEXT_SAMPLES:], *(samples[a:b] for a, b in speech)])
+        # A window without detected speech does not wait, which bounds the memory.
+        if window is None or len(recent) >= CONTEXT_SAMPLES or not speech:
+            for one in waiting:
+                is_short = 0 < size(one.item.speech) < min(SHORT * TICK, len(recent))
+                context = recent[: CONTEXT_SAMPLES * is_short]
+                yield one._replace(item=one.item._replace(context=context))
+            waiting = []
 
 
 def _speech(scores: Array) -> Array:
     speech = np.zeros(len(scores), bool)
-    for start, end in _runs(scores >= LIKELY):
+    for start, end in runs(scores >= LIKELY):
         speech[start:end] = np.count_nonzero(scores[start:end] >= SURE) >= SURE_FRAMES
     return speech
 
@@ -162,20 +217,36 @@ def _end(frames: Array) -> int:
     if len(frames) <= LONGEST:
         return 0
     last = frames[SHORTEST:LONGEST]
-    if pauses := _runs(last["score"] < LIKELY):
+    if pauses := runs(last["score"] < LIKELY):
         # A later cut means fewer windows: one frame of a pause is worth a second.
         start, end = max(pauses, key=lambda one: min(one[1] - one[0], PAUSE) + one[0] / 32)
         return SHORTEST + (start + end) // 2
-    energy = np.convolve(np.square(last["samples"]).sum(axis=1), np.ones(7), "valid")
-    return SHORTEST + int(energy.argmin()) + 3
+    return SHORTEST + _quietest(last)
 
 
-def _window(frames: Array, speech: Array) -> Window:
+def _quietest(frames: Array) -> int:
+    energy = np.convolve(np.square(frames["samples"]).sum(axis=1), np.ones(7), "valid")
+    return int(energy.argmin()) + 3
+
+
+def _window(frames: Array, speech: Array, detected: Array) -> Window:
     pieces = [
         [int(one["number"][0]) * FRAME, int(one["count"].sum())]
         for one in np.split(frames, np.flatnonzero(np.diff(frames["number"]) > 1) + 1)
     ]
-    more: dict[str, Any] = {"pieces": pieces, "speech": (FRAME * np.array(_runs(speech))).tolist()}
+    more: dict[str, Any] = {"pieces": pieces, "speech": (FRAME * np.array(runs(speech))).tolist()}
     samples = frames["samples"].ravel()[: frames["count"].sum()]
     spoken = min(len(samples), more["speech"][-1][1])
-    return Window((samples, spoken), pieces[0][0], sum(pieces[-1]), more)
+    more["speech"][-1][1] = spoken
+    spans = np.minimum(FRAME * np.array(runs(detected), int), len(samples)).tolist()
+    more |= {"detected": spans} if spans != more["speech"] else {}
+    sound = Sound(samples, spoken, spans, _middle(frames, np.flatnonzero(detected)))
+    return Window(sound, pieces[0][0], sum(pieces[-1]), more)
+
+
+def _middle(frames: Array, speech: Array) -> int:
+    """Return the quietest sample in the middle third of the frames ``speech``, or 0 for a few."""
+    if len(speech) < 4 * SECOND:
+        return 0
+    start, end = speech[len(speech) // 3], speech[2 * len(speech) // 3]
+    return int(start + _quietest(frames[start:end])) * FRAME
