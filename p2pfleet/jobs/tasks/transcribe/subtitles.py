@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import html
 import re
-import textwrap
 from collections.abc import Iterable, Iterator
 from itertools import groupby
 from pathlib import Path
@@ -13,15 +12,17 @@ from typing import Any
 from p2pfleet.adapters.inputs.row_index import ResultColumns
 from p2pfleet.adapters.outputs.output_guard import OutputGuard
 from p2pfleet.jobs.tasks.sound.windows import END, NAME, RECORDING, START
-
-LINE, LINES = 42, 2
-"""The usual limits of a cue. A longer segment becomes several, timed by their lengths."""
+from p2pfleet.jobs.tasks.transcribe.cues import cues
 
 _RESERVED = re.compile(r"(?i)^(?=(con|prn|aux|nul|com\d|lpt\d)(\.|$))|[\x00-\x1f<>:\"|?*]")
 
 
 def write_subtitles(
-    form: str, to: Path, batches: Iterable[ResultColumns], guard: OutputGuard, single: bool = False
+    form: str,
+    to: Path,
+    batches: Iterable[ResultColumns],
+    guard: OutputGuard | None = None,
+    single: bool = False,
 ) -> int:
     """Write the segments that have a text, and count the others. Raises :class:`OSError`.
 
@@ -32,13 +33,14 @@ def write_subtitles(
         row for batch in batches for row in zip(*(batch[name] for name in names), strict=True)
     )
     used, omitted = set[str](), 0
+    guard = guard or OutputGuard()
     if not single:
         to.mkdir(parents=True, exist_ok=True)
     for (number, name), group in groupby(rows, lambda row: row[:2]):
         segments = [row[2:] for row in group]
         omitted += sum(not text for *_, text in segments)
-        cues = (cue for start, end, text in segments if text for cue in _cues(start, end, text))
-        blocks = [_block(form, count, *cue) for count, cue in enumerate(cues, 1)]
+        shown = cues((start, end, text) for start, end, text in segments if text)
+        blocks = [_block(form, count, *cue) for count, cue in enumerate(shown, 1)]
         if not blocks and not single:
             continue
         path = to if single else to / _file_name(name, number, form, used)
@@ -59,17 +61,9 @@ def _file_name(name: str, number: int, form: str, used: set[str]) -> str:
     return f"{stem}.{form}"
 
 
-def _cues(start: float, end: float, text: str) -> Iterator[tuple[float, float, list[str]]]:
-    lines = textwrap.wrap(" ".join(text.split()), LINE, break_on_hyphens=False)
-    pace = (end - start) / sum(map(len, lines))
-    for at in range(0, len(lines), LINES):
-        cue = lines[at : at + LINES]
-        yield start, (start := start + pace * sum(map(len, cue))), cue
-
-
-def _block(form: str, number: int, start: float, end: float, lines: list[str]) -> str:
-    def clock(time: float) -> str:
-        seconds, ms = divmod(round(time * 1000), 1000)
+def _block(form: str, number: int, start_ms: int, end_ms: int, lines: list[str]) -> str:
+    def clock(time: int) -> str:
+        seconds, ms = divmod(time, 1000)
         mark = "," if form == "srt" else "."
         return f"{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}{mark}{ms:03}"
 
@@ -80,4 +74,4 @@ def _block(form: str, number: int, start: float, end: float, lines: list[str]) -
         if form == "srt"
         else html.escape(text, False)
     )
-    return f"{number}\n{clock(start)} --> {clock(end)}\n{text}\n\n"
+    return f"{number}\n{clock(start_ms)} --> {clock(end_ms)}\n{text}\n\n"
