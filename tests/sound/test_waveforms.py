@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 
 import numpy as np
+import onnx.parser
 import onnxruntime
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -140,8 +141,8 @@ def test_every_format_holds_any_number_of_detections(model, tmp_path, form, leas
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ({}, "--rate 32000"), ({"rate": 5}, "--rate cannot be 5"),
-        ({"rate": RATE, "window": 2}, "takes 3 s at 1,000 Hz"),
+        ({}, "Set --rate"), ({"rate": 5}, "--rate cannot be 5"),
+        ({"rate": RATE, "window": 2}, "takes 3,000 samples"),
         ({"rate": RATE, "overlap": 3}, "--overlap"), ({"overlap": -1}, "--overlap cannot"),
         ({"min_score": 25}, "between 0 and 1"), ({"min_score": np.nan}, "between 0 and 1"),
         ({"rate": RATE, "labels": "a,b"}, "has 5 classes"),
@@ -159,3 +160,48 @@ def test_a_model_for_texts_refuses_the_options_for_sound(tmp_path, name):
     task = Classify(**{name: RATE if name == "rate" else 1})
     with for_caller(keywords=True), pytest.raises(P2pfleetError, match=f"Omit {name}"):
         prepare_task(task, text_model(tmp_path / "m", pooled="logits"), ["red"], tmp_path)
+
+
+def prepared(folder, samples, classes, **options):
+    """Prepare a job for a model that has only the shapes of a classifier."""
+    text = f"""<ir_version: 8, opset_import: ["": 13]>
+    shapes (float[1, {samples}] audio) => (float[1, {classes}] logits) {{
+        peak = ReduceMax(audio)
+        shape = Constant<value = int64[2] {{1, {classes}}}>()
+        logits = Expand(peak, shape)
+    }}"""
+    onnx.save(onnx.parser.parse_model(text), folder / "shapes.onnx")
+    sound = wav(folder / "a.wav", noise(SIZE), RATE)
+    return prepare_task(Classify(**options), folder / "shapes.onnx", sound, folder)
+
+
+@pytest.mark.parametrize("classes", [5, 6_522])
+def test_a_wrong_rate_is_never_answered_with_a_window(tmp_path, classes):
+    with pytest.raises(P2pfleetError, match="--rate 48000") as error:
+        prepared(tmp_path, 144_000, classes, rate=32_000, window=3)
+    assert [word for word in ("4.5", "window") if word in str(error.value)] == []
+
+
+def test_the_window_is_blamed_only_where_the_rate_is_known(tmp_path):
+    with pytest.raises(P2pfleetError, match="Omit --window"):
+        prepared(tmp_path, 144_000, 6_522, rate=48_000, window=9)
+    write(tmp_path, {"preprocessor_config.json": {"sampling_rate": 48_000}})
+    with pytest.raises(P2pfleetError, match="Omit --window"):
+        prepared(tmp_path, 144_000, 5, window=9)
+
+
+@pytest.mark.parametrize(
+    ("samples", "classes", "rate", "window", "told"),
+    [
+        (144_000, 6_522, 48_000, None, ""), (144_000, 6_522, 16_000, None, "warning"),
+        (144_000, 5, 32_000, None, "warning"), (144_000, 5, 32_000, 4.5, "warning"),
+        ("n", 11_560, 48_000, 3, "warning"), ("n", 11_560, 32_000, 3, ""),
+        (144_000, 5, 16_000, None, "note"), (15_600, 5, 16_000, None, "note"),
+        ("n", 5, 48_000, 3, "note"),
+    ],
+)  # fmt: skip
+def test_a_rate_that_may_be_wrong_is_reported(tmp_path, samples, classes, rate, window, told):
+    files = prepared(tmp_path, samples, classes, rate=rate, window=window)
+    texts = {"warning": str(files.assumptions), "note": str(files.notes)}
+    assert "".join(kind for kind, text in texts.items() if f"--rate {rate}" in text) == told
+    assert "--window" not in str(texts)

@@ -34,6 +34,13 @@ SHORTEST_S = 0.1
 """Convolutions need some samples, so a shorter window is padded in any model."""
 
 _WAV2VEC2 = "Wav2Vec2FeatureExtractor"
+_USUAL_RATES = 8_000, 16_000, 22_050, 24_000, 32_000, 44_100, 48_000
+_PUBLISHED = {
+    6_522: ("BirdNET 2.4", 48_000),
+    11_560: ("BirdNET 3.0", 32_000),
+    14_795: ("Perch 2", 32_000),
+}
+"""The names and rates of models that state no rate, by their number of classes."""
 
 
 class WaveformEncoder(Encoder):
@@ -66,6 +73,8 @@ class WaveformEncoder(Encoder):
         usual = axes[0] or longest or (round(LIBRARY_WINDOW_S * self._rate) if extractor else 0)
         self._size = round(options.window * self._rate) if options.window else usual
         self._hop = self._size - round(options.overlap * self._rate)
+        if not stated:
+            self._check_rate(graph, axes[0])
         self._check_window(graph, axes[0], longest or WINDOW_SAMPLES_MAX)
         # transformers gives a short recording to its model as it is.
         as_it_is = (extractor or longest) and not axes[0]
@@ -89,6 +98,34 @@ class WaveformEncoder(Encoder):
         new = Value(SPANS, np.dtype(np.int64), (graph.batch, 2))
         graph.feed(old, new, graph.cast(values, old.dtype))
 
+    def _check_rate(self, graph: Graph, fixed: int | None) -> None:
+        """Question a rate that only the user states. With a wrong one, a job ends normally."""
+        given, advice = option("rate", self._rate), _rate_advice(graph)
+        name, known = _published(graph)
+        if fixed and fixed != self._size and known != self._rate:
+            # Never give the length at this rate: a window of that length would pass the check.
+            seconds = self._size / self._rate
+            fitting = [rate for rate in _USUAL_RATES if round(rate * seconds) == fixed]
+            if fitting and not name:
+                advice += f" If it hears {seconds:g} s, that is {option('rate', fitting[0])}."
+            raise usage_error(
+                f"{graph.name} takes {fixed:,} samples, but {seconds:g} s at {given} are "
+                f"{self._size:,}.",
+                advice,
+            )
+        # Most models hear a whole number of seconds.
+        whole = [rate for rate in (*_USUAL_RATES, self._rate) if fixed and not fixed % rate]
+        if (likely := [known] if name else whole) and self._rate not in likely:
+            self._job.assumptions.append(
+                f"{given} is probably wrong for {graph.name}, which would make the results "
+                f"meaningless. {advice}"
+            )
+        elif not name:
+            self._job.notes.append(
+                f"{graph.name} states no sample rate, so {given} cannot be checked. It must be "
+                "the rate that the model was trained at, not that of the recordings"
+            )
+
     def _check_window(self, graph: Graph, fixed: int | None, longest: int) -> None:
         def seconds(samples: int) -> str:
             return f"{samples / self._rate:g} s at {self._rate:,} Hz"
@@ -96,13 +133,13 @@ class WaveformEncoder(Encoder):
         if not self._size:
             raise usage_error(
                 f"{graph.name} does not state the length of the sound that it takes.",
-                f"Give it in seconds, as in {option('window', 3)}.",
+                f"Give {option('window')} in seconds, as the model's documentation states it.",
             )
         if fixed not in (None, self._size) or self._size > longest:
             takes = seconds(fixed) if fixed else f"at most {seconds(longest)}"
             raise usage_error(
                 f"{graph.name} takes {takes}, but a window has {seconds(self._size)}.",
-                f"Correct {option('window')} or {option('rate')}.",
+                f"{'Omit' if fixed else 'Shorten'} {option('window')}.",
             )
         if 100 * self._hop < self._size:
             raise usage_error(
@@ -179,7 +216,19 @@ def _rate(graph: Graph, given: int | None, stated: int) -> int:
     if (rate := given or stated) not in RATES:
         raise usage_error(
             f"{graph.name} takes {graph.inputs[0]}, which may be a waveform, but states no rate.",
-            f"For sound, give the model's sample rate, as in {option('rate', 32000)}. Run any "
-            "other model with submit.",
+            f"{_rate_advice(graph)} Run a model that does not take sound with submit.",
         )
     return rate
+
+
+def _published(graph: Graph) -> tuple[str, int]:
+    """Return the name and rate of the published model that ``graph`` resembles, or ("", 0)."""
+    widths = (one.shape[-1] or 0 for one in graph.outputs if one.shape)
+    return next((_PUBLISHED[width] for width in widths if width in _PUBLISHED), ("", 0))
+
+
+def _rate_advice(graph: Graph) -> str:
+    name, rate = _published(graph)
+    if name:
+        return f"It has as many classes as {name}, which needs {option('rate', rate)}."
+    return f"Set {option('rate')} to the rate in the model's documentation, not the recordings'."
