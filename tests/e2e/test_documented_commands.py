@@ -39,7 +39,7 @@ README, NETWORKS = ROOT / "README.md", ROOT / "docs" / "networks.md"
 SERVICE = ROOT / "docs" / "service.md"
 DIGITS = ROOT / "testnet" / "jobs" / "digits"
 INVITATION = "p2pfleet-invitation-1:..."
-LINK = "https://birds.example.org"
+LINK = "https://papers.example.org"
 VARIES = r"[\d.]+(?= s\b| voters)"
 ASKS_CONSENT = (["network", "new"], ["network", "join"], ["join"], ["init"], ["service", "install"])
 
@@ -169,10 +169,10 @@ def test_a_project_from_nothing_to_verified_results_with_and_without_its_page(
     lab, cable = machine("lab", None), machine("cable", None)
     mobile = machine("mobile", machine.internet.router("carrier", "symmetric"))
     web = machine.internet.host("web")
-    Path("about.md").write_text("We count **birds** by their calls.\n")
+    Path("about.md").write_text("We index **papers** by their abstracts.\n")
     made, owner = type_in(lab, *page["Start a project"])
     link = re.search(r"p2pfleet join (\S+)", made)[1]
-    wait_until("the node serves the page", lambda: "Bird calls" in fetched(cable, link))
+    wait_until("the node serves the page", lambda: "Paper search" in fetched(cable, link))
     (export,) = re.findall(r"`(p2pfleet project export .+?)`", README.read_text())
     type_in(lab, [shlex.split(export)])
 
@@ -195,7 +195,7 @@ def test_a_project_from_nothing_to_verified_results_with_and_without_its_page(
     compute()
     print(*(f"{one.host.name}: {', '.join(one.typed)}" for one in (lab, cable, mobile)), sep="\n")
     assert [len(one.typed) for one in (lab, cable, mobile)] == [5, 2, 2]
-    assert nodes[1].client.call("status")["project"]["name"] == "Bird calls"
+    assert nodes[1].client.call("status")["project"]["name"] == "Paper search"
 
     children = psutil.Process(owner.client.call("ping")["pid"]).children()
     (server,) = [child for child in children if "serve" in child.cmdline()]

@@ -178,8 +178,8 @@ def test_the_guides_nginx_configuration_works(project, tmp_path):
     ):
         try:
             wait_until("nginx", (tmp_path / "pid").exists)
-            assert "How to join" in client.get("/birds", follow_redirects=True, timeout=60).text
-            document = client.get("/birds/project.json", timeout=60).content
+            assert "How to join" in client.get("/papers", follow_redirects=True, timeout=60).text
+            document = client.get("/papers/project.json", timeout=60).content
         finally:
             nginx.kill()
     assert document == (project.node.data_dir / "project.json").read_bytes()

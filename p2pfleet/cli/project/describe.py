@@ -449,7 +449,7 @@ def given_fields(output: Output, **given: Any) -> dict[str, Any]:
         if len(page) > PAGE_MAX or not re.match(PAGE, page) or "?" in fields["page"]:
             raise usage_error(
                 f"{fields['page'][:120]!r} cannot be a project's page.",
-                f"Use up to {PAGE_MAX} characters and no query, as in https://example.org/birds",
+                f"Use up to {PAGE_MAX} characters and no query, as in https://example.org/papers",
             )
         fields["page"] = page
     return fields

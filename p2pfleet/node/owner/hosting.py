@@ -62,7 +62,7 @@ def _announced(host: str, port: int) -> str:
     if check_announced(address) is not None or name in ("0.0.0.0", "::"):  # noqa: S104
         raise usage_error(
             f"{host[:120]!r} is not a host name or IP address.",
-            "Give it without a scheme or port, as in: --host birds.example.org",
+            "Give it without a scheme or port, as in: --host papers.example.org",
         )
     return address
 

@@ -77,7 +77,7 @@ def parse_link(text: str) -> Link:
     if parts.scheme not in ("http", "https") or not usable or spaced or len(text) > LINK_MAX:
         raise usage_error(
             f"{text[:120]!r} is not a link.",
-            "Give the address of a project's page, such as https://birds.example.org",
+            "Give the address of a project's page, such as https://papers.example.org",
         )
     host = f"[{host}]" if ":" in host else host
     if port not in (None, 443 if parts.scheme == "https" else 80):

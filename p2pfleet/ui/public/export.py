@@ -40,7 +40,7 @@ def export_page(folder: Path, target: Path, url: str | None = None) -> Exported:
     if len(url) > PAGE_MAX or not re.match(PAGE, url):
         raise usage_error(
             f"--url {url[:80]!r} is not the address of a page.",
-            f"Give at most {PAGE_MAX} characters, as in https://example.org/birds.",
+            f"Give at most {PAGE_MAX} characters, as in https://example.org/papers.",
         )
     link, figures = f"{url}#{project.fingerprint}", ask_node(folder, project)
     program = program_of(folder)

@@ -138,7 +138,7 @@ def test_a_forwarded_connection_lasts_until_its_tab_stops_reading(tmp_path, monk
 async def test_one_press_of_start_behind_nginx_as_the_manual_configures_it(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
-    url = f"https://home.test:{port}/birds"
+    url = f"https://home.test:{port}/papers"
     describe(tmp_path, page=url)
     figures = {"online": 0, "jobs": [], "work": None}
     (example,) = re.findall(r"```nginx\n(.*?)```", MANUAL.read_text(), re.DOTALL)
