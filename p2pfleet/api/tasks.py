@@ -6,10 +6,11 @@ import logging
 import os
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import repeat
 from pathlib import Path
 from typing import Any
 
@@ -42,7 +43,12 @@ from p2pfleet.jobs.tasks import PreparedTask
 from p2pfleet.jobs.tasks.openai_batch import CUSTOM_ID, PROMPT_TOKENS
 from p2pfleet.jobs.tasks.sound import windows
 from p2pfleet.jobs.tasks.text.chunking import DOCUMENT, END, START
-from p2pfleet.jobs.tasks.transcribe.recordings import Recording, listen_warnings, recordings
+from p2pfleet.jobs.tasks.transcribe.recordings import (
+    SECONDS,
+    Recording,
+    listen_warnings,
+    recordings,
+)
 from p2pfleet.jobs.tasks.transcribe.subtitles import write_subtitles
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.runtime.replies.jobs import JOB, SubmitReply, TermsView, with_retries
@@ -243,9 +249,15 @@ class TaskRows:
     def _missing(self, job: TrioJob, results: JobResults) -> list[str]:
         """Return a warning if a row that was sent has no result. Unreadable rows had theirs."""
         rows = (
-            row for one in self.batches for row in zip(one.items.tolist(), one.errors, strict=True)
+            row
+            for one in self.batches
+            for row in zip(one.items.tolist(), one.errors, _flags(one), strict=False)
         )
-        lost = ((at, error) for at, (item, error) in enumerate(rows) if error and item != NONE)
+        lost = (
+            (at, error)
+            for at, (item, error, flag) in enumerate(rows)
+            if error and item != NONE and not flag
+        )
         index, error = next(lost, (0, ""))
         if not error or results.counts.rows is None:
             return []
@@ -261,6 +273,11 @@ class TaskRows:
             f"{missing:,} of {total:,} {results.noun}s have no result; the first of them that was "
             f"sent has the index {index}: {reason}. {advice}"
         ]
+
+
+def _flags(rows: Rows) -> Iterable[object]:
+    """Return the flags of a transcript's segments, which have warnings of their own."""
+    return rows.values["flag"] if SECONDS in rows.values else repeat(None)
 
 
 def _read(results: JobResults) -> list[Rows]:

@@ -129,7 +129,7 @@ class ClassifyOptions(MediaOptions):
         check_count)] = None
     labels: Annotated[str | Sequence[str] | None, Option(
         RESULTS, "For text: choose among your own labels, with an entailment (NLI) model. For "
-        "sound: a file with the model's labels.", "A,B,...")] = None
+        "sound: a text or CSV file with the model's labels.", "A,B,...")] = None
     template: Annotated[str | None, Option(
         FOR_TEXT, "The hypothesis for each of --labels (default: 'This example is {}.').",
         "TEXT")] = None

@@ -55,7 +55,15 @@ def test_options_that_change_a_vector_or_a_label_change_the_key(tmp_path):
 def test_options_that_change_a_transcript_change_the_key(tmp_path):
     clips = [sound.wav(tmp_path / f"{at}.wav", sound.bursts(2, at)) for at in range(2)]
     model = sound.whisper(tmp_path / "model")
-    assert_all_differ(Transcribe, model, clips, {"language": "en"}, {"translate": True})
+    assert_all_differ(
+        Transcribe,
+        model,
+        clips,
+        {"language": "en"},
+        {"translate": True},
+        {"vocabulary": "w1"},
+        {"mel_bits": 16},
+    )
 
 
 def test_options_that_change_an_answer_change_the_key(tmp_path):

@@ -162,6 +162,8 @@ def test_each_recording_is_accounted_for_and_doubtful_ones_are_named(tmp_path):
     assert empty["listen"] == "the file is empty"
     assert (float(talk["length_s"]), round(float(talk["speech_s"]))) == (80, 40)
     assert round(float(talk["text_s"]) + float(talk["flagged_s"])) == 40
+    assert float(talk["flagged_s"]) > 0
+    assert done["rows"]["failed"] == 2, "a window with a flagged segment has a result"
     assert any("listen to '=hum.wav'" in one and "39.7 s" in one for one in done["warnings"])
 
 

@@ -11,11 +11,16 @@ import pytest
 from tokenizers import Tokenizer, pre_tokenizers
 
 from p2pfleet import P2pfleetError
-from p2pfleet.adapters.models import read_parts
+from p2pfleet.adapters.models import ModelSource, read_parts
 from p2pfleet.adapters.outputs.output_guard import OutputGuard
 from p2pfleet.core.rules.comparison import TIE_MARGINS, TIED_CHOICES
-from p2pfleet.jobs.convert import whisper_graph
+from p2pfleet.jobs import task_request
+from p2pfleet.jobs.convert import Converter, whisper_graph
 from p2pfleet.jobs.convert.proof import Mismatch, _same_tokens
+from p2pfleet.jobs.results.unfinished import EarlierTasks
+from p2pfleet.jobs.submit.fitting_bench import DEFAULT_NODE, FittingBench
+from p2pfleet.jobs.submit.limits import Usage, fitted
+from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.tasks import prepare_task
 from p2pfleet.jobs.tasks.sound.windows import NAME, RECORDING
 from p2pfleet.jobs.tasks.transcribe import Transcribe, graph_format
@@ -229,6 +234,35 @@ def test_a_conversion_of_release_0_4_0_gets_the_inputs_of_that_release(model):
     arrays = encoder.batch(encoder.encode([one.item for one in cut(model, bursts(70))]))
     data = b"".join(one.tobytes() for one in arrays.values())
     assert hashlib.sha256(data).hexdigest()[:16] == "d600ae41d603a2af"
+
+
+@pytest.mark.parametrize(("unfinished", "resume"), [(True, True), (True, False), (False, True)])
+def test_the_earlier_conversion_is_used_only_to_resume_its_job(
+    tmp_path, monkeypatch, model, unfinished, resume
+):
+    old = ModelSource(tiny.whisper(tmp_path / "old") / "model.onnx", "old")
+    found = ModelSource(model / "model.onnx", "new", earlier=old)
+    monkeypatch.setattr(task_request, "find_model", lambda *_: found)
+    monkeypatch.setattr(
+        EarlierTasks, "has_longer_job", lambda _, name, n: unfinished and name == "transcribe new"
+    )
+    source = task_request.TaskSource(model, wav(tmp_path / "a.wav", bursts(2)), None, False)
+    request = SubmitRequest("", (), "", resume=resume)
+    parts = task_request.start_task(
+        Transcribe(), source, request, tmp_path / "data", tmp_path, Converter(), lambda _: None
+    )
+    parts.close()
+    assert parts.first.name == f"transcribe {'old' if unfinished and resume else 'new'}"
+
+
+def test_the_time_limit_allows_for_windows_that_take_many_passes(model):
+    request, limits = SubmitRequest("m", (), "job"), []
+    for name in ("vad.onnx", "model.onnx"):
+        bench = FittingBench((model / name).read_bytes(), request, None, DEFAULT_NODE)
+        limits += (
+            fitted(request, bench.usage | Usage(cpu_ms=ms)).cpu_s for ms in (15_000, 600_000)
+        )
+    assert limits == [60, 3600, 600, 3600]
 
 
 def test_loud_sound_without_speech_is_counted_and_a_quiet_room_is_not(model):

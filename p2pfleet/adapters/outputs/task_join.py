@@ -144,8 +144,10 @@ class TaskJoin(Join):
                 np.ones(len(at), bool),
             )
         own = zip(at.tolist(), columns.get(ROW_ERROR, repeat(None)), strict=False)
-        errors = columns[ROW_ERROR] = [errors[row] or error for row, error in own]
-        for row, error in zip(at.tolist(), errors, strict=True):
+        whole, errors = errors, [errors[row] or error for row, error in own]
+        columns[ROW_ERROR] = errors
+        # A window has a result even if one of its segments has an error.
+        for row, error in enumerate(whole if task.splits else errors):
             if error and done[row]:
                 self.unusable[number + row] = error
         files: Texts = [batch.source or None] * len(at)

@@ -36,7 +36,7 @@ class Recording:
         text_s: The speech that has a text.
         flagged_s: The speech in segments with a flag.
         uncomputed_s: The speech in windows that have no result.
-        other_sound_s: Long stretches of loud sound that were not taken for speech, and not sent.
+        other_sound_s: Long stretches of loud sound that were not taken for speech.
         damaged_s: The gaps in a damaged file.
         listen: Why somebody should listen to it, if so.
     """

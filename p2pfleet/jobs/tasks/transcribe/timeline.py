@@ -49,9 +49,9 @@ def merged(passes: Sequence[Sequence[Segment]], heard: Spans, speech: Spans) -> 
     """
     ranked = [one for some in reversed(passes) for one in some]
     kept: list[Segment] = []
-    for one in sorted(ranked, key=lambda one: one.flag is not None):
-        if not any(_overlap(one, other) for other in kept):
-            kept.append(one)
+    for candidate in sorted(ranked, key=lambda one: one.flag is not None):
+        if not any(_overlap(candidate, other) for other in kept):
+            kept.append(candidate)
     order = {id(one): at for at, one in enumerate(one for some in passes for one in some)}
     kept.sort(key=lambda one: (one.start, one.end, order[id(one)]))
     found, reached = list[Segment](), 0

@@ -23,7 +23,7 @@ def vocabulary_text(given: object) -> str:
     if isinstance(given, str | os.PathLike):
         is_file = names_file or isinstance(given, os.PathLike) or os.path.isfile(given)
         given = (read_text_file(given, "vocabulary") if is_file else str(given)).splitlines()
-    terms = list(given) if isinstance(given, Iterable) else [given]
+    terms: list[Any] = list(given) if isinstance(given, Iterable) else [given]
     if not all(isinstance(one, str) for one in terms):
         raise usage_error(
             f"{option('vocabulary')} cannot be {given!r:.80}.",
