@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import ctypes
 import glob
 import io
 import os
 import re
 import shlex
 import sys
+import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from functools import cache
 from pathlib import Path
+from typing import Any
 
 # The input modes of a Windows console.
 _MOUSE_INPUT, _INSERT, _QUICK_EDIT, _EXTENDED = 0x10, 0x20, 0x40, 0x80
+_MUTING = threading.RLock()
 
 
 def quote(word: str | Path) -> str:
@@ -53,6 +58,41 @@ def escape_unprintable_output() -> None:
 
 
 @contextmanager
+def c_stderr_muted() -> Iterator[None]:
+    """Discard what C libraries print to their ``stderr`` stream during the block.
+
+    Descriptor 2 stays as it is, so that other threads can still show progress and errors.
+    """
+    with _MUTING:
+        variable, muted = _c_stderr()
+        before, variable.value = variable.value, muted
+        try:
+            yield
+        finally:
+            variable.value = before
+
+
+@cache
+def _c_stderr() -> tuple[Any, int | None]:
+    """Return a C variable that directs ``stderr`` and the value that mutes it, or a dummy."""
+    if sys.platform == "win32":
+        # The stream is a constant. Its descriptor follows two pointers and two integers.
+        with suppress(OSError, AttributeError):
+            stream = ctypes.CDLL("ucrtbase")["__acrt_iob_func"]
+            stream.restype = ctypes.c_void_p
+            number = ctypes.c_int.from_address(stream(2) + 2 * ctypes.sizeof(ctypes.c_void_p) + 8)
+            if number.value == 2:
+                return number, os.open(os.devnull, os.O_WRONLY)
+    else:
+        libc = ctypes.CDLL(None)
+        libc.fopen.restype = ctypes.c_void_p
+        name = "stderr" if hasattr(libc, "gnu_get_libc_version") else "__stderrp"
+        if hasattr(libc, name) and (null := libc.fopen(os.fsencode(os.devnull), b"w")):
+            return ctypes.c_void_p.in_dll(libc, name), null
+    return ctypes.c_void_p(), None
+
+
+@contextmanager
 def without_quick_edit() -> Iterator[None]:
     """Keep a click from selecting text in a Windows console during the block.
 
@@ -60,7 +100,6 @@ def without_quick_edit() -> Iterator[None]:
     """
     with ExitStack() as stack:
         if sys.platform == "win32":
-            import ctypes
             import msvcrt
 
             kernel, found = ctypes.WinDLL("kernel32"), ctypes.c_ulong()
