@@ -12,8 +12,10 @@ import numpy as np
 import pytest
 import soundfile
 
+from p2pfleet.jobs.tasks.sound.findings import Findings
 from p2pfleet.jobs.tasks.sound.reader import read_sound
 from p2pfleet.jobs.tasks.sources import BadItem
+from p2pfleet.system.console import c_stderr_muted
 from tests.sound.tiny import RATE, wav
 
 needs_ffmpeg = pytest.mark.skipif(not shutil.which("ffmpeg"), reason="ffmpeg is not installed")
@@ -25,8 +27,8 @@ def chord(rate, seconds=SECONDS):
     return np.sin(2 * np.pi * times * (300 + 20 * times)) / 4 + np.sin(2 * np.pi * 1234 * times) / 8
 
 
-def read(item):
-    return np.concatenate(list(read_sound(item, RATE)))
+def read(item, *more):
+    return np.concatenate(list(read_sound(item, RATE, *more)))
 
 
 def ffmpeg(folder, name, *options):
@@ -98,23 +100,16 @@ def test_a_truncated_file_is_an_error(tmp_path, name):
         read(data[: len(data) * 3 // 4])
 
 
-@pytest.mark.parametrize(
-    ("name", "subtype"), [("a.wav", "PCM_16"), ("a.mp3", None), ("a.ogg", None)]
-)
-def test_the_second_half_of_a_joined_file_is_not_lost_in_silence(tmp_path, name, subtype):
-    halves = (np.random.default_rng(seed).normal(0, 0.1, 20 * RATE) for seed in (1, 2))
-    data = b"".join(wav(tmp_path / name, half, RATE, subtype).read_bytes() for half in halves)
-    with pytest.raises(BadItem, match="goes on after its declared end"):
-        read(data)
-
-
 @needs_ffmpeg
 @pytest.mark.parametrize("name", ["a.flac", "a.mp3", "a.ogg", "a.opus"])
-def test_damage_in_the_middle_is_an_error_and_never_a_shift_of_the_times(tmp_path, name):
+def test_damage_in_the_middle_is_a_gap(tmp_path, name):
     data, random = ffmpeg(tmp_path, name).read_bytes(), np.random.default_rng(0)
     for at in np.linspace(0.3, 0.7, 9) * len(data):
-        with pytest.raises(BadItem):
-            read(data[: int(at)] + random.bytes(2_000) + data[int(at) + 2_000 :])
+        damaged = data[: int(at)] + random.bytes(1_000) + data[int(at) + 1_000 :]
+        if name == "a.ogg" and at < data.index(b"OggS", 100):
+            continue  # the codebooks
+        assert abs(len(read(damaged, None, found := Findings())) / RATE - SECONDS) < 0.1
+        assert len(found.gaps) == 1
 
 
 @pytest.mark.filterwarnings("error")
@@ -130,14 +125,12 @@ def test_a_damaged_header_gives_no_traceback(tmp_path, name, monkeypatch):
     assert faults
 
 
-@pytest.mark.parametrize("subtype", ["VORBIS", "OPUS"])
-def test_nothing_after_a_damaged_ogg_page_is_given_at_a_wrong_time(tmp_path, subtype):
-    samples = np.random.default_rng(0).normal(0, 0.1, 40 * RATE)
-    data, blocks = wav(tmp_path / "a.ogg", samples, RATE, subtype).read_bytes(), []
-    assert len(read(data + b"TAG" + bytes(125))) == len(samples)
-    with pytest.raises(BadItem, match="damaged"):
-        blocks.extend(read_sound(data[: len(data) // 2] + data[len(data) // 2 + 99 :], RATE))
-    assert 10 < sum(map(len, blocks)) / RATE <= 20
+def test_samples_that_are_no_numbers_are_a_gap(tmp_path):
+    samples, found = chord(RATE), Findings()
+    samples[RATE : 2 * RATE + 1] = np.nan
+    path = wav(tmp_path / "a.wav", samples, subtype="FLOAT")
+    np.testing.assert_allclose(read(path, None, found), np.nan_to_num(samples), atol=1e-6)
+    assert found.gaps == [(1, 2, False)]
 
 
 def test_bad_items_say_what_is_wrong(tmp_path):
@@ -147,7 +140,6 @@ def test_bad_items_say_what_is_wrong(tmp_path):
         (tmp_path / "missing.wav", "No such file"), (tmp_path / "pipe.wav", "not a regular"),
         (wav(tmp_path / "none.wav", np.zeros(0)), "no samples"),
         (wav(tmp_path / "slow.wav", np.zeros(9), 1), "1 Hz"),
-        (wav(tmp_path / "nan.wav", [0, np.nan], subtype="FLOAT"), "not a finite"),
     ):  # fmt: skip
         with pytest.raises(BadItem, match=words):
             read(item)
@@ -181,3 +173,15 @@ def test_memory_does_not_grow_with_the_length(tmp_path):
     finally:
         tracemalloc.stop()
     assert count == 1800 * RATE
+
+
+def test_muting_a_decoder_keeps_what_python_prints(capfd):
+    with c_stderr_muted():
+        os.write(2, b"progress")
+    assert capfd.readouterr().err == "progress"
+
+
+@needs_ffmpeg
+def test_the_segments_of_a_flac_recording_are_whole_files(tmp_path):
+    ffmpeg(tmp_path, "%d.flac", "-f", "segment", "-segment_time", "4")
+    assert sum(len(read(path)) for path in tmp_path.glob("*.flac")) == SECONDS * RATE

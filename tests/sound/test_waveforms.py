@@ -95,7 +95,8 @@ def test_embeddings_keep_a_tables_columns_and_a_damaged_file_costs_its_row(model
         ("x", 6, 7), ("y", 0, None), ("z", 0, 3), ("z", 3, 3.5), ("z", 3.5, None),
     ]  # fmt: skip
     assert "No such file" in rows[3]["error"]
-    assert (rows[6]["embedding"], rows[6]["error"]) == (None, "the file is truncated (after 3.5 s)")
+    assert rows[6]["embedding"] is None
+    assert all(words in rows[6]["error"] for words in ("truncated", "(after 3.5 s)"))
 
 
 def test_a_data_sets_embedded_audio_is_read_and_not_repeated(model, tmp_path):

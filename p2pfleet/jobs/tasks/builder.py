@@ -191,6 +191,7 @@ class JobBuilder:
         self._onnx = model.onnx
         self.unfinished, self._word = unfinished, "item"
         self._first_fault = ""
+        self._faulty: set[int] = set()
         self._cuts, self._part = cuts, 0
         self._open, self._files = ExitStack(), ExitStack()
         self.places, self._plan = self._open.enter_context(closing(RowPlaces(folder))), plan
@@ -212,10 +213,11 @@ class JobBuilder:
                 f"This model takes {medium.plural}: check the input.",
             )
         if self._failed:
-            lost = f"{self.count:,} rows cannot be used and get no result"
+            lost = f"{self._failed:,} of {self.count:,} rows cannot be used and get no result"
             if medium.windowed:
-                lost = f"{rows.done.items:,} {medium.plural} cannot be used, or not to their end"
-            self.warnings.append(f"{self._failed:,} of {lost}; the first is {self._first_fault}.")
+                lost = f"{len(self._faulty):,} of {rows.done.items:,} {medium.plural}"
+                lost += " cannot be used, or only in part"
+            self.warnings.append(f"{lost}; the first is {self._first_fault}.")
         prepared = self._prepared(self.count == rows.done.items)
         if not rows.sample or rows.size is None:
             return prepared
@@ -356,6 +358,8 @@ class JobBuilder:
             chunk.columns, units, offsets, errors, source=chunk.source, references=others
         )
         self._failed += len(errors)
+        if self._input.medium.windowed:
+            self._faulty.update(chunk.numbers[at] for at in errors)
         self.count += len(places)
 
     def write_batches(self, graph: Graph, encoder: Encoder, chunks: Iterable[Chunk]) -> None:

@@ -22,6 +22,8 @@ SOUND_SUFFIXES = (
     ".wav", ".flac", ".mp3", ".ogg", ".opus", ".m4a", ".mp4", ".mkv", ".oga", ".aif", ".aiff",
     ".aifc", ".au", ".w64", ".rf64", ".bwf", ".caf", ".aac", ".ac3", ".amr", ".wma", ".wv", ".m4b",
     ".m4v", ".mka", ".mov", ".webm", ".avi", ".wmv", ".flv", ".mpg", ".mpeg", ".mts", ".3gp",
+    ".mp2", ".mpa", ".mpga", ".mxf", ".gxf", ".ts", ".m2t", ".m2ts", ".vob", ".dv", ".wtv", ".asf",
+    ".eac3", ".ec3", ".dts", ".ogv", ".spx", ".weba", ".3g2", ".3ga", ".ape", ".ra", ".rm",
 )  # fmt: skip
 CHUNK_TEXTS = 256
 

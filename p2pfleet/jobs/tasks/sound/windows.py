@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import json
 import os
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import count, islice
+from math import inf
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -19,8 +21,10 @@ from p2pfleet.adapters.inputs.row_index import (
     printable,
     taken,
 )
+from p2pfleet.core.errors import option
 from p2pfleet.extras import require
 from p2pfleet.jobs.tasks.medium import SOUNDS
+from p2pfleet.jobs.tasks.sound.findings import MERGE_S, Findings, Remark
 from p2pfleet.jobs.tasks.sources import BadItem, Chunk
 
 if TYPE_CHECKING:
@@ -47,7 +51,7 @@ class Window(NamedTuple):
 
 
 class WindowSpan(NamedTuple):
-    """A window as the row index has it. The row of a fault has no ``end``."""
+    """A window as the row index has it. The row of a fault that ends a recording has no ``end``."""
 
     recording: int
     name: str
@@ -71,13 +75,16 @@ Cut = Callable[[Iterator[Array]], Iterator[Window]]
 """Cuts blocks of samples into windows, or raises :class:`BadItem` if none is worth sending."""
 
 
-def read_windows(job: JobBuilder, column: str | None, rate: int, cut: Cut) -> Iterator[Chunk]:
-    """Yield a row for each window of the job's recordings, and one for each damaged file."""
+def read_windows(
+    job: JobBuilder, column: str | None, rate: int, cut: Cut, track: int | None = None
+) -> Iterator[Chunk]:
+    """Yield a row for each window of the job's recordings, for each gap, and for each fault."""
     for module in PACKAGES:
         require(module, "reading sound")
     import pyarrow as pa
 
     numbers, done = count(), 0
+    remarked: dict[Remark, tuple[str, int]] = {}
     for chunk in job.read({"column": column}, SOUNDS):
         # A file's content is not repeated in each of its rows.
         embedded = [name for name in chunk.read if "binary" in str(chunk.columns[name].type)]
@@ -85,7 +92,8 @@ def read_windows(job: JobBuilder, column: str | None, rate: int, cut: Cut) -> It
         for (at, item), number in zip(enumerate(chunk.items), numbers, strict=False):
             name = os.fspath(item) if isinstance(item, str | os.PathLike) else f"row {number + 1}"
             name = printable(chunk.name(at, number) if chunk.of_files else name)
-            windows = _windows(item, rate, cut, lambda: job.progress(done))  # noqa: B023
+            found = Findings()
+            windows = _windows(item, rate, track, found, cut, lambda: job.progress(done))  # noqa: B023
             while some := list(islice(windows, _CHUNK_WINDOWS)):
                 data = pa.array([json.dumps([number, name, *one[1:]]) for one in some])
                 arrays = [taken(one, [at] * len(some)) for one in carried.columns]
@@ -93,10 +101,25 @@ def read_windows(job: JobBuilder, column: str | None, rate: int, cut: Cut) -> It
                 items = [one.item for one in some]
                 done += len(some)
                 yield replace(chunk, items=items, columns=columns, numbers=[number] * len(some))
+            for remark in found.remarks:
+                first, total = remarked.get(remark, (name, 0))
+                remarked[remark] = first, total + 1
+    for remark in filter(remarked.__contains__, Remark):
+        first, total = remarked[remark]
+        which = f"{first} and {total - 1:,} more" if total > 1 else first
+        messages = job.warnings if remark is Remark.LEFT_OUT else job.notes
+        messages.append(remark.value.format(which=which, track=option("track")))
 
 
-def _windows(item: object, rate: int, cut: Cut, progress: Callable[[], None]) -> Iterator[Window]:
-    """Yield the windows before any damage, and then the fault."""
+def _windows(
+    item: object,
+    rate: int,
+    track: int | None,
+    found: Findings,
+    cut: Cut,
+    progress: Callable[[], None],
+) -> Iterator[Window]:
+    """Yield the windows and gaps by their starts, and then any fault that ended the recording."""
     from p2pfleet.jobs.tasks.sound.reader import read_sound
 
     faults, length = [item] if isinstance(item, BadItem) else [], 0
@@ -104,7 +127,7 @@ def _windows(item: object, rate: int, cut: Cut, progress: Callable[[], None]) ->
     def blocks() -> Iterator[Array]:
         nonlocal length
         try:
-            for block in () if faults else read_sound(item, rate):
+            for block in () if faults else read_sound(item, rate, track, found):
                 length += len(block)
                 progress()
                 yield block
@@ -112,11 +135,28 @@ def _windows(item: object, rate: int, cut: Cut, progress: Callable[[], None]) ->
             read = f" (after {length / rate:.1f} s)" if length else ""
             faults.append(BadItem(f"{fault}{read}"))
 
+    held: deque[Window] = deque()
+
+    def in_order(read_s: float) -> Iterator[Window]:
+        """A gap near the reader's position may still grow, so a few later windows wait for it."""
+        while held or (found.gaps and read_s == inf):
+            is_due = found.gaps and (not held or found.gaps[0].start * rate <= held[0].start)
+            if is_due and found.gaps[0].end + MERGE_S < read_s:
+                gap = found.gaps.pop(0)
+                yield Window(BadItem(str(gap)), round(gap.start * rate), round(gap.end * rate))
+            elif is_due and len(held) <= _CHUNK_WINDOWS:
+                return
+            else:
+                yield held.popleft()
+
     try:
-        yield from cut(blocks())
+        for window in cut(blocks()):
+            held.append(window)
+            yield from in_order(length / rate)
     except BadItem as fault:
         faults.append(fault)
         length = length if len(faults) > 1 else 0
+    yield from in_order(inf)
     if faults:
         yield Window(faults[0], length, None, getattr(faults[-1], "more", None))
 
