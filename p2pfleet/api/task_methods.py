@@ -77,6 +77,7 @@ class TaskMethods:
         window: float | None = None,
         overlap: float = 0,
         rate: int | None = None,
+        track: int | None = None,
         sheet: str | None = None,
         header: int | str | None = None,
         limit: int | None = None,
@@ -106,6 +107,7 @@ class TaskMethods:
             window: For sound, the seconds that the model hears at once; by default the model's.
             overlap: Seconds that consecutive windows share.
             rate: The model's sample rate, if it states none.
+            track: The sound track, from 1. The default mixes those that are like the first.
             sheet: The sheet of an Excel workbook.
             header: A table's header line from 1, ``"1-2"`` or ``"none"``.
             limit: Compute only so many rows or files from the start, to try the task.
@@ -146,6 +148,7 @@ class TaskMethods:
         window: float | None = None,
         overlap: float = 0,
         rate: int | None = None,
+        track: int | None = None,
         min_score: float | None = None,
         sheet: str | None = None,
         header: int | str | None = None,
@@ -179,6 +182,7 @@ class TaskMethods:
             window: For sound, the seconds that the model hears at once; by default the model's.
             overlap: Seconds that consecutive windows share.
             rate: The model's sample rate, if it states none.
+            track: The sound track, from 1. The default mixes those that are like the first.
             min_score: For sound, the lowest score of a detection.
             sheet: The sheet of an Excel workbook.
             header: A table's header line from 1, ``"1-2"`` or ``"none"``.
@@ -211,6 +215,7 @@ class TaskMethods:
         subtitles: str | None = None,
         subtitles_dir: str | os.PathLike[str] = "subtitles",
         vad: bool = True,
+        track: int | None = None,
         sheet: str | None = None,
         header: int | str | None = None,
         limit: int | None = None,
@@ -233,6 +238,7 @@ class TaskMethods:
             subtitles: ``"srt"`` or ``"vtt"``, to also write a file for each recording.
             subtitles_dir: The folder for those.
             vad: Send only what seems to be speech.
+            track: The sound track, from 1. The default mixes those that are like the first.
             sheet: The sheet of an Excel workbook.
             header: A table's header line from 1, ``"1-2"`` or ``"none"``.
             limit: Compute only so many rows or files from the start, to try the task.

@@ -83,6 +83,9 @@ MaxTokens = Annotated[int | None, Option(
     FOR_TEXT, "Truncate texts to N tokens (default: the model's limit).", "N", check_count)]
 PromptName = Annotated[str | None, Option(
     FOR_TEXT, "Apply one of the model's own prompts, such as 'query'.", "NAME", _string)]
+Track = Annotated[int | None, Option(
+    FOR_SOUND, "Use only this sound track, from 1 (default: mix those with the first one's "
+    "language and codec).", "N", check_count)]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -108,6 +111,7 @@ class MediaOptions(TaskOptions):
         partial(_up_to, 3_600, "seconds"))] = 0
     rate: Annotated[int | None, Option(
         FOR_SOUND, "The model's sample rate, if it states none.", "HZ", _rate)] = None
+    track: Track = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -161,6 +165,7 @@ class TranscribeOptions(TaskOptions):
     vad: Annotated[bool, Option(
         FOR_SOUND, "Transcribe only what a voice activity detector takes for speech (default), or "
         "all sound.")] = True
+    track: Track = None
 
 
 @dataclass(frozen=True, kw_only=True)
