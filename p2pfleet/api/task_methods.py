@@ -106,7 +106,7 @@ class TaskMethods:
             pixel_range: Black and white in pictures of over 8 bits, or ``"each"``.
             window: For sound, the seconds that the model hears at once; by default the model's.
             overlap: Seconds that consecutive windows share.
-            rate: The model's sample rate, if it states none.
+            rate: The sample rate that the model was trained at, if it states none.
             track: The sound track, from 1. The default mixes those that are like the first.
             sheet: The sheet of an Excel workbook.
             header: A table's header line from 1, ``"1-2"`` or ``"none"``.
@@ -181,7 +181,7 @@ class TaskMethods:
             pixel_range: Black and white in pictures of over 8 bits, or ``"each"``.
             window: For sound, the seconds that the model hears at once; by default the model's.
             overlap: Seconds that consecutive windows share.
-            rate: The model's sample rate, if it states none.
+            rate: The sample rate that the model was trained at, if it states none.
             track: The sound track, from 1. The default mixes those that are like the first.
             min_score: For sound, the lowest score of a detection.
             sheet: The sheet of an Excel workbook.

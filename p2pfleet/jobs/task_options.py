@@ -110,7 +110,8 @@ class MediaOptions(TaskOptions):
         FOR_SOUND, "How far consecutive windows overlap (default: 0).", "SECONDS",
         partial(_up_to, 3_600, "seconds"))] = 0
     rate: Annotated[int | None, Option(
-        FOR_SOUND, "The model's sample rate, if it states none.", "HZ", _rate)] = None
+        FOR_SOUND, "The sample rate that the model was trained at, if it states none.",
+        "HZ", _rate)] = None
     track: Track = None
 
 

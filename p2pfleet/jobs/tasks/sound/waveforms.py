@@ -51,6 +51,7 @@ class WaveformEncoder(Encoder):
 
         self.notes: list[str] = []
         self._job, self._column, old = job, options.column, graph.inputs[0]
+        self._track = options.track
         config = read_json(job.model, "preprocessor_config.json")
         unnamed = _WAV2VEC2 if "do_normalize" in config else None  # as in its first releases
         extractor, sizes = config.get("feature_extractor_type", unnamed), old.shape[1:]
@@ -163,7 +164,7 @@ class WaveformEncoder(Encoder):
 
         for name, dtype in ((SAMPLES, np.int16), (SCALES, np.float32)):
             graph.add_input(Value(name, np.dtype(dtype), (1, None)))
-        windows = read_windows(self._job, self._column, self._rate, self.cut)
+        windows = read_windows(self._job, self._column, self._rate, self.cut, self._track)
         self._job.write_batches(graph, self, windows)
 
     def cut(self, blocks: Iterator[Array]) -> Iterator[Window]:

@@ -70,7 +70,8 @@ class Transcribe(TranscribeOptions, Task):
             filters, bits = np.array(settings["filters"]), self.mel_bits
             encoder = FeatureEncoder(filters, task, settings["weights"], prompt, bits)
         cutter = SpeechCutter(Detector(detector), not self.vad, bool(prompt) and task[0] < 0)
-        job.write_batches(graph, encoder, read_windows(job, self.column, RATE, cutter.cut))
+        windows = read_windows(job, self.column, RATE, cutter.cut, self.track)
+        job.write_batches(graph, encoder, windows)
 
     def _prompt(self, job: JobBuilder, settings: Mapping[str, Any]) -> list[int]:
         """Return the tokens before the language; none for a graph of format 1."""

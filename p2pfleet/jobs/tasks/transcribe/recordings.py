@@ -31,7 +31,7 @@ class Recording:
     Attributes:
         document: The index of the recording in the input.
         file: Its name.
-        length_s: As far as it could be read; ``None`` if the job has not reached its end.
+        length_s: As far as it could be read; ``None`` if the job has not recorded it.
         speech_s: What the detector took for speech. It is the sum of the next three.
         text_s: The speech that has a text.
         flagged_s: The speech in segments with a flag.
