@@ -148,6 +148,21 @@ def test_a_loop_of_segments_keeps_the_first_and_is_decoded_again():
     assert decoded(loop)[1] == [(0, 1, "w1"), (1, 19, "repetition")]
 
 
+def test_times_that_only_count_the_sentences_are_not_believed():
+    """whisper-small does this on a telephone call. The rest alone would double its sentences."""
+    counted = [one for n in range(9) for one in (float(n), n, n + 1.0)]
+    halves = [2.0, *MANY[10:25], 10.0], [0.0, *MANY[25:], 10.0]
+    assert decoded(counted, *halves, speech=((2, 20),)) == (
+        [(1.7, 10), (10, 20)], [(0, 1, "no speech"), (2, 10, "w10"), (10, 20, "w25")],
+    )  # fmt: skip
+    assert decoded(counted, speech=((0, 9.5),))[0] == []
+
+
+def test_a_sentence_with_too_early_a_time_is_not_written_twice():
+    _, rows = decoded([0.0, *MANY[:9], 5.0, 5.0, *MANY[20:], 9.0], [0.0, *MANY[18:], 11.0])
+    assert rows == [(0, 5, "w0"), (5, 9, "repetition"), (9, 20, "w18")]
+
+
 def test_a_text_that_repeats_across_windows_and_batches_is_flagged_at_each_reading():
     found = [
         window([0.0, word, 1.0], speech=((0, 1),), pieces=((40 * at, 20),))[1]

@@ -24,6 +24,8 @@ MARGIN = 15
 """What a second try hears before and after its speech."""
 SEGMENT_TICKS, TOKEN_TICKS = 150, 25
 """The most speech that a segment, and each of its tokens, can stand for."""
+SECOND, COUNTED_SEGMENTS = 50, 4
+"""Whisper may give each sentence exactly a second, and so seem to end long before its speech."""
 LOOP, LOOP_TOKENS, LONGEST_PERIOD = 4, 16, 110
 """A loop has the same tokens four times in a row, and at least so many repeated ones."""
 
@@ -114,19 +116,25 @@ def next_span(
     times = g.Min(g.Add(_selected(g, tokens, is_stamp), g.Sub(start, first_stamp)), end)
     # A segment lies between two times. The padding keeps a pass without words from being empty.
     edges = (g.column(start), times), (times, g.column(end))
-    covers = g.within(ticks, *(g.column(g.Concat(*one, axis=0)) for one in edges))
+    starts, ends = (g.Concat(*one, axis=0) for one in edges)
+    covers = g.within(ticks, g.column(starts), g.column(ends))
     words, owners = (
         g.Pad(_selected(g, one, is_word), [0, 1], -1)
         for one in (tokens, g.CumSum(g.ones(is_stamp), 0))
     )
     numbers, repeated = g.Range(0, g.Add(g.Size(times), 1), 1), _repeated(g, words)
     owns, rest = g.Equal(g.column(numbers), owners), g.Add(start, resume)
+    counts, loops = g.total(owns), g.some(repeated)
+    has_words = g.Greater(counts, 0)
+    counted = g.total(g.And(has_words, g.Equal(g.Sub(ends, starts), SECOND)))
+    left = g.total(g.And(speech, g.within(ticks, g.Gather(starts, -1), end)))
+    drifts = g.GreaterOrEqual(counted, g.Max(g.Div(g.total(has_words), 2), COUNTED_SEGMENTS))
+    drifts = g.And(drifts, g.GreaterOrEqual(left, SKIPPED))
     goes_on = g.And(g.Greater(resume, 0), g.Less(g.Add(rest, REST), spoken))
-    goes_on = g.And(goes_on, g.Not(g.some(repeated)))
+    goes_on = g.And(goes_on, g.Not(g.Or(loops, drifts)))
     is_cut = g.Or(goes_on, g.Not(g.some(g.Equal(tokens, last))))
-    counts = g.total(owns)
     faults = g.stack(
-        g.ones(g.Equal(counts, 0)),
+        g.ones(g.Or(drifts, g.Not(has_words))),
         g.total(g.And(owns, repeated)),
         g.ones(g.And(is_cut, g.Equal(numbers, g.Size(times)))),
         g.Sub(g.total(g.And(covers, speech)), g.Add(g.Mul(counts, TOKEN_TICKS), SEGMENT_TICKS)),

@@ -5,7 +5,9 @@ from __future__ import annotations
 import base64
 import zlib
 from collections.abc import Iterator, Mapping
+from difflib import SequenceMatcher
 from functools import cached_property
+from itertools import takewhile
 from typing import Any
 
 import numpy as np
@@ -34,6 +36,8 @@ from p2pfleet.jobs.tasks.transcribe.vocabulary import is_echo, letters
 
 SILENT, UNSURE = np.log(0.6), -1.0
 """OpenAI's thresholds: the log probabilities of no speech and of the mean token."""
+DOUBLED_LETTERS, DOUBLED_SHARE, MATCH_LETTERS = 12, 0.8, 6
+"""A text of this length is doubled if matches of some letters each cover so much of it."""
 
 _ERRORS: Mapping[str | None, str] = {
     REPETITION: "the model repeats itself here, so speech may be missing",
@@ -93,10 +97,16 @@ class SegmentDecoder:
     ) -> list[Segment]:
         length, heard = sum(count for _, count in more["pieces"]), more["speech"]
         passes = list(read_passes(self._about, tokens, scores, length, heard[-1][1]))
-        found = []
+        found: list[list[Segment]] = []
         for number, one in enumerate(passes):
             is_retry = any(a.start <= one.start < a.reached for a in passes[:number])
-            found.append(list(self._judged(one, heard, speech, is_retry)))
+            new = list(self._judged(one, heard, speech, is_retry))
+            said = letters("".join(each.text for each in new if not each.flag))
+            found = [
+                list(_not_replaced(some, one, said)) if said and is_retry else some
+                for some in found
+            ]
+            found.append(new)
         if (
             passes
             and (last := passes[-1]).reached < last.end
@@ -142,3 +152,25 @@ class SegmentDecoder:
                 text = letters(one.text)
                 self._text, self._times = text, self._times + 1 if text == self._text else 1
             yield one if one.flag or self._times < LOOP else one._replace(flag=REPETITION)
+
+
+def _not_replaced(earlier: list[Segment], later: Pass, said: str) -> Iterator[Segment]:
+    """Drop the texts that a later pass has decoded again, and flag those that it ``said`` too.
+
+    If the times of the ``earlier`` pass ran ahead, its last texts belong to the later speech.
+    """
+    before = [one for one in earlier if one.end <= later.start]
+    doubled = list(takewhile(lambda one: _is_within(letters(one.text), said), reversed(before)))
+    if sum(len(letters(one.text)) for one in doubled) < DOUBLED_LETTERS:
+        doubled = []
+    for one in earlier:
+        if one in doubled:
+            yield one._replace(flag=one.flag or REPETITION)
+        elif one.flag or not (later.start < one.end <= later.reached):
+            yield one
+
+
+def _is_within(text: str, other: str) -> bool:
+    blocks = SequenceMatcher(None, text, other, autojunk=False).get_matching_blocks()
+    matched = sum(one.size for one in blocks if one.size >= min(MATCH_LETTERS, len(text)))
+    return matched >= DOUBLED_SHARE * len(text)
