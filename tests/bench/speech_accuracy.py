@@ -1,10 +1,11 @@
 """Measure the word errors, the coverage and the bytes of ``transcribe``.
 
-    python -m tests.bench.speech_accuracy FOLDER MODEL [BITS]
+    python -m tests.bench.speech_accuracy FOLDER MODEL [BITS|best]
 
 ``FOLDER`` has WAV files, each with its transcript in a .txt file of the same name. ``MODEL`` is a
-converted folder, or a name such as whisper-tiny for faster-whisper, which decodes greedily and
-detects the language in each window. ``without_row_s`` is the most detected speech between two rows.
+converted folder, or a name such as whisper-tiny for faster-whisper. That detects the language in
+each window, and decodes greedily unless ``best`` is given (see ``rival.py``). ``without_row_s`` is
+the most detected speech between two rows.
 """
 
 import json
@@ -48,7 +49,9 @@ def measure(folder, model, bits=None):
         frames = sum(arrays_from_bundle(one, len(one))["mels"].shape[-2] for one in units)
         figures["MB a minute sent"] = sum(map(wire_bytes, units)) / 1e6 / (frames / 6000)
     else:
-        texts = [recordings.rival(model, file, language="")["text"] for file in files]
+        texts = [
+            recordings.rival(model, file, batch=bits or 0, language="")["text"] for file in files
+        ]
     counts, rates = [], {}
     for file, text in zip(files, texts, strict=True):
         right = file.with_suffix(".txt").read_text("utf-8")

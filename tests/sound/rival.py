@@ -2,7 +2,8 @@
 
 ``python rival.py MODEL FILE PRECISION BATCH LANGUAGE`` prints the text, and the processor time
 without loading. ``BATCH`` 0 is its sequential mode, and any other its batched pipeline with Silero
-VAD. An empty ``LANGUAGE`` is detected in each window.
+VAD. ``best`` is sequential, with that detector, beam search and retries at higher temperatures. An
+empty ``LANGUAGE`` is detected in each window.
 """
 
 import json
@@ -16,7 +17,10 @@ if __name__ == "__main__":
     model = faster_whisper.WhisperModel(folder, "cpu", compute_type=precision, cpu_threads=1)
     options = {"beam_size": 1, "temperature": 0, "without_timestamps": False}
     options |= {"language": language} if language else {"multilingual": True}
-    if int(batch):
+    if batch == "best":
+        options |= {"vad_filter": True}
+        del options["beam_size"], options["temperature"]
+    elif int(batch):
         model, options["batch_size"] = faster_whisper.BatchedInferencePipeline(model), int(batch)
     start = time.process_time()
     segments, _ = model.transcribe(file, condition_on_previous_text=False, **options)

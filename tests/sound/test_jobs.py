@@ -255,11 +255,12 @@ def test_two_classes_and_a_tab_complete_a_job_and_a_liar_is_caught(tmp_path, old
 def test_a_repeated_command_keeps_edits_and_a_limit_keeps_the_full_results(tmp_path):
     model, folder = tiny.whisper(tmp_path / "whisper"), clips(tmp_path / "in", 3)
     command = "transcribe", model, folder, "--local", "--subtitles", "srt"
-    command += "--output", tmp_path / "t"
+    command += "--output", tmp_path / "t", "--vocabulary", "w1"
     assert "kept" not in local.document(*command)
     (edited := tmp_path / "t-subtitles" / "0.srt").write_text("mine")
     (folder / "2.wav").unlink()
-    assert [one["copy"] for one in local.document(*command)["kept"]] == [str(edited)]
+    again = local.document(*command)
+    assert ([one["copy"] for one in again["kept"]], again["job"]["reused"]) == ([str(edited)], 2)
     assert sorted(os.listdir(edited.parent)) == ["0.srt", "1.srt"]
     assert local.document(*command, "--limit", "1")["limit"] == 1
     assert {row["file"] for row in table(tmp_path / "t.table.csv")} == {"0.wav"}

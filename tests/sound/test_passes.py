@@ -63,7 +63,7 @@ def output(choices, speech=((0, 20),), pieces=((0, 20),), scores=(-9, -0.2), **m
 def window(*scripts, speech=((0, 20),), **more):
     """Return the spans that the graph decodes in 20 s, and its output. Later passes say nothing."""
     flags, span, choices = np.zeros(1500, bool), [0, 1000, round(50 * speech[-1][1])], []
-    for start, end in more.get("detected", speech):
+    for start, end in more.get("sound", speech):
         flags[round(50 * start) : round(50 * end)] = True
     tries = schedule.TRIES * (np.arange(1500) < 1000)
     while span[0] < span[1] and len(choices) < PASSES:
@@ -151,16 +151,26 @@ def test_a_loop_of_segments_keeps_the_first_and_is_decoded_again():
 def test_times_that_only_count_the_sentences_are_not_believed():
     """whisper-small does this on a telephone call. The rest alone would double its sentences."""
     counted = [one for n in range(9) for one in (float(n), n, n + 1.0)]
-    halves = [2.0, *MANY[10:25], 10.0], [0.0, *MANY[25:], 10.0]
+    halves = [0.3, *MANY[10:25], 8.3], [0.0, *MANY[25:], 10.0]
     assert decoded(counted, *halves, speech=((2, 20),)) == (
         [(1.7, 10), (10, 20)], [(0, 1, "no speech"), (2, 10, "w10"), (10, 20, "w25")],
     )  # fmt: skip
     assert decoded(counted, speech=((0, 9.5),))[0] == []
+    assert decoded([*counted, 9.0, *[1] * 40, 20.0])[0] == [(0, 10), (10, 20)]
+
+
+def test_an_unfinished_segment_is_not_stretched_over_the_skipped_speech_before_it():
+    speech = (0, 3), (5, 8), (17, 20)
+    assert decoded([0.0, 1, 3.0, 17.0, 2], [0.0, 2, 4.0], speech=speech) == (
+        [(16, 20), (4.7, 8.3)], [(0, 3, "w1"), (5, 8, "skipped"), (16.8, 20, "w2")],
+    )  # fmt: skip
 
 
 def test_a_sentence_with_too_early_a_time_is_not_written_twice():
     _, rows = decoded([0.0, *MANY[:9], 5.0, 5.0, *MANY[20:], 9.0], [0.0, *MANY[18:], 11.0])
     assert rows == [(0, 5, "w0"), (5, 9, "repetition"), (9, 20, "w18")]
+    for word, expected in ((39, "repetition"), (38, "w38")):
+        assert decoded([0.0, *MANY, 19.0, 19.0], [0.0, word, 1.0])[1][1] == (19, 20, expected)
 
 
 def test_a_text_that_repeats_across_windows_and_batches_is_flagged_at_each_reading():
@@ -194,11 +204,11 @@ def test_text_without_speech_is_set_aside():
 
 
 def test_the_vocabulary_is_text_only_where_it_is_spoken():
-    about, short = ABOUT | {"vocabulary": "w1, w2, W3, w4"}, ((0, 3),)
+    about, short = ABOUT | {"prompt": "w1, w2, W3, w4"}, ((0, 3),)
     assert decoded([0.0, 1, 3.0], speech=short, about=about)[1] == [(0, 3, "w1")]
     assert decoded([0.0, 1, 2, 3, 3.0], speech=short, about=about)[1] == [(0, 3, "skipped")]
-    assert decoded([0.0, 1, 3.0], detected=(), about=about) == ([], [(0, 3, "no speech")])
-    assert decoded([0.0, 9, 3.0], detected=(), about=about) == ([], [(0, 3, "w9")])
+    assert decoded([0.0, 1, 3.0], detected=(), sound=(), about=about) == ([], [(0, 3, "no speech")])
+    assert decoded([0.0, 9, 3.0], detected=(), sound=(), about=about) == ([], [(0, 3, "w9")])
 
 
 def test_the_output_of_release_0_4_0_gets_rows_for_its_skipped_speech():

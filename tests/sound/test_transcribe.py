@@ -25,7 +25,7 @@ from p2pfleet.jobs.tasks import prepare_task
 from p2pfleet.jobs.tasks.sound.windows import NAME, RECORDING
 from p2pfleet.jobs.tasks.transcribe import Transcribe, graph_format
 from p2pfleet.jobs.tasks.transcribe.features import FeatureEncoder
-from p2pfleet.jobs.tasks.transcribe.pauses import Detector, SpeechCutter
+from p2pfleet.jobs.tasks.transcribe.pauses import GAP_OF_FORMAT_1, Detector, SpeechCutter
 from p2pfleet.jobs.tasks.transcribe.subtitles import write_subtitles
 from p2pfleet.jobs.tasks.transcribe.vocabulary import prompt_tokens, vocabulary_text
 from tests.sound import tiny
@@ -37,13 +37,13 @@ def model(tmp_path_factory):
     return tiny.whisper(tmp_path_factory.mktemp("whisper"))
 
 
-def cut(model, samples, block=50_000):
+def cut(model, samples, block=50_000, **options):
     blocks = (samples[at : at + block] for at in range(0, len(samples), block))
-    return list(SpeechCutter(Detector(model / "vad.onnx")).cut(blocks))
+    return list(SpeechCutter(Detector(model / "vad.onnx"), **options).cut(blocks))
 
 
 def test_the_graph_and_the_task_agree_on_the_format():
-    theirs = vars(whisper_graph.schedule) | vars(whisper_graph)
+    theirs = vars(whisper_graph.schedule) | vars(whisper_graph.decoding) | vars(whisper_graph)
     for name in set(filter(str.isupper, vars(graph_format))) - {"RATE", "HOP", "TICK", "HEADER"}:
         assert theirs[name] == getattr(graph_format, name)
     assert whisper_graph.OUTPUTS[:2] == (TIED_CHOICES, TIE_MARGINS)
@@ -265,11 +265,37 @@ def test_the_time_limit_allows_for_windows_that_take_many_passes(model):
     assert limits == [60, 3600, 600, 3600]
 
 
+def test_without_the_detector_loud_sound_must_get_a_text_or_a_flag(model, tmp_path):
+    hum = np.sin(np.arange(10 * RATE, dtype=np.float32)) * 0.009
+    (window,) = cut(model, np.r_[hum * 2, hum, hum / 10], everything=True)
+    assert round(window.more["detected"][-1][1] / RATE) == 10
+    assert (round(window.item.speech[-1][1] / RATE), window.item.speech) == (
+        20,
+        window.more["sound"],
+    )
+    rows = computed(Transcribe(vad=False), model, wav(tmp_path / "a.wav", np.tile(hum, 2)))
+    assert rows[-1]["end"] > 19
+
+
+def test_words_on_both_sides_of_a_long_pause_share_no_window(model):
+    samples = np.tile(np.r_[bursts(1), np.zeros(5 * RATE, np.float32)], 6)
+    assert (len(cut(model, samples)), len(cut(model, samples, gap=GAP_OF_FORMAT_1))) == (6, 1)
+
+
+def test_a_byte_of_a_file_name_that_is_not_utf_8_makes_no_folder(tmp_path):
+    rows = {RECORDING: [0], NAME: ["caf\\xe9.wav"], "start": [0], "end": [1], "text": ["a"]}
+    write_subtitles("srt", tmp_path, [rows])
+    assert (tmp_path / "caf_xe9.srt").is_file()
+
+
 def test_loud_sound_without_speech_is_counted_and_a_quiet_room_is_not(model):
     hum = np.sin(np.arange(20 * RATE, dtype=np.float32)) * 0.009
-    samples = np.r_[hum[: 9 * RATE] * 2, hum, hum / 10, hum[: 3 * RATE], hum / 10]
+    samples = np.r_[hum[: 9 * RATE] * 2, hum, hum / 10, hum[: RATE // 50], hum / 10]
     more = cut(model, samples)[-1].more
-    assert (more["length"], round(more["other_sound"] / RATE)) == (72 * RATE, 19)  # whole seconds
+    assert (more["length"], round(more["other_sound"] / RATE)) == (
+        len(samples),
+        19,
+    )  # whole seconds
 
 
 @pytest.mark.parametrize("form", ["srt", "vtt"])

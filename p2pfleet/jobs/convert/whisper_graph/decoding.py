@@ -12,6 +12,8 @@ from .layers import MASKED, Whisper
 
 CLEAR = 10.0
 """The largest margin and the lowest log probability. It sets the scale of the tolerance."""
+LEAD = 50
+"""A pass that continues a segment begins at most so many steps of 20 ms before it."""
 
 _STAMPS = 1501
 # The states of a row: what it must choose next, or what it chose last.
@@ -119,7 +121,8 @@ def transcribe(
             g.some(is_open), g.Slice(both, *map(g.column, span), [1]),
             g.Where(is_open, after, state),
             g.Where(is_stamp, g.Add(time, g.Where(closes, 0, 1)), earliest),
-            g.Where(opens_next, g.Sub(last, first_stamp), resume), *present,
+            g.Where(opens_next, g.Sub(g.Max(last, g.Sub(token, LEAD)), first_stamp), resume),
+            *present,
             g.Identity(token), margin, g.Mul(score, counts), counts,
             g.Gather(scores, first_stamp - 2, axis=1), g.Identity(sure),
         ]  # fmt: skip

@@ -125,17 +125,16 @@ def next_span(
     numbers, repeated = g.Range(0, g.Add(g.Size(times), 1), 1), _repeated(g, words)
     owns, rest = g.Equal(g.column(numbers), owners), g.Add(start, resume)
     counts, loops = g.total(owns), g.some(repeated)
-    has_words = g.Greater(counts, 0)
-    counted = g.total(g.And(has_words, g.Equal(g.Sub(ends, starts), SECOND)))
+    is_text = g.And(g.Greater(counts, 0), g.Equal(g.total(g.And(owns, repeated)), 0))
+    counted = g.total(g.And(is_text, g.Equal(g.Sub(ends, starts), SECOND)))
     left = g.total(g.And(speech, g.within(ticks, g.Gather(starts, -1), end)))
-    drifts = g.GreaterOrEqual(counted, g.Max(g.Div(g.total(has_words), 2), COUNTED_SEGMENTS))
-    drifts = g.And(drifts, g.GreaterOrEqual(left, SKIPPED))
+    drifts = g.GreaterOrEqual(counted, g.Max(g.Div(g.total(is_text), 2), COUNTED_SEGMENTS))
+    drifts = g.And(drifts, g.Or(loops, g.GreaterOrEqual(left, SKIPPED)))
     goes_on = g.And(g.Greater(resume, 0), g.Less(g.Add(rest, REST), spoken))
     goes_on = g.And(goes_on, g.Not(g.Or(loops, drifts)))
     is_cut = g.Or(goes_on, g.Not(g.some(g.Equal(tokens, last))))
     faults = g.stack(
-        g.ones(g.Or(drifts, g.Not(has_words))),
-        g.total(g.And(owns, repeated)),
+        g.ones(g.Or(drifts, g.Not(is_text))),
         g.ones(g.And(is_cut, g.Equal(numbers, g.Size(times)))),
         g.Sub(g.total(g.And(covers, speech)), g.Add(g.Mul(counts, TOKEN_TICKS), SEGMENT_TICKS)),
     )

@@ -9,6 +9,7 @@ judges those, and ``timeline`` merges them into rows. ``recordings`` sums the ro
 from __future__ import annotations
 
 from collections.abc import Mapping
+from textwrap import shorten
 from typing import Any
 
 import numpy as np
@@ -48,7 +49,7 @@ class Transcribe(TranscribeOptions, Task):
 
     def prepare(self, job: JobBuilder) -> None:
         """Cut the recordings at pauses, and write their features in batches."""
-        from p2pfleet.jobs.tasks.transcribe.pauses import Detector, SpeechCutter
+        from p2pfleet.jobs.tasks.transcribe import pauses
 
         settings, detector = read_json(job.model, SETTINGS), job.model.file(DETECTOR)
         if not settings or detector is None:
@@ -69,14 +70,17 @@ class Transcribe(TranscribeOptions, Task):
             task, prompt = self._task(job, settings), self._prompt(job, settings)
             filters, bits = np.array(settings["filters"]), self.mel_bits
             encoder = FeatureEncoder(filters, task, settings["weights"], prompt, bits)
-        cutter = SpeechCutter(Detector(detector), not self.vad, bool(prompt) and task[0] < 0)
+        contexts, gap = (task[0] < 0, pauses.GAP) if prompt else (False, pauses.GAP_OF_FORMAT_1)
+        cutter = pauses.SpeechCutter(pauses.Detector(detector), not self.vad, contexts, gap)
         windows = read_windows(job, self.column, RATE, cutter.cut, self.track)
         job.write_batches(graph, encoder, windows)
 
     def _prompt(self, job: JobBuilder, settings: Mapping[str, Any]) -> list[int]:
         """Return the tokens before the language; none for a graph of format 1."""
         if settings.get("format") == FORMAT:
-            job.about.update(format=FORMAT, vocabulary=self._vocabulary)
+            job.about.update(format=FORMAT, prompt=self._vocabulary)
+            if self._vocabulary:  # a mistyped path shows here
+                job.notes.append(f"the vocabulary is {shorten(self._vocabulary, 80)!r}")
             return prompt_tokens(self._vocabulary, SegmentDecoder(job.about).tokenizer, settings)
         if "format" in settings:
             raise usage_error(

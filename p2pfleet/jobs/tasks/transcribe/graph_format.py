@@ -9,7 +9,7 @@ LEVELS, QUIETEST = 8191, -10
 HEADER = 4
 """A pass begins with its start, its end, whether its language is sure, and that language."""
 # In ticks.
-REST, SKIPPED, SHORT = 10, 60, 150
+REST, LEAD, SKIPPED, SHORT = 10, 50, 60, 150
 SEGMENT_TICKS, TOKEN_TICKS = 150, 25
 # In tokens.
 LOOP, LOOP_TOKENS, LONGEST_PERIOD = 4, 16, 110

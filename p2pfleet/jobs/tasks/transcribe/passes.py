@@ -12,11 +12,13 @@ from p2pfleet.adapters.inputs import Array
 from p2pfleet.jobs.tasks.transcribe.graph_format import (
     HEADER,
     HOP,
+    LEAD,
     LONGEST_PERIOD,
     LOOP,
     LOOP_TOKENS,
     REST,
     TICK,
+    TICKS,
 )
 
 
@@ -74,7 +76,8 @@ def _resume(about: Mapping[str, Any], tokens: Sequence[int]) -> int:
     times: list[int] = [
         one - about["first_stamp"] for one in tokens if one not in (about["end"], -1)
     ]
-    pairs = [a for a, b in pairwise(times) if min(a, b) >= 0]
+    lead = LEAD if "format" in about else TICKS
+    pairs = [max(a, b - lead) for a, b in pairwise(times) if min(a, b) >= 0]
     return pairs[-1] * TICK if pairs and not times[-2] < 0 <= times[-1] else 0
 
 

@@ -30,13 +30,13 @@ LONGEST, SHORTEST = 906, 470
 """A window ends after 15 to 29 s. Whisper leaves the last segment of a full one unfinished."""
 MARGIN = 16
 """What is kept before and after speech."""
-GAP = 312
-"""A window ends where 10 s are left out, so that no segment spans a long silence."""
+GAP, GAP_OF_FORMAT_1 = 94, 312
+"""A window ends where 3 s are left out. Whisper's times could put a word on the wrong side."""
 PAUSE = 16
 """A pause of half a second is as good for a cut as a longer one."""
 SURE, LIKELY, SURE_FRAMES = 0.5, 0.3, 4
 """Speech is a run of likely frames with some sure ones."""
-SECOND, OTHER_SECONDS = 31, 5
+SECOND, OTHER_SECONDS = 31, 2
 """Sound without speech is counted where it stays loud for so long."""
 LOUD_SHARE, AUDIBLE = 0.1, 1e-6
 """Loud is within 10 dB of a recording's median speech. Without speech, it is over -60 dBFS."""
@@ -81,28 +81,32 @@ class SpeechCutter:
     Args:
         everything: Send all but digital silence, whatever the ``detector`` says.
         contexts: Give short utterances some other speech, to tell their language.
+        gap: A window ends where more frames than this are left out.
     """
 
     def __init__(
-        self, detector: Detector, everything: bool = False, contexts: bool = False
+        self, detector: Detector, everything: bool = False, contexts: bool = False, gap: int = GAP
     ) -> None:
         self._detector, self._everything, self._contexts = detector, everything, contexts
+        self._gap = gap
 
     def cut(self, blocks: Iterator[Array]) -> Iterator[Window]:
         """Yield the windows of one recording, or raise :class:`NothingToSend` if it has no speech.
 
         A window's ``more`` has its ``pieces`` of the recording, and the spans of possible
-        ``speech`` in it; also those that were ``detected``, if they differ. The last one has the
-        recording's ``length`` and ``other_sound``.
+        ``speech`` in it. If everything is sent, it also has the ``detected`` speech, and the
+        ``sound`` that is that or loud. The last has the recording's ``length`` and ``other_sound``.
         """
         first, meter, last = list[Array](), _Meter(), None
         while sum(map(len, first)) <= WHOLE_SAMPLES and (block := next(blocks, None)) is not None:
             first.append(block)
         frames = map(meter.add, self._frames(chain(first, blocks)))
         is_short = sum(map(len, first)) <= WHOLE_SAMPLES
-        groups = [np.concatenate([_NONE, *frames])] if is_short else _windows(_kept(frames))
+        groups = (
+            [np.concatenate([_NONE, *frames])] if is_short else _windows(_kept(frames), self._gap)
+        )
         windows = (
-            _window(group, speech, _speech(group["voice"]) if self._everything else speech)
+            _window(group, speech, self._everything)
             for group in groups
             if (speech := _speech(group["score"]) | group["speech"]).any()
         )
@@ -110,8 +114,8 @@ class SpeechCutter:
             yield from [last] if last else ()
             last = window
         if last is None:
-            remedy = "" if self._everything else f"; {option('vad', False)} sends it anyway"
-            fault = NothingToSend(NO_SPEECH_FOUND + remedy)
+            remedy = f"; {option('vad', False)} sends it anyway" if meter.has_sound else ""
+            fault = NothingToSend(NO_SPEECH_FOUND + remedy * (not self._everything))
             fault.more = meter.totals()
             raise fault
         yield last._replace(more=last.more | meter.totals())
@@ -147,20 +151,28 @@ class _Meter:
 
     def __init__(self) -> None:
         self._length, self._frames = 0, [np.zeros((0, 2), np.float32)]
+        self.has_sound = False
 
     def add(self, frames: Array) -> Array:
         self._length += int(frames["count"].sum())
         self._frames.append(np.c_[frames["samples"].var(axis=1), frames["score"]])
+        self.has_sound = self.has_sound or bool(frames["samples"].any())
         return frames
 
     def totals(self) -> dict[str, int]:
         power, scores = np.concatenate(self._frames).T
-        speech, whole = _speech(scores), len(power) // SECOND * SECOND
-        least = LOUD_SHARE * np.median(power[speech]) if speech.any() else AUDIBLE
-        loud = power[:whole].reshape(-1, SECOND).mean(1) > least
-        spans = runs(loud & ~speech[:whole].reshape(-1, SECOND).any(1))
-        other = size([(start, end) for start, end in spans if end - start >= OTHER_SECONDS])
-        return {"length": self._length, "other_sound": other * SECOND * FRAME}
+        other = int(_other_sound(power, _speech(scores)).sum())
+        return {"length": self._length, "other_sound": other * FRAME}
+
+
+def _other_sound(power: Array, speech: Array) -> Array:
+    """Tell which frames lie in whole seconds that are loud and have no ``speech``."""
+    found, whole = np.zeros(len(power), bool), len(power) // SECOND * SECOND
+    least = LOUD_SHARE * np.median(power[speech]) if speech.any() else AUDIBLE
+    loud = power[:whole].reshape(-1, SECOND).mean(1) > least
+    for start, end in runs(loud & ~speech[:whole].reshape(-1, SECOND).any(1)):
+        found[start * SECOND : end * SECOND] = end - start >= OTHER_SECONDS
+    return found
 
 
 def _with_contexts(windows: Iterable[Window]) -> Iterator[Window]:
@@ -199,19 +211,19 @@ def _kept(blocks: Iterable[Array]) -> Iterator[Array]:
         held, done = held[max(0, ready - ahead) :], min(ready, ahead)
 
 
-def _windows(blocks: Iterable[Array]) -> Iterator[Array]:
+def _windows(blocks: Iterable[Array], gap: int) -> Iterator[Array]:
     held = _NONE
     for block in blocks:
         held = np.concatenate([held, block])
-        while end := _end(held):
+        while end := _end(held, gap):
             yield held[:end]
             held = held[end:]
     yield held
 
 
-def _end(frames: Array) -> int:
+def _end(frames: Array, gap: int) -> int:
     """Return where the window at the start of ``frames`` ends, or 0 if that is not known yet."""
-    gaps = np.flatnonzero(np.diff(frames["number"][: LONGEST + 1]) > GAP)
+    gaps = np.flatnonzero(np.diff(frames["number"][: LONGEST + 1]) > gap)
     if len(gaps):
         return int(gaps[0]) + 1
     if len(frames) <= LONGEST:
@@ -229,18 +241,24 @@ def _quietest(frames: Array) -> int:
     return int(energy.argmin()) + 3
 
 
-def _window(frames: Array, speech: Array, detected: Array) -> Window:
+def _window(frames: Array, speech: Array, everything: bool) -> Window:
     pieces = [
         [int(one["number"][0]) * FRAME, int(one["count"].sum())]
         for one in np.split(frames, np.flatnonzero(np.diff(frames["number"]) > 1) + 1)
     ]
-    more: dict[str, Any] = {"pieces": pieces, "speech": (FRAME * np.array(runs(speech))).tolist()}
     samples = frames["samples"].ravel()[: frames["count"].sum()]
-    spoken = min(len(samples), more["speech"][-1][1])
-    more["speech"][-1][1] = spoken
-    spans = np.minimum(FRAME * np.array(runs(detected), int), len(samples)).tolist()
-    more |= {"detected": spans} if spans != more["speech"] else {}
-    sound = Sound(samples, spoken, spans, _middle(frames, np.flatnonzero(detected)))
+
+    def spans(flags: Array) -> Any:
+        return np.minimum(FRAME * np.array(runs(flags), int), len(samples)).tolist()
+
+    more, wanted = {"pieces": pieces, "speech": spans(speech)}, speech
+    if everything:
+        detected = _speech(frames["voice"])
+        loud = detected | _other_sound(frames["samples"].var(axis=1), detected)
+        more |= {"detected": spans(detected), "sound": spans(loud)}
+        wanted = loud & detected.any()  # or hours of noise would all be decoded twice
+    middle = _middle(frames, np.flatnonzero(wanted))
+    sound = Sound(samples, more["speech"][-1][1], spans(wanted), middle)
     return Window(sound, pieces[0][0], sum(pieces[-1]), more)
 
 

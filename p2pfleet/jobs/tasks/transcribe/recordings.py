@@ -19,7 +19,7 @@ SECONDS = "p2pfleet.seconds"
 """Each row's speech and damage; in some rows also the recording's length and other sound."""
 NO_SPEECH_FOUND = "no speech was found"
 FLAGGED_S, FLAGGED_SHARE, MUCH_FLAGGED_S = 2, 0.05, 60
-OTHER_S, OTHER_SHARE, MUCH_OTHER_S = 10, 0.1, 120
+OTHER_S, OTHER_SHARE, MUCH_OTHER_S = 5, 0.1, 120
 """A recording needs a listen from so many seconds and this share on, or from many seconds on."""
 NAMED = 5
 
@@ -36,7 +36,7 @@ class Recording:
         text_s: The speech that has a text.
         flagged_s: The speech in segments with a flag.
         uncomputed_s: The speech in windows that have no result.
-        other_sound_s: Long stretches of loud sound that were not taken for speech.
+        other_sound_s: Loud sound that was not taken for speech.
         damaged_s: The gaps in a damaged file.
         listen: Why somebody should listen to it, if so.
     """
@@ -71,8 +71,13 @@ def recordings(batches: Iterable[ResultColumns]) -> Iterator[Recording]:
                 reasons[:1] = [NO_SPEECH_FOUND if is_silent else error]
         said, flagged, uncomputed = (round(one, 2) for one in speech)
         heard = round(said + flagged + uncomputed, 2)
-        if flagged >= min(max(FLAGGED_S, FLAGGED_SHARE * heard), MUCH_FLAGGED_S) or flagged > said:
+        if (
+            flagged >= min(max(FLAGGED_S, FLAGGED_SHARE * heard), MUCH_FLAGGED_S)
+            or 3 * flagged > said
+        ):
             reasons.append(f"{duration(flagged)} of {duration(heard)} of speech are flagged")
+        if not (heard or reasons):
+            reasons.append(NO_SPEECH_FOUND)
         if other and other >= min(max(OTHER_S, OTHER_SHARE * heard), MUCH_OTHER_S):
             reasons.append(f"{duration(other)} of sound were not taken for speech")
         if damaged:

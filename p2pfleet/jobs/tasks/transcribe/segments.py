@@ -7,7 +7,6 @@ import zlib
 from collections.abc import Iterator, Mapping
 from difflib import SequenceMatcher
 from functools import cached_property
-from itertools import takewhile
 from typing import Any
 
 import numpy as np
@@ -38,10 +37,12 @@ SILENT, UNSURE = np.log(0.6), -1.0
 """OpenAI's thresholds: the log probabilities of no speech and of the mean token."""
 DOUBLED_LETTERS, DOUBLED_SHARE, MATCH_LETTERS = 12, 0.8, 6
 """A text of this length is doubled if matches of some letters each cover so much of it."""
+TAIL = 2 * RATE
+"""A shorter pass may only hear the last words of a segment that was closed too early."""
 
 _ERRORS: Mapping[str | None, str] = {
     REPETITION: "the model repeats itself here, so speech may be missing",
-    SKIPPED: "the model wrote no usable text for this speech",
+    SKIPPED: "the model skipped this speech, or wrote doubtful text",
     UNFINISHED: "the model did not get to the end of this part",
 }
 
@@ -70,7 +71,7 @@ class SegmentDecoder:
         samples: list[tuple[float, ...]] = []
         for at, ((tokens, _, scores), place) in enumerate(zip(windows, places, strict=True)):
             more = place.more or {}
-            speech = more.get("detected", more.get("speech", ()))
+            speech = more.get("sound", more.get("speech", ()))
             totals = more.get("length", np.nan), more.get("other_sound", np.nan)
             if scores is None:
                 rows.append((at, place.start, place.end))
@@ -100,8 +101,11 @@ class SegmentDecoder:
         found: list[list[Segment]] = []
         for number, one in enumerate(passes):
             is_retry = any(a.start <= one.start < a.reached for a in passes[:number])
-            new = list(self._judged(one, heard, speech, is_retry))
+            new = list(self._judged(one, heard, more.get("detected", heard), is_retry))
             said = letters("".join(each.text for each in new if not each.flag))
+            before = (each.text for some in found for each in some if each.end <= one.start)
+            if said and one.end - one.start < TAIL and letters("".join(before)).endswith(said):
+                new, said = [each._replace(flag=REPETITION) for each in new], ""
             found = [
                 list(_not_replaced(some, one, said)) if said and is_retry else some
                 for some in found
@@ -119,7 +123,7 @@ class SegmentDecoder:
 
     def _judged(self, one: Pass, heard: Spans, speech: Spans, is_retry: bool) -> Iterator[Segment]:
         language = self._about["languages"].get(str(one.language), "en")
-        heard, vocabulary = within(heard, one.start, one.end), self._about.get("vocabulary")
+        heard, vocabulary = within(heard, one.start, one.end), self._about.get("prompt")
         for start, end, tokens, loops, is_cut in one.segments:
             text, flag = self.tokenizer.decode(tokens).strip(), None
             near = start - SLACK, end + SLACK
@@ -135,7 +139,7 @@ class SegmentDecoder:
                 flag = REPETITION
             elif is_cut and "format" in self._about:  # format 1 has no second try to replace it
                 flag = UNFINISHED
-            elif (is_retry and one.mean < UNSURE) or echoes:
+            elif (is_retry and (one.mean < UNSURE or not letters(text))) or echoes:
                 flag = SKIPPED
             if text and not (flag and is_retry and start >= one.end):
                 yield Segment(
@@ -159,18 +163,16 @@ def _not_replaced(earlier: list[Segment], later: Pass, said: str) -> Iterator[Se
 
     If the times of the ``earlier`` pass ran ahead, its last texts belong to the later speech.
     """
-    before = [one for one in earlier if one.end <= later.start]
-    doubled = list(takewhile(lambda one: _is_within(letters(one.text), said), reversed(before)))
-    if sum(len(letters(one.text)) for one in doubled) < DOUBLED_LETTERS:
-        doubled = []
     for one in earlier:
-        if one in doubled:
+        if not one.flag and later.start < one.end <= later.reached:
+            continue
+        if len(text := letters(one.text)) >= DOUBLED_LETTERS and _is_within(text, said):
             yield one._replace(flag=one.flag or REPETITION)
-        elif one.flag or not (later.start < one.end <= later.reached):
+        else:
             yield one
 
 
 def _is_within(text: str, other: str) -> bool:
     blocks = SequenceMatcher(None, text, other, autojunk=False).get_matching_blocks()
-    matched = sum(one.size for one in blocks if one.size >= min(MATCH_LETTERS, len(text)))
+    matched = sum(one.size for one in blocks if one.size >= MATCH_LETTERS)
     return matched >= DOUBLED_SHARE * len(text)

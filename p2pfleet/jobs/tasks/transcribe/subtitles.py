@@ -51,6 +51,7 @@ def write_subtitles(
 
 def _file_name(name: str, number: int, form: str, used: set[str]) -> str:
     """Return a path below the folder that no other recording has, on any file system."""
+    name = re.sub(r"\\(?=x[89a-f][\da-f])", "_", name)  # a byte that is not UTF-8 is no folder
     parts = [_RESERVED.sub("_", part) for part in re.split(r"[/\\]", name) if part.strip(". ")]
     if Path(name).anchor:
         del parts[:-1]
