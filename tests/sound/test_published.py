@@ -115,12 +115,13 @@ def test_silence_noise_a_tone_and_music_give_no_text(name, tmp_path):
     assert not set(words(text_of(rows))) & set(words(" ".join(NAMES)))
 
 
-@whispers
-def test_speech_after_a_change_of_language_is_transcribed(name, tmp_path):
-    english = [soundfile.read(one, dtype="int16")[0] for one in recordings.read_sentences()[:3]]
-    file = wav(tmp_path / "a.wav", np.concatenate([*english, recordings.prompt("vm-intro", "fr")]))
-    first, *_, last = computed(Transcribe(), converted(name), file)
-    assert (first["language"], last["language"], last["flag"]) == ("en", "fr", None)
+def test_speech_that_is_skipped_after_a_change_of_language_is_decoded_again(tmp_path):
+    english, _ = soundfile.read(recordings.read_sentences()[0], dtype="int16")
+    french = [recordings.prompt(one, "fr") for one in ("vm-intro", "demo-nogo")]
+    file = wav(tmp_path / "a.wav", np.concatenate([*french, english]))
+    rows = computed(Transcribe(), converted("whisper-tiny"), file)
+    assert (rows[0]["language"], rows[-1]["language"]) == ("fr", "en")
+    assert "Dashwood" in text_of(rows)
 
 
 @whispers

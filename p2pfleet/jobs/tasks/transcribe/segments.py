@@ -134,7 +134,7 @@ class SegmentDecoder:
                 one.mean < UNSURE or (vocabulary and not is_speech)
             )
             if is_invented or (echoes and not is_speech) or not within(heard, *near):
-                flag = NO_SPEECH
+                flag = SKIPPED if is_retry and is_speech else NO_SPEECH
             elif loops:
                 flag = REPETITION
             elif is_cut and "format" in self._about:  # format 1 has no second try to replace it
