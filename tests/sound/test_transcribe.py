@@ -212,6 +212,18 @@ def test_a_vocabulary_may_be_a_text_a_list_or_a_file(tmp_path, encoding):
     assert set(map(vocabulary_text, forms)) == {"Zoë Ng, ONNX"}
 
 
+def test_a_model_for_english_reads_no_language_and_no_task(tmp_path):
+    model, path = tiny.whisper(tmp_path / "m", english=True), wav(tmp_path / "a.wav", bursts(3))
+    ((first, *_),) = first_passes(Transcribe(), model, path, tmp_path / "job")
+    # The model ends at position 14, so only the start token stands before its first timestamp.
+    assert (first[3], first[4] >= tiny.STAMP, list(first[4:]).index(tiny.END)) == (
+        tiny.START,
+        True,
+        14,
+    )
+    assert {row["language"] for row in computed(Transcribe(), model, path)} == {"en"}
+
+
 def test_a_wrong_vocabulary_is_refused():
     for given, reason in (
         ("missing.txt", "missing.txt"),

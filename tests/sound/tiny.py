@@ -47,7 +47,7 @@ def save_graph(path, nodes, inputs, outputs, opset=17, **constants):
     return path
 
 
-def whisper(folder: Path, twins: float | None = None) -> Path:
+def whisper(folder: Path, twins: float | None = None, english: bool = False) -> Path:
     """Write a converted Whisper, whose detector takes any loud frame for speech.
 
     With ``twins``, each word has a twin whose logit differs by about so much.
@@ -80,9 +80,10 @@ def whisper(folder: Path, twins: float | None = None) -> Path:
     config = {"d_model": WIDTH, "max_target_positions": 16, "num_mel_bins": MELS}
     for side in ("encoder", "decoder"):
         config |= {f"{side}_layers": 1, f"{side}_attention_heads": 2}
+    settings = SETTINGS | ({"languages": {}, "tasks": None} if english else {})
     rules = {
         "eos_token_id": END, "decoder_start_token_id": START, "no_timestamps_token_id": NO_STAMPS,
-        "lang_to_id": SETTINGS["languages"], "suppress_tokens": range(START, NO_STAMPS),
+        "lang_to_id": settings["languages"], "suppress_tokens": range(START, NO_STAMPS),
         "max_initial_timestamp_index": 50,
     }  # fmt: skip
     nodes = [
@@ -95,7 +96,7 @@ def whisper(folder: Path, twins: float | None = None) -> Path:
     save_graph(folder / "vad.onnx", nodes, inputs, outputs, quiet=np.float32(0.01))
     write_whisper(folder / "model.onnx", weights, config, rules)
     TOKENIZER.save(str(folder / "tokenizer.json"))
-    return write(folder, {"whisper.json": SETTINGS})
+    return write(folder, {"whisper.json": settings})
 
 
 def bursts(seconds: float, seed: int = 0) -> np.ndarray:
