@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from p2pfleet.api.trio_client import Job, TrioClient, open_client
     from p2pfleet.core.errors import P2pfleetError
     from p2pfleet.jobs.results.error_bound import ErrorBound
-    from p2pfleet.jobs.tasks.transcribe.recordings import Recording
+    from p2pfleet.jobs.tasks.sound.recordings import Recording
     from p2pfleet.training import SGD, Adam, Fitted, Round
 
 __all__ = [

@@ -42,13 +42,13 @@ from p2pfleet.jobs.submit.expiry import outlast_expiry
 from p2pfleet.jobs.tasks import PreparedTask
 from p2pfleet.jobs.tasks.openai_batch import CUSTOM_ID, PROMPT_TOKENS
 from p2pfleet.jobs.tasks.sound import windows
-from p2pfleet.jobs.tasks.text.chunking import DOCUMENT, END, START
-from p2pfleet.jobs.tasks.transcribe.recordings import (
+from p2pfleet.jobs.tasks.sound.recordings import (
     SECONDS,
     Recording,
     listen_warnings,
     recordings,
 )
+from p2pfleet.jobs.tasks.text.chunking import DOCUMENT, END, START
 from p2pfleet.jobs.tasks.transcribe.subtitles import write_subtitles
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.runtime.replies.jobs import JOB, SubmitReply, TermsView, with_retries

@@ -43,8 +43,8 @@ from p2pfleet.jobs.results.writer import RowCounts, evicted
 from p2pfleet.jobs.task_record import Record, segments_of
 from p2pfleet.jobs.tasks import task_results
 from p2pfleet.jobs.tasks.openai_batch import write_error_file
+from p2pfleet.jobs.tasks.sound import recordings
 from p2pfleet.jobs.tasks.sound.windows import WindowSpan
-from p2pfleet.jobs.tasks.transcribe import recordings
 from p2pfleet.ports.control import BlockingLink, Link
 from p2pfleet.runtime.job_note import SUBMITTED, JobNote
 from p2pfleet.runtime.replies.jobs import RESULTS, SCAN, JobView

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 import trio
 
+from p2pfleet.adapters.models import ModelSource
 from p2pfleet.cli.jobs import publication
 from p2pfleet.cli.jobs.local_network import _command_key, network_size
 from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest
@@ -36,7 +37,7 @@ def prepared(home: Path, monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...
 
     def prepare(
         task: object,
-        model: str,
+        model: ModelSource,
         source: object,
         folder: Path,
         _: object,
@@ -44,7 +45,7 @@ def prepared(home: Path, monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...
         **__: object,
     ) -> PreparedTask:
         assert unfinished == {home}
-        calls.append((task, model, source))
+        calls.append((task, model.name, source))
         (folder / "units").mkdir()
         for name in ("task.onnx", "units/0.npz", "rows.arrow"):
             (folder / name).write_bytes(b"x")
@@ -55,7 +56,9 @@ def prepared(home: Path, monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...
         )
 
     monkeypatch.setattr("p2pfleet.jobs.task_request.prepare_task", prepare)
-    monkeypatch.setattr("p2pfleet.jobs.task_request.find_model", lambda model, *_: model)
+    monkeypatch.setattr(
+        "p2pfleet.jobs.task_request.find_model", lambda model, *_: ModelSource(Path(), model)
+    )
     monkeypatch.setattr(
         "p2pfleet.jobs.results.unfinished.EarlierTasks.first_unit_names", lambda _: {home}
     )

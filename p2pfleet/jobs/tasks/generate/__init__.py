@@ -33,7 +33,7 @@ from p2pfleet.jobs.tasks.generate.answers import (
 )
 from p2pfleet.jobs.tasks.generate.fields import ANSWER, fields_of
 from p2pfleet.jobs.tasks.generate.formats import AnswerFormat, option_format
-from p2pfleet.jobs.tasks.generate.prompt_template import PromptTemplate, read_text_file
+from p2pfleet.jobs.tasks.generate.prompt_template import PromptTemplate
 from p2pfleet.jobs.tasks.generate.requests import (
     RANGES,
     RequestReader,
@@ -56,6 +56,7 @@ from p2pfleet.jobs.tasks.openai_batch import (
 )
 from p2pfleet.jobs.tasks.sources import read_source
 from p2pfleet.jobs.tasks.task import Task, register
+from p2pfleet.jobs.tasks.text.encoder import read_text_file
 
 __all__ = ["DEFAULT_ANSWER_TOKENS", "Generate"]
 

@@ -13,8 +13,8 @@ from typing import Any
 import numpy as np
 
 from p2pfleet.core.errors import option, usage_error
-from p2pfleet.jobs.tasks.generate.prompt_template import read_text_file
 from p2pfleet.jobs.tasks.masks import check_choices
+from p2pfleet.jobs.tasks.text.encoder import read_text_file
 
 _QUOTED = r'"(?:[^"]|"")*"'
 _CELL = re.compile(rf"(?:^|[,，])(\s*{_QUOTED}\s*(?=[,，]|$)|[^,，]*)")

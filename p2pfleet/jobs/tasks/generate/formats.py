@@ -14,13 +14,13 @@ from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.jobs.tasks.generate.chat_template import Messages
 from p2pfleet.jobs.tasks.generate.choices import read_choices
 from p2pfleet.jobs.tasks.generate.fields import ANSWER
-from p2pfleet.jobs.tasks.generate.prompt_template import read_text_file
 from p2pfleet.jobs.tasks.masks import ANY_OBJECT, check_schema
 from p2pfleet.jobs.tasks.masks.dialects import from_pydantic
 from p2pfleet.jobs.tasks.masks.drafts import Normalized, validator
 from p2pfleet.jobs.tasks.masks.reading import Reader
 from p2pfleet.jobs.tasks.masks.schema import Plan, plan_of
 from p2pfleet.jobs.tasks.sources import BadItem
+from p2pfleet.jobs.tasks.text.encoder import read_text_file
 
 _EXAMPLE = '{"type": "object", "properties": {"rating": {"enum": [1, 2, 3]}}, "required": ["rating"]}'  # fmt: skip  # noqa: E501
 _FENCED = re.compile(r"```\w*\n(.*)```", re.DOTALL)

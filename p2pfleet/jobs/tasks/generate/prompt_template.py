@@ -6,7 +6,6 @@ import json
 import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -24,16 +23,6 @@ _DOUBLED_BRACES = re.compile(r"\{\{|\}\}|\{[^{}]*\}|[{}]")
 _EXAMPLE = re.compile(r"""^[\s.…]*$|["“”„\n]|^\s*['‘]""")
 """Between braces, this is no mistyped name but an example of JSON."""
 _LATER_CHARACTERS_MAX = 500
-
-
-def read_text_file(path: str | os.PathLike[str], word: str) -> str:
-    """Return the text of the file that the option ``word`` names, with Unix line ends."""
-    try:
-        return re.sub(r"\r\n?", "\n", text_of(Path(path).expanduser()))
-    except BadItem as fault:
-        raise usage_error(
-            f"{option(word)} names {os.fspath(path)!r:.200}, but {fault}.", "Name a text file."
-        ) from None
 
 
 class PromptTemplate:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import codecs
 import json
 import os
+import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -303,6 +304,16 @@ def _encode(tokenizer: Any, texts: Sequence[object]) -> list[Array | BadItem]:
         return [_encode(tokenizer, [text])[0] for text in texts]
     rows = (np.array([one.ids, one.type_ids], np.int32).T for one in found)
     return [row if len(row) else BadItem("the text has no tokens") for row in rows]
+
+
+def read_text_file(path: str | os.PathLike[str], word: str) -> str:
+    """Return the text of the file that the option ``word`` names, with Unix line ends."""
+    try:
+        return re.sub(r"\r\n?", "\n", text_of(Path(path).expanduser()))
+    except BadItem as fault:
+        raise usage_error(
+            f"{option(word)} names {os.fspath(path)!r:.200}, but {fault}.", "Name a text file."
+        ) from None
 
 
 def text_of(item: object, *, strip: bool = True) -> str:

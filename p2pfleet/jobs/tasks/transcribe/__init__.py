@@ -2,7 +2,7 @@
 
 ``pauses`` cuts a recording into windows, and ``features`` encodes them. The model, which
 ``whisper_graph`` writes during the conversion, returns the tokens of its ``passes``. ``segments``
-judges those, and ``timeline`` merges them into rows. ``recordings`` sums the rows, and
+judges those, and ``timeline`` merges them into rows. ``sound.recordings`` sums the rows, and
 ``subtitles`` turns them into files.
 """
 

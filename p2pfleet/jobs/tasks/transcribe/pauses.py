@@ -14,11 +14,11 @@ from p2pfleet.adapters.models.reading import read_file
 from p2pfleet.adapters.sandbox.inside.admission import admit
 from p2pfleet.adapters.sandbox.inside.model import open_session
 from p2pfleet.core.errors import option, usage_error
+from p2pfleet.jobs.tasks.sound.recordings import NO_SPEECH_FOUND
 from p2pfleet.jobs.tasks.sound.windows import NothingToSend, Window
 from p2pfleet.jobs.tasks.transcribe.features import Sound
 from p2pfleet.jobs.tasks.transcribe.graph_format import RATE, SHORT, TICK
 from p2pfleet.jobs.tasks.transcribe.passes import runs
-from p2pfleet.jobs.tasks.transcribe.recordings import NO_SPEECH_FOUND
 from p2pfleet.jobs.tasks.transcribe.timeline import size
 
 FRAME, CONTEXT = 512, 64

@@ -14,10 +14,10 @@ import numpy as np
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.adapters.inputs.row_index import ROW_ERROR, OutputRows, ResultColumns
 from p2pfleet.extras import require
+from p2pfleet.jobs.tasks.sound.recordings import SECONDS
 from p2pfleet.jobs.tasks.sound.windows import WindowSpan, placed
 from p2pfleet.jobs.tasks.transcribe.graph_format import LOOP, RATE
 from p2pfleet.jobs.tasks.transcribe.passes import Pass, read_passes
-from p2pfleet.jobs.tasks.transcribe.recordings import SECONDS
 from p2pfleet.jobs.tasks.transcribe.timeline import (
     NO_SPEECH,
     REPETITION,

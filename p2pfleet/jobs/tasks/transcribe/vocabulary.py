@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from p2pfleet.core.errors import option, usage_error
-from p2pfleet.jobs.tasks.generate.prompt_template import read_text_file
+from p2pfleet.jobs.tasks.text.encoder import read_text_file
 
 ECHO_TERMS = 3
 """A text that is only so many terms, in the order of the list, is taken for its echo."""
