@@ -97,7 +97,7 @@ class Client(TaskMethods):
 
         Args:
             nodes: Number of volunteers. With one, the default quorum is 1. A job whose quorum is
-                above this number is refused, unless it has ``own_cores``.
+                above this number gets a warning, unless it has ``own_cores``.
             liars: How many of them return wrong results.
             **terms: Default :class:`Terms` for every job.
 

@@ -451,12 +451,13 @@ class TrioClient:
         with self._plain():
             request = request_from(terms, **fields)
             check_complete(request)
-            if nodes and request.least_votes > nodes and not request.own_cores and not estimate:
-                raise usage_error(
-                    f"the quorum is {request.least_votes}, but this local network has only "
-                    f"{counted(nodes, 'volunteer')}.",
-                    f"Pass quorum={nodes}, or start Client.local({request.least_votes}).",
-                )
+        if nodes and (votes := request.least_votes) > nodes and not (request.own_cores or estimate):
+            text = (
+                f"the job cannot finish: the quorum is {votes}, but this local network has only "
+                f"{counted(nodes, 'volunteer')}. "
+                f"Pass quorum={nodes}, or start Client.local({votes})."
+            )
+            warn_caller([text])
         return request
 
     def folder(self) -> AbstractContextManager[Path]:

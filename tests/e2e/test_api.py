@@ -20,7 +20,16 @@ import pytest
 from click.testing import CliRunner
 from onnx import TensorProto, helper
 
-from p2pfleet import Adam, Client, Job, P2pfleetError, UnitFailed, as_completed, fit_here
+from p2pfleet import (
+    Adam,
+    Client,
+    Job,
+    JobWarning,
+    P2pfleetError,
+    UnitFailed,
+    as_completed,
+    fit_here,
+)
 from p2pfleet.api import trio_client
 from p2pfleet.cli.main import cli
 from p2pfleet.config.network_file import save_network
@@ -195,11 +204,11 @@ def test_without_volunteers_it_says_so(tmp_path: Path) -> None:
             job.wait()
 
 
-def test_one_local_volunteer_completes_a_job_and_a_higher_quorum_is_refused() -> None:
+def test_one_local_volunteer_completes_a_job_and_a_higher_quorum_gets_a_warning() -> None:
     x = np.ones(2, F32)
     with Client.local(1) as alone:
-        with pytest.raises(P2pfleetError, match="only 1 volunteer"):
-            list(alone.map(DOUBLE, [x], quorum=2))
+        with pytest.warns(JobWarning, match="only 1 volunteer"):
+            alone.with_terms(quorum=2).publish(Job(DOUBLE, [{"x": x}])).cancel()
         assert alone.submit(DOUBLE, x=x).result(120)["y"].tolist() == [2, 2]
 
 

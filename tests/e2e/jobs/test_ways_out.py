@@ -123,9 +123,9 @@ def transcribe(model):
     whisper = onnx.load(sound.whisper(model) / "model.onnx", load_external_data=False)
     (last,) = (one for one in whisper.graph.node if "scores" in one.output)
     last.output[0] = "clean"
-    # The root is NaN for a window with less than 100 frames of speech.
+    # The root is NaN for a window with less than a second of speech.
     extra = """extra () => () {
-        at = Constant<value_ints=[4]>()  least = Constant<value_float=100.0>()
+        at = Constant<value_ints=[6]>()  least = Constant<value_float=50.0>()
         frames = Gather<axis=1>(windows, at)  real = Cast<to=1>(frames)  more = Sub(real, least)
         root = Sqrt(more)  zero = Sub(root, root)  scores = Add(clean, zero)
     }"""
@@ -268,7 +268,8 @@ def test_every_way_out_agrees(task, way_in, home, monkeypatch):
 
     failed, (bound,) = len({row[0] for row in rows if row[-1]}), bounds
     assert saved["rows"] == {"total": ROWS, "failed": failed}
-    assert f"{failed} of {ROWS} rows have no result" in in_rows(str(warned[-1].message))
+    *_, last = (text for one in warned if not (text := str(one.message)).startswith("listen to"))
+    assert f"{failed} of {ROWS} rows have no result" in in_rows(last)
     pages = ["pages/id.html", "pages/folder.html"]
     for text in map(
         in_rows, [*said, *(html.unescape(Path(one).read_text("utf-8")) for one in pages)]

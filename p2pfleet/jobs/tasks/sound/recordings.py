@@ -118,7 +118,7 @@ def heard_line(found: Sequence[Recording]) -> str:
         line += f" in {total('length_s')} of recordings"
     line += f"; {total('text_s')} with text, {total('flagged_s')} flagged"
     is_whole = not any(one.uncomputed_s for one in found)
-    return line if is_whole else f"{line}, {total('uncomputed_s')} not computed"
+    return line if is_whole else f"{line}, {total('uncomputed_s')} without a result"
 
 
 def listen_warnings(found: Sequence[Recording]) -> list[str]:
