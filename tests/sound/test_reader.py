@@ -185,3 +185,14 @@ def test_muting_a_decoder_keeps_what_python_prints(capfd):
 def test_the_segments_of_a_flac_recording_are_whole_files(tmp_path):
     ffmpeg(tmp_path, "%d.flac", "-f", "segment", "-segment_time", "4")
     assert sum(len(read(path)) for path in tmp_path.glob("*.flac")) == SECONDS * RATE
+
+
+@needs_ffmpeg
+def test_free_format_and_layer_1_are_read_without_ffmpeg(tmp_path, monkeypatch):
+    options = "-ar", "48000", "-b:a", "128k", "-write_xing", "0", "-id3v2_version", "0"
+    ffmpeg(tmp_path, "a.mp3", *options)
+    free = bytearray((tmp_path / "a.mp3").read_bytes())
+    free[2::384] = (byte & 15 for byte in free[2::384])  # each frame's bit rate
+    monkeypatch.setenv("PATH", "")
+    assert np.array_equal(read(bytes(free)), read(tmp_path / "a.mp3"))
+    assert len(read((b"\xff\xff\x44\xc0" + bytes(124)) * 1000)) == 8 * RATE

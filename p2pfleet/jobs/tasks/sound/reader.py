@@ -131,6 +131,8 @@ def _joined_files(source: Source) -> Generator[Block | Loss]:
             raise Undecodable
         elif mpeg.begins(source, start):
             start = yield from mpeg.decode(source, start)
+        elif mpeg.OTHER_MAGIC.match(head):
+            start = yield from mpeg.decode_other(source, start)
         else:
             raise Undecodable(_NOT_SOUND)
 

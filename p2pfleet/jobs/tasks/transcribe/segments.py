@@ -36,7 +36,7 @@ from p2pfleet.jobs.tasks.transcribe.vocabulary import is_echo, letters
 SILENT, UNSURE = np.log(0.6), -1.0
 """OpenAI's thresholds: the log probabilities of no speech and of the mean token."""
 DOUBLED_LETTERS, DOUBLED_SHARE, MATCH_LETTERS = 12, 0.8, 6
-"""A text of this length is doubled if matches of some letters each cover so much of it."""
+"""A text of 12 letters or more is a duplicate if matches of at least 6 cover 80 % of it."""
 TAIL = 2 * RATE
 """A shorter pass may only hear the last words of a segment that was closed too early."""
 

@@ -20,6 +20,10 @@ from p2pfleet.jobs.tasks.sound.formats.source import (
 from p2pfleet.jobs.tasks.sources import BadItem
 
 _SYNC = rb"\xff[\xe2-\xe5\xf2-\xf5\xfa-\xfd]"
+OTHER_MAGIC = re.compile(
+    rb"\xff([\xe6\xe7\xf6\xf7\xfe\xff]|[\xe2-\xe5\xf2-\xf5\xfa-\xfd][\0-\x0b])"
+)
+"""Layer I, and the free format, whose frames state no size."""
 _LAYER_2_KBITS = 32, 48, 56, 64, 80, 96, 112, 128, 160, 192, 224, 256, 320, 384
 _LAYER_3_KBITS = 32, 40, 48, 56, 64, 80, 96, 112, 128, 160, 192, 224, 256, 320
 _LOW_RATE_KBITS = 8, 16, 24, 32, 40, 48, 56, 64, 80, 96, 112, 128, 144, 160
@@ -80,6 +84,20 @@ def decode(source: Source, start: int) -> Decoded:
     if source.has_more(end) and not re.match(rb"\0?(LYRICS|LIST|id3 )", source.at(end, 8)):
         raise BadItem(TRUNCATED)
     return None
+
+
+def decode_other(source: Source, start: int) -> Decoded:
+    """Decode a file with ``OTHER_MAGIC`` in one piece, without locating any damage."""
+    view = View(source, start, source.size)
+    declared = re.search(b"Xing|Info", source.at(start, 50))
+    if not declared:
+        view.size = 64 * view.size + 256
+    part = Part(view)
+    yield from part.decoded()
+    if declared and part.count + _SLACK_FRAMES * 1152 < part.frames:
+        raise BadItem(TOO_SHORT)
+    end = start + max(1, view.tell())
+    return end if source.has_more(end) else None
 
 
 def _runs(source: Source, at: int) -> Iterator[_Run]:
