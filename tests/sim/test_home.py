@@ -24,7 +24,7 @@ from p2pfleet.sim.home.setting import WORKLOADS, Setting, Workload
 from tests.sim.test_scale import run as command
 
 PICTURES = replace(WORKLOADS["resnet"], rows=600, model_bytes=9_000_000, start_ms=0)
-FOUR = Setting(volunteers=4, own_cores=0, arrive_s=10, stay_s=0)
+FOUR = Setting(volunteers=4, own_cores=0, arrive_s=10, stay_s=0, quorum=2)
 FILE = """
 [job]
 rows = 40
@@ -77,6 +77,13 @@ def test_volunteers_compute_every_row_twice_and_share_model_and_inputs(pictures:
     assert result.volunteer_rows >= 1.8 * PICTURES.rows  # an audit may replace a vote
     assert 1 <= result.sent["inputs"] / (PICTURES.rows * PICTURES.sent_bytes) < 1.2
     assert 1 <= result.sent["model"] / PICTURES.model_bytes < 3
+
+
+def test_by_default_proven_volunteers_compute_a_row_once() -> None:
+    home, result = ended(replace(PICTURES, rows=2_000), replace(FOUR, quorum=None))
+    *_, last = home.published.values()
+    assert last.trust.snapshot
+    assert result.volunteer_rows < 1.6 * result.rows  # newcomers need two
 
 
 @pytest.mark.parametrize(

@@ -10,13 +10,7 @@ from functools import cached_property
 from p2pfleet.core.events import KnownPacks
 from p2pfleet.core.model.decoding import Decoding, prompts_that_fit
 from p2pfleet.core.model.ids import Digest
-from p2pfleet.core.model.job import (
-    MAX_PACKS,
-    MAX_WEIGHT_BLOB_BYTES,
-    FixedQuorum,
-    RunOptions,
-    WeightBlob,
-)
+from p2pfleet.core.model.job import MAX_PACKS, MAX_WEIGHT_BLOB_BYTES, RunOptions, WeightBlob
 from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.rules import custody, shards, terms
 from p2pfleet.core.state.job import neighbours
@@ -31,7 +25,6 @@ SMALL_PACK_BYTES = 2**20
 
 GRAPH_BYTES, ONE_FILE_BYTES = 200_000, 512 * 2**20
 TABLE_BYTES_A_UNIT = 48
-STOP = FixedQuorum(terms.QUORUM, terms.replicas_for_quorum(terms.QUORUM))
 
 
 def job_rows(workload: Workload) -> list[int]:
@@ -54,14 +47,14 @@ def _digest(*parts: object) -> Digest:
 
 @dataclass(frozen=True)
 class HomeJob:
-    """One job of ``rows`` rows. Of the volunteers ``seen``, some are ``connected``."""
+    """One job of ``rows`` rows. Of the volunteers ``seen``, the connected have these ``checks``."""
 
     workload: Workload
     setting: Setting
     rows: int
     seen: int
     salt: bytes
-    connected: int = 0
+    checks: tuple[int, ...] = ()
 
     @cached_property
     def items(self) -> int:
@@ -71,12 +64,12 @@ class HomeJob:
     @cached_property
     def batch(self) -> int:
         """The items of a unit."""
-        costs = self.workload
+        costs, setting = self.workload, self.setting
         size, output = (costs.item_rows * one for one in (costs.input_bytes, costs.output_bytes))
         load = terms.Load(self.items, self.items * size, size, output, self._item_us, True)
         if costs.check_share is not None:
             load = load._replace(fixed_outputs=False, most_items=prompts_that_fit(ANSWER_TOKENS))
-        wanted = self.setting.batch or terms.batch_for(load, STOP, self.connected)
+        wanted = setting.batch or terms.batch_for(load, setting.stop, len(self.checks), self.checks)
         return min(wanted, self.items, terms.batch_that_fits(load))
 
     @property
@@ -100,9 +93,10 @@ class HomeJob:
         crowd = max(1, self.seen)
         if setting.shards:
             return neighbours.Plan(min(setting.shards, self.units), crowd)
-        slots = [setting.slots] * self.connected
+        slots = [setting.slots] * len(self.checks)
         supply = neighbours.Supply(crowd, slots, setting.computing_cores, setting.up_mbit)
-        return neighbours.plan(supply, self.units, self.unit_ms, STOP.quorum, size)
+        replicas = setting.quorum or terms.QUORUM
+        return neighbours.plan(supply, self.units, self.unit_ms, replicas, size)
 
     @property
     def shards(self) -> int:

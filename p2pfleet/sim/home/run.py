@@ -17,13 +17,13 @@ from p2pfleet.core.model.ids import JobId, cid_from_sha256
 from p2pfleet.core.model.job import MAX_EXPIRY_MS, Limits, Trust
 from p2pfleet.core.rules import audit, terms
 from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.core.wire.verified import VerifiedManifest
+from p2pfleet.core.wire.verified import VerifiedManifest, VerifiedSnapshot
 from p2pfleet.sim import signatures
 from p2pfleet.sim.bandwidth import BYTES_A_MS, Line
 from p2pfleet.sim.cluster import MEMORY_BYTES, Cluster
 from p2pfleet.sim.compute import NETWORK
 from p2pfleet.sim.home.computer import Common, Computer
-from p2pfleet.sim.home.jobs import STOP, HomeJob, job_rows
+from p2pfleet.sim.home.jobs import HomeJob, job_rows
 from p2pfleet.sim.home.setting import Setting, Workload
 from p2pfleet.sim.kernel import Kernel, uncollected
 from p2pfleet.sim.machine import Machine, Witness
@@ -226,8 +226,10 @@ class Home(Cluster, Witness):
         laptop, world = self.laptop, self.world
         assert laptop.node is not None
         seen, salt = laptop.node.crowd(), self.kernel.random.randbytes(16)
-        connected = len(laptop.node.membership.volunteers())
-        plan = HomeJob(self.workload, self.setting, rows, seen, salt, connected)
+        snapshot = self._snapshot()
+        known = {one.peer: one.checks for one in snapshot.snapshot.records} if snapshot else {}
+        checks = tuple(known.get(peer, 0) for peer in sorted(laptop.node.membership.volunteers()))
+        plan = HomeJob(self.workload, self.setting, rows, seen, salt, checks)
         passed = [0, *accumulate(earlier.rows for earlier in self.common.jobs.values())]
         ppm, follows = audit.default_ppm(passed[-1] + rows), next(reversed(self.published), None)
         verified = signatures.opened(signatures.seal(self._manifest(plan, ppm)), VerifiedManifest)
@@ -247,8 +249,12 @@ class Home(Cluster, Witness):
         if self.setting.computing_cores:
             laptop.tell(ev.OwnCoresSet(job, self.setting.computing_cores, plan.unit_ms))
 
+    def _snapshot(self) -> VerifiedSnapshot | None:
+        assert self.laptop.node is not None
+        return None if self.setting.quorum else self.laptop.node.snapshot_for(Trust().model_class)
+
     def _manifest(self, plan: HomeJob, audit_ppm: int) -> Manifest:
-        issued = self.laptop.clock.wall(self.kernel.now)
+        issued, snapshot = self.laptop.clock.wall(self.kernel.now), self._snapshot()
         batch_ms = plan.unit_ms if plan.batch > 1 else 0
         is_call = plan.batch == 1 and self.workload.check_share is None
         return Manifest(
@@ -263,13 +269,14 @@ class Home(Cluster, Witness):
             total_bytes=plan.rows * self.workload.input_bytes,
             limits=Limits(MEMORY_BYTES + plan.graph.length, terms.CPU_MS, terms.OUTPUT_BYTES),
             comparison=Tolerance(),
-            stop=STOP,
+            stop=self.setting.stop,
             shards=plan.shards,
             lease_ms=max(terms.lease_for(batch_ms), LEASE_CALLS * plan.unit_ms if is_call else 0),
             issued_ms=issued,
             expires_ms=issued + MAX_EXPIRY_MS,
             salt=plan.salt,
             trust=Trust(
+                snapshot=snapshot.hash if snapshot else None,
                 audit_ppm=audit_ppm,
                 crowd=plan.plan.crowd,
                 step_ms=plan.plan.step_ms,

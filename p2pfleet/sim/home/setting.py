@@ -9,6 +9,8 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta
 
+from p2pfleet.core.model.job import FixedQuorum, StopRule
+from p2pfleet.core.rules import terms
 from p2pfleet.sim.scenario import Range, ScenarioError, convert_table, empty_range, read_table
 
 VOLUNTEERS_MAX = 2_000
@@ -80,6 +82,7 @@ class Setting(msgspec.Struct, frozen=True, kw_only=True):
         warm: Whether volunteers have the model from an earlier job.
         headers: Whether bulk data pays for packet headers; between network namespaces it does not.
         batch: The items in a unit, in place of the product's choice; so is ``shards``.
+        quorum: So many votes must agree; without it, votes are weighed as in a task.
     """
 
     cores: Cores = 8
@@ -100,6 +103,14 @@ class Setting(msgspec.Struct, frozen=True, kw_only=True):
     headers: bool = True
     batch: Annotated[int, Meta(ge=1, le=65_536)] | None = None
     shards: Annotated[int, Meta(ge=1, le=4_096)] | None = None
+    quorum: Annotated[int, Meta(ge=1, le=8)] | None = None
+
+    @property
+    def stop(self) -> StopRule:
+        """The rule that decides a unit."""
+        if self.quorum is None:
+            return terms.TASK_STOP
+        return FixedQuorum(self.quorum, terms.replicas_for_quorum(self.quorum))
 
     @property
     def computing_cores(self) -> int:
