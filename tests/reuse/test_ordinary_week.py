@@ -165,6 +165,10 @@ class Week:
             done = invoke(self.task.name, "model", "in.csv", *options, *output, *more)
         print(done.output)
         assert "Internal error" not in done.output
+        if self.node.client.alive():
+            # The node finishes a part whose client has left, and the next run replaces its row
+            # index. Removing nothing waits for that part.
+            self.node.client.call("remove", jobs=[])
         for index in Path("data/submitted").glob("*.rows.arrow"):
             self.jobs.setdefault(index.name[:64], list(self.computed(index)))
         sent = [row for job in self.jobs.keys() - known for _, row in self.jobs[job]]

@@ -73,11 +73,13 @@ class TaskPublisher:
     ) -> list[Found | None]:
         """Find the results of ``keys``. A client's first keys decide which task it continues."""
         index = self.groups.index
+        if preparer not in self._lookups:
+            async with self.groups.changing:  # an interrupted client's part may still be on its way
+                await self.release()
         known = await trio.to_thread.run_sync(index.find, origin.model, keys)
         entries = [known.get(key, []) for key in keys]
         if preparer not in self._lookups:
             async with self.groups.changing:
-                await self.release()
                 lookup = self._lookups[preparer] = Lookup(
                     request=request, notes=self._notes, outcomes=self.outcomes, packs=self.packs,
                     manifest_of=self.manifest_of, rows=max(rows, self._rows_before(origin)),
