@@ -107,11 +107,15 @@ class SaveAudits(_Effect, frozen=True, tag="SaveAudits"):
 
 
 class RecordRow(_Effect, frozen=True):
-    """A peer's reputation in one model class, over all ended jobs."""
+    """A peer's reputation in one model class, over all ended jobs.
+
+    ``caught_ms`` is when the peer was last caught, by the wall clock; 0 if that is not known.
+    """
 
     model_class: str
     peer: PeerId
     record: Record
+    caught_ms: int = 0
 
 
 class SaveRecords(_Effect, frozen=True, tag="SaveRecords"):

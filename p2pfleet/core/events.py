@@ -520,6 +520,13 @@ class SeriesContinued(_Event, frozen=True, tag="SeriesContinued"):
     relaxes: bool
 
 
+class TaskStarted(_Event, frozen=True, tag="TaskStarted"):
+    """An own job continues a task that began at ``started_ms``. Keys caught since stay excluded."""
+
+    job: JobId
+    started_ms: int
+
+
 class RingersKnown(_Event, frozen=True, tag="RingersKnown"):
     """An own job's ringers, and the secret that hides them in the manifest's hash."""
 
@@ -640,7 +647,8 @@ class Compared(_Event, frozen=True, tag="Compared"):
 
     ``verdict`` is same (by the job's comparison rule), near (within a hundred times the tolerance,
     which differences between processors can explain), incomplete (batches that differ only in which
-    items failed), different, or unavailable.
+    items failed), different, discrete (different, but a near tie in one of the model's choices can
+    explain that), or unavailable.
     """
 
     job: JobId
@@ -653,7 +661,7 @@ class Compared(_Event, frozen=True, tag="Compared"):
 class ItemsChecked(_Event, frozen=True, tag="ItemsChecked"):
     """The answer to CheckItems; ``failed`` are the items marked as failed, if the output was read.
 
-    ``verdict``: same, near, incomplete or different as in :class:`Compared`, malformed (the model
+    ``verdict``: one of those of :class:`Compared`, or malformed (the model
     cannot have written the output), unable (the items cannot be executed here), unavailable (the
     input cannot be had), or lost (the output is no longer here).
     """
@@ -816,6 +824,7 @@ Event = (
     | RingersKnown
     | BoundRequested
     | RowsKnown
+    | TaskStarted
     | OwnCoresSet
     | SeriesContinued
     | CancelRequested

@@ -278,14 +278,14 @@ class NodeService:
     @rpc
     async def reputation(self, peer: str | None = None) -> list[RecordView]:
         """List all reputations, best first; or that of ``peer``, with every update to it."""
-        standing = self.driver.node.standing
+        standing, wall_ms = self.driver.node.standing, self.clock.wall_ms()
         if peer is None:
-            views = [record_view(standing, known) for known in standing.peers()]
+            views = [record_view(standing, known, wall_ms) for known in standing.peers()]
             return sorted(views, key=lambda view: (-view["score"], view["peer"]))
         updates = self.store.story(_peer(peer))
         sizes = {job: self._batch_size(job) for job in {update[0] for update in updates}}
         events = story_view([(job, n * sizes[job], kind, at) for job, n, kind, at in updates])
-        return [{**record_view(standing, _peer(peer)), "events": events}]
+        return [{**record_view(standing, _peer(peer), wall_ms), "events": events}]
 
     def _batch_size(self, job: JobId) -> int:
         try:

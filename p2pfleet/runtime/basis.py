@@ -54,6 +54,7 @@ def basis_view(
         "covered": tally.covered,
         "unaudited": error_bound.unaudited(tally, settled),
         "block": block,
+        "history": None if tally.history is None else asdict(tally.history),
         "wrong_share_max": share,
         "confidence": None if share is None else CONFIDENCE,
         "token_gap": token_gap,

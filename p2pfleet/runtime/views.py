@@ -13,8 +13,9 @@ from p2pfleet.core.model.job import PRIORITIES, Effort, FixedQuorum, StopRule
 from p2pfleet.core.model.labels import Labels
 from p2pfleet.core.rules.custody import COPIES
 from p2pfleet.core.rules.energy.metering import UJ_A_J
-from p2pfleet.core.rules.reputation import score, served
+from p2pfleet.core.rules.reputation import is_trusted, on_probation, score
 from p2pfleet.core.rules.spending import energy_uj
+from p2pfleet.core.rules.terms import TASK_STOP, trusted_checks
 from p2pfleet.core.state.job.job import Ended, Job
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.state.node.survey import job_survey
@@ -291,16 +292,20 @@ def effort_view(effort: Effort) -> EffortView:
     }
 
 
-def record_view(standing: ReputationTable, peer: PeerId) -> RecordView:
+def record_view(standing: ReputationTable, peer: PeerId, wall_ms: int = 0) -> RecordView:
     """Describe a peer's reputation over all model classes, and any proven fault."""
     record = standing.record(peer)
     classes = sorted(name for name, other in standing.current if other == peer)
+    votes = any(standing.served(peer, name, wall_ms) for name in classes or [""])
+    trusted = is_trusted(record, trusted_checks(TASK_STOP)) and peer not in standing.visitors
+    status = "on probation" if on_probation(record) else "trusted" if trusted else "newcomer"
     return {
         "peer": peer_text(peer),
         "agreed": record.agreed,
         "contradicted": record.contradicted,
         "score": round(score(record), 4),
-        "vote": served(record),
+        "vote": votes,
+        "status": status if votes else "ignored",
         "checks": {name: standing.record(peer, name).checks for name in classes},
         "fault": standing.proved.get(peer),
     }

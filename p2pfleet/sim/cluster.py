@@ -73,7 +73,7 @@ class Cluster:
             for machine in self.machines:
                 passed = machine.kind.history
                 if passed and machine is not publisher:
-                    record = Record(agreed=passed, milli=passed * MILLI)
+                    record = Record(agreed=passed, milli=passed * MILLI, own=passed)
                     publisher.disk.records[MODEL_CLASS, machine.peer] = record
 
     def begin(self) -> None:

@@ -93,6 +93,7 @@ class Disk:
         self.records: dict[tuple[str, PeerId], Record] = {}
         self.proofs: dict[PeerId, tuple[Sealed, Sealed]] = {}
         self.ringers: dict[JobId, tuple[bytes, tuple[Ringer, ...]]] = {}
+        self.caught: dict[PeerId, int] = {}
         self.rows: dict[JobId, ev.RowsKnown] = {}
         self.own_cores: dict[JobId, ev.OwnCoresSet] = {}
         self.models: dict[JobId, bool] = {}
@@ -159,6 +160,7 @@ class Disk:
             case ef.SaveRecords():
                 for total in write.rows:
                     self.records[total.model_class, total.peer] = total.record
+                    self.caught[total.peer] = total.caught_ms
             case ef.SaveEarnings():
                 earnings = self.jobs[write.job].earnings
                 for earned in write.rows:
@@ -235,7 +237,10 @@ class Disk:
         for one in sorted(accepted, key=acceptance_order):
             yield ev.AcceptanceReceived(me, one)
         yield ev.RecordsRestored(
-            tuple(ef.RecordRow(*key, record) for key, record in sorted(self.records.items()))
+            tuple(
+                ef.RecordRow(*key, record, self.caught.get(key[1], 0))
+                for key, record in sorted(self.records.items())
+            )
         )
         for _, proof in sorted(self.proofs.items()):
             yield ev.ProofRestored(*(opened(one, VerifiedFrame) for one in proof))

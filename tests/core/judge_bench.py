@@ -6,6 +6,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
+from msgspec.structs import replace
+
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.capability import Capability
@@ -105,3 +107,8 @@ def with_ringers(
 def kinds(effects: list[Any]) -> dict[tuple[int, PeerId], str]:
     """What the last move of each (unit, peer) says."""
     return {(move.unit, move.peer): move.kind for move in moves(effects)}
+
+
+def counts_of(tally):
+    """A tally without its history, which holds times."""
+    return replace(tally, history=None)

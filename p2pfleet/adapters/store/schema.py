@@ -270,6 +270,11 @@ MIGRATIONS: tuple[Migration, ...] = (
             PRIMARY KEY (job, peer)
         ) WITHOUT ROWID"""
     ),
+    # Version 18. A peer's checks by the publisher itself, and when it was last caught (UTC).
+    statements(
+        "ALTER TABLE records ADD COLUMN own INTEGER NOT NULL DEFAULT 0",
+        "ALTER TABLE records ADD COLUMN caught_ms INTEGER NOT NULL DEFAULT 0",
+    ),
 )
 
 STORE = DatabaseKind(

@@ -196,11 +196,13 @@ def _save_records(connection: sqlite3.Connection, writes: Sequence[ef.SaveRecord
     rows = [row for write in writes for row in write.rows]
     _number_peers(connection, (row.peer for row in rows))
     connection.executemany(
-        "INSERT INTO records (model_class, peer, agreed, contradicted, milli, faults)"
-        " VALUES (?, (SELECT number FROM peers WHERE peer = ?), ?, ?, ?, ?)"
-        " ON CONFLICT (model_class, peer) DO UPDATE SET agreed = excluded.agreed,"
-        "  contradicted = excluded.contradicted, milli = excluded.milli, faults = excluded.faults",
-        [(row.model_class, row.peer, *msgspec.structs.astuple(row.record)) for row in rows],
+        "INSERT OR REPLACE INTO records"
+        " (model_class, peer, agreed, contradicted, milli, faults, own, caught_ms)"
+        " VALUES (?, (SELECT number FROM peers WHERE peer = ?), ?, ?, ?, ?, ?, ?)",
+        [
+            (row.model_class, row.peer, *msgspec.structs.astuple(row.record), row.caught_ms)
+            for row in rows
+        ],
     )
 
 

@@ -205,7 +205,7 @@ def _set_up_publisher(plan: NetworkScenario, network: LocalNetwork, data_dir: Pa
     join_network(data_dir, load_network(network.network_file))
     if not plan.history:
         return
-    record = Record(agreed=plan.history, milli=plan.history * MILLI)
+    record = Record(agreed=plan.history, milli=plan.history * MILLI, own=plan.history)
     rows = tuple(
         RecordRow(plan.job.model_class, parse_peer(node.peer), record) for node in network.nodes
     )

@@ -249,17 +249,18 @@ def reputation(output: Output, place: DataDir, peer: str | None) -> None:
     """Show each peer's reputation from this node's own jobs, or the history of PEER.
 
     'agreed' counts results that enough volunteers agreed on or that this node confirmed itself;
-    'contradicted' counts all others. With PEER, every event that changed its reputation is listed
-    with its unit.
+    'contradicted' counts those that this node proved wrong. In a task, the signature of a trusted
+    peer suffices; a newcomer, or a caught peer on probation, needs a second one. With PEER, every
+    event that changed its reputation is listed with its unit.
     """
     if peer is not None:
         check_peer(peer)
     found = REPUTATION.call_sync(client_of(place), peer=peer)
     rows = [
-        (one["peer"], one["agreed"], one["contradicted"], one["score"], one["vote"])
+        (one["peer"], one["agreed"], one["contradicted"], one["score"], one.get("status", ""))
         for one in found
     ]
-    headings = ("peer", "agreed", "contradicted", "score", "vote weight")
+    headings = ("peer", "agreed", "contradicted", "score", "status")
     lines = table(headings, rows) if rows else ["no peer has a record yet"]
     if peer is not None:
         lines += story_lines(found[0])
@@ -269,7 +270,7 @@ def reputation(output: Output, place: DataDir, peer: str | None) -> None:
 def story_lines(record: RecordView) -> list[str]:
     """Format a peer's passed checks, any proven fault, and the events behind its reputation."""
     lines = [
-        f"checks passed in numeric class {name!r}: {checks}"
+        f"checks passed in model class {name!r}: {checks}"
         for name, checks in record["checks"].items()
     ]
     if record["fault"]:

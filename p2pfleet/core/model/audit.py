@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import msgspec
 
 
@@ -22,6 +24,41 @@ class RowTally(msgspec.Struct, frozen=True, array_like=True):
     one_gateway: int = 0
     one_block: int = 0
     own: int = 0
+
+
+class SamplingHistory(msgspec.Struct, frozen=True):
+    """How densely settled results were sampled before and after the first finding.
+
+    Attributes:
+        found_ms: When that was, by the wall clock; 0 without a finding.
+        block_before: The largest block of the lots that were settled before it.
+        before_ms: When the last of those was settled.
+        block_after: The largest block of the other lots.
+    """
+
+    found_ms: int = 0
+    block_before: int = 0
+    before_ms: int = 0
+    block_after: int = 0
+
+    def with_lot(self, block: int, wall_ms: int) -> SamplingHistory:
+        """Add a lot that is settled at ``wall_ms``."""
+        if self.found_ms:
+            return msgspec.structs.replace(self, block_after=max(block, self.block_after))
+        return SamplingHistory(0, max(block, self.block_before), max(wall_ms, self.before_ms))
+
+    @classmethod
+    def merged(cls, histories: Sequence[SamplingHistory]) -> SamplingHistory:
+        """Join the histories of jobs. One may have kept its rate after another's finding."""
+        found_ms = min((one.found_ms for one in histories if one.found_ms), default=0)
+        late = [one.block_before for one in histories if 0 < found_ms < one.before_ms]
+        before_ms = max(one.before_ms for one in histories)
+        return cls(
+            found_ms,
+            max(one.block_before for one in histories),
+            min(before_ms, found_ms or before_ms),
+            max(late + [one.block_after for one in histories]),
+        )
 
 
 class AuditTally(msgspec.Struct, frozen=True, array_like=True):
@@ -46,6 +83,7 @@ class AuditTally(msgspec.Struct, frozen=True, array_like=True):
         rows: The same in rows, if the job counts them.
         own: Those of ``executed`` that the publisher computed in place of volunteers. No votes
             decided them.
+        history: ``None`` before the first lot or finding, and in jobs of releases up to 0.4.0.
     """
 
     executed: int = 0
@@ -61,6 +99,7 @@ class AuditTally(msgspec.Struct, frozen=True, array_like=True):
     one_block: int = 0
     rows: RowTally | None = None
     own: int = 0
+    history: SamplingHistory | None = None
 
     def in_rows(self) -> AuditTally:
         """Return the tally whose results are rows."""
@@ -77,5 +116,5 @@ class AuditTally(msgspec.Struct, frozen=True, array_like=True):
         )
 
 
-COUNTS = tuple(name for name in AuditTally.__struct_fields__ if name != "rows")
+COUNTS = tuple(name for name in AuditTally.__struct_fields__ if name not in ("rows", "history"))
 """The fields of :class:`AuditTally` that are numbers."""

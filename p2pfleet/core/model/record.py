@@ -10,13 +10,15 @@ MILLI = 1_000
 class Record(msgspec.Struct, frozen=True, array_like=True):
     """Counts of agreeing and contradicting verdicts, of passed checks, and of proved faults.
 
-    ``milli`` is the passed checks in thousandths, with older ones discounted.
+    ``milli`` is the passed checks in thousandths, with older ones discounted. ``own`` counts those
+    that were the publisher's own executions, since the peer was last caught.
     """
 
     agreed: int = 0
     contradicted: int = 0
     milli: int = 0
     faults: int = 0
+    own: int = 0
 
     @property
     def checks(self) -> int:

@@ -29,6 +29,11 @@ OPTIONAL_AN_AUDIT = 4
 OPTIONAL_BATCHES_MIN = 2
 QUALIFYING_PERCENT = 6
 QUALIFYING_AN_AUDIT = 3
+REPEATED_PERCENT, REPEATED_PERCENT_MIN = 5, 1
+REPEATS_QUEUED_MIN = 16
+VETTED_MIN = 33
+"""Enough checks for three volunteers to earn trust one by one."""
+VETTED_PERCENT = 2
 
 
 def default_audits(units: int) -> int:
@@ -87,13 +92,42 @@ def optional_checks(units: int, batch: int = 0) -> int:
     return max(OPTIONAL_MIN, share, OPTIONAL_BATCHES_MIN * batch)
 
 
+def repeated_percent(queued: int, slots: int) -> int:
+    """Return the share of single votes whose unit is repeated; less if the publisher is behind."""
+    behind = queued >= max(REPEATS_QUEUED_MIN, 2 * slots)
+    return REPEATED_PERCENT_MIN if behind else REPEATED_PERCENT
+
+
+def vetted_units(units: int) -> int:
+    """Return how many of a job's protocol units are repeated at most for voters without trust."""
+    return VETTED_MIN + units * VETTED_PERCENT // 100
+
+
+def newcomer_checks(rows: int) -> int:
+    """Return how many single rows a task executes at most, so that its voters earn trust."""
+    return max(_qualifying(rows), min(VETTED_MIN, rows // 4))
+
+
+def least_level(audit_ppm: int, earlier_block: int) -> int:
+    """Return the doublings after a finding that keep the bound within 1.5 times the clean one.
+
+    ``earlier_block`` is the largest block of the results that were settled before the finding.
+    """
+    block = block_units(audit_ppm)
+    return min(2 if 2 * earlier_block > block else 1, block.bit_length() - 1)
+
+
+def _qualifying(units: int) -> int:
+    return min(units * QUALIFYING_PERCENT // 100, QUALIFYING_AN_AUDIT * default_audits(units))
+
+
 def qualifying_checks(units: int, trusted: int, crowd: int) -> int:
     """Return how many of the optional executions may serve to give voters ``trusted`` checks.
 
     None unless they suffice for the whole ``crowd``, at three voters each. Half a record only
     turns three votes into two, and so loses the spare votes that earn checks without the publisher.
     """
-    checks = min(units * QUALIFYING_PERCENT // 100, QUALIFYING_AN_AUDIT * default_audits(units))
+    checks = _qualifying(units)
     return checks if trusted and 3 * checks >= trusted * max(3, crowd) else 0
 
 

@@ -1,7 +1,8 @@
 """The bound on wrong results that a job's audits give (``protocol/audits.md``).
 
 Every result in the sample is drawn with probability 1 / ``block`` at least. A drawn result that is
-wrong, or that the publisher cannot execute, is a *miss*.
+wrong, or that the publisher cannot execute, is a *miss*. The *exposure* of some wrong results is
+the negative logarithm of the probability that none of them is drawn.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from decimal import ROUND_CEILING, ROUND_FLOOR, Context, Decimal
+from functools import lru_cache
 
 from p2pfleet.core.model.audit import AuditTally
 
@@ -16,6 +18,7 @@ CONFIDENCE = 0.95
 # A cheat sees each miss and may stop at any count, so the 5 % risk is split over all counts.
 RISK_WITHOUT_MISS = 0.049
 RISK_WITH_MISSES = 0.001
+_CLEAN_EXPOSURE = -math.log(RISK_WITHOUT_MISS)
 RATCHET_BLOCKS = 4.26
 """The bound, in blocks, where each finding doubles the rate for good.
 
@@ -52,7 +55,38 @@ def escaped_limit(tally: AuditTally, block: int) -> int:
     if tally.ratchet and not tally.skipped:
         return min(math.ceil(RATCHET_BLOCKS * block), tally.covered)
     misses = tally.findings + tally.skipped
-    return unfound_limit(block, misses, risk_at(misses), tally.covered)
+    history = tally.history
+    if not tally.findings or history is None:
+        return unfound_limit(block, misses, risk_at(misses), tally.covered)
+    after = block if tally.skipped else min(block, history.block_after)  # a skip raises no rate
+    before = max(after, min(block, history.block_before))
+    later = _exposure_limit(misses) - _CLEAN_EXPOSURE
+    return 1 + math.floor(_CLEAN_EXPOSURE * _mean_run(before) + later * _mean_run(after))
+
+
+def _mean_run(block: int) -> float:
+    """Return how many wrong results in blocks of this size make an exposure of 1."""
+    return -1 / math.log1p(-1 / block) if block > 1 else 0.0
+
+
+@lru_cache(maxsize=256)
+def _exposure_limit(misses: int) -> float:
+    """Return the exposure that escapes with so many misses at the risk that they may take.
+
+    Misses are a Poisson process in the exposure. A first miss after ``_CLEAN_EXPOSURE`` is left
+    out, because ``RISK_WITHOUT_MISS`` covers it.
+    """
+
+    def at_most(mean: float) -> float:
+        terms = (hits * math.log(mean) - mean - math.lgamma(hits + 1) for hits in range(misses + 1))
+        return sum(map(math.exp, terms))
+
+    def unlikely(hundredths: int) -> bool:
+        more = hundredths / 100
+        return at_most(_CLEAN_EXPOSURE + more) - RISK_WITHOUT_MISS * at_most(more) <= risk
+
+    risk = risk_at(misses)
+    return _CLEAN_EXPOSURE + bisect_left(range(1_000 * misses), True, 1, key=unlikely) / 100
 
 
 def risk_at(misses: int) -> float:

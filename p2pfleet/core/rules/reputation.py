@@ -7,11 +7,19 @@ to users is the mean of a Beta distribution over all verdicts.
 
 from __future__ import annotations
 
+from collections.abc import Container, Sequence
 from typing import Literal
 
+import msgspec
+
+from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.model.record import MILLI, Record
 
 SERVED_FROM = 0.3
+SERVED_AGAIN_MS = 3_600_000
+"""So long after a peer was last caught, new jobs give it another chance, whatever its score."""
+OWN_CHECKS = 10
+"""The publisher's own checks that end a probation, and the fewest for trust in a task."""
 FORGETTING = 320
 """Checks converge to this value, so only the last few hundred count."""
 
@@ -49,7 +57,36 @@ def moved(record: Record, kind: str) -> Record:
     if kind in CAUGHT:
         return Record(record.agreed, record.contradicted + 1, 0, record.faults)
     gained = MILLI - record.milli // FORGETTING if kind in PASSED else 0
-    return Record(record.agreed + 1, record.contradicted, record.milli + gained, record.faults)
+    own = record.own + (kind in EXECUTED)
+    return Record(record.agreed + 1, record.contradicted, record.milli + gained, record.faults, own)
+
+
+def on_probation(record: Record) -> bool:
+    """Whether a peer was caught, and has not passed enough of the publisher's checks since."""
+    return record.contradicted > 0 and record.own < OWN_CHECKS
+
+
+def is_trusted(record: Record, checks: int) -> bool:
+    """Whether a task may rest on a peer's vote alone, if its stop rule asks for ``checks``."""
+    return record.checks >= checks and record.own >= max(OWN_CHECKS, checks)
+
+
+class Gate(msgspec.Struct, frozen=True):
+    """What a publisher requires of a result's voters, beyond the stop rule.
+
+    Attributes:
+        probation: The peers that certify nothing without another voter.
+        trusted: In a task that weighs votes, the only peers whose vote may stand alone.
+    """
+
+    probation: frozenset[PeerId] = frozenset()
+    trusted: frozenset[PeerId] | None = None
+
+    def admits(self, voters: Sequence[PeerId], visitors: Container[PeerId]) -> bool:
+        """Whether these voters may certify a result."""
+        if self.trusted is not None and len(voters) == 1:
+            return voters[0] in self.trusted and voters[0] not in visitors
+        return not self.probation.issuperset(voters)
 
 
 def score(record: Record) -> float:

@@ -9,7 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from p2pfleet.core.errors import Malformed
-from p2pfleet.core.model.audit import COUNTS, AuditTally, RowTally
+from p2pfleet.core.model.audit import COUNTS, AuditTally, RowTally, SamplingHistory
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.jobs.results.batches import Batching
 from p2pfleet.runtime.basis import basis_view
@@ -27,6 +27,7 @@ def tally_of(basis: Mapping[str, Any] | None) -> AuditTally:
     return AuditTally(
         **{name: counts[name] for name in COUNTS if name in counts},
         rows=rows and _rows_of(rows),
+        history=msgspec.convert(counts.get("history"), SamplingHistory | None),
     )
 
 
@@ -74,7 +75,10 @@ def checked_basis(
         raise Malformed("it is missing")
     if claimed.get("rows") is not None:
         _check_rows(claimed["rows"], settled, bool(manifest.trust.audit_ppm))
-    tally = tally_of(claimed)
+    try:
+        tally = tally_of(claimed)
+    except msgspec.ValidationError:
+        raise Malformed("'history' is not a set of counts") from None
     for name in COUNTS:
         count = getattr(tally, name)
         most = max(batching.items, _EVENTS_ALLOWED if name in (*_EVENTS, "level") else 0)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from msgspec.structs import asdict, replace
 
-from p2pfleet.core.model.audit import COUNTS, AuditTally
+from p2pfleet.core.model.audit import COUNTS, AuditTally, SamplingHistory
 from p2pfleet.core.rules.error_bound import CONFIDENCE, escaped_limit
 from p2pfleet.jobs.results.basis import tally_of
 from p2pfleet.jobs.usage import most_rows
@@ -81,6 +81,7 @@ class JobPart(NamedTuple):
         if self.rows is None or basis is None or not basis["rows"]:
             return None
         counts = {**asdict(tally_of(basis).in_rows()), **basis["rows"], "rows": None}
+        del counts["history"]
         return JobPart(cast("BasisView", {**basis, **counts}), *self.rows)
 
     @property
@@ -141,8 +142,10 @@ def joint_basis(bases: Sequence[BasisView | None]) -> BasisView | None:
         ]
     )
     blocks = (one["block"] for one in used if one["covered"])
+    history = _history([tally_of(one) for one in used])
     joint = {
         **_sums(used),
+        "history": None if history is None else asdict(history),
         "block": max(blocks, default=used[-1]["block"]),
         "level": used[-1]["level"],
         "ratchet": 0,
@@ -215,7 +218,14 @@ def _pooled(parts: Sequence[JobPart]) -> AuditTally:
         for at, (basis, tally, findings) in enumerate(zip(bases, tallies, found, strict=True))
     )
     sums = {name: sum(getattr(one, name) for one in tallies) for name in COUNTS}
-    return replace(AuditTally(**sums), ratchet=int(ratchet))
+    return replace(AuditTally(**sums), ratchet=int(ratchet), history=_history(tallies))
+
+
+def _history(tallies: Sequence[AuditTally]) -> SamplingHistory | None:
+    """Return the joint history of some jobs, unless one with a sample has none."""
+    histories = [one.history for one in tallies if one.covered or one.findings]
+    known = [one for one in histories if one is not None]
+    return SamplingHistory.merged(known) if known and known == histories else None
 
 
 def _share(parts: Sequence[JobPart], results: int) -> float | None:

@@ -44,6 +44,9 @@ largest one. ``protocol/comparison.md`` has the measurements."""
 QUANTISED_SHARE: Final = 0.25
 """Share of a quantised model's integer or boolean output that may differ, rounded up."""
 
+TIED_ITEMS: Final = 3
+"""So many items of any batch may have a near tie."""
+
 VERDICTS: Final = ("same", "near", "incomplete", "different")
 
 _CHUNK: Final = 2**16
@@ -125,6 +128,43 @@ def batch_verdict(
         if found == "different":
             break
     return found
+
+
+def tie_may_explain(
+    candidate: bytes, own: bytes, comparison: Exact | Tolerance, *, batched: bool, ranks: bool
+) -> bool:
+    """Whether near ties can explain a *different* output on another processor.
+
+    A tie changes a few labels. In a model that ``ranks`` values it can change a whole item, but
+    not most items of a batch. A model that reports its ties has no others.
+    """
+    tolerance = Tolerance() if isinstance(comparison, Exact) else comparison
+    try:
+        ours = decode_batch(own) if batched else [own]
+        theirs = decode_batch(candidate, len(ours)) if batched else [candidate]
+        pairs = [
+            (decode_bundle(one, len(one)), decode_bundle(two, len(two)))
+            for one, two in zip(theirs, ours, strict=True)
+            if isinstance(one, bytes) and isinstance(two, bytes)
+            if verdict(one, two, comparison) == "different"
+        ]
+    except Malformed:
+        return False
+    if len(pairs) > max(TIED_ITEMS, len(ours) // 2):
+        return False
+    return all(_may_be_tied(one, two, tolerance, ranks) for one, two in pairs)
+
+
+def _may_be_tied(
+    theirs: Sequence[Tensor], ours: Sequence[Tensor], tolerance: Tolerance, ranks: bool
+) -> bool:
+    if len(theirs) != len(ours) or any(one.name == TIE_MARGINS for one in ours):
+        return False
+    return ranks or all(
+        not _difference(one, two, tolerance, NEAR)
+        or (two.dtype not in FLOATS and _quantised_near(one, two))
+        for one, two in zip(theirs, ours, strict=True)
+    )
 
 
 def worst(*verdicts: str) -> str:

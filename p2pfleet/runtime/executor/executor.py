@@ -451,7 +451,7 @@ class Executor:
                 )
                 rule = manifest.comparison
                 verdict = await self._outputs.compare(effect, rule, cipher, model, batched)
-                if verdict == "different" and pipeline is not None:
+                if verdict in ("different", "discrete") and pipeline and pipeline.job.drafts:
                     verdict = await judge_tie(effect, pipeline, self._packs, self._bulk)
         return compared(effect, verdict)
 

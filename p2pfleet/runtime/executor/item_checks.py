@@ -99,7 +99,9 @@ class ItemChecker:
             or mine.startswith(ON_EVERY_MACHINE)
         ]
         found = self.verdict(pairs) if pairs else "same"
-        if found == "different" and self.misshapen(claimed, layout):
+        if found == "discrete" and self.job.drafts is not None:  # the check allowed for ties
+            found = "different"
+        if found in ("different", "discrete") and self.misshapen(claimed, layout):
             return MALFORMED
         return "unable" if found == "same" and len(pairs) < len(own) else found
 
@@ -298,5 +300,6 @@ async def judge_tie(effect: Compare, pipeline: JobPipeline, packs: Packs, bulk: 
                 return "different"
     except (ExecutionFault, Malformed, BlobNotFound, P2pfleetError, KeyError) as error:
         log.info("output %s got no pass of its own: %s", ref.sha256.hex()[:16], error)
-        return "different"
+        # A failure of this machine must not turn a tie into a volunteer's fault.
+        return "different" if isinstance(error, Malformed) else "near"
     return batch_verdict(encode_batch(theirs), encode_batch(mine), job.manifest.comparison)

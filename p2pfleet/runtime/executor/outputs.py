@@ -27,7 +27,7 @@ from p2pfleet.ports.bulk import BlobNotFound, Bulk, Packs
 from p2pfleet.ports.sandbox import DeclaredOutput
 from p2pfleet.runtime.crypto.private_jobs import UnitCipher
 from p2pfleet.runtime.executor.batcher import MemoryBlob
-from p2pfleet.runtime.executor.comparison import batch_verdict, verdict
+from p2pfleet.runtime.executor.comparison import batch_verdict, tie_may_explain, verdict
 
 log = logging.getLogger(__name__)
 
@@ -45,6 +45,9 @@ def unchecked(effect: CheckCommitments) -> CommitmentsChecked:
     """Return the answer to ``effect`` for an output that cannot be read."""
     lost = tuple((item.unit, item.attempt, item.peer) for item in effect.items)
     return CommitmentsChecked(effect.job, effect.digest, (), (), lost)
+
+
+_RANKING = (b"TopK", b"NonMaxSuppression", b"NonZero", b"Hardmax", b"MoE", b"QMoE")
 
 
 class Outputs:
@@ -65,7 +68,7 @@ class Outputs:
     ) -> None:
         self._declared_outputs = declared_outputs
         self._declared: dict[Cid, Sequence[DeclaredOutput]] = {}
-        self._quantised = cache(lambda model: is_quantised(packs.read(model)))
+        self._traits = cache(lambda model: _traits(packs.read(model), is_quantised))
         self._reading_model = threading.Lock()
         self._packs = packs
         self._bulk = bulk
@@ -191,9 +194,16 @@ class Outputs:
         """Compare two decrypted outputs. ``model`` is given for an own job. Blocks."""
         judge = batch_verdict if batched else verdict
         found = judge(theirs, mine, comparison)
-        if found == "different" and model is not None and self._model_is_quantised(model):
-            return judge(theirs, mine, comparison, quantised=True)
-        return found
+        if found != "different" or model is None:
+            return found
+        with self._reading_model:
+            quantised, ranks = self._traits(model)
+        if quantised:
+            found = judge(theirs, mine, comparison, quantised=True)
+        tied = found == "different" and tie_may_explain(
+            theirs, mine, comparison, batched=batched, ranks=ranks
+        )
+        return "discrete" if tied else found
 
     def declared(self, model: Cid, data: bytes | None = None) -> Sequence[DeclaredOutput]:
         """Return the outputs of an own model, which is read once unless ``data`` has it.
@@ -205,7 +215,9 @@ class Outputs:
                 self._declared[model] = self._declared_outputs(data or self._packs.read(model))
             return self._declared[model]
 
-    def _model_is_quantised(self, model: Cid) -> bool:
-        """Read each model once. Raises ``KeyError`` if it is not in the packs."""
-        with self._reading_model:
-            return self._quantised(model)
+
+def _traits(model: bytes, is_quantised: Callable[[bytes], bool]) -> tuple[bool, bool]:
+    """Return whether a model is quantised, and whether it selects values by their rank."""
+    # A node's op_type is field 4 of its message. A chance match only makes verdicts milder.
+    fields = (b"\x22%c%b" % (len(name), name) for name in _RANKING)
+    return is_quantised(model), any(field in model for field in fields)

@@ -53,6 +53,7 @@ class BasisView(TypedDict):
     Attributes:
         unaudited: The settled units that neither an execution nor a sample covers.
         block: How many results share one audit at the job's lowest rate.
+        history: The fields of ``SamplingHistory``, if the tally has one.
         wrong_share_max: A bound on the share of wrong settled results that holds with
             ``confidence`` whatever the volunteers do; ``None`` if the sample is too small.
         rows: The counts in rows, if the tally has them for exactly these results. The block, the
@@ -74,6 +75,7 @@ class BasisView(TypedDict):
     covered: int
     unaudited: int
     block: int
+    history: NotRequired[dict[str, int] | None]
     wrong_share_max: float | None
     confidence: float | None
     token_gap: float

@@ -34,9 +34,11 @@ class RecordView(Score):
 
     ``vote`` says whether this node, as a publisher, counts its votes; ``checks`` is its weight in a
     trust snapshot, by model class. ``events`` and ``history`` are there if they were asked for.
+    ``status`` is newcomer, trusted, on probation or ignored.
     """
 
     vote: bool
+    status: NotRequired[str]
     checks: dict[str, int]
     fault: str | None
     events: NotRequired[list[EventView]]

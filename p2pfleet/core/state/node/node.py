@@ -359,6 +359,7 @@ _HANDLERS: dict[type, Callable[[Node, Any, Millis], list[Effect]]] = {
     ev.RingersKnown: audits.on_ringers_known,
     ev.BoundRequested: audits.on_bound_requested,
     ev.RowsKnown: audits.on_rows_known,
+    ev.TaskStarted: audits.on_task_started,
     ev.OwnCoresSet: audits.on_own_cores_set,
     ev.SeriesContinued: audits.on_series_continued,
     ev.ChallengeAnswered: blobs.on_challenge_answered,

@@ -11,13 +11,13 @@ from functools import partial
 
 import msgspec
 
-from p2pfleet.core.effects import Effect, SaveReputationUpdates, SaveUnits
+from p2pfleet.core.effects import Effect, SaveUnits
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.model.permission import Permission
 from p2pfleet.core.rules.effort import until
-from p2pfleet.core.rules.reputation import PROVED
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.job.private import PATIENCE_MS
+from p2pfleet.core.state.node.trust_gate import follow_records, record_updates
 from p2pfleet.core.state.peers.reputation import ReputationTable
 from p2pfleet.core.state.publisher.context import Context
 from p2pfleet.core.state.replication.replicas import CustodyContext
@@ -54,6 +54,7 @@ class RoundContext(msgspec.Struct):
     cpu_share: Callable[[Millis], float]
     deadline_at: Millis | None
     current: Callable[[PeerId], bool]
+    wall_offset: int = 0
 
 
 def counts(job: Job, standing: ReputationTable) -> Callable[[PeerId], bool]:
@@ -66,7 +67,7 @@ def counts(job: Job, standing: ReputationTable) -> Callable[[PeerId], bool]:
             return False
         if private is not None and private.chosen and peer not in private.chosen:
             return False
-        return job.publisher is None or standing.served(peer, model_class)
+        return job.publisher is None or standing.served(peer, model_class, job.manifest.issued_ms)
 
     return counting
 
@@ -81,8 +82,9 @@ def publisher_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]
     publisher, settlement = job.publisher, job.settlement
     assert publisher is not None
     judge, context = publisher.judge, _context(job, around, now)
-    counting = context.counts
-    effects = rows(job, decision.due(settlement, now, counting))
+    counting, judge.settling.wall_ms = context.counts, now + around.wall_offset
+    effects = _update_reputations(job, around, now)
+    effects += rows(job, decision.due(settlement, now, counting))
     deserted = partial(job.participants.deserted, settlement)
     judge.stalls.look(settlement, now, counting, publisher.lost_units, deserted, judge.left_over)
     effects.extend(rows(job, _ended_early(job, around, now, counting)))
@@ -118,6 +120,7 @@ def last_lot(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
     """Settle the blocks that have passed their audit, because the job ends before its time."""
     assert job.publisher is not None
     judge = job.publisher.judge
+    judge.settling.wall_ms = now + around.wall_offset
     effects = judge.settle_lot(job.settlement, _context(job, around, now), last=True)
     return [*effects, *_update_reputations(job, around, now), *judge.settling.save(job.settlement)]
 
@@ -198,14 +201,9 @@ def _update_reputations(job: Job, around: RoundContext, now: Millis) -> list[Eff
     """Apply the judge's reputation updates, and exclude the peers that they expose."""
     assert job.publisher is not None
     conduct, standing = job.publisher.judge.conduct, around.standing
-    if not (conduct.updates or conduct.barred):
-        return []
-    earlier = standing.updates[job.id]
-    moves = [m for m in conduct.updates if earlier.get(m.peer, {}).get(m.unit) not in PROVED]
-    exposed, conduct.updates, conduct.barred = conduct.barred, [], []
-    standing.apply(job.id, moves)
-    exposed += [move.peer for move in moves if conduct.note(move.peer, move.kind)]
-    effects: list[Effect] = [SaveReputationUpdates(job.id, tuple(moves))] if moves else []
+    effects = record_updates(job, standing, now + around.wall_offset) if conduct.updates else []
+    effects += rows(job, follow_records(job, standing, now, counts(job, standing)))
+    exposed, conduct.barred = conduct.barred, []
     excluded = job.settlement.excluded
     if not all(map(excluded.get, exposed)):
         told = sorted(p for p in job.participants.peers if around.present(p) and p not in excluded)

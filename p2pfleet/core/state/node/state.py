@@ -293,6 +293,7 @@ class NodeState(msgspec.Struct):
             ),
             self._deadline_at(job),
             self.membership.current,
+            self.wall_offset,
         )
 
     def _deadline_at(self, job: Job) -> Millis | None:

@@ -125,7 +125,7 @@ def _cause(node: NodeState, terms: JobNeeds, peer: PeerId, now: Millis) -> tuple
         return "not_chosen", 0
     if peer in terms.excluded or peer in node.standing.proved:
         return "distrusted", 0
-    if not node.standing.served(peer, terms.manifest.trust.model_class):
+    if not node.standing.served(peer, terms.manifest.trust.model_class, terms.manifest.issued_ms):
         return "distrusted", 0
     unavailable: Cause = "unavailable" if node.consent.lists(node.me) else "unlisted"
     if peer in terms.joined:

@@ -8,39 +8,53 @@ which peers it works with.
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable
+
 import msgspec
 
 from p2pfleet.core.effects import RecordRow, ReputationUpdate
 from p2pfleet.core.model.ids import JobId, PeerId
 from p2pfleet.core.model.record import Record
-from p2pfleet.core.rules.reputation import moved, served
+from p2pfleet.core.rules import reputation as rule
 from p2pfleet.core.wire.messages import SNAPSHOT_PEERS_MAX, PeerChecks
 
 Key = tuple[str, PeerId]
 
 
 class ReputationTable(msgspec.Struct):
-    """``updates`` are by open job, peer and unit, in order; ``current`` adds them to ``totals``."""
+    """``updates`` are by open job, peer and unit, in order; ``current`` adds them to ``totals``.
+
+    Attributes:
+        caught: When each peer was last caught, by the wall clock.
+        issued: When each open job was published; ``latest_ms`` is the latest of any job.
+        visitors: Keys of browser tabs, which a snapshot lists with too few checks for trust.
+        version: Grows whenever a gate may have changed.
+    """
 
     totals: dict[Key, Record] = {}
     classes: dict[JobId, str] = {}
     updates: dict[JobId, dict[PeerId, dict[int, str]]] = {}
     current: dict[Key, Record] = {}
     proved: dict[PeerId, str] = {}
+    caught: dict[PeerId, int] = {}
+    issued: dict[JobId, int] = {}
+    latest_ms: int = 0
+    visitors: dict[PeerId, bool] = {}
+    version: int = 0
 
     def record(self, peer: PeerId, model_class: str | None = None) -> Record:
         """Return a peer's record in one model class, or over all of them."""
         faults = int(peer in self.proved)
         if model_class is not None:
             found = self.current.get((model_class, peer), Record())
-            return Record(found.agreed, found.contradicted, found.milli, faults)
-        agreed = contradicted = milli = 0
+            return msgspec.structs.replace(found, faults=faults)
+        agreed = contradicted = milli = own = 0
         for (_, other), record in self.current.items():
             if other == peer:
                 agreed += record.agreed
                 contradicted += record.contradicted
-                milli = max(milli, record.milli)
-        return Record(agreed, contradicted, milli, faults)
+                milli, own = max(milli, record.milli), max(own, record.own)
+        return Record(agreed, contradicted, milli, faults, own)
 
     def peers(self) -> list[PeerId]:
         """Return all peers with a record or a proved fault, sorted."""
@@ -50,23 +64,73 @@ class ReputationTable(msgspec.Struct):
         """Whether no fault of the peer is proved."""
         return peer not in self.proved
 
-    def served(self, peer: PeerId, model_class: str) -> bool:
-        """Whether this node counts a peer's claims and, as a publisher, its votes."""
-        return peer not in self.proved and served(self.current.get((model_class, peer), Record()))
+    def served(self, peer: PeerId, model_class: str, issued_ms: int = 0) -> bool:
+        """Whether a peer's claims and votes count in an own job published at ``issued_ms``."""
+        return peer not in self.proved and (
+            rule.served(self.current.get((model_class, peer), Record()))
+            or issued_ms >= self.caught.get(peer, 0) + rule.SERVED_AGAIN_MS
+        )
+
+    def voids(self, voters: Collection[PeerId], issued_ms: int) -> bool:
+        """Whether all ``voters`` of a result were caught since its job was published."""
+        return bool(voters) and all(
+            peer in self.proved or self.caught.get(peer, -1) >= issued_ms for peer in voters
+        )
+
+    def gate(self, model_class: str, checks: int | None) -> rule.Gate:
+        """Return the gate of a job. ``checks`` are those for trust in a task that weighs votes."""
+        records = [(key[1], one) for key, one in self.current.items() if key[0] == model_class]
+        probation = frozenset(peer for peer, one in records if rule.on_probation(one))
+        if checks is None:
+            return rule.Gate(probation)
+        return rule.Gate(
+            probation, frozenset(p for p, one in records if rule.is_trusted(one, checks))
+        )
+
+    def note_visitors(self, peers: Iterable[PeerId], model_class: str) -> None:
+        """Keep these visitors from trust in snapshots, so that volunteers second their votes."""
+        self.visitors.update((peer, True) for peer in peers if (model_class, peer) in self.current)
+
+    def catch(self, job: JobId, peers: Iterable[PeerId], wall_ms: int) -> tuple[RecordRow, ...]:
+        """Note when ``job`` first caught these peers; return the rows that store it."""
+        name, rows = self.classes[job], []
+        for peer in peers:
+            if not self._caught_during(job, peer):
+                self.caught[peer] = max(wall_ms, self.latest_ms)  # the clock may have gone back
+                total = self.totals.setdefault((name, peer), Record())
+                rows.append(RecordRow(name, peer, total, self.caught[peer]))
+                for other in sorted(set(self.classes.values())):
+                    if (other, peer) in self.current:
+                        self._refold(other, peer)
+        return tuple(rows)
+
+    def _caught_during(self, job: JobId, peer: PeerId) -> bool:
+        return self.caught.get(peer, -1) >= self.issued[job]
+
+    def _moved(self, record: Record, job: JobId, peer: PeerId, kinds: Iterable[str]) -> Record:
+        """Apply updates of a job. It earns no checks for a peer that was caught while it ran."""
+        void = self._caught_during(job, peer)
+        for kind in kinds:
+            record = rule.moved(record, "matched" if void and kind in rule.PASSED else kind)
+        return record
 
     def restore(self, row: RecordRow) -> None:
         """Restore a stored total."""
         self.totals[row.model_class, row.peer] = row.record
         self.current[row.model_class, row.peer] = row.record
+        if row.caught_ms > self.caught.get(row.peer, 0):
+            self.caught[row.peer] = row.caught_ms
 
-    def open(self, job: JobId, model_class: str) -> None:
+    def open(self, job: JobId, model_class: str, issued_ms: int = 0) -> None:
         """Start collecting the updates of an own job."""
-        self.classes[job] = model_class
+        self.classes[job], self.issued[job] = model_class, issued_ms
+        self.latest_ms = max(self.latest_ms, issued_ms)
         self.updates.setdefault(job, {})
 
     def apply(self, job: JobId, rows: list[ReputationUpdate]) -> None:
         """Apply updates. Each replaces any earlier one of its (unit, peer)."""
         name = self.classes[job]
+        self.version += any(row.kind != "matched" for row in rows)
         for row in rows:
             mine = self.updates[job].setdefault(row.peer, {})
             fresh = row.unit not in mine and row.kind
@@ -75,8 +139,8 @@ class ReputationTable(msgspec.Struct):
             else:
                 mine.pop(row.unit, None)
             if fresh and not self._updated_later(job, row.peer):
-                key = (name, row.peer)
-                self.current[key] = moved(self.current.get(key, Record()), row.kind)
+                before = self.current.get((name, row.peer), Record())
+                self.current[name, row.peer] = self._moved(before, job, row.peer, [row.kind])
             else:
                 self._refold(name, row.peer)
 
@@ -95,8 +159,7 @@ class ReputationTable(msgspec.Struct):
         record = self.totals.get((name, peer), Record())
         for job, updates in self.updates.items():
             if self.classes[job] == name:
-                for kind in updates.get(peer, {}).values():
-                    record = moved(record, kind)
+                record = self._moved(record, job, peer, updates.get(peer, {}).values())
         self.current[name, peer] = record
 
     def end(self, job: JobId) -> list[RecordRow]:
@@ -107,16 +170,18 @@ class ReputationTable(msgspec.Struct):
         if name is not None:
             for peer in sorted(updates):
                 record = self.totals.get((name, peer), Record())
-                for kind in updates[peer].values():
-                    record = moved(record, kind)
+                record = self._moved(record, job, peer, updates[peer].values())
                 self.totals[name, peer] = record
                 self._refold(name, peer)
-                rows.append(RecordRow(name, peer, record))
+                rows.append(RecordRow(name, peer, record, self.caught.get(peer, 0)))
+        self.issued.pop(job, None)
+        self.version += 1
         return rows
 
     def drop(self, job: JobId) -> None:
         """Discard the updates of a job that the totals already include."""
         name = self.classes.pop(job, None)
+        self.issued.pop(job, None)
         for peer in self.updates.pop(job, {}):
             if name is not None:
                 self._refold(name, peer)
@@ -130,8 +195,9 @@ class ReputationTable(msgspec.Struct):
 
     def snapshot(self, model_class: str) -> tuple[PeerChecks, ...]:
         """Return the records with the most checks, sorted by key, for a trust snapshot."""
+        most = rule.OWN_CHECKS - 1
         known = [
-            (record.checks, peer)
+            (min(record.checks, most) if peer in self.visitors else record.checks, peer)
             for (name, peer), record in self.current.items()
             if name == model_class and record.checks and peer not in self.proved
         ]

@@ -21,7 +21,9 @@ class Conduct(msgspec.Struct):
 
     - ``updates``: reputation updates that the next round applies.
     - ``pinned``: the need that restricts the job to one numeric class, if any.
-    - ``barred``: peers of another class, which the next round excludes.
+    - ``barred``: peers that the next round excludes.
+    - ``started_ms``: when the job's task began, if that was before the job.
+    - ``applied``: the state of the records that the job has followed last.
     """
 
     passes: dict[PeerId, int] = {}
@@ -30,6 +32,8 @@ class Conduct(msgspec.Struct):
     updates: list[ReputationUpdate] = []
     pinned: str = ""
     barred: list[PeerId] = []
+    started_ms: int = 0
+    applied: tuple[int, int, bool] | None = None
 
     def pin(self, needs: Collection[str]) -> None:
         """Note the numeric class that the job's needs name, if any."""

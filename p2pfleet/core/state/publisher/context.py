@@ -38,3 +38,16 @@ class Context(msgspec.Struct, frozen=True):
     def is_foreign(self, peer: PeerId) -> bool:
         """Whether a peer declares another numeric class than this node's."""
         return self.numeric_class(peer) not in (b"", self.numeric_class(self.me))
+
+    def proves_fault(self, peer: PeerId, verdict: str, any_class: bool) -> bool:
+        """Whether a verdict against the publisher's own result shows that a voter is faulty.
+
+        With ``any_class``, the job's results may depend on the numeric class without limit.
+        """
+        if verdict == "unavailable":  # within a class, other bytes are wrong; but a peer may leave
+            return (
+                bool(self.numeric_class(peer)) and self.present(peer) and not self.is_foreign(peer)
+            )
+        if verdict == "discrete" or (verdict == "different" and any_class):
+            return not self.is_foreign(peer)
+        return verdict in ("different", "malformed")

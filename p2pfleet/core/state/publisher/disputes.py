@@ -16,6 +16,7 @@ from p2pfleet.core.rules import terms
 from p2pfleet.core.state.publisher.conduct import Conduct
 from p2pfleet.core.state.publisher.context import Context
 from p2pfleet.core.state.publisher.lots import Lots
+from p2pfleet.core.state.publisher.repeats import lacks_checks
 from p2pfleet.core.state.publisher.settling import Settling
 from p2pfleet.core.state.publisher.trials import OutputComparison
 from p2pfleet.core.state.voting import ballots
@@ -34,6 +35,7 @@ class Disputes(msgspec.Struct):
         doubted: Units that wait to be executed.
         checking: Units whose execution or comparison may yet expose a voter.
         optional: How many results the optional executions have taken.
+        introduced: How many rows of a task were executed so that their voters earn trust.
     """
 
     uncompared: dict[int, bool] = {}
@@ -41,6 +43,7 @@ class Disputes(msgspec.Struct):
     doubted: dict[int, bool] = {}
     checking: dict[int, bool] = {}
     optional: int = 0
+    introduced: int = 0
 
     @property
     def pending(self) -> bool:
@@ -107,16 +110,28 @@ class Disputes(msgspec.Struct):
         for peer, other in others.items():
             left = context.is_foreign(peer) and not context.present(peer)
             verdict = trial.verdict(other)
-            if verdict == "different" or (verdict == "unavailable" and not left):
+            if verdict in ("different", "discrete") or (verdict == "unavailable" and not left):
                 disputing.append(peer)
         return disputing
 
     def qualifies(self, settlement: Settlement, unit: Unit, context: Context, lots: Lots) -> bool:
         """Whether to check a result now, so that its voters are trusted early in the job."""
         trusted = terms.trusted_checks(settlement.manifest.stop)
+        if trusted and settlement.vets_voters:
+            spent = self.introduced if lots.in_parts else self.optional
+            return spent < plan.newcomer_checks(lots.units) and any(
+                lacks_checks(settlement, peer, context) for peer in unit.voters_for
+            )
         crowd = settlement.manifest.trust.crowd
         return (
             bool(lots.audit_ppm)
             and self.optional < plan.qualifying_checks(lots.units, trusted, crowd)
             and any(context.checks(peer) < trusted for peer in unit.voters_for)
         )
+
+    def spend(self, settlement: Settlement, results: int) -> None:
+        """Count parts of a unit that :meth:`qualifies` has chosen."""
+        if settlement.vets_voters:
+            self.introduced += results
+        else:
+            self.optional += results

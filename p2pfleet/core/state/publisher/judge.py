@@ -1,10 +1,11 @@
 """The publisher's judge: the next step for each unit, from its certificate to the ledger.
 
 A certified unit is provisional. Its output is fetched, its commitments are opened (``outputs``) and
-it is screened (``items``). A disputed unit (``disputes``) is then executed here (``executions``);
-any other waits in a lot until the lot's sample has passed (``settling``). Only a local execution
-counts against a volunteer (``verdicts``) or fails a unit (``protocol/audits.md``). Idle cores
-compute further units, which need no votes (``own_share``).
+it is screened (``items``). A disputed unit (``disputes``), or one that tests its voters
+(``repeats``), is then executed here (``executions``); any other waits in a lot until the lot's
+sample has passed (``settling``). Only a local execution counts against a volunteer (``verdicts``)
+or fails a unit (``protocol/audits.md``). Idle cores compute further units, which need no votes
+(``own_share``).
 
 The review of a unit does not depend on whether it was drawn, so peers cannot tell that from what
 the publisher asks of them.
@@ -107,6 +108,8 @@ class Judge(JudgeState):
         unit, invented = settlement.unit(number), fault.kind in ON_EVERY_MACHINE
         if number in self.settling.drawn and not self.settling.lots.in_parts:
             self.settling.judge(settlement, number, "different" if invented else "unable")
+        if self.repeats.running.pop(number, False) and not invented:
+            return []  # volunteers can still decide it
         if unit.certificate is not None:
             if not invented:  # this machine may be too small for it
                 return []
@@ -144,6 +147,8 @@ class Judge(JudgeState):
                 return _fail(settlement, number, settlement.stuck[number])
             if digest is None and self._doubt(settlement, number, context):
                 self.disputes.doubted[number] = True
+            elif digest is None:
+                self._repeats(settlement, number, context)
         if digest is None or digest not in self.outputs.here:
             return []
         checks = self.outputs.open(settlement, number, digest)
@@ -170,10 +175,19 @@ class Judge(JudgeState):
         elif refuted or self._doubt(settlement, number, context):
             self.settling.remove(number)
             disputes.doubted[number] = True
+        elif self._repeats(settlement, number, context):
+            return []
         elif self._screened(settlement, number, digest, context):
             disputes.doubted.pop(number, None)
             self.settling.add(number, digest, self.items.outputs[number].checkable)
         return []
+
+    def _repeats(self, settlement: Settlement, number: int, context: Context) -> bool:
+        """Queue a unit that is outside the sample for a second execution, if it needs one."""
+        if number in self.settling.listed or number in self.executions.unable or self.tries(number):
+            return False
+        secret, slots = self.settling.sampling_secret, self.executions.slots
+        return self.repeats.consider(settlement, number, context, secret, slots)
 
     def _doubt(self, settlement: Settlement, number: int, context: Context) -> Doubt:
         unit = settlement.units[number]
@@ -199,12 +213,15 @@ class Judge(JudgeState):
             items: tuple[int, ...] = ()
             # The failures of a batch that was executed here only have to be counted.
             failures = unit.audit is None
-            small = failures and lots.in_parts and lots.audit_ppm and not lots.always_drawn(number)
-            if small and self.disputes.qualifies(settlement, unit, context, lots):
+            drawn_soon = not lots.audit_ppm or (
+                lots.always_drawn(number) and not self.settling.follows
+            )
+            early = failures and lots.in_parts and not drawn_soon
+            if early and self.disputes.qualifies(settlement, unit, context, lots):
                 secret = self.settling.sampling_secret + settlement.job
                 place = lots.chance(secret, lots.size(number))
                 items = self.settling.executed_with(number, [place])
-                self.disputes.optional += len(items)
+                self.disputes.spend(settlement, len(items))
             check = CheckItems(settlement.job, number, digest, items, failures)
             self.items.start(check, screening=True)
         return False
@@ -233,6 +250,8 @@ class Judge(JudgeState):
         """Start the executions that are due, and settle the lot if its sample has passed."""
         disputes, effects = self.disputes, []
         self._execute_doubted(settlement, context)
+        for number in self.repeats.start(settlement, context, self.executions.slots):
+            self.executions.start(number)
         due = self.items.due(context.now)
         if not disputes.pending:
             room = max(0, COMPARED_AT_ONCE - len(self.trials))

@@ -11,11 +11,13 @@ from collections.abc import Callable, Iterable, Mapping
 import msgspec
 
 from p2pfleet.core.effects import Effect, ReputationUpdate, SaveAudits, SaveUnits
-from p2pfleet.core.model.audit import AuditTally, RowTally
+from p2pfleet.core.model.audit import AuditTally, RowTally, SamplingHistory
 from p2pfleet.core.model.ids import Digest, JobId, PeerId
 from p2pfleet.core.model.job import Confidence, RunOptions
 from p2pfleet.core.model.rows import NO_ROWS, RowLayout
+from p2pfleet.core.rules import audit as plan
 from p2pfleet.core.rules import certificate as rule
+from p2pfleet.core.rules import terms
 from p2pfleet.core.state.publisher.context import Context
 from p2pfleet.core.state.publisher.items import Output
 from p2pfleet.core.state.publisher.lots import Lots
@@ -31,7 +33,8 @@ Checks = Callable[[PeerId], int]
 class SpareVotes(msgspec.Struct):
     """Checks for votes that a settled result did not need (``protocol/reputation.md``).
 
-    The first lot settles before there are records, so its votes are weighed once more.
+    The first lot settles before there are records, so its votes are weighed once more. A task
+    in which volunteers earn trust gives no such checks, or keys could vouch for each other.
 
     Attributes:
         pending: By unit of the last lot, votes that may become spare as records grow.
@@ -63,6 +66,8 @@ class SpareVotes(msgspec.Struct):
 def _updates(
     settlement: Settlement, number: int, winner: rule.Candidate, checks: Checks
 ) -> list[ReputationUpdate]:
+    if settlement.gate.trusted is not None and terms.trusted_checks(settlement.manifest.stop):
+        return [ReputationUpdate(number, ballot.peer, "matched") for ballot in winner.votes]
     updates = []
     for ballot in winner.votes:
         others = [checks(each.peer) for each in winner.votes if each is not ballot]
@@ -83,6 +88,7 @@ class Settling(msgspec.Struct):
     - ``saved``: the tally as the store has it.
     - ``follows``: the job before this one in a series, until it ends; nothing is drawn till then.
     - ``relaxes``: how many doublings of that job's rate this one does not take over.
+    - ``wall_ms``: the wall clock in the latest round.
     """
 
     sampling_secret: bytes
@@ -96,11 +102,13 @@ class Settling(msgspec.Struct):
     layout: RowLayout = NO_ROWS
     follows: JobId | None = None
     relaxes: int = 0
+    wall_ms: int = 1
 
     def restore(self, tally: AuditTally) -> None:
         """Continue from the tally that was saved before a restart."""
         self.tally = self.saved = tally
         self.lots.level, self.lots.ratchet = tally.level, bool(tally.ratchet)
+        self._keep_raised()
 
     def keep_rate(self) -> None:
         """Never lower a raised sampling rate, so that findings do not widen the bound."""
@@ -111,6 +119,23 @@ class Settling(msgspec.Struct):
         """Start sampling at the rate at which the job before it in a series has ended."""
         self.follows = None
         self.lots.level = max(self.lots.level, earlier.level - self.relaxes)
+        if earlier.history is not None:
+            self._record(earlier.history)
+
+    def _record(self, more: SamplingHistory) -> None:
+        """Add to the history, unless a release that kept none has begun the sample."""
+        tally = self.tally
+        if tally.history is not None or not (tally.covered or tally.findings):
+            history = SamplingHistory.merged([tally.history or more, more])
+            self.tally = msgspec.structs.replace(tally, history=history)
+            self._keep_raised()
+
+    def _keep_raised(self) -> None:
+        """After a finding, sample at the rate that keeps the bound near the clean one."""
+        lots, history = self.lots, self.tally.history
+        if history is not None and history.found_ms and lots.audit_ppm and not lots.ratchet:
+            lots.floor = plan.least_level(lots.audit_ppm, history.block_before)
+            lots.level = max(lots.level, lots.floor)
 
     def learn(self, settlement: Settlement, options: RunOptions) -> None:
         """Count items from now on, if the table has batches. A recovered job learns that late."""
@@ -137,6 +162,7 @@ class Settling(msgspec.Struct):
         self.lots = Lots(
             old.audit_ppm, results, options, level=old.level, ratchet=old.ratchet, sizes=sizes
         )
+        self.lots.floor = old.floor
         settlement.touched.update(dict.fromkeys(self.listed, True))
         self.listed = {}
 
@@ -176,7 +202,9 @@ class Settling(msgspec.Struct):
             if not self.lots.in_parts:
                 self.listed.pop(number, None)
         else:
-            self.count(findings=self.lots.reject(number))
+            if self.lots.reject(number):
+                self._record(SamplingHistory(found_ms=self.wall_ms))
+                self.count(findings=1)
             self.overturn(settlement, number, digest)
 
     def overturn(self, settlement: Settlement, number: int, digest: Digest) -> None:
@@ -200,11 +228,14 @@ class Settling(msgspec.Struct):
 
         A unit with a late commitment among those ``opening`` stays for the next lot.
         """
-        lot = self.lots.take(last)
+        level, lot = self.lots.level, self.lots.take(last)
         for number in sorted({n for n, _, _ in opening if n in lot}) if lot else ():
             self.lots.keep(number, lot.pop(number))
         if not lot:
             return [], []
+        if any(lot.values()):
+            block = plan.block_units(self.lots.audit_ppm, level)
+            self._record((self.tally.history or SamplingHistory()).with_lot(block, self.wall_ms))
         winners = {}
         for number in lot:
             del self.listed[number]

@@ -11,6 +11,7 @@ from p2pfleet.core.state.publisher.executions import Executions
 from p2pfleet.core.state.publisher.items import ItemChecks
 from p2pfleet.core.state.publisher.outputs import LocalOutputs
 from p2pfleet.core.state.publisher.own_share import OwnShare
+from p2pfleet.core.state.publisher.repeats import Repeats
 from p2pfleet.core.state.publisher.settling import Settling
 from p2pfleet.core.state.publisher.stalls import Stalls
 from p2pfleet.core.state.publisher.trials import OutputComparison
@@ -47,6 +48,7 @@ class JudgeState(msgspec.Struct):
     items: ItemChecks = msgspec.field(default_factory=ItemChecks)
     executions: Executions = msgspec.field(default_factory=Executions)
     disputes: Disputes = msgspec.field(default_factory=Disputes)
+    repeats: Repeats = msgspec.field(default_factory=Repeats)
     conduct: Conduct = msgspec.field(default_factory=Conduct)
     stalls: Stalls = msgspec.field(default_factory=Stalls)
     share: OwnShare = msgspec.field(default_factory=OwnShare)
@@ -80,7 +82,7 @@ class JudgeState(msgspec.Struct):
 
     def under_way(self, number: int) -> bool:
         """Whether a unit is executed outside the sample, or its answers are being compared."""
-        taken = number in self.share.taken
+        taken = number in self.share.taken or number in self.repeats
         return taken or number in self.disputes.checking or number in self.trials
 
     @property

@@ -32,7 +32,7 @@ class OutputComparison(msgspec.Struct):
     certified: Digest | None = None
 
     def verdict(self, digest: Digest) -> str:
-        """Return how an answer compares: same, near, incomplete, different or unavailable."""
+        """Return how an answer compares, as in ``Compared``."""
         return "same" if digest == self.digest else self.verdicts.get(digest, "unavailable")
 
     def compared(self, candidate: Digest, own: Digest, verdict: str) -> None:
@@ -41,13 +41,12 @@ class OutputComparison(msgspec.Struct):
             self.verdicts[candidate] = verdict
 
     def outcomes(
-        self, unit: Unit, context: Context, any_class: bool
+        self, unit: Unit, context: Context, any_class: bool, ties: bool = False
     ) -> Iterator[tuple[PeerId, str]]:
         """Yield (peer, kind of update) for each peer that answered a unit executed here.
 
-        A mismatch proves a fault only within the publisher's own numeric class, where the bytes
-        must be equal. Otherwise the processor may explain it, as the machine may explain a failure
-        report. With ``any_class``, a near answer of another class is no mismatch.
+        With ``any_class``, a near answer of another class is no mismatch. With ``ties``, right
+        answers of one class can have different bytes.
         """
         for peer, votes in sorted(unit.votes.items()):
             if any(unit.opened.get((peer, vote.attempt)) is False for vote in votes):
@@ -60,10 +59,8 @@ class OutputComparison(msgspec.Struct):
                 continue  # it came too late, or counts for nothing and was not fetched
             elif verdict == "near" and any_class and declared != context.numeric_class(context.me):
                 continue
-            elif (
-                context.is_foreign(peer)
-                or verdict in ("near", "incomplete")
-                or (verdict == "unavailable" and not declared)
+            elif (ties and verdict == "unavailable") or not context.proves_fault(
+                peer, verdict, any_class
             ):
                 yield peer, DIFFERED
             else:

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 from p2pfleet.core.effects import CheckItems, Compare, Effect, ReputationUpdate
 from p2pfleet.core.model.ids import Digest, PeerId
-from p2pfleet.core.rules.reputation import DIFFERED, PROVED
+from p2pfleet.core.rules.reputation import DIFFERED
 from p2pfleet.core.state.publisher.context import Context
 from p2pfleet.core.state.publisher.settling import NO_VERDICT
 from p2pfleet.core.state.publisher.state import JudgeState
@@ -129,7 +129,9 @@ def _audit(
     judge.audited[number] = True
     judge.share.written += judge.share.taken.pop(number, False)
     judge.disputes.checking.pop(number, None)
-    for peer, kind in trial.outcomes(unit, context, any_class=not settling.lots.audit_ppm):
+    judge.repeats.running.pop(number, None)
+    any_class = not settling.lots.audit_ppm
+    for peer, kind in trial.outcomes(unit, context, any_class, settlement.drafting):
         _update(judge, number, peer, kind)
     if trial.certified is not None:
         verdict = trial.verdict(trial.certified)
@@ -146,9 +148,6 @@ def _audit(
 
 
 def _update(judge: JudgeState, number: int, peer: PeerId, kind: str) -> None:
-    # Delete the batch's earlier check first: replaced in place, the fault would spare later checks.
-    if kind in PROVED and judge.settling.lots.in_parts:
-        judge.conduct.updates.append(ReputationUpdate(number, peer, ""))
     judge.conduct.updates.append(ReputationUpdate(number, peer, kind))
 
 
@@ -174,6 +173,7 @@ def items_checked(
         if check.items and not output.credited:
             output.credited = True
             opened = {peer for (peer, _), held in unit.opened.items() if held}
+            opened -= settlement.gate.probation  # one that lies rarely would pass single items
             judge.conduct.updates += [
                 ReputationUpdate(number, p, "audited") for p in voters if p in opened
             ]
@@ -181,8 +181,8 @@ def items_checked(
         output.refuted = True
         settling.overturn(settlement, number, check.digest)
         # The others are judged when the whole unit is executed.
-        for peer in voters if verdict in ("different", "malformed") else ():
-            if verdict == "malformed" or not context.is_foreign(peer):
+        for peer in voters:
+            if context.proves_fault(peer, verdict, any_class=not settling.lots.audit_ppm):
                 _update(judge, number, peer, "failed audit")
 
 

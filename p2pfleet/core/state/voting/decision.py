@@ -10,6 +10,7 @@ from collections.abc import Sequence, Set
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.model.job import FixedQuorum
 from p2pfleet.core.rules import certificate as rule
+from p2pfleet.core.rules.reputation import Gate
 from p2pfleet.core.state.voting import ballots, budget
 from p2pfleet.core.state.voting.ballots import ENDORSED_BY_MS
 from p2pfleet.core.state.voting.settlement import Counts, Outcome, Settlement
@@ -63,7 +64,9 @@ def decide(
         winner = next((each for each in ranking[1:] if each.holds(stop, trusting)), None)
     if winner is None and settlement.excluded and not (settlement.judge or unit.asked):
         winner = _winner_before_exclusions(settlement, number, now, counts)
-    if winner is not None:
+    if winner is not None and settlement.gate.admits(
+        [ballot.peer for ballot in winner.votes], settlement.gateways
+    ):
         if (
             unit.state == "certified"
             and unit.certificate is not None
@@ -244,6 +247,21 @@ def weighed(settlement: Settlement, now: Millis, counts: Counts) -> Outcome:
     units = settlement.units
     voted = sorted(number for number in settlement.begun if number in units and units[number].votes)
     return again(settlement, voted, now, counts)
+
+
+def gated(settlement: Settlement, gate: Gate, now: Millis, counts: Counts) -> Outcome:
+    """Replace the publisher's gate, and decide again the units that it treats differently."""
+    old, visitors = settlement.gate, settlement.gateways
+    if gate == old:
+        return Outcome()
+    settlement.gate = gate
+    numbers = [
+        number
+        for number, unit in settlement.units.items()
+        if not unit.final
+        and old.admits(unit.voters_for, visitors) != gate.admits(unit.voters_for, visitors)
+    ]
+    return again(settlement, sorted(numbers), now, counts)
 
 
 def _answering(unit: Unit, now: Millis, counts: Counts) -> list[PeerId]:

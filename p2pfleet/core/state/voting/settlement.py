@@ -23,6 +23,7 @@ from p2pfleet.core.model.job import FixedQuorum
 from p2pfleet.core.rules import certificate as rule
 from p2pfleet.core.rules import shards, sortition
 from p2pfleet.core.rules.claims import gives_way, run_of
+from p2pfleet.core.rules.reputation import Gate
 from p2pfleet.core.state.voting.grants import Grants
 from p2pfleet.core.state.voting.leases import HOLD_LEASES, Leases
 from p2pfleet.core.state.voting.units import PRUNED, EntryPosition, Unit
@@ -105,6 +106,7 @@ class Settlement(msgspec.Struct):
     - ``drafts``: by unit and author. ``drafting``: whether the unit table needs them.
     - ``gateways``: by visitor, the node that signs for it and has its outputs.
     - ``blocks``: by visitor, that node's key and its label for the visitor's address block.
+    - ``gate``: what the publisher requires of voters beyond the stop rule.
     """
 
     job: JobId
@@ -153,6 +155,7 @@ class Settlement(msgspec.Struct):
     drafts: dict[int, dict[PeerId, bytes]] = {}
     gateways: dict[PeerId, PeerId] = {}
     blocks: dict[PeerId, bytes] = {}
+    gate: Gate = Gate()
 
     @classmethod
     def create(cls, job: JobId, manifest: Manifest, since: Millis, judge: bool) -> Settlement:
@@ -179,6 +182,11 @@ class Settlement(msgspec.Struct):
     def caught(self) -> bool:
         """Whether a peer is excluded for its answers in this job, and not just banned."""
         return any(self.excluded.values())
+
+    @property
+    def vets_voters(self) -> bool:
+        """Whether this is an own task with audits in which volunteers can earn trust."""
+        return self.gate.trusted is not None and bool(self.manifest.trust.audit_ppm)
 
     def unit(self, number: int) -> Unit:
         """Return a unit, creating its entry if needed. A pruned unit yields a scratch copy."""
@@ -344,6 +352,8 @@ class Settlement(msgspec.Struct):
         wanted = rule.missing(
             self.manifest.stop, (*votes, *checks), against, self.typical, self.trusting
         )
+        if self.judge and len(votes) == len(unit.voters_for):
+            wanted = wanted or int(not self.gate.admits((*unit.voters_for, *flying), self.gateways))
         return max(asked, min(room, wanted))
 
     def _awaits_draft(self, unit: Unit | None) -> bool:

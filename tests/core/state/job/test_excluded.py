@@ -10,7 +10,7 @@ from p2pfleet.core.model.job import Effort
 from p2pfleet.core.model.record import Record
 from p2pfleet.core.wire.messages import Claim, Excluded, Failure
 from tests.core.bench import Bench, execute, executed_units, only, working
-from tests.core.samples import ALICE, BAD, BOB, CAROL, PAULA, Poll
+from tests.core.samples import ALICE, BAD, BOB, CAROL, PAULA, Poll, manifest
 from tests.core.state.voting.test_commit_reveal import committed
 
 
@@ -48,7 +48,7 @@ def test_a_volunteer_that_is_excluded_claims_nothing_more() -> None:
 
 
 def test_volunteers_are_told_once_of_a_peer_that_was_dropped_in_an_earlier_job() -> None:
-    dropped = ef.RecordRow("any", CAROL, Record(faults=1))
+    dropped = ef.RecordRow("any", CAROL, Record(contradicted=2), manifest().issued_ms - 1)
     bench = Bench(PAULA, slots=0, restore=[ev.RecordsRestored((dropped,))])
     bench.meet(ALICE, CAROL)
     job = bench.publish()

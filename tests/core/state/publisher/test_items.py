@@ -14,7 +14,7 @@ from p2pfleet.core.rules.audit import default_ppm
 from p2pfleet.core.state.publisher.items import ItemChecks
 from p2pfleet.core.state.publisher.lots import Lots
 from tests.core.bench import executed_units, only, publishing, restarted
-from tests.core.judge_bench import attend, foreigner, kinds
+from tests.core.judge_bench import attend, counts_of, foreigner, kinds
 from tests.core.samples import ALICE, BAD, BOB, CAROL, DAVE, digest, peer
 
 TENTH = 100_000
@@ -96,7 +96,9 @@ def test_honest_batches_settle_in_lots_and_none_is_executed_whole():
     told += vote(bench, poll, range(5, 10))
     assert executed_units(told) == []
     assert sum(len(check.items) for check in only(ef.CheckItems, told)) == 20
-    assert bench.node.ended[job].audits == AuditTally(executed=20, checked=20, covered=180)
+    assert counts_of(bench.node.ended[job].audits) == AuditTally(
+        executed=20, checked=20, covered=180
+    )
 
 
 def test_a_batch_earns_one_check_however_many_of_its_items_pass():
@@ -116,7 +118,7 @@ def test_failed_items_are_executed_before_they_settle_and_are_not_counted(audit_
     told = bench.tell(ev.ItemsChecked(job, 0, answer(0), "same", failed))
     attend(bench, told, check=lambda _: ("same", failed))
     sampled = AuditTally(executed=1, checked=1, covered=9)
-    assert bench.node.ended[job].audits == (sampled if audit_ppm else AuditTally())
+    assert counts_of(bench.node.ended[job].audits) == (sampled if audit_ppm else AuditTally())
 
 
 def test_a_wrong_item_is_a_finding_that_excludes_its_voters():
@@ -131,8 +133,8 @@ def test_a_wrong_item_is_a_finding_that_excludes_its_voters():
     assert not {(c.unit, item) for c in before for item in c.items} & set(again)
     tally = AuditTally(wrong=1, findings=1, level=1)
     assert (
-        bench.publisher().judge.settling.tally
-        == restarted(bench).publisher().judge.settling.tally
+        counts_of(bench.publisher().judge.settling.tally)
+        == counts_of(restarted(bench).publisher().judge.settling.tally)
         == tally
     )
 
@@ -149,13 +151,15 @@ def test_a_peer_that_is_caught_in_a_batch_that_had_passed_loses_its_later_checks
     assert bench.node.standing.record(ALICE).milli <= 1_000, "one check may have been under way"
 
 
-def test_a_batch_that_differs_on_another_processor_is_executed_whole():
+def test_a_batch_whose_labels_differ_on_another_processor_is_executed_whole():
     bench, _, poll = batched()
     foreigner(bench, ALICE, BOB)
-    told = vote(bench, poll, [0], said=lambda _: BAD, check=lie("different"))
+    told = vote(bench, poll, [0], said=lambda _: BAD, check=lie("discrete"), verdict="discrete")
     assert (executed_units(told), set(kinds(told).values())) == ([0], {"differed"})
     assert bench.settlement().units[0].certificate.digest == answer(0)
-    assert bench.publisher().judge.settling.tally == AuditTally(BATCH, wrong=1, findings=1, level=1)
+    assert counts_of(bench.publisher().judge.settling.tally) == AuditTally(
+        BATCH, wrong=1, findings=1, level=1
+    )
 
 
 def test_false_failures_make_the_publisher_execute_only_two_batches():
@@ -175,7 +179,7 @@ def test_a_batch_whose_items_cannot_be_executed_here_is_not_covered():
     bench, job, poll = batched(1)
     told = vote(bench, poll, [0], check=lambda asked: ("unable" if asked.items else "same", ()))
     assert len([check for check in only(ef.CheckItems, told) if check.items]) == 3
-    assert bench.node.ended[job].audits == AuditTally(skipped=1)
+    assert counts_of(bench.node.ended[job].audits) == AuditTally(skipped=1)
 
 
 def test_a_lost_output_is_fetched_and_screened_again():

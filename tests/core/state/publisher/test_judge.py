@@ -30,7 +30,16 @@ from tests.core.bench import (
     restarted,
     states,
 )
-from tests.core.judge_bench import ALL, SECRET, attend, court, foreigner, kinds, with_ringers
+from tests.core.judge_bench import (
+    ALL,
+    SECRET,
+    attend,
+    counts_of,
+    court,
+    foreigner,
+    kinds,
+    with_ringers,
+)
 from tests.core.samples import (
     ALICE,
     BAD,
@@ -122,7 +131,9 @@ def test_a_near_result_is_replaced_and_counts_whatever_its_voters_class(foreign)
     foreigner(bench, *((ALICE, BOB) if foreign else ()))
     told = bench.hear(*poll.closed({ALICE: {0: UGLY}, BOB: {0: UGLY}}))
     attend(bench, told, verdict=lambda one, two: "near")
-    assert bench.publisher().judge.settling.tally == AuditTally(executed=1, wrong=1, findings=1)
+    assert counts_of(bench.publisher().judge.settling.tally) == AuditTally(
+        executed=1, wrong=1, findings=1
+    )
     assert bench.unit(0).certificate.digest == GOOD
     assert bench.node.standing.record(ALICE) == Record()
 
@@ -141,8 +152,8 @@ def test_a_job_for_one_class_counts_no_voter_that_declares_another(declared_firs
     assert bench.node.standing.record(DAVE) == Record()
 
 
-def test_a_mismatch_is_a_penalty_only_within_the_publishers_own_numeric_class() -> None:
-    for verdict in ("different", "unavailable"):
+def test_a_possible_tie_is_a_penalty_only_within_the_publishers_own_numeric_class() -> None:
+    for verdict in ("discrete", "unavailable"):
         bench, _, poll = court(trust=ALL)
         bench.meet(MALLORY)
         foreigner(bench, DAVE)
@@ -160,7 +171,7 @@ def test_a_liar_that_claims_another_class_is_excluded_after_three_mismatches() -
     for unit in range(3):
         assert not bench.settlement().excluded
         said = {ALICE: {unit: GOOD}, BOB: {unit: GOOD}, CAROL: {unit: GOOD}, MALLORY: {unit: BAD}}
-        attend(bench, bench.hear(*poll.closed(said)))
+        attend(bench, bench.hear(*poll.closed(said)), verdict=lambda one, two: "discrete")
     assert list(bench.settlement().excluded) == [MALLORY]
     assert list(restarted(bench).settlement().excluded) == [MALLORY]
 
@@ -232,7 +243,7 @@ def test_who_answers_a_ringer_rightly_passes_a_check() -> None:
     bench, _, poll = with_ringers({0: GOOD})
     told = attend(bench, bench.hear(*poll.closed({ALICE: {0: GOOD}, BOB: {0: GOOD}})))
     assert kinds(told) == {(0, ALICE): "ringer", (0, BOB): "ringer"}
-    assert bench.node.standing.record(ALICE) == Record(1, 0, MILLI, 0)
+    assert bench.node.standing.record(ALICE) == Record(1, 0, MILLI, own=1)
 
 
 def test_ringers_stay_hidden_until_the_job_ends_and_are_opened_then() -> None:

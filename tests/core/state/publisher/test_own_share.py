@@ -12,7 +12,7 @@ from p2pfleet.core.rules.error_bound import wrong_share_max
 from p2pfleet.core.state.publisher import publisher as downloads
 from p2pfleet.core.wire import messages as ms
 from tests.core.bench import Bench, arrive, executed_units, only, publishing, restarted
-from tests.core.judge_bench import attend, kinds, with_ringers
+from tests.core.judge_bench import attend, counts_of, kinds, with_ringers
 from tests.core.samples import (
     ALICE,
     BAD,
@@ -51,7 +51,7 @@ def test_a_job_ends_without_volunteers_and_each_unit_runs_once(shards):
     told = attend(bench, computes(bench, job))
     assert executed_units(told) == list(range(30))
     assert bench.node.ended[job].counts == {"settled": 30}
-    assert bench.node.ended[job].audits == AuditTally(executed=30, own=30)
+    assert counts_of(bench.node.ended[job].audits) == AuditTally(executed=30, own=30)
 
 
 def test_without_own_cores_nothing_is_computed():
@@ -91,7 +91,7 @@ def test_a_lone_volunteers_answers_are_compared_and_never_settle_alone():
     assert kinds(told) == {(0, ALICE): "audited", (1, ALICE): "failed audit"}
     earned = [row for each in only(ef.SaveEarnings, told) for row in each.rows]
     assert [(row.unit, row.peer) for row in earned] == [(0, ALICE)]
-    assert bench.node.ended[job].audits == AuditTally(executed=4, own=4)
+    assert counts_of(bench.node.ended[job].audits) == AuditTally(executed=4, own=4)
 
 
 def test_an_own_result_does_not_wait_for_the_answer_of_a_machine_that_has_gone():
@@ -108,7 +108,7 @@ def test_a_certified_output_that_does_not_arrive_is_computed_here():
     assert executed_units(computes(bench, job) + bench.wait(2_000)) == []
     assert executed_units(bench.wait(2_000)) == [0]
     done(bench, job, 0)
-    assert bench.node.ended[job].audits == AuditTally(executed=1)
+    assert counts_of(bench.node.ended[job].audits) == AuditTally(executed=1)
 
 
 def test_a_result_that_arrives_before_its_turn_here_goes_to_the_sample():
@@ -134,7 +134,7 @@ def test_own_results_neither_fill_a_block_nor_replace_its_audit():
     (audit,) = only(ef.Execute, done(bench, job, 32))
     assert (audit.unit >= 33, audit.cores) == (True, 0)
     done(bench, job, audit.unit)
-    assert bench.node.ended[job].audits == AuditTally(executed=34, covered=6, own=33)
+    assert counts_of(bench.node.ended[job].audits) == AuditTally(executed=34, covered=6, own=33)
 
 
 @pytest.mark.parametrize(("covered", "share"), [(6, 0.006), (500, 0.029)])

@@ -134,11 +134,12 @@ def series(relaxes=False):
     return bench, poll, second, vote(bench, Poll(second), range(4), voters=(CAROL, DAVE))
 
 
-@pytest.mark.parametrize(("relaxes", "level"), [(False, 1), (True, 0)])
+@pytest.mark.parametrize(("relaxes", "level"), [(False, 2), (True, 1)])
 def test_a_later_job_of_a_series_waits_and_takes_over_the_raised_rate(relaxes, level):
     bench, poll, second, told = series(relaxes)
     assert not any(check.items for check in only(ef.CheckItems, told))
     vote(bench, poll, [3], said=lambda unit: BAD, check=lie("different"))
+    next(iter(bench.node.jobs.values())).publisher.judge.settling.lots.level += 1
     told = vote(bench, poll, range(8), voters=(CAROL, DAVE))
     saved = [write.tally for write in only(ef.SaveAudits, told) if write.job == second][-1]
     assert (saved.level, saved.rows.settled) == (level, 100)

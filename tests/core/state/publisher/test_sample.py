@@ -11,7 +11,7 @@ from p2pfleet.core.model.job import Trust
 from p2pfleet.core.state.publisher.lots import Lots
 from p2pfleet.core.wire import messages as ms
 from tests.core.bench import arrive, executed_units, only, publishing, restarted
-from tests.core.judge_bench import attend, kinds
+from tests.core.judge_bench import attend, counts_of, kinds
 from tests.core.samples import ALICE, BAD, BOB, CAROL, DAVE, GOOD, MALLORY, digest
 
 TENTH = 100_000
@@ -61,7 +61,7 @@ def test_a_drawn_unit_that_cannot_be_executed_leaves_its_block_unchecked():
     told = bench.tell(ev.UnitFaulted(job, first, "memory", "too large for this machine"))
     told += attend(bench, bench.tell(ev.UnitExecuted(job, second, GOOD, 1, 1)))
     assert executed_units(told) == [], "no second draw"
-    assert bench.node.ended[job].audits == AuditTally(executed=1, covered=9, skipped=1)
+    assert counts_of(bench.node.ended[job].audits) == AuditTally(executed=1, covered=9, skipped=1)
 
 
 def screened(verdicts):
@@ -80,7 +80,7 @@ def screened(verdicts):
 def test_a_result_whose_input_is_withheld_for_a_minute_counts_as_unchecked(until, covered):
     bench, job = screened(lambda unit, now: "unavailable" if unit < 4 and now < until else "same")
     assert bench.node.ended[job].counts == {"settled": 10}
-    assert bench.node.ended[job].audits == AuditTally(executed=1, covered=covered)
+    assert counts_of(bench.node.ended[job].audits) == AuditTally(executed=1, covered=covered)
 
 
 def test_a_malformed_output_of_a_plain_unit_is_never_settled():

@@ -31,7 +31,7 @@ from tests.core.bench import (
     restarted,
     states,
 )
-from tests.core.judge_bench import ALL, attend, court, kinds, unable, with_ringers
+from tests.core.judge_bench import ALL, attend, counts_of, court, kinds, unable, with_ringers
 from tests.core.samples import (
     ALICE,
     BAD,
@@ -102,13 +102,13 @@ def test_results_are_settled_in_lots_while_the_job_runs() -> None:
     vote(bench, poll, range(49, 50))
     assert bench.settlement().count("settled") == 50
     vote(bench, poll, range(50, 100))
-    assert bench.node.ended[job].audits == AuditTally(executed=10, covered=90)
+    assert counts_of(bench.node.ended[job].audits) == AuditTally(executed=10, covered=90)
 
 
 def test_the_last_block_is_audited_however_short_it_is() -> None:
     bench, job, poll = sampled(4)
     assert len(executed_units(vote(bench, poll, range(4)))) == 1
-    assert bench.node.ended[job].audits == AuditTally(executed=1, covered=3)
+    assert counts_of(bench.node.ended[job].audits) == AuditTally(executed=1, covered=3)
 
 
 def test_the_draw_is_uniform_and_depends_on_the_publishers_secret() -> None:
@@ -141,9 +141,9 @@ def test_a_finding_has_the_whole_lot_sampled_anew_at_twice_the_rate() -> None:
     assert len([unit for unit in executed_units(told) if unit < 30]) == 27 // 5
     assert bench.settlement().count("open") == 169
     tally = AuditTally(executed=9, wrong=1, findings=1, level=1)
-    assert bench.publisher().judge.settling.tally == tally
+    assert counts_of(bench.publisher().judge.settling.tally) == tally
     again = restarted(bench).publisher().judge.settling
-    assert (again.tally, again.lots.level) == (tally, 1)
+    assert (counts_of(again.tally), again.lots.level) == (tally, 1)
 
 
 def test_after_a_finding_further_fresh_keys_are_checked_without_raising_the_sample() -> None:
@@ -224,7 +224,7 @@ def test_without_a_sample_results_are_settled_at_once_and_nothing_is_executed() 
     bench, _, poll = publishing(votes=(), units=100)
     assert executed_units(vote(bench, poll, range(5))) == []
     assert bench.settlement().count("settled") == 5
-    assert bench.publisher().judge.settling.tally == AuditTally()
+    assert counts_of(bench.publisher().judge.settling.tally) == AuditTally()
 
 
 def test_a_publisher_that_cannot_execute_settles_by_the_votes_and_claims_no_cover() -> None:
@@ -235,7 +235,7 @@ def test_a_publisher_that_cannot_execute_settles_by_the_votes_and_claims_no_cove
     for _ in range(70):
         unable(bench, bench.wait(1_000))
     assert bench.node.ended[job].counts == {"settled": 8}
-    assert bench.node.ended[job].audits == AuditTally()
+    assert counts_of(bench.node.ended[job].audits) == AuditTally()
 
 
 def test_outputs_are_fetched_only_so_far_ahead_of_the_audit() -> None:

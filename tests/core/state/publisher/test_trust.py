@@ -28,6 +28,7 @@ from tests.core.samples import (
     MALLORY,
     PAULA,
     Poll,
+    manifest,
     peer,
     received,
     snapshot,
@@ -245,7 +246,9 @@ def test_a_later_update_of_a_unit_replaces_the_earlier_one_in_its_place() -> Non
     kinds = ("audited", "matched", "audited")
     found = standing(*(ReputationUpdate(unit, ALICE, kind) for unit, kind in enumerate(kinds)))
     found.apply(JOB, [ReputationUpdate(1, ALICE, "contradicted")])
-    assert found.record(ALICE, "any") == Record(2, 1, MILLI), "what came after it still counts"
+    assert found.record(ALICE, "any") == Record(2, 1, MILLI, own=1), (
+        "what came after it still counts"
+    )
     found.apply(JOB, [ReputationUpdate(1, ALICE, "")])
     assert found.record(ALICE, "any").contradicted == 0
 
@@ -256,19 +259,19 @@ def test_records_of_one_class_say_nothing_in_another() -> None:
     assert not found.served(ALICE, "any")
     assert found.served(ALICE, "other")
     found.apply(OTHER, [ReputationUpdate(0, ALICE, "audited")])
-    assert found.record(ALICE, "other") == Record(1, 0, MILLI)
-    assert found.record(ALICE) == Record(1, 5, MILLI), "for people, all together"
+    assert found.record(ALICE, "other") == Record(1, 0, MILLI, own=1)
+    assert found.record(ALICE) == Record(1, 5, MILLI, own=1), "for people, all together"
 
 
 def test_a_job_that_ends_leaves_totals() -> None:
     found = standing(ReputationUpdate(0, ALICE, "audited"), ReputationUpdate(1, ALICE, "differed"))
-    assert found.end(JOB) == [RecordRow("any", ALICE, Record(1, 0, MILLI))]
-    assert found.totals == {("any", ALICE): Record(1, 0, MILLI)}
-    assert found.current["any", ALICE] == Record(1, 0, MILLI)
+    assert found.end(JOB) == [RecordRow("any", ALICE, Record(1, 0, MILLI, own=1))]
+    assert found.totals == {("any", ALICE): Record(1, 0, MILLI, own=1)}
+    assert found.current["any", ALICE] == Record(1, 0, MILLI, own=1)
 
 
 def test_what_a_node_thinks_of_a_peer_counts_in_its_own_jobs_only() -> None:
-    rows = (RecordRow("any", BOB, Record(0, 9, 0)),)
+    rows = (RecordRow("any", BOB, Record(0, 9, 0), caught_ms=manifest().issued_ms - 1),)
     bench, job = working()
     bench.node.standing.restore(rows[0])
     assert not bench.node.standing.served(BOB, "any")

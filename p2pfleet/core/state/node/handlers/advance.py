@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from p2pfleet.core.effects import Effect, SaveReputationUpdates, Sign
+from p2pfleet.core.effects import Effect, Sign
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.job import Confidence
-from p2pfleet.core.rules.reputation import PROVED
 from p2pfleet.core.state.job import neighbours
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node import input_routes
@@ -54,8 +53,6 @@ def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
             for other in node.jobs_of(node.me):
                 if other.publisher is not None and other.publisher.judge.share.waits:
                     effects.extend(advance(node, other, now))
-        if job.settlement.gateways:
-            _exclude_liars_elsewhere(node, job, effects)
         judge, kinds = job.publisher.judge, node.standing.updates[job.id]
         wall_ms = node.wall_ms(now)
         effects.extend(node.ledger.settled(job.settlement, judge, kinds, effects, now, wall_ms))
@@ -129,15 +126,6 @@ def _goes_first(other: Job, job: Job) -> bool:
     higher = other.manifest.effort.priority > job.manifest.effort.priority
     lower = other.manifest.effort.priority < job.manifest.effort.priority
     return higher or (not lower and other.id == job.publisher.judge.settling.follows)
-
-
-def _exclude_liars_elsewhere(node: NodeState, job: Job, effects: list[Effect]) -> None:
-    """Void the votes of a visitor that was proved wrong in the other own jobs too."""
-    saved = (each for each in effects if isinstance(each, SaveReputationUpdates))
-    for peer in [move.peer for each in saved for move in each.rows if move.kind in PROVED]:
-        for other in (each for each in node.jobs.values() if each is not job):
-            if other.publisher is not None and peer in other.settlement.gateways:
-                other.publisher.judge.conduct.barred.append(peer)
 
 
 def close(node: NodeState, job: Job, completed: bool, now: Millis) -> list[Effect]:

@@ -34,6 +34,14 @@ def on_rows_known(node: NodeState, event: ev.RowsKnown, now: Millis) -> list[Eff
     return advance(node, job, now)
 
 
+def on_task_started(node: NodeState, event: ev.TaskStarted, now: Millis) -> list[Effect]:
+    job = node.jobs.get(event.job)
+    if job is None or job.publisher is None:
+        return []
+    job.publisher.judge.conduct.started_ms = event.started_ms
+    return advance(node, job, now)
+
+
 def on_own_cores_set(node: NodeState, event: ev.OwnCoresSet, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is None or job.publisher is None:

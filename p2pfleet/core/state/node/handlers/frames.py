@@ -123,12 +123,13 @@ def on_frame(node: NodeState, event: ev.FrameReceived, now: Millis) -> list[Effe
 
 
 def _unserved(node: NodeState, job: Job, author: PeerId) -> list[Effect]:
-    """Announce an author that this publisher dropped in an earlier job as excluded.
+    """Announce an author that this publisher caught in an earlier job as excluded.
 
     Otherwise it computes in vain, and the others leave it the units that are assigned to it.
     """
-    known = author in job.participants.unserved or author in job.settlement.excluded
-    if known or node.standing.served(author, job.manifest.trust.model_class):
+    terms, caught = job.manifest, job.settlement.excluded.get(author)
+    served = node.standing.served(author, terms.trust.model_class, terms.issued_ms)
+    if author in job.participants.unserved or (served and not caught):
         return []
     job.participants.unserved[author] = True
     return job.participants.tell_excluded(

@@ -51,7 +51,7 @@ def new_job(node: NodeState, sealed: VerifiedManifest, own: bool, now: Millis) -
         judge = Judge.create(node.sampling_secret, sealed.manifest)
         job.publisher = Publisher(judge, REACH_MS if many else 0)
         node.record_at = now if many else node.record_at
-        node.standing.open(job.id, sealed.manifest.trust.model_class)
+        node.standing.open(job.id, sealed.manifest.trust.model_class, sealed.manifest.issued_ms)
         node.ledger.begin(job.id, sealed.manifest)
     else:
         node.consents(job)

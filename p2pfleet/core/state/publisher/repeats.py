@@ -1,0 +1,88 @@
+"""Second executions: whole units that the publisher repeats to test their voters.
+
+They build a newcomer's reputation and expose a trusted volunteer that lies rarely
+(``protocol/audits.md``). The error bound does not depend on them.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from p2pfleet.core.model.ids import PeerId, sha256
+from p2pfleet.core.model.job import Confidence
+from p2pfleet.core.rules import audit as plan
+from p2pfleet.core.state.publisher.context import Context
+from p2pfleet.core.state.voting.settlement import Settlement
+
+
+class Repeats(msgspec.Struct):
+    """The second executions of one job.
+
+    Attributes:
+        queue: The units that wait; ``True`` for one that was drawn at random.
+        running: Those that are being executed or compared.
+        vetted: How many were started for voters without trust.
+    """
+
+    queue: dict[int, bool] = {}
+    running: dict[int, bool] = {}
+    vetted: int = 0
+
+    def __contains__(self, number: int) -> bool:
+        return number in self.queue or number in self.running
+
+    def consider(
+        self, settlement: Settlement, number: int, context: Context, secret: bytes, slots: int
+    ) -> bool:
+        """Queue a unit if it is drawn or tests a voter without trust; return whether it is."""
+        drawn = self._is_drawn(settlement, number, secret, slots)
+        if drawn or self._vets(settlement, number, context):
+            self.queue[number] = drawn
+        return number in self.queue
+
+    def start(self, settlement: Settlement, context: Context, slots: int) -> list[int]:
+        """Return the units to execute now. Those that no longer need it are reviewed again."""
+        started = []
+        while self.queue and len(self.running) < slots:
+            number = next(iter(self.queue))
+            drawn = self.queue.pop(number) and settlement.units[number].state == "certified"
+            if drawn or self._vets(settlement, number, context):
+                self.vetted += not drawn
+                self.running[number] = True
+                started.append(number)
+            else:
+                settlement.touched[number] = True
+        return started
+
+    def _is_drawn(self, settlement: Settlement, number: int, secret: bytes, slots: int) -> bool:
+        certificate = settlement.units[number].certificate
+        if certificate is None or len(certificate.votes) > 1 or not settlement.vets_voters:
+            return False
+        ticket = sha256(b"repeat" + secret + settlement.job + number.to_bytes(8, "big"))
+        return int.from_bytes(ticket, "big") % 100 < plan.repeated_percent(len(self.queue), slots)
+
+    def _vets(self, settlement: Settlement, number: int, context: Context) -> bool:
+        """Whether a unit has a voter on probation, or a newcomer that nobody seconds."""
+        unit, gate, manifest = settlement.units[number], settlement.gate, settlement.manifest
+        doubtful = not gate.probation.isdisjoint(unit.voters_for)
+        if unit.final or not unit.voters_for or not (doubtful or settlement.vets_voters):
+            return False
+        if self.vetted >= plan.vetted_units(manifest.units):
+            return False
+        if doubtful and isinstance(manifest.stop, Confidence):
+            return True
+        if unit.certificate is not None:
+            return False
+        flying = settlement.flying(number, context.now, context.counts)
+        if not settlement.missing(number, flying, context.now):
+            return False
+        if doubtful:
+            return not gate.admits([*unit.voters_for, *flying], settlement.gateways)
+        return any(lacks_checks(settlement, peer, context) for peer in unit.voters_for)
+
+
+def lacks_checks(settlement: Settlement, peer: PeerId, context: Context) -> bool:
+    """Whether further checks would let a voter of a task certify with fewer others."""
+    if peer in settlement.gateways:  # a visitor is never trusted, but one check makes it count
+        return not context.checks(peer)
+    return peer not in (settlement.gate.trusted or ())

@@ -1,0 +1,199 @@
+"""Whose signature suffices in a task, how it is tested, and what follows when a key is caught."""
+
+import pytest
+
+from p2pfleet.core import effects as ef
+from p2pfleet.core import events as ev
+from p2pfleet.core.model.job import RunOptions, Trust
+from p2pfleet.core.model.record import MILLI, Record
+from p2pfleet.core.model.rows import RowLayout
+from p2pfleet.core.rules import audit
+from p2pfleet.core.rules.terms import TASK_STOP
+from p2pfleet.core.state.voting.grants import Grants
+from p2pfleet.runtime.views import record_view
+from tests.core.bench import Bench, executed_units, only, restarted
+from tests.core.judge_bench import attend, foreigner, kinds
+from tests.core.samples import ALICE, BAD, BOB, CAROL, PAULA, WALL_MS, Poll, peer
+from tests.core.state.publisher.test_items import agrees, answer, lie, vote
+
+TRUSTED = Record(agreed=40, milli=40 * MILLI, own=40)
+VOUCHED_FOR = Record(agreed=40, milli=40 * MILLI)
+CAUGHT = Record(agreed=40, contradicted=1)
+ROWS, RARE, EVERY_BATCH = 10, 100, 100_000
+
+
+def publisher(alice=None, caught_ms=0):
+    rows = (ef.RecordRow("any", ALICE, alice, caught_ms),) if alice else ()
+    bench = Bench(PAULA, slots=0, restore=[ev.RecordsRestored(rows)])
+    bench.meet(ALICE, BOB, CAROL)
+    bench.screens = False
+    return bench
+
+
+def task(bench, units=400, audit_ppm=RARE, stop=TASK_STOP, **how):
+    """Publish a task of batches; return its state and its voters."""
+    bench.wait(10)
+    snapshot = bench.node.snapshot_for("any") if stop else None
+    trust = Trust(audit_ppm=audit_ppm, snapshot=snapshot and snapshot.hash)
+    issued_ms = bench.node.wall_ms(bench.now)
+    job = bench.publish(units=units, stop=stop, trust=trust, issued_ms=issued_ms, **how)
+    counts = (1,) * (ROWS * units)
+    bench.tell(ev.RowsKnown(job, RowLayout(counts, counts, step=1, task=True), ROWS))
+    bench.tell(ev.InputsKnown(job, (), options=RunOptions(ROWS, len(counts))))
+    settlement = bench.node.jobs[job].settlement
+    for who in (ALICE, BOB, CAROL):
+        settlement.grants.setdefault(who, Grants()).committed += 10_000
+    return settlement, Poll(job)
+
+
+def alone(bench, poll, units, **how):
+    told = [one for unit in units for one in vote(bench, poll, [unit], voters=(ALICE,), **how)]
+    return told + attend(bench, bench.wait(2_500), answer, check=agrees)
+
+
+def catch(bench, poll, unit=0):
+    vote(bench, poll, [unit], voters=(ALICE,), said=lambda _: BAD, check=lie("different"))
+
+
+def status(bench):
+    return record_view(bench.node.standing, ALICE, bench.node.wall_ms(bench.now))["status"]
+
+
+@pytest.mark.parametrize(
+    ("record", "before", "checks"),
+    [(None, "newcomer", 11), (VOUCHED_FOR, "newcomer", 10), (CAUGHT, "on probation", 11)],
+)
+def test_a_lone_volunteer_earns_trust_by_whole_batches(record, before, checks, monkeypatch):
+    monkeypatch.setattr(audit, "REPEATED_PERCENT", 0)
+    bench = publisher(record)
+    settlement, poll = task(bench)
+    assert status(bench) == before
+    assert executed_units(alone(bench, poll, range(30))) == list(range(checks))
+    assert (settlement.count("certified"), status(bench)) == (30 - checks, "trusted")
+
+
+def test_two_newcomers_earn_trust_by_single_rows():
+    bench = publisher()
+    _, poll = task(bench)
+    told = [one for unit in range(30) for one in vote(bench, poll, [unit])]
+    assert (executed_units(told), status(bench)) == ([], "trusted")
+    assert sum(len(check.items) for check in only(ef.CheckItems, told)) == 11
+
+
+def test_newcomers_go_on_after_all_known_volunteers_have_left():
+    bench = publisher(TRUSTED)
+    settlement, poll = task(bench)
+    assert executed_units(vote(bench, poll, [0], voters=(BOB, CAROL))) == [0]
+    bench.wait(2_500)
+    assert executed_units(vote(bench, poll, [1], voters=(BOB, CAROL))) == []
+    assert settlement.units[1].state == "certified"
+
+
+def test_fresh_keys_cannot_make_the_publisher_execute_the_job():
+    bench = publisher()
+    _, poll = task(bench)
+    told = [one for n in range(60) for one in vote(bench, poll, [n], voters=(peer(str(n)),))]
+    assert len(executed_units(told)) == 41
+
+
+def test_a_trusted_key_cannot_vouch_for_another(monkeypatch):
+    monkeypatch.setattr(audit, "newcomer_checks", lambda rows: 0)
+    bench = publisher(TRUSTED)
+    settlement, poll = task(bench, units=30)
+    vote(bench, poll, range(30))
+    assert settlement.count("settled") == 30
+    assert bench.node.standing.record(BOB).checks == 1, "the one audit"
+
+
+def test_a_visitor_needs_a_second_signature_whatever_its_record():
+    bench = publisher(TRUSTED)
+    settlement, poll = task(bench, audit_ppm=EVERY_BATCH)
+    settlement.gateways[ALICE] = CAROL
+    assert executed_units(alone(bench, poll, [0])) == []
+    assert (settlement.units[0].state, settlement.missing(0, (), bench.now)) == ("open", 1)
+    vote(bench, poll, [1])
+    bench.wait(2_500)
+    assert (settlement.units[1].state, settlement.checks(ALICE)) == ("certified", 9)
+
+
+def repeated(secret):
+    bench = publisher(TRUSTED)
+    _, poll = task(bench)
+    bench.publisher().judge.settling.sampling_secret = secret
+    told = [e for n in range(0, 400, 20) for e in vote(bench, poll, range(n, n + 20), (ALICE,))]
+    return set(executed_units(told))
+
+
+def test_a_secret_twentieth_of_single_votes_is_executed_again():
+    one, two, three = map(repeated, (b"1", b"2", b"3"))
+    assert 40 <= len(one) + len(two) + len(three) <= 80
+    assert len(one & two) < 5
+
+
+def test_second_executions_do_not_pile_up_at_a_slow_publisher():
+    assert [audit.repeated_percent(queued, 8) for queued in (15, 16)] == [5, 1]
+
+
+@pytest.mark.parametrize(("verdict", "after"), [("different", "on probation"), ("near", "trusted")])
+def test_a_second_execution_exposes_a_lie_of_any_class_that_audits_miss(verdict, after):
+    bench = publisher(TRUSTED)
+    foreigner(bench, ALICE)
+    settlement, poll = task(bench)
+    for unit in range(200):
+        if executed_units(vote(bench, poll, [unit], (ALICE,), lambda _: BAD, verdict=verdict)):
+            break
+    assert status(bench) == after
+    assert bench.node.standing.voids([ALICE], settlement.manifest.issued_ms) == (verdict != "near")
+
+
+def test_a_voter_that_has_left_with_its_output_keeps_its_record():
+    bench = publisher(VOUCHED_FOR)
+    _, poll = task(bench)
+    told = bench.hear(*poll.closed({ALICE: {0: BAD}}))
+    bench.tell(ev.PeerDisconnected(ALICE))
+    told = attend(bench, told, answer, lambda *_: "unavailable", agrees)
+    assert kinds(told) == {(0, ALICE): "differed"}
+
+
+@pytest.mark.parametrize("restart", [False, True])
+def test_a_caught_key_stays_excluded_for_the_whole_task(restart):
+    bench = publisher(TRUSTED)
+    first, poll = task(bench, audit_ppm=EVERY_BATCH)
+    second, later = task(bench, audit_ppm=EVERY_BATCH)
+    alone(bench, later, range(15))
+    catch(bench, poll)
+    bench.wait(5_000)
+    if restart:
+        now, bench = bench.now, restarted(bench)
+        bench.wait(now)
+    second, standing = bench.node.jobs[second.job].settlement, bench.node.standing
+    assert (list(second.excluded), second.count("certified")) == ([ALICE], 0)
+    assert (standing.record(ALICE).checks, status(bench)) == (0, "on probation")
+    (third, _), (other, _) = task(bench), task(bench)
+    bench.tell(ev.TaskStarted(third.job, first.manifest.issued_ms))
+    assert (list(third.excluded), list(other.excluded)) == ([ALICE], [])
+    assert standing.voids([ALICE], second.manifest.issued_ms)
+    assert not standing.voids([ALICE, BOB], second.manifest.issued_ms)
+    assert not standing.voids([ALICE], other.manifest.issued_ms)
+
+
+def test_a_key_on_probation_certifies_nothing_alone_at_quorum_one():
+    bench = publisher(CAUGHT, caught_ms=WALL_MS - 1)
+    settlement, poll = task(bench, stop=None, quorum=1)
+    catch(bench, poll)
+    assert settlement.units[0].certificate.digest == answer(0)
+    assert (bench.publisher().judge.settling.tally.wrong, list(settlement.excluded)) == (0, [ALICE])
+
+
+def test_single_rows_do_not_end_a_probation():
+    bench = publisher(CAUGHT)
+    _, poll = task(bench, audit_ppm=EVERY_BATCH, stop=None)
+    vote(bench, poll, range(20))
+    assert (bench.node.standing.record(BOB).own, status(bench)) == (20, "on probation")
+
+
+@pytest.mark.parametrize(("minutes", "after"), [(59, "ignored"), (60, "trusted")])
+def test_a_repaired_machine_with_the_worst_record_can_earn_trust_again(minutes, after):
+    bench = publisher(Record(contradicted=9), caught_ms=WALL_MS - 60_000 * minutes)
+    alone(bench, task(bench)[1], range(12))
+    assert status(bench) == after
