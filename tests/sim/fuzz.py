@@ -35,8 +35,9 @@ from p2pfleet.sim.scenario import (
     Scenario,
     TabPlan,
 )
+from tests.sim import fuzz_series
 
-KINDS = ("plain", "batched", "detached", "quantised", "generation", "task", "task")
+KINDS = ("plain", "batched", "detached", "quantised", "generation", "task", "series")
 
 
 def scenario(seed):
@@ -148,6 +149,8 @@ def run(seed, without=None):
     with ExitStack() as patches:
         for each in RULES[without]() if without else ():
             patches.enter_context(each)
+        if KINDS[seed % len(KINDS)] == "series":
+            return fuzz_series.run(seed)
         return simulate(scenario(seed), seed)
 
 

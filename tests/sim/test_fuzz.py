@@ -14,7 +14,7 @@ from tests.sim.fuzz import KINDS, RULES, run
 from tests.sim.worlds import table, world
 
 FIRST_SEEDS = {
-    "rows are drawn": 6,
+    "rows are drawn": 5,
     "shapes are screened": 5,
     "withdrawn draws count": 42,
     "near counts": 35,

@@ -25,6 +25,7 @@ from p2pfleet.core.effects import (
     SaveAcceptance,
     SaveDelegation,
     SaveMembers,
+    SaveRecords,
 )
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.audit import AuditTally
@@ -96,7 +97,8 @@ JUDGED: list[Row] = [("INSERT INTO judgements VALUES (1, 5, 1, 1)", ()),
 MOVED: list[Row] = [
     ("INSERT INTO moves (job, unit, peer, kind) VALUES (1, 5, 1, 'matched')", ()),
     ("INSERT INTO moves (job, unit, peer, kind) VALUES (2, 6, 2, 'contradicted')", ()),
-    ("INSERT INTO records VALUES ('any', 2, 0, 1, 0, 0)", ()),
+    ("INSERT INTO records (model_class, peer, agreed, contradicted, milli, faults)"
+     " VALUES ('any', 2, 0, 1, 0, 0)", ()),
     ("INSERT INTO proofs VALUES (2, ?, ?)", (encode(frame(0)), encode(frame(1)))),
     ("INSERT INTO seeds (job, seed_hash, data) VALUES (1, ?, ?)", (SEED.seed_hash, SEED_DATA)),
     ("INSERT INTO snapshots (job, hash, sealed) VALUES (1, ?, ?)",
@@ -126,6 +128,7 @@ ADDED: dict[int, list[Row]] = {
     15: [],
     16: [("UPDATE jobs SET audits = ? WHERE number = 1", (encode(AuditTally(executed=3)),))],
     17: [("INSERT INTO visitors VALUES (1, ?, ?)", (ALICE, encode(SNAPSHOT)))],
+    18: [],
 }  # fmt: skip
 
 
@@ -228,3 +231,9 @@ def test_a_newer_version_is_refused_with_a_sentence_and_left_as_it_is(tmp_path: 
     with closing(sqlite3.connect(path)) as connection:
         assert connection.execute("PRAGMA user_version").fetchone() == (newer,)
         assert connection.execute("SELECT count(*) FROM frames").fetchone() == (4,)
+
+
+def test_a_migrated_store_keeps_own_checks_and_the_time_of_a_catch(store):
+    row = RecordRow("any", CAROL, Record(5, 1, 3_000, own=2), caught_ms=1_800_000_000_000)
+    store.apply([SaveRecords((row,))])
+    assert row in store.records()
