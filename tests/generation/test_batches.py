@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from p2pfleet.core.effects import CheckItems, Compare, Execute
+from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.events import Compared, ItemsChecked, UnitExecuted
 from p2pfleet.core.model.decoding import DRAFT_BYTES_MAX, Decoding, prompts_that_fit
 from p2pfleet.core.model.ids import sha256
@@ -134,3 +135,18 @@ async def test_an_audit_is_one_pass_over_one_answer(packs, passes, item, verdict
         there.act(CheckItems(JOB, 0, sha256(output), (item,), False))
         assert (await there.next(ItemsChecked)).verdict == verdict
         assert np.int32(passes).tobytes() == draft_of(claimed[item])
+
+
+@guarded()
+async def test_a_tie_that_the_publisher_fails_to_check_proves_no_fault(packs, passes, monkeypatch):  # noqa: F811
+    def fail(*_):
+        raise P2pfleetError("no sandbox could be started")
+
+    packs.add(output := encode_batch([answer([11]), answer([20]), answer([30])]))
+    async with bench(packs) as there:
+        await there.open(own_job(packs, PROMPTS, options=OPTIONS, trust=AUDITED))
+        there.act(Execute(JOB, 0, ()))
+        own = await there.next(UnitExecuted)
+        monkeypatch.setattr("p2pfleet.runtime.executor.item_checks.with_draft", fail)
+        there.act(Compare(JOB, 0, ref_to(output), own.digest, (), True))
+        assert (await there.next(Compared)).verdict == "near"

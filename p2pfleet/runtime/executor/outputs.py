@@ -201,7 +201,7 @@ class Outputs:
         if quantised:
             found = judge(theirs, mine, comparison, quantised=True)
         tied = found == "different" and tie_may_explain(
-            theirs, mine, comparison, batched=batched, ranks=ranks
+            theirs, mine, comparison, batched=batched, ranks=ranks or quantised
         )
         return "discrete" if tied else found
 
