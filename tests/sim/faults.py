@@ -46,7 +46,9 @@ FAULTS = {
 
 class FaultyHome(Home):
     def __init__(self, fault, rows, quorum, seed, **more):
-        setting = Setting(volunteers=5, quorum=quorum, arrive_s=0, stay_s=0, warm=True, **more)
+        setting = replace(
+            Setting(volunteers=5, quorum=quorum, arrive_s=0, stay_s=0, warm=True), **more
+        )
         super().__init__(replace(WORKLOADS["minilm"], rows=rows), setting, seed)
         self.fault, self.lies = fault, {}
         self.from_ms = rows * self.workload.row_us / 1000 / 20 / 10 if fault.sleeps else 0

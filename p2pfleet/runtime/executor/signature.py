@@ -25,12 +25,14 @@ class Signature:
 
     Names, their order and dtypes are certain. A declared shape is not, because onnxruntime only
     warns about a wrong one: an item that breaks it is *suspect* until an execution here decides.
-    So is one that lacks the rows which the job's ``layout`` gives it.
+    So is one that lacks the rows which the job's ``layout`` gives it, or that would give a
+    task an error row because it is not finite.
     """
 
     def __init__(self, declared: Sequence[DeclaredOutput], layout: RowLayout = NO_ROWS) -> None:
         self._outputs = tuple(declared)
         self._axis, self._by_row = layout.axis, dict(layout.outputs)
+        self._task = layout.task
 
     def suspects(self, bundles: Sequence[bytes], lengths: Sequence[int] = ()) -> list[int]:
         """Return the positions of the suspect bundles, which should have these ``lengths``.
@@ -39,7 +41,7 @@ class Signature:
             Malformed: One of them cannot be an output of the model.
         """
         rows: Sequence[int | None] = lengths or [None] * len(bundles)
-        if len(bundles) > 1 and len(set(rows)) == 1 and _same_layout(bundles):
+        if not self._task and len(bundles) > 1 and len(set(rows)) == 1 and _same_layout(bundles):
             return list(range(len(bundles))) if self._suspect(bundles[0], rows[0]) else []
         return [n for n, bundle in enumerate(bundles) if self._suspect(bundle, rows[n])]
 
@@ -72,6 +74,8 @@ class Signature:
             if tensor.name != output.name or output.dtype not in (tensor.dtype, None):
                 raise Malformed(f"it has another name or dtype in the place of {output.name!r}")
             fits = _fits(tensor, output.shape) and self._has_rows(tensor, length)
+            if fits and self._task and tensor.name in self._by_row:
+                fits = bool(np.isfinite(flat(tensor)).all())
             suspect = suspect or output.dtype is None or not fits
         return suspect
 

@@ -5,8 +5,11 @@ import pytest
 from onnx import helper
 
 from p2pfleet.core.model.comparison import Tolerance
+from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.wire.batches import encode_batch
+from p2pfleet.ports.sandbox import DeclaredOutput
 from p2pfleet.runtime.executor.outputs import Outputs
+from p2pfleet.runtime.executor.signature import Signature
 from tests.adapters.sandbox.models import bundle
 
 SCORES, LABELS = np.arange(8, dtype=np.float32), np.arange(8)
@@ -35,3 +38,11 @@ def test_only_what_a_tie_can_change_is_excused(packs, operator, theirs, expected
     outputs = Outputs(packs, None, b"", b"", None, lambda _: False)
     sides = encode_batch(theirs), encode_batch([OWN] * len(theirs))
     assert outputs.verdict(*sides, Tolerance(), model, True) == expected
+
+
+@pytest.mark.parametrize(("task", "executed"), [(True, [1, 2]), (False, [])])
+def test_a_task_does_not_take_a_volunteers_word_for_nan(task, executed):
+    layout = RowLayout(outputs=(("y", (None,)),), task=task)
+    signature = Signature([DeclaredOutput("y", "float32", (None,))], layout)
+    bundles = [bundle(y=np.float32([1, value])) for value in (2, np.nan, -np.inf)]
+    assert signature.suspects(bundles, [2] * 3) == executed

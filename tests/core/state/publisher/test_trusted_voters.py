@@ -10,6 +10,7 @@ from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.rules import audit
 from p2pfleet.core.rules.terms import TASK_STOP
 from p2pfleet.core.state.voting.grants import Grants
+from p2pfleet.core.wire import messages as ms
 from p2pfleet.runtime.views import record_view
 from tests.core.bench import Bench, executed_units, only, restarted
 from tests.core.judge_bench import attend, foreigner, kinds
@@ -197,3 +198,11 @@ def test_a_repaired_machine_with_the_worst_record_can_earn_trust_again(minutes, 
     bench = publisher(Record(contradicted=9), caught_ms=WALL_MS - 60_000 * minutes)
     alone(bench, task(bench)[1], range(12))
     assert status(bench) == after
+
+
+def test_a_trusted_volunteers_failure_report_fails_no_row():
+    bench = publisher(TRUSTED)
+    settlement, poll = task(bench)
+    told = bench.hear(poll[ALICE].says(ms.Claim((0,)), ms.Failure(0, 0, "model: broken")))
+    assert executed_units(attend(bench, told, answer, check=agrees)) == [0]
+    assert (settlement.units[0].state, status(bench)) == ("settled", "trusted")
