@@ -63,7 +63,6 @@ class Lots(msgspec.Struct):
         audits: Plain units that left the current lot because they were drawn.
         level: How many times the sampling rate is doubled.
         ratchet: Whether a raised rate stays raised.
-        floor: The level below which it does not fall again.
     """
 
     audit_ppm: int = 0
@@ -81,7 +80,6 @@ class Lots(msgspec.Struct):
     sizes: tuple[int, ...] = ()
     largest: int = 1
     filled: int = 0
-    floor: int = 0
 
     def __post_init__(self) -> None:
         self.largest = max(self.sizes, default=self.options.batch or 1)
@@ -215,8 +213,7 @@ class Lots(msgspec.Struct):
         full = not ppm or self.filled + self.audits >= plan.lot_units(ppm, self.units)
         if not (full or last):
             return {}
-        relaxes = self.level > self.floor and not self.ratchet
-        if full and relaxes and plan.has_many_lots(ppm, self.units):
+        if full and self.level and not self.ratchet and plan.has_many_lots(ppm, self.units):
             self.level -= 1
         lot, self.passed, self.filled, self.audits = self.passed, {}, 0, 0
         return lot

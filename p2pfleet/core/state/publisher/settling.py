@@ -108,7 +108,6 @@ class Settling(msgspec.Struct):
         """Continue from the tally that was saved before a restart."""
         self.tally = self.saved = tally
         self.lots.level, self.lots.ratchet = tally.level, bool(tally.ratchet)
-        self._keep_raised()
 
     def keep_rate(self) -> None:
         """Never lower a raised sampling rate, so that findings do not widen the bound."""
@@ -134,8 +133,7 @@ class Settling(msgspec.Struct):
         """After a finding, sample at the rate that keeps the bound near the clean one."""
         lots, history = self.lots, self.tally.history
         if history is not None and history.found_ms and lots.audit_ppm and not lots.ratchet:
-            lots.floor = plan.least_level(lots.audit_ppm, history.block_before)
-            lots.level = max(lots.level, lots.floor)
+            lots.level = max(lots.level, plan.least_level(lots.audit_ppm, history.block_before))
 
     def learn(self, settlement: Settlement, options: RunOptions) -> None:
         """Count items from now on, if the table has batches. A recovered job learns that late."""
@@ -162,7 +160,6 @@ class Settling(msgspec.Struct):
         self.lots = Lots(
             old.audit_ppm, results, options, level=old.level, ratchet=old.ratchet, sizes=sizes
         )
-        self.lots.floor = old.floor
         settlement.touched.update(dict.fromkeys(self.listed, True))
         self.listed = {}
 
@@ -229,6 +226,7 @@ class Settling(msgspec.Struct):
         A unit with a late commitment among those ``opening`` stays for the next lot.
         """
         level, lot = self.lots.level, self.lots.take(last)
+        self._keep_raised()
         for number in sorted({n for n, _, _ in opening if n in lot}) if lot else ():
             self.lots.keep(number, lot.pop(number))
         if not lot:

@@ -16,7 +16,7 @@ def test_one_finding_leaves_at_most_one_and_a_half_times_the_clean_bound(honest)
     for unit in range(honest):
         vote(bench, poll, [unit], voters=(CAROL, DAVE))
     vote(bench, poll, [honest], said=lambda _: BAD, check=lie("different"))
-    assert restarted(bench).publisher().judge.settling.lots.floor == (1 if honest < 67 else 2)
+    assert restarted(bench).publisher().judge.settling.lots.level == (1 if honest < 67 else 2)
     for unit in range(honest, 200):
         vote(bench, poll, [unit], voters=(CAROL, DAVE))
     tally = bench.node.ended[job].audits
