@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import random
+from collections import Counter
 
 import pytest
 
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.permission import FREE, LEAVING, PAUSED
+from p2pfleet.core.state.publisher.executions import LOCAL_FAULTS_MAX
 from p2pfleet.sim.compute import Task
 from tests.core.cluster import Cluster
 from tests.core.cluster_machine import Machine
@@ -56,8 +58,14 @@ def test_after_chaos_every_unit_of_every_job_is_settled_once_and_right(seed: int
         lies = "" if number else "lie"
         cluster.add(f"v{number}", slots=chance.choice((1, 2, 4)), work_ms=work_ms, lies=lies)
 
+    faults = Counter()
+
     def fault(machine: Machine, task: Task) -> ev.Event | None:
         kind = chance.choice(FAULTS) if chance.random() < 0.2 else None
+        if kind and machine.node.jobs.get(task[0]) and machine.node.jobs[task[0]].own:
+            faults[task] += 1
+            if faults[task] >= LOCAL_FAULTS_MAX:  # so many in a row rightly fail a unit
+                return None
         if kind == "input":
             return ev.UnitUnavailable(*task, "nobody has it")
         return ev.UnitFaulted(*task, kind, "bad luck") if kind else None
