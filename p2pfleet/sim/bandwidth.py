@@ -39,7 +39,7 @@ class Flow:
 class Shared:
     """A resource that does ``rate`` work a millisecond, and at most ``most`` for one flow.
 
-    ``served`` is the work done so far, without that of the flows in progress.
+    ``served`` is the work done so far, without that of the ``count`` flows in progress.
     """
 
     def __init__(self, kernel: Kernel, rate: float, most: float = math.inf) -> None:
@@ -47,7 +47,7 @@ class Shared:
         self.served = 0.0
         self._level = 0.0  # the work that a flow would have had if it had always been there
         self._flows: list[tuple[float, int, Flow]] = []
-        self._count = self._added = 0
+        self.count = self._added = 0
         self._urgent_ms = self._urgent_until = self._spare_ms = 0.0
         self._wake_at: int | None = None
 
@@ -64,7 +64,7 @@ class Shared:
         """Start a flow, and call ``done`` when it ends."""
         self._advance()
         flow = Flow(amount, self._level + amount, done)
-        self._count += 1
+        self.count += 1
         self._added += 1
         heapq.heappush(self._flows, (flow.until, self._added, flow))
         self._plan()
@@ -82,14 +82,14 @@ class Shared:
 
     def _end(self, flow: Flow) -> None:
         flow.ended, flow.done = True, None
-        self._count -= 1
+        self.count -= 1
         self.served += flow.amount
 
     def _advance(self) -> None:
         now = self.kernel.now
         spare_ms = max(now, self._urgent_until) - self._urgent_ms
-        if self._count:
-            self._level += (spare_ms - self._spare_ms) * min(self.most, self.rate / self._count)
+        if self.count:
+            self._level += (spare_ms - self._spare_ms) * min(self.most, self.rate / self.count)
         self._spare_ms = spare_ms
 
     def _plan(self) -> None:
@@ -97,7 +97,7 @@ class Shared:
         while flows and flows[0][2].ended:
             heapq.heappop(flows)
         if flows:
-            ms = (flows[0][0] - self._level) / min(self.most, self.rate / self._count)
+            ms = (flows[0][0] - self._level) / min(self.most, self.rate / self.count)
             now = self.kernel.now
             at = max(now + 1, math.ceil(max(now, self._urgent_until) + ms - _ROUNDING))
             if self._wake_at is None or at < self._wake_at:

@@ -96,6 +96,26 @@ def test_a_run_comes_close_to_the_lines_limit_and_never_beats_it(slow: Any, limi
     assert 0.5 < result.speed_up / result.line_limit < 1
 
 
+@pytest.mark.parametrize(
+    ("loss", "job", "network"),
+    [
+        ("model", {"model_bytes": 200_000_000}, {"warm": False}),
+        ("idle", {"sent_bytes": 150_000}, {"up_mbit": 2}),
+        ("tail", {"received_bytes": 500_000}, {"down_mbit": 10}),
+        ("repeated", {"row_us": 2_000_000}, {"quorum": 4}),
+    ],
+)
+def test_the_losses_name_what_keeps_a_run_from_its_ceiling(
+    loss: str, job: Any, network: Any
+) -> None:
+    workload = replace(PICTURES, rows=100, first_part_rows=None, sent_bytes=100)
+    setting = replace(FOUR, speeds=(1.5, 1.5), arrive_s=0, warm=True)
+    _, result = ended(replace(workload, **job), replace(setting, **network))
+    assert result.ceiling == 4  # 8 cores, and 16 that are half as fast again
+    assert result.speed_up + sum(result.losses.values()) == pytest.approx(4, abs=0.01)
+    assert max(result.losses, key=result.losses.get) == loss
+
+
 def test_the_publishers_thread_limits_a_run() -> None:
     workload = replace(PICTURES, rows=200, first_part_rows=None, node_row_us=1_000_000)
     _, result = ended(workload, replace(FOUR, warm=True))
@@ -198,7 +218,7 @@ def test_the_command_runs_a_file_and_says_what_it_leaves_out(tmp_path: Path, cap
     assert [(one["volunteers"], one["settled"]) for one in document["runs"]] == [(2, 40), (3, 40)]
     assert command("sim", "--home", "minilm", "--volunteers", "0", "--hours", "0.01") == 0
     printed = capfd.readouterr().out
-    assert all(text in printed for text in ("MiniLM", "24000", *document["left_out"]))
+    assert all(text in printed for text in ("MiniLM", "24000", "ceiling", *document["left_out"]))
 
 
 def test_a_job_that_nobody_computes_stalls(tmp_path: Path, capfd: Any) -> None:
@@ -212,7 +232,7 @@ def test_a_job_that_nobody_computes_stalls(tmp_path: Path, capfd: Any) -> None:
     ("arguments", "said"),
     [
         ("--home bert", "minilm, resnet, smollm2"),
-        ("--home all --volunteers five", "such as 5,50,500"),
+        ("--home all --volunteers five", "such as 1,5,50"),
         ("--home all --volunteers 2001", "from 0 to 2000"),
         ("--home all --hours nan", "takes a number"),
         ("--home minilm --hours 99", "lower --hours"),

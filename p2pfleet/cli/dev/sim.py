@@ -77,7 +77,7 @@ ALL = "all"
 @click.option(
     "--volunteers",
     metavar="N,...",
-    help="Numbers of volunteers with --home, such as 5,50,500 (default: 50, or the file's).",
+    help="Numbers of volunteers with --home, such as 1,5,50 (default: 50, or the file's).",
 )
 @click.option(
     "--hours",

@@ -24,7 +24,7 @@ def run_home(
     output: Output, jobs: str, volunteers: str | None, hours: float | None, seed: int
 ) -> None:
     """Run each of ``jobs`` with each number of ``volunteers``, and print a table."""
-    from p2pfleet.sim.home.report import HEADINGS, LEFT_OUT, legend, row
+    from p2pfleet.sim.home.report import HEADINGS, LEFT_OUT, LOSS_HEADINGS, legend, loss_row, row
     from p2pfleet.sim.home.run import run
 
     workloads, setting = _inputs(jobs, hours)
@@ -46,7 +46,8 @@ def run_home(
     network = {**msgspec.structs.asdict(setting), "volunteers": counts}
     document = {"done": done, "seed": seed, "jobs": workloads, "network": network}
     document |= {"runs": results, "left_out": LEFT_OUT}
-    lines = [*table(HEADINGS, [row(result) for result in results]), "", *legend(setting)]
+    lines = [*table(HEADINGS, [row(result) for result in results]), ""]
+    lines += [*table(LOSS_HEADINGS, [loss_row(result) for result in results]), "", *legend(setting)]
     output.result(msgspec.to_builtins(document), lines)
     if not done:
         raise SystemExit(ExitCode.FAILED)
@@ -78,7 +79,7 @@ def _counts(text: str) -> list[int]:
     try:
         counts = [int(count) for count in text.split(",")]
     except ValueError:
-        raise click.UsageError("--volunteers takes numbers, such as 5,50,500.") from None
+        raise click.UsageError("--volunteers takes numbers, such as 1,5,50.") from None
     if not all(0 <= count <= VOLUNTEERS_MAX for count in counts):
         raise click.UsageError(f"--volunteers takes numbers from 0 to {VOLUNTEERS_MAX}.")
     return counts

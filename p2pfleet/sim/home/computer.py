@@ -34,6 +34,7 @@ class Common:
     jobs: dict[JobId, HomeJob] = field(default_factory=dict)
     bulks: dict[PeerId, Bulk] = field(default_factory=dict)
     caches: dict[JobId, dict[PeerId, InputCache]] = field(default_factory=dict)
+    begun: set[Task] = field(default_factory=set)
 
 
 class Computer(Machine):
@@ -104,7 +105,7 @@ class Computer(Machine):
 
 
 class Executor(Compute):
-    """Fetches and executes as the runtime's executor does. ``worked_ms`` is core time in models."""
+    """Fetches and executes as the runtime's executor does. ``worked_ms`` is core time in units."""
 
     host: Computer
 
@@ -121,7 +122,7 @@ class Executor(Compute):
             self._close_cache(job)
         self._wanted: dict[Task, ef.Execute] = {}
         self._cores: dict[Task, int] = {}
-        self._loaded = False
+        self.loaded = False
         self._stop_withdrawn()
 
     def act(self, effect: Order) -> None:
@@ -192,7 +193,7 @@ class Executor(Compute):
         """Fetch the blobs of each stage, a few at a time, then load the model."""
         job, host = effect.job, self.host
         if not stages:
-            ms = 0 if self._loaded or not host.number else host.common.workload.load_ms
+            ms = 0 if self.loaded or not host.number else host.common.workload.load_ms
             self.for_job(job, (ms, ms), self._opened, effect)
             return
         waiting, outcomes = list(stages[0]), list[bool]()
@@ -216,7 +217,7 @@ class Executor(Compute):
 
     def _opened(self, effect: ef.OpenJob) -> None:
         job, plan, own = effect.job, self.jobs[effect.job], not self.host.number
-        self._open[job], self._own[job], self._loaded = True, own, True
+        self._open[job], self._own[job], self.loaded = True, own, True
         options, node, caches = plan.options, self.host.node, self.host.common.caches[job]
         assert node is not None
         publisher, allowance = effect.manifest.publisher, partial(node.proxy_allowance, job)
@@ -284,6 +285,7 @@ class Executor(Compute):
         effort = (plan.workload.check_share or 1) if draft else 1
         ms = plan.rows_of(task[1]) * plan.workload.row_us / 1000 * effort / self.host.speed
         parts = min(plan.batch, self._cores[task]) if self._is_own(task) else 1
+        self.host.common.begun.add(task)
 
         def done() -> None:
             if self._running.get(task) is flows and all(flow.ended for flow in flows):
@@ -312,5 +314,4 @@ class Executor(Compute):
 
     def _audit(self, answer: ev.ItemsChecked, count: int, wait_ms: int) -> None:
         ms = count * self.host.common.workload.row_us / 1000
-        self.worked_ms += ms
         self.host.cores.add(ms, partial(self.for_job, answer.job, (0, 0), self.host.tell, answer))

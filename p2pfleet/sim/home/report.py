@@ -1,9 +1,10 @@
-"""The table and the legend that ``p2pfleet sim --home`` prints."""
+"""The tables and the legend that ``p2pfleet sim --home`` prints."""
 
 from __future__ import annotations
 
 from typing import Any
 
+from p2pfleet.sim.home.losses import LOSSES
 from p2pfleet.sim.home.run import FULL, Result
 from p2pfleet.sim.home.setting import Setting
 
@@ -11,6 +12,7 @@ HEADINGS = (
     "job", "volunteers", "rows", "minutes", "speed-up", "line's limit", "sent MB", "received MB",
     "B/row sent", "upload", "download", "thread", "volunteers busy", "limited by",
 )  # fmt: skip
+LOSS_HEADINGS = ("job", "volunteers", "ceiling", *LOSSES)
 
 LEFT_OUT = (
     "NAT and relays: every machine can dial every other",
@@ -34,6 +36,12 @@ def row(result: Result) -> tuple[Any, ...]:
     )  # fmt: skip
 
 
+def loss_row(result: Result) -> tuple[Any, ...]:
+    """Return one line of the table under :data:`LOSS_HEADINGS`."""
+    figures = (result.ceiling, *result.losses.values())
+    return (result.name, result.volunteers, *(f"{figure:.2f}" for figure in figures))
+
+
 def legend(setting: Setting) -> list[str]:
     """Return the assumptions of a run, the meaning of the columns, and what is left out."""
     arrive = f"within {setting.arrive_s:g} s after" if setting.arrive_s else "before"
@@ -47,6 +55,9 @@ def legend(setting: Setting) -> list[str]:
         "publisher's cores alone. line's limit: the same if the line carried each input and output "
         "once, and nothing else. Bytes are the publisher's. Percentages: how busy its line, its "
         f"node's thread and the volunteers' cores were; 'waiting' if none reached {FULL:.0%}.",
+        "ceiling: the speed-up if every core that was online had computed rows, each row once. "
+        "The speed-up is the ceiling less these losses:",
+        *(f"  - {name}: {meaning}" for name, meaning in LOSSES.items()),
         "",
         "The simulation leaves out:",
         *(f"  - {each}" for each in LEFT_OUT),

@@ -24,6 +24,7 @@ from p2pfleet.sim.cluster import MEMORY_BYTES, Cluster
 from p2pfleet.sim.compute import NETWORK
 from p2pfleet.sim.home.computer import Common, Computer
 from p2pfleet.sim.home.jobs import HomeJob, job_rows
+from p2pfleet.sim.home.losses import CoreTime
 from p2pfleet.sim.home.setting import Setting, Workload
 from p2pfleet.sim.kernel import Kernel, uncollected
 from p2pfleet.sim.machine import Machine, Witness
@@ -52,6 +53,8 @@ class Result(msgspec.Struct, frozen=True):
     Attributes:
         seconds: From the command to the last settled row, or to the end of a run that stalled.
         speed_up: Over the publisher's cores alone; ``None`` unless all rows settled.
+        ceiling: The speed-up if every core that was online had computed rows, each row once.
+        losses: The difference between the two, by cause.
         line_limit: The speed-up if the line carried nothing but each input and output once, and
             the publisher's own cores did nothing but compute.
         own_rows: The rows that the publisher executed, without audits; ``volunteer_rows`` counts
@@ -70,6 +73,8 @@ class Result(msgspec.Struct, frozen=True):
     seconds: float
     alone_s: float
     speed_up: float | None
+    ceiling: float
+    losses: dict[str, float]
     line_limit: float
     limited_by: str
     busy: dict[str, float]
@@ -100,6 +105,7 @@ class Home(Cluster, Witness):
         self.settled = self.settled_at = 0
         self.tenths_s: list[float] = []
         self.offered_ms = 0.0
+        self.core_time = CoreTime(self.laptop, self.volunteers)
         self._online: dict[Computer, int] = {}
         self._parts = job_rows(workload)
         self._unsettled: dict[JobId, set[int]] = {}
@@ -131,6 +137,7 @@ class Home(Cluster, Witness):
                 volunteer.bulk.stored.update(blob.digest for blob in (model.graph, *model.weights))
             late_ms = COMMAND_AT_MS + kernel.draw((0, round(1000 * setting.arrive_s)))
             kernel.at(late_ms if setting.arrive_s else 0, self._arrive, volunteer)
+        kernel.at(COMMAND_AT_MS, self.core_time.sample)
         kernel.at(COMMAND_AT_MS + self.workload.start_ms, self._prepare)
 
     def run(self, tell: Callable[[str], None] = lambda text: None) -> Result:
@@ -362,6 +369,7 @@ def result_of(home: Home, process_s: float) -> Result:
         most = "publisher's cores"
     busy["publisher's cores"] = laptop.cores.served / setting.cores / ms
     alone_ms = _alone_ms(workload, setting)
+    ceiling, losses = home.core_time.split(ms, alone_ms / ms * home.settled / workload.rows)
     return Result(
         name=workload.name,
         volunteers=setting.volunteers,
@@ -370,6 +378,8 @@ def result_of(home: Home, process_s: float) -> Result:
         seconds=ms / 1000,
         alone_s=round(alone_ms / 1000, 1),
         speed_up=round(alone_ms / ms, 3) if home.settled == workload.rows else None,
+        ceiling=ceiling,
+        losses=losses,
         line_limit=round(line_limit(workload, setting), 3),
         limited_by=most if busy[most] >= FULL else "waiting",
         busy={name: round(share, 3) for name, share in busy.items()},
