@@ -46,11 +46,11 @@ def preference(salt: bytes, units: int, peer: PeerId) -> list[int]:
 
 
 def preferred(
-    salt: bytes, units: int, shards: int, numbers: Iterable[int], peer: PeerId
+    salt: bytes, units: int, shards: int, numbers: Iterable[int], *peers: PeerId
 ) -> list[int]:
-    """Sort the units ``numbers`` into the order in which ``peer`` claims them."""
+    """Sort the units ``numbers`` into the order in which the first of ``peers`` claims each."""
     runs = [(run, [*g]) for run, g in groupby(sorted(numbers), partial(run_of, units, shards))]
-    runs.sort(key=lambda each: rank.__wrapped__(salt, each[0], peer))
+    runs.sort(key=lambda each: min([rank.__wrapped__(salt, each[0], p) for p in peers] or [b""]))
     return [number for _, group in runs for number in group]
 
 

@@ -27,7 +27,7 @@ SLOW_BYTES_PER_MS = 256
 _RANK = b"p2pfleet-custody-1:"
 
 
-@lru_cache(maxsize=1_024)
+@lru_cache(maxsize=4_096)
 def rank(job: JobId, digest: Digest, peer: PeerId) -> bytes:
     """Return the rank of ``peer`` as a keeper of a blob. Lower ranks come first."""
     return hashlib.sha256(_RANK + job + digest + peer).digest()

@@ -77,6 +77,10 @@ class Executions(msgspec.Struct):
         numbers, self.unstarted = self.unstarted, []
         return [Execute(settlement.job, n, sources if self.running[n] else ()) for n in numbers]
 
+    def cancel(self, number: int) -> bool:
+        """Forget an execution that the runtime has; return whether there was one."""
+        return number not in self.unstarted and self.running.pop(number, None) is not None
+
     def executed(self, number: int, digest: Digest) -> bool:
         """Note an execution's answer; return whether it was asked for."""
         if self.running.pop(number, None) is None:

@@ -18,7 +18,7 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from p2pfleet.core.effects import CheckItems, Effect, Execute, ReputationUpdate, SaveUnits
+from p2pfleet.core.effects import CheckItems, Effect, Execute, ReputationUpdate, SaveUnits, Withdraw
 from p2pfleet.core.events import CommitmentsChecked
 from p2pfleet.core.model.ids import Digest, Millis
 from p2pfleet.core.model.job import RunOptions
@@ -156,6 +156,10 @@ class Judge(JudgeState):
             return checks
         if unit.audit is not None:
             return self._settle_executed(settlement, number, digest, context)
+        if settlement.drafting and number in self.share.taken and self.executions.cancel(number):
+            del self.share.taken[number]  # it may be minutes from its turn in a group
+            settlement.touched[number] = True
+            return [Withdraw(settlement.job, (number,), kill=False)]
         if audited or self.under_way(number):
             return []
         return self._review_certified(settlement, number, digest, context)
@@ -330,9 +334,14 @@ class Judge(JudgeState):
         )
 
     def _execute_doubted(self, settlement: Settlement, context: Context) -> None:
-        """Execute one at a time: each may exclude a peer, and so remove the reason for others."""
-        disputes = self.disputes
-        while disputes.doubted and not disputes.checking:
+        """Execute one at a time: each may exclude a peer, and so remove the reason for others.
+
+        Where a task's voters earn trust by these executions, all cores take them until one does.
+        """
+        disputes, whole = self.disputes, not self.settling.lots.in_parts
+        together = whole and settlement.vets_voters and not settlement.caught
+        at_once = self.executions.slots if together else 1
+        while disputes.doubted and len(disputes.checking) < at_once:
             number = next(iter(disputes.doubted))
             del disputes.doubted[number]
             unit, doubt = settlement.units[number], self._doubt(settlement, number, context)

@@ -24,6 +24,11 @@ UNCHECKED_BYTES = 256 * 2**20
 """Output bytes requested at once, and during one execution that may expose their authors."""
 QUEUED_BYTES = 32 * 2**20
 """Output bytes requested at once in a job of several shards: a few seconds of a home line."""
+LARGE_BYTES = 2**20
+"""A larger output takes one of the runtime's few download slots by itself."""
+SPREAD_FROM = 4
+"""With so many requests, a peer is asked for one large output at a time. Its outputs come in
+bursts, and would otherwise fill the slots and wait there for its upload."""
 FAILURES_LOST = 2
 WANTED_MAX = 1024
 REACH_MS = 180_000
@@ -44,6 +49,8 @@ class Publisher(msgspec.Struct):
     - ``wanted``: the units that wait for each output. It is ``ready`` to be requested, ``fetching``
       from some peers with its ``lengths``, or waits for ``retry_at``. No retry is due before
       ``look_at``. ``queued_bytes`` is the sum of those lengths.
+    - ``serving``: how many large outputs each peer is asked for first. A ready output waits
+      ``behind`` such a peer.
     - ``unreached``: since when no holder has been connected. That counts as a failure only after
       ``reach_ms``, because the publisher needs time to visit all shards.
     - ``unchecked_bytes``: requested since the judge had audited ``checked`` units.
@@ -56,6 +63,8 @@ class Publisher(msgspec.Struct):
     wanted: dict[Digest, list[int]] = {}
     ready: dict[Digest, bool] = {}
     fetching: dict[Digest, tuple[PeerId, ...]] = {}
+    serving: dict[PeerId, int] = {}
+    behind: dict[Digest, PeerId] = {}
     retry_at: dict[Digest, Millis] = {}
     failures: dict[Digest, int] = {}
     unreached: dict[Digest, Millis] = {}
@@ -101,10 +110,14 @@ class Publisher(msgspec.Struct):
         audited = len(self.judge.audited) - self.judge.share.written
         if self.ready and (not self.judge.auditing or self.checked != audited):
             self.unchecked_bytes, self.checked = self.queued_bytes, audited
-        for digest in () if self._is_full() else list(self.ready):
+        order, waiting = [] if self._is_full() else list(self.ready), []
+        for digest in order:
+            if digest in self.behind and self._is_busy(self.behind[digest]):
+                continue
             if self._is_full():
                 break
             del self.ready[digest]
+            self.behind.pop(digest, None)
             if digest in self.fetching or digest not in self.wanted:
                 continue
             voters, length = self._voters(settlement, digest)
@@ -132,12 +145,32 @@ class Publisher(msgspec.Struct):
                 else:
                     self._retry(digest, Millis(now + REACH_AGAIN_MS))
                 continue
+            if sources and length > LARGE_BYTES:
+                if not local and self._is_busy(sources[0]):
+                    self.behind[digest] = sources[0]
+                    waiting.append(digest)
+                    continue
+                self.serving[sources[0]] = self.serving.get(sources[0], 0) + 1
             self.fetching[digest], self.lengths[digest] = sources, length
             self.unchecked_bytes += length
             self.queued_bytes += length
             ref = BlobRef(cid_from_sha256(digest), 0, length, bytes(digest))
             effects.append(Fetch(settlement.job, ref, sources))
+        if waiting:  # they keep their places, so that no peer is left with a long queue at the end
+            left = {*self.ready, *waiting}
+            self.ready = {digest: True for digest in order if digest in left}
         return effects
+
+    def _is_busy(self, peer: PeerId) -> bool:
+        return self.serving.get(peer, 0) > 0 and len(self.fetching) >= SPREAD_FROM
+
+    def _ended(self, digest: Digest) -> tuple[PeerId, ...] | None:
+        """Forget a fetch, and return its sources."""
+        sources, length = self.fetching.pop(digest, None), self.lengths.pop(digest, 0)
+        self.queued_bytes -= length
+        if sources and length > LARGE_BYTES:
+            self.serving[sources[0]] -= 1
+        return sources
 
     def _is_full(self) -> bool:
         """Whether enough is requested. Where connections change, sources are chosen late."""
@@ -181,8 +214,7 @@ class Publisher(msgspec.Struct):
     def arrived(self, ref: BlobRef) -> list[int]:
         """Note that an output is durably stored; return the units that waited for it."""
         digest = Digest(ref.sha256)
-        self.fetching.pop(digest, None)
-        self.queued_bytes -= self.lengths.pop(digest, 0)
+        self._ended(digest)
         self.failures.pop(digest, None)
         self.unreached.pop(digest, None)
         self.judge.outputs.here[digest] = ref.length
@@ -199,8 +231,7 @@ class Publisher(msgspec.Struct):
     ) -> None:
         """Schedule a retry of a failed fetch. If its sources have gone, it is unreached instead."""
         digest = Digest(ref.sha256)
-        self.queued_bytes -= self.lengths.pop(digest, 0)
-        sources = self.fetching.pop(digest, None)
+        sources = self._ended(digest)
         if sources is None:
             return
         gone = bool(sources) and not any(map(here, sources))
@@ -296,11 +327,16 @@ class Publisher(msgspec.Struct):
         return WAITS_MS if doubtful else max(PATIENCE_MS, self.reach_ms)
 
     def undelivered(self, settlement: Settlement, now: Millis) -> list[int]:
-        """Return the units that have been certified for a while, and whose output is not here."""
+        """Return the units that have been certified for a while, and whose output is not here.
+
+        Those that cannot be fetched come first, then those that would be fetched last. The latter
+        are left out while the own share has other work.
+        """
+        queued = () if self.judge.share.followed else reversed(self.wanted)
         return [
             number
-            for numbers in self.wanted.values()
-            for number in numbers
+            for digest in dict.fromkeys(chain(self.retry_at, self.failures, queued))
+            for number in self.wanted.get(digest, ())
             if (unit := settlement.units[number]).state == "certified"
             and unit.audit is None
             and now - unit.latest_vote >= UNDELIVERED_MS

@@ -8,7 +8,9 @@ from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.job import Effort, RunOptions, Trust
+from p2pfleet.core.rules import claims
 from p2pfleet.core.rules.error_bound import wrong_share_max
+from p2pfleet.core.rules.shards import units_of
 from p2pfleet.core.state.publisher import publisher as downloads
 from p2pfleet.core.wire import messages as ms
 from tests.core.bench import Bench, arrive, executed_units, only, publishing, restarted
@@ -79,8 +81,76 @@ def test_claimed_units_are_left_to_volunteers_until_no_other_is_left():
         ),
         poll[BOB].says(ms.Claim((0,))),
     )
-    assert executed_units(attend(bench, computes(bench, job))) == [2, 3, 4, 5, 1, 0]
+    order = executed_units(attend(bench, computes(bench, job)))
+    assert (sorted(order[:4]), order[4:]) == ([2, 3, 4, 5], [1, 0])
     assert bench.node.ended[job].counts == {"settled": 6}
+
+
+def test_it_begins_at_the_end_of_a_volunteers_order():
+    bench, job, poll = publishing(votes=(), units=100)
+    theirs = claims.preference(bench.settlement().manifest.salt, 100, ALICE)
+    bench.hear(poll[ALICE].says(ms.Claim((theirs[0],))))
+    assert executed_units(attend(bench, computes(bench, job))) == theirs[::-1]
+
+
+def test_its_first_group_avoids_that_of_a_volunteer_who_has_yet_to_claim():
+    bench = Bench(PAULA, slots=0)
+    bench.meet(ALICE)
+    job = bench.publish(units=40)
+    bench.settlement().drafting = True
+    theirs = claims.preference(bench.settlement().manifest.salt, 40, ALICE)
+    assert set(executed_units(computes(bench, job))) == set(theirs[20:])
+
+
+def test_it_works_in_the_shard_that_would_end_last():
+    bench, job, poll = publishing(votes=(), units=100, shards=2)
+    theirs = units_of(bench.settlement().manifest.salt, 100, 2, 0)
+    bench.hear(poll[ALICE].says(ms.Claim(tuple(theirs[:4]))))
+    order = executed_units(attend(bench, computes(bench, job)))
+    assert set(order[:35]).isdisjoint(theirs)
+    assert sorted(order) == list(range(100))
+
+
+def test_of_claimed_units_it_first_takes_those_that_will_end_last():
+    bench, job, poll = publishing(votes=(), units=3)
+    for unit in range(3):
+        bench.hear(poll[ALICE].says(ms.Claim((unit,))))
+        bench.wait(1_000)
+    assert executed_units(computes(bench, job)) == [2, 1]
+
+
+def test_the_next_part_goes_before_units_that_volunteers_hold_or_deliver():
+    bench, first, poll = publishing(votes=(), units=2)
+    bench.hear(poll[ALICE].says(ms.Claim((0,))))
+    voted(bench, poll, [1])
+    second = bench.publish(name="next", units=3)
+    bench.tell(ev.SeriesContinued(second, first, False))
+    computes(bench, second)
+    assert executed_units(computes(bench, first) + bench.wait(5_000)) == []
+    orders = only(ef.Execute, done(bench, second, 0) + bench.wait(1_000))
+    assert [(each.job, each.unit) for each in orders] == [(second, 2), (first, 0), (first, 1)]
+
+
+def test_of_missing_outputs_it_computes_the_lost_and_then_the_last_in_the_queue():
+    bench, job, poll = publishing(votes=(), units=6)
+    for unit in range(6):
+        voted(bench, poll, [unit], answer=digest(str(unit)))
+    bench.wait(4_000)
+    assert executed_units(computes(bench, job)) == [5, 4]
+    bench.tell(ev.BlobFailed(job, only(ef.Fetch, bench.effects)[1].ref, "gone"))
+    bench.wait(1_000)
+    assert executed_units(done(bench, job, 5, answer=digest("5"))) == [1]
+
+
+def test_a_unit_leaves_its_group_when_the_volunteers_result_arrives():
+    bench, job, poll = publishing(votes=(), units=40)
+    bench.settlement().drafting = True
+    unit = executed_units(computes(bench, job))[-1]
+    assert only(ef.Withdraw, voted(bench, poll, [unit])) == []
+    assert only(ef.Withdraw, arrive(bench, job)) == [ef.Withdraw(job, (unit,), kill=False)]
+    assert bench.state(unit) == "settled"
+    done(bench, job, unit, answer=BAD)  # it crossed the order
+    assert bench.unit(unit).certificate.digest == GOOD
 
 
 def test_a_lone_volunteers_answers_are_compared_and_never_settle_alone():
@@ -207,9 +277,9 @@ def test_an_own_output_from_before_a_restart_is_computed_again_only_if_it_is_gon
 def test_no_unit_is_taken_after_the_deadline():
     bench, job, poll = publishing(votes=(), effort=Effort(deadline_ms=WALL_MS + 10_000))
     bench.hear(poll[ALICE].says(ms.Claim((9,))))
-    computes(bench, job)
+    taken = executed_units(computes(bench, job))
     bench.wait(10_500)
-    assert executed_units(done(bench, job, 0, 1) + bench.wait(60_000)) == []
+    assert executed_units(done(bench, job, *taken) + bench.wait(60_000)) == []
     assert bench.node.ended[job].counts == {"settled": 2, "failed": 8}
 
 
@@ -252,9 +322,9 @@ def test_a_job_waits_for_the_cores_until_an_earlier_one_has_no_untouched_unit(or
 def test_volunteers_hear_of_own_results_as_audit_entries():
     bench, job, poll = publishing(votes=(), units=9)
     bench.hear(poll[CAROL].says(ms.Claim((8,))))
-    computes(bench, job)
+    n, _ = executed_units(computes(bench, job))
     (sent,) = [
-        each for each in only(ef.Send, done(bench, job, 0)) if type(each.message) is ms.Deliver
+        each for each in only(ef.Send, done(bench, job, n)) if type(each.message) is ms.Deliver
     ]
     assert CAROL in sent.peers
-    assert unseal(sent.message.sealed).frame.entries == (ms.Audit(0, GOOD),)
+    assert unseal(sent.message.sealed).frame.entries == (ms.Audit(n, GOOD),)

@@ -12,7 +12,7 @@ from p2pfleet.core.rules.terms import TASK_STOP
 from p2pfleet.core.state.voting.grants import Grants
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.runtime.views import record_view
-from tests.core.bench import Bench, executed_units, only, restarted
+from tests.core.bench import Bench, arrive, executed_units, only, restarted
 from tests.core.judge_bench import attend, foreigner, kinds
 from tests.core.samples import ALICE, BAD, BOB, CAROL, PAULA, WALL_MS, Poll, peer
 from tests.core.state.publisher.test_items import agrees, answer, lie, vote
@@ -79,6 +79,28 @@ def test_two_newcomers_earn_trust_by_single_rows():
     told = [one for unit in range(30) for one in vote(bench, poll, [unit])]
     assert (executed_units(told), status(bench)) == ([], "trusted")
     assert sum(len(check.items) for check in only(ef.CheckItems, told)) == 11
+
+
+def test_units_of_one_row_earn_trust_on_all_cores():
+    bench = publisher()
+    job = bench.publish(units=400, stop=TASK_STOP, trust=Trust(audit_ppm=RARE))
+    bench.tell(ev.RowsKnown(job, RowLayout((1,) * 400, (1,) * 400, step=1, task=True), 0))
+    bench.tell(ev.JobOpened(job, 3))
+    bench.screens = True
+    bench.hear(*Poll(job).closed({who: {n: answer(n) for n in range(4)} for who in (BOB, CAROL)}))
+    assert len(executed_units(arrive(bench, job))) == 3
+
+
+@pytest.mark.parametrize(("record", "signed"), [(TRUSTED, False), (None, True)])
+def test_checks_of_a_trusted_voter_need_no_new_snapshot(record, signed):
+    bench = publisher(record)
+    settlement, poll = task(bench, audit_ppm=EVERY_BATCH)
+    bench.hear(poll[BOB].says(ms.Claim((399,))))
+    alone(bench, poll, range(3))
+    before, checks = settlement.snapshot, bench.node.standing.record(ALICE).checks
+    alone(bench, poll, range(3, 8))
+    assert bench.node.standing.record(ALICE).checks > checks
+    assert (settlement.snapshot != before) == signed
 
 
 def test_newcomers_go_on_after_all_known_volunteers_have_left():

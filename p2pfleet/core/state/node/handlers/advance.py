@@ -5,6 +5,7 @@ from __future__ import annotations
 from p2pfleet.core.effects import Effect, Sign
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.job import Confidence
+from p2pfleet.core.rules.terms import trusted_checks
 from p2pfleet.core.state.job import neighbours
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node import input_routes
@@ -47,6 +48,7 @@ def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     if job.publisher is not None:
         share = job.publisher.judge.share
         share.waits = bool(share.cores) and any(_goes_first(o, job) for o in node.jobs.values())
+        share.followed = any(_continues(other, job) for other in node.jobs.values())
         filled = share.fills_cores(job.settlement)
         effects = enforce_bans(node, job, now) + publisher_round(job, around, now)
         if filled and not share.fills_cores(job.settlement):  # the next job takes the cores
@@ -118,6 +120,14 @@ def _is_neighbour(node: NodeState, job: Job) -> bool:
     return node.membership.here(publisher) and not visits
 
 
+def _continues(other: Job, job: Job) -> bool:
+    """Whether an own job is the next of a series, and has work for the publisher's cores."""
+    if other.publisher is None:
+        return False
+    judge = other.publisher.judge
+    return judge.settling.follows == job.id and judge.share.fills_cores(other.settlement)
+
+
 def _goes_first(other: Job, job: Job) -> bool:
     """Whether an own job has the publisher's cores: by its priority, or its place in a series."""
     assert job.publisher is not None
@@ -149,12 +159,31 @@ def sign_snapshot(node: NodeState, model_class: str, now: Millis) -> list[Effect
     return [Sign(Snapshot(node.network, node.me, model_class, number, wall, records))]
 
 
+def _changes_trust(node: NodeState, model_class: str) -> bool:
+    """Whether a new snapshot matters. In tasks, further checks of trusted voters do not.
+
+    Volunteers take only ``SNAPSHOT_BYTES_MAX`` of snapshots for a job, however long it runs.
+    """
+    jobs = [job for job in node.jobs_of(node.me) if isinstance(job.manifest.stop, Confidence)]
+    needed = [trusted_checks(j.manifest.stop) if j.settlement.vets_voters else 0 for j in jobs]
+    known = node.snapshots.get(model_class)
+    if known is None or not min(needed, default=0):
+        return True
+    before, after = (
+        {one.peer: min(one.checks, max(needed)) for one in records}
+        for records in (known.snapshot.records, node.standing.snapshot(model_class))
+    )
+    return before != after
+
+
 def snapshot_due(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     """Sign a new trust snapshot every few seconds while a job that weighs votes runs."""
     name = job.manifest.trust.model_class
     at = node.snapshot_at.get(name)
     if at is not None and at <= now:
-        return sign_snapshot(node, name, now)
+        if _changes_trust(node, name):
+            return sign_snapshot(node, name, now)
+        del node.snapshot_at[name]
     if at is None and isinstance(job.manifest.stop, Confidence) and job.settlement.begun:
         node.snapshot_at[name] = Millis(now + SNAPSHOT_EVERY_MS)
     return []
