@@ -89,6 +89,7 @@ def manifest(
     comparison: Comparison | None = None,
     trust: Trust | None = None,
     effort: Effort | None = None,
+    output_bytes: int = 10_000,
 ) -> ms.Manifest:
     """A job; results count by ``quorum`` and ``replicas_max`` unless a ``stop`` rule is given."""
     cid: Cid = cid_of(b"model")
@@ -102,7 +103,7 @@ def manifest(
         table_bytes=1000,
         units=units,
         total_bytes=2000,
-        limits=Limits(2**28, 60_000, 10_000),
+        limits=Limits(2**28, 60_000, output_bytes),
         comparison=Exact() if comparison is None else comparison,
         stop=FixedQuorum(quorum, replicas_max) if stop is None else stop,
         shards=shards,

@@ -2,6 +2,7 @@
 
 A publisher cannot be connected to the voters of many shards. So the lowest-ranked member of each,
 its aggregator, takes the certified outputs into custody and calls the publisher in its time slot.
+It leaves out the outputs of those voters that the publisher says it is connected to.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from collections.abc import Iterable
 import msgspec
 
 from p2pfleet.core.effects import Effect
-from p2pfleet.core.model.ids import Millis
+from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.rules.shards import delivery_ms
 from p2pfleet.core.state.replication.custody import Custody
 from p2pfleet.core.state.replication.replicas import CustodyContext
@@ -31,12 +32,14 @@ class ShardAggregator(msgspec.Struct):
         call_at: When to call the publisher; ``None`` while there is nothing new for it.
         calling: Whether the network was last asked for a connection to the publisher.
         undecided: How many units of the served shards are open, and since when.
+        direct: By shard, the peers from which the connected publisher fetches outputs itself.
     """
 
     uncollected: dict[int, bool] = {}
     call_at: Millis | None = None
     calling: bool = False
     undecided: tuple[int, Millis] = (0, Millis(0))
+    direct: dict[int, frozenset[PeerId]] = {}
 
     def certified(self, settlement: Settlement, numbers: Iterable[int], now: Millis) -> None:
         """Queue certified units, and plan a call in the next time slot of their shard."""
@@ -55,11 +58,12 @@ class ShardAggregator(msgspec.Struct):
         for number in list(self.uncollected):
             unit = context.settlement.units[number]
             digest = None if unit.certificate is None else unit.certificate.digest
+            direct = self.direct.get(context.settlement.shard(number), ())
             if (
                 digest is None
                 or not context.willing
                 or digest in copies.mine
-                or custody.table.me in dict(unit.holders(digest))
+                or any(p == custody.table.me or p in direct for p, _ in unit.holders(digest))
                 or copies.retries.get(digest, 0) >= TRIES_MAX
             ):
                 del self.uncollected[number]

@@ -63,6 +63,7 @@ class FrameSync(msgspec.Struct):
         passed: By shard, the frames since then that came from others than their authors.
         more: By shard, a peer whose answer was full, so that it has more.
         untold: The shards that the publisher does not know yet that this node serves.
+        named: By shard, the peers that the publisher last named, and whom it told.
         fresh: The new frames since the last round; ``repeated`` counts the others.
         patience: The back-off factor of all pauses.
     """
@@ -76,6 +77,7 @@ class FrameSync(msgspec.Struct):
     passed: dict[int, int] = {}
     more: dict[int, PeerId] = {}
     untold: dict[int, bool] = {}
+    named: dict[int, tuple[tuple[PeerId, ...], ...]] = {}
     fresh: int = 0
     repeated: int = 0
     patience: int = 1
@@ -131,7 +133,7 @@ class FrameSync(msgspec.Struct):
                 whom = sorted(group)[cursor % len(group)]
                 if whom in here:
                     effects.extend(self._ask_for_all(job, shard, whom, now))
-            return effects
+            return effects + self._name_members(job, here)
         open_ones = [shard for shard in job.shards.served if job.settlement.undecided(shard)]
         pause = (SUMMARY_MS if open_ones else DONE_SUMMARY_MS) * self.patience
         self.due_at = self.round_at = Millis(now + pause)
@@ -144,6 +146,22 @@ class FrameSync(msgspec.Struct):
             others = job.participants.mates(shard, here)
             if others:
                 effects.extend(self._ask_for_all(job, shard, others[cursor % len(others)], now))
+        return effects
+
+    def _name_members(self, job: JobView, here: Sequence[PeerId]) -> list[Effect]:
+        """As the publisher, tell aggregators whose outputs they need not collect, if that is new.
+
+        Where most volunteers are not connected, connections do not last, and none is named.
+        """
+        effects: list[Effect] = []
+        lasting = len(job.settlement.answered) <= 2 * len(here)
+        for shard, members in sorted(job.shards.members.items()) if job.shards.overdue_ms else ():
+            first = tuple(sorted(reporters(job.manifest.salt, shard, members)))
+            named = tuple(sorted(job.shards.having(shard))[:DIRECT_MAX]) if lasting else ()
+            before, self.named[shard] = self.named.get(shard, ((),)), (named, first)
+            if (named, first) != before and (named or before[0]):
+                named = named or (job.manifest.publisher,)  # an empty list would change nothing
+                effects.append(Send(first, job.summary(shard, False, named)))
         return effects
 
     def tell(

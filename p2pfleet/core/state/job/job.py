@@ -310,6 +310,8 @@ class Job(msgspec.Struct):
             self.custody.table.part(peer, self.settlement)
         self.participants.left(peer)
         self.publisher_liveness.left(peer)
+        if peer == self.manifest.publisher:
+            self.aggregator.direct.clear()
         if self.private is not None:
             self.private.delegation.left(peer)
         self.frame_sync.left(peer)

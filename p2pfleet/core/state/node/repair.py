@@ -115,6 +115,13 @@ class Repair(msgspec.Struct):
         job = book.open.get(job_id)
         if job is not None and shard >= job.manifest.shards:
             return [Report(peer, Reject("the summary names a shard that the job does not have"))]
+        if (
+            job is not None
+            and peer == job.manifest.publisher
+            and theirs.direct
+            and not theirs.whole
+        ):
+            job.aggregator.direct[shard] = frozenset(theirs.direct)
         subject = _JOBS if job is None else job_id + bytes([shard % SUBJECTS])
         if not self._due(peer, subject, now):
             return []

@@ -6,6 +6,7 @@ import pytest
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
+from p2pfleet.core.model.job import FixedQuorum
 from p2pfleet.core.rules import shards as rule
 from p2pfleet.core.state.job.aggregator import ShardAggregator
 from p2pfleet.core.state.job.anti_entropy import VISITED_SUMMARY_MS, FrameSync
@@ -13,6 +14,7 @@ from p2pfleet.core.state.job.shards import Shards
 from p2pfleet.core.state.node.handlers.shards import peer_targets
 from p2pfleet.core.state.publisher import publisher
 from p2pfleet.core.state.publisher.publisher import REACH_MS
+from p2pfleet.runtime.executor.batcher import IN_MEMORY_BYTES
 from tests.core.bench import Bench, only, publishing
 from tests.core.samples import (
     ALICE,
@@ -113,6 +115,59 @@ def test_voters_give_a_certified_output_to_the_aggregators_only(count):
                 assert allowed == (count == 4 and unit.state == "certified" and other in lowest)
                 given.add((unit.state, allowed))
     assert given >= {("open", False), ("certified", False), ("certified", count == 4)}
+
+
+def single_votes(cut=lambda a, b: False):
+    """Return a running job of four shards, in which each output has one voter."""
+    cluster = fleet(1, 12, work_ms=10_000)
+    cluster.partition(cut)
+    job = cluster.publish("paula", units=400, shards=4, stop=FixedQuorum(1, 5))
+    cluster.wait(45_000)
+    return cluster, job
+
+
+def copied(cluster, job):
+    """Return the voters of the outputs that other volunteers keep."""
+    jobs = [one.node.jobs[job] for one in cluster.machines.values() if one.node]
+    return {
+        voter
+        for one in jobs
+        for output in one.custody.copies.mine
+        for voter in one.custody.table.voters(one.settlement, output)
+    }
+
+
+def test_outputs_are_collected_only_from_voters_that_the_publisher_is_not_connected_to():
+    hidden = [f"volunteer {number}" for number in range(3)]
+    cluster, job = single_votes(lambda a, b: "paula" in (a, b) and (a in hidden or b in hidden))
+    settlement = cluster["paula"].node.jobs[job].settlement
+    assert 0 < len(copied(cluster, job)) < 6
+    assert not cluster["paula"].node.jobs[job].publisher.failures
+    assert settlement.count("settled") > 24
+
+
+def test_outputs_with_one_voter_are_copied_once_the_publisher_sleeps():
+    cluster, job = single_votes()
+    assert not copied(cluster, job)
+    cluster.kill("paula")
+    cluster.wait(15_000)
+    assert len(copied(cluster, job)) >= 8, "all but the aggregators"
+    cluster.wait(240_000)
+    assert len(copied(cluster, job)) >= 11, "all but one that is alone in its shard"
+
+
+def test_one_peers_large_outputs_do_not_fill_the_download_slots():
+    bench, job, poll = publishing((), units=12, output_bytes=2**21, stop=FixedQuorum(1, 5))
+    for unit, who in enumerate([ALICE] * 8 + [BOB] * 2 + [CAROL] * 2):
+        bench.hear(*poll.closed({who: {unit: digest(str(unit))}}, length=IN_MEMORY_BYTES + 1))
+    asked = only(ef.Fetch, bench.effects)
+    assert [each.sources[0] for each in asked] == [ALICE] * 4 + [BOB, CAROL]
+    bench.tell(ev.BlobFailed(job, asked.pop(4).ref, "reset"))
+    asked += only(ef.Fetch, bench.tell(ev.Tick()))
+    assert asked[5].sources == (BOB,)
+    for each in asked:
+        asked += only(ef.Fetch, bench.tell(ev.BlobArrived(job, each.ref)))
+    assert len(asked) == 11
 
 
 def fetching(kept_by=()):
