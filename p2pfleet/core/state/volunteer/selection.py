@@ -108,7 +108,8 @@ class UnitSelector(msgspec.Struct):
         """Choose up to ``room`` units, apart from the ``taken`` ones: those held, and answered.
 
         Units that are assigned to this volunteer come before those of others. Of each kind, units
-        that others have begun come first, so that they reach their quorum.
+        that others have begun come first, so that they reach their quorum. Last come those on
+        which this volunteer's vote would not count yet.
         """
         picked: Picks = {}
         if room <= 0:
@@ -123,12 +124,16 @@ class UnitSelector(msgspec.Struct):
             self.eligible_at.clear()
             self.eligible_by = by
         theirs: Picks = {}
+        futile: Picks = {}
         begun = [number for number in settlement.begun if free(number) and number in self.places]
         for number in sorted(begun, key=self.places.__getitem__):
             if len(picked) >= room:
                 return picked
             if self._wants(settlement, number, context) and not context.other_class(number):
                 rivals = self._rivals(settlement, assignments, number, context)
+                if self._is_futile(settlement, number, context):
+                    futile[number] = rivals
+                    continue
                 unit = settlement.units.get(number)
                 neglected = unit and unit.votes and now - unit.latest_vote >= NEGLECTED_MS
                 (picked if rivals is None or neglected else theirs)[number] = rivals
@@ -150,7 +155,16 @@ class UnitSelector(msgspec.Struct):
                     passed_over = place
         if passed_over is not None:
             self.cursor = passed_over
-        return picked | dict(islice(theirs.items(), room - len(picked)))
+        return picked | dict(islice((theirs | futile).items(), room - len(picked)))
+
+    def _is_futile(self, settlement: Settlement, number: int, context: ClaimContext) -> bool:
+        """Whether this is one newcomer too many: the unit waits for a voter that has a check."""
+        if not settlement.trusting or settlement.checks(self.me):
+            return False
+        unit = settlement.units.get(number)
+        peers = {*settlement.flying(number, context.now, context.counts)}
+        peers.update(filter(context.counts, unit.votes) if unit else ())
+        return len(peers) >= settlement.of_newcomers and not any(map(settlement.checks, peers))
 
     def backups(
         self,

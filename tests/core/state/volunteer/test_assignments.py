@@ -7,6 +7,7 @@ import pytest
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.rules.claims import rank
+from p2pfleet.core.rules.terms import TASK_STOP
 from p2pfleet.core.state.job.outbox import FLUSH_MAX_MS
 from p2pfleet.core.state.volunteer.assignments import (
     SYNC_MIN_MS,
@@ -16,7 +17,18 @@ from p2pfleet.core.state.volunteer.assignments import (
 )
 from p2pfleet.core.wire import messages as ms
 from tests.core.bench import Bench, entries, execute, executed_units, only, working
-from tests.core.samples import PAULA, SAMPLE, Voter, manifest, peer, record, seal, unseal
+from tests.core.samples import (
+    GOOD,
+    PAULA,
+    SAMPLE,
+    Voter,
+    manifest,
+    peer,
+    record,
+    seal,
+    snapshot,
+    unseal,
+)
 
 SALT = manifest().salt
 FIRST, SECOND, THIRD = sorted(map(peer, "abc"), key=lambda who: rank(SALT, 0, who))
@@ -159,3 +171,20 @@ def test_the_wait_for_a_first_answer_doubles_while_none_comes_and_recovers():
         now = barrier.ends_at
         assert assignments.passed(lambda *_: True, now) == [0]
     assert waits == [12_000, 24_000, 48_000, 90_000, 90_000, 12_000]
+
+
+@pytest.mark.parametrize(
+    ("checks", "units", "joins"), [(0, 40, False), (1, 40, True), (0, 3, True)]
+)
+def test_a_third_newcomer_joins_a_unit_only_if_it_has_no_other_work(checks, units, joins):
+    bench, job = working(units=units, stop=TASK_STOP)
+    records = {THIRD: 10} | ({bench.node.me: checks} if checks else {})
+    bench.tell(ev.SnapshotReceived(PAULA, snapshot(records)))
+    bench.wait(15_000)
+    held = list(bench.volunteer().held)
+    unit = next(n for n in reversed(bench.volunteer().selector.order) if n not in held)
+    bench.hear(*(Voter(who, job.job).says(ms.Claim((unit,))) for who in (FIRST, SECOND)))
+    for number in held:
+        bench.tell(ev.UnitExecuted(job.job, number, GOOD, 100, 10_000))
+    bench.wait(1_000)
+    assert (unit in bench.volunteer().held) == joins
