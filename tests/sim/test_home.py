@@ -131,6 +131,16 @@ def test_the_laptop_alone_is_a_little_slower_than_its_cores(name: str) -> None:
     assert 0.8 < result.speed_up < 1
 
 
+def test_a_lone_newcomer_shortens_a_job_of_prompts() -> None:
+    workload = replace(WORKLOADS["smollm3"], rows=600, model_bytes=1_000, start_ms=0)
+    setting = Setting(volunteers=1, slots=8, speeds=(1, 1), arrive_s=0, stay_s=0, shards=2)
+    home, checks = Home(workload, setting, 1), []
+    peer = home.volunteers[0].peer
+    home.kernel.at(150_000, lambda: checks.append(home.laptop.node.standing.record(peer).checks))
+    assert home.run().speed_up > 1.5
+    assert checks[0] >= 10, "its checks go before the publisher's own group"
+
+
 def test_prompts_survive_churn_and_a_seed_gives_the_same_run() -> None:
     workload = replace(WORKLOADS["smollm2"], rows=160, model_bytes=5_000_000)
     setting = replace(FOUR, stay_s=20, away_s=5)

@@ -122,6 +122,7 @@ class Executor(Compute):
             self._close_cache(job)
         self._wanted: dict[Task, ef.Execute] = {}
         self._cores: dict[Task, int] = {}
+        self._checks: dict[Task, tuple[PeerId, ...]] = {}
         self.loaded = False
         self._stop_withdrawn()
 
@@ -269,9 +270,19 @@ class Executor(Compute):
         if arrived:
             self.host.disk.inputs.setdefault(task[0], {})[task[1]] = True
             self._cores[task] = effect.cores or self.host.kind.cores
+            if self._is_own(task) and not effect.cores:
+                self._checks[task] = effect.sources
             super().act(effect)
         else:
             self.host.tell(ev.UnitUnavailable(*task, "nobody here has the input"))
+
+    def _work(self) -> None:
+        """Start units. As in the runtime's queue, the publisher's checks go before its share."""
+        if self._checks:
+            own = self._queues[True]
+            self._checks = {task: own[task] for task in self._checks if task in own}
+            self._queues[True] = self._checks | own
+        super()._work()
 
     def _at_once(self, task: Task) -> int:
         plan = self.jobs[task[0]]
