@@ -26,6 +26,7 @@ from p2pfleet.api.job import Progress, TrioJob, warn_caller
 from p2pfleet.api.so_far import tell_so_far
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.disk_need import disk_needs, disk_warnings
+from p2pfleet.jobs.parts.completion import complete
 from p2pfleet.jobs.parts.preparation import Preparation
 from p2pfleet.jobs.results.error_bound import ErrorBound, JobPart, error_bound_of
 from p2pfleet.jobs.results.row_text import (
@@ -34,6 +35,7 @@ from p2pfleet.jobs.results.row_text import (
     counted,
     is_plain,
     missed_bound,
+    one_signature_text,
     plain_bound,
 )
 from p2pfleet.jobs.results.single_file import JobResults, ThreadLink
@@ -227,7 +229,7 @@ class TaskRows:
                 )
                 nursery.start_soon(_show_progress, job, status, first.decoding is not None)
             try:
-                view = await self._parts.alongside(job._link, job.id, ended, published)
+                await complete(job._link, self._parts, job.id, ended, published, status.note)
             finally:
                 status.clear()
         if not (first.last or self._parts.submitted):
@@ -242,7 +244,9 @@ class TaskRows:
         concerns += self._missing(job, results) + results.warnings
         concerns += missed_bound(with_retries(results.views[0]), request.max_wrong)
         status.note(plain_bound(bound.sentence, status.noun))
-        for one in (job.id, *view.get("retries", ())):
+        if single := results.views[0].get("one_signature"):
+            status.note(one_signature_text(single, status.noun))
+        for one in (job.id, *results.views[0].get("retries", ())):
             await job._link.call("fetched", job=one)
         return bound, concerns
 

@@ -8,9 +8,9 @@ class Terms(TypedDict, total=False):
     """Keyword options for a job. All are optional.
 
     Attributes:
-        quorum: Number of volunteers that must agree on a unit (default: 2). 1 takes about half the
-            work and gives the same error bound, but only while the audits find nothing. A broken
-            machine's errors get through up to that bound.
+        quorum: Number of volunteers that must agree on a unit (default: 2; in a task that is
+            audited and not detached, one proven volunteer suffices). With 1, a broken machine's
+            errors get through up to the error bound.
         confidence: Instead of ``quorum``: the required probability that a unit is right, e.g.
             0.999.
         assume_faulty: With ``confidence``: the assumed fraction of faulty volunteers (default:

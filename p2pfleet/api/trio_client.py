@@ -327,7 +327,7 @@ class TrioClient:
             status.update(f"{counted(first.count, 'row')} read; testing the model", now=True)
 
         agreed = source.install_converter
-        request, early = self._request({"resume": True, **terms}), list[str]()
+        request, early = self._request({"resume": True, **terms}, weighted=True), list[str]()
 
         def ask(params: dict[str, Any]) -> Capacity:
             return trio.from_thread.run(partial(CAPACITY.call, self._link, **params))

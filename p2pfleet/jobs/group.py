@@ -68,9 +68,9 @@ class JobGroup:
         group = cls.of(sizes or [(view["id"], view["units"])])
         return cls(group.parts, read_retries(data_dir / SUBMITTED, view["id"]))
 
-    def retried(self, job: str, items: Sequence[int]) -> JobGroup:
-        """Add a retry of these ``items`` of the last retry, or else of the parts."""
-        if self.retries:
+    def retried(self, job: str, items: Sequence[int], of_parts: bool = False) -> JobGroup:
+        """Add a retry of these ``items`` of the last retry, or else ``of_parts``."""
+        if self.retries and not of_parts:
             items = [self.retries[-1].items[item] for item in items]
         return JobGroup(self.parts, (*self.retries, Member(job, items)))
 
@@ -90,11 +90,12 @@ class JobGroup:
 
 def read_retries(notes: Path, job: str) -> tuple[Member, ...]:
     """Follow the chain of a job's retries through its publisher's ``notes``."""
-    group, note = JobGroup(()), JobNote.read(notes, job)
+    group, note, last = JobGroup(()), JobNote.read(notes, job), job
     while (retry := note.retry) is not None:
         note = JobNote.read(notes, retry)
-        if note.retry_of is not None:  # otherwise it was removed
-            group = group.retried(retry, note.retry_of.items)
+        if (of := note.retry_of) is None or of.job not in (job, last):
+            break  # it was removed, or repeats items of a job before this one
+        group, last = group.retried(retry, of.items, of.job == job), retry
     return group.retries
 
 

@@ -29,6 +29,7 @@ class Origin(msgspec.Struct, frozen=True):
         limit: The number of rows that were asked for, if not all.
         output: The absolute path of the output, if there is one.
         mark: The ``resume_mark`` of the task, which later runs need to make the same rows.
+        once: The input is an iterator, which cannot be read again.
     """
 
     model: str = ""
@@ -37,6 +38,7 @@ class Origin(msgspec.Struct, frozen=True):
     limit: int | None = None
     output: str = ""
     mark: str = ""
+    once: bool = False
 
 
 class Part(msgspec.Struct, frozen=True):

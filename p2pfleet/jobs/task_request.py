@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sized
+from collections.abc import Callable, Iterator, Sized
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -16,6 +16,7 @@ from p2pfleet.adapters.inputs.row_index import printable
 from p2pfleet.adapters.inputs.tables.header import parse_header
 from p2pfleet.core.errors import option, usage_error
 from p2pfleet.core.model.ids import sha256
+from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.jobs.convert import Converter, find_model
 from p2pfleet.jobs.parts.preparation import Preparation
 from p2pfleet.jobs.submit.input_files import check_exists
@@ -98,15 +99,20 @@ def start_task(
     unfinished = earlier.first_unit_names() | marks
     if dry_run and request.resume and earlier.has_input(origin.paths):
         converter.note("the estimate counts all rows, although an earlier run may have some")
-    parts = Preparation(request, source.items, folder, progress)
+    parts = Preparation(request, source.items, folder, progress, source.state.changes)
 
     def plan(name: str, model: Path, rows: TaskInput, mark: str) -> Reuse:
         name, parts.model = request.name or name, ModelKey(model)
         parts.origin = replace(origin, model=parts.model.digest, mark=mark)
-        if request.resume and earlier.may_resume_keyless(name, parts.source, parts.origin):
+        again = parts.passes > 1
+        if (
+            not again
+            and request.resume
+            and earlier.may_resume_keyless(name, parts.source, parts.origin)
+        ):
             return Reuse()
         once = request.max_wrong is None  # one wrong result could otherwise spoil many rows
-        if not (request.resume and earlier.has_model(parts.model.digest)):
+        if not again and not (request.resume and earlier.has_model(parts.model.digest)):
             return Reuse(once)
         least = 0 if once or rows.size is None else rows.size.items
         return Reuse(once, partial(parts.find, name, least))
@@ -115,15 +121,18 @@ def start_task(
         """Keep the input whole if it may have been published so, which only that would resume."""
         return not (request.resume and earlier.has_longer_job(name, units))
 
-    @source.state.copying(folder, large=not (dry_run or source.limit))
     def build(count: Callable[[int], None], ready: Callable[[PreparedTask], None]) -> PreparedTask:
-        return prepare_task(
-            task, found, source.items, folder, count, unfinished=unfinished, sheet=source.sheet,
-            header=source.header, limit=source.limit, state=source.state,
-            sample=dry_run and not _counts_all_rows(request),
-            cuts=Cuts(may_cut, ready) if in_parts(request, detached) and not dry_run else None,
-            plan=None if dry_run else plan,
-        )  # fmt: skip
+        into = folder if parts.passes == 1 else folder / f"pass-{parts.passes}"
+        with os_errors_explained(into):
+            into.mkdir(exist_ok=True)
+        with source.state.copying(into, large=not (dry_run or source.limit)):
+            return prepare_task(
+                task, found, source.items, into, count, unfinished=unfinished, sheet=source.sheet,
+                header=source.header, limit=source.limit, state=source.state,
+                sample=dry_run and not _counts_all_rows(request),
+                cuts=Cuts(may_cut, ready) if in_parts(request, detached) and not dry_run else None,
+                plan=None if dry_run else plan,
+            )  # fmt: skip
 
     parts.start(build)
     return parts
@@ -141,4 +150,5 @@ def _origin(source: TaskSource, output: Path | None) -> Origin:
             size = len(items)
     named = sha256(os.fsencode("\0".join(paths))).hex() if paths else ""
     to = printable(os.path.realpath(output)) if output else ""
-    return Origin(paths=named, size=size, limit=source.limit, output=to)
+    once = isinstance(items, Iterator) or not isinstance(items, os.PathLike | Sized)
+    return Origin(paths=named, size=size, limit=source.limit, output=to, once=once)

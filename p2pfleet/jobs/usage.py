@@ -87,6 +87,13 @@ class Usage(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return uses
 
 
+def each_once(rows: Sequence[int]) -> Uses:
+    """Return the uses of items that have these ``rows``, if a table has each result once."""
+    import numpy as np
+
+    return np.array([rows, rows], np.int64).T
+
+
 def most_rows(results: int, repeats: Mapping[int, int]) -> int:
     """Return the most rows that so many ``results`` can answer: the most repeated ones."""
     rows = 0

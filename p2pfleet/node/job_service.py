@@ -19,7 +19,6 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.errors import Malformed, P2pfleetError, option, suggest, usage_error
 from p2pfleet.core.model.ids import Digest, JobId, Millis, peer_text
 from p2pfleet.core.model.job import BlobRef, Limits, PrivateTable
-from p2pfleet.core.model.memory import Sharing
 from p2pfleet.core.rules.jobs_record import jobs_key
 from p2pfleet.core.state.job.job import FAILURES_KEPT, REMOVED, Ended
 from p2pfleet.core.state.node.survey import JobNeeds
@@ -39,6 +38,7 @@ from p2pfleet.jobs.results.outcomes import (
     Followed,
     Outcomes,
 )
+from p2pfleet.jobs.results.signatures import Signatures
 from p2pfleet.jobs.results.summary import Account, account_at
 from p2pfleet.jobs.results.writer import (
     RowCounts,
@@ -113,10 +113,11 @@ class JobService:
 
     def __post_init__(self) -> None:
         secret_of = self.signer.job_secret
-        items = JobItems(self.store, self.packs, secret_of, self.config.data_dir / SUBMITTED)
+        notes = self.config.data_dir / SUBMITTED
+        items = JobItems(self.store, self.packs, secret_of, notes)
         self.outcomes = Outcomes(
             self.driver, self.store, self.packs, items, self._core_view, self._manifest, secret_of,
-            self.submitter.unit_names,
+            Signatures(self.driver, self.store, notes), self.submitter.unit_names,
         )  # fmt: skip
         self._node = self.driver.node
         self._unit_runs = trio.Lock()
@@ -193,7 +194,7 @@ class JobService:
         needs = JobNeeds(draft.manifest, draft.needs, chosen)
         remembered = await trio.to_thread.run_sync(self.uploads.rate)
         network = msgspec.structs.replace(
-            await self._capacity(needs, draft.sharing, 0 if request.local else DISCOVERY_S),
+            await self._capacity(needs, draft, 0 if request.local else DISCOVERY_S),
             own_cores=self.submitter.own_cores(request),
             line=Line() if request.local else Line.of(request.upload_mbit, remembered),
         )
@@ -227,12 +228,14 @@ class JobService:
         }
 
     async def _capacity(
-        self, needs: JobNeeds, sharing: Sharing, discovery_s: float
+        self, needs: JobNeeds, draft: PreparedJob, discovery_s: float
     ) -> NetworkCapacity:
         """Ask which volunteers can take a job. A node that has just started waits for more."""
         while True:
             await refresh_offers(self.driver, self.clock)
-            network = NetworkCapacity.of(self._node, needs, self.config.meter, self._now(), sharing)
+            network = NetworkCapacity.of(
+                self._node, needs, self.config.meter, self._now(), draft.sharing, draft.weighted
+            )
             if network.enough or time.monotonic() >= self._started + discovery_s:
                 return network
             await trio.sleep(DISCOVERY_POLL_S)

@@ -81,6 +81,10 @@ class Store(AddressBook, Protocol):
         """Return the frames of all active jobs, in order of saving."""
         ...
 
+    def frames_by(self, job: JobId, author: PeerId) -> list[Sealed]:
+        """Return one author's frames of a job."""
+        ...
+
     def job_frames(self, job: JobId) -> list[Sealed]:
         """Return the frames of one job, in order of saving."""
         ...

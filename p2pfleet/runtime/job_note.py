@@ -19,7 +19,10 @@ JobText = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
 
 
 class RetryOf(msgspec.Struct, frozen=True):
-    """The ``job`` that a retry repeats, and the number that each of the retry's items has there."""
+    """The ``job`` that a retry repeats, and the number that each of the retry's items has there.
+
+    That is the job before it in the chain, or the first one if that has void items to repeat.
+    """
 
     job: JobText
     items: tuple[Annotated[int, Meta(ge=0, lt=2**53)], ...] = msgspec.field(name="units")
@@ -39,6 +42,7 @@ class JobNote(msgspec.Struct, frozen=True):
         layout: Where the user's rows are. Without it, the job's bound counts units.
         own_cores: The cores that compute the job here; ``own_cores_asked`` is the request's value.
         unit_ms: About how long a unit takes on one of them.
+        started_ms: When the first job of its task or series was published; 0 for a job alone.
     """
 
     version: int = 0
@@ -55,6 +59,7 @@ class JobNote(msgspec.Struct, frozen=True):
     own_cores: Annotated[int, Meta(ge=0)] | None = None
     own_cores_asked: int | UnsetType | None = UNSET
     unit_ms: Annotated[int, Meta(ge=0, lt=2**40)] = 1_000
+    started_ms: Annotated[int, Meta(ge=0, lt=2**53)] = 0
 
     @classmethod
     def read(cls, notes: Path, job: str) -> JobNote:

@@ -194,10 +194,12 @@ def _job(store: Store, stored: StoredJob) -> ev.JobRestored | None:
 
 
 def _noted(note: JobNote, job: JobId) -> list[ev.Event]:
-    """Return the events that say where a job's rows are, and how much of it is computed here."""
+    """Return the events for a job's rows, its task's start and the share computed here."""
     events: list[ev.Event] = []
     if note.layout is not None and (layout := note.layout.layout()) != NO_ROWS:
         events.append(ev.RowsKnown(job, layout, note.layout.batch))
+    if note.started_ms:
+        events.append(ev.TaskStarted(job, note.started_ms))
     if note.own_cores:
         events.append(ev.OwnCoresSet(job, note.own_cores, note.unit_ms))
     return events

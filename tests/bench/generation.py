@@ -121,15 +121,19 @@ def job(
     }
 
 
+def builder_models(name: str, scratch: Path) -> tuple[Path, Path, dict[str, int]]:
+    """Return the export for a job, the one for the plain loop, and that loop's settings."""
+    if name != "tiny":
+        return exported("genai"), exported("genai-pruned"), {}
+    builder = write_model(scratch / "builder")
+    (builder / "model.onnx").write_bytes(tiny.decoder("genai", vocabulary=END + 1))
+    return builder, builder, {"head_size": tiny.HEAD}
+
+
 def measure(name: str, count: int, scratch: Path) -> dict[str, float]:
     """Return by contestant the CPU seconds, the tokens, and the answers unlike the plain loop's."""
-    if name == "tiny":
-        optimum, builder = write_model(scratch / "optimum"), write_model(scratch / "builder")
-        (builder / "model.onnx").write_bytes(tiny.decoder("genai", vocabulary=END + 1))
-        pruned, settings = builder, {"head_size": tiny.HEAD}
-    else:
-        optimum, builder, pruned = map(exported, ("optimum", "genai", "genai-pruned"))
-        settings = {}
+    optimum = write_model(scratch / "optimum") if name == "tiny" else exported("optimum")
+    builder, pruned, settings = builder_models(name, scratch)
     asked = requests(count)
     work = work_of(prepare_task(Generate(), builder, batch_file(scratch, asked), scratch))
     half = Work(work.prompts[: count // 2], work.limits[: count // 2], work.ends)

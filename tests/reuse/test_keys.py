@@ -10,9 +10,11 @@ import pytest
 
 from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.model.comparison import OutputTolerance
+from p2pfleet.core.rules.terms import TASK_STOP
 from p2pfleet.jobs.results.row_text import missed_bound
-from p2pfleet.jobs.reuse.terms import weaker_term
+from p2pfleet.jobs.reuse.terms import terms_hash, weaker_term
 from p2pfleet.jobs.submit.request import TERMS, SubmitRequest
+from p2pfleet.jobs.submit.submission import comparable, stop_of
 from p2pfleet.jobs.tasks import prepare_task, row_keys
 from p2pfleet.jobs.tasks.classify import Classify
 from p2pfleet.jobs.tasks.embed import Embed
@@ -116,6 +118,25 @@ def test_weaker_terms_do_not_meet_stricter_ones(term):
     assert weaker_term(strict, 100, 50_000, strict) == weaker_term(weak, 100, 50_000, weak) == ""
     unordered = term in ("model_class", "tolerance", "private")
     assert weaker_term(strict, 100, 50_000, weak) == (term if unordered else "")
+
+
+@pytest.mark.parametrize("detached", [False, True])
+def test_which_rules_meet_the_default(detached):
+    def unmet(earlier, asked):
+        return weaker_term(SubmitRequest(**earlier), 100, 50_000, SubmitRequest(**asked))
+
+    default, weighted = {"weighted": not detached}, {"weighted": True}
+    assert [unmet(one, default) for one in (weighted, {}, {"quorum": 2}, SURE)] == [""] * 4
+    assert unmet({"quorum": 1}, default) == unmet(weighted, {"quorum": 3}) == "quorum"
+    assert unmet({"confidence": 0.9}, default) == "confidence"
+    assert unmet(weighted, SURE) == "assume_faulty"
+
+
+def test_the_default_rule_is_no_term_and_needs_audits():
+    plain, weighted = SubmitRequest(), SubmitRequest(weighted=True)
+    assert (terms_hash(plain), comparable(plain)) == (terms_hash(weighted), comparable(weighted))
+    assert stop_of(weighted) == TASK_STOP
+    assert stop_of(SubmitRequest(weighted=True, audit=0)) == stop_of(plain)
 
 
 def test_more_audits_than_the_default_meet_it():

@@ -38,7 +38,8 @@ from p2pfleet.core.rules.admission import ringers_hash
 from p2pfleet.core.wire.messages import OpenRingers, RevealItem, Ringer, Sealed
 from p2pfleet.core.wire.verified import VerifiedFrame
 from p2pfleet.runtime.crypto.signing import open_sealed
-from p2pfleet.runtime.restore import restore
+from p2pfleet.runtime.job_note import JobNote
+from p2pfleet.runtime.restore import _noted, restore
 from tests.adapters.sandbox.guarded import guarded
 from tests.runtime.signed_bodies import (
     BOB,
@@ -308,3 +309,7 @@ async def test_what_no_longer_opens_is_left_out_and_the_rest_is_told(
     assert framed.frame.frame.sequence == 1
     assert len(warnings(caplog)) == 5
     assert all("damaged and is left out" in warning for warning in warnings(caplog))
+
+
+def test_the_start_of_a_task_is_told_again() -> None:
+    assert _noted(JobNote(started_ms=7), b"job") == [ev.TaskStarted(b"job", 7)]

@@ -216,6 +216,13 @@ class SqliteStore:
         )
         return [(JobId(job), self._sealed(sealed)) for job, sealed in rows]
 
+    def frames_by(self, job: JobId, author: PeerId) -> list[Sealed]:
+        return self._all_sealed(
+            "SELECT sealed FROM frames WHERE job = (SELECT number FROM jobs WHERE job = ?)"
+            " AND author = (SELECT number FROM peers WHERE peer = ?)",
+            (job, author),
+        )
+
     def job_frames(self, job: JobId) -> list[Sealed]:
         return self._sealed_of("frames", job, "number")
 

@@ -114,6 +114,8 @@ class LocalRun:
         """Adapt a request to this network."""
         fixed = not self.is_task or self.folder.is_of_release
         hours = request.expires_h or (EXPIRES_H if fixed else None)
+        # Without volunteers nobody votes, and the rule would only make the batches smaller.
+        request = replace(request, weighted=request.weighted and wants_volunteers(request))
         return replace(request, own_cores=self.own_cores, expires_h=hours, resume_completed=True)
 
     def publish(

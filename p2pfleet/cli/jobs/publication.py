@@ -214,6 +214,7 @@ class _Publication:
     async def _wait(self, link: Link) -> JobView | None:
         """Publish the later parts and wait for all. Returns ``None`` if the user detaches."""
         from p2pfleet.api.so_far import tell_so_far
+        from p2pfleet.jobs.parts.completion import complete
         from p2pfleet.jobs.results.token_rate import TokenRate
         from p2pfleet.system.nurseries import background
 
@@ -233,7 +234,10 @@ class _Publication:
         async with background() as nursery:
             to = asked.to.path if asked.to else None
             nursery.start_soon(tell_so_far, link, asked.place.folder, job, to, self.output.note)
-            found = await task.alongside(link, job, wait, lambda _, answer: self._findings(answer))
+            found = await complete(
+                link, task, job, wait, lambda _, answer: self._findings(answer),
+                lambda text: self.output.note(f"note: {text}"),
+            )  # fmt: skip
         if found is None and not (await JOB.call(link, job=job)).get("prepared", True):
             raise P2pfleetError(
                 "interrupted before all rows were published.", asked.again, ExitCode.INTERRUPTED
@@ -315,6 +319,7 @@ def finish(output: Output, found: JobView, asked: Submission, made: Outcome) -> 
         "terms": made.terms,
         "resumed": made.resumed,
         **({"reused": found.get("reused", 0)} if asked.task else {}),
+        **({"one_signature": whole["one_signature"]} if "one_signature" in whole else {}),
         "basis": whole["basis"],
         **file_fields(saved),
     }

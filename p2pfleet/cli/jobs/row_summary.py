@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from p2pfleet.cli.jobs.saving import Saved
-from p2pfleet.jobs.results.row_text import ROW, RowCount, counted, plain_bound
+from p2pfleet.jobs.results.row_text import ROW, RowCount, counted, one_signature_text, plain_bound
 from p2pfleet.runtime.replies.jobs import JobView, with_retries
 
 REASONS_SHOWN = 3
@@ -41,6 +41,8 @@ def row_summary(job: JobView, saved: Saved | None = None, noun: str = ROW) -> li
                 f"the checks also count earlier {noun}s that are not in this table, which widens "
                 "the bound; --max-wrong asks for a narrower one"
             )
+    if single := job.get("one_signature"):
+        lines.append(f"votes: {one_signature_text(single, noun)} (--quorum 2 asks for two)")
     reasons = [job["reason"], *(failure["reason"] for failure in job["failures"])]
     lines += [
         f"reason: {one}" for one in list(dict.fromkeys(filter(None, reasons)))[:REASONS_SHOWN]

@@ -176,7 +176,7 @@ def launch(
         terms["volunteers"] = parse_volunteers(terms["volunteers"])
     if detach and terms["own_cores"] is None:
         terms["own_cores"] = 0  # results computed here would be lost with this machine
-    request = request_from(terms, **options)
+    request = request_from(terms, **options, weighted=source.always_saves and not detach)
     _check_detach(request, detach, wait or to is not None)
     check_complete(request)
     saves = (local or source.always_saves) and not detach

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from p2pfleet.core.model.ids import peer_text
-from p2pfleet.jobs.results.row_text import counted, plain_bound
+from p2pfleet.jobs.results.row_text import counted, one_signature_text, plain_bound
 from p2pfleet.runtime.basis import for_others
 
 if TYPE_CHECKING:
@@ -86,6 +86,8 @@ def _grounds(file: CheckedFile) -> list[tuple[str, str]]:
     )
     if file.signed.units != job.settled:
         return [*facts, ("error bound", "none for this file, which has only some of the results")]
+    if job.one_signature:
+        facts.append(("votes", one_signature_text(job.one_signature)))
     if job.basis is not None and job.settled:
         facts.append(("error bound", for_others(plain_bound(job.basis["sentence"]))))
     return facts

@@ -20,6 +20,7 @@ from p2pfleet.config.node_file import NODE_FILE, default_data_dir, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.jobs.results.folder import EVIDENCE_SUFFIX, evidence_path, format_of
+from p2pfleet.jobs.results.row_text import one_signature_text
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.own_publishers import is_remembered
 from p2pfleet.runtime.basis import for_others
@@ -245,6 +246,7 @@ def _document(
         "voters": found.voters,
         "by_publishers_word": found.audited,
         "by_single_vote": found.single,
+        "one_signature": found.one_signature,
         "by_newcomers_alone": found.newcomers,
         "with_endorsements": found.endorsed,
         "ringers": found.ringers,
@@ -283,6 +285,8 @@ def _lines(
         f"decided by  the publisher's execution: {found.audited}; a single vote: "
         f"{found.single}; newcomers' votes only: {found.newcomers}",
     ]
+    if found.one_signature:
+        lines.append(f"votes       {one_signature_text(found.one_signature)}")
     if found.basis is not None:
         source = " (signed by the publisher)" if found.signed else ""
         lines.append(f"basis       {for_others(found.basis['sentence'])}{source}")

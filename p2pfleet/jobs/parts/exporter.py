@@ -79,6 +79,7 @@ class ResultsExporter:
         outputs: bool,
         file: dict[str, Any] | None,
         rows: RowCounts | None = None,
+        first: JobId | None = None,
     ) -> WrittenResults:
         """Write and sign a results folder with what all parts and retries have decided so far.
 
@@ -86,6 +87,7 @@ class ResultsExporter:
             outputs: With ``False``, only the evidence is written.
             file: Makes the folder the evidence of a results file with these hashes.
             rows: The counts of the user's rows, which only a reader of the results knows.
+            first: The job into whose folder this retry is written.
 
         Returns:
             The views of the job and its retries.
@@ -95,9 +97,11 @@ class ResultsExporter:
         written: WrittenResults = {"job": view}
         inner: dict[str, Any] = {} if file is None else {"file": None}
         # The other members come first, because the first part's signature covers their reports.
-        if group.retries:
-            again = group.retries[0].id, str(folder / RETRY), outputs
-            written["retry"] = await self.write(*again, None if file is None else {})
+        first = first or job
+        chain = [first, *(retry.id for retry in self.groups.group(first).retries)]
+        for retry in chain[chain.index(job) + 1 :][:1] if job in chain else ():
+            again = retry, str(folder / RETRY), outputs
+            written["retry"] = await self.write(*again, None if file is None else {}, first=first)
         parts = [await self._published(part.id) for part in group.parts]
         if uses is not None:
             used = (uses[part.at, 0].tolist() for part in group.parts)
@@ -115,7 +119,7 @@ class ResultsExporter:
             fields: dict[str, Any] = {
                 "job": view,
                 "retry_of": JobNote.read(self.config.data_dir / SUBMITTED, job.hex()).retry_of,
-                "retry_report": signed_retry(folder, self._node.me, job),
+                "retry_report": signed_retry(folder, self._node.me, job, first),
                 **({"file": file} if file else inner),
                 **({"rows": rows} if rows else {}),
             }
@@ -154,10 +158,12 @@ class ResultsExporter:
             view = self.outcomes.view(job)  # the table may be new, or an item malformed
         if lock is not None:
             delegate = await trio.to_thread.run_sync(delegate_of, self.packs, manifest)
+        signed = self.outcomes.signed(job)
         return PublishedJob(
             stored=stored, view=view, batching=self.outcomes.batching(job),
             network=self.config.network.parameters, store=self.store, packs=self.packs, lock=lock,
             delegate=delegate, signer=self.signer, failures_of=failures_of, expected=expected,
+            rows=signed.rows, void=signed.void,
         )  # fmt: skip
 
     async def _await_energy_reports(self, job: JobId) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -13,18 +13,21 @@ from msgspec.structs import replace
 from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.jobs.group import JobGroup, Member, read_retries
+from p2pfleet.jobs.group import JobGroup, Member, first_job, read_retries
 from p2pfleet.jobs.parts.records import TaskRecords
-from p2pfleet.jobs.parts.view import retried_view, task_view, used_view
+from p2pfleet.jobs.parts.view import retried_view, task_view, used_view, with_void
 from p2pfleet.jobs.results.error_bound import used_basis
+from p2pfleet.jobs.results.items import LETTERS
 from p2pfleet.jobs.results.outcomes import Outcomes
+from p2pfleet.jobs.results.writer import RETRIES_MAX
 from p2pfleet.jobs.reuse.index import KeyIndex, dependence_of
 from p2pfleet.jobs.submit.prepare import PreparedJob
+from p2pfleet.jobs.submit.request import Series
 from p2pfleet.jobs.submit.submitter import Submitter, answer
-from p2pfleet.jobs.task_record import Record
-from p2pfleet.jobs.usage import Usage
+from p2pfleet.jobs.task_record import Part, Record
+from p2pfleet.jobs.usage import Usage, each_once
 from p2pfleet.runtime.job_note import JobNote
-from p2pfleet.runtime.replies.jobs import JobView, SubmitReply
+from p2pfleet.runtime.replies.jobs import JobView, SubmitReply, with_retries
 
 if TYPE_CHECKING:
     from p2pfleet.jobs.usage import Uses
@@ -94,8 +97,28 @@ class JobGroups:
             self._retries[job] = read_retries(self._notes, job.hex())
         return self._retries[job]
 
+    def started_ms(self, jobs: Iterable[JobId]) -> int:
+        """Return when the first of ``jobs`` was published; 0 without any."""
+        return min((self._manifest_of(one).issued_ms for one in jobs), default=0)
+
+    def _void(self, job: JobId) -> dict[int, Member]:
+        """Return the needed items whose latest result is void, each with the job of that result."""
+        void: dict[int, Member] = {}
+        for member in self.group(job).members:
+            for item in member.items if void else ():
+                void.pop(item, None)
+            spans = map(
+                self._outcomes.batching(member.id).span, self._outcomes.signed(member.id).void
+            )
+            void.update((member.items[item], member) for span in spans for item in span)
+        uses = self.uses(job) if void else None
+        return {item: void[item] for item in sorted(void) if uses is None or uses[item, 0]}
+
     async def retry(self, job: JobId, changes: dict[str, Any]) -> SubmitReply:
         """Publish the items that have no result in a finished own job or in its retries."""
+        first = JobId(bytes.fromhex(first_job(self._notes.parent, job.hex())))
+        if first in self.records and job in (one.id for one in self._retries_of(first)):
+            job = first  # only its chain is complete
         self.check_ended(job)
         if (record := self.records.get(job)) is not None:
             if not record.prepared and not record.cancelled:
@@ -106,19 +129,16 @@ class JobGroups:
             changes = {"name": record.name, **changes}
         async with self.changing:
             last = retries[-1].id if (retries := self._retries_of(job)) else job
-            group, uses, own = self.group(last), self.uses(last), self.own_parts(last)
-            missing = [
-                (part, item)
-                for part in group.parts
-                if part.id in own
-                for item in await self._outcomes.unanswered(part.id)
-                if uses is None or uses[part.items[item], 0]
-            ]
+            await self.refresh(job)
+            void = self._void(job)
+            of, missing = await self._missing(job, last, void)
             if not missing:
                 done = f"Every unit of the job {last.hex()[:12]} has an answer."
                 raise usage_error(done, "There is nothing to retry.")
+            if void and record is not None:
+                changes = {**changes, "series": self._series_after(record)}
             parts = [(part, self._manifest_of(part.id)) for part in dict(missing)]
-            like = await trio.to_thread.run_sync(self._template, self.records.get(last), parts)
+            like = await trio.to_thread.run_sync(self._template, self.records.get(of), parts)
             drafts: list[PreparedJob] = []
 
             async def announce(new: JobId, draft: PreparedJob) -> None:
@@ -128,12 +148,57 @@ class JobGroups:
                 await trio.to_thread.run_sync(self.index.add_retry, new, dependence, moved)
 
             items = [part.items[item] for part, item in missing]
+            started_ms = self.started_ms([*self.own_members(job), *(one.id for one, _ in parts)])
             try:
-                new = await self._submitter.retry(last, like, parts, items, changes, announce)
+                new = await self._submitter.retry(
+                    of, like, parts, items, changes, announce, last, started_ms
+                )
             finally:
                 self._retries.clear()
-        await self.close(job)
+        if not void:  # otherwise the same command takes over what this retry leaves unfinished
+            await self.close(job)
         return answer(new, drafts)
+
+    async def _missing(
+        self, job: JobId, last: JobId, void: Iterable[int]
+    ) -> tuple[JobId, list[tuple[Member, int]]]:
+        """Return ``last`` if it has all items to retry, or else ``job``; and its parts' items."""
+        group, uses, own = self.group(last), self.uses(last), self.own_parts(last)
+        missing = [
+            (part, item)
+            for part in group.parts
+            if part.id in own
+            for item in await self._outcomes.unanswered(part.id)
+            if uses is None or uses[part.items[item], 0]
+        ]
+        whole = self.group(job)
+        items = {(part, *whole.retries)[-1].items[item] for part, item in missing}
+        if items.issuperset(void):
+            return last, missing
+        return job, [*map(whole.locate, sorted(items.union(void)))]
+
+    def _series_after(self, record: Record) -> Series:
+        """Return the place of a job that repeats void items: it goes on at the task's rate."""
+        if len(self._retries_of(record.id)) >= RETRIES_MAX:
+            raise usage_error(
+                f"The job {record.task[:12]} has {RETRIES_MAX} retries, which is the limit.",
+                "Run the task again: it computes only the missing rows.",
+            )
+        equal = sum((times - 1) * count for times, count in record.repeats.items())
+        own = self.own_members(record.id)
+        return Series(record.rows - equal, own[-1].hex() if own else None)
+
+    async def adopt_retries(self, record: Record) -> Record:
+        """Turn the retries of a task into parts, because a further run numbers its items anew."""
+        retries = self._retries_of(record.id)
+        for retry in retries:
+            part = Part(retry.job, len(retry.items), run=record.runs + 1, whole=False)
+            record = replace(record, parts=(*record.parts, part), runs=part.run)
+        if retries:
+            chain = record.id, *(retry.id for retry in retries)
+            await trio.to_thread.run_sync(self._submitter.unlink_retries, chain)
+            self._retries.clear()
+        return record
 
     def _template(
         self, record: Record | None, parts: Sequence[tuple[Member, Manifest]]
@@ -142,7 +207,9 @@ class JobGroups:
 
         Within one run that is the last. Another run may have numbered the masks differently.
         """
-        runs = {part.job: part.run for part in record.parts} if record else {}
+        runs = (
+            {one.job: one.job if one.reused else one.run for one in record.parts} if record else {}
+        )
         limits, meanings = {}, {}
         for part, manifest in parts:
             decoding = JobNote.read(self._notes, part.job).request.get("decoding") or [0]
@@ -177,47 +244,77 @@ class JobGroups:
                 self._ended.pop(one, None)
             if one not in self._ended:
                 await self._outcomes.refresh(one)
+            else:
+                await self._outcomes.refresh_signed(one)
 
     def view(self, job: JobId) -> JobView:
         """Describe all parts of a job as one, and add what its retries change."""
         record, retries = self.records.get(job), self._retries_of(job)
-        again = [self._outcomes.view(retry.id) for retry in retries]
-        if record is None:
-            view = self._outcomes.view(job)
-        else:
-            look = self._view if len(record.parts) > 1 else self._outcomes.view
-            views = [look(part.id) for part in record.parts]
-            if record.usage is not None:
-                return self._used_view(record, views + again)
-            view = self._task_view(record, views)
-        return retried_view(view, retries, again) if retries else view
-
-    def _task_view(self, record: Record, views: Sequence[JobView]) -> JobView:
-        issued_ms = {part: self._manifest_of(part).issued_ms for part in self.parts(record.id)}
-        start_ms = min((issued_ms[part] for part in record.own_jobs), default=0)
-        delays_s = [(one - start_ms) / 1000 for one in issued_ms.values()]
-        return task_view(record, self.group(record.id), views, delays_s)
-
-    def _used_view(self, record: Record, views: list[JobView]) -> JobView:
-        """Describe a task by the results that it uses, given the ``views`` of its members."""
-        if (known := self._used.get(record.id)) and known[0] == (record, views):
+        parts = self.parts(job)
+        look = self._view if len(parts) > 1 else self._outcomes.view
+        views = [*map(look, parts), *(self._outcomes.view(retry.id) for retry in retries)]
+        signed = [self._outcomes.signed(one) for one in (*parts, *(one.id for one in retries))]
+        state = record, views, [(len(one.void), len(one.single)) for one in signed]
+        if (known := self._used.get(job)) and known[0] == state:
             return known[1].copy()
-        group, uses, count = self.group(record.id), self.uses(record.id), len(record.parts)
-        assert uses is not None
-        reused = {part.job for part in record.parts if part.reused}
-        used, bases = [], []
+        if self.usage(job) is not None or any(one.void for one in signed):
+            view = self._used_view(job, views)
+        else:
+            view = self._joint_view(job, views)
+        if signed[0].rows and with_retries(view)["state"] != "active":
+            single = self._one_signature(job) if any(one.single for one in signed) else 0
+            view = {**view, "one_signature": single}
+            self._used[job] = state, view.copy()
+        return view
+
+    def _joint_view(self, job: JobId, views: Sequence[JobView]) -> JobView:
+        """Merge the ``views`` of a group's members."""
+        view, group = views[0], self.group(job)
+        count = len(group.parts)
+        if (record := self.records.get(job)) is not None:
+            start_ms = self.started_ms(record.own_jobs)
+            delays_s = [(self.started_ms([one.id]) - start_ms) / 1000 for one in group.parts]
+            view = task_view(record, group, views[:count], delays_s)
+        return retried_view(view, group.retries, views[count:]) if group.retries else view
+
+    def _rows(self, job: JobId) -> Uses:
+        """Like :meth:`uses`, also for a task that has each result once."""
+        if (uses := self.uses(job)) is not None:
+            return uses
+        each = ((self._outcomes.signed(one.id).rows, one) for one in self.group(job).parts)
+        return each_once([count for rows, one in each for count in rows or [1] * len(one.items)])
+
+    def _one_signature(self, job: JobId) -> int:
+        uses, items, settled = self._rows(job), set[int](), ord(LETTERS["settled"])
+        for member in self.group(job).members:
+            letters, batching = (
+                self._outcomes.current_letters(member.id),
+                self._outcomes.batching(member.id),
+            )
+            for span in map(batching.span, self._outcomes.signed(member.id).single):
+                items.update(member.items[item] for item in span if letters[item] == settled)
+        return int(uses[[*items], 0].sum())
+
+    def _used_view(self, job: JobId, views: list[JobView]) -> JobView:
+        """Describe a task by the results that it uses, given the ``views`` of its members."""
+        group, uses, own = self.group(job), self._rows(job), self.own_members(job)
+        repeats = self.records[job].repeats if job in self.records else {}
+        used, bases, lost = [], [], 0
         for member, whole in zip(group.members, views, strict=True):
-            letters = self._outcomes.current_letters(member.id)
-            some, settled = used_view(whole, letters, uses[member.at], member.job in reused)
+            letters, reused = self._outcomes.current_letters(member.id), member.id not in own
+            some, settled = used_view(whole, letters, uses[member.at], reused)
             used.append(some)
             bases.append((whole["basis"], settled))
-        view = self._task_view(record, used[:count])
-        view["basis"] = used_basis(bases[:count], record.repeats)
+            lost += int(uses[member.at, 0].sum() - settled[:, 0].sum()) if reused else 0
+        view = self._joint_view(job, used)
+        view["basis"] = used_basis(bases[: len(group.parts)], repeats)
         if group.retries:
-            view = retried_view(view, group.retries, used[count:])
-            view["with_retries"]["basis"] = used_basis(bases, record.repeats)
-        if view["state"] != "active":
-            self._used[record.id] = (record, views), view.copy()
+            view["with_retries"]["basis"] = used_basis(bases, repeats)
+        if "reused" in view:
+            view["reused"] = max(0, view["reused"] - lost)
+        if void := self._void(job):
+            earlier = sum(one is not last for last in group.retries[-1:] for one in void.values())
+            view = with_void(view, [*void], earlier, int(uses[[*void], 0].sum()))
         return view
 
     def _view(self, part: JobId) -> JobView:

@@ -69,12 +69,14 @@ class Preparation:
         source: The user's input.
         folder: Where ``build`` writes.
         progress: Called with the rows read until the first part is ready. It may raise.
+        changes: Says how the input differs from what was read.
 
     Attributes:
         first: The first part, once it is ready; see :meth:`when_ready`.
         origin: What was asked for. The thread sets it, and ``model``, before its first row.
         read: The number of rows that the thread has read.
         submitted: The last part was published.
+        passes: How often reading the input has begun.
     """
 
     def __init__(
@@ -83,12 +85,14 @@ class Preparation:
         source: object,
         folder: Path,
         progress: Callable[[int], None],
+        changes: Callable[[], list[str]],
     ) -> None:
         self.request, self.source, self._preparer = request, _signature(source), folder / "lock"
         self._ready = queue.SimpleQueue[PreparedTask | BaseException | None]()
         self._taken, self._stopping = threading.Semaphore(0), False
         self.read, self.submitted = 0, False
         self._told: set[str] = set()
+        self.passes, self._changes, self._reused = 0, changes, 0
         self._held = ExitStack()
         self.origin, self._progress = Origin(), progress
         self.model: ModelKey | None = None
@@ -103,14 +107,34 @@ class Preparation:
         """
         self._preparer.mkdir()
         self._held.enter_context(locked(self._preparer))
-        context = contextvars.copy_context()
-        self._thread = threading.Thread(target=context.run, args=(self._run, build), daemon=True)
-        self._thread.start()
+        self._build = build
+        self._begin_pass()
         try:
             self._await_first()
         except BaseException:
             self.close()
             raise
+
+    def _begin_pass(self) -> None:
+        self.passes += 1
+        run = partial(contextvars.copy_context().run, self._run, self._build)
+        self._thread = threading.Thread(target=run, daemon=True)
+        self._thread.start()
+
+    async def can_read_again(self) -> bool:
+        """Whether a further pass over the input would give the same rows."""
+        return not self.origin.once and not await trio.to_thread.run_sync(self._changes)
+
+    async def read_again(self, link: Link, reused: int) -> None:
+        """Begin a pass that publishes the rows without a result. Call :meth:`alongside` next.
+
+        Only ``reused`` of the other rows count as those of earlier runs.
+        """
+        self._taken, self._reused, self.submitted = threading.Semaphore(0), reused, False
+        self._waiting.clear()
+        self._begin_pass()
+        await trio.to_thread.run_sync(self._await_first, trio.from_thread.check_cancelled)
+        await self.submit(link)
 
     @property
     def first(self) -> PreparedTask:
@@ -202,17 +226,18 @@ class Preparation:
         return reply
 
     async def _submit(self, link: Link, part: PreparedTask, number: int, task: str) -> SubmitReply:
-        lock = str(self._preparer.absolute())
+        lock, again = str(self._preparer.absolute()), self.passes > 1
         place = PartInfo(
             number, part.last, part.count, self.source, lock, task, part.expected, self.origin,
-            str(part.keys.absolute()) if part.keys else "", part.sources, part.repeats, part.reused,
+            str(part.keys.absolute()) if part.keys else "", part.sources, part.repeats,
+            min(part.reused, self._reused) if again else part.reused,
         )  # fmt: skip
         if self.model is not None:
             await trio.to_thread.run_sync(self.model.check)
         request = with_task(self.request, part).params()
         reply = await SUBMIT_PART.call(link, request=request, place=msgspec.to_builtins(place))
         self.submitted = part.last
-        reply["notes"] += _savings(part) if part.last or not number else ()
+        reply["notes"] += _savings(part) if not again and (part.last or not number) else ()
         # The first row index stays for the estimate of the disk space.
         for file in filter(None, (part.inputs, part.keys, part.rows if number else None)):
             with suppress(OSError):  # the node has its own copy

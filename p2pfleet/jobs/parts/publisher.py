@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+import shutil
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -41,6 +42,8 @@ from p2pfleet.runtime.replies.jobs import SubmitReply, TermsView, with_retries
 
 KEPT_INPUT_BYTES: Final = 128 * 2**20
 """The inputs of a larger part are deleted once all its items have settled."""
+SPARE_DISK_BYTES: Final = 16 * 2**30
+"""Twice what the open parts of a task can need."""
 
 
 @dataclass(kw_only=True)
@@ -85,7 +88,9 @@ class TaskPublisher:
                     manifest_of=self.manifest_of, rows=max(rows, self._rows_before(origin)),
                     whole_units=await trio.to_thread.run_sync(index.is_dependent, origin.model),
                 )  # fmt: skip
-                if (task := self._to_continue(request, origin, entries)) is not None:
+                again = next((t for t in self._records.values() if t.preparer == preparer), None)
+                if (task := again or self._to_continue(request, origin, entries)) is not None:
+                    task = await self.groups.adopt_retries(task)
                     await self._records.keep(replace(task, preparer=preparer, preparing=False))
                     lookup.task, lookup.continued = task.id, set(task.own_jobs)
                 # Now, or a row could settle there after this client has found it missing.
@@ -171,7 +176,7 @@ class TaskPublisher:
             record = self._continued(task, place) if task else _new_record(request, place)
             job, drafts = "", list[PreparedJob]()
             if request.inputs:
-                await self._free_inputs(record.own_jobs)
+                await self._free_inputs(record.own_jobs, place.origin.once)
                 record, job = await self._publish(request, place, record, drafts)
             record = await self._append(request, place, record, job)
             resumed = not drafts if job and (place.number or not task) else bool(task)
@@ -229,10 +234,15 @@ class TaskPublisher:
             await trio.to_thread.run_sync(record.save, self._notes)
 
         among = await self._without_keys(request, place, record)
+        own, running = record.own_jobs, self.active()
+        if own and not self.outcomes.signed(own[0]).weighted:  # a continued task keeps its rule
+            request = replace(request, weighted=False)
+        ended = next((one.hex() for one in reversed(own) if one not in running), None)
         try:
             job = await self.submitter.submit(
-                _as_part(request, place, record), drafts.append, among=among, announce=announce
-            )
+                _as_part(request, place, record, ended), drafts.append, among=among,
+                announce=announce, started_ms=self.groups.started_ms(own),
+            )  # fmt: skip
         except BaseException:
             if added:
                 is_stored = self.manifest_of(added[0]) is not None
@@ -307,10 +317,17 @@ class TaskPublisher:
         manifest = self.manifest_of(job)
         assert manifest is not None
         table = await trio.to_thread.run_sync(lambda: decode_table(self.packs.read(manifest.table)))
-        return {**told(manifest, request.ringers or 0, table), "max_wrong": request.max_wrong}
+        terms = told(manifest, request.ringers or 0, table, request.confidence is None)
+        return {**terms, "max_wrong": request.max_wrong}
 
-    async def _free_inputs(self, parts: Sequence[JobId]) -> None:
+    async def _free_inputs(self, parts: Sequence[JobId], once: bool) -> None:
+        """Delete the inputs of large settled parts, unless void rows may need them and they fit."""
         for part in (one for one in parts if one not in self._freed):
+            await self.outcomes.refresh_signed(part)
+            signed = self.outcomes.signed(part)
+            needed = signed.void or (once and signed.single)
+            if needed and shutil.disk_usage(self._notes).free > SPARE_DISK_BYTES:
+                continue
             view, manifest = self.outcomes.view(part), self.manifest_of(part)
             if manifest and view["state"] == "completed" and view["settled"] == view["units"]:
                 self._freed.add(part)
@@ -332,12 +349,17 @@ def _new_record(request: SubmitRequest, place: PartInfo) -> Record:
     return Record(request.name, place.source, version=VERSION, origin=place.origin, terms=terms)
 
 
-def _as_part(request: SubmitRequest, place: PartInfo, record: Record) -> SubmitRequest:
-    """Name a part, and let it continue the audits of the one before. A whole task is no part."""
+def _as_part(
+    request: SubmitRequest, place: PartInfo, record: Record, ended: str | None
+) -> SubmitRequest:
+    """Name a part, and let it continue the audits of the one before. A whole task is no part.
+
+    The first part of a further run follows the task's last job that has ``ended``.
+    """
     if place.last and not place.number and not record.parts:
         return request
     earlier = [one for one in record.segments[: place.number] if one.job]
-    series = Series(place.rows - sum((times - 1) * count for times, count in place.repeats))
+    series = Series(place.rows - sum((times - 1) * count for times, count in place.repeats), ended)
     if earlier:
         passed = earlier[-2].rows if len(earlier) > 1 else 0, earlier[-1].rows
         series = replace(series, follows=earlier[-1].job, passed=passed)

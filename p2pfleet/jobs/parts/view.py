@@ -12,6 +12,7 @@ from p2pfleet.core.state.job.job import FAILURES_KEPT
 from p2pfleet.jobs.group import JobGroup, Member
 from p2pfleet.jobs.results.error_bound import joint_basis
 from p2pfleet.jobs.results.items import LETTERS
+from p2pfleet.jobs.results.signatures import VOID
 from p2pfleet.jobs.results.summary import (
     DISPUTES_TOLD,
     POINTS_MAX,
@@ -146,6 +147,17 @@ def retried_view(view: JobView, retries: Sequence[Member], again: Sequence[JobVi
     if not view.get("prepared", True) and last["state"] != "active":  # a retry adds no rows
         joint |= {"state": view["state"], "reason": view["reason"]}
     return {**view, "retries": [one.job for one in retries], "with_retries": joint}
+
+
+def with_void(view: JobView, items: Sequence[int], earlier: int, rows: int) -> JobView:
+    """Name the void ``items`` that no retry has taken over. Some are ``earlier`` than the last."""
+    whole: Any = view.get("with_retries", view)
+    named = ({"unit": item, "reason": VOID, "name": ""} for item in items[:FAILURES_KEPT])
+    whole["failures"] = [*whole["failures"], *named][:FAILURES_KEPT]
+    if earlier:
+        whole |= {"failed": whole["failed"] + earlier, "done": whole["done"] + earlier}
+        whole["reason"] = "" if whole["state"] == "completed" else whole["reason"]
+    return {**view, "withdrawn": rows}
 
 
 def _failures(members: Sequence[Member], views: Sequence[JobView]) -> list[FailureView]:

@@ -23,7 +23,7 @@ from p2pfleet.jobs.report.charts import Bar, bars, progress
 from p2pfleet.jobs.report.facts import Facts
 from p2pfleet.jobs.report.markup import moment, shown, size, span
 from p2pfleet.jobs.report.style import STYLE
-from p2pfleet.jobs.results.row_text import counted
+from p2pfleet.jobs.results.row_text import counted, one_signature_text
 from p2pfleet.jobs.results.verify import Examined
 from p2pfleet.jobs.results.writer import PARTS, REPORT, UnitLine
 from p2pfleet.runtime.basis import for_others
@@ -103,6 +103,9 @@ def _rows(facts: Facts) -> Iterator[str]:
         yield f"<p><strong>{done}{missing}.</strong></p>"
     elif sent := (found.basis or {}).get("rows"):
         yield f"<p><strong>{counted(sent['settled'], 'row')} computed.</strong></p>"
+    if found.one_signature:
+        text = one_signature_text(found.one_signature, rows.noun if rows else "row")
+        yield f"<p>{shown(text)}.</p>"
     if facts.usage is not None:
         yield (
             '<p class="soft">Some rows have the result of an equal row of this run or an earlier '

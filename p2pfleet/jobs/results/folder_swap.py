@@ -59,11 +59,19 @@ def swapping(folder: Path, guard: OutputGuard) -> Iterator[Path]:
     clear_staging(folder)
 
 
-def carry_removed_retry(folder: Path, new: Path, jobs: Sequence[str]) -> None:
-    """Copy a retry that only ``folder`` still has. ``jobs`` are a job and its stored retries."""
+def carry_removed_retry(
+    folder: Path, new: Path, jobs: Sequence[str], parts: Sequence[str] = ()
+) -> None:
+    """Copy a retry that only ``folder`` still has. ``jobs`` are a job and its stored retries.
+
+    A retry that has become one of the job's ``parts`` numbers the items in an outdated way.
+    """
+    first = read_report(folder / RETRY).fields.get("job")
+    if isinstance(first, dict) and first.get("id") in parts:
+        return
     inner = Path(*[RETRY] * len(jobs))
     retried = read_report(folder / inner).fields.get("retry_of")
-    if isinstance(retried, dict) and retried.get("job") == jobs[-1]:
+    if isinstance(retried, dict) and retried.get("job") in (jobs[0], jobs[-1]):
         shutil.copytree(folder / inner, new / inner)
 
 

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from p2pfleet.core.effects import SaveUnits
 from p2pfleet.core.errors import option, suggest, usage_error
 from p2pfleet.core.model.ids import Digest, JobId, cid_from_sha256
+from p2pfleet.core.rules.terms import QUORUM
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Certificate, Manifest
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
@@ -27,6 +28,7 @@ from p2pfleet.jobs.results.batches import Batching, Failure
 from p2pfleet.jobs.results.failures import name_of
 from p2pfleet.jobs.results.items import LETTERS, ItemLedger, JobItems
 from p2pfleet.jobs.results.screening import Expected
+from p2pfleet.jobs.results.signatures import VOID, Signatures, Signed
 from p2pfleet.jobs.results.writer import UnitLine
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.control import ControlMethod
@@ -108,6 +110,7 @@ class Outcomes:
     """Reports on the units of one node's jobs.
 
     ``view`` describes a job as the core sees it, and ``names_of`` reads the names of its items.
+    Answers and letters show a void unit as failed; the view of a single job counts it as settled.
     """
 
     def __init__(
@@ -119,12 +122,14 @@ class Outcomes:
         view: Callable[[JobId], JobView],
         manifest_of: Callable[[JobId], Manifest],
         secret_of: SecretOf,
+        signatures: Signatures,
         names_of: Callable[[JobId], Sequence[str]] = lambda job: (),
     ) -> None:
         self._driver = driver
         self._store = store
         self._packs = packs
         self._items = items
+        self._signatures = signatures
         self._core_view = view
         self._manifest_of = manifest_of
         self._secret_of = secret_of
@@ -141,7 +146,29 @@ class Outcomes:
         names = self._names_of(job) if view["failures"] else ()
         for failure in view["failures"]:
             failure["name"] = name_of(names, failure["unit"])
+        if self.signed(job).weighted:
+            view.update({"quorum": QUORUM, "confidence": None, "assume_faulty": None})
+            view["weighted"] = True
         return view
+
+    def signed(self, job: JobId) -> Signed:
+        """Return what a job's settled units rest on, as of the last ``refresh``."""
+        return self._signatures.of(job, self._manifest_of(job))
+
+    async def refresh_signed(self, job: JobId) -> None:
+        """Update only :meth:`signed`, which can change after a job has ended."""
+        await self._signatures.update(job, self._manifest_of(job))
+
+    def _without_void(self, job: JobId, letters: bytes) -> bytes:
+        found, batching = bytearray(letters), self.batching(job)
+        for span in map(batching.span, self.signed(job).void):
+            found[span.start : span.stop] = LETTERS["failed"].encode() * len(span)
+        return bytes(found)
+
+    async def _withdrawn(self, job: JobId, answers: list[Answer]) -> list[Answer]:
+        await self.refresh_signed(job)
+        void = self.signed(job).void
+        return [Answer(one.unit, "failed", VOID) if one.unit in void else one for one in answers]
 
     def batching(self, job: JobId) -> Batching:
         """Return how a job is batched; as plain units if its table is not here."""
@@ -154,6 +181,7 @@ class Outcomes:
         known = node.jobs.get(job) or node.ended.get(job) or self._store.job(job)
         if known is None or not known.own:
             return None
+        await self.refresh_signed(job)
         ledger, over = self._items.ledger(job, self._manifest_of(job)), job not in node.jobs
         if ledger is not None and ledger.behind(over):
             await trio.to_thread.run_sync(ledger.update, over)
@@ -184,7 +212,7 @@ class Outcomes:
 
     def current_letters(self, job: JobId) -> bytes:
         """Like :meth:`letters`, for the states that the last :meth:`view` has counted."""
-        return self._items.letters(job, self._manifest_of(job))
+        return self._without_void(job, self._items.letters(job, self._manifest_of(job)))
 
     async def unanswered(self, job: JobId) -> list[int]:
         """Return the items without a result of a finished own job.
@@ -206,12 +234,14 @@ class Outcomes:
         """Drop what is in memory of a job that was removed."""
         self._logs.pop(job, None)
         self._items.forget(job)
+        self._signatures.forget(job)
 
     def _note(self, saved: SaveUnits) -> None:
         node = self._driver.node
         known = node.jobs.get(saved.job) or node.ended.get(saved.job)
         if known is not None and known.own:
             self._items.note(known.manifest, saved)
+            self._signatures.note(saved)
         if saved.job in self._logs:
             self._logs[saved.job].units.extend(row.unit for row in saved.rows)
 
@@ -256,6 +286,7 @@ class Outcomes:
             return found, () if outputs is None else outputs.expected(_settled(found))
 
         answers, expected = await trio.to_thread.run_sync(read) if units else ([], ())
+        answers = await self._withdrawn(job, answers)
         return Changes(view, batching, answers, (log.name, end), more, expected)
 
     async def ended(self, job: JobId, wait_s: float) -> JobView:
@@ -299,19 +330,20 @@ class Outcomes:
         if ledger is not None:
             letters = await trio.to_thread.run_sync(ledger.letters)
             await self._driver.durable()
-            return letters
+            return self._without_void(job, letters.encode()).decode()
         await self._driver.durable()
         found = [LETTERS["open"]] * self._manifest_of(job).units
         for unit, state, _ in await trio.to_thread.run_sync(self._store.units, job):
             found[unit] = LETTERS["failed" if unit in self._items.malformed(job) else state]
-        return "".join(found)
+        return self._without_void(job, "".join(found).encode()).decode()
 
     async def answers(self, job: JobId, units: Sequence[int]) -> list[Answer]:
         """Return the answers of these units, with their certificates."""
         await self._driver.durable()
         manifest = self._manifest_of(job)
         wanted = [unit for unit in units if 0 <= unit < manifest.units]
-        return await trio.to_thread.run_sync(self._answers, job, manifest, wanted, True)
+        found = await trio.to_thread.run_sync(self._answers, job, manifest, wanted, True)
+        return await self._withdrawn(job, found)
 
     # ---- reading the store -------------------------------------------------------------------
 

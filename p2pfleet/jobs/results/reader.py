@@ -150,8 +150,8 @@ def check_signature(
     return True
 
 
-def signed_retry(folder: Path, publisher: PeerId, job: JobId) -> str | None:
-    """Return the SHA-256 of ``retry/report.json`` if ``publisher`` signed it as a retry of ``job``.
+def signed_retry(folder: Path, publisher: PeerId, *jobs: JobId) -> str | None:
+    """Return the SHA-256 of ``retry/report.json`` if ``publisher`` signed it to retry ``jobs``.
 
     This also finds a retry that was written earlier and whose job has been removed since.
     """
@@ -162,7 +162,7 @@ def signed_retry(folder: Path, publisher: PeerId, job: JobId) -> str | None:
     if not check_signature(folder / RETRY, publisher, again, report, Problems()):
         return None
     retry_of = report.fields.get("retry_of") or {}
-    return sha256(report.data).hex() if retry_of.get("job") == job.hex() else None
+    return sha256(report.data).hex() if retry_of.get("job") in [one.hex() for one in jobs] else None
 
 
 def check_retry(folder: Path, report: Report, problems: Problems) -> None:

@@ -67,6 +67,11 @@ def plain_bound(sentence: str, noun: str = ROW) -> str:
     return re.sub(rf"\b{ROW}(?=s?\b)", noun, sentence)
 
 
+def one_signature_text(rows: int, noun: str = ROW) -> str:
+    """Say how many rows have one vote, in a unit that the publisher did not execute."""
+    return f"{counted(rows, noun)} rest{'s' if rows == 1 else ''} on one volunteer's signature"
+
+
 def missed_bound(job: JobView, max_wrong: float | None) -> list[str]:
     """Warn if reused rows have widened a task's bound, as with fewer usable rows than expected."""
     share = job["basis"]["wrong_share_max"] if job["basis"] else None

@@ -169,7 +169,8 @@ class JobResults:
             self.lacks_table, self.beside = True, {}
         with swapping(folder, self.guard) as new:
             retries = read_retries(self._data_dir / SUBMITTED, self._job)
-            carry_removed_retry(folder, new, [self._job, *(one.job for one in retries)])
+            parts = [one.job for one in self._group.parts]
+            carry_removed_retry(folder, new, [self._job, *(one.job for one in retries)], parts)
             self.write_folder(new, written, outputs=True)
         return written
 

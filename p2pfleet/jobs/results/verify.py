@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -48,25 +48,23 @@ from p2pfleet.jobs.results.unsigned import Unsigned, unsigned_files
 from p2pfleet.jobs.results.writer import (
     CERTIFICATES,
     FAILURES,
+    ITEM_ROWS,
     PARTS,
     REPORT,
+    RETRIES_MAX,
     RETRY,
     SIGNATURE,
     UNSIGNED_FORMAT,
     USAGE,
+    WITHDRAWN,
     Parts,
     UnitLine,
     malformed_path,
     part_folder,
 )
-from p2pfleet.jobs.usage import Usage, unpacked
+from p2pfleet.jobs.usage import Usage, each_once, unpacked
 from p2pfleet.runtime.crypto.private_jobs import encrypted_output
 from p2pfleet.runtime.job_note import RetryOf
-
-if TYPE_CHECKING:
-    from p2pfleet.jobs.usage import Uses
-
-RETRIES_MAX = 64
 
 _STATES = ("settled", "certified", "contested", "failed")
 _COUNTS = (
@@ -103,6 +101,8 @@ class Verification(msgspec.Struct, frozen=True):
     ``retries`` have their own counts, but ``basis``, ``problems`` and ``unsigned`` cover them too.
     Unless it is ``prepared``, the last rows of its input were never published. If it reuses
     results, the counts cover only the items that its rows need.
+    With its retries, a task has ``one_signature`` settled rows with one vote and no execution by
+    the publisher, if the folder counts rows; and ``unretried`` failed items that no retry has.
     """
 
     job: str
@@ -131,12 +131,14 @@ class Verification(msgspec.Struct, frozen=True):
     parts: int = 1
     retries: tuple[Verification, ...] = ()
     prepared: bool = True
+    one_signature: int | None = None
+    unretried: int = 0
 
     def with_retries(self) -> Verification:
         """Return the counts of the job and its retries together."""
         each = self, *self.retries
         joint, last = _summed(each), each[-1]
-        settled, failed = min(self.units, joint.settled), last.failed
+        settled, failed = min(self.units, joint.settled), last.failed + self.unretried
         certified = min(self.units, settled + last.certified - last.settled)
         return replace(
             joint, units=self.units, certified=certified, settled=settled, failed=failed,
@@ -158,15 +160,20 @@ class Examined(msgspec.Struct, frozen=True):
     failures: Mapping[int, str]
     report: Report
     used: Sequence[int] = ()
+    rows: Sequence[int] = ()
 
     def is_used(self, item: int) -> bool:
         """Whether a row of the task needs ``item``."""
         return not self.used or self.used[item] > 0
 
-    def settled_uses(self, uses: Uses) -> Uses:
-        """Select the settled items from the ``uses`` of all its items."""
-        spans = (self.batching.span(line.unit) for line in self.lines if line.state == "settled")
-        return uses[[item for span in spans for item in span if item not in self.failures]]
+    def items(self, state: str, single: bool = False) -> list[int]:
+        """Return the items of the lines in a state; with ``single``, those with one signature."""
+        found = (line for line in self.lines if line.state == state)
+        found = (
+            one for one in found if not single or (len(one.votes or ()), one.audit) == (1, None)
+        )
+        spans = (self.batching.span(line.unit) for line in found)
+        return [item for span in spans for item in span if item not in self.failures]
 
 
 class ExaminedGroup(msgspec.Struct, frozen=True):
@@ -208,7 +215,7 @@ def examine(
     bases: list[Any] = [one.verification.basis for one in jobs]
     bases, unsigned, last, where = [joint_basis(bases)], list(found.unsigned), jobs[0], ""
     voters = first.voters.union(*(part.voters for part, _ in first.later))
-    items = sum(one.batching.items for one in jobs)
+    items = total = sum(one.batching.items for one in jobs)
     while not alone:
         if last.verification.signed:
             check_retry(folder / where, last.report, problems)
@@ -219,39 +226,65 @@ def examine(
             problems.add(f"more than {RETRIES_MAX} nested retries: verify {where} by itself")
             break
         examiner = _Examiner(folder / where, outputs and outputs / where, trust)
-        retried, last = examiner.retried(last.verification, items), examiner.run()
+        sizes = {found.job: total, last.verification.job: items}
+        (of, retried), last = examiner.retried(found.publisher, sizes), examiner.run()
         again, items = last.verification, len(retried)
         for problem in again.problems:
             problems.add(f"in {where}: {problem}")
         unsigned += [Unsigned(where + path, like_result) for path, like_result in again.unsigned]
-        group, voters = group.retried(again.job, retried), voters | examiner.voters
+        group, voters = group.retried(again.job, retried, of == found.job), voters | examiner.voters
         jobs.append(last)
         bases.append(again.basis)
-    basis = None if problems.found else joint_basis(bases)
-    if (usage := first.usage) is not None and not problems.found:
-        rules = (one.verification.rule for one in jobs if one.verification.units)
-        found = replace(found, rule=", or ".join(dict.fromkeys(rules)))
+    if not problems.found:
         try:
-            uses = usage.uses([len(part.items) for part in group.parts])
+            joint: Any = joint_basis(bases)
+            found = _by_rows(replace(found, basis=joint), group, jobs, first.usage)
         except Malformed as error:
             problems.add(f"the usage in {REPORT} is invalid: {error}")
-        else:
-            each: list[Any] = [
-                (job.verification.basis, job.settled_uses(uses[member.at]))
-                for member, job in zip(group.members, jobs, strict=True)
-            ]
-            basis = used_basis(each, usage.repeats)
     found = replace(
         found,
         voters=len(voters),
-        basis=None if problems.found else basis,
+        basis=None if problems.found else found.basis,
         problems=tuple(problems.found),
         unsigned=tuple(unsigned),
         parts=1 if first.parts is None or alone else first.parts.count,
         retries=tuple(one.verification for one in jobs[len(group.parts) :]),
         prepared=alone or first.parts is None or first.parts.prepared,
     )
-    return ExaminedGroup(found, group, jobs, usage)
+    return ExaminedGroup(found, group, jobs, first.usage)
+
+
+def _by_rows(
+    found: Verification, group: JobGroup, jobs: Sequence[Examined], usage: Usage | None
+) -> Verification:
+    """Add what follows from the rows that a task takes of each item. Raises :class:`Malformed`."""
+    parts, members = jobs[: len(group.parts)], [*zip(group.members, jobs, strict=True)]
+    counted, withdrawn = (
+        all(one.rows for one in parts),
+        any(WITHDRAWN in one.report.fields for one in jobs),
+    )
+    if usage is not None:
+        rules = (one.verification.rule for one in jobs if one.verification.units)
+        found = replace(found, rule=", or ".join(dict.fromkeys(rules)))
+        uses = usage.uses([len(part.items) for part in group.parts])
+    elif counted or withdrawn:
+        uses = each_once([rows for one in parts for rows in one.rows or [1] * one.batching.items])
+    else:
+        return found
+    if usage is not None or withdrawn:
+        each: Any = [
+            (job.verification.basis, uses[of.at][job.items("settled")]) for of, job in members
+        ]
+        basis: Any = used_basis(each, usage.repeats if usage else {})
+        found = replace(found, basis=basis)
+    single, failed = set[int](), set[int]()
+    for member, job in members:
+        single.update(member.items[item] for item in job.items("settled", single=True))
+        failed.difference_update(member.items)
+        if group.retries and job is not jobs[-1]:
+            failed.update(member.items[item] for item in job.items("failed") if job.is_used(item))
+    rows = int(uses[[*single], 0].sum()) if counted else None
+    return replace(found, one_signature=rows, unretried=len(failed) if withdrawn else 0)
 
 
 def _summed(each: Sequence[Verification]) -> Verification:
@@ -369,17 +402,25 @@ class _Examiner:
             self.later.append((part, examined))
             first += part.batching.items
 
-    def retried(self, earlier: Verification, items: int) -> Sequence[int]:
-        """Check that this job retries ``earlier``, and return which of its ``items``."""
-        if self.manifest.publisher != earlier.publisher:
+    def retried(self, publisher: PeerId, sizes: Mapping[str, int]) -> tuple[str, Sequence[int]]:
+        """Check that this job retries one of the jobs with these ``sizes``; return it and items."""
+        if self.manifest.publisher != publisher:
             self.problems.add("another publisher's job")
         with suppress(msgspec.ValidationError):
             of = msgspec.convert(self.report.fields.get("retry_of"), RetryOf)
-            fits = len(of.items) == self.batching.items and max(of.items) < items
-            if fits and of.job == earlier.job:
-                return of.items
+            if len(of.items) == self.batching.items and max(of.items) < sizes.get(of.job, 0):
+                return of.job, of.items
         self.problems.add(f"{REPORT} does not say which units of the job were retried")
-        return ()
+        return "", ()
+
+    def _rows(self) -> list[int]:
+        """Return the rows of each item, if the report has them."""
+        try:
+            data = msgspec.convert(self.report.fields.get(ITEM_ROWS, ""), bytes)
+            return [*unpacked(data, self.batching.items)[:, 0].tolist()] if data else []
+        except (msgspec.ValidationError, Malformed) as error:
+            self.problems.add(f"{ITEM_ROWS!r} in {REPORT} is invalid: {error}")
+            return []
 
     def run(self) -> Examined:
         manifest, problems, counts = self.manifest, self.problems, self.counts
@@ -393,7 +434,7 @@ class _Examiner:
         for item in self.failures:
             if self.batching.unit_of(item) not in settled:
                 problems.add(f"{FAILURES}: unit {item} is not in a settled batch")
-        ringers = self._check_ringers()
+        ringers, rows = self._check_ringers(), self._rows()
         signed = check_signature(self.folder, manifest.publisher, self.job, self.report, problems)
         basis = None if problems.found else self._basis(signed, settled)
         certified = counts["certified"] + counts["settled"]
@@ -429,7 +470,7 @@ class _Examiner:
         )
         evidence = self.sealed, self.frames, self.snapshots, self.answers, [*self.lines.values()]
         return Examined(
-            verification, *evidence, self.batching, self.failures, self.report, self.used
+            verification, *evidence, self.batching, self.failures, self.report, self.used, rows
         )
 
     def _unsigned(self) -> list[Unsigned]:
@@ -456,13 +497,19 @@ class _Examiner:
 
     def _basis(self, signed: bool, settled: set[int]) -> dict[str, Any] | None:
         """Return what the ``settled`` units rest on. A tally counts only in a signed report."""
-        job = self.manifest, self.batching, sum(map(self._answered, settled))
+        job, items = (self.manifest, self.batching), sum(map(self._answered, settled))
         if not signed:
-            return dict(restated(None, *job))
+            return dict(restated(None, *job, items))
+        failed = sum(
+            self._answered(one.unit) for one in self.lines.values() if one.state == "failed"
+        )
         audited = (unit for unit in settled if self.lines[unit].audit is not None)
         try:
             claimed = self.report.fields.get("basis")
-            return checked_basis(claimed, *job, sum(map(self._answered, audited)))
+            void = self.report.fields.get(WITHDRAWN, 0)
+            if type(void) is not int or not 0 <= void <= failed:
+                raise Malformed(f"{WITHDRAWN!r} is not a number from 0 to {failed}")
+            return checked_basis(claimed, *job, items + void, sum(map(self._answered, audited)))
         except Malformed as error:
             self.problems.add(f"the audit tally in {REPORT} is invalid: {error}")
             return None

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -55,7 +55,9 @@ from p2pfleet.durable_file import os_errors_explained, replace_file
 from p2pfleet.jobs.results.basis import restated
 from p2pfleet.jobs.results.batches import NOT_A_BATCH, Batching, Failure, failures_among
 from p2pfleet.jobs.results.screening import Expected, opened_items, screened
+from p2pfleet.jobs.results.signatures import VOID
 from p2pfleet.jobs.results.summary import course_at, opened
+from p2pfleet.jobs.usage import each_once, packed
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.store import Store, StoredJob
 from p2pfleet.runtime.crypto.private_jobs import KEY_BYTES, JobCipher
@@ -87,6 +89,10 @@ ROWS_FORMAT = 4
 USAGE_FORMAT = 5
 """Format 4 of a task that reuses or repeats results, which its field ``USAGE`` lists."""
 USAGE = "usage"
+WITHDRAWN = "withdrawn"
+"""The field that counts a job's void items. It needs format 5 too."""
+ITEM_ROWS = "unit_rows"
+RETRIES_MAX = 64
 
 
 class Parts(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -311,6 +317,8 @@ class PublishedJob:
         failures_of: Returns the failed items of a settled unit, without reading its output.
         expected: An item that does not have these outputs is written as a failure.
         used: The rows of a task that each item answers. Units without any get no output files.
+        rows: The rows that each item of a task has.
+        void: The settled units that are written as failures.
     """
 
     stored: StoredJob
@@ -325,6 +333,8 @@ class PublishedJob:
     failures_of: Callable[[int], list[Failure]] = lambda unit: []
     expected: Expected = ()
     used: Sequence[int] = ()
+    rows: Sequence[int] = ()
+    void: Collection[int] = ()
 
 
 class _Decided(NamedTuple):
@@ -356,6 +366,8 @@ def write_results(
     frames = {frame_hash(sealed): sealed for sealed in job.store.job_frames(job.stored.job)}
     texts = _evidence(job, decided, frames)
     report = _report(job, decided, frames, texts) | fields
+    if job.void:
+        report["format"] = USAGE_FORMAT
     if "file" in fields:
         left_out = ("course", "unit_names", "keys_given", "key_delegate")
         report = {key: value for key, value in report.items() if key not in left_out}
@@ -382,6 +394,8 @@ def _write_outputs(job: PublishedJob, outputs: tuple[Path, int] | None) -> _Deci
         for unit, state, detail in job.store.units(job.stored.job):
             if state == "failed":
                 lines.append(kind(unit, state, reason=detail.decode(errors="replace")))
+            elif unit in job.void:
+                lines.append(kind(unit, "failed", reason=VOID))
             elif detail:
                 yield from decided(state, decode(detail, Certificate, MAX_FRAME_BYTES))
 
@@ -451,7 +465,8 @@ def _report(
     store, stored, batching, private = job.store, job.stored, job.batching, job.lock is not None
     # A running job may have settled more units since its view was taken.
     spans = (batching.span(line.unit) for line in decided.lines if line.state == "settled")
-    settled = sum(map(len, spans)) - len(decided.failures)
+    void = sum(len(batching.span(unit)) - len(job.failures_of(unit)) for unit in job.void)
+    settled = sum(map(len, spans)) - len(decided.failures) + void  # the sample was of them all
     basis = restated(job.view.get("basis"), stored_manifest(stored.manifest), batching, settled)
     form = BATCH_FORMAT if batching.size else FORMAT if job.signer else UNSIGNED_FORMAT
     return {
@@ -459,6 +474,8 @@ def _report(
         **({"batch": batching.size} if batching.size else {}),
         "job": dict(job.view),
         "basis": basis,
+        **({WITHDRAWN: void} if job.void else {}),
+        **({ITEM_ROWS: msgspec.to_builtins(packed(each_once(job.rows)))} if job.rows else {}),
         "network": msgspec.to_builtins(NetworkText.of(job.network)),
         "course": course_at(store, stored, map(opened, frames.values()), batching),
         "retry_of": None,

@@ -16,6 +16,7 @@ import trio
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.errors import P2pfleetError, option
 from p2pfleet.core.model.ids import Cid, Digest, JobId, cid_from_sha256
+from p2pfleet.core.model.job import Confidence
 from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.jobs.results.batches import Batching
@@ -23,8 +24,9 @@ from p2pfleet.jobs.results.error_bound import JobPart, most_wrong
 from p2pfleet.jobs.results.outcomes import Answer, Outcomes
 from p2pfleet.jobs.results.row_text import counted
 from p2pfleet.jobs.results.screening import Expected, fits
+from p2pfleet.jobs.results.signatures import VOID
 from p2pfleet.jobs.reuse.index import DEPENDENT, UNTESTED, Entry
-from p2pfleet.jobs.reuse.terms import weaker_term
+from p2pfleet.jobs.reuse.terms import votes_needed, weaker_term
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.usage import WHOLE_UNIT, Found
 from p2pfleet.runtime.job_note import JobNote
@@ -34,6 +36,8 @@ if TYPE_CHECKING:
 
 _UNKNOWN, _PENDING, _SETTLED, _UNUSABLE = range(4)
 _GONE: Final = "their results were deleted to make room, or are damaged"
+_CAUGHT: Final = "their volunteers were caught giving wrong results"
+_SINGLE: Final = "they rest on one signature, and this task asks for two"
 _IN_UNITS: Final = "with this model a row's result may depend on the other rows of its unit"
 
 
@@ -44,15 +48,17 @@ class _Job:
     Attributes:
         states: The state of each item.
         faulty: The rows of settled items whose output is NaN or infinite, as item and offset.
-        gone: The settled units whose output cannot be read.
+        votes: How many a unit needs that was not executed here.
+        refused: Why some settled units cannot be used.
     """
 
     batching: Batching
     layout: RowLayout
     expected: Expected
     states: bytearray
+    votes: int
     faulty: set[tuple[int, int]] = field(default_factory=set)
-    gone: set[int] = field(default_factory=set)
+    refused: dict[int, str] = field(default_factory=dict)
 
 
 @dataclass(kw_only=True)
@@ -131,7 +137,7 @@ class Lookup:
         if isinstance(job, str):
             return job
         if job.states[item] == _UNUSABLE or (item, entry.offset) in job.faulty:
-            return _GONE if job.batching.unit_of(item) in job.gone else ""
+            return job.refused.get(job.batching.unit_of(item), "")
         dependent = DEPENDENT, *((UNTESTED,) if self.whole_units else ())
         if entry.offset != WHOLE_UNIT and entry.dependence in dependent:
             return _IN_UNITS
@@ -160,15 +166,19 @@ class Lookup:
         note = await trio.to_thread.run_sync(JobNote.read, self.notes, job.hex())
         if manifest is None or note.layout is None:
             return ""
-        layout = note.layout.layout()
+        layout, votes = note.layout.layout(), 1
         if job not in self.continued:
-            earlier = msgspec.convert(note.request, SubmitRequest)
+            if not self.request.resume:  # it reads its input again, and wants only its own rows
+                return ""
+            weighted = isinstance(manifest.stop, Confidence)
+            earlier = msgspec.convert({**note.request, "weighted": weighted}, SubmitRequest)
+            votes = votes_needed(earlier, self.request)
             rows = sum(layout.counts) or 1
             term = weaker_term(earlier, rows, manifest.trust.audit_ppm, self.request)
             if term := term or await self._exceeds_bound(job):
                 return f"their terms do not meet this task's {option(term)}"
         batching, expected = self.outcomes.batching(job), await self.outcomes.expected(job)
-        return _Job(batching, layout, expected, bytearray(batching.items))
+        return _Job(batching, layout, expected, bytearray(batching.items), votes)
 
     async def _exceeds_bound(self, job: JobId) -> str:
         """Check ``max_wrong`` as if all wrong results of ``job`` were among the reused ones."""
@@ -190,10 +200,15 @@ class Lookup:
             span, values = job.batching.span(answer.unit), None
             is_open = goes_on and answer.state not in ("settled", "failed")
             job.states[span.start : span.stop] = [_PENDING if is_open else _UNUSABLE] * len(span)
-            if answer.state != "settled":
+            if answer.reason == VOID:
+                job.refused[answer.unit] = _CAUGHT
+            if answer.state != "settled" or (proof := answer.certificate) is None:
+                continue
+            if proof.audit is None and len(proof.votes or ()) < job.votes:
+                job.refused[answer.unit] = _SINGLE
                 continue
             if (values := read_items(answer, job.batching, job.expected)) is None:
-                job.gone.add(answer.unit)
+                job.refused[answer.unit] = _GONE
                 # Reading deletes a damaged blob, which would otherwise stand for the new output.
                 with suppress(KeyError, P2pfleetError):
                     self.packs.read(cids[answer.unit])

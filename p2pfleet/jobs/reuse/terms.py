@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import msgspec
+from msgspec.structs import replace
 
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.core.rules import audit
-from p2pfleet.core.rules.terms import ASSUME_FAULTY
+from p2pfleet.core.rules.terms import ASSUME_FAULTY, QUORUM, TASK_CONFIDENCE, TASK_FAULTY
 from p2pfleet.jobs.submit.request import TERMS, SubmitRequest
 
 
@@ -22,8 +23,13 @@ def weaker_term(earlier: SubmitRequest, rows: int, audit_ppm: int, asked: Submit
     """Name a term of ``asked`` that a job's results do not meet; empty if they meet all.
 
     The job of ``rows`` was published as ``earlier``, and audited at ``audit_ppm``. ``max_wrong``
-    depends on the whole table, so the lookup checks it.
+    depends on the whole table, so the lookup checks it; likewise :func:`votes_needed`.
     """
+    votes = earlier.least_votes
+    if earlier.by_reputation:
+        earlier = replace(earlier, confidence=TASK_CONFIDENCE, assume_faulty=TASK_FAULTY)
+    if earlier.confidence and asked.quorum is None and asked.confidence is None:
+        asked = replace(asked, confidence=TASK_CONFIDENCE, assume_faulty=TASK_FAULTY)
     faulty = [one.assume_faulty or ASSUME_FAULTY for one in (earlier, asked)]
     if asked.audit is not None:
         audited = audit_ppm >= round(asked.audit * audit.MILLION)
@@ -31,7 +37,7 @@ def weaker_term(earlier: SubmitRequest, rows: int, audit_ppm: int, asked: Submit
         usual = earlier.audit is None and earlier.max_wrong is None
         audited = usual or audit_ppm >= audit.default_ppm(rows)
     met = {
-        "quorum": earlier.least_votes >= asked.least_votes,
+        "quorum": votes >= asked.least_votes,
         "confidence": (earlier.confidence or 0) >= (asked.confidence or 0),
         "assume_faulty": asked.confidence is None or faulty[0] >= faulty[1],
         "model_class": asked.confidence is None or earlier.model_class == asked.model_class,
@@ -45,3 +51,8 @@ def weaker_term(earlier: SubmitRequest, rows: int, audit_ppm: int, asked: Submit
         or {*asked.volunteers} >= {*(earlier.volunteers or [""])},
     }
     return next((name for name, holds in met.items() if not holds), "")
+
+
+def votes_needed(earlier: SubmitRequest, asked: SubmitRequest) -> int:
+    """Return the votes that each reused result must have, unless the publisher executed it."""
+    return QUORUM if earlier.by_reputation and asked.quorum == QUORUM else 1

@@ -28,6 +28,7 @@ from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.core.model.ids import Cid, Digest, JobId, NetworkId, PeerId, cid_of
 from p2pfleet.core.model.job import (
     PLAIN,
+    Confidence,
     Effort,
     Limits,
     PrivateTable,
@@ -123,6 +124,7 @@ class PreparedJob(msgspec.Struct, frozen=True):
         max_wrong: The error bound that was asked for.
         layout: Where the user's rows are.
         sharing: What this machine's children for the job would hold once.
+        weighted: It has the default rule of tasks.
     """
 
     manifest: Manifest
@@ -141,6 +143,7 @@ class PreparedJob(msgspec.Struct, frozen=True):
     max_wrong: float | None = None
     layout: RowLayout = NO_ROWS
     sharing: Sharing = UNSHARED
+    weighted: bool = False
 
     @property
     def options(self) -> RunOptions:
@@ -150,7 +153,7 @@ class PreparedJob(msgspec.Struct, frozen=True):
     def terms(self) -> TermsView:
         """What the job asks for, in plain words and numbers."""
         ringers = sum(len(self.options.items_of(one.unit)) for one in self.ringers)
-        terms = told(self.manifest, ringers, self.table)
+        terms = told(self.manifest, ringers, self.table, self.weighted)
         return {**terms, "max_wrong": self.max_wrong, "sizes": self._sizes()}
 
     def _sizes(self) -> SizesView:
@@ -288,6 +291,7 @@ async def prepare(
         request.max_wrong,
         layout,
         await sandbox.sharing(model.data, manifest.limits, options_of(table)),
+        request.by_reputation,
     )
 
 
@@ -303,7 +307,8 @@ def _manifest(
     """Build the manifest from a request whose limits have been fitted."""
     publisher, units = job.publisher, plan.table.units
     # Under a fixed quorum all votes count alike, so no snapshot is handed out.
-    snapshot = Digest(publisher.snapshot) if publisher.snapshot and request.confidence else None
+    weighs = isinstance(job.stop, Confidence)
+    snapshot = Digest(publisher.snapshot) if publisher.snapshot and weighs else None
     batches = None if job.effort.budget is None else max(1, job.effort.budget // packed.size)
     return Manifest(
         network=publisher.network,

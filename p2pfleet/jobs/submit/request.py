@@ -102,6 +102,8 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
         resume_completed: ``resume`` also finds a completed job whose results were never fetched.
             It always does for a task, which has ``rows``.
         series: Set if the job is one of several that share an error bound.
+        weighted: Without ``quorum`` and ``confidence``, the rule is ``TASK_STOP``. It is no term,
+            so a job is resumed whichever default it has.
 
     Raises:
         P2pfleetError: A term is out of range, or two contradict each other.
@@ -123,12 +125,13 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     series: Series | None = None
     masks: str | None = None
     header: int | str | None = None
+    weighted: bool = False
 
     # fmt: off
     quorum: Annotated[int | None, Term(
-        f"Number of volunteers that must agree on a unit (default: {QUORUM}). 1 takes about half "
-        "the work and gives the same error bound, but only while the audits find nothing. A broken "
-        "machine's errors get through up to that bound.", 1, 32,
+        f"Number of volunteers that must agree on a unit (default: {QUORUM}; in a task that is "
+        "audited and not detached, one proven volunteer suffices). With 1, a broken machine's "
+        "errors get through up to the error bound.", 1, 32,
     )] = None
     confidence: Annotated[float | None, Term(
         "Instead of {quorum}: the required probability that a unit is right, e.g. 0.999.",
@@ -290,8 +293,13 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
         return 1.0 if self.series is None else self.series.scale
 
     @property
+    def by_reputation(self) -> bool:
+        """Whether the default rule of tasks applies. Without audits, nobody tests single votes."""
+        return self.weighted and self.audit != 0 and not (self.quorum or self.confidence)
+
+    @property
     def least_votes(self) -> int:
-        """The fewest votes that can decide a unit."""
+        """The fewest votes that can decide a unit; by default, of volunteers without a record."""
         return 1 if self.confidence is not None else self.quorum or QUORUM
 
     def cores_here(self, usable: int, testnet: bool) -> int:

@@ -87,6 +87,7 @@ def comparable(request: SubmitRequest) -> dict[str, Any]:
     fields: dict[str, Any] = msgspec.to_builtins(msgspec.structs.asdict(request))
     del fields["rows"], fields["full_optimization"], fields["resume_completed"], fields["series"]
     del fields["own_cores"]  # the same job can go on with another number
+    del fields["weighted"]  # or with the other default rule
     del fields["masks"]  # the model's hash covers them
     for newer in ("columns", "sheet", "header", "batch", "decoding", "max_wrong"):
         if fields[newer] is None:
@@ -97,6 +98,9 @@ def comparable(request: SubmitRequest) -> dict[str, Any]:
 
 def stop_of(request: SubmitRequest) -> StopRule:
     """Return the rule that decides a unit."""
+    if request.by_reputation:
+        most = request.replicas_max or terms.TASK_STOP.replicas_max
+        return msgspec.structs.replace(terms.TASK_STOP, replicas_max=most)
     if request.confidence is None:
         quorum = request.least_votes
         return FixedQuorum(quorum, request.replicas_max or terms.replicas_for_quorum(quorum))
@@ -269,8 +273,13 @@ def _peer(term: str, text: str) -> PeerId:
         ) from error
 
 
-def told(manifest: Manifest, ringers: int, table: UnitTable | None = None) -> TermsView:
-    """Return the ``terms`` that ``--json`` and the Python API show. All counts are of items."""
+def told(
+    manifest: Manifest, ringers: int, table: UnitTable | None = None, weighted: bool = False
+) -> TermsView:
+    """Return the ``terms`` that ``--json`` and the Python API show. All counts are of items.
+
+    A task with the default rule is ``weighted``. Its ``quorum`` is that of unproven volunteers.
+    """
     options = PLAIN if table is None else options_of(table)
     batch, budget = options.batch or 1, manifest.effort.budget
     private = table if isinstance(table, PrivateTable) else None
@@ -286,6 +295,8 @@ def told(manifest: Manifest, ringers: int, table: UnitTable | None = None) -> Te
             "confidence": float(1 - Decimal(stop.error_ppb) / 10**9),
             "assume_faulty": stop.faulty_ppm / 10**6,
         }
+        if weighted:
+            decided["quorum"] = terms.QUORUM
     tolerances = comparison.outputs if isinstance(comparison, Tolerance) else ()
     needs = () if table is None else needs_of(table)
     pinned = [need.removeprefix(CLASS) for need in needs if need.startswith(CLASS)]

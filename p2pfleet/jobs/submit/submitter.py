@@ -29,7 +29,7 @@ from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import P2pfleetError, option, suggest, usage_error
 from p2pfleet.core.model.ids import JobId, Millis, PeerId, sha256
-from p2pfleet.core.model.job import StopRule
+from p2pfleet.core.model.job import Confidence, StopRule
 from p2pfleet.core.model.needs import BATCHES, CLASS, GENERATION, PROMPT_BATCHES
 from p2pfleet.core.model.rows import NO_ROWS, RowLayout, StoredLayout
 from p2pfleet.core.rules import audit
@@ -109,6 +109,7 @@ class Submitter:
         retried: Retried | None = None,
         among: Sequence[JobId] | None = None,
         announce: Announce | None = None,
+        started_ms: int = 0,
     ) -> JobId:
         """Read, check and publish a job. It is durable when this returns.
 
@@ -117,6 +118,7 @@ class Submitter:
                 unfinished job is resumed.
             among: The only jobs that may be resumed.
             announce: Like ``drafted``, for what has to be durable before the job is.
+            started_ms: When the first job of its task was published, if that is another.
 
         Raises:
             P2pfleetError: The request, the model or an input is invalid.
@@ -144,7 +146,9 @@ class Submitter:
             await trio.to_thread.run_sync(self._packs.pin, sealed_id, list(draft.blobs))
             if retried is None:  # a retry's results are joined through the first job's index
                 await trio.to_thread.run_sync(rows.keep, self._rows_of(sealed_id))
-            await trio.to_thread.run_sync(self._note, sealed_id, request, draft, retried)
+            started_ms = started_ms or await trio.to_thread.run_sync(self._start, request, draft)
+            note = partial(self._note, sealed_id, request, draft, retried, started_ms)
+            await trio.to_thread.run_sync(note)
             await self._driver.publish(draft.manifest)
             if not node.book.knows(sealed_id):
                 await trio.Path(self._rows_of(sealed_id)).unlink(missing_ok=True)
@@ -153,7 +157,7 @@ class Submitter:
                     f"Check {option('quorum')}, {option('confidence')}, {option('replicas_max')} "
                     f"and {option('expires_h')} (30 days at most).",
                 )
-            for event in _audit_plan(sealed_id, request, draft):
+            for event in _audit_plan(sealed_id, request, draft, started_ms):
                 await self._driver.carry_out(event)
             if draft.table is not None:
                 await self._driver.submit(
@@ -168,6 +172,13 @@ class Submitter:
             if cores := self.own_cores(request):
                 await self._driver.carry_out(ev.OwnCoresSet(sealed_id, cores, _unit_ms(draft)))
             return sealed_id
+
+    def _start(self, request: SubmitRequest, draft: PreparedJob) -> int:
+        """Return when the series or the task of a new job began; 0 if it has neither. Blocks."""
+        follows = request.series and request.series.follows
+        earlier_ms = JobNote.read(self._notes, follows).started_ms if follows else 0
+        own_ms = draft.manifest.issued_ms if request.series or draft.layout.task else 0
+        return earlier_ms or own_ms
 
     async def resumable(self, request: SubmitRequest) -> list[JobId]:
         """Return the jobs that ``request`` would resume if their fingerprint were equal."""
@@ -214,6 +225,11 @@ class Submitter:
     ) -> PreparedJob:
         """Draft a retry from the job's packs, or from its files if the packs were evicted."""
         stored = await trio.to_thread.run_sync(StoredUnits.pinned, retried, self._packs, holder)
+        if stored is None and retried.rows.task:
+            raise usage_error(
+                "The job's stored inputs were deleted to make room.",
+                "Run the task again: it computes only the missing rows.",
+            )
         if stored is None:
             try:
                 await trio.to_thread.run_sync(input_files, map(Path, request.inputs))
@@ -341,11 +357,13 @@ class Submitter:
         units: Sequence[int],
         changes: Mapping[str, Any],
         announce: Announce | None,
+        after: JobId,
+        started_ms: int,
     ) -> JobId:
         """Publish these ``units`` of an ended job's ``parts`` again, with some terms changed.
 
         The model and the terms are ``like`` those of one part. Limits that neither its request nor
-        ``changes`` give are fitted again.
+        ``changes`` give are fitted again. In the chain of retries, the new job comes ``after`` one.
 
         Raises:
             P2pfleetError: The stored inputs were evicted, and the files are gone or have changed.
@@ -357,6 +375,7 @@ class Submitter:
             ("shards", "deadline", "budget", *legacy.fitted_limits(note))
         )
         over["resume"] = False
+        over["weighted"] = isinstance(manifest.stop, Confidence)
         over["own_cores"] = None if note.own_cores_asked is msgspec.UNSET else note.own_cores_asked
         # An item may have failed only because of its batch.
         over["batch"] = 1 if len(units) < LARGE_JOB else None
@@ -364,7 +383,7 @@ class Submitter:
             over |= {"audit": None, "max_wrong": None}
         asked = {**note.request, **over, **changes}
         try:
-            known = asked["units"] or range(max(units) + 1)
+            known = (asked["units"] if last.id == job else ()) or range(max(units) + 1)
             asked["units"] = [known[unit] for unit in units]
             found = await trio.to_thread.run_sync(self._retried, parts, units)
         except (KeyError, IndexError, TypeError) as error:
@@ -373,9 +392,16 @@ class Submitter:
                 suggest("Publish the failed units with '{}'.", "submit"),
             ) from error
         retried = Retried(job, manifest, tuple(units), note.inputs, *found)
-        made = await self.submit(request_of(asked), retried=retried, announce=announce)
-        await trio.to_thread.run_sync(partial(self._amend, job, retry=made.hex()))
+        made = await self.submit(
+            request_of(asked), retried=retried, announce=announce, started_ms=started_ms
+        )
+        await trio.to_thread.run_sync(partial(self._amend, after, retry=made.hex()))
         return made
+
+    def unlink_retries(self, chain: Iterable[JobId]) -> None:
+        """Make a job and its retries separate jobs. Blocks."""
+        for job in chain:
+            self._amend(job, retry=None, retry_of=None)
 
     def _retried(
         self, parts: Sequence[tuple[Member, Manifest]], units: Sequence[int]
@@ -393,7 +419,12 @@ class Submitter:
         return tuple(sources), rows
 
     def _note(
-        self, job: JobId, request: SubmitRequest, draft: PreparedJob, retried: Retried | None
+        self,
+        job: JobId,
+        request: SubmitRequest,
+        draft: PreparedJob,
+        retried: Retried | None,
+        started_ms: int,
     ) -> None:
         names = draft.names if isinstance(draft.names, UnitNames) else UnitNames(draft.names)
         JobNote(
@@ -410,6 +441,7 @@ class Submitter:
             own_cores=self.own_cores(request),
             own_cores_asked=request.own_cores,
             unit_ms=_unit_ms(draft),
+            started_ms=started_ms,
         ).save(self._notes, job.hex())
 
     def unit_names(self, job: JobId) -> UnitNames:
@@ -426,9 +458,13 @@ class Submitter:
         return row_index_path(self._data_dir, job.hex())
 
 
-def _audit_plan(job: JobId, request: SubmitRequest, draft: PreparedJob) -> Iterator[ev.Event]:
+def _audit_plan(
+    job: JobId, request: SubmitRequest, draft: PreparedJob, started_ms: int
+) -> Iterator[ev.Event]:
     """Yield what the core must know of a new job before it draws a sample."""
     series, ppm = request.series, draft.manifest.trust.audit_ppm
+    if started_ms:
+        yield ev.TaskStarted(job, started_ms)
     if series is not None and series.follows is not None and ppm:
         relaxes = request.max_wrong is None and audit.relaxes(ppm, *series.passed)
         yield ev.SeriesContinued(job, JobId(bytes.fromhex(series.follows)), relaxes)

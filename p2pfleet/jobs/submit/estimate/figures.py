@@ -21,6 +21,7 @@ from p2pfleet.core.model.rows import NO_ROWS, RowLayout
 from p2pfleet.core.rules import audit, certificate, error_bound
 from p2pfleet.core.rules.custody import COPIES
 from p2pfleet.core.rules.energy.metering import cpu_w
+from p2pfleet.core.rules.terms import trusted_checks
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.state.node.survey import ABLE, JobNeeds, Survey, survey
 from p2pfleet.core.wire.messages import Manifest
@@ -54,7 +55,7 @@ class NetworkCapacity(msgspec.Struct, frozen=True):
     median in the publisher's trust snapshot, ``None`` without one. ``cpu_w`` is the power of a busy
     thread, and ``told`` whether this machine's owner configured it. ``auditors`` is how many
     units this machine runs at once, and ``own_cores`` how many it gives the job. ``older`` of the
-    volunteers run a release in ``UNCOMPRESSED``.
+    volunteers run a release in ``UNCOMPRESSED``. A ``weighted`` job has the default rule of tasks.
     """
 
     slots: tuple[int, ...]
@@ -67,6 +68,7 @@ class NetworkCapacity(msgspec.Struct, frozen=True):
     own_cores: int = 0
     older: int = 0
     line: Line = Line()
+    weighted: bool = False
 
     @classmethod
     def of(
@@ -76,6 +78,7 @@ class NetworkCapacity(msgspec.Struct, frozen=True):
         meter: MeterConfig,
         now: Millis,
         sharing: Sharing = UNSHARED,
+        weighted: bool = False,
     ) -> NetworkCapacity:
         """Return the capacity that the running ``node`` sees for a job with these ``terms``."""
         records = node.membership.records
@@ -83,7 +86,7 @@ class NetworkCapacity(msgspec.Struct, frozen=True):
         snapshot = node.snapshot_for(terms.manifest.trust.model_class)
         checks = [] if snapshot is None else [one.checks for one in snapshot.snapshot.records]
         middle = median_high(checks or [0]) if snapshot is not None else None
-        found = survey(node, terms, _replicas(terms.manifest, middle), now)
+        found = survey(node, terms, 1 if weighted else _replicas(terms.manifest, middle), now)
         fitting = slots_that_fit(memory_for_own_jobs(), terms.manifest.limits.memory_bytes, sharing)
         return cls(
             tuple(max(1, records[peer].slots) for peer in found.peers(*ABLE)),
@@ -94,6 +97,7 @@ class NetworkCapacity(msgspec.Struct, frozen=True):
             found,
             min(usable_cores(), fitting),
             older=sum(records[peer].software in UNCOMPRESSED for peer in found.peers(*ABLE)),
+            weighted=weighted,
         )
 
     @property
@@ -165,7 +169,13 @@ def estimate(
         manifest, options, layout, ratchet, unit_s, outputs, shrinking, prepared_s, overlapped_s
     )
     course = partial(_course, job, network)
-    forecast, found = course(replicas)
+    mean: float = replicas
+    if network.weighted:
+        # A batch earns each of its two voters a check. The publisher seconds a lone volunteer.
+        lacking = max(0, trusted_checks(manifest.stop) - (network.checks or 0))
+        mean = 1 + min(1, lacking * max(2, volunteers) / 2 / manifest.units)
+        replicas = round(mean)
+    forecast, found = course(mean, network.weighted)
     executions, share = forecast["executions"], 1.0 if found is None else found.share
     theirs = executions / items - (1 - share)
     moved = _moved(job, share, theirs, volunteers) if share else 0
@@ -250,7 +260,7 @@ class _Job(NamedTuple):
         kept = 1 if network.older else self.shrinking.model
         return network.line.upload_s(MODEL_COPIES * kept * self.model_bytes)
 
-    def inputs_s(self, network: NetworkCapacity, replicas: int) -> float:
+    def inputs_s(self, network: NetworkCapacity, replicas: float) -> float:
         """Return the time to upload all inputs."""
         older = network.older / max(1, len(network.slots))
         copies = older * replicas + (1 - older) * INPUT_COPIES * self.shrinking.inputs
@@ -272,14 +282,18 @@ class _Job(NamedTuple):
         return -(-executed * self.items // total), bound
 
 
-def _course(job: _Job, network: NetworkCapacity, replicas: int) -> tuple[Forecast, Split | None]:
+def _course(
+    job: _Job, network: NetworkCapacity, replicas: float, weighted: bool = False
+) -> tuple[Forecast, Split | None]:
     """Return the executions, time, audits and bound of the job with ``replicas`` for each unit."""
-    budget, executions = job.manifest.effort.budget, job.items * replicas
+    budget, executions = job.manifest.effort.budget, math.ceil(job.items * replicas)
     if budget is not None:
         executions = min(budget * job.batch, executions)
-    settled, needs_s = executions // replicas, {}
+    settled, needs_s = int(executions / replicas + 1e-6), {}
     audits, cores = job.audits(settled)[0], min(network.own_cores, network.auditors)
-    if (slots := sum(network.slots)) and (len(network.slots) >= replicas or not cores):
+    repeated = (2 - replicas) * audit.REPEATED_PERCENT / 100 if weighted else 0
+    audits = min(settled, audits + round(repeated * settled))
+    if (slots := sum(network.slots)) and (weighted or len(network.slots) >= replicas or not cores):
         turns, part = -(-executions // (slots * job.batch)), settled / job.items
         turn_s = (job.batch * job.unit_s + COST_MS / 1000) * (1 + network.publishers)
         auditing = Decimal(f"{-(-audits // network.auditors) * job.unit_s:.6f}")
@@ -295,9 +309,9 @@ def _course(job: _Job, network: NetworkCapacity, replicas: int) -> tuple[Forecas
     own = 0 if found is None else round((1 - found.share) * settled)
     audits, bound = job.audits(settled - own, own)
     forecast: Forecast = {
-        "executions": executions - own * (replicas - 1),
+        "executions": executions - round(own * (replicas - 1)),
         "seconds": None if found is None else _digits(job.total_s(found)),
-        "audits": audits,
+        "audits": min(settled - own, audits + round(repeated * (settled - own))),
         "wrong_share_max": bound,
     }
     return forecast, found
@@ -321,6 +335,9 @@ def _reasons(manifest: Manifest, network: NetworkCapacity, short: bool) -> dict[
     known = ""
     if network.checks is not None and not isinstance(manifest.stop, FixedQuorum):
         known = ", with reputations as in your earlier jobs"
+    votes = "the minimum if all volunteers agree"
+    if network.weighted:
+        votes = "two until a volunteer is proven and then one"
     busy = f", shared with {network.publishers} other publishers" if network.publishers else ""
     connected = volunteers if network.survey is None else network.survey.connected
     some = f"{volunteers} of {connected}" if volunteers < connected else f"{volunteers}"
@@ -333,7 +350,7 @@ def _reasons(manifest: Manifest, network: NetworkCapacity, short: bool) -> dict[
     nobody = "no connected volunteer can take it" if connected else "no volunteer is connected now"
     return {
         "unit_seconds": "CPU time of the first unit on this machine; others may take longer",
-        "replicas": f"the minimum if all volunteers agree{known}; more if results differ",
+        "replicas": f"{votes}{known}; more if results differ",
         "cpu_hours": "the budget, which does not cover all units"
         if short
         else "every unit like the first, every volunteer as fast as this machine",

@@ -1,0 +1,74 @@
+"""The client's side of a task's end: compute void rows again before the table is read."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from msgspec.structs import replace
+
+from p2pfleet.core.errors import P2pfleetError, option
+from p2pfleet.jobs.parts.preparation import Preparation
+from p2pfleet.jobs.results.row_text import counted
+from p2pfleet.jobs.tasks import PreparedTask
+from p2pfleet.ports.control import Link
+from p2pfleet.runtime.replies.jobs import JOB, RETRY, JobView, SubmitReply, latest_job, with_retries
+
+_OWN_TERMS: Final = (
+    "quorum", "confidence", "assume_faulty", "replicas_max", "weighted", "audit", "max_wrong",
+    "ringers", "strict", "model_class", "batch", "own_cores", "volunteers", "key_delegate",
+    "deadline", "priority",
+)  # fmt: skip
+"""A retry would take these from the job of its rows, which may be another task's."""
+
+
+async def complete(
+    link: Link,
+    task: Preparation,
+    job: str,
+    wait: Callable[[], Awaitable[JobView | None]],
+    published: Callable[[PreparedTask, SubmitReply], None],
+    note: Callable[[str], None],
+) -> JobView | None:
+    """Like :meth:`Preparation.alongside`, and then repeat the void rows until none is left.
+
+    They are retried from their stored inputs, or else the user's input is read again. If neither is
+    possible, they stay without a result. ``wait`` returns ``None`` if the user has left.
+    """
+    found = await task.alongside(link, job, wait, published)
+    while found is not None:
+        view = await JOB.call(link, job=job)  # a key may have been caught as the job ended
+        if not view.get("withdrawn") or with_retries(view)["state"] != "completed":
+            return view
+        rows = counted(view["withdrawn"], task.first.noun)
+        why = f"the results of {rows} rest only on volunteers that were caught giving wrong results"
+        if limit := _spent_limit(task, view):
+            note(f"{why}; they are not computed again, because of {option(limit)}")
+            return view
+        note(f"{why}; computing them again")
+        changes = {name: getattr(task.request, name) for name in _OWN_TERMS}
+        try:
+            await RETRY.call(link, job=job, changes=changes)
+        except P2pfleetError as error:
+            if latest_job(await JOB.call(link, job=job)) == latest_job(view):
+                if not await task.can_read_again():
+                    note(f"they stay without a result. {error.message}")
+                    return view
+                note("reading the input again for them")
+                await task.read_again(link, view.get("reused", 0))
+                found = await task.alongside(link, job, wait, published)
+                continue
+        found = await wait()
+    return None
+
+
+def _spent_limit(task: Preparation, view: JobView) -> str:
+    """Name the user's limit that allows no further job, or else give the task the time left."""
+    if task.request.budget is not None:
+        return "budget"
+    if task.request.deadline is not None and view["deadline_ms"] is not None:
+        if (left_s := int(view["deadline_ms"] / 1000 - time.time())) < 1:
+            return "deadline"
+        task.request = replace(task.request, deadline=f"{left_s}s")
+    return ""

@@ -1,0 +1,261 @@
+"""Rows that rest only on caught keys are computed again, with real nodes.
+
+Only one volunteer works at a time. Without audits a liar's rows settle for certain; a second job,
+which is audited in full, then catches it.
+"""
+
+from contextlib import ExitStack
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
+import pyarrow.parquet as pq
+import pytest
+import trio
+
+from p2pfleet import Client
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.events import TaskStarted
+from p2pfleet.jobs.parts import completion
+from p2pfleet.jobs.results.signatures import VOID
+from p2pfleet.jobs.submit import submitter
+from p2pfleet.jobs.tasks.medium import TEXTS as MEDIUM
+from p2pfleet.jobs.tasks.text.encoder import TextEncoder
+from p2pfleet.runtime.job_note import JobNote
+from p2pfleet.runtime.replies.jobs import JOB, with_retries
+from tests.e2e.local import affine_model, finished, node, publisher, running_testnet
+from tests.jobs.tasks import tiny
+from tests.reuse.commands import command, invoke
+from tests.reuse.test_tasks import TEXTS, assert_right, embed, vectors
+
+pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore:model has no modules")]
+
+UNCHECKED = "--quorum", 1, "--audit", 0, "--wait-for-peers"
+ROWS = TEXTS[:48]
+
+
+class Fleet:
+    def __init__(self, network, running, patch):
+        self.network, self.publisher, self.patch = network, running, patch
+        self.working = ExitStack()
+
+    def only(self, name, *options):
+        self.working.close()
+        folder = Path(name).absolute()
+        options += "--data-dir", folder, "--network", self.network, "--foreground"
+        self.working.enter_context(
+            node(folder, "testnet", "node", "--listen", "/ip4/127.0.0.1/tcp/0", *options)
+        )
+
+    def catch(self, name):
+        self.only(name, "--liar")
+        np.save("x.npy", np.ones((1, 16), np.float32))
+        model, client = affine_model(Path("affine.onnx").absolute()), self.publisher.client
+        files = {"model": str(model), "inputs": [str(Path("x.npy").absolute())]}
+        job = client.call("submit", **files, name="catch", quorum=1, audit=1)["job"]
+        assert finished(client, job)["basis"]["wrong"]
+        self.only("honest")
+
+    def at_the_end(self, *steps):
+        """Take one step each time that a client finds all its jobs ended."""
+        steps = list(steps)
+
+        async def call(link, job):
+            if steps:
+                await trio.to_thread.run_sync(steps.pop(0))
+            return await JOB.call(link, job=job)
+
+        self.patch.setattr(completion, "JOB", SimpleNamespace(call=call))
+
+
+@pytest.fixture(scope="module")
+def net(tmp_path_factory):
+    with running_testnet(tmp_path_factory.mktemp("caught") / "net", 1) as network:
+        network.client(0).call("pause")
+        yield network
+
+
+@pytest.fixture
+def fleet(net, tmp_path, monkeypatch):
+    """A new publisher, whose tasks have parts of 16 rows and units of two."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("P2PFLEET_DATA_DIR", str(tmp_path / "data"))
+    monkeypatch.setattr(TextEncoder, "window", 16)
+    monkeypatch.setattr(TextEncoder, "rows_per_unit", lambda *_: 2)
+    monkeypatch.setattr("p2pfleet.jobs.tasks.builder.part_is_full", lambda _, size, *__: size > 0)
+    tiny.text_model(Path("model"))
+    chunk = MEDIUM.chunk
+    object.__setattr__(MEDIUM, "chunk", 16)
+    with publisher(tmp_path / "data", net.network) as running:
+        fleet = Fleet(net.network, running, monkeypatch)
+        with fleet.working:
+            yield fleet
+    object.__setattr__(MEDIUM, "chunk", chunk)
+
+
+def recorded_plans(patch):
+    """Return the list that gets each job of an embedded node, the one it follows, and its start."""
+    jobs = []
+
+    def plan(job, request, *more):
+        events = list(real(job, request, *more))
+        (start,) = (one.started_ms for one in events if isinstance(one, TaskStarted))
+        jobs.append((job.hex(), request.series.follows, start))
+        return events
+
+    real = submitter._audit_plan
+    patch.setattr(submitter, "_audit_plan", lambda *a: (real if a[1].name == "catch" else plan)(*a))
+    return jobs
+
+
+def assert_one_series(plans, least):
+    jobs, follows, starts = zip(*plans, strict=True)
+    assert len(jobs) >= least
+    assert (follows, len(set(starts))) == ((None, *jobs[:-1]), 1)
+
+
+def verified(job, file="out.parquet"):
+    """Check that the evidence proves what the node says, and return that."""
+    shown, proved = with_retries(command("job", "show", job)), command("verify", file)
+    assert (proved["basis"], proved["one_signature"]) == (shown["basis"], shown["one_signature"])
+    for count in ("units", "settled", "failed", "open"):
+        assert proved["with_retries"][count] == shown[count], count
+    return shown
+
+
+def test_a_proven_volunteer_signs_alone_until_it_is_caught(fleet):
+    fleet.only("sleeper")
+    texts = TEXTS[:80]
+    guess = embed(texts, "--dry-run")
+    assert (guess["executions"], guess["offers"]["needed"]) == (40 + 10, 1)
+    first = embed(texts, "--wait-for-peers", output="first.parquet")
+    single, job = first["one_signature"], first["job"]
+    assert 0 < single <= 60, "its first ten units are executed here"
+    assert (job["quorum"], job["confidence"], job["weighted"]) == (2, None, True)
+    assert [first["terms"][one] for one in ("quorum", "confidence", "ringers")] == [2, 0.99, 0]
+    verified(job["id"], "first.parquet")
+    command("job", "report", job["id"], "--html", "report.html")
+    said = (invoke("verify", file).output for file in ("first.parquet", "report.html"))
+    for text in (first["said"], Path("report.html").read_text(), *said):
+        assert f"{single} rows rest on one" in text
+
+    strict = embed(texts, "--quorum", 2, "--own-cores", 1)
+    assert (strict["reused"], strict["one_signature"]) == (80 - single, 0)
+    command("job", "remove", strict["job"]["id"])
+
+    # It lies in the part with the new rows, after the others were taken for reuse.
+    fleet.only("sleeper", "--liar")
+    second = embed(TEXTS[:96], "--wait-for-peers")
+    assert f"the results of {single} rows rest only on" in second["said"]
+    assert_right(vectors(), TEXTS[:96])
+    assert (second["reused"], second["one_signature"]) == (80 - single, 0)
+    assert verified(second["job"]["id"])["basis"]["rows"]["settled"] == 96
+    assert command("verify", "first.parquet")["one_signature"] == single
+
+
+@pytest.mark.parametrize("batch", [1, 3])
+def test_rows_are_repeated_for_each_key_that_is_caught(fleet, batch):
+    fleet.only("first", "--liar")
+    embed(ROWS[:16], *UNCHECKED, "--batch", batch)
+    fleet.only("second", "--liar")
+    fleet.at_the_end(lambda: fleet.catch("second"), lambda: fleet.catch("first"))
+    texts = [*ROWS, ROWS[0]]
+    done = embed(texts, *UNCHECKED, "--batch", batch, output="folder")
+    assert_right(vectors("folder.table.parquet"), texts)
+    assert "of 32 rows rest only" in done["said"]
+    assert "of 17 rows rest only" in done["said"]
+    job = verified(done["job"]["id"], "folder")
+    assert (len(job["retries"]), job["one_signature"], done["reused"]) == (2, 49, 0)
+    assert not list(Path("folder/outputs").glob("*"))
+    command("job", "report", job["id"], "--html", "report.html")
+    verified(job["id"], "report.html")
+    assert embed(texts, *UNCHECKED)["reused"] == 49
+    assert_right(vectors(), texts)
+
+
+def test_void_rows_are_errors_after_a_restart_and_never_reused(fleet):
+    fleet.only("liar", "--liar")
+    embed(ROWS[:16], *UNCHECKED)
+    fleet.only("other")
+    job = embed(ROWS, *UNCHECKED)["job"]["id"]
+    fleet.catch("other")
+    command("job", "retry", job, "--wait-for-peers")
+    fleet.catch("liar")
+    fleet.publisher.kill()
+    fleet.publisher.start()
+    command("job", "results", job, "--output", "later.parquet", code=1)
+    errors = pq.read_table("later.parquet")["error"].to_pylist()
+    assert [VOID in (one or "") for one in errors] == [True] * 16 + [False] * 32
+    shown = verified(job, "later.parquet")
+    assert (shown["withdrawn"], shown["failed"], shown["reason"]) == (16, 8, "")
+    again = embed(ROWS, *UNCHECKED)
+    assert (again["reused"], again["job"].get("retries")) == (32, None)
+    assert_right(vectors(), ROWS)
+
+
+def test_the_same_command_takes_over_an_interrupted_repetition(fleet):
+    def interrupt():
+        raise P2pfleetError("interrupted.", code=ExitCode.INTERRUPTED)
+
+    fleet.only("liar", "--liar")
+    fleet.at_the_end(lambda: fleet.catch("liar"), interrupt)
+    job = embed(ROWS, *UNCHECKED, code=ExitCode.INTERRUPTED)["job"]["id"]
+    command("job", "results", job, "--so-far", "--output", "folder")
+    verified(job, "folder")
+    again = embed(ROWS[::-1], *UNCHECKED, output="folder")
+    assert (again["job"]["id"], again["reused"]) == (job, 48)
+    assert_right(vectors("folder.table.parquet"), ROWS[::-1])
+    notes = (
+        JobNote.read(Path("data/submitted"), one["job"]) for one in verified(job, "folder")["parts"]
+    )
+    starts = [note.started_ms for note in notes]
+    assert starts == [starts[0] or None] * 4
+    assert not Path("folder/retry").exists()
+
+
+def test_a_detached_task_keeps_its_quorum_and_the_reverse_loses_nothing(fleet):
+    fleet.only("honest")
+    fleet.patch.setattr("p2pfleet.cli.jobs.custody.CustodyWait.done", lambda *_: True)
+    detach = "embed", "model", "in.csv", "--column", "text", "--detach"
+    embed(ROWS[:16], "--own-cores", 1)
+    assert command(*detach)["reused"] == 16
+    detached = command(*detach, "--prefix", "red ")
+    assert detached["terms"]["stop"] == "quorum"
+    job = embed(ROWS[:32], "--prefix", "red ", "--own-cores", 1)["job"]
+    assert job["id"] == detached["job"]["id"]
+    assert ["weighted" in command("job", "show", one["job"]) for one in job["parts"]] == [False] * 2
+
+
+def test_a_budget_is_not_exceeded_for_void_rows(fleet):
+    fleet.only("liar", "--liar")
+    fleet.at_the_end(lambda: fleet.catch("liar"))
+    done = embed(ROWS[:4], *UNCHECKED, "--budget", 3, code=1)
+    assert done["rows"] == {"total": 4, "failed": 4}
+    assert "because of --budget" in done["said"]
+
+
+@pytest.mark.parametrize("kind", [list, iter])
+def test_deleted_inputs_are_read_again_and_those_of_an_iterator_are_kept(fleet, kind, capsys):
+    fleet.publisher.stop()
+    fleet.patch.setattr("p2pfleet.jobs.parts.publisher.KEPT_INPUT_BYTES", 0)
+    fleet.patch.setattr("p2pfleet.jobs.parts.publisher.SPARE_DISK_BYTES", 0)
+    fleet.only("liar", "--liar")
+    fleet.at_the_end(lambda: fleet.catch("liar"))
+    events = recorded_plans(fleet.patch)
+    with Client(volunteer_timeout_s=None) as client:
+        assert_right(
+            client.embed("model", kind(ROWS), quorum=1, audit=0, resume=False, progress=True), ROWS
+        )
+    assert ("reading the input again" in capsys.readouterr().err) == (kind is list)
+    assert_one_series(events, 4)
+
+
+def test_the_jobs_of_map_share_their_start(fleet):
+    fleet.publisher.stop()
+    fleet.only("honest")
+    events = recorded_plans(fleet.patch)
+    fleet.patch.setattr("p2pfleet.api.batching.MAPMAX", 2)
+    with Client(volunteer_timeout_s=None, quorum=1) as client:
+        items = [{"x": np.ones((1, 16), np.float32)}] * 6
+        client.gather(client.map(affine_model(Path("affine.onnx")), items))
+    assert_one_series(events, 3)
