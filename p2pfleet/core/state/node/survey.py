@@ -112,7 +112,9 @@ def job_survey(node: NodeState, job: Job, now: Millis) -> Survey | None:
     terms = JobNeeds(
         job.manifest, job.needs, chosen, job.settlement.excluded, job.participants.peers
     )
-    found = survey(node, terms, job.settlement.at_first, now)
+    # In a task the publisher seconds a lone newcomer, unless that is a visitor.
+    seconded = job.settlement.vets_voters and not job.settlement.gateways
+    found = survey(node, terms, 1 if seconded else job.settlement.at_first, now)
     return found if len(found.peers("working")) < found.needed else None
 
 
