@@ -96,7 +96,8 @@ def on_manifest(node: NodeState, event: ev.ManifestReceived, now: Millis) -> lis
         node.directory.changed(now)
         effects.append(Gossip(sealed.sealed))
         snapshot = node.snapshots.get(sealed.manifest.trust.model_class)
-        if snapshot is not None and snapshot.hash == sealed.manifest.trust.snapshot:
+        # A running job may have replaced the manifest's snapshot while this one was prepared.
+        if snapshot is not None and sealed.manifest.trust.snapshot is not None:
             effects.extend(weigh(node, job, snapshot, now))
         node.announce_later(now)
         effects.extend(node.broadcast(Deliver(sealed.sealed)))
