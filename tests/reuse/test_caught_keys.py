@@ -250,12 +250,24 @@ def test_deleted_inputs_are_read_again_and_those_of_an_iterator_are_kept(fleet, 
     assert_one_series(events, 4)
 
 
+def test_a_job_whose_snapshot_was_replaced_meanwhile_verifies(fleet):
+    def outdated(*given, real=submitter.PublisherContext, **named):
+        return real(*given, **named | {"snapshot": bytes(32)})
+
+    fleet.only("honest")
+    embed(ROWS[:32], "--wait-for-peers")
+    fleet.publisher.stop()
+    fleet.patch.setattr(submitter, "PublisherContext", outdated)
+    verified(embed(ROWS[32:], "--wait-for-peers")["job"]["id"])
+
+
 def test_the_jobs_of_map_share_their_start(fleet):
     fleet.publisher.stop()
     fleet.only("honest")
     events = recorded_plans(fleet.patch)
-    fleet.patch.setattr("p2pfleet.api.batching.MAPMAX", 2)
+    fleet.patch.setattr("p2pfleet.api.batching.UNITS_MAX", 2)
     with Client(volunteer_timeout_s=None, quorum=1) as client:
         items = [{"x": np.ones((1, 16), np.float32)}] * 6
-        client.gather(client.map(affine_model(Path("affine.onnx")), items))
+        for future in client.map(affine_model(Path("affine.onnx")), items):
+            future.result()
     assert_one_series(events, 3)

@@ -89,7 +89,7 @@ def test_stricter_terms_and_anew_compute_again():
     assert embed(TEXTS[:20], "--anew")["reused"] == 0
     assert embed(TEXTS[:30], "--quorum", 1)["reused"] == 20
     rule = command("verify", "out.parquet")["rule"]
-    assert ("1 volunteer " in rule, "2 volunteers" in rule) == (True, True)
+    assert ("1 volunteer " in rule, "99 % sure" in rule) == (True, True)
 
 
 def test_a_task_without_new_rows_is_a_job_like_any_other(node):
