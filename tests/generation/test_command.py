@@ -70,7 +70,7 @@ def test_a_detached_batch_gives_text_without_the_model_and_verifies(net, model):
 def test_a_retry_completes_the_answers_of_a_table(net, model, batch, budget):
     Path("in.csv").write_text("\n".join(["prompt", *PROMPTS]), "utf-8")
     network = ("--network", net.network)
-    options = ("--max-tokens", "8", "--batch", batch, "--budget", budget)
+    options = ("--max-tokens", "8", "--batch", batch, "--budget", budget, "--quorum", "2")
     first = p2pfleet("generate", "tiny", "in.csv", *options, *network)
     assert None in [row["answer"] for row in lines("in-answers.jsonl")], first.stderr
     succeed(

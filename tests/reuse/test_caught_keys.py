@@ -24,6 +24,7 @@ from p2pfleet.jobs.tasks.text.encoder import TextEncoder
 from p2pfleet.runtime.job_note import JobNote
 from p2pfleet.runtime.replies.jobs import JOB, with_retries
 from tests.e2e.local import affine_model, finished, node, publisher, running_testnet
+from tests.generation import tiny_model
 from tests.jobs.tasks import tiny
 from tests.reuse.commands import command, invoke
 from tests.reuse.test_tasks import TEXTS, assert_right, embed, vectors
@@ -224,6 +225,26 @@ def test_a_detached_task_keeps_its_quorum_and_the_reverse_loses_nothing(fleet):
     job = embed(ROWS[:32], "--prefix", "red ", "--own-cores", 1)["job"]
     assert job["id"] == detached["job"]["id"]
     assert ["weighted" in command("job", "show", one["job"]) for one in job["parts"]] == [False] * 2
+
+
+def test_answers_of_a_private_task_are_generated_again(fleet):
+    model = tiny_model.write_model(Path("tiny"))
+    fleet.only("sleeper")
+    fleet.at_the_end(lambda: fleet.catch("sleeper"))
+    with Client(volunteer_timeout_s=None, quorum=1, audit=0, private=True) as client:
+        found = client.generate(model, ROWS[:4], max_tokens=3)
+    assert [list(one.tokens) for one in found] == [
+        tiny_model.expected(model, one, 3) for one in ROWS[:4]
+    ]
+    assert any(job.get("retries") for job in fleet.publisher.client.call("jobs"))
+
+
+def test_a_changed_input_is_not_read_again(fleet):
+    fleet.publisher.stop()
+    fleet.patch.setattr("p2pfleet.jobs.parts.publisher.KEPT_INPUT_BYTES", 0)
+    fleet.only("liar", "--liar")
+    fleet.at_the_end(lambda: (fleet.catch("liar"), Path("in.csv").write_text("id,text\n1,red\n")))
+    assert embed(ROWS, *UNCHECKED, code=1)["rows"] == {"total": 48, "failed": 48}
 
 
 def test_a_budget_is_not_exceeded_for_void_rows(fleet):

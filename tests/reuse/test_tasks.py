@@ -65,7 +65,7 @@ def interrupted(*arguments, **options):
 
 
 def test_the_bound_assumes_that_the_table_has_all_wrong_rows():
-    wrong = 1000 * embed(TEXTS[:1000])["basis"]["wrong_share_max"]
+    wrong = 1000 * embed(TEXTS[:1000], "--quorum", 2)["basis"]["wrong_share_max"]
     assert wrong > 20
     for texts, most in ((TEXTS[:200], wrong), (TEXTS[:200] + TEXTS[:1] * 50, wrong + 50)):
         done = embed(texts)

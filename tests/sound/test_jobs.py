@@ -190,7 +190,7 @@ def test_near_ties_neither_stall_a_job_nor_lower_a_record(tmp_path, older_cpu): 
     assert {verdict(*pair, Tolerance()) for pair in pairs} - {"same"} == {"near"}
 
     with masked_network(tmp_path, packages, each=1) as network:
-        where = "--data-dir", network.owner.data_dir, "--own-cores", "0"
+        where = "--data-dir", network.owner.data_dir, "--own-cores", "0", "--quorum", "2"
         local.document("transcribe", model, folder, "--output", tmp_path / "t.csv", *where)
         (job,) = network.owner.client.call("jobs")
         assert (job["state"], job["failed"], len(network.voters(job))) == ("completed", 0, 2)

@@ -96,13 +96,14 @@ def test_embed_writes_a_table_and_prints_commands_that_prove_it(net: Testnet) ->
     assert "2 of 3 rows done, 1 without a result" in done.stderr
     assert not JARGON.search(done.stderr)
     checked = json.loads(succeed(*printed(done.stderr, "verify"), "--json").stdout)
-    assert (checked["file"]["rows"], checked["voters"] >= 2) == (3, True)
+    assert (checked["file"]["rows"], checked["voters"] > 0) == (3, True)
 
 
 def test_a_private_job_and_its_retry_give_a_file_that_verifies(net: Testnet) -> None:
     Path("my texts.csv").write_text(TABLE + "010,green\n011,red red\n012,blue\n")
     network = ("--network", net.network)
-    first = p2pfleet(*EMBED, *network, "--private", "--budget", "2", "--output", "a.csv", "--json")
+    terms = "--private", "--quorum", "2", "--budget", "2"
+    first = p2pfleet(*EMBED, *network, *terms, "--output", "a.csv", "--json")
     assert json.loads(first.stdout)["rows"]["failed"] > 1, first.stderr
     job = json.loads(first.stdout)["job"]["id"]
 
