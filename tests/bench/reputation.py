@@ -89,7 +89,7 @@ def job(run: Callable[[], Any], node: ControlClient) -> tuple[dict[str, float], 
 def measure(name: str, count: int, scratch: Path) -> dict[str, float]:
     run, plain = embedding(count) if name == "minilm" else generating(name, count, scratch)
     with Client.local(VOLUNTEERS) as client:
-        (home,) = scratch.glob("*/node-0")
+        home = Path(client.status()["data_dir"])
         timed = partial(job, partial(run, client), ControlClient(home, timeout_s=600))
         first, (plain_s, expected), second = timed(), plain(), timed()
     figures = {"plain loop: s": plain_s, "second over plain": second[0]["s"] / plain_s}

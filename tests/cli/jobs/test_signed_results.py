@@ -207,6 +207,14 @@ def test_a_retry_must_name_a_unit_of_the_job_for_each_of_its_own(invoke, made, r
     assert (code, "which units" in found["problems"][0]) == (ExitCode.FAILED, True)
 
 
+@pytest.mark.parametrize("field", ["withdrawn", "unit_rows"])
+@pytest.mark.parametrize("value", [1_000, -1, "AAAA"])
+def test_void_units_and_rows_must_fit_the_job(invoke, made, results, field, value):
+    made.write(results, **{field: value})
+    code, found = verified(invoke, results)
+    assert (code, field in found["problems"][0]) == (ExitCode.FAILED, True)
+
+
 def test_a_publisher_signs_only_its_own_retry_of_that_job(made: Folder, results: Path) -> None:
     write_retry(results, made.job.hex(), signer=SIGNERS["mallory"])
     assert signed_retry(results, PUBLISHER, made.job) is None
