@@ -314,6 +314,8 @@ class Job(msgspec.Struct):
             self.aggregator.direct.clear()
         if self.private is not None:
             self.private.delegation.left(peer)
+        if self.publisher is not None:
+            self.publisher.peer_left(self.settlement, peer)
         self.frame_sync.left(peer)
         self.relay.left(peer)
         if self.visitors is not None:

@@ -335,7 +335,7 @@ class Publisher(msgspec.Struct):
         queued = () if self.judge.share.followed else reversed(self.wanted)
         return [
             number
-            for digest in dict.fromkeys(chain(self.retry_at, self.failures, queued))
+            for digest in dict.fromkeys(chain(self.unreached, self.failures, queued))
             for number in self.wanted.get(digest, ())
             if (unit := settlement.units[number]).state == "certified"
             and unit.audit is None
@@ -356,6 +356,13 @@ class Publisher(msgspec.Struct):
     def peer_came(self, has: Callable[[Digest, Sequence[int]], bool]) -> None:
         """Retry at once the outputs that a new peer ``has``, given digest and units."""
         self._again(digest for digest in self.retry_at if has(digest, self.wanted.get(digest, [])))
+
+    def peer_left(self, settlement: Settlement, peer: PeerId) -> None:
+        """Move a peer's queued outputs to the front, so that their loss shows before the end."""
+        units = (settlement.units[n] for n in settlement.answered.get(peer, ()) if self.ready)
+        digests = (unit.certificate.digest for unit in units if unit.certificate is not None)
+        if theirs := {digest: True for digest in digests if digest in self.ready}:
+            self.ready = theirs | self.ready
 
     def kept(self, digests: Iterable[Digest]) -> None:
         """Retry at once the outputs that a peer took into custody, unless they failed before."""

@@ -142,6 +142,18 @@ def test_of_missing_outputs_it_computes_the_lost_and_then_the_last_in_the_queue(
     assert executed_units(done(bench, job, 5, answer=digest("5"))) == [1]
 
 
+def test_a_queued_output_whose_voters_have_left_is_computed_before_its_turn(monkeypatch):
+    monkeypatch.setattr(downloads, "FETCHES_MAX", 1)
+    bench, job, poll = publishing(votes=(), units=6, quorum=1)
+    bench.publisher().reach_ms = downloads.REACH_MS
+    for unit in range(6):
+        voted(bench, poll, [unit], [BOB if unit == 3 else ALICE], digest(str(unit)))
+    bench.tell(ev.PeerDisconnected(BOB))
+    bench.tell(ev.BlobArrived(job, only(ef.Fetch, bench.effects)[0].ref))
+    bench.wait(10_000)
+    assert executed_units(computes(bench, job)) == [3, 5]
+
+
 def test_a_unit_leaves_its_group_when_the_volunteers_result_arrives():
     bench, job, poll = publishing(votes=(), units=40)
     bench.settlement().drafting = True
