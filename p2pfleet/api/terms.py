@@ -9,7 +9,7 @@ class Terms(TypedDict, total=False):
 
     Attributes:
         quorum: Number of volunteers that must agree on a unit (default: 2; in a task that is
-            audited and not detached, one proven volunteer suffices). With 1, a broken machine's
+            audited and not detached, one trusted volunteer suffices). With 1, a broken machine's
             errors get through up to the error bound.
         confidence: Instead of ``quorum``: the required probability that a unit is right, e.g.
             0.999.

@@ -43,6 +43,7 @@ class JobNote(msgspec.Struct, frozen=True):
         own_cores: The cores that compute the job here; ``own_cores_asked`` is the request's value.
         unit_ms: About how long a unit takes on one of them.
         started_ms: When the first job of its task or series was published; 0 for a job alone.
+        follows: The job before it in a series, and whether it relaxes the audit rate of that.
     """
 
     version: int = 0
@@ -60,6 +61,7 @@ class JobNote(msgspec.Struct, frozen=True):
     own_cores_asked: int | UnsetType | None = UNSET
     unit_ms: Annotated[int, Meta(ge=0, lt=2**40)] = 1_000
     started_ms: Annotated[int, Meta(ge=0, lt=2**53)] = 0
+    follows: tuple[JobText, bool] | None = None
 
     @classmethod
     def read(cls, notes: Path, job: str) -> JobNote:

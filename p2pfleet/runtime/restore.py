@@ -194,12 +194,15 @@ def _job(store: Store, stored: StoredJob) -> ev.JobRestored | None:
 
 
 def _noted(note: JobNote, job: JobId) -> list[ev.Event]:
-    """Return the events for a job's rows, its task's start and the share computed here."""
+    """Return the events for a job's rows, its place in a task and the share computed here."""
     events: list[ev.Event] = []
     if note.layout is not None and (layout := note.layout.layout()) != NO_ROWS:
         events.append(ev.RowsKnown(job, layout, note.layout.batch))
     if note.started_ms:
         events.append(ev.TaskStarted(job, note.started_ms))
+    if note.follows is not None:
+        earlier, relaxes = note.follows
+        events.append(ev.SeriesContinued(job, JobId(bytes.fromhex(earlier)), relaxes))
     if note.own_cores:
         events.append(ev.OwnCoresSet(job, note.own_cores, note.unit_ms))
     return events

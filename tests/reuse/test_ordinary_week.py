@@ -201,7 +201,7 @@ class Week:
         ], "the table is not that of a fresh run"
         assert {(self.version, self.option, text) for text in texts if text} <= self.settled()
         checked = command("verify", "drive/out.parquet")
-        assert checked["voters"], "one proven volunteer can decide all rows"
+        assert checked["voters"], "one trusted volunteer can decide all rows"
         assert checked["basis"] == command("job", "show", checked["job"])["basis"]
 
 

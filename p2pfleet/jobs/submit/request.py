@@ -130,7 +130,7 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     # fmt: off
     quorum: Annotated[int | None, Term(
         f"Number of volunteers that must agree on a unit (default: {QUORUM}; in a task that is "
-        "audited and not detached, one proven volunteer suffices). With 1, a broken machine's "
+        "audited and not detached, one trusted volunteer suffices). With 1, a broken machine's "
         "errors get through up to the error bound.", 1, 32,
     )] = None
     confidence: Annotated[float | None, Term(

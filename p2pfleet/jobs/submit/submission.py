@@ -278,7 +278,7 @@ def told(
 ) -> TermsView:
     """Return the ``terms`` that ``--json`` and the Python API show. All counts are of items.
 
-    A task with the default rule is ``weighted``. Its ``quorum`` is that of unproven volunteers.
+    A task with the default rule is ``weighted``. Its ``quorum`` is that of untrusted volunteers.
     """
     options = PLAIN if table is None else options_of(table)
     batch, budget = options.batch or 1, manifest.effort.budget

@@ -442,6 +442,7 @@ class Submitter:
             own_cores_asked=request.own_cores,
             unit_ms=_unit_ms(draft),
             started_ms=started_ms,
+            follows=_follows(request, draft),
         ).save(self._notes, job.hex())
 
     def unit_names(self, job: JobId) -> UnitNames:
@@ -458,16 +459,22 @@ class Submitter:
         return row_index_path(self._data_dir, job.hex())
 
 
+def _follows(request: SubmitRequest, draft: PreparedJob) -> tuple[str, bool] | None:
+    """Return the job whose audit rate a new one takes over, and whether it relaxes that."""
+    series, ppm = request.series, draft.manifest.trust.audit_ppm
+    if series is None or series.follows is None or not ppm:
+        return None
+    return series.follows, request.max_wrong is None and audit.relaxes(ppm, *series.passed)
+
+
 def _audit_plan(
     job: JobId, request: SubmitRequest, draft: PreparedJob, started_ms: int
 ) -> Iterator[ev.Event]:
     """Yield what the core must know of a new job before it draws a sample."""
-    series, ppm = request.series, draft.manifest.trust.audit_ppm
     if started_ms:
         yield ev.TaskStarted(job, started_ms)
-    if series is not None and series.follows is not None and ppm:
-        relaxes = request.max_wrong is None and audit.relaxes(ppm, *series.passed)
-        yield ev.SeriesContinued(job, JobId(bytes.fromhex(series.follows)), relaxes)
+    if follows := _follows(request, draft):
+        yield ev.SeriesContinued(job, JobId(bytes.fromhex(follows[0])), follows[1])
     if request.max_wrong is not None:
         yield ev.BoundRequested(job)
     if draft.layout != NO_ROWS:

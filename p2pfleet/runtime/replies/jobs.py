@@ -231,7 +231,7 @@ class JobView(CoreView, total=False):
     A retried job lists its ``retries``. Its counts stay its own, and ``with_retries`` has the
     fields that differ for all of them together.
 
-    A task is ``weighted`` if it has the default rule: ``quorum`` votes, or one by a proven
+    A task is ``weighted`` if it has the default rule: ``quorum`` votes, or one by a trusted
     volunteer. Together with its retries, it has ``withdrawn`` rows, which are void and count as
     failed; and, once it has ended, ``one_signature`` rows with one vote and no execution here.
     """

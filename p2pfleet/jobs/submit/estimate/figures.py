@@ -337,7 +337,7 @@ def _reasons(manifest: Manifest, network: NetworkCapacity, short: bool) -> dict[
         known = ", with reputations as in your earlier jobs"
     votes = "the minimum if all volunteers agree"
     if network.weighted:
-        votes = "two until a volunteer is proven and then one"
+        votes = "two until a volunteer is trusted and then one"
     busy = f", shared with {network.publishers} other publishers" if network.publishers else ""
     connected = volunteers if network.survey is None else network.survey.connected
     some = f"{volunteers} of {connected}" if volunteers < connected else f"{volunteers}"
