@@ -114,7 +114,7 @@ class JobProgress:
             _here(job),
             _blocked(job) or present,
             self.rate,
-            "some have failed" if job["failed"] else "",
+            "some have failed" if job["failed"] and not job.get("withdrawn") else "",
             f"about {duration(max(1, left))} left" if left is not None and done < total else "",
             "checking the results" if done == total else "",
         )

@@ -48,10 +48,10 @@ from p2pfleet.runtime.waiting import waiting_view
 MEANINGS = {
     "matched": "its answer was certified",
     "confirmed": "its answer was certified, and would have been without its vote",
-    "audited": "the publisher ran the unit itself and got the same answer",
+    "audited": "the publisher ran the unit, or a sample of it, and got the same answer",
     "ringer": "it matched an answer that the publisher knew in advance",
     "contradicted": "another answer was certified",
-    "failed audit": "the publisher ran the unit itself and got a different answer",
+    "failed audit": "the publisher ran the unit, or a sample of it, and got a different answer",
     "failed ringer": "it contradicted an answer that the publisher knew in advance",
     "false commitment": "it voted for an output that it had not committed to",
     "differed": "the publisher's own execution disagreed, possibly because of hardware differences",

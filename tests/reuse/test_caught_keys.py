@@ -148,6 +148,9 @@ def test_a_proven_volunteer_signs_alone_until_it_is_caught(fleet):
     fleet.only("sleeper", "--liar")
     second = embed(TEXTS[:96], "--wait-for-peers")
     assert f"the results of {single} rows rest only on" in second["said"]
+    assert ("caught" in job, len(second["job"]["caught"])) == (False, 1)
+    assert "caught: 1 volunteer" in second["said"]
+    assert "or a trusted one" in invoke("verify", "first.parquet").output
     assert_right(vectors(), TEXTS[:96])
     assert (second["reused"], second["one_signature"]) == (80 - single, 0)
     assert verified(second["job"]["id"])["basis"]["rows"]["settled"] == 96

@@ -35,7 +35,9 @@ def row_summary(job: JobView, saved: Saved | None = None, noun: str = ROW) -> li
     if reused := job.get("reused"):
         lines.append(f"reused: {counted(reused, noun)} of earlier runs (--anew reuses none)")
     if job["settled"] and job["basis"]:
-        lines.append(f"checks: {plain_bound(job['basis']['sentence'], noun)}")
+        checks = plain_bound(job["basis"]["sentence"], noun)
+        # That count leaves out the wrong answers that were never certified.
+        lines.append(f"checks: {checks.replace(', none wrong', '') if 'caught' in job else checks}")
         if job["basis"]["wrong_share_max"] != 0 and _has_unused_rows(job):
             lines.append(
                 f"the checks also count earlier {noun}s that are not in this table, which widens "
@@ -43,6 +45,11 @@ def row_summary(job: JobView, saved: Saved | None = None, noun: str = ROW) -> li
             )
     if single := job.get("one_signature"):
         lines.append(f"votes: {one_signature_text(single, noun)} (--quorum 2 asks for two)")
+    if caught := job.get("caught"):
+        lines.append(
+            f"caught: {counted(len(caught), 'volunteer')} gave wrong results (see 'p2pfleet "
+            "reputation'). To correct your earlier tables too, repeat their commands"
+        )
     reasons = [job["reason"], *(failure["reason"] for failure in job["failures"])]
     lines += [
         f"reason: {one}" for one in list(dict.fromkeys(filter(None, reasons)))[:REASONS_SHOWN]

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from p2pfleet.core.model.ids import peer_text
-from p2pfleet.jobs.results.row_text import counted, one_signature_text, plain_bound
+from p2pfleet.jobs.results.row_text import counted, one_signature_text, plain_bound, plain_rule
 from p2pfleet.runtime.basis import for_others
 
 if TYPE_CHECKING:
@@ -72,7 +72,7 @@ def _grounds(file: CheckedFile) -> list[tuple[str, str]]:
     """Say what rests on the volunteers' certificates, and what on the publisher's signature."""
     job = file.job.with_retries()
     own = ", or the publisher's own execution" if job.audited else ""
-    by = f"{counted(job.voters, 'volunteer')}; each needed {job.rule}{own}"
+    by = f"{counted(job.voters, 'volunteer')}; each needed {plain_rule(job.rule)}{own}"
     if job.audited == job.certified and not job.voters:
         by = "the publisher alone: nobody voted"
     held = f"hashes of the raw outputs of the job, by {by}"

@@ -20,7 +20,7 @@ from p2pfleet.config.node_file import NODE_FILE, default_data_dir, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.jobs.results.folder import EVIDENCE_SUFFIX, evidence_path, format_of
-from p2pfleet.jobs.results.row_text import one_signature_text
+from p2pfleet.jobs.results.row_text import counted, one_signature_text, plain_rule
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.own_publishers import is_remembered
 from p2pfleet.runtime.basis import for_others
@@ -277,7 +277,7 @@ def _lines(
         f"job         {found.job}",
         f"publisher   {peer_text(found.publisher)}" + (f" ({root})" if root else ""),
         f"signature   {'valid' if found.signed else 'missing or invalid'} (format {found.format})",
-        f"asked for   {found.rule}",
+        f"asked for   {plain_rule(found.rule)}",
         f"units       {found.units}: {found.certified} certified, {found.settled} of them settled,"
         f" {found.failed} failed, {found.open} open",
         f"outputs     {found.outputs if page is None or page.outputs else 'not included'}, "
@@ -316,8 +316,10 @@ def _lines(
 
 def _authors(found: Verification) -> str:
     if not found.audited:
-        return f"by {found.voters} volunteers"
-    return "by the publisher " + (f"and {found.voters} volunteers" if found.voters else "alone")
+        return f"by {counted(found.voters, 'volunteer')}"
+    return "by the publisher " + (
+        f"and {counted(found.voters, 'volunteer')}" if found.voters else "alone"
+    )
 
 
 def _trust_lines(found: Verification) -> list[str]:

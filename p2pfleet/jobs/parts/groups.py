@@ -264,6 +264,9 @@ class JobGroups:
         if signed[0].rows and with_retries(view)["state"] != "active":
             single = self._one_signature(job) if any(one.single for one in signed) else 0
             view = {**view, "one_signature": single}
+            started_ms = self.started_ms(self.own_members(job))
+            if caught := self._outcomes.caught_since(started_ms) if started_ms else []:
+                view["caught"] = caught
             self._used[job] = state, view.copy()
         return view
 

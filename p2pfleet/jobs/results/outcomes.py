@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from p2pfleet.core.effects import SaveUnits
 from p2pfleet.core.errors import option, suggest, usage_error
-from p2pfleet.core.model.ids import Digest, JobId, cid_from_sha256
+from p2pfleet.core.model.ids import Digest, JobId, cid_from_sha256, peer_text
 from p2pfleet.core.rules.terms import QUORUM
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Certificate, Manifest
@@ -154,6 +154,11 @@ class Outcomes:
     def signed(self, job: JobId) -> Signed:
         """Return what a job's settled units rest on, as of the last ``refresh``."""
         return self._signatures.of(job, self._manifest_of(job))
+
+    def caught_since(self, wall_ms: int) -> list[str]:
+        """Return the peers that this node has caught since a time."""
+        caught = self._driver.node.standing.caught
+        return sorted(peer_text(peer) for peer, at_ms in caught.items() if at_ms >= wall_ms)
 
     async def refresh_signed(self, job: JobId) -> None:
         """Update only :meth:`signed`, which can change after a job has ended."""

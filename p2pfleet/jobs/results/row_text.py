@@ -72,6 +72,12 @@ def one_signature_text(rows: int, noun: str = ROW) -> str:
     return f"{counted(rows, noun)} rest{'s' if rows == 1 else ''} on one volunteer's signature"
 
 
+def plain_rule(rule: str) -> str:
+    """Reword the default stop rule of tasks, which signed reports state as a confidence."""
+    stated = "99 % sure of an answer, if 5 % of the volunteers are faulty"
+    return re.sub(rf"(?<![\d.]){stated}", "two volunteers that agree, or a trusted one", rule)
+
+
 def missed_bound(job: JobView, max_wrong: float | None) -> list[str]:
     """Warn if reused rows have widened a task's bound, as with fewer usable rows than expected."""
     share = job["basis"]["wrong_share_max"] if job["basis"] else None

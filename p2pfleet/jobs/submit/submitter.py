@@ -357,8 +357,8 @@ class Submitter:
         units: Sequence[int],
         changes: Mapping[str, Any],
         announce: Announce | None,
-        after: JobId,
-        started_ms: int,
+        after: JobId | None = None,
+        started_ms: int = 0,
     ) -> JobId:
         """Publish these ``units`` of an ended job's ``parts`` again, with some terms changed.
 
@@ -395,7 +395,7 @@ class Submitter:
         made = await self.submit(
             request_of(asked), retried=retried, announce=announce, started_ms=started_ms
         )
-        await trio.to_thread.run_sync(partial(self._amend, after, retry=made.hex()))
+        await trio.to_thread.run_sync(partial(self._amend, after or job, retry=made.hex()))
         return made
 
     def unlink_retries(self, chain: Iterable[JobId]) -> None:

@@ -233,7 +233,8 @@ class JobView(CoreView, total=False):
 
     A task is ``weighted`` if it has the default rule: ``quorum`` votes, or one by a trusted
     volunteer. Together with its retries, it has ``withdrawn`` rows, which are void and count as
-    failed; and, once it has ended, ``one_signature`` rows with one vote and no execution here.
+    failed; and, once it has ended, ``one_signature`` rows with one vote and no execution here,
+    and the peers that were ``caught`` after it began.
     """
 
     parts: list[PartView]
@@ -243,6 +244,7 @@ class JobView(CoreView, total=False):
     reused: int
     weighted: bool
     withdrawn: int
+    caught: list[str]
     one_signature: int
     retries: list[str]
     with_retries: JointView

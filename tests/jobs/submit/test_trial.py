@@ -81,7 +81,7 @@ class Publisher:
             me=bytes(32), jobs={}, ended={}, clock_fault="", snapshot_for=lambda _: None,
             book=SimpleNamespace(knows=lambda _: True), membership=self.members,
             consent=SimpleNamespace(description=None, lists=lambda _: True),
-            standing=SimpleNamespace(served=lambda peer, model_class: True, proved=()),
+            standing=SimpleNamespace(served=lambda peer, model_class, issued_ms=0: True, proved=()),
             crowd=lambda: len(self.members.volunteers()),
         )  # fmt: skip
         config = SimpleNamespace(

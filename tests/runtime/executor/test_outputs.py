@@ -215,7 +215,7 @@ async def test_only_the_publisher_reads_a_model_for_quantisation_and_only_once(
         for manifest, candidate, verdict in (
             (job_of(packs, b"in"), coarse, "different"),
             (own, coarse, "near"),
-            (own, WRONG, "different"),
+            (own, WRONG, "discrete"),
             (job_of(packs, b"in", publisher=ME, model=cid_of(b"gone")), coarse, "unavailable"),
         ):
             there.known[JOB] = manifest  # no lane is open
