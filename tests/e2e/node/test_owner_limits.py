@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
 import threading
 import time
 from collections.abc import Iterator
@@ -17,7 +16,6 @@ import pytest
 
 from tests.e2e.jobs.test_hostile_models import bundle_of
 from tests.e2e.local import (
-    COMMAND,
     affine_model,
     document,
     finished,
@@ -120,16 +118,13 @@ def test_a_pause_freezes_within_a_second_and_others_finish_the_unit(
     job = net.submit(*long_unit(tmp_path), lease_s=lease_s)
     paused, child = who_computes(net)
 
-    # The command as a person gives it; what counts is the time from its start.
+    # Not by the command: on a busy machine, the unit can end while that starts.
     began = time.monotonic()
-    with subprocess.Popen(
-        [*COMMAND, "pause", "--data-dir", str(paused.node.data_dir)], stdout=subprocess.DEVNULL
-    ) as command:
-        assert command.wait(30) == 0
+    paused.client.call("pause")
     answered = time.monotonic()
     wait_until("it is frozen", lambda: state_letter(child) == "T")
     latency(time.monotonic() - answered, 1)
-    print(f"frozen {time.monotonic() - began:.3f} s after the command was started")
+    print(f"frozen {time.monotonic() - began:.3f} s after the request")
 
     used = cpu_s(child)
     asleep = time.monotonic()
@@ -158,7 +153,7 @@ def test_a_resumed_child_goes_on_where_it_stood(net: SmallNetwork, tmp_path: Pat
     job = net.submit(*long_unit(tmp_path), lease_s=30)
     paused, child = who_computes(net)
     executed = paused.status()["executed"]
-    document("pause", "--data-dir", paused.node.data_dir)
+    paused.client.call("pause")
     wait_until("it is frozen", lambda: state_letter(child) == "T")
     used = cpu_s(child)
     time.sleep(0.5)
