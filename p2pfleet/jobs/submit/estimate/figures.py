@@ -361,7 +361,8 @@ def _reasons(manifest: Manifest, network: NetworkCapacity, short: bool) -> dict[
         "seconds_alone": f"{cores_text(network.auditors)} here, as memory allows",
         "preparation_seconds": "reading the inputs and trying the model, as timed just now",
         "line": network.line.basis(),
-        "audits": "units that this machine executes again; more if it finds a wrong result",
+        "audits": "units that this machine executes again; more if it finds a wrong result"
+        + (" or checks newcomers" if network.weighted else ""),
         "wrong_share_max": f"with {100 * error_bound.CONFIDENCE:g} % confidence, if the audits "
         "find no wrong result",
     }
