@@ -16,6 +16,7 @@ from p2pfleet.config.addresses import check_bootstrap
 from p2pfleet.core.errors import Accept, Malformed, Verdict
 from p2pfleet.core.model.ids import NetworkId, PeerId, parse_peer, peer_text
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters, network_id, network_terms
+from p2pfleet.core.rules.hosts import Host, hosts_in, without_hosts
 from p2pfleet.core.state.peers.succession import appointed, judge_description, retired
 from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.messages import KEY_CHANGES_MAX, Description, KeyChange, Sealed
@@ -132,8 +133,13 @@ class Project:
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """The description's addresses, without the entry that names a release."""
-        return without_release(self.description.addresses)
+        """The description's addresses, without the entries that name a release or a host."""
+        return without_hosts(without_release(self.description.addresses))
+
+    @property
+    def hosts(self) -> tuple[Host, ...]:
+        """The peers that keep the project's jobs and serve its page."""
+        return hosts_in(self.description.addresses)
 
     @property
     def release(self) -> str:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
+from p2pfleet.core.rules.hosts import HOST_PREFIX
 from p2pfleet.core.wire.messages import PROJECT_ADDRESSES_MAX
 
 _PREFIX = "/p2pfleet/"
@@ -16,8 +17,10 @@ _RELEASE = re.compile(r"(\d{1,6})\.(\d{1,6})\.(\d{1,6})(?:(\.dev|a|b|rc)(\d{1,6}
 
 
 def without_release(entries: Iterable[str]) -> tuple[str, ...]:
-    """Return the entries that are addresses."""
-    return tuple(one for one in entries if not one.startswith(_PREFIX))
+    """Return the entries that are addresses or name a host."""
+    return tuple(
+        one for one in entries if one.startswith(HOST_PREFIX) or not one.startswith(_PREFIX)
+    )
 
 
 def with_release(entries: Iterable[str], release: str) -> tuple[str, ...]:

@@ -13,6 +13,7 @@ from p2pfleet.core.model.job import Limits
 from p2pfleet.core.model.needs import DEFAULT_ACCEPTS
 from p2pfleet.core.rules.admission import beyond
 from p2pfleet.core.rules.consent import judge_requirement, refused, unwanted, version_at_least
+from p2pfleet.core.rules.hosts import hosts_in
 from p2pfleet.core.state.peers.succession import (
     judge_description,
     not_the_owners,
@@ -102,12 +103,18 @@ class Consent(msgspec.Struct):
         return publisher in self.description.description.publishers
 
     @property
+    def hosts(self) -> tuple[PeerId, ...]:
+        """The project's hosts (``protocol/hosts.md``)."""
+        entries = () if self.description is None else self.description.description.addresses
+        return tuple(host.peer for host in hosts_in(entries))
+
+    @property
     def name_readers(self) -> frozenset[PeerId]:
-        """The peers that are told a volunteer's name: the project's owner and publishers."""
+        """The project's owner, publishers and hosts. They are told a volunteer's name."""
         if self.description is None:
             return frozenset()
         project = self.description.description
-        return frozenset((project.owner, *project.publishers))
+        return frozenset((project.owner, *project.publishers, *self.hosts))
 
     def tell(self, peers: tuple[PeerId, ...]) -> list[Send]:
         """Send ``peers`` the requirement of the network's owner, if one is known."""

@@ -119,6 +119,11 @@ class NodeState(msgspec.Struct):
         return self.book.ended
 
     @property
+    def is_host(self) -> bool:
+        """Whether the project's description names this node as a host."""
+        return self.me in self.consent.hosts
+
+    @property
     def still(self) -> bool:
         """Whether execution is paused, by the owner's policy or by disk trouble."""
         return self.permission.action != "run" or bool(self.hindered)
