@@ -194,6 +194,7 @@ SEALED = record(body=octets(1, 32 * 1024), signer=HASH, signature=KEY_SIGNATURE)
 MEMBER_NAME = text(0, 40, "[^\\x00-\\x1f\\x7f]*")
 LINE = "[^\\x00-\\x1f\\x7f-\\x9f\\u2028-\\u202e\\u2066-\\u2069]"
 PAGE = r"https?://([A-Za-z0-9.-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]{1,5})?(/[A-Za-z0-9._~%+@=,:-]+)*"
+BLOCK = text(0, 24, "[0-9a-z.:/]+")
 BODY = tagged(
     ("p2pfleet/1/manifest", "Manifest", record(
         network=HASH, publisher=HASH, name=text(1, 120), model=CID, model_bytes=SIZE, table=CID,
@@ -212,6 +213,9 @@ BODY = tagged(
     ("p2pfleet/1/requirement", "Requirement", record(
         network=HASH, owner=HASH, sequence=COUNT, issued_ms=COUNT,
         onnxruntime=text(0, 32, r"[0-9]{1,6}(\.[0-9]{1,6}){0,3}"))),
+    ("p2pfleet/1/bans", "BanList", record(
+        network=HASH, owner=HASH, sequence=COUNT, volunteers=many(HASH, 0, 500),
+        visitors=many(HASH, 0, 384), blocks=many(BLOCK, 0, 500))),
     ("p2pfleet/1/visitor", "Visitor", record(network=HASH, job=HASH, peer=HASH, gateway=HASH)),
     ("p2pfleet/1/block-visitor", "BlockVisitor", record(
         network=HASH, job=HASH, peer=HASH, gateway=HASH, block=octets(8, 8))),
@@ -272,6 +276,11 @@ MESSAGE = tagged(
     ("leaving", "Leaving", record(job=HASH)),
     ("ask", "OfferWanted", record()),
     ("offer", "Offer", record(limits=LIMITS, accepts=many(text(1, 32), 0, 16), available=boolean)),
+    ("tabs", "TabsOffer", record(
+        tabs=whole(0, 65_535), memory_bytes=COUNT, download_bytes=COUNT,
+        skipped=many(record(job=HASH, reason=text(0, 200, f"{LINE}*")), 0, 64))),
+    ("blocks", "Blocks", record(blocks=many(
+        record(block=BLOCK, tabs=whole(0, 65_535), keys=many(HASH, 0, 128)), 0, 256))),
     ("spent", "Spent", record(job=HASH, step=whole(0, 95), measured=boolean)),
     ("name", "Named", record(name=text(0, 40, f"{LINE}*"))),
     ("succession", "Succession", record(
@@ -464,7 +473,8 @@ def open_sealed(sealed: dict[str, Any]) -> dict[str, Any]:
         raise Refused("signature") from error
     value: dict[str, Any] = decode(body, "body")
     named = {"Manifest": "publisher", "Closure": "publisher", "PeerRecord": "peer",
-             "Requirement": "owner", "Frame": "author", "Snapshot": "publisher",
+             "Requirement": "owner", "BanList": "owner",
+             "Frame": "author", "Snapshot": "publisher",
              "Receipt": "publisher", "Members": "owner", "Invitation": "owner",
              "Admission": "key", "Acceptance": "member", "JobsRecord": "publisher",
              "Description": "owner", "Visitor": "peer", "BlockVisitor": "peer",

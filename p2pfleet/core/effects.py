@@ -593,6 +593,10 @@ class KeepName(_Effect, frozen=True, tag="KeepName"):
     name: str
 
 
+class ReviewBans(_Effect, frozen=True, tag="ReviewBans"):
+    """Apply the bans again: the owner's list, the hosts' visitors or the description changed."""
+
+
 class AdmitToTabs(_Effect, frozen=True, tag="AdmitToTabs"):
     """Find out whether visitors may have an open job. Answered by ``TabsAdmitted``."""
 
@@ -637,6 +641,7 @@ Act = (
     | Unlock
     | KeepDescription
     | KeepName
+    | ReviewBans
     | AdmitToTabs
     | ForVisitor
 )

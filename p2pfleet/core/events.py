@@ -14,6 +14,7 @@ from p2pfleet.core.model.permission import Permission
 from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.wire.messages import (
     AuthorPosition,
+    Blocks,
     Entrusted,
     Follow,
     Offer,
@@ -23,10 +24,12 @@ from p2pfleet.core.wire.messages import (
     ShardRow,
     Sync,
     Synced,
+    TabsOffer,
 )
 from p2pfleet.core.wire.verified import (
     VerifiedAcceptance,
     VerifiedAdmission,
+    VerifiedBanList,
     VerifiedClosure,
     VerifiedDescription,
     VerifiedFrame,
@@ -194,8 +197,8 @@ class PeerRefused(_Event, frozen=True, tag="PeerRefused"):
 class HelloReceived(_Event, frozen=True, tag="HelloReceived"):
     """A connected peer sent its record.
 
-    ``offers`` is false if its protocol is older than 1.2, ``projects`` if older than 1.4, and
-    ``owner_powers`` if older than 1.5.
+    ``offers`` is false if its protocol is older than 1.2, ``projects`` if older than 1.4,
+    ``owner_powers`` if older than 1.5, and ``hosts`` if older than 1.6.
     """
 
     peer: PeerId
@@ -203,6 +206,7 @@ class HelloReceived(_Event, frozen=True, tag="HelloReceived"):
     offers: bool = True
     projects: bool = False
     owner_powers: bool = False
+    hosts: bool = False
 
 
 class JobsSummaryReceived(_Event, frozen=True, tag="JobsSummaryReceived"):
@@ -284,6 +288,27 @@ class BansChanged(_Event, frozen=True, tag="BansChanged"):
 
     volunteers: tuple[PeerId, ...]
     visitors: tuple[PeerId, ...] = ()
+
+
+class BanListReceived(_Event, frozen=True, tag="BanListReceived"):
+    """``source``, which may be this node, delivered the bans of the project's owner."""
+
+    source: PeerId
+    bans: VerifiedBanList
+
+
+class BlocksReceived(_Event, frozen=True, tag="BlocksReceived"):
+    """The host ``peer``, which may be this node, says where its visitors come from."""
+
+    peer: PeerId
+    blocks: Blocks
+
+
+class TabsOfferReceived(_Event, frozen=True, tag="TabsOfferReceived"):
+    """The gateway ``peer`` described its visitors' tabs."""
+
+    peer: PeerId
+    offer: TabsOffer
 
 
 class PublisherLeaving(_Event, frozen=True, tag="PublisherLeaving"):
@@ -784,6 +809,9 @@ Event = (
     | WantedReceived
     | ExcludedReceived
     | BannedReceived
+    | BanListReceived
+    | BlocksReceived
+    | TabsOfferReceived
     | BansChanged
     | PublisherLeaving
     | OffersWanted

@@ -26,7 +26,7 @@ def message_event(
             if not isinstance(record, vf.VerifiedRecord) or record.record.peer != peer:
                 return Reject("the record in the hello is not the sender's own")
             versions = Versions.of(message)
-            reads = versions.offers, versions.projects, versions.owner_powers
+            reads = versions.offers, versions.projects, versions.owner_powers, versions.hosts
             return ev.HelloReceived(peer, record, *reads)
         case ms.JobsSummary(open=open_jobs, closed=closed):
             return ev.JobsSummaryReceived(peer, open_jobs, closed)
@@ -53,6 +53,10 @@ def message_event(
             return ev.OfferRequested(peer)
         case ms.Offer():
             return ev.OfferReceived(peer, message)
+        case ms.TabsOffer():
+            return ev.TabsOfferReceived(peer, message)
+        case ms.Blocks():
+            return ev.BlocksReceived(peer, message)
         case ms.Spent(job=job, step=step, measured=measured):
             return ev.SpentReceived(peer, job, step, measured)
         case ms.Named(name=name):
@@ -89,6 +93,8 @@ def body_event(peer: PeerId, verified: vf.Verified) -> ev.Event | Ignore:
             return ev.ClosureReceived(peer, verified)
         case vf.VerifiedRequirement():
             return ev.RequirementReceived(peer, verified)
+        case vf.VerifiedBanList():
+            return ev.BanListReceived(peer, verified)
         case vf.VerifiedVisitor():
             return ev.VisitorReceived(peer, verified)
         case vf.VerifiedDescription():

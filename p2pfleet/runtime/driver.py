@@ -33,7 +33,6 @@ from p2pfleet.core.wire.messages import (
     Entrust,
     JobsSummary,
     KeysWanted,
-    Manifest,
     Message,
     Sealed,
     SignedBody,
@@ -104,8 +103,8 @@ class Driver:
     """The event loop of one node.
 
     Without ``spent``, publishers get no reports of their jobs' energy use. ``on_units`` is called
-    with the unit rows that the core emits, before they are durable, and ``on_project`` with the
-    effects that concern the project's files.
+    with the unit rows that the core emits, before they are durable, ``on_project`` with the
+    effects that concern the project's files, and ``on_bans`` when the bans need a review.
     """
 
     def __init__(
@@ -135,6 +134,7 @@ class Driver:
         self.visitor_keys: dict[PeerId, VisitorKey] = {}
         self.on_units: Callable[[ef.SaveUnits], None] = lambda saved: None
         self.on_project: Callable[[ef.KeepDescription | ef.KeepName], None] = lambda kept: None
+        self.on_bans: Callable[[], None] = lambda: None
         self._send_events, self._events = trio.open_memory_channel[tuple[Event, trio.Event | None]](
             EVENTS_MAX
         )
@@ -187,9 +187,9 @@ class Driver:
         """Why the disk takes no writes, with the remedy; empty if it does."""
         return self._disk.reason
 
-    async def publish(self, manifest: Manifest) -> None:
-        """Sign a manifest, and wait until the core has stored or refused it."""
-        await self.carry_out(self._sign(manifest))
+    async def publish(self, body: SignedBody) -> None:
+        """Sign a body, such as a manifest, and wait until the core has taken or refused it."""
+        await self.carry_out(self._sign(body))
 
     async def changed(self) -> None:
         """Return after the next batch of events."""
@@ -355,6 +355,8 @@ class Driver:
                 self._hand_secret(effect)
             case ef.KeepDescription() | ef.KeepName():
                 self.on_project(effect)
+            case ef.ReviewBans():
+                self.on_bans()
             case _:
                 assert_never(effect)
 

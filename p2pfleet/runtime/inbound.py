@@ -71,6 +71,8 @@ _CONTROL = (
     ev.DelegateAnswered,
     ev.ExcludedReceived,
     ev.BannedReceived,
+    ev.BlocksReceived,
+    ev.TabsOfferReceived,
     ev.FollowRequested,
     ev.FramesSummaryReceived,
     ev.HelloReceived,
@@ -92,6 +94,7 @@ _CONTROL = (
 )
 _BODIES = (
     ev.AcceptanceReceived,
+    ev.BanListReceived,
     ev.ClosureReceived,
     ev.DescriptionReceived,
     ev.FrameReceived,

@@ -22,6 +22,7 @@ from p2pfleet.core.wire.messages import Frame, Ringer, Sealed
 from p2pfleet.core.wire.verified import (
     VerifiedAcceptance,
     VerifiedAdmission,
+    VerifiedBanList,
     VerifiedClosure,
     VerifiedDescription,
     VerifiedFrame,
@@ -325,7 +326,7 @@ class Disk:
             case VerifiedVisitor(visitor=visitor):
                 stored = self.jobs[visitor.job]
                 return visitor.peer in stored.visitors or stored.state != "active"
-            case VerifiedDescription() | VerifiedKeyChange():
+            case VerifiedDescription() | VerifiedKeyChange() | VerifiedBanList():
                 return False
             case VerifiedRecord() | VerifiedInvitation() | VerifiedAdmission():
                 return True

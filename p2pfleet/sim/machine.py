@@ -347,7 +347,7 @@ class Machine:
                 self._prove(act)
             case ef.SetPeerTargets(wants=wants):
                 self.world.network.attend(self.number, wants)
-            case ef.KeepDescription() | ef.KeepName():
+            case ef.KeepDescription() | ef.KeepName() | ef.ReviewBans():
                 raise AssertionError("no simulated network is a project")
             case ef.Report() | ef.Reconsider() | ef.Leave() | ef.Watch():
                 pass

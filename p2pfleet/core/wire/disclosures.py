@@ -21,7 +21,7 @@ AUDIENCES: Mapping[Audience, str] = {
     "connected": "the peers that your node is connected to",
     "job": "the volunteers of the same shard, the publisher, and any peer that asks them",
     "publisher": "the publisher of a job that your node worked on",
-    "project": "the owner and the publishers of each project that you have joined",
+    "project": "the owner, the publishers and the hosts of each project that you have joined",
     "page": "the web server of the page of each project that you have joined",
     "delegate": "the volunteer that you name",
     "lan": "everybody on your LAN",
@@ -521,6 +521,32 @@ DISCLOSURES: tuple[Disclosure, ...] = (
         off="Nothing is sent until you use 'p2pfleet project ban'.",
         publishing=True,
         fields={"Banned": "job peers"},
+    ),
+    Disclosure(
+        key="project-bans",
+        what="the keys and address blocks that you have banned from a project that you own",
+        to="project",
+        why="Your bans also hold at the project's hosts, and in the jobs of its other publishers.",
+        off="Nothing is sent until you use 'p2pfleet project ban'.",
+        publishing=True,
+        fields={"BanList": "network owner sequence volunteers visitors blocks"},
+    ),
+    Disclosure(
+        key="tabs",
+        what=(
+            "if your node serves visitors: the number and limits of their tabs, and why they skip "
+            "a job; a host also tells the project's owner their address blocks and keys"
+        ),
+        to="connected",
+        why="A publisher sees who can compute its job, and the owner can ban an address block.",
+        off="Set 'visitors = false' in node.toml.",
+        publishing=True,
+        fields={
+            "TabsOffer": "tabs memory_bytes download_bytes skipped",
+            "Skipped": "job reason",
+            "Blocks": "blocks",
+            "BlockTabs": "block tabs keys",
+        },
     ),
     Disclosure(
         key="network",

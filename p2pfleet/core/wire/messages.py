@@ -68,6 +68,12 @@ CONTACT_MAX = 200
 PAGE_MAX = 200
 PUBLISHERS_MAX = 64
 PROJECT_ADDRESSES_MAX = 16
+BANS_MAX = 500
+BANNED_VISITORS_MAX = 384
+BLOCKS_MAX = 256
+BLOCK_KEYS_MAX = 128
+SKIPPED_MAX = 64
+Block = Annotated[str, Meta(max_length=24, pattern=r"^[0-9a-z.:/]+\Z")]
 REPLACEMENTS_MAX = 8
 KEY_CHANGES_MAX = 2 * REPLACEMENTS_MAX + 2  # around an appointment and a recovery
 REVOKED_MAX = 32
@@ -207,6 +213,20 @@ class KeyChange(Packed, frozen=True, tag="p2pfleet/1/key-change"):
         recovery = self.kind == "recover"
         if recovery != bool(self.sequence) or (self.revoked and not recovery):
             raise ValueError("a recovery needs a sequence; no other change has one or revokes keys")
+
+
+class BanList(Packed, frozen=True, tag="p2pfleet/1/bans"):
+    """The owner's bans, for hosts and publishers. A higher ``sequence`` wins. Since version 1.6.
+
+    ``visitors`` are keys that tabs of the banned address ``blocks`` have had.
+    """
+
+    network: NetworkIdField
+    owner: PeerIdField
+    sequence: Counter
+    volunteers: Annotated[tuple[PeerIdField, ...], Meta(max_length=BANS_MAX)]
+    visitors: Annotated[tuple[PeerIdField, ...], Meta(max_length=BANNED_VISITORS_MAX)]
+    blocks: Annotated[tuple[Block, ...], Meta(max_length=BANS_MAX)]
 
 
 class Visitor(Packed, frozen=True, tag="p2pfleet/1/visitor"):
@@ -516,6 +536,7 @@ SignedBody = (
     | KeyChange
     | Visitor
     | BlockVisitor
+    | BanList
 )
 
 
@@ -526,7 +547,7 @@ def signer_of(body: SignedBody) -> PeerId:
             return body.publisher
         case PeerRecord() | Visitor():
             return body.peer
-        case Requirement() | Description() | Members() | Invitation():
+        case Requirement() | Description() | Members() | Invitation() | BanList():
             return body.owner
         case KeyChange():
             return body.signer
@@ -758,6 +779,38 @@ class Offer(Packed, frozen=True, tag="offer"):
     available: bool
 
 
+class Skipped(Packed, frozen=True):
+    """An open job that a gateway's tabs do not compute, and why."""
+
+    job: JobIdField
+    reason: Annotated[str, Meta(max_length=200, pattern=LINE)]
+
+
+class TabsOffer(Packed, frozen=True, tag="tabs"):
+    """A gateway's answer to :class:`OfferWanted`: its ready ``tabs``, the most memory and download
+    that one of them allows, and the receiver's jobs that they skip. Since version 1.6.
+    """
+
+    tabs: Annotated[int, Meta(ge=0, le=65_535)]
+    memory_bytes: Counter
+    download_bytes: Counter
+    skipped: Annotated[tuple[Skipped, ...], Meta(max_length=SKIPPED_MAX)]
+
+
+class BlockTabs(Packed, frozen=True):
+    """An address block's connected tabs at a host, and the keys of these and of recent ones."""
+
+    block: Block
+    tabs: Annotated[int, Meta(ge=0, le=65_535)]
+    keys: Annotated[tuple[PeerIdField, ...], Meta(max_length=BLOCK_KEYS_MAX)]
+
+
+class Blocks(Packed, frozen=True, tag="blocks"):
+    """From a host to the project's owner: where its visitors come from. Since version 1.6."""
+
+    blocks: Annotated[tuple[BlockTabs, ...], Meta(max_length=BLOCKS_MAX)]
+
+
 class Spent(Packed, frozen=True, tag="spent"):
     """To an ended job's publisher: the sender's rough energy use (``rules/spending.py``).
     ``measured`` is false if any part is an estimate.
@@ -769,8 +822,8 @@ class Spent(Packed, frozen=True, tag="spent"):
 
 
 class Named(Packed, frozen=True, tag="name"):
-    """To a project's owner and publishers: the name that the sender wants shown in public. An
-    empty one withdraws it. Since version 1.4.
+    """To a project's owner, publishers and hosts: the name that the sender wants shown in public.
+    An empty one withdraws it. Since version 1.4.
     """
 
     name: DisplayName
@@ -866,6 +919,8 @@ Message = (
     | Leaving
     | OfferWanted
     | Offer
+    | TabsOffer
+    | Blocks
     | Spent
     | Named
     | Proof

@@ -16,6 +16,7 @@ from p2pfleet.core.model.ids import Digest, FrameHash, JobId, PeerId
 from p2pfleet.core.wire.messages import (
     Acceptance,
     Admission,
+    BanList,
     BlockVisitor,
     Closure,
     Description,
@@ -63,6 +64,13 @@ class VerifiedRequirement(msgspec.Struct, frozen=True, tag="requirement"):
 
     sealed: Sealed
     requirement: Requirement
+
+
+class VerifiedBanList(msgspec.Struct, frozen=True, tag="bans"):
+    """A list of bans signed by the owner it names, who need not be the network's."""
+
+    sealed: Sealed
+    bans: BanList
 
 
 class VerifiedVisitor(msgspec.Struct, frozen=True, tag="visitor"):
@@ -180,6 +188,7 @@ Verified = (
     | VerifiedDescription
     | VerifiedKeyChange
     | VerifiedVisitor
+    | VerifiedBanList
 )
 
 
@@ -224,6 +233,8 @@ def as_verified(
             return VerifiedRecord(sealed, body)
         case Requirement():
             return VerifiedRequirement(sealed, body)
+        case BanList():
+            return VerifiedBanList(sealed, body)
         case Visitor():
             return VerifiedVisitor(sealed, body)
         case Description():

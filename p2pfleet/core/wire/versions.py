@@ -61,6 +61,11 @@ class Versions(msgspec.Struct, frozen=True):
         return (self.newest, self.minor) >= (1, 5)
 
     @property
+    def hosts(self) -> bool:
+        """Whether such a node reads what version 1.6 adds for a project with hosts."""
+        return (self.newest, self.minor) >= (1, 6)
+
+    @property
     def common(self) -> bool:
         """Whether this node shares a major version with such a node."""
         return self.oldest <= PROTOCOL_VERSION and self.newest >= PROTOCOL_OLDEST

@@ -119,6 +119,11 @@ SAMPLES: tuple[Any, ...] = (
     ms.Wanted(SAMPLE.job, (0, 7)),
     ms.Excluded(SAMPLE.job, (ALICE,)),
     ms.Banned(SAMPLE.job, (ALICE,)),
+    ms.BanList(NETWORK, ALICE, 7, (BOB,), (), ("203.0.113.0/24",)),
+    ms.BlockTabs("203.0.113.0/24", 2, (BOB,)),
+    ms.Blocks((ms.BlockTabs("2001:db8:1::/48", 2, (BOB,)),)),
+    ms.Skipped(SAMPLE.job, "it is private"),
+    ms.TabsOffer(2, 2**30, 2**27, (ms.Skipped(SAMPLE.job, "it is private"),)),
     ms.Leaving(SAMPLE.job),
     ms.Named("Ann"),
     ms.Succession((seal(RECORD),), seal(RECORD), None),
@@ -259,7 +264,7 @@ def test_an_unknown_tag_is_refused() -> None:
 
 def test_a_body_of_one_type_is_not_taken_for_another() -> None:
     bodies = [value for value in SAMPLES if isinstance(value, ms.SignedBody)]
-    assert len(bodies) == 16
+    assert len(bodies) == 17
     for body in bodies:
         for other in bodies:
             if other is not body:
@@ -389,6 +394,12 @@ def test_the_largest_frame_fits_a_message_and_so_do_two_in_a_proof() -> None:
 def test_the_largest_snapshot_fits_a_body() -> None:
     peers = [ms.PeerChecks(PeerId(n.to_bytes(32, "big")), 10**6) for n in range(768)]
     body = ms.Snapshot(NETWORK, ALICE, "m" * 64, 2**53 - 1, 2**53 - 1, tuple(peers))
+    assert len(encode(body)) <= MAX_FRAME_BYTES
+
+
+def test_the_largest_list_of_bans_fits_a_body() -> None:
+    visitors = (BOB,) * ms.BANNED_VISITORS_MAX
+    body = ms.BanList(NETWORK, ALICE, 2**53 - 1, (BOB,) * ms.BANS_MAX, visitors, ())
     assert len(encode(body)) <= MAX_FRAME_BYTES
 
 

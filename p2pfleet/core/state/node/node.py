@@ -202,11 +202,16 @@ class Node(NodeState):
         return job.custody.table.kept_outputs(custody_context(job, self.round_context(job), now))
 
     def may_fetch(self, peer: PeerId, cid: Cid) -> bool:
-        """Whether a peer may fetch a blob; outputs are restricted (:meth:`Job.holds_back`)."""
+        """Whether a peer may fetch a blob; outputs are restricted (:meth:`Job.holds_back`).
+
+        A host serves no banned peer.
+        """
         try:
             digest = Digest(cid_sha256(cid))
         except Malformed:
             return self.restored  # no blob here has such a name
+        if self.is_host and self.bans is not None and peer in self.bans.volunteers:
+            return False
         return self.restored and not any(job.holds_back(peer, digest) for job in self.jobs.values())
 
     def proxy_allowance(self, job_id: JobId, peer: PeerId) -> int:
@@ -247,6 +252,7 @@ class Node(NodeState):
                 self.cursor += 1
                 picked = (here[self.cursor % len(here)],)
                 effects.extend(project.tell_all(self, picked))  # the first may have been lost
+                effects.extend(bans.tell(self, picked))
                 if self.roster.closed:
                     effects.append(Send(picked, self.roster.summary()))
                 effects.append(Send(picked, self.repair.known_jobs(self.book)))
@@ -380,6 +386,8 @@ _HANDLERS: dict[type, Callable[[Node, Any, Millis], list[Effect]]] = {
     ev.ExcludedReceived: jobs.on_excluded,
     ev.BannedReceived: bans.on_received,
     ev.BansChanged: bans.on_changed,
+    ev.BanListReceived: bans.on_list,
+    ev.BlocksReceived: bans.on_blocks,
     ev.CancelRequested: jobs.on_cancel,
     ev.RemovalRequested: jobs.on_remove,
     ev.ClosureReceived: jobs.on_closure,
@@ -404,6 +412,7 @@ _HANDLERS: dict[type, Callable[[Node, Any, Millis], list[Effect]]] = {
     ev.OffersWanted: requests.on_offers_wanted,
     ev.OfferRequested: requests.on_offer_wanted,
     ev.OfferReceived: requests.on_offer,
+    ev.TabsOfferReceived: requests.on_tabs_offer,
     ev.RecordsRestored: restart.on_records_restored,
     ev.ProofRestored: restart.on_proof_restored,
     ev.JobRestored: restart.on_job_restored,

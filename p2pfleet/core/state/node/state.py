@@ -30,8 +30,8 @@ from p2pfleet.core.state.peers.roster import Roster
 from p2pfleet.core.state.publisher.credit import CreditAccounts
 from p2pfleet.core.state.volunteer.volunteer import Volunteer
 from p2pfleet.core.state.voting import decision
-from p2pfleet.core.wire.messages import Message, PeerRecord, Proof
-from p2pfleet.core.wire.verified import VerifiedSnapshot
+from p2pfleet.core.wire.messages import Blocks, Message, PeerRecord, Proof
+from p2pfleet.core.wire.verified import VerifiedBanList, VerifiedSnapshot
 
 INCARNATION_STEP = 1000
 JOBS_SUMMARY_MS = 10_000
@@ -52,7 +52,9 @@ class NodeState(msgspec.Struct):
         frames_grown: The memory that frames have taken since the last check.
         rationed: The jobs that this check found too large.
         refused: Banned peers, with the end of each ban.
-        bans: The keys that its user has banned from its jobs; ``None`` if it never banned any.
+        bans: The keys that are banned from its jobs; ``None`` if there never were any.
+        owner_bans: The bans of the project's owner, if this node is that, a publisher or a host.
+        host_blocks: By host, where its visitors come from. Only the owner knows other hosts'.
         hindered: Why the disk takes no outputs; empty if it does.
         visits: The visitors whose tabs are ready, if this node is a gateway.
         blocks: What it remembers of their address blocks.
@@ -85,6 +87,8 @@ class NodeState(msgspec.Struct):
     snapshot_at: dict[str, Millis] = {}
     refused: dict[PeerId, Millis] = {}
     bans: BansChanged | None = None
+    owner_bans: VerifiedBanList | None = None
+    host_blocks: dict[PeerId, Blocks] = {}
     proofs: dict[PeerId, Proof] = {}
     visits: dict[PeerId, Visit] = {}
     blocks: VisitorBlocks = msgspec.field(default_factory=VisitorBlocks)

@@ -12,7 +12,7 @@ from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.model.network import NetworkTerms
 from p2pfleet.core.rules.consent import STRANGERS_GRADES
 from p2pfleet.core.rules.subnets import crowded, subnet
-from p2pfleet.core.wire.messages import Offer, PeerRecord
+from p2pfleet.core.wire.messages import Offer, PeerRecord, TabsOffer
 from p2pfleet.core.wire.verified import VerifiedRecord
 from p2pfleet.core.wire.versions import hello
 
@@ -27,9 +27,11 @@ class Membership(msgspec.Struct):
     - ``foreign``: peers with no protocol version in common, and their oldest version.
     - ``subnets``: where peers connected from, if the network caps votes per subnet.
     - ``offers``: connected peers' last offers and arrival times. ``older`` peers make none.
+    - ``tab_offers``: the same of connected gateways.
     - ``described``: present peers of version 1.4 or later, and how often each was sent the
       project's description.
     - ``empowered``: present peers of version 1.5 or later.
+    - ``host_aware``: present peers of version 1.6 or later.
     - ``untimely``: connected peers' last Hellos that were ignored because of clock skew.
     - ``listed*``: caches of :meth:`present`, :meth:`present_after` and :meth:`volunteers`.
     """
@@ -41,9 +43,11 @@ class Membership(msgspec.Struct):
     records: dict[PeerId, PeerRecord] = {}
     subnets: dict[PeerId, str] = {}
     offers: dict[PeerId, tuple[Millis, Offer]] = {}
+    tab_offers: dict[PeerId, tuple[Millis, TabsOffer]] = {}
     older: dict[PeerId, bool] = {}
     described: dict[PeerId, int] = {}
     empowered: dict[PeerId, bool] = {}
+    host_aware: dict[PeerId, bool] = {}
     untimely: dict[PeerId, HelloReceived] = {}
     listed: tuple[PeerId, ...] | None = None
     listed_after: dict[PeerId, tuple[PeerId, ...]] = {}
@@ -60,6 +64,7 @@ class Membership(msgspec.Struct):
         self.connected[peer] = False
         self.described.pop(peer, None)
         self.empowered.pop(peer, None)
+        self.host_aware.pop(peer, None)
         if self.terms.votes_a_subnet:
             if len(self.subnets) >= RECORDS_MAX and peer not in self.subnets:
                 self.subnets.pop(self._oldest(self.subnets))
@@ -80,9 +85,11 @@ class Membership(msgspec.Struct):
     def disconnect(self, peer: PeerId) -> None:
         self.connected.pop(peer, None)
         self.offers.pop(peer, None)
+        self.tab_offers.pop(peer, None)
         self.untimely.pop(peer, None)
         self.described.pop(peer, None)
         self.empowered.pop(peer, None)
+        self.host_aware.pop(peer, None)
         self.older.pop(peer, None)
         self._changed()
 

@@ -1,14 +1,17 @@
-"""Handle a change of this node's bans, and the bans of other publishers (``protocol/bans.md``)."""
+"""Handle the bans of this node, of publishers and of the project's owner (``protocol/bans.md``)."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from p2pfleet.core import events as ev
-from p2pfleet.core.effects import Effect, Report
+from p2pfleet.core.effects import Effect, Report, ReviewBans, Send
 from p2pfleet.core.errors import Reject
-from p2pfleet.core.model.ids import Millis
+from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.state.node.bans import replace_bans
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.state import NodeState
+from p2pfleet.core.wire.messages import Deliver
 
 BANNED = "its publisher has banned this node"
 
@@ -38,3 +41,59 @@ def on_received(node: NodeState, event: ev.BannedReceived, now: Millis) -> list[
             job.write(released, now)
             effects += withdrawn
     return effects + advance(node, job, now)
+
+
+def on_list(node: NodeState, event: ev.BanListReceived, now: Millis) -> list[Effect]:
+    """Keep and forward a newer list by the project's owner."""
+    offered, known = event.bans.bans, node.owner_bans
+    if offered.network != node.network:
+        return [Report(event.source, Reject("the bans belong to another network"))]
+    # No verdict: the sender may hold another description, with another key or other readers.
+    if offered.owner != node.consent.signer or node.me not in node.consent.name_readers:
+        return []
+    if known is not None and offered.sequence <= known.bans.sequence:
+        return []
+    node.owner_bans = event.bans
+    others = (peer for peer in node.membership.present() if peer != event.source)
+    return [ReviewBans(), *_deliver(node, others)]
+
+
+def on_blocks(node: NodeState, event: ev.BlocksReceived, now: Millis) -> list[Effect]:
+    """As a host, tell the owner where the visitors come from; as the owner, note it."""
+    owner = node.consent.signer
+    if event.peer not in node.consent.hosts or node.me not in (event.peer, owner):
+        return []
+    if node.host_blocks.get(event.peer) == event.blocks:
+        return []
+    node.host_blocks[event.peer] = event.blocks
+    return (
+        _tell_blocks(node, node.membership.present()) if event.peer == node.me else [ReviewBans()]
+    )
+
+
+def follow_description(node: NodeState) -> list[Effect]:
+    """Drop the bans of a replaced key and the visitors of removed hosts; tell new readers."""
+    consent = node.consent
+    if node.owner_bans is not None and node.owner_bans.bans.owner != consent.signer:
+        node.owner_bans = None
+    node.host_blocks = {p: one for p, one in node.host_blocks.items() if p in consent.hosts}
+    return [ReviewBans(), *tell(node, node.membership.present())]
+
+
+def tell(node: NodeState, peers: tuple[PeerId, ...]) -> list[Effect]:
+    """Send the owner's bans and a host's address blocks to those ``peers`` that may have them."""
+    return _deliver(node, peers) + _tell_blocks(node, peers)
+
+
+def _deliver(node: NodeState, peers: Iterable[PeerId]) -> list[Effect]:
+    if node.owner_bans is None:
+        return []
+    readers = node.consent.name_readers.intersection(peers, node.membership.host_aware)
+    return [Send(tuple(sorted(readers)), Deliver(node.owner_bans.sealed))] if readers else []
+
+
+def _tell_blocks(node: NodeState, peers: tuple[PeerId, ...]) -> list[Effect]:
+    owner, blocks = node.consent.signer, node.host_blocks.get(node.me)
+    if blocks is None or owner is None or owner not in peers:
+        return []
+    return [Send((owner,), blocks)] if owner in node.membership.host_aware else []

@@ -11,6 +11,7 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.effects import DropAcceptance, Effect, KeepDescription, KeepName, Report, Send
 from p2pfleet.core.errors import Accept
 from p2pfleet.core.model.ids import Millis, PeerId
+from p2pfleet.core.state.node.handlers import bans
 from p2pfleet.core.state.node.handlers.consent import look_again
 from p2pfleet.core.state.node.handlers.departures import drop_strangers
 from p2pfleet.core.state.node.state import NodeState
@@ -88,6 +89,7 @@ def on_description(node: NodeState, event: ev.DescriptionReceived, now: Millis) 
         *tell(node, node.membership.present()),
         *_name(node, named - node.consent.name_readers, ""),
         *_follow_key(node, now),
+        *bans.follow_description(node),
         *look_again(node, now),
     ]
 
@@ -114,7 +116,7 @@ def on_name_chosen(node: NodeState, event: ev.NameChosen, now: Millis) -> list[E
 
 
 def on_name(node: NodeState, event: ev.NameReceived, now: Millis) -> list[Effect]:
-    """Keep a peer's name if this node is the owner or a publisher. A withdrawal always counts."""
+    """Keep a peer's name if this node is one of its readers. A withdrawal always counts."""
     if node.membership.here(event.peer) and (
         node.me in node.consent.name_readers or not event.name
     ):

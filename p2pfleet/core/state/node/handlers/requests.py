@@ -73,3 +73,9 @@ def on_offer(node: NodeState, event: ev.OfferReceived, now: Millis) -> list[Effe
     if node.membership.here(event.peer):
         node.membership.offers[event.peer] = (now, event.offer)
     return []
+
+
+def on_tabs_offer(node: NodeState, event: ev.TabsOfferReceived, now: Millis) -> list[Effect]:
+    if node.membership.here(event.peer):
+        node.membership.tab_offers[event.peer] = (now, event.offer)
+    return []
