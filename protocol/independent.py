@@ -195,6 +195,20 @@ MEMBER_NAME = text(0, 40, "[^\\x00-\\x1f\\x7f]*")
 LINE = "[^\\x00-\\x1f\\x7f-\\x9f\\u2028-\\u202e\\u2066-\\u2069]"
 PAGE = r"https?://([A-Za-z0-9.-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]{1,5})?(/[A-Za-z0-9._~%+@=,:-]+)*"
 BLOCK = text(0, 24, "[0-9a-z.:/]+")
+KIND = text(0, 16, "[a-z]+")
+FIGURES = record(
+    task=HASH,
+    name=text(1, 120),
+    purpose=text(0, 160, f"{LINE}*"),
+    started_ms=COUNT,
+    expires_ms=COUNT,
+    state=text(0, 9, "active|completed|ended"),
+    kind=KIND,
+    total=COUNT,
+    exact=boolean,
+    done=COUNT,
+    open=many(record(job=HASH, total=COUNT, done=COUNT), 0, 32),
+)
 BODY = tagged(
     ("p2pfleet/1/manifest", "Manifest", record(
         network=HASH, publisher=HASH, name=text(1, 120), model=CID, model_bytes=SIZE, table=CID,
@@ -216,6 +230,10 @@ BODY = tagged(
     ("p2pfleet/1/bans", "BanList", record(
         network=HASH, owner=HASH, sequence=COUNT, volunteers=many(HASH, 0, 500),
         visitors=many(HASH, 0, 384), blocks=many(BLOCK, 0, 500))),
+    ("p2pfleet/1/work", "WorkStatement", record(
+        network=HASH, publisher=HASH, sequence=COUNT, figures=FIGURES, settled=COUNT, helpers=COUNT,
+        shares=ascending("peer", many(
+            record(peer=HASH, amount=COUNT, work=whole(0, 2**62 - 1)), 0, 512)))),
     ("p2pfleet/1/visitor", "Visitor", record(network=HASH, job=HASH, peer=HASH, gateway=HASH)),
     ("p2pfleet/1/block-visitor", "BlockVisitor", record(
         network=HASH, job=HASH, peer=HASH, gateway=HASH, block=octets(8, 8))),
@@ -283,6 +301,12 @@ MESSAGE = tagged(
         record(block=BLOCK, tabs=whole(0, 65_535), keys=many(HASH, 0, 128)), 0, 256))),
     ("spent", "Spent", record(job=HASH, step=whole(0, 95), measured=boolean)),
     ("name", "Named", record(name=text(0, 40, f"{LINE}*"))),
+    ("unnamed", "NameDropped", record()),
+    ("statements", "Statements", record(after=COUNT, statements=many(SEALED, 0, 64))),
+    ("held", "StatementsHeld", record(sequence=COUNT)),
+    ("progress", "TaskProgress", record(figures=FIGURES)),
+    ("amounts", "Amounts", record(jobs=many(
+        record(job=HASH, task=HASH, kind=KIND, units=whole(1, 1_000_000), amount=COUNT), 1, 32))),
     ("succession", "Succession", record(
         changes=many(SEALED, 1, 18), description=SEALED, parting=nullable(SEALED))),
     ("proof", "Proof", record(first=SEALED, second=SEALED)),
@@ -473,7 +497,7 @@ def open_sealed(sealed: dict[str, Any]) -> dict[str, Any]:
         raise Refused("signature") from error
     value: dict[str, Any] = decode(body, "body")
     named = {"Manifest": "publisher", "Closure": "publisher", "PeerRecord": "peer",
-             "Requirement": "owner", "BanList": "owner",
+             "Requirement": "owner", "BanList": "owner", "WorkStatement": "publisher",
              "Frame": "author", "Snapshot": "publisher",
              "Receipt": "publisher", "Members": "owner", "Invitation": "owner",
              "Admission": "key", "Acceptance": "member", "JobsRecord": "publisher",

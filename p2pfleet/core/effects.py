@@ -14,7 +14,18 @@ from p2pfleet.core.model.ids import Cid, Digest, JobId, PeerId
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.model.record import Record
 from p2pfleet.core.model.rows import NO_ROWS, RowLayout
-from p2pfleet.core.wire.messages import Manifest, Message, RevealItem, Sealed, SignedBody
+from p2pfleet.core.wire.messages import (
+    Amounts,
+    Manifest,
+    Message,
+    NameDropped,
+    RevealItem,
+    Sealed,
+    SignedBody,
+    StatementsHeld,
+    TaskProgress,
+)
+from p2pfleet.core.wire.verified import VerifiedStatement
 
 
 class _Effect(msgspec.Struct, frozen=True):
@@ -593,6 +604,21 @@ class KeepName(_Effect, frozen=True, tag="KeepName"):
     name: str
 
 
+class KeepStatements(_Effect, frozen=True, tag="KeepStatements"):
+    """Store the statements of the listed publisher ``peer``, then answer with StatementsHeld."""
+
+    peer: PeerId
+    after: int
+    statements: tuple[VerifiedStatement, ...]
+
+
+class KeepFigures(_Effect, frozen=True, tag="KeepFigures"):
+    """Take in a ``FiguresReceived``, without what ``peer`` is not entitled to say."""
+
+    peer: PeerId
+    message: StatementsHeld | TaskProgress | Amounts | NameDropped
+
+
 class ReviewBans(_Effect, frozen=True, tag="ReviewBans"):
     """Apply the bans again: the owner's list, the hosts' visitors or the description changed."""
 
@@ -641,6 +667,8 @@ Act = (
     | Unlock
     | KeepDescription
     | KeepName
+    | KeepStatements
+    | KeepFigures
     | ReviewBans
     | AdmitToTabs
     | ForVisitor

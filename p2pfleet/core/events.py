@@ -13,18 +13,22 @@ from p2pfleet.core.model.lies import Lies
 from p2pfleet.core.model.permission import Permission
 from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.wire.messages import (
+    Amounts,
     AuthorPosition,
     Blocks,
     Entrusted,
     Follow,
+    NameDropped,
     Offer,
     RevealItem,
     Ringer,
     RosterSummary,
     ShardRow,
+    StatementsHeld,
     Sync,
     Synced,
     TabsOffer,
+    TaskProgress,
 )
 from p2pfleet.core.wire.verified import (
     VerifiedAcceptance,
@@ -40,6 +44,7 @@ from p2pfleet.core.wire.verified import (
     VerifiedRecord,
     VerifiedRequirement,
     VerifiedSnapshot,
+    VerifiedStatement,
     VerifiedVisitor,
 )
 
@@ -309,6 +314,21 @@ class TabsOfferReceived(_Event, frozen=True, tag="TabsOfferReceived"):
 
     peer: PeerId
     offer: TabsOffer
+
+
+class StatementsReceived(_Event, frozen=True, tag="StatementsReceived"):
+    """``peer`` sent what it says are its next statements of work above the sequence ``after``."""
+
+    peer: PeerId
+    after: int
+    statements: tuple[VerifiedStatement, ...]
+
+
+class FiguresReceived(_Event, frozen=True, tag="FiguresReceived"):
+    """``peer`` sent a message that is only shown to people, or the answer to one."""
+
+    peer: PeerId
+    message: StatementsHeld | TaskProgress | Amounts | NameDropped
 
 
 class PublisherLeaving(_Event, frozen=True, tag="PublisherLeaving"):
@@ -812,6 +832,8 @@ Event = (
     | BanListReceived
     | BlocksReceived
     | TabsOfferReceived
+    | StatementsReceived
+    | FiguresReceived
     | BansChanged
     | PublisherLeaving
     | OffersWanted

@@ -61,6 +61,13 @@ def message_event(
             return ev.SpentReceived(peer, job, step, measured)
         case ms.Named(name=name):
             return ev.NameReceived(peer, name)
+        case ms.StatementsHeld() | ms.TaskProgress() | ms.Amounts() | ms.NameDropped():
+            return ev.FiguresReceived(peer, message)
+        case ms.Statements(after=after, statements=sent):
+            opened = tuple(v for v in map(verify, sent) if isinstance(v, vf.VerifiedStatement))
+            if len(opened) < len(sent):
+                return Reject("another body among statements of work")
+            return ev.StatementsReceived(peer, after, opened)
         case ms.Succession(changes=changes, description=description, parting=parting):
             last = None if parting is None else verify(parting)
             whole = vf.with_changes(verify(description), map(verify, changes), last)
@@ -111,6 +118,8 @@ def body_event(peer: PeerId, verified: vf.Verified) -> ev.Event | Ignore:
             return ev.AcceptanceReceived(peer, verified)
         case vf.VerifiedRecord():
             return ev.RecordReceived(peer, verified)
+        case vf.VerifiedStatement():
+            return Ignore("a statement of work outside its sequence")
         case vf.VerifiedKeyChange():
             return Ignore("a key change outside its chain")
         case vf.VerifiedInvitation() | vf.VerifiedAdmission():

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from itertools import groupby
 from typing import Any, assert_never, cast, get_args
 
@@ -80,6 +80,8 @@ _SILENT = frozenset(
 )
 """Effects that reveal nothing to peers or the user, so pending writes may wait."""
 
+FiguresEffect = ef.KeepName | ef.KeepStatements | ef.KeepFigures
+
 SpentBy = Callable[[JobId], Awaitable[tuple[int, bool]]]
 """Returns a job's microjoules on this node so far, and whether all were measured."""
 
@@ -104,7 +106,8 @@ class Driver:
 
     Without ``spent``, publishers get no reports of their jobs' energy use. ``on_units`` is called
     with the unit rows that the core emits, before they are durable, ``on_project`` with the
-    effects that concern the project's files, and ``on_bans`` when the bans need a review.
+    effects that concern the project's files, ``on_bans`` when the bans need a review, and
+    ``on_figures`` with the names and figures that peers have sent.
     """
 
     def __init__(
@@ -134,6 +137,7 @@ class Driver:
         self.visitor_keys: dict[PeerId, VisitorKey] = {}
         self.on_units: Callable[[ef.SaveUnits], None] = lambda saved: None
         self.on_project: Callable[[ef.KeepDescription | ef.KeepName], None] = lambda kept: None
+        self.on_figures: Callable[[FiguresEffect], None] = lambda kept: None
         self.on_bans: Callable[[], None] = lambda: None
         self._send_events, self._events = trio.open_memory_channel[tuple[Event, trio.Event | None]](
             EVENTS_MAX
@@ -194,6 +198,15 @@ class Driver:
     async def changed(self) -> None:
         """Return after the next batch of events."""
         await self._changed.wait()
+
+    def next_batch(self) -> trio.Event:
+        """Return what :meth:`changed` waits for, so that a caller misses none while it is busy."""
+        return self._changed
+
+    def tell(self, peers: Iterable[PeerId], message: Message) -> None:
+        """Send a message of version 1.6 that decides nothing, to those ``peers`` that read it."""
+        if able := tuple(peer for peer in peers if peer in self.node.membership.host_aware):
+            self._send(able, message)
 
     async def drained(self) -> None:
         """Wait about a second at most for the outboxes to empty into the network."""
@@ -353,8 +366,13 @@ class Driver:
                 self._give_keys(effect, nursery)
             case ef.HandSecret():
                 self._hand_secret(effect)
-            case ef.KeepDescription() | ef.KeepName():
+            case ef.KeepDescription():
                 self.on_project(effect)
+            case ef.KeepName():
+                self.on_project(effect)
+                self.on_figures(effect)
+            case ef.KeepStatements() | ef.KeepFigures():
+                self.on_figures(effect)
             case ef.ReviewBans():
                 self.on_bans()
             case _:

@@ -73,6 +73,8 @@ _CONTROL = (
     ev.BannedReceived,
     ev.BlocksReceived,
     ev.TabsOfferReceived,
+    ev.StatementsReceived,
+    ev.FiguresReceived,
     ev.FollowRequested,
     ev.FramesSummaryReceived,
     ev.HelloReceived,

@@ -35,6 +35,7 @@ from p2pfleet.core.wire.verified import (
     VerifiedRecord,
     VerifiedRequirement,
     VerifiedSnapshot,
+    VerifiedStatement,
     VerifiedVisitor,
 )
 from p2pfleet.sim.signatures import opened, unseal
@@ -327,6 +328,8 @@ class Disk:
                 stored = self.jobs[visitor.job]
                 return visitor.peer in stored.visitors or stored.state != "active"
             case VerifiedDescription() | VerifiedKeyChange() | VerifiedBanList():
+                return False
+            case VerifiedStatement():
                 return False
             case VerifiedRecord() | VerifiedInvitation() | VerifiedAdmission():
                 return True

@@ -349,6 +349,8 @@ class Machine:
                 self.world.network.attend(self.number, wants)
             case ef.KeepDescription() | ef.KeepName() | ef.ReviewBans():
                 raise AssertionError("no simulated network is a project")
+            case ef.KeepStatements() | ef.KeepFigures():
+                raise AssertionError("no simulated node sends figures")
             case ef.Report() | ef.Reconsider() | ef.Leave() | ef.Watch():
                 pass
             case ef.Sign():

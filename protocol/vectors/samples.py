@@ -51,6 +51,7 @@ from p2pfleet.core.wire.inputs import InputsRequest, InputStates
 from p2pfleet.core.wire.messages import (
     Acceptance,
     Admission,
+    Amounts,
     Audit,
     AuthorPosition,
     BanList,
@@ -80,6 +81,7 @@ from p2pfleet.core.wire.messages import (
     Goodbye,
     Hello,
     Invitation,
+    JobAmount,
     JobId,
     JobsRecord,
     JobsSummary,
@@ -91,12 +93,15 @@ from p2pfleet.core.wire.messages import (
     MemberEntry,
     Members,
     Named,
+    NameDropped,
     Offer,
     OfferWanted,
+    OpenPart,
     OpenRingers,
     OwnJob,
     PeerChecks,
     PeerRecord,
+    PeerShare,
     Proof,
     Reader,
     Receipt,
@@ -111,14 +116,19 @@ from p2pfleet.core.wire.messages import (
     Skipped,
     Snapshot,
     Spent,
+    Statements,
+    StatementsHeld,
     Succession,
     Sync,
     Synced,
     TabsOffer,
+    TaskFigures,
+    TaskProgress,
     UnitKeys,
     Visitor,
     VoteRef,
     Wanted,
+    WorkStatement,
     job_id,
 )
 from p2pfleet.core.wire.own_machines import MachineReport
@@ -293,6 +303,10 @@ def acceptance(by: Signer, who: Signer, later_ms: int = 1, uses: int = 1) -> Acc
 
 
 ALICES_PAGE = page(ALICE.peer[0] >> 4, MemberEntry(ALICE.peer, "Alice's machine", True))
+FIGURES = TaskFigures(
+    JOB, "embed", "Letters", 5, 9, "active", "texts", 300, True, 120, (OpenPart(JOB, 300, 120),)
+)
+STATEMENT = WorkStatement(ID, OWNER.peer, 7, FIGURES, 100, 1, (PeerShare(ALICE.peer, 100, 2**40),))
 VALID_BODIES: tuple[tuple[str, str, Any], ...] = (
     ("body", "a manifest", MANIFEST),
     ("body", "a manifest, everything at its least", _LEAST),
@@ -316,6 +330,7 @@ VALID_BODIES: tuple[tuple[str, str, Any], ...] = (
      Requirement(ID, OWNER.peer, 2**53 - 1, 2**53 - 1, ".".join(["999999"] * 4))),
     ("body", "the owner's bans",
      BanList(ID, OWNER.peer, 5, (ALICE.peer,), (), ("203.0.113.0/24", "2001:db8:1::/48"))),
+    ("body", "a statement of work", STATEMENT),
     ("body", "a visitor", Visitor(ID, JOB, ALICE.peer, OWNER.peer)),
     ("body", "a visitor and its block", BlockVisitor(ID, JOB, ALICE.peer, OWNER.peer, b"label 01")),
     ("body", "a description", DESCRIPTION),
@@ -428,6 +443,11 @@ VALID_OTHERS: tuple[tuple[str, str, Any], ...] = (
     ("message", "a host's visitors", Blocks((BlockTabs("203.0.113.0/24", 1, (ALICE.peer,)),))),
     ("message", "a name", Named("\u00fc" * 40)),
     ("message", "a name is withdrawn", Named("")),
+    ("message", "a name was dropped", NameDropped()),
+    ("message", "a question for the statements held", Statements(0, ())),
+    ("message", "statements are held", StatementsHeld(7)),
+    ("message", "a task's progress", TaskProgress(FIGURES)),
+    ("message", "a volunteer's amounts", Amounts((JobAmount(JOB, JOB, "speech", 3, 81_500),))),
     ("message", "an offer is wanted", OfferWanted()),
     ("message", "an offer", Offer(
         Limits(2**31, 3_600_000, 2**31), ("contrib_ops", "many_tensors"), True)),

@@ -72,8 +72,11 @@ DISCLOSURES: tuple[Disclosure, ...] = (
         what="your 'display_name', if you set one; a project's public page shows it with your work",
         to="project",
         why="The project can thank you by name.",
-        off="Remove 'display_name' from node.toml; each of them forgets it at the next contact.",
-        fields={"Named": "name"},
+        off=(
+            "Clear it in 'p2pfleet ui', or remove it from node.toml and restart. Each of them "
+            "forgets it at the next contact; until then 'p2pfleet status' names the pages."
+        ),
+        fields={"Named": "name", "NameDropped": ""},
     ),
     Disclosure(
         key="addresses",
@@ -502,6 +505,39 @@ DISCLOSURES: tuple[Disclosure, ...] = (
             "Audit": "unit digest",
             "OpenRingers": "secret ringers",
             "Ringer": "unit digest",
+        },
+    ),
+    Disclosure(
+        key="progress",
+        what=(
+            "whether a job has texts, pictures or sound, how much, and how much of it is done; of "
+            "a private job, only volunteers with accepted results learn that"
+        ),
+        to="connected",
+        why="Volunteers see what they did, and how far the job is.",
+        off="Use '--private'.",
+        publishing=True,
+        fields={
+            "TaskProgress": "figures",
+            "TaskFigures": "task name purpose started_ms expires_ms state kind total exact done "
+            "open",
+            "OpenPart": "job total done",
+            "Amounts": "jobs",
+            "JobAmount": "job task kind units amount",
+        },
+    ),
+    Disclosure(
+        key="statements",
+        what="the same for all your public jobs, past ones too, and each volunteer's share",
+        to="project",
+        why="The project's page lists the jobs and adds up the work.",
+        off="Use '--private'. Publishers other than the owner are not told.",
+        publishing=True,
+        fields={
+            "WorkStatement": "network publisher sequence figures settled helpers shares",
+            "PeerShare": "peer amount work",
+            "Statements": "after statements",
+            "StatementsHeld": "sequence",
         },
     ),
     Disclosure(

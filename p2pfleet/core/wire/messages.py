@@ -39,7 +39,7 @@ from p2pfleet.core.model.job import (
     Trust,
     UnitIndex,
 )
-from p2pfleet.core.model.labels import LINE, LINES, Labels
+from p2pfleet.core.model.labels import LINE, LINES, PURPOSE_MAX, Labels
 from p2pfleet.core.model.needs import NEEDS_MAX, Need
 from p2pfleet.core.model.network import MEMBER_PAGES, MEMBERS_A_PAGE
 from p2pfleet.core.model.packed import Packed
@@ -95,6 +95,11 @@ EXCLUDED_MAX = 1024
 KEYS_MAX = 256
 READERS_MAX = 256
 WORK_MAX = 2**62 - 1
+OPEN_PARTS_MAX = 32
+SHARES_MAX = 512
+STATEMENTS_MAX = 64
+AMOUNTS_MAX = 32
+Kind = Annotated[str, Meta(max_length=16, pattern=r"^[a-z]+\Z")]
 
 
 class Manifest(Packed, frozen=True, tag="p2pfleet/1/manifest"):
@@ -498,6 +503,62 @@ class Receipt(Packed, frozen=True, tag="p2pfleet/1/receipt"):
     issued_ms: Clock
 
 
+class OpenPart(Packed, frozen=True):
+    """An open job of a task: the amount that it holds, and how much of that has a result."""
+
+    job: JobIdField
+    total: Counter
+    done: Counter
+
+
+class TaskFigures(Packed, frozen=True):
+    """A job with all its parts and retries, in amounts of one ``kind`` (``model/amounts.py``).
+
+    Unless it is ``exact``, the ``total`` is extrapolated or may still grow. An ``ended`` task was
+    cancelled or interrupted, or has expired.
+    """
+
+    task: JobIdField
+    name: Name
+    purpose: Annotated[str, Meta(max_length=PURPOSE_MAX, pattern=LINE)]
+    started_ms: Clock
+    expires_ms: Clock
+    state: Literal["active", "completed", "ended"]
+    kind: Kind
+    total: Counter
+    exact: bool
+    done: Counter
+    open: Annotated[tuple[OpenPart, ...], Meta(max_length=OPEN_PARTS_MAX)]
+
+
+class PeerShare(Packed, frozen=True):
+    """The amount and the operations for which ``peer`` has earned credit in a task."""
+
+    peer: PeerIdField
+    amount: Counter
+    work: Annotated[int, Meta(ge=0, le=WORK_MAX)]
+
+
+class WorkStatement(Packed, frozen=True, tag="p2pfleet/1/work"):
+    """A publisher's figures of one public task, for the project's page. Since version 1.6.
+
+    ``sequence`` rises over all its statements, and a higher one replaces a lower one of the task.
+    ``settled`` counts each final result once, without those of other tasks. ``shares`` are those
+    with the most work among the ``helpers``.
+    """
+
+    network: NetworkIdField
+    publisher: PeerIdField
+    sequence: Counter
+    figures: TaskFigures
+    settled: Counter
+    helpers: Counter
+    shares: Annotated[tuple[PeerShare, ...], Meta(max_length=SHARES_MAX)]
+
+    def __post_init__(self) -> None:
+        check_ascending((each.peer for each in self.shares), "shares", by="key")
+
+
 class OwnJob(Packed, frozen=True):
     """A job that its publisher has not closed yet, and when it expires."""
 
@@ -537,13 +598,14 @@ SignedBody = (
     | Visitor
     | BlockVisitor
     | BanList
+    | WorkStatement
 )
 
 
 def signer_of(body: SignedBody) -> PeerId:
     """Return the peer that must have signed ``body``."""
     match body:
-        case Manifest() | Closure() | Snapshot() | Receipt() | JobsRecord():
+        case Manifest() | Closure() | Snapshot() | Receipt() | JobsRecord() | WorkStatement():
             return body.publisher
         case PeerRecord() | Visitor():
             return body.peer
@@ -829,6 +891,47 @@ class Named(Packed, frozen=True, tag="name"):
     name: DisplayName
 
 
+class NameDropped(Packed, frozen=True, tag="unnamed"):
+    """The answer to an empty :class:`Named`: no name of the receiver is kept. Since version 1.6."""
+
+
+class Statements(Packed, frozen=True, tag="statements"):
+    """To a project's owner and hosts: the sender's next WorkStatements above the sequence
+    ``after``, in order. Without any, it only asks for a StatementsHeld. Since version 1.6.
+    """
+
+    after: Counter
+    statements: Annotated[tuple[Sealed, ...], Meta(max_length=STATEMENTS_MAX)]
+
+
+class StatementsHeld(Packed, frozen=True, tag="held"):
+    """The answer to :class:`Statements`: all up to ``sequence`` are stored. Since version 1.6."""
+
+    sequence: Counter
+
+
+class TaskProgress(Packed, frozen=True, tag="progress"):
+    """From a publisher: how far one of its tasks is. Since version 1.6."""
+
+    figures: TaskFigures
+
+
+class JobAmount(Packed, frozen=True):
+    """The ``amount`` in the ``units`` for which a peer has earned credit in a job of ``task``."""
+
+    job: JobIdField
+    task: JobIdField
+    kind: Kind
+    units: Annotated[int, Meta(ge=1, le=MAX_UNITS)]
+    amount: Counter
+
+
+class Amounts(Packed, frozen=True, tag="amounts"):
+    """From a publisher: what the receiver's receipts stand for. Since version 1.6."""
+
+    jobs: Annotated[tuple[JobAmount, ...], Meta(min_length=1, max_length=AMOUNTS_MAX)]
+
+
 class Succession(Packed, frozen=True, tag="succession"):
     """A project's key changes, and a description by the key that they end in. Since version 1.5.
 
@@ -923,6 +1026,11 @@ Message = (
     | Blocks
     | Spent
     | Named
+    | NameDropped
+    | Statements
+    | StatementsHeld
+    | TaskProgress
+    | Amounts
     | Proof
     | RosterSummary
     | ShardsSummary

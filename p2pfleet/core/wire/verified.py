@@ -33,6 +33,7 @@ from p2pfleet.core.wire.messages import (
     SignedBody,
     Snapshot,
     Visitor,
+    WorkStatement,
     signer_of,
 )
 
@@ -71,6 +72,13 @@ class VerifiedBanList(msgspec.Struct, frozen=True, tag="bans"):
 
     sealed: Sealed
     bans: BanList
+
+
+class VerifiedStatement(msgspec.Struct, frozen=True, tag="work"):
+    """A statement of work signed by the publisher it names, who need not be listed."""
+
+    sealed: Sealed
+    statement: WorkStatement
 
 
 class VerifiedVisitor(msgspec.Struct, frozen=True, tag="visitor"):
@@ -189,6 +197,7 @@ Verified = (
     | VerifiedKeyChange
     | VerifiedVisitor
     | VerifiedBanList
+    | VerifiedStatement
 )
 
 
@@ -233,6 +242,8 @@ def as_verified(
             return VerifiedRecord(sealed, body)
         case Requirement():
             return VerifiedRequirement(sealed, body)
+        case WorkStatement():
+            return VerifiedStatement(sealed, body)
         case BanList():
             return VerifiedBanList(sealed, body)
         case Visitor():

@@ -66,6 +66,7 @@ CID = cid_of(b"x")
 MEMBER = ms.MemberEntry(ALICE, "Alice's machine", True)
 INVITATION = ms.Invitation(NETWORK, ALICE, BOB, "LAB-PC-7", 1, 7, 9)
 ADMISSION = ms.Admission(NETWORK, BOB, ALICE, seal(INVITATION))
+FIGURES = ms.TaskFigures(SAMPLE.job, "embed", "", 1, 2, "active", "texts", 300, True, 5, ())
 SAMPLES: tuple[Any, ...] = (
     manifest(),
     CLOSURE,
@@ -126,6 +127,16 @@ SAMPLES: tuple[Any, ...] = (
     ms.TabsOffer(2, 2**30, 2**27, (ms.Skipped(SAMPLE.job, "it is private"),)),
     ms.Leaving(SAMPLE.job),
     ms.Named("Ann"),
+    ms.NameDropped(),
+    FIGURES,
+    ms.OpenPart(SAMPLE.job, 300, 5),
+    ms.PeerShare(BOB, 5, 700),
+    ms.WorkStatement(NETWORK, ALICE, 7, FIGURES, 5, 1, (ms.PeerShare(BOB, 5, 700),)),
+    ms.Statements(3, (seal(RECORD),)),
+    ms.StatementsHeld(7),
+    ms.TaskProgress(FIGURES),
+    ms.JobAmount(SAMPLE.job, SAMPLE.job, "texts", 1, 5),
+    ms.Amounts((ms.JobAmount(SAMPLE.job, SAMPLE.job, "texts", 1, 5),)),
     ms.Succession((seal(RECORD),), seal(RECORD), None),
     ms.Follow(SAMPLE.job, 7, (ms.AuthorPosition(ALICE, 7, 3),)),
     ms.Sync(SAMPLE.job, 7, 1),
@@ -264,7 +275,7 @@ def test_an_unknown_tag_is_refused() -> None:
 
 def test_a_body_of_one_type_is_not_taken_for_another() -> None:
     bodies = [value for value in SAMPLES if isinstance(value, ms.SignedBody)]
-    assert len(bodies) == 17
+    assert len(bodies) == 18
     for body in bodies:
         for other in bodies:
             if other is not body:
@@ -400,6 +411,19 @@ def test_the_largest_snapshot_fits_a_body() -> None:
 def test_the_largest_list_of_bans_fits_a_body() -> None:
     visitors = (BOB,) * ms.BANNED_VISITORS_MAX
     body = ms.BanList(NETWORK, ALICE, 2**53 - 1, (BOB,) * ms.BANS_MAX, visitors, ())
+    assert len(encode(body)) <= MAX_FRAME_BYTES
+
+
+def test_the_largest_statement_of_work_fits_a_body() -> None:
+    most, wide = 2**53 - 1, "\U0001f426"
+    parts = (ms.OpenPart(SAMPLE.job, most, most),) * ms.OPEN_PARTS_MAX
+    figures = ms.TaskFigures(
+        SAMPLE.job, wide * 120, wide * 160, most, most, "completed", "k" * 16, most, True, most,
+        parts,
+    )  # fmt: skip
+    keys: list[Any] = [number.to_bytes(32) for number in range(ms.SHARES_MAX)]
+    shares = tuple(ms.PeerShare(key, most, ms.WORK_MAX) for key in keys)
+    body = ms.WorkStatement(NETWORK, ALICE, most, figures, most, most, shares)
     assert len(encode(body)) <= MAX_FRAME_BYTES
 
 
