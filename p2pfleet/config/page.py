@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import os
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -13,8 +14,10 @@ from msgspec import Meta
 
 from p2pfleet.config.sections import keys_of
 from p2pfleet.config.toml_file import Mistakes
+from p2pfleet.core.wire.messages import PAGE, PAGE_MAX
 
 DEFAULT_PAGE_PORT: Final = 8742
+DIRECTORY: Final = r"https://[!-~]{1,392}\Z"
 FileName = Annotated[str, Meta(min_length=1, max_length=4096)]
 Address = Annotated[str, Meta(max_length=80)]
 Port = Annotated[int, Meta(ge=1, le=65535)]
@@ -29,6 +32,8 @@ class PageConfig(msgspec.Struct, frozen=True):
         certificate: A PEM file with the certificate chain, for HTTPS.
         key: A PEM file with the private key, unless ``certificate`` holds it too.
         proxies: The addresses and networks whose ``X-Forwarded-For`` header is believed.
+        url: The public address of a host's page. Only a host's configuration has it.
+        acme: The ACME directory from which a host gets its certificate; empty for none.
     """
 
     port: Port | None = None
@@ -36,6 +41,8 @@ class PageConfig(msgspec.Struct, frozen=True):
     certificate: FileName | None = None
     key: FileName | None = None
     proxies: Annotated[tuple[Address, ...], Meta(max_length=64)] = ("127.0.0.1", "::1")
+    url: Annotated[str, Meta(max_length=PAGE_MAX, pattern=PAGE)] | None = None
+    acme: Annotated[str, Meta(max_length=400)] = ""
 
 
 PAGE_KEYS: Final = keys_of(PageConfig, "page_")
@@ -57,6 +64,10 @@ def checked_page(values: Mapping[str, Any], origin: Path, mistakes: Mistakes) ->
             mistakes.add(
                 "page_proxies", f'{proxy!r} is not an IP address or a network like "10.0.0.0/8"'
             )
+    if page.get("acme") and not re.match(DIRECTORY, page["acme"]):
+        mistakes.add("page_acme", f"{page['acme']!r} is not an https URL")
+    elif page.get("acme") and ("url" not in page or "certificate" in page):
+        mistakes.add("page_acme", "it needs page_url, and replaces page_certificate")
     return PageConfig(**page | pem_files(page, "page_", origin, mistakes))
 
 

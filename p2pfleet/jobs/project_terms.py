@@ -20,6 +20,11 @@ async def check_listed(driver: Driver, within_s: float) -> None:
     owner has allowed it by name.
     """
     node, members = driver.node, driver.node.membership
+    if node.is_host:
+        raise usage_error(
+            "This node is a host of the project, and a host publishes no jobs.",
+            "Run the command on the owner's or a listed publisher's machine.",
+        )
     deadline = trio.current_time() + within_s
     while node.consent.description is not None and not node.consent.lists(node.me):
         if any(

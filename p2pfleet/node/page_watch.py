@@ -17,8 +17,10 @@ from urllib.parse import urlsplit
 import trio
 
 from p2pfleet import __version__
+from p2pfleet.config.page import PageConfig
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.node.certificate import Renewal
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.node.project import Project, pins
 from p2pfleet.node.project.page_fetch import fetch_offers, is_public
@@ -45,8 +47,8 @@ def interval_s(unsettled_s: float | None, peers: int) -> float:
     """Return the time between two reads of the page, before jitter.
 
     Args:
-        unsettled_s: How long a member has missed the owner, or the owner its description on the
-            page; ``None`` if it does not.
+        unsettled_s: How long a member has missed the owner and all hosts, or the owner its
+            description on the page; ``None`` if it does not.
         peers: A member's peers. They read too and pass on what they find, so a group of stranded
             members reads about as often as a single one.
     """
@@ -77,8 +79,15 @@ class PageWatch:
     """Reads the page of the project in ``folder``, and says what its user should do about it."""
 
     def __init__(
-        self, folder: Path, keeper: ProjectKeeper, driver: Driver, traffic: TrafficBudget
+        self,
+        folder: Path,
+        keeper: ProjectKeeper,
+        driver: Driver,
+        traffic: TrafficBudget,
+        page: PageConfig | None = None,
     ) -> None:
+        self._page = page or PageConfig()
+        self._certificate_trouble: tuple[str, str] | None = None
         self._folder, self._keeper, self._driver, self._traffic = folder, keeper, driver, traffic
         self._node = driver.node
         self._since: float | None = None
@@ -103,6 +112,9 @@ class PageWatch:
                 if now - self._read_at >= due_s * jitter:
                     jitter = random.uniform(0.5, 1.0)  # noqa: S311
                     self._served, self._read_at = await self.read(project), now
+            if self._page.acme:
+                trouble = Renewal(self._folder, self._page).trouble
+                self._certificate_trouble = await trio.to_thread.run_sync(trouble)
             before, said = said, self.notices()
             for one in said:
                 if one not in before:
@@ -144,7 +156,8 @@ class PageWatch:
     def _settled(self, project: Project) -> bool:
         if self._owns(project):
             return any(one.description == project.description for one in self._served)
-        return self._node.membership.here(project.description.owner)
+        entries = (project.description.owner, *(one.peer for one in project.hosts))
+        return self._node.is_host or any(map(self._node.membership.here, entries))
 
     def notices(self) -> list[ProjectNotice]:
         """Return this project's part of ``project_notices`` in ``status``."""
@@ -160,7 +173,20 @@ class PageWatch:
         lasts = self._since is not None and self._read_at - self._since >= NOTICE_S
         lasts = lasts and not self._settled(project)
         if self._owns(project):
-            if lasts and self._served:
+            if lasts and project.page_is_hosted:
+                say(
+                    "host",
+                    f"The host at {page} "
+                    + (
+                        f"has an older description of {name!r}."
+                        if self._served
+                        else "does not serve the page."
+                    ),
+                    "Run 'p2pfleet project host' on that server, which starts it and names the "
+                    "ports to open. If the server is lost, run 'p2pfleet project update"
+                    f"{folder_option(self._folder)} --server NAME'.",
+                )
+            elif lasts and self._served:
                 say(
                     "export",
                     f"The page {page} has an older description of {name!r}, so volunteers may not "
@@ -178,6 +204,15 @@ class PageWatch:
                     "--page.",
                 )
             return found
+        if self._page.url is not None and not self._node.is_host:
+            say(
+                "host",
+                f"The owner of {name!r} has removed or replaced this host.",
+                "To make it one again, the owner runs 'p2pfleet project update --server NAME'. "
+                f"Otherwise run 'p2pfleet service uninstall', and delete {self._folder}.",
+            )
+        if self._certificate_trouble is not None:
+            say("host", *self._certificate_trouble)
         if is_newer(project.release, __version__):
             say(
                 "release",

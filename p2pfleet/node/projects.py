@@ -36,7 +36,7 @@ LEAVING: Final = "leaving"
 """Marks a project's folder from ``leave`` until its node has stopped and its files are moved."""
 MOVING: Final = "moving.json"
 PROJECT_FILES: Final = (
-    "identity.next", "published.json", "blocks.json",
+    "identity.next", "published.json", "blocks.json", "hosts.json", "exported",
     "admission", "bans.json", "invitations.json", "machines.json", "names.json", "node.sqlite",
     "node.sqlite-shm", "node.sqlite-wal", "packs", "pin.json", "project.json", "recording",
     "project-bans.json", "public-jobs", "share.json", "submitted", "turns.json", "work.json",

@@ -31,7 +31,7 @@ from p2pfleet.core.model.network import (
     NetworkFile,
     NetworkParameters,
 )
-from p2pfleet.core.model.puzzle import DEFAULT_BITS, fits
+from p2pfleet.core.model.puzzle import DEFAULT_BITS, DEFAULT_TIME, fits
 from p2pfleet.core.model.swarm_key import (
     MAX_SWARM_KEY_FILE_BYTES,
     SWARM_KEY_BYTES,
@@ -60,7 +60,7 @@ def network() -> None:
 @click.option(
     "--puzzle-bits", type=click.IntRange(0, MAX_PUZZLE_BITS), metavar="N",
     help="Proof of work for each identity; each bit doubles it, 0 disables it (default: "
-    f"{DEFAULT_BITS}, a few seconds; 0 with --testnet or --closed).",
+    f"{DEFAULT_BITS}, {DEFAULT_TIME}; 0 with --testnet or --closed).",
 )  # fmt: skip
 @click.option(
     "--votes-a-subnet", type=click.IntRange(0, MAX_VOTES_A_SUBNET), metavar="N",

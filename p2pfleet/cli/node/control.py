@@ -98,7 +98,7 @@ def status(output: Output, place: DataDir) -> None:
     if found["version"] != __version__:
         lines.insert(2, f"{'restart':<10}restart the node to use job commands of {__version__}")
     for notice in found.get("project_notices", []):
-        label = "upgrade" if notice["kind"] == "release" else "page"
+        label = {"release": "upgrade", "host": "host"}.get(notice["kind"], "page")
         lines.insert(2, f"{label:<10}{notice['text']} {notice['remedy']}")
     if found["upgrade"]:
         lines.insert(2, f"{'upgrade':<10}{found['upgrade']}")

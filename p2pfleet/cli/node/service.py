@@ -7,7 +7,7 @@ import shlex
 import shutil
 import sys
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import click
 import platformdirs
@@ -28,6 +28,7 @@ from p2pfleet.system.login import run_tool
 from p2pfleet.system.processes import is_root
 
 SYSTEM_UNITS: Final = Path("/etc/systemd/system")
+BOOTED: Final = Path("/run/systemd/system")
 _HOMES = ("/home", "/root")
 _PRIVATE = ("/tmp", "/var/tmp")  # noqa: S108  (a system unit has its own)
 
@@ -67,6 +68,15 @@ def install(
         config = load_config(None, data_dir=place.folder, read_sections=read_sources)
         login.install(output, config, only_print, agree)
         return
+    output.result(*install_unit(output, place, system, only_print, agree))
+
+
+def install_unit(
+    output: Output, place: DataDir, system: bool | None, only_print: bool, agree: bool
+) -> tuple[dict[str, Any], list[str]]:
+    """Install and start a systemd unit, and return the result for ``--json`` and a terminal."""
+    from p2pfleet.node.telemetry_setup import read_sources
+
     system = _is_system(system)
     folder = _system_folder(place) if system else place.folder
     config = load_config(None, data_dir=folder, read_sections=read_sources)
@@ -78,8 +88,7 @@ def install(
     file = _unit_file(system)
     document = {"file": str(file), "system": system, "data_dir": str(folder), "unit": text}
     if only_print:
-        output.result({**document, "installed": False}, text.splitlines())
-        return
+        return {**document, "installed": False}, text.splitlines()
     _check_privileges(system)
     _systemctl(system, "daemon-reload")  # fails before any change if systemd is not running
     if file.exists() and f"Environment={folder_setting(folder)}\n" not in _own_unit(file):
@@ -104,15 +113,36 @@ def install(
             f"The node runs only while you are logged in ({problem}). To run it from boot: "
             f"sudo loginctl enable-linger {user_id()}"
         )
-    output.result(
-        {**document, "installed": True, "at_boot": not problem},
-        [
-            f"unit      {file}",
-            f"status    p2pfleet status{folder_option(folder)}",
-            f"log       {_journal(system)}",
-            f"remove    p2pfleet service uninstall {_flag(system)}",
-        ],
-    )
+    return {**document, "installed": True, "at_boot": not problem}, [
+        f"unit      {file}",
+        f"status    p2pfleet status{folder_option(folder)}",
+        f"log       {journal(system)}",
+        f"remove    p2pfleet service uninstall {_flag(system)}",
+    ]
+
+
+def has_systemd() -> bool:
+    """Whether systemd manages this machine, as ``sd_booted`` tells it."""
+    return BOOTED.is_dir()
+
+
+def host_folder(place: DataDir, serviced: bool) -> Path:
+    """Return a host's data folder. Root's is one for which the service gets an account."""
+    named = place.data_dir is not None or os.environ.get(DATA_DIR_VARIABLE)
+    own = is_root() and (serviced or STATE_FOLDER.exists())
+    return STATE_FOLDER if own and not named else place.folder
+
+
+def check_host(folder: Path) -> None:
+    """Raise :class:`P2pfleetError` if root's service could not run in a folder that is new."""
+    if is_root() and not folder.exists():
+        if folder != STATE_FOLDER:
+            raise usage_error(
+                f"{folder} would belong to root, and the service does not run as root.",
+                f"Omit --data-dir, which then is {STATE_FOLDER}. Or create the folder first, for "
+                "the account that is to run the service.",
+            )
+        _check_visible(Path(sys.executable), folder, None)
 
 
 @service.command(epilog=exit_codes())
@@ -153,7 +183,7 @@ def status(output: Output, system: bool | None) -> None:
             "system": system,
             "installed": file.exists(),
             "running": file.exists() and not _run("systemctl", _flag(system), "is-active", UNIT),
-            "log": _journal(system),
+            "log": journal(system),
         }
     if state["installed"]:
         how = "running" if state["running"] else "not running. To start it, install it again."
@@ -167,7 +197,8 @@ def _is_system(chosen: bool | None) -> bool:
     return is_root() if chosen is None else chosen
 
 
-def _journal(system: bool) -> str:
+def journal(system: bool) -> str:
+    """Return the command that shows the unit's log."""
     return f"journalctl {'--unit' if system else '--user-unit'} p2pfleet"
 
 
@@ -210,7 +241,7 @@ def _check_visible(python: Path, folder: Path, account: str | None) -> None:
             raise usage_error(
                 f"A system service cannot see {path}.",
                 f"Keep the data folder and Python outside {', '.join(hidden)}, and install with: "
-                "sudo make install PREFIX=/opt/p2pfleet   Or use a user unit: --user",
+                "sudo python3 install.py --prefix /usr/local   Or use a user unit: --user",
             )
 
 

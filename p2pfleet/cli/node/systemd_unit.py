@@ -16,6 +16,7 @@ HEADER: Final = "# Written by 'p2pfleet service install'. Customise it with 'sys
 STATE_FOLDER: Final = Path("/var/lib/p2pfleet")
 
 _NODE_MB = 2048
+_CAPABILITIES = ("CapabilityBoundingSet", "AmbientCapabilities")
 # A user's service manager lacks the privileges for the profile's other settings.
 _USER_KEYS = {
     "Description", "Type", "Environment", "ExecStart", "Restart", "RestartSec",
@@ -54,6 +55,13 @@ def unit_text(config: NodeConfig, python: Path, *, system: bool, user: str | Non
         changes["PrivateDevices"] = "no"
         if has_group("render"):
             changes["PrivateDevices"] = "no\nSupplementaryGroups=render"
+    if system and 0 < (config.page.port or 0) < 1024:
+        changes |= dict.fromkeys(_CAPABILITIES, "CAP_NET_BIND_SERVICE")
+    if system and config.visitors:  # the unit can write to no home folder
+        cache = "Environment=XDG_CACHE_HOME=%C\nCacheDirectory=p2pfleet"
+        changes["Environment"] = f"{folder_setting(config.data_dir)}\n{cache}"
+    if config.page.url:
+        changes["Description"] = "p2pfleet host"
     if not system:
         changes["WantedBy"] = "default.target"
     elif user is not None:

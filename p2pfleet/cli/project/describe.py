@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import ipaddress
-import re
 import secrets
 import shlex
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote, urlsplit
 
 import click
 
@@ -25,6 +21,9 @@ from p2pfleet.cli.options import (
     stacked,
 )
 from p2pfleet.cli.output import Output, exit_codes
+from p2pfleet.cli.project import servers
+from p2pfleet.cli.project.reach import note_reach, note_spread
+from p2pfleet.cli.project.source import given_source, keep_source, source_option
 from p2pfleet.cli.project.texts import card, one_line, read_about, recovery_advice
 from p2pfleet.cli.project.visitors import (
     note_visitors,
@@ -32,7 +31,7 @@ from p2pfleet.cli.project.visitors import (
     visitors_option,
     visitors_setting,
 )
-from p2pfleet.config.node_file import NO_PROJECT, NODE_FILE
+from p2pfleet.config.node_file import NO_PROJECT, NODE_FILE, load_config
 from p2pfleet.config.page import DEFAULT_PAGE_PORT
 from p2pfleet.core.errors import ExitCode, suggest, usage_error
 from p2pfleet.core.model.ids import peer_text
@@ -40,20 +39,17 @@ from p2pfleet.core.model.network import NetworkFile, with_recovery
 from p2pfleet.core.model.swarm_key import SWARM_KEY_BYTES
 from p2pfleet.core.wire.messages import (
     CONTACT_MAX,
-    PAGE,
-    PAGE_MAX,
-    PROJECT_ADDRESSES_MAX,
     PROJECT_NAME_MAX,
 )
 from p2pfleet.node import projects
 from p2pfleet.node.data_dir import PROFILES, DataDir, folder_option, remembered_network, set_up
-from p2pfleet.node.owner import description, hosting
+from p2pfleet.node.owner import description, hosting, hosts
 from p2pfleet.node.owner.entry_points import FIRST_PORT, own_addresses
 from p2pfleet.node.owner.records import folder_key
 from p2pfleet.node.owner.recovery_file import Recovery, check_place, left_behind, write_recovery
 from p2pfleet.node.project import Project, check_owner, read_project, sign_project
-from p2pfleet.node.project.links import parse_link
-from p2pfleet.node.project.source import PAGE_ITSELF, named_source, parse_source, source_of
+from p2pfleet.node.project.links import parse_page
+from p2pfleet.node.project.source import PAGE_ITSELF, named_source, source_of
 
 DOWNLOAD_MB = 500
 MEMORY_MB = 1024
@@ -77,12 +73,6 @@ new_recovery_file = click.option(
     "--recovery-file", type=FILE, metavar="FILE",
     help="Write the recovery key to this new file, best on a USB stick (default: beside the data "
     "folder, for you to move).",
-)  # fmt: skip
-source_option = click.option(
-    "--source", metavar="URL",
-    help="Where the page's command gets p2pfleet: a git repository, or a .zip or .tar.gz file, "
-    f"which may end in #sha256=HASH. With '{PAGE_ITSELF}', the page carries it. Default, or '': "
-    "where this copy came from if that is a public host, else the page.",
 )  # fmt: skip
 node_options = stacked(
     click.option(
@@ -141,6 +131,7 @@ def described(first: bool) -> Callable[[Any], Any]:
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
 @click.argument("name")
 @described(first=True)
+@servers.server_options
 @source_option
 @click.option("--closed", is_flag=True, help="Admit only machines that you invite.")
 @visitors_option
@@ -154,6 +145,8 @@ def new(
     /,
     name: str,
     host: str | None,
+    server: str | None,
+    server_port: int | None,
     added: tuple[str, ...],
     source: str | None,
     closed: bool,
@@ -168,16 +161,24 @@ def new(
 ) -> None:
     """Start a project called NAME, with this machine as its owner, and print its link.
 
-    Then start the node with 'p2pfleet run', which also serves the project's page. Volunteers give
-    the link to 'p2pfleet join'. The command also makes a recovery key, which takes the project back
-    if its key is stolen or lost. Move that file off this machine.
+    Volunteers give the link to 'p2pfleet join'. They must reach one machine of the project. With
+    --server that is a host, which you set up with the command that this one prints. Otherwise it is
+    this machine: start its node with 'p2pfleet run', which also serves the project's page.
+
+    The command also makes a recovery key, which takes the project back if its key is stolen or
+    lost. Move that file off this machine.
     """
     from p2pfleet.adapters.store.identity import put_identity
     from p2pfleet.config.editing import set_keys
     from p2pfleet.runtime.crypto.signing import Signer
 
     fields = given_fields(output, name=name, **given)
-    source = _given_source(source)
+    source, wanted = given_source(source), servers.given_server(server, server_port)
+    if wanted and (host or page_port or "page" in fields):
+        raise usage_error(
+            "With --server, the server has the project's address and serves its page.",
+            "Omit --host, --page and --page-port.",
+        )
     if added and not closed:
         raise usage_error(
             "A publisher of an open project must join first, to get a key that fits it.",
@@ -188,14 +189,17 @@ def new(
     others = [description.peer_of(one) for one in added]
     description.check_unused(folder)
     check_place(recovery_file, folder)
-    settings = hosting.first_settings(port, page_port, no_upnp, host, fields.get("page"))
-    settings |= visitors_setting(visitors, closed)
+    settings: dict[str, Any] = visitors_setting(visitors, closed)
+    if wanted:
+        settings = hosting.hosted_settings(port)
+    else:
+        settings |= hosting.first_settings(port, page_port, no_upnp, host, fields.get("page"))
 
     secret = secrets.token_bytes(32)
     name = with_recovery(description.network_name(fields["name"]), Signer(secret).peer)
-    if not closed:
-        output.note("generating the project's key; this takes a few seconds, at times a minute")
-    seed, parameters = description.owner_key(name, closed)
+    with servers.generating(output, "the project's key", slow=not closed):
+        seed, parameters = description.owner_key(name, closed)
+    made = servers.make_host(output, wanted, parameters) if wanted else None
     swarm_key = secrets.token_bytes(SWARM_KEY_BYTES) if closed else None
     network = NetworkFile(parameters, swarm_key=swarm_key)
     recovery_file = write_recovery(Recovery(secret, network, (), fields), recovery_file, folder)
@@ -205,33 +209,41 @@ def new(
         set_up(folder, profile, network)
     set_keys(folder, settings)
     signer = folder_key(folder)
-    found = own_addresses(folder, network, peer_text(signer.peer))
-    fields.setdefault("page", hosting.own_page(folder))
-    fields |= {
-        "addresses": hosting.listed(found, closed),
-        "publishers": description.counted({signer.peer, *others}),
-    }
+    fields["publishers"] = description.counted({signer.peer, *others})
+    if made:
+        fields |= {"page": made.server.page, "addresses": made.entries}
+        servers.admit(folder, folder, made, ())
+    else:
+        found = own_addresses(folder, network, peer_text(signer.peer))
+        fields.setdefault("page", hosting.own_page(folder))
+        fields["addresses"] = hosting.listed(found, closed)
     project = sign_project(folder, parameters, signer, time.time_ns() // 10**6, **fields)
 
     finish_setup(output, folder, profile, agree)
-    note_upnp(output, settings)
-    note_reach(output, folder, project)
-    note_visitors(output, folder, project)
-    _keep_source(output, folder, source)
+    if not made:
+        note_upnp(output, settings)
+        note_reach(output, folder, project)
+        note_visitors(output, folder, project)
+        keep_source(output, folder, source)
+    elif source is not None:
+        named_source(folder).save(source)
     output.note(recovery_advice(recovery_file))
     where = folder_option(folder)
-    go_on = f"p2pfleet run{where}"
+    setup, steps = servers.instructions(folder, project, made, visitors) if made else (None, [])
+    go_on = setup["command"] if setup else f"p2pfleet run{where}"
     share = f"p2pfleet network invite{where}" if closed else f"p2pfleet join {_quoted(project)}"
     output.result(
         document(folder, project)
-        | {"peer": peer_text(signer.peer), "recovery_file": str(recovery_file), "next": go_on},
+        | {"peer": peer_text(signer.peer), "recovery_file": str(recovery_file), "next": go_on}
+        | ({"server": setup} if setup else {}),
         [
             f"project     {project.description.name}",
             f"link        {project.link}",
             f"folder      {folder}",
             f"recovery    {recovery_file} (move it off this machine)",
-            f"next        {go_on}",
+            f"next        {'set up the server, as follows' if setup else go_on}",
             f"{'to invite' if closed else 'volunteers':<12}{share}",
+            *steps,
         ],
     )
 
@@ -239,6 +251,11 @@ def new(
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
 @click.option("--name", help="The project's name.")
 @described(first=False)
+@servers.server_options
+@click.option(
+    "--remove-server", "retired", multiple=True, metavar="NAME",
+    help="Remove the host with this name or URL; may be repeated.",
+)  # fmt: skip
 @source_option
 @click.option(
     "--remove-publisher", "removed", multiple=True, metavar="PEER",
@@ -257,6 +274,9 @@ def update(
     /,
     host: str | None,
     added: tuple[str, ...],
+    server: str | None,
+    server_port: int | None,
+    retired: tuple[str, ...],
     source: str | None,
     removed: tuple[str, ...],
     entries: tuple[str, ...],
@@ -269,18 +289,19 @@ def update(
 
     Whatever is not given stays as it is. A network that you own but that has no description yet
     becomes a project; that needs --about and --contact.
+
+    --server adds a host, or gives the host of that name a new key, for a lost or rebuilt server.
+    The command passes a change to the hosts even if this machine's node is stopped.
     """
     from p2pfleet.config.editing import set_keys
 
     fields = given_fields(output, **given)
-    source = _given_source(source)
+    source, wanted = given_source(source), servers.given_server(server, server_port)
     network = remembered_network(folder)
     if network is None:
         raise usage_error(f"{folder} has no project.", NO_PROJECT)
-    signer, known = (
-        folder_key(DataDir(key_dir or folder, None).folder, existing=True),
-        read_project(folder),
-    )
+    holder = DataDir(key_dir or folder, None).folder
+    signer, known = folder_key(holder, existing=True), read_project(folder)
     check_owner(network.parameters, known, signer.peer)
     me = folder_key(folder, existing=True).peer
     if known is None and not {"purpose", "contact"} <= fields.keys():
@@ -290,22 +311,40 @@ def update(
         )
     before = (me,) if known is None else known.description.publishers
     fields["publishers"] = description.publishers_after(network, before, added, removed)
-    listed = description.addresses_after(() if known is None else known.addresses, entries, dropped)
-    settings = hosting.new_settings(folder, host, first=known is None and "page" not in fields)
-    settings |= visitors_change(visitors, network.parameters.closed, folder)
+    plan = hosts.planned(known, wanted, retired, dropped, fields["publishers"])
+    listed = description.addresses_after(plan.entries, entries, dropped, room=2 if wanted else 0)
+    was_own = known is not None and hosting.is_own_page(folder, known)
+    if "page" not in fields and (page := plan.page(known, was_own and host is None)):
+        fields["page"] = page
+    serves = "page" not in fields and (known is None or plan.orphans(known))
+    settings = hosting.new_settings(folder, host, first=serves)
+    here = serves or not plan.pages or load_config(None, data_dir=folder).page.port is not None
+    if visitors is not None and wanted:
+        visitors_setting(visitors, network.parameters.closed)  # it goes into the host's command
+    elif here:
+        settings |= visitors_change(visitors, network.parameters.closed, folder)
+    if not (here or wanted) and (visitors is not None or source is not None):
+        option = "--source URL" if visitors is None else f"--{'' if visitors else 'no-'}visitors"
+        raise usage_error(
+            f"This machine serves no page, so {option.split(maxsplit=1)[0]} has no effect here.",
+            f"Nothing was changed. On each host, run: p2pfleet project host {option}",
+        )
     if settings and not (folder / NODE_FILE).exists():
         raise usage_error(f"{folder} has no {NODE_FILE}.", suggest("Run '{}' there first.", "init"))
+    made = servers.make_host(output, wanted, network.parameters) if wanted else None
 
     if settings:
         set_keys(folder, settings)
-    if known is None or host is not None:
-        end = f"/p2p/{peer_text(me)}"
+    end = f"/p2p/{peer_text(me)}"
+    others = network.bootstrap if known is None else ()
+    if host is not None or serves or (not plan.pages and (known is None or plan.gone)):
         found = [one + end for one in settings.get("announce", ())]
         found = found or list(own_addresses(folder, network, peer_text(me)))
-        others = network.bootstrap if known is None else ()
-        listed = [*hosting.listed(found, network.parameters.closed), *listed, *others]
-        if known is not None:
-            listed = [one for one in listed if one in found or not one.endswith(end)]
+        listed = [*hosting.listed(found, network.parameters.closed), *listed]
+        listed = [one for one in listed if one in found or not one.endswith(end)]
+    elif made:
+        listed = [one for one in listed if not one.endswith(end) or hosting.is_reachable([one])]
+    listed = [*(made.entries if made else ()), *listed, *others]
     if known is None:
         first = {
             "name": network.parameters.name,
@@ -313,9 +352,11 @@ def update(
             "memory_mb": MEMORY_MB,
         }
         fields = first | fields
-    if "page" not in fields and (known is None or (host and hosting.is_own_page(folder, known))):
+    if "page" not in fields and (serves or (host and was_own)):
         fields["page"] = hosting.own_page(folder)
-    fields["addresses"] = tuple(dict.fromkeys(listed))[:PROJECT_ADDRESSES_MAX]
+    fields["addresses"] = hosts.fitted(listed)
+    if made:
+        servers.admit(folder, holder, made, ())
     project = sign_project(folder, network.parameters, signer, time.time_ns() // 10**6, **fields)
 
     running = projects.reload_network(folder)
@@ -323,14 +364,25 @@ def update(
         projects.apply_projects(folder)
     if known is None:
         output.note("Volunteers will run only the jobs of the publishers below; see --publisher.")
-    if known is None or host or "page" in fields:
+    if known is None or host or "page" in fields or plan.gone:
         note_reach(output, folder, project)
-    if visitors is not None:
+    if visitors is not None and not made:
         note_visitors(output, folder, project)
-    if known is None or source is not None:
-        _keep_source(output, folder, source)
-    note_spread(output, folder, project, running)
-    output.result(document(folder, project), lines(project))
+    if here and (known is None or source is not None):
+        keep_source(output, folder, source)
+    elif source is not None:
+        named_source(folder).save(source)
+    if here and project.hosts and not made and (visitors is not None or source is not None):
+        output.note("That holds for this machine's page. A host's has: p2pfleet project host")
+    if known is not None:
+        servers.note_change(output, known, project, made, was_own)
+    note_spread(output, folder, project, running, known, fresh=made.peer if made else None)
+    if plan.gone:  # after they were told, since a closed project then shuts them out
+        servers.admit(folder, holder, None, plan.gone)
+    setup, steps = servers.instructions(folder, project, made, visitors) if made else (None, [])
+    output.result(
+        document(folder, project) | ({"server": setup} if setup else {}), lines(project) + steps
+    )
 
 
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
@@ -352,65 +404,6 @@ def show(output: Output, folder: Path) -> None:
         )
 
 
-def note_reach(output: Output, folder: Path, project: Project) -> None:
-    """Say if machines outside this LAN cannot reach the node or the page, or may lose them."""
-    from p2pfleet.adapters.network.addresses import at_home
-
-    again = f"p2pfleet project update{folder_option(folder)}"
-    if all(at_home(one) or one.startswith("/ip6/") for one in project.network.bootstrap):
-        output.note(
-            "The node has no public IPv4 address. For volunteers outside this LAN, forward its "
-            f"port on the router and run: {again} --host NAME"
-        )
-    with suppress(ValueError):
-        host = ipaddress.ip_address(urlsplit(project.description.page).hostname or "")
-        if at_home(f"/ip{host.version}/{host}"):
-            output.note(
-                "The link works only on this LAN. For others, forward the page's port and give "
-                f"--host, or put 'p2pfleet project export DIR{folder_option(folder)}' on a web "
-                f"host and run: {again} --page URL"
-            )
-        else:
-            output.note(
-                "The link names an IP address. If that changes, members behind routers cannot "
-                "follow the project and must join again. Unless it is fixed, use a name (dynamic "
-                f"DNS will do): {again} --host NAME, or --page URL"
-            )
-
-
-def _given_source(text: str | None) -> str | None:
-    return text if text in (None, "", PAGE_ITSELF) else str(parse_source(text or ""))
-
-
-def _keep_source(output: Output, folder: Path, given: str | None) -> None:
-    """Save ``--source`` if it was given, and say where visitors get the program."""
-    if given is not None:
-        named_source(folder).save(given)
-    change = f"p2pfleet project update{folder_option(folder)} --source"
-    if (source := source_of(folder)) is None:
-        output.note(
-            "The page carries this copy of p2pfleet, so those who install it must trust you. To "
-            f"name another source: {change} URL"
-        )
-    else:
-        unless = "needs a password" if source.is_public else "is out of their reach, as it seems"
-        output.note(
-            f"Visitors get p2pfleet from {source.url}{'' if source.download else ' with git'}. "
-            f"If that {unless}, let the page carry it: {change} {PAGE_ITSELF}"
-        )
-
-
-def note_spread(output: Output, folder: Path, project: Project, running: bool) -> None:
-    """Say how a change reaches the members and the page."""
-    output.note(
-        "The running node passes it to the members."
-        if running
-        else f"Members get it once the node runs: p2pfleet run{folder_option(folder)}"
-    )
-    if not hosting.is_own_page(folder, project):
-        output.note("If the page is a static copy, export it again.")
-
-
 def document(folder: Path, project: Project) -> dict[str, Any]:
     """Return the project for ``--json``."""
     network = {"name": project.parameters.name, "id": project.network.id.hex()}
@@ -424,6 +417,10 @@ def lines(project: Project) -> list[str]:
     return [
         *card(project),
         f"{'Recovery key':<14}{_RECOVERY[project.recovery]}",
+        *(
+            f"{'' if row else 'Hosts':<14}{one.page} ({peer_text(one.peer)})"
+            for row, one in enumerate(project.hosts)
+        ),
         *(f"{'' if row else 'Addresses':<14}{one}" for row, one in enumerate(addresses)),
         f"{'Link':<14}{project.link}",
     ]
@@ -443,13 +440,5 @@ def given_fields(output: Output, **given: Any) -> dict[str, Any]:
     if "about" in fields:
         fields["purpose"] = read_about(output, fields.pop("about"))
     if "page" in fields:
-        page = parse_link(fields["page"]).page
-        path = urlsplit(page).path
-        page = page.removesuffix(path) + quote(path, safe="/%+@=,:")
-        if len(page) > PAGE_MAX or not re.match(PAGE, page) or "?" in fields["page"]:
-            raise usage_error(
-                f"{fields['page'][:120]!r} cannot be a project's page.",
-                f"Use up to {PAGE_MAX} characters and no query, as in https://example.org/papers",
-            )
-        fields["page"] = page
+        fields["page"] = parse_page(fields["page"])
     return fields

@@ -45,6 +45,8 @@ from p2pfleet.core.model.network import NetworkFile, plain_name
 from p2pfleet.core.wire.messages import DISPLAY_NAME_MAX
 from p2pfleet.node import projects
 from p2pfleet.node.data_dir import folder_option, is_on, profile_file, remembered_network, set_up
+from p2pfleet.node.owner.hosting import is_reachable
+from p2pfleet.node.owner.hosts import name_of
 from p2pfleet.node.project import (
     MAX_DOCUMENT_BYTES,
     Project,
@@ -55,6 +57,7 @@ from p2pfleet.node.project import (
     read_project,
 )
 from p2pfleet.node.project.links import Link, fetch_project, parse_fingerprint, parse_link
+from p2pfleet.node.project.source import is_public_name
 
 if TYPE_CHECKING:
     from p2pfleet.runtime.crypto.membership import OpenedInvitation
@@ -158,6 +161,8 @@ def join(
             f"This machine runs no units. To volunteer it, set roles and slots in "
             f"{home / NODE_FILE}."
         )
+    if offer.project is not None and (warning := _out_of_reach(offer.project, offer.link)):
+        output.note(warning)
     if offer.invitation is not None and not member:
         output.note(start_by(offer.invitation))
     restart = not member or offer.invitation is not None or (name, share) != (None, None)
@@ -198,6 +203,20 @@ def join(
         sys.stdout.flush()
         output.as_json = False  # the one document has been printed
         context.invoke(run, data_dir=home)
+
+
+def _out_of_reach(project: Project, link: Link | None) -> str:
+    """Return a warning if no listed address is public, unless the link is of the same LAN."""
+    addresses = project.network.bootstrap
+    page = (link or Link(project.description.page, "")).page
+    if is_reachable(addresses) or (addresses and not is_public_name(name_of(page))):
+        return ""
+    where = "no public IPv4 address or name" if addresses else "no address"
+    return (
+        f"Warning: the project lists {where}, so outside its owner's LAN this machine will "
+        f"probably find no peers. Ask {project.description.contact or 'the owner'} to give it a "
+        "server: p2pfleet project update --server NAME"
+    )
 
 
 def _open(text: str, home: Path) -> _Offer:

@@ -20,6 +20,7 @@ from p2pfleet.cli.node.joining import restart_node
 from p2pfleet.cli.options import FILE, owners_folder
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.cli.project import describe
+from p2pfleet.cli.project.reach import note_spread
 from p2pfleet.cli.project.texts import recovery_advice
 from p2pfleet.config.network_file import MAX_BOOTSTRAP, NETWORK_FILE, load_network, save_network
 from p2pfleet.config.node_file import NO_PROJECT, NODE_FILE
@@ -84,7 +85,7 @@ def add_recovery(
         projects.reload_network(folder)
     output.note(recovery_advice(file))
     output.note("It protects each member from the moment that the member has heard of it.")
-    describe.note_spread(output, folder, project, running)
+    note_spread(output, folder, project, running)
     output.result(
         describe.document(folder, project) | {"recovery_file": str(file)},
         [f"recovery key  {file} (move it off this machine)"],
@@ -340,7 +341,7 @@ def _finish(
         running and project.changes[-1].change.kind == "replace"
     ):
         output.note("Members with release 0.3.0 or older must upgrade to reach the new key.")
-    describe.note_spread(output, folder, project, running)
+    note_spread(output, folder, project, running)
     go_on = f"p2pfleet {'status' if running else 'run'}{folder_option(folder)}"
     output.result(
         describe.document(folder, project) | {"restarted": restarted, "next": go_on},

@@ -5,9 +5,11 @@ from __future__ import annotations
 import gc
 import ipaddress
 import json
+import os
 import sys
+import threading
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +18,7 @@ import msgspec
 
 from p2pfleet.cli.options import FOLDER, located
 from p2pfleet.cli.output import Output, exit_codes
+from p2pfleet.cli.project.reach import note_unreachable
 from p2pfleet.config.node_file import load_config
 from p2pfleet.config.page import DEFAULT_PAGE_PORT, PageConfig
 from p2pfleet.core.errors import ExitCode, usage_error
@@ -67,6 +70,7 @@ def serve(output: Output, /, place: DataDir, beside_node: str | None, **given: A
     It also works while the node is stopped. 'p2pfleet run' serves it too if node.toml has
     page_port; the other defaults are keys of that file as well.
     """
+    from p2pfleet.ui.public.certified import Certified
     from p2pfleet.ui.public.content import read_published
     from p2pfleet.ui.public.server import address_of, listener_for, serving
 
@@ -76,21 +80,26 @@ def serve(output: Output, /, place: DataDir, beside_node: str | None, **given: A
     else:
         page = msgspec.json.decode(beside_node, type=PageConfig)
     log_to_stderr("debug" if output.debug else "warning")
-    with (
-        suppress(KeyboardInterrupt),
-        Interruptions().raised(),
-        listener_for(page) as listener,
-        serving(place.folder, listener, page),
-    ):
+    with suppress(KeyboardInterrupt), Interruptions().raised(), ExitStack() as stack:
+        if beside_node is not None:
+            threading.Thread(target=_end_with_node, daemon=True).start()
+        if page.acme and page.certificate is None:
+            page = Certified(place.folder, page).start()
+        listener = stack.enter_context(listener_for(page))
+        stack.enter_context(serving(place.folder, listener, page))
         gc.freeze()
         url = address_of(listener, page)
         output.note(f"project page: listening at {url}; the link for volunteers is {link}")
         if output.as_json:
             click.echo(json.dumps({"url": url, "link": link}))
             sys.stdout.flush()
-        while beside_node is None:
+        while True:
             time.sleep(1)  # the signal may reach another thread, which would not end a longer sleep
-        wait_for_end_of_input()  # the node holds the other end, which closes even if it is killed
+
+
+def _end_with_node() -> None:
+    wait_for_end_of_input()  # the node holds the other end, which closes even if it is killed
+    os._exit(0)
 
 
 def _settings(place: DataDir, given: dict[str, Any]) -> PageConfig:
@@ -124,6 +133,9 @@ def export(output: Output, place: DataDir, target: Path, url: str | None) -> Non
     done = export_page(place.folder, target.expanduser().absolute(), url)
     if not done.figures:
         output.note("The node does not answer, so the page has no jobs and no leaderboard.")
+    note_unreachable(output, place.folder, done.project)
+    if load_config(None, data_dir=place.folder, network=place.network).visitors:
+        output.note("A static copy has no Start button; visitors need a page that a node serves.")
     files = [str(file) for file in done.files]
     output.result(
         {"files": files, "url": done.url, "link": done.link, "figures": done.figures},

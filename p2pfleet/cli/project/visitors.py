@@ -7,16 +7,15 @@ from pathlib import Path
 import click
 
 from p2pfleet.cli.output import Output
-from p2pfleet.config.node_file import load_config
+from p2pfleet.config.node_file import NodeConfig, load_config
 from p2pfleet.core.errors import suggest, usage_error
 from p2pfleet.node.data_dir import folder_option
-from p2pfleet.node.owner import hosting
 from p2pfleet.node.project import Project
 
 visitors_option = click.option(
     "--visitors/--no-visitors", default=None,
-    help="Let anybody compute in a browser, from the page that this node serves (default: as "
-    "before; on for a new project, unless it is closed).",
+    help="Let anybody compute in a browser, from the page that this node or the new --server "
+    "serves (default: as before; on for a new project, unless it is closed).",
 )  # fmt: skip
 
 
@@ -41,27 +40,27 @@ def visitors_change(wanted: bool | None, closed: bool, folder: Path) -> dict[str
     return visitors_setting(wanted, closed)
 
 
-def note_visitors(output: Output, folder: Path, project: Project) -> None:
-    """Say whether the page takes visitors, and what they cost."""
+def visitors_costs(config: NodeConfig) -> str:
+    """Say what visitors cost the node of ``config``."""
     from p2pfleet.adapters.browser import engine
     from p2pfleet.adapters.browser.config import MIB, TabsConfig
 
-    if project.parameters.closed:
-        return
-    config = load_config(None, data_dir=folder)
-    again = f"p2pfleet project update{folder_option(folder)}"
-    if not config.visitors:
-        output.note(f"The page has no Start button for browsers. To add it: {again} --visitors")
-        return
-    output.note(
+    return (
         "Visitors can compute in their browsers, from the page. For the first one, this node "
         f"downloads {engine.ARCHIVE_BYTES / 1e6:.0f} MB from the npm registry. It uploads to each "
         f"{engine.CPU_MB} MB ({engine.CPU_MB + engine.GPU_MB} with a GPU), a job's model and the "
         f"inputs to compute; private jobs are left out. It serves up to {config.visitors_max:,} "
-        f"tabs, at {TabsConfig().bytes_per_s // MIB} MiB/s in all. To turn that off: {again} "
-        "--no-visitors"
+        f"tabs, at {TabsConfig().bytes_per_s // MIB} MiB/s in all."
     )
-    if not hosting.is_own_page(folder, project):
-        output.note(
-            "Visitors need a page that this node serves; a static copy has no Start button."
-        )
+
+
+def note_visitors(output: Output, folder: Path, project: Project) -> None:
+    """Say whether the page that this node serves takes visitors, and what they cost."""
+    if project.parameters.closed:
+        return
+    config = load_config(None, data_dir=folder)
+    again = f"p2pfleet project update{folder_option(folder)}"
+    if config.visitors:
+        output.note(f"{visitors_costs(config)} To turn that off: {again} --no-visitors")
+    else:
+        output.note(f"The page has no Start button for browsers. To add it: {again} --visitors")

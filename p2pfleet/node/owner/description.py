@@ -6,7 +6,7 @@ import os
 import re
 import secrets
 import unicodedata
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from p2pfleet.config.addresses import require_bootstrap
@@ -47,15 +47,26 @@ def network_name(name: str) -> str:
 
 def owner_key(name: str, closed: bool) -> tuple[bytes, NetworkParameters]:
     """Draw keys until one fits the puzzle of the network that it would own."""
+    bits, votes = (0, 0) if closed else (DEFAULT_BITS, DEFAULT_VOTES_A_SUBNET)
+    owned = (
+        (seed, owner, NetworkParameters(name, False, owner, bits, votes, closed))
+        for seed, owner in _keys()
+    )
+    return next((seed, one) for seed, owner, one in owned if fits(network_terms(one), owner))
+
+
+def member_key(parameters: NetworkParameters) -> tuple[bytes, PeerId]:
+    """Draw keys until one fits the puzzle of a network."""
+    terms = network_terms(parameters)
+    return next((seed, peer) for seed, peer in _keys() if fits(terms, peer))
+
+
+def _keys() -> Iterator[tuple[bytes, PeerId]]:
     from nacl.bindings import crypto_sign_seed_keypair
 
-    bits, votes = (0, 0) if closed else (DEFAULT_BITS, DEFAULT_VOTES_A_SUBNET)
     while True:
         seed = secrets.token_bytes(32)
-        owner = PeerId(crypto_sign_seed_keypair(seed)[0])
-        parameters = NetworkParameters(name, False, owner, bits, votes, closed)
-        if fits(network_terms(parameters), owner):
-            return seed, parameters
+        yield seed, PeerId(crypto_sign_seed_keypair(seed)[0])
 
 
 def peer_of(text: str) -> PeerId:
@@ -95,16 +106,17 @@ def counted(publishers: set[PeerId]) -> tuple[PeerId, ...]:
 
 
 def addresses_after(
-    before: Sequence[str], added: Sequence[str], removed: Sequence[str]
+    before: Sequence[str], added: Sequence[str], removed: Sequence[str], room: int = 0
 ) -> list[str]:
-    """Return the addresses after a change. Raises :class:`P2pfleetError`."""
+    """Return the addresses after a change that leaves ``room``. Raises :class:`P2pfleetError`."""
     require_bootstrap(added)
     for address in sorted(set(removed).difference(before)):
         raise usage_error(f"{address[:200]!r} is not listed.", suggest("See '{}'.", "project show"))
     found = [one for one in dict.fromkeys((*before, *added)) if one not in removed]
-    if len(found) > PROJECT_ADDRESSES_MAX:
+    if (count := len(found) + room) > PROJECT_ADDRESSES_MAX:
         raise usage_error(
-            f"The project would have {len(found)} addresses; the limit is {PROJECT_ADDRESSES_MAX}.",
+            f"The project would have {count} addresses; the limit is {PROJECT_ADDRESSES_MAX}, and "
+            "a host takes two.",
             "Remove some with --remove-address.",
         )
     return found

@@ -31,8 +31,14 @@ def first_settings(
         "page_port": _page_port(page_port, page, port),
     }
     if host is not None:
-        settings["announce"] = [_announced(host, port)]
+        settings["announce"] = [announced(host, port)]
     return settings
+
+
+def hosted_settings(port: int | None) -> dict[str, Any]:
+    """Return the keys of ``node.toml`` for an owner's node that only dials its hosts."""
+    listen = [f"/ip4/0.0.0.0/tcp/{port}", f"/ip6/::/tcp/{port}"]
+    return {"upnp": False} | ({"listen": listen} if port and free_port(port) else {})
 
 
 def new_settings(
@@ -45,13 +51,14 @@ def new_settings(
         port = free_port(None)
         settings["listen"] = [re.sub(r"/tcp/0\Z", f"/tcp/{port}", one) for one in config.listen]
     if host is not None:
-        settings["announce"] = [_announced(host, port)]
+        settings["announce"] = [announced(host, port)]
     if first and config.page.port is None:
         settings["page_port"] = _page_port(None, page, port)
     return settings
 
 
-def _announced(host: str, port: int) -> str:
+def announced(host: str, port: int) -> str:
+    """Return the address of ``port`` at a name or IP address. Raises :class:`P2pfleetError`."""
     name = host.strip().strip("[]").rstrip(".").lower()
     try:
         address = f"/ip{ipaddress.ip_address(name).version}/{name}/tcp/{port}"
@@ -112,13 +119,21 @@ def own_page(folder: Path) -> str:
 def is_own_page(folder: Path, project: Project) -> bool:
     """Whether the node of ``folder`` serves the project's page."""
     port = load_config(None, data_dir=folder).page.port
-    return port is not None and project.description.page.endswith(f":{port}")
+    own = port is not None and project.description.page.endswith(f":{port}")
+    return own and not project.page_is_hosted
+
+
+def is_reachable(addresses: Sequence[str]) -> bool:
+    """Whether a name or a public IPv4 address is among the bootstrap ``addresses``."""
+    from p2pfleet.adapters.network.addresses import at_home
+
+    return any(not at_home(one) and not one.startswith("/ip6/") for one in addresses)
 
 
 def listed(found: Sequence[str], closed: bool) -> tuple[str, ...]:
     """Leave out private addresses beside a public one, as the running node does."""
     from p2pfleet.adapters.network.addresses import at_home
 
-    if not closed and any(not at_home(one) and not one.startswith("/ip6/") for one in found):
+    if not closed and is_reachable(found):
         found = [one for one in found if not at_home(one)]
     return tuple(found[: PROJECT_ADDRESSES_MAX // 2])

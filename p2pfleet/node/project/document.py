@@ -142,6 +142,11 @@ class Project:
         return hosts_in(self.description.addresses)
 
     @property
+    def page_is_hosted(self) -> bool:
+        """Whether one of the hosts serves the page that the link names."""
+        return any(one.page == self.description.page for one in self.hosts)
+
+    @property
     def release(self) -> str:
         """The version of p2pfleet that the owner runs; empty if the description names none."""
         return release_in(self.description.addresses)
@@ -214,6 +219,7 @@ class Project:
         return {
             **cast("DescriptionView", _fields(self.description)),
             "addresses": list(self.addresses),
+            "hosts": [{"peer": peer_text(one.peer), "page": one.page} for one in self.hosts],
             "release": self.release,
             "link": self.link,
             "fingerprint": self.fingerprint,

@@ -5,9 +5,10 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 from dataclasses import dataclass, field
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
 from p2pfleet.core.errors import Malformed, P2pfleetError, usage_error
+from p2pfleet.core.wire.messages import PAGE, PAGE_MAX
 from p2pfleet.node.project.document import (
     FINGERPRINT_DIGITS,
     KEYS_FILE,
@@ -84,6 +85,19 @@ def parse_link(text: str) -> Link:
         host += f":{port}"
     path = _FILE_AT_END.sub("", parts.path).rstrip("/")
     return Link(f"{parts.scheme}://{host}{path}", parse_fingerprint(fingerprint), guessed)
+
+
+def parse_page(text: str) -> str:
+    """Read a page's address as a description can hold it. Raises :class:`P2pfleetError`."""
+    page = parse_link(text).page
+    path = urlsplit(page).path
+    page = page.removesuffix(path) + quote(path, safe="/%+@=,:")
+    if len(page) > PAGE_MAX or not re.match(PAGE, page) or "?" in text:
+        raise usage_error(
+            f"{text[:120]!r} cannot be a project's page.",
+            f"Use up to {PAGE_MAX} characters and no query, as in https://example.org/papers",
+        )
+    return page
 
 
 def parse_fingerprint(text: str) -> str:

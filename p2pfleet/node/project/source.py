@@ -63,11 +63,15 @@ class Source:
     @property
     def is_public(self) -> bool:
         """Whether the host can be one that strangers reach. It is not asked."""
-        host = (urlsplit(self.url).hostname or "").rstrip(".")
-        try:
-            return ipaddress.ip_address(host).is_global
-        except ValueError:
-            return not _PRIVATE_NAME.fullmatch(host)
+        return is_public_name(urlsplit(self.url).hostname or "")
+
+
+def is_public_name(host: str) -> bool:
+    """Whether a host name or IP address can be one that strangers reach."""
+    try:
+        return ipaddress.ip_address(host).is_global
+    except ValueError:
+        return not _PRIVATE_NAME.fullmatch(host.rstrip("."))
 
 
 def parse_source(text: str) -> Source:

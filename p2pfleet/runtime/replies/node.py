@@ -9,7 +9,7 @@ from p2pfleet.runtime.replies.jobs import LabelView
 from p2pfleet.runtime.replies.sandbox import SandboxView, TabsView
 from p2pfleet.runtime.traffic import Traffic
 
-NoticeKind = Literal["release", "lost", "export", "link"]
+NoticeKind = Literal["release", "lost", "export", "link", "host"]
 
 
 class NetworkView(TypedDict):
@@ -40,6 +40,11 @@ class DescriptionView(TypedDict):
     memory_mb: int
 
 
+class HostView(TypedDict):
+    peer: str
+    page: str
+
+
 class ProjectView(DescriptionView):
     link: str
     fingerprint: str
@@ -49,6 +54,7 @@ class ProjectView(DescriptionView):
     retired_keys: NotRequired[list[str]]
     key_changes: NotRequired[list[KeyChangeView]]
     release: NotRequired[str]
+    hosts: NotRequired[list[HostView]]
 
 
 class ProjectNotice(TypedDict):

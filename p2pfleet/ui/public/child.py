@@ -77,7 +77,7 @@ class _Child:
         with self._lock:
             self._stopped.set()
             if self._process is not None:
-                self._process.kill()  # it writes no files
+                self._process.kill()  # it replaces its files atomically
 
     def _run(self) -> str:
         with self._lock:

@@ -5,15 +5,20 @@ from __future__ import annotations
 import os
 import re
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.wire.messages import PAGE, PAGE_MAX
+from p2pfleet.node.project import Project
 from p2pfleet.system.files import replace
 from p2pfleet.ui.public.archive import ARCHIVE_FILE, MARK, Archive
 from p2pfleet.ui.public.content import ask_node, program_of, read_published
 from p2pfleet.ui.public.render import GENERATOR, render
+
+EXPORTED_FILE = "exported"
+"""Marks a data folder whose page has a static copy somewhere."""
 
 
 @dataclass(frozen=True)
@@ -24,6 +29,7 @@ class Exported:
     url: str
     link: str
     figures: bool
+    project: Project
 
 
 def export_page(folder: Path, target: Path, url: str | None = None) -> Exported:
@@ -61,7 +67,9 @@ def export_page(folder: Path, target: Path, url: str | None = None) -> Exported:
         raise P2pfleetError(
             f"{target} cannot be written: {error.strerror or error}.", "Choose another folder."
         ) from error
-    return Exported(tuple(files), url, link, figures is not None)
+    with suppress(OSError):
+        (folder / EXPORTED_FILE).touch()
+    return Exported(tuple(files), url, link, figures is not None, project)
 
 
 def _check_target(target: Path, carries: bool) -> None:

@@ -38,7 +38,15 @@ def test_update_changes_the_setting_only_when_asked(invoke: Invoke, home: Path) 
         assert takes_visitors(home) != on
         told = invoke(*UPDATE, flag).stderr
         assert (takes_visitors(home), "7 tabs" in told) == (on, on)
-    assert "static copy has no" in invoke(*UPDATE, "--visitors", "--page", "https://a.org").stderr
+
+
+def test_only_an_owner_who_exports_the_page_hears_of_static_copies(invoke: Invoke) -> None:
+    told = invoke(*NEW, "--page", "https://a.org").stderr + invoke(*UPDATE, "--visitors").stderr
+    assert "as through a proxy" in told
+    assert "static copy" not in told
+    assert "export it again" not in told
+    assert "no Start button" in invoke("project", "export", "site").stderr
+    assert "export it again" in invoke(*UPDATE).stderr
 
 
 def test_a_closed_project_refuses_visitors_and_nothing_changes(invoke: Invoke, home: Path) -> None:

@@ -1,0 +1,365 @@
+"""``project host``: set this machine up as a project's host."""
+
+from __future__ import annotations
+
+import getpass
+import re
+import sys
+import time
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import click
+
+from p2pfleet.adapters.control.client import ControlClient
+from p2pfleet.cli.node import service
+from p2pfleet.cli.node.systemd_unit import STATE_FOLDER
+from p2pfleet.cli.options import data_dir_option, with_output
+from p2pfleet.cli.output import Output, can_ask, exit_codes
+from p2pfleet.cli.project.source import given_source, source_option
+from p2pfleet.cli.project.visitors import visitors_costs, visitors_setting
+from p2pfleet.config.node_file import DATA_DIR_VARIABLE, NodeConfig, load_config
+from p2pfleet.config.page import DEFAULT_PAGE_PORT, DIRECTORY
+from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
+from p2pfleet.core.model.ids import parse_peer, peer_text
+from p2pfleet.core.rules.hosts import Host
+from p2pfleet.node import host_folder, projects
+from p2pfleet.node.certificate import HTTP_PORT, LETS_ENCRYPT, LETS_ENCRYPT_TERMS, Renewal, moment
+from p2pfleet.node.data_dir import DataDir, folder_option
+from p2pfleet.node.owner.host_texts import KEY_MAX, HostKey, Token, read_key, read_token
+from p2pfleet.node.owner.hosts import is_certifiable, name_of, needs_proxy
+from p2pfleet.node.project import read_project
+from p2pfleet.node.project.source import named_source
+from p2pfleet.system import listen
+from p2pfleet.system.processes import is_root
+
+START_S, CERTIFICATE_S = 90.0, 180.0
+_PORT = click.IntRange(1, 65535)
+_UNCHANGED = "Nothing was changed."
+
+
+@click.command(epilog=exit_codes(ExitCode.DAMAGED))
+@click.argument("token", nargs=-1)
+@click.option(
+    "--behind-proxy/--no-proxy", default=None,
+    help="Serve plain HTTP on 127.0.0.1 for a web server of yours, and get no certificate.",
+)  # fmt: skip
+@click.option(
+    "--accept-terms", is_flag=True,
+    help="Accept the certificate authority's terms without a prompt (Let's Encrypt: "
+    f"{LETS_ENCRYPT_TERMS}).",
+)  # fmt: skip
+@click.option(
+    "--acme-directory", metavar="URL",
+    help="The ACME directory of the certificate authority (default: Let's Encrypt).",
+)  # fmt: skip
+@click.option(
+    "--visitors/--no-visitors", default=None,
+    help="Let anybody compute in a browser, from the page (default: on, unless the project is "
+    "closed).",
+)  # fmt: skip
+@click.option(
+    "--disk-mb", type=click.IntRange(64, 2**30),
+    help="The disk quota in MiB (default: three quarters of the free disk).",
+)  # fmt: skip
+@click.option(
+    "--page-port", type=_PORT,
+    help=f"With --behind-proxy, the port for the proxy (default: {DEFAULT_PAGE_PORT}).",
+)  # fmt: skip
+@click.option(
+    "--bulk-port", type=_PORT,
+    help="The TCP port for models and tensors (default: the one after the node's).",
+)  # fmt: skip
+@source_option
+@click.option("--no-service", is_flag=True, help="Install no service; you start 'p2pfleet run'.")
+@data_dir_option(
+    f"The host's data folder (default: {DATA_DIR_VARIABLE}; else {STATE_FOLDER} for root's "
+    "service, or the platform's data folder)."
+)
+@with_output
+def host(
+    output: Output,
+    /,
+    token: tuple[str, ...],
+    behind_proxy: bool | None,
+    accept_terms: bool,
+    acme_directory: str | None,
+    visitors: bool | None,
+    source: str | None,
+    no_service: bool,
+    data_dir: Path | None,
+    **numbers: int | None,
+) -> None:
+    """Make this server a project's host, and start it as a service.
+
+    'p2pfleet project new --server' and 'project update --server' print this command with its TOKEN,
+    which is public, and the host's secret key. The command asks for that key, or reads it from
+    standard input.
+
+    Repeat the command, with or without TOKEN, after an upgrade or a failure, or to change an
+    option. Whatever is not given stays as it is.
+    """
+    from p2pfleet.node.renewal import NEXT_FILE, current_peer
+
+    serviced = not no_service and service.has_systemd()
+    place = DataDir(data_dir, None)
+    folder = service.host_folder(place, serviced)
+    output.place = DataDir(folder, None)
+    given, source = read_token("".join(token)) if token else None, given_source(source)
+    before, me = host_folder.host_config(folder), current_peer(folder)
+    if before is None and me is not None and (given is None or me != peer_text(given.peer)):
+        raise usage_error(f"{folder} holds another identity.", "Choose another --data-dir.")
+    project, this = host_folder.listed_host(folder, given or _stored(folder, me))
+    moved = before is None or before.page.url != this.page or me != peer_text(this.peer)
+
+    settings = host_folder.place_settings(project, this) if moved else {}
+    if behind_proxy is None:
+        behind_proxy = before is not None and not before.page.acme and not acme_directory
+    known = "" if before is None else before.page.acme
+    directory = _directory(this, behind_proxy, acme_directory, known, numbers["page_port"])
+    if before is None or (directory or "") != known:
+        settings |= host_folder.page_settings(this, directory)
+    if before is None or visitors is not None:
+        settings |= visitors_setting(visitors, project.parameters.closed)
+    if before is None:
+        settings["disk_mb"] = host_folder.disk_quota_mb(folder)
+    settings |= {key: value for key, value in numbers.items() if value is not None}
+    running = ControlClient(folder).alive()
+    if serviced:
+        service.check_host(folder)
+    if not running:
+        _check_ports(settings)
+    if directory and directory != known:
+        _settle_terms(output, directory, accept_terms)
+    key = None if me == peer_text(this.peer) else _ask_key(this)
+
+    host_folder.write_host(folder, project, this, key, settings)
+    if source is not None:
+        named_source(folder).save(source)
+    config = load_config(None, data_dir=folder)
+    renewal = Renewal(folder, config.page) if directory else None
+    if renewal is not None:
+        renewal.hurry()
+    host_folder.hand_over(folder)
+    if config.visitors and "visitors" in settings:
+        again = f"p2pfleet project host --no-visitors{folder_option(folder)}"
+        output.note(f"{visitors_costs(config)} To turn that off: {again}")
+
+    unit: dict[str, Any] | None = None
+    if serviced:
+        unit, _ = service.install_unit(output, DataDir(folder, None), None, False, False)
+    elif running:
+        projects.apply_projects(folder)
+    if started := serviced or running:
+        _await_node(output, folder, folder / NEXT_FILE, unit)
+        host_folder.drop_old_packs(folder)
+    if started and renewal is not None:
+        _await_certificate(output, renewal)
+    link = f"{this.page}#{project.fingerprint}"
+    _report(output, config, this, link, renewal, unit, started)
+
+
+def _stored(folder: Path, me: str | None) -> Token:
+    """Return what a repetition without a token works on."""
+    from p2pfleet.adapters.store.identity import load_identity, peer_of
+    from p2pfleet.node.renewal import NEXT_FILE
+
+    project, waiting = read_project(folder), folder / NEXT_FILE
+    if project is None or me is None:
+        raise usage_error(
+            f"{folder} is not a host's folder yet, so the command needs its TOKEN.",
+            "Copy the whole command that 'p2pfleet project new --server' or 'p2pfleet project "
+            "update --server' printed.",
+        )
+    return Token(project, peer_of(load_identity(waiting)) if waiting.exists() else parse_peer(me))
+
+
+def _directory(
+    this: Host, behind_proxy: bool, wanted: str | None, known: str, page_port: int | None
+) -> str | None:
+    """Return the authority's directory; ``None`` behind a proxy. Raises :class:`P2pfleetError`."""
+    if behind_proxy:
+        if wanted:
+            raise usage_error("Behind a proxy, the host gets no certificate.", "Omit one option.")
+        return None
+    if page_port is not None:
+        raise usage_error("--page-port needs --behind-proxy.", "A host's HTTPS is at port 443.")
+    if wanted is not None and not re.match(DIRECTORY, wanted):
+        raise usage_error(
+            f"--acme-directory {wanted[:120]!r} is not an https URL.",
+            f"Give one like {LETS_ENCRYPT}",
+        )
+    directory = wanted or known or LETS_ENCRYPT
+    if needs_proxy(this.page):
+        raise usage_error(
+            f"A host serves HTTPS itself only at port 443 of a DNS name, not at {this.page}.",
+            "Give --behind-proxy.",
+        )
+    if directory == LETS_ENCRYPT and not is_certifiable(name_of(this.page)):
+        raise usage_error(
+            f"Let's Encrypt cannot certify {name_of(this.page)}: it is not a public DNS name.",
+            "Give --behind-proxy, or your own authority with --acme-directory.",
+        )
+    return directory
+
+
+def _check_ports(settings: dict[str, Any]) -> None:
+    """Raise :class:`P2pfleetError` if the node could not open a port that ``settings`` name."""
+    from p2pfleet.ui.public.certified import PORT_ADVICE
+
+    ports: dict[int, str] = {}
+    if "listen" in settings:
+        ports[int(settings["listen"][0].rpartition("/")[2])] = (
+            "Stop the program that has it. Or, on the owner's machine, run 'p2pfleet project "
+            "update --server NAME --server-port PORT'."
+        )
+    if "bulk_port" in settings:
+        ports[settings["bulk_port"]] = "Choose another one with --bulk-port."
+    if settings.get("page_acme"):
+        ports |= dict.fromkeys((HTTP_PORT, host_folder.HTTPS_PORT), PORT_ADVICE)
+    elif "page_port" in settings:
+        ports[settings["page_port"]] = "Choose another one with --page-port."
+    for port, advice in ports.items():
+        listen("The host", None, port, f"{_UNCHANGED} {advice}").close()
+
+
+def _settle_terms(output: Output, directory: str, accepted: bool) -> None:
+    """Show where the authority's terms are, and raise unless the owner accepts them."""
+    who, terms = "Let's Encrypt", LETS_ENCRYPT_TERMS
+    if directory != LETS_ENCRYPT:
+        from p2pfleet.adapters.certificate_authority import AuthorityError, terms_of
+
+        try:
+            who, terms = directory, terms_of(directory) or "none are published"
+        except AuthorityError as error:
+            raise P2pfleetError(
+                f"The authority at {directory} cannot be used: {error}.",
+                f"{_UNCHANGED} Check --acme-directory, and that this machine trusts its "
+                "certificate.",
+            ) from error
+    output.note(f"The host gets and renews its certificate from {who}. Its terms: {terms[:300]}")
+    if accepted:
+        return
+    if not can_ask(output):
+        raise usage_error(
+            "There is no terminal to ask whether you accept the authority's terms.",
+            f"{_UNCHANGED} To accept them, repeat the command with --accept-terms.",
+        )
+    if not click.confirm("Do you accept these terms?", default=False, err=True):
+        raise P2pfleetError(
+            "You did not accept the terms.",
+            f"{_UNCHANGED} With --behind-proxy, a web server of yours provides the certificate.",
+        )
+
+
+def _ask_key(this: Host) -> HostKey:
+    try:
+        if sys.stdin.isatty():
+            text = getpass.getpass("Paste the host's key (it is not shown): ")
+        else:
+            text = sys.stdin.read(4 * KEY_MAX)
+    except (EOFError, UnicodeError):
+        text = ""
+    return read_key(text, this.peer)
+
+
+def _await_node(output: Output, folder: Path, waiting: Path, unit: dict[str, Any] | None) -> None:
+    """Wait until the node answers, and has adopted the key in ``waiting``."""
+    deadline = time.monotonic() + START_S
+    with output.while_busy(lambda: "waiting for the node to start"):
+        while waiting.exists() or not ControlClient(folder).alive():
+            if time.monotonic() > deadline:
+                log = "its output" if unit is None else service.journal(unit["system"])
+                raise P2pfleetError(
+                    f"The host is set up, but its node has not started in {START_S:.0f} s.",
+                    f"For the reason, see: {log}",
+                )
+            time.sleep(0.2)
+
+
+def _await_certificate(output: Output, renewal: Renewal) -> None:
+    """Wait until there is a certificate that is not due, or an attempt has failed."""
+    deadline = time.monotonic() + CERTIFICATE_S
+    with output.while_busy(lambda: f"waiting for the certificate of {renewal.name}"):
+        while time.monotonic() < deadline and not renewal.attempts().problem:
+            if (valid := renewal.validity()) and time.time() < valid.renew_at:
+                return
+            time.sleep(0.2)
+
+
+def proxy_text(page: str, port: int) -> str:
+    """Return the part of nginx's configuration that passes the page and its WebSockets."""
+    return f"""\
+location {urlsplit(page).path}/ {{
+    proxy_pass http://127.0.0.1:{port}/;
+    proxy_http_version 1.1;
+    proxy_set_header Host $http_host;
+    proxy_set_header X-Forwarded-For $proxy_add_x_forwarded_for;
+    proxy_set_header Upgrade $http_upgrade;
+    proxy_set_header Connection $http_connection;
+    proxy_buffering off;
+    proxy_read_timeout 1h;
+}}"""
+
+
+def _report(
+    output: Output,
+    config: NodeConfig,
+    this: Host,
+    link: str,
+    renewal: Renewal | None,
+    unit: dict[str, Any] | None,
+    started: bool,
+) -> None:
+    """Print the result. The exit code is 1 if a started host has not got its certificate."""
+    url, where = urlsplit(this.page), folder_option(config.data_dir)
+    web = url.port or (host_folder.HTTPS_PORT if url.scheme == "https" else HTTP_PORT)
+    node = int(config.listen[0].rpartition("/")[2])
+    ports = sorted({web, node, config.bulk_port, *([HTTP_PORT] if renewal else [])} - {0})
+    valid, trouble = (renewal.validity(), renewal.trouble()) if renewal else (None, None)
+    proxy = None if renewal else proxy_text(this.page, config.page.port or 0)
+    if renewal is None:
+        certificate = "your proxy's"
+    elif valid is not None:
+        certificate = f"valid until {moment(valid.end)}; the host renews it"
+    else:
+        certificate = "none yet" if started else "the node gets one when it runs"
+    go_on = f"p2pfleet {'status' if started else 'run'}{where}"
+    rows = {
+        "host": peer_text(this.peer),
+        "link": link,
+        "folder": f"{config.data_dir} (up to {config.disk_mb:,} MiB)",
+        "certificate": certificate,
+        "open ports": f"TCP {', '.join(map(str, ports))}, in this machine's and its provider's "
+        "firewall",
+        "service": "none" if unit is None else f"running; log: {service.journal(unit['system'])}",
+        "next": go_on,
+    }
+    lines = [f"{label:<13}{text}" for label, text in rows.items()]
+    if not started:
+        account = ", best under an account of its own" if is_root() else ""
+        output.note(f"No service was installed. Keep '{go_on}' running{account}.")
+    if proxy is not None:
+        lines += ["", f"For nginx, in the server block of {url.netloc}:", "", *proxy.splitlines()]
+    if trouble:
+        output.note(" ".join(trouble))
+    document = {
+        "peer": peer_text(this.peer),
+        "page": this.page,
+        "link": link,
+        "data_dir": str(config.data_dir),
+        "disk_mb": config.disk_mb,
+        "visitors": config.visitors,
+        "ports": ports,
+        "page_port": config.page.port,
+        "proxy": proxy,
+        "certificate_until_ms": None if valid is None else int(valid.end * 1000),
+        "problem": " ".join(trouble or ()),
+        "service": unit,
+        "running": started,
+        "next": go_on,
+    }
+    output.result(document, lines)
+    if started and renewal is not None and (trouble or valid is None):
+        click.get_current_context().exit(ExitCode.FAILED)

@@ -1,0 +1,229 @@
+"""The owner's side of hosts: ``--server``, what to run there, and delivering a change."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import click
+
+from p2pfleet.cli.options import stacked
+from p2pfleet.cli.output import Output, duration
+from p2pfleet.config.network_file import NETWORK_FILE, load_network
+from p2pfleet.config.node_file import load_config
+from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.core.model.ids import PeerId, peer_text
+from p2pfleet.core.model.network import NetworkParameters
+from p2pfleet.core.model.puzzle import DEFAULT_TIME
+from p2pfleet.core.rules.hosts import Host
+from p2pfleet.durable_file import os_errors_explained, replace_file
+from p2pfleet.node.data_dir import folder_option
+from p2pfleet.node.owner import description, hosts
+from p2pfleet.node.owner.entry_points import FIRST_PORT
+from p2pfleet.node.owner.host_texts import Token, write_key, write_token
+from p2pfleet.node.project import Project
+from p2pfleet.node.project.source import named_source
+from p2pfleet.system.console import quote
+
+DELIVER_S = 30.0
+
+server_options = stacked(
+    click.option(
+        "--server", metavar="NAME",
+        help="Make the server with this DNS name a host of the project, and print the command to "
+        "run there. Behind a proxy, it may be a URL with a port or a path.",
+    ),
+    click.option(
+        "--server-port", type=click.IntRange(1024, 65534),
+        help=f"The TCP port at which nodes dial that server (default: {FIRST_PORT}).",
+    ),
+)  # fmt: skip
+
+
+@dataclass(frozen=True)
+class NewHost:
+    """A host whose key has just been made. Nothing stores the ``seed``."""
+
+    server: hosts.Server
+    seed: bytes
+    peer: PeerId
+
+    @property
+    def entries(self) -> tuple[str, str]:
+        return self.server.entries(self.peer)
+
+
+def given_server(text: str | None, port: int | None) -> hosts.Server | None:
+    """Read ``--server`` and ``--server-port``. Raises :class:`P2pfleetError`."""
+    if text is None and port is not None:
+        raise usage_error("--server-port needs --server.", "Give both.")
+    return None if text is None else hosts.parse_server(text, port or FIRST_PORT)
+
+
+@contextmanager
+def generating(output: Output, what: str, slow: bool) -> Iterator[None]:
+    """Show the progress of a search for a key that fits a puzzle, if that is ``slow``."""
+    began = time.monotonic()
+    if slow:
+        output.note(f"generating {what}; this takes {DEFAULT_TIME}")
+    with output.while_busy(
+        lambda: f"still generating {what} ({duration(time.monotonic() - began)} so far)"
+    ):
+        yield
+
+
+def make_host(output: Output, server: hosts.Server, parameters: NetworkParameters) -> NewHost:
+    """Make a key for ``server`` that fits the network."""
+    with generating(output, "the host's key", parameters.puzzle_bits > 0):
+        return NewHost(server, *description.member_key(parameters))
+
+
+def admit(folder: Path, key_folder: Path, new: NewHost | None, gone: Sequence[Host]) -> None:
+    """Record a change of hosts, and apply it to the members of a closed project."""
+    from p2pfleet.node.owner.members import add_members, remove_members
+
+    file = folder / NETWORK_FILE
+    hosts.record_hosts(folder, () if new is None else new.entries, gone)
+    if load_network(file).parameters.closed:
+        if new is not None:
+            name = hosts.name_of(new.server.page)[:40]
+            add_members(file, key_folder, [peer_text(new.peer)], name)
+        if gone:
+            remove_members(file, key_folder, [peer_text(one.peer) for one in gone])
+
+
+def note_change(
+    output: Output, known: Project, project: Project, new: NewHost | None, was_own: bool
+) -> None:
+    """Say what a change of hosts means for the link and for the servers."""
+    gone = [one for one in known.hosts if one not in project.hosts]
+    if not (gone or new):
+        return
+    for one in gone:
+        if new and one.page == new.server.page:
+            output.note(f"The old key of {one.page} is no longer a host's.")
+        else:
+            output.note(
+                f"{one.page} is no longer a host. On that server, run 'p2pfleet service uninstall' "
+                "and delete its data folder."
+            )
+    if project.link != known.link:
+        old = "while this node runs and can be reached" if was_own else "until that server stops"
+        output.note(
+            f"The link is now {project.link}; hand that out. The old one works {old}. Members "
+            "follow once they hear of the change."
+        )
+    elif new and new.server.page != project.description.page:
+        output.note(
+            f"The link stays. The new host serves the page too, at {new.server.page}; --page "
+            "moves the link there."
+        )
+    else:
+        output.note("The link stays.")
+
+
+def instructions(
+    folder: Path, project: Project, new: NewHost, visitors: bool | None
+) -> tuple[dict[str, Any], list[str]]:
+    """Return what to do on the server, for ``--json`` and for a terminal."""
+    page, name = new.server.page, hosts.name_of(new.server.page)
+    words = ["p2pfleet", "project", "host", write_token(Token(project, new.peer))]
+    words += ["--behind-proxy"] if hosts.needs_proxy(page) or not hosts.is_certifiable(name) else []
+    words += ["--no-visitors"] if visitors is False else []
+    if source := named_source(folder).load():
+        words += ["--source", quote(source)]
+    command = " ".join(words)
+    key = write_key(new.seed, new.peer, load_network(folder / NETWORK_FILE))
+    install = _install_steps(folder, name)
+    document = {"peer": peer_text(new.peer), "page": page, "command": command, "key": key}
+    return document | {"install": install}, [
+        "",
+        f"1. {name} must lead to a Linux server. Install p2pfleet there; it is not on PyPI, and",
+        "   needs Python with venv (Debian and Ubuntu: apt install python3-venv).",
+        *(f"     {one}" for one in install),
+        "2. On the server, as root, run this line:",
+        "",
+        command,
+        "",
+        "3. Paste this key when it asks. The key is secret, and this machine keeps no copy.",
+        "",
+        key,
+    ]
+
+
+def _install_steps(folder: Path, name: str) -> list[str]:
+    """Pack this copy of p2pfleet, so that the server gets the same release."""
+    from p2pfleet.ui.public.archive import ARCHIVE_FILE, own_archive
+
+    install = "python3 p2pfleet/install.py --prefix /usr/local"
+    file, target = folder / ARCHIVE_FILE, f"[{name}]" if ":" in name else name
+    try:
+        with os_errors_explained(file):
+            replace_file(file, own_archive().content)
+    except P2pfleetError:
+        return [f"server, as root, beside a clone of p2pfleet:  {install}"]
+    return [
+        f"here:             scp {quote(file)} {quote(f'root@{target}:')}",
+        f"server, as root:  python3 -m zipfile -e {ARCHIVE_FILE} . && {install}",
+    ]
+
+
+def deliver(
+    output: Output,
+    folder: Path,
+    project: Project,
+    running: bool,
+    targets: Sequence[Host],
+    also: Sequence[str],
+) -> None:
+    """Bring ``project`` to the hosts, and say of each whether its page shows it.
+
+    Args:
+        running: Whether the folder's node runs. Otherwise one runs in this process meanwhile.
+        also: The addresses of ``targets`` that the project no longer lists.
+    """
+    import trio
+
+    from p2pfleet.api.link import LOG_FILE, open_embedded
+    from p2pfleet.cli.embedded import supervise
+    from p2pfleet.node.logs import logged_aside
+    from p2pfleet.node.project.page_fetch import fetch_offers
+
+    waiting = list(targets)
+
+    async def anywhere(url: str) -> bool:
+        return True
+
+    async def confirm(host: Host) -> None:
+        while True:
+            if project.verified in [
+                one.verified for one in await fetch_offers(host.page, anywhere)
+            ]:
+                return waiting.remove(host)
+            await trio.sleep(1)
+
+    async def confirm_all(_: object) -> None:
+        with trio.move_on_after(DELIVER_S):
+            async with trio.open_nursery() as nursery:
+                for host in targets:
+                    nursery.start_soon(confirm, host)
+
+    output.note("passing the change to the hosts")
+    with suppress(P2pfleetError), logged_aside(folder / LOG_FILE, "info"):
+        config = load_config(None, data_dir=folder, roles=("publisher",), bootstrap=also)
+        node: AbstractAsyncContextManager[object] = nullcontext()
+        supervise(node if running else open_embedded(config), confirm_all)
+    later = (
+        "The running node passes it on when it reaches that host."
+        if running
+        else f"Once that host is up, run: p2pfleet project update{folder_option(folder)}"
+    )
+    for host in targets:
+        if host not in waiting:
+            output.note(f"{host.page} has the change.")
+        elif host in project.hosts:
+            output.note(f"{host.page} does not show the change yet. {later}")
