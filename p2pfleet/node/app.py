@@ -181,7 +181,7 @@ async def _start(parts: Parts, services: Services, nursery: trio.Nursery) -> Non
         await nursery.start(watch_records, config.data_dir, parts.folder.packs, quota_bytes)
     await nursery.start(parts.executor.run)
     await nursery.start(driver.run)
-    page = PageWatch(config.data_dir, keeper, driver, machine.traffic)
+    page = PageWatch(config.data_dir, keeper, driver, machine.traffic, config.page)
     reason = services.node.idle_reason
     await machine.attach(
         ProjectNode(

@@ -157,7 +157,7 @@ class PageWatch:
         if self._owns(project):
             return any(one.description == project.description for one in self._served)
         entries = (project.description.owner, *(one.peer for one in project.hosts))
-        return self._node.is_host or any(map(self._node.membership.here, entries))
+        return self._node.me in entries or any(map(self._node.membership.here, entries))
 
     def notices(self) -> list[ProjectNotice]:
         """Return this project's part of ``project_notices`` in ``status``."""

@@ -91,6 +91,11 @@ def status(output: Output, place: DataDir) -> None:
         for one in helped
         if len(helped) > 1
     ]
+    lines += [
+        f"{'route':<10}connected through the port of the page {url}, because plain TCP failed"
+        for one in reply.get("projects", [])
+        for url in one.get("through_pages", [])
+    ]
     if found["paused"] and energy["code"] in ("unheard", "stale"):
         lines.insert(3, "to do     run 'p2pfleet doctor' to see which sensor data is missing")
     if "state" in found and (setting := found["state"]["setting"]):
