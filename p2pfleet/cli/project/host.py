@@ -331,8 +331,7 @@ def _report(
         "link": link,
         "folder": f"{config.data_dir} (up to {config.disk_mb:,} MiB)",
         "certificate": certificate,
-        "open ports": f"TCP {', '.join(map(str, ports))}, in this machine's and its provider's "
-        "firewall",
+        "open ports": f"TCP {', '.join(map(str, ports))} (also in the provider's firewall)",
         "service": "none" if unit is None else f"running; log: {service.journal(unit['system'])}",
         "next": go_on,
     }

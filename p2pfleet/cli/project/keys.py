@@ -27,11 +27,12 @@ from p2pfleet.config.node_file import NO_PROJECT, NODE_FILE
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import NetworkFile
+from p2pfleet.core.rules.hosts import hosts_in
 from p2pfleet.core.state.peers.succession import appointed
-from p2pfleet.core.wire.messages import PROJECT_ADDRESSES_MAX, SEQUENCE_MAX
+from p2pfleet.core.wire.messages import SEQUENCE_MAX, MemberEntry
 from p2pfleet.node import projects
 from p2pfleet.node.data_dir import DataDir, folder_option, is_on, remembered_network, set_up
-from p2pfleet.node.owner import description, hosting
+from p2pfleet.node.owner import description, hosting, hosts
 from p2pfleet.node.owner.entry_points import own_addresses
 from p2pfleet.node.owner.records import folder_key
 from p2pfleet.node.owner.recovery_file import (
@@ -122,15 +123,15 @@ def replace_key(output: Output, folder: Path, abandon_jobs: bool, key_dir: Path 
     members = key_changes.all_members(network, folder) if closed else []
     with _next_key(output, holder, network, folder) as new:
         now_ms = time.time_ns() // 10**6
-        project = key_changes.replaced(known, old, new, now_ms)
+        project = key_changes.replaced(known, old, new, now_ms, hosts.own_hosts(folder).load())
         after = key_changes.signed_again(network, project, new, members, now_ms)
         if closed and running and not known.retired:  # older nodes must know it as a member
             add_members(folder / NETWORK_FILE, holder, [peer_text(new.peer)])
         put_project(folder, project, new.peer if holder == folder else None, after)
     if known.description.sequence == SEQUENCE_MAX:
         output.note(
-            "The last description was probably a thief's, so its publishers and other nodes' "
-            "addresses were dropped. Check the rest below."
+            "The last description was probably a thief's, so its publishers, other nodes' "
+            "addresses and hosts that were not made here were dropped. Check the rest below."
         )
     _finish(output, folder, holder, project, running, len(members))
 
@@ -144,6 +145,11 @@ def replace_key(output: Output, folder: Path, abandon_jobs: bool, key_dir: Path 
 @click.option("--name", help="The project's name (default: as in the recovery file).")
 @describe.described(first=False)
 @describe.other_addresses
+@click.option(
+    "--keep-server", "vouched", multiple=True, metavar="NAME",
+    help="Keep this host too; may be repeated. The host at LINK and those that were added from "
+    "this data folder are kept anyway.",
+)  # fmt: skip
 @describe.node_options
 @agree_option
 @owners_folder
@@ -156,6 +162,7 @@ def recover(
     host: str | None,
     added: tuple[str, ...],
     entries: tuple[str, ...],
+    vouched: tuple[str, ...],
     port: int | None,
     page_port: int | None,
     no_upnp: bool,
@@ -189,11 +196,16 @@ def recover(
     if not is_on(folder, network):
         description.check_unused(folder)
     running, fresh = _running(folder), not (folder / NODE_FILE).exists()
-    if fresh or port or page_port or no_upnp:
+    seen, own = _seen(output, folder, place, recovery), hosts.own_hosts(folder).load()
+    hosted, left = hosts.recovered_hosts(own, seen, fields["page"], vouched)
+    kept = hosts_in(tuple(hosted))
+    away = host is None and any(one.page == fields["page"] for one in kept)
+    if away:
+        settings = hosting.hosted_settings(port) if fresh or port else {}
+    elif fresh or port or page_port or no_upnp:
         settings = hosting.first_settings(port, page_port, no_upnp, host, fields["page"])
     else:
         settings = hosting.new_settings(folder, host, first=True, page=fields["page"])
-    seen = _seen(output, folder, place, recovery)
 
     if not is_on(folder, network):
         projects.make_place(folder, network)
@@ -203,14 +215,18 @@ def recover(
     set_keys(folder, settings)
     owned = old is not None and old.peer == network.owner and network.parameters.closed
     members = key_changes.own_members(network, folder) if owned else []
+    known = {one.peer for one in members}
+    if network.parameters.closed:
+        members += [MemberEntry(one.peer, "", True) for one in kept if one.peer not in known]
     with _next_key(output, folder, network, folder) as new:
         here = [f"{one}/p2p/" for one in settings.get("announce", ())]
-        here = here or list(own_addresses(folder, network, peer_text(new.peer)))
+        if not (here or away):
+            here = list(own_addresses(folder, network, peer_text(new.peer)))
         here = [key_changes.with_peer(one, new.peer) for one in here]
         listed = (*hosting.listed(here, network.parameters.closed), *others)
         fields |= {
             "publishers": (new.peer, *publishers),
-            "addresses": listed[:PROJECT_ADDRESSES_MAX],
+            "addresses": hosts.fitted((*hosted, *listed)),
         }
         now_ms = time.time_ns() // 10**6
         project = key_changes.recovered(recovery, seen, old, new, now_ms, fields)
@@ -226,10 +242,23 @@ def recover(
     if fresh:
         finish_setup(output, folder, profile, agree)
     note_upnp(output, settings)
+    hosts.record_hosts(folder, hosted)
+    for one in kept:
+        if one.entry not in own:
+            output.note(
+                f"The host at {one.page} is kept. If 'p2pfleet status' there names another node "
+                f"than {peer_text(one.peer)}, run 'p2pfleet project update --server' with its name."
+            )
+    for one in left:
+        output.note(
+            f"The host at {one.page} is left out, since a thief may have added it. If it is yours, "
+            f"add it again: p2pfleet project update{folder_option(folder)} --server {one.page}"
+        )
+    page = f": make sure that {place.page} leads to this machine or to a new export"
     output.note(
-        f"Members learn of it from each other, and from the page: make sure that {place.page} "
-        "leads to this machine or to a new export. Add your colleagues again with "
-        "'p2pfleet project update --publisher', and take the recovery key off this machine."
+        f"Members learn of it from each other, and from the page{'' if away else page}. Add your "
+        "colleagues again with 'p2pfleet project update --publisher', and take the recovery key "
+        "off this machine."
     )
     _finish(output, folder, folder, project, running, len(members))
 

@@ -131,7 +131,7 @@ def instructions(
 ) -> tuple[dict[str, Any], list[str]]:
     """Return what to do on the server, for ``--json`` and for a terminal."""
     page, name = new.server.page, hosts.name_of(new.server.page)
-    words = ["p2pfleet", "project", "host", write_token(Token(project, new.peer))]
+    words = [_command(project, new.peer)]
     words += ["--behind-proxy"] if hosts.needs_proxy(page) or not hosts.is_certifiable(name) else []
     words += ["--no-visitors"] if visitors is False else []
     if source := named_source(folder).load():
@@ -153,6 +153,10 @@ def instructions(
         "",
         key,
     ]
+
+
+def _command(project: Project, peer: PeerId) -> str:
+    return f"p2pfleet project host {write_token(Token(project, peer))}"
 
 
 def _install_steps(folder: Path, name: str) -> list[str]:
@@ -225,5 +229,10 @@ def deliver(
     for host in targets:
         if host not in waiting:
             output.note(f"{host.page} has the change.")
+        elif host in project.hosts and project.parameters.closed and project.retired:
+            output.note(
+                f"{host.page} does not show the change. A closed project's host admits a new key "
+                f"only once it knows of it. On that server, run: {_command(project, host.peer)}"
+            )
         elif host in project.hosts:
             output.note(f"{host.page} does not show the change yet. {later}")

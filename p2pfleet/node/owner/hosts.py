@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -205,6 +206,35 @@ def own_hosts(folder: Path) -> JsonFile[tuple[str, ...]]:
 
     advice = "Delete it. 'project recover' then needs --keep-server for all hosts but the link's."
     return JsonFile(folder / "hosts.json", (), advice, tuple[str, ...])
+
+
+def recovered_hosts(
+    own: tuple[str, ...], seen: Sequence[Project], page: str, vouched: Sequence[str]
+) -> tuple[list[str], list[Host]]:
+    """Return the entries of the hosts that a recovery keeps, and the hosts that it leaves out.
+
+    A thief may have listed hosts. So only those stay that the owner made in this folder (``own``),
+    that serve the link's ``page``, or whose names the owner has ``vouched`` for. Their addresses
+    are rebuilt from those names.
+
+    Raises:
+        P2pfleetError: No description that was ``seen`` has a host of such a name.
+    """
+    kept, left = list(own), list[Host]()
+    listed = list(dict.fromkeys(one for project in seen for one in project.hosts))
+    wanted = {named(list({h.page: h for h in listed}.values()), one).page for one in vouched}
+    for project in sorted(seen, key=lambda one: -one.description.issued_ms):
+        for host in project.hosts:
+            addresses = entries_of(project.addresses, [host])
+            port = re.search(r"/tcp/([0-9]{1,5})/", " ".join(addresses))
+            so_far = hosts_in(tuple(kept))
+            if any(host.page == one.page for one in (*so_far, *left)):
+                continue
+            if port and host.page in (page, *wanted) and len(so_far) < HOSTS_MAX:
+                kept += Server(host.page, int(port[1])).entries(host.peer)
+            else:
+                left.append(host)
+    return kept, left
 
 
 def record_hosts(folder: Path, added: Sequence[str], gone: Sequence[Host] = ()) -> None:

@@ -25,6 +25,7 @@ from p2pfleet.core.wire.messages import (
     MemberEntry,
 )
 from p2pfleet.core.wire.verified import VerifiedAcceptance, VerifiedKeyChange
+from p2pfleet.node.owner.hosts import fitted
 from p2pfleet.node.owner.members import known_members
 from p2pfleet.node.owner.records import issued_file
 from p2pfleet.node.owner.recovery_file import Recovery
@@ -53,11 +54,13 @@ def check_replaceable(known: Project) -> None:
         )
 
 
-def replaced(known: Project, old: Signer, new: Signer, now_ms: int) -> Project:
+def replaced(
+    known: Project, old: Signer, new: Signer, now_ms: int, own_hosts: Sequence[str] = ()
+) -> Project:
     """Return the project with ``new`` instead of ``old`` as owner, as publisher and in addresses.
 
     The largest sequence number shows that somebody else signed the description in force, so its
-    other publishers and addresses are then dropped.
+    other publishers and addresses are then dropped, and its hosts give way to ``own_hosts``.
     """
     about, foreign = known.description, known.description.sequence == SEQUENCE_MAX
     publishers = [new.peer if one == old.peer else one for one in about.publishers]
@@ -65,11 +68,11 @@ def replaced(known: Project, old: Signer, new: Signer, now_ms: int) -> Project:
     fields = asdict(about) | {
         "sequence": now_ms,
         "publishers": [new.peer] if foreign else publishers,
-        "addresses": [
+        "addresses": fitted(
             with_peer(one, new.peer) if one.endswith(end) else one
-            for one in about.addresses
-            if one.endswith(end) or not foreign
-        ],
+            for one in (*about.addresses, *(own_hosts if foreign else ()))
+            if one.endswith(end) or one in own_hosts or not foreign
+        ),
     }
     change = KeyChange(about.network, old.peer, "replace", new.peer, now_ms)
     changes = (*known.changes, _signed(old, change))

@@ -1,0 +1,106 @@
+"""The two commands in namespaces, with pebble as the certificate authority."""
+
+from __future__ import annotations
+
+import json
+import re
+
+import pytest
+
+from tests.e2e.hosted import NAME, Printed, hosted_internet, stop, wants_pebble
+from tests.e2e.local import wait_until
+
+pytestmark = [pytest.mark.e2e, wants_pebble]
+
+
+def shown(machine, name=NAME, file="project.json"):
+    return json.loads(machine.get(name, 443, f"/{file}")[2])["description"]
+
+
+def test_a_host_gets_a_certificate_and_renews_it_without_a_restart(tmp_path):
+    with hosted_internet(tmp_path, lifetime_s=20) as net:
+        laptop, server, link = net.project()
+        first = wait_until("a certificate", laptop.certificate)
+        assert link.startswith(f"https://{NAME}#")
+        status, headers, _ = laptop.get(NAME, 80, "/tab/?a=1", tls=False)
+        assert (status, headers["Location"]) == (308, f"https://{NAME}/tab/?a=1")
+        assert laptop.get(NAME, 80, "/.well-known/acme-challenge/a", tls=False)[0] == 404
+        wait_until("another one", lambda: laptop.certificate() not in (None, first))
+        assert server.log().count("project page: listening") == 1
+        assert server.log().count("listening on /dns/") == 1
+
+
+@pytest.mark.long
+def test_a_change_reaches_the_hosts_while_the_laptops_node_is_stopped(tmp_path):
+    with hosted_internet(tmp_path) as net:
+        laptop, first, link = net.project()
+        assert b'id="start"' in laptop.get(NAME, 443, "/")[2]
+        told = laptop.fleet("project", "update", "--name", "Voices").stderr
+        assert f"https://{NAME} has the change" in told
+        assert shown(laptop)["name"] == "Voices"
+
+        other = "b.example.org"
+        second = net.server(other)
+        net.host(second, Printed.of(laptop.fleet("project", "update", "--server", other).stdout))
+        assert shown(laptop)["addresses"] == shown(laptop, other)["addresses"]
+        assert laptop.fleet("project", "replace-key").stderr.count("has the change") == 2
+
+        ana = net.machine("ana")
+        assert "Warning: the project" not in ana.fleet("join", link, "--agree").stderr
+        refused = first.fleet("embed", "about.md", "--model", ".", check=False)
+        assert refused.returncode == 2
+
+        told = laptop.fleet("project", "update", "--remove-server", NAME).stderr
+        assert f"The link is now https://{other}#" in told
+        assert told.count("has the change") == 2
+        assert re.search("(?m)^host .* removed or replaced this host", first.fleet("status").stdout)
+        assert not second.notices()
+
+
+@pytest.mark.long
+def test_each_obstacle_to_a_certificate_is_named_with_its_remedy(tmp_path):
+    with hosted_internet(tmp_path) as net:
+        laptop, server = net.machine("laptop"), net.server(named=False)
+        net.set_up(server, net.new_project(laptop)[0])
+        node = server.start("run")
+
+        def repeated():
+            done = server.fleet("project", "host", "--no-service", check=False)
+            return done.returncode, done.stderr
+
+        wait_until("status names the DNS", lambda: "not in the DNS" in server.notices())
+        assert "order" not in net.authority.log().lower().replace("orders per page", "")
+        net.point(NAME, server)
+        server.firewall("input", "tcp dport 80 reject with tcp reset")
+        code, said = repeated()
+        assert (code, "Open TCP port 80" in said, "AAAA" in said) == (1, True, True)
+        server.firewall("input", "")
+        stop(net.pebble)
+        code, said = repeated()
+        assert (code, "outgoing HTTPS" in said) == (1, True)
+
+        net.start_authority(90 * 86_400)  # it has forgotten the account
+        assert repeated()[0] == 0
+        first = wait_until("a certificate", laptop.certificate)
+        (file,) = server.folder.glob("acme/*/certificate.pem")
+        file.write_bytes(b"")
+        wait_until("another one", lambda: laptop.certificate() not in (None, first))
+        wait_until("no notice", lambda: not server.notices())
+        assert node.poll() is None
+
+
+@pytest.mark.long
+def test_a_closed_projects_host_admits_members_and_follows_a_new_key(tmp_path):
+    with hosted_internet(tmp_path) as net:
+        laptop, server, _ = net.project("--closed")
+        ana = net.machine("ana")
+        ana.fleet("join", laptop.fleet("network", "invite").stdout.strip(), "--agree")
+        ana.start("run")
+        wait_until("the host admits her", lambda: ana.client.call("status")["project"])
+
+        told = laptop.fleet("project", "replace-key").stderr
+        (command,) = re.findall(r"p2pfleet project host p2pfleet-host\S+", told)
+        server.shell(f"{command} --no-service")
+        assert "has the change" in laptop.fleet("project", "update", "--name", "Voices").stderr
+        assert shown(laptop, file="keys.json")["name"] == "Voices"
+        assert server.client.call("status")["network"]["member"]
