@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import Protocol, TypedDict
+from typing import BinaryIO, Protocol, TypedDict
 
 import msgspec
+import trio
 
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
@@ -183,6 +184,14 @@ class SandboxJob(Protocol):
         """Known once the model is loaded."""
         ...
 
+    async def inspected(self) -> ModelSignature:
+        """Load the model, end the child, and return the signature. Raises as :meth:`load`."""
+        try:
+            await self.load()
+            return self.signature
+        finally:
+            self.kill()
+
     async def count(self, inputs: bytes) -> int:
         """How many operations one unit with inputs of these shapes takes: 1 to 2**53 - 1.
 
@@ -247,6 +256,20 @@ class SandboxJob(Protocol):
         ...
 
 
+class StoredModel(Protocol):
+    """A model of ``size`` bytes on the disk. Its methods block, and raise OSError."""
+
+    size: int
+
+    def open(self) -> BinaryIO:
+        """Check its hash, and return a file for reading that is positioned at its first byte."""
+        ...
+
+    def read(self, offset: int, length: int) -> bytes:
+        """Return a part of it, unchecked."""
+        ...
+
+
 class Sandbox(Protocol):
     """Runs strangers' models in child processes. Here a model is opaque bytes."""
 
@@ -278,6 +301,19 @@ class Sandbox(Protocol):
     async def sharing(self, model: bytes, limits: Limits, options: RunOptions) -> Sharing:
         """Return what the children of a ``Family`` with this model would hold once."""
         return UNSHARED
+
+    async def inspect(self, model: StoredModel, limits: Limits) -> ModelSignature:
+        """Admit a model for a tab, and return its signature.
+
+        p2pfleet's back ends do that without onnxruntime and without a copy of the model.
+        Raises :class:`ExecutionFault` or OSError.
+        """
+
+        def whole() -> bytes:
+            with model.open() as file:
+                return file.read(model.size)
+
+        return await (await self.start(await trio.to_thread.run_sync(whole), limits)).inspected()
 
     async def load(self, model: bytes, limits: Limits, options: RunOptions = PLAIN) -> SandboxJob:
         """Start a child and load the model there. Raises :class:`ExecutionFault`."""

@@ -9,27 +9,30 @@ import msgspec
 
 from p2pfleet.core.model.job import RunOptions
 from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.ports.sandbox import ModelSignature, SandboxJob
+from p2pfleet.ports.sandbox import ModelSignature, SandboxJob, StoredModel
 
 
 class TabWork(msgspec.Struct, frozen=True):
     """A job that suits tabs, and whose model has passed admission.
 
-    ``read`` returns the model's bytes, and blocks.
+    ``read`` is that of its :class:`StoredModel`.
     """
 
     manifest: Manifest
     options: RunOptions
     signature: ModelSignature
-    read: Callable[[], bytes]
+    read: Callable[[int, int], bytes]
 
 
 class Unsuited(Exception):
     """A job is not for tabs. The message says why, as in "it is compared exactly"."""
 
 
-Admit = Callable[[Manifest, RunOptions, tuple[str, ...], Callable[[], bytes]], Awaitable[TabWork]]
-"""Checks a job, given its options, needs and model. Raises :class:`Unsuited`."""
+Admit = Callable[[Manifest, RunOptions, tuple[str, ...], StoredModel], Awaitable[TabWork]]
+"""Checks a job, given its options, needs and model.
+
+Raises :class:`Unsuited`; or ``ExecutionFault`` or OSError if a later attempt may succeed.
+"""
 
 
 class TabGone(Exception):
@@ -80,8 +83,8 @@ class Tab(Protocol):
         """Make the tab present ``secret`` when it reconnects or is reloaded."""
         ...
 
-    def show(self, text: str) -> None:
-        """Tell its user why it has no work; an empty text withdraws that."""
+    def show(self, text: str, state: str = "") -> None:
+        """Tell its user why it has no work, under the heading ``state``; no text withdraws that."""
         ...
 
     async def solve(self, prefix: bytes, point: bytes, bits: int) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import httpx
 import pytest
@@ -36,6 +37,9 @@ class FakeTab(SimpleNamespace):
     def remember(self, secret):
         self.secret = secret
 
+    def show(self, text, state):
+        pass
+
     async def solve(self, prefix, point, bits):
         return solve(prefix, point, bits)
 
@@ -47,7 +51,7 @@ class Gateway:
     def __init__(self, bits):
         self.network = NetworkFile(NetworkParameters("birds", puzzle_bits=bits))
         self.node, self.visitor_keys, self.tabs = SimpleNamespace(visits={}, jobs={}), {}, {}
-        runs = SimpleNamespace(attach=self.tabs.__setitem__, detach=self.tabs.pop)
+        runs = SimpleNamespace(attach=self.tabs.__setitem__, detach=self.tabs.pop, judge_table=None)
         config = SimpleNamespace(network=self.network, visitors_max=5)
         self.visitors = visitors.Visitors(config, self, runs, None)
 
@@ -68,21 +72,6 @@ class Gateway:
 
 def run(test, bits=0):
     trio.run(test, Gateway(bits), clock=MockClock(autojump_threshold=0))
-
-
-def test_a_tab_is_told_of_a_model_that_is_larger_than_it_agreed_to(monkeypatch):
-    async def test(gateway):
-        shown = []
-        tab = FakeTab(download_bytes=10**8, show=shown.append)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(gateway.visit, tab)
-            await until(lambda: gateway.tabs)
-            for size in (10**8, 2 * 10**8):
-                monkeypatch.setattr(gateway.visitors, "_largest_model", lambda size=size: size)
-                gateway.visitors.tell_of_larger_models()
-        assert (shown[0], "200 MB" in shown[1], "Reload" in shown[1]) == ("", True, True)
-
-    run(test)
 
 
 def test_libsodium_accepts_what_a_key_without_a_seed_signs():
@@ -180,7 +169,7 @@ def test_a_restarted_gateway_tells_the_core_what_it_knew(tmp_path):
             blocks.restore(event.secret, event.lies, 2**52)
 
         gateway.submit, gateway.node.blocks = submit, blocks
-        gateway.node.consent = SimpleNamespace(description=None)
+        gateway.node.consent = SimpleNamespace(description=None, lists=None)
         gateway.visitors._config.data_dir = tmp_path
         async with trio.open_nursery() as nursery:
             await nursery.start(gateway.visitors.run)
@@ -192,6 +181,30 @@ def test_a_restarted_gateway_tells_the_core_what_it_knew(tmp_path):
 
     first = trio.run(life, True)
     assert (trio.run(life, False), len(first[1])) == (first, 1)
+
+
+def test_a_gateway_that_cannot_open_its_socket_tries_again(tmp_path, monkeypatch):
+    listen, attempts = visitors.channel.listen, []
+
+    def flaky(file):
+        attempts.append(trio.current_time())
+        if len(attempts) < 3:
+            raise OSError(24, "Too many open files")
+        return listen(file)
+
+    async def test(gateway):
+        gateway.node.blocks = VisitorBlocks()
+        gateway.node.consent = SimpleNamespace(description=None, lists=None)
+        gateway.submit = AsyncMock()
+        gateway.visitors._config.data_dir = tmp_path
+        async with trio.open_nursery() as nursery:
+            await nursery.start(gateway.visitors.run)
+            await until(gateway.visitors.view)
+            nursery.cancel_scope.cancel()
+
+    monkeypatch.setattr(visitors.channel, "listen", flaky)
+    run(test)
+    assert [at - attempts[0] for at in attempts] == [0, 2, 6]
 
 
 @guarded()

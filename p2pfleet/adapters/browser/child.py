@@ -10,7 +10,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 import trio
 
-from p2pfleet.adapters.browser.link import Link
+from p2pfleet.adapters.browser.link import Link, Payload, Stored, size_of
 from p2pfleet.adapters.browser.messages import (
     CALL_ITEMS_MAX,
     Done,
@@ -20,7 +20,6 @@ from p2pfleet.adapters.browser.messages import (
     Reply,
     printable,
 )
-from p2pfleet.adapters.browser.models import Models
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.comparison import ABSOLUTE_UNIT, RELATIVE_UNIT, Tolerance
 from p2pfleet.core.model.ids import cid_sha256
@@ -45,13 +44,12 @@ class Connection(Protocol):
     """What a child needs of its tab."""
 
     link: Link
-    models: Models
     memory_bytes: int
     download_bytes: int
     message_bytes: int
 
     async def ask(
-        self, kind: str, payload: bytes | None = None, room: int = 0, **fields: Any
+        self, kind: str, payload: Payload | None = None, room: int = 0, **fields: Any
     ) -> tuple[Reply, bytearray]: ...
 
 
@@ -157,11 +155,7 @@ class TabChild(SandboxJob):
             tolerances=self._tolerances(),
         )
         if isinstance(reply, Missing):
-            try:
-                async with tab.models.lend(self._work) as model:
-                    reply, _ = await self._ask(LOAD_S, "model", model, sizes=[len(model)])
-            except OSError as error:
-                raise ExecutionFault("killed", f"the model cannot be read: {error}") from None
+            reply, _ = await self._ask(LOAD_S, "model", Stored(size, self._work.read), sizes=[size])
         if not isinstance(reply, Loaded):
             raise _unsuited("the tab gave an unexpected reply")
         self._loaded = True
@@ -212,9 +206,9 @@ class TabChild(SandboxJob):
         ]
 
     async def _ask(
-        self, wall_s: float, kind: str, payload: bytes | None = None, room: int = 0, **fields: Any
+        self, wall_s: float, kind: str, payload: Payload | None = None, room: int = 0, **fields: Any
     ) -> tuple[Reply, bytearray]:
-        wall_s += len(payload or b"") / SLOWEST_BYTES_PER_S
+        wall_s += size_of(payload or b"") / SLOWEST_BYTES_PER_S
         with trio.move_on_after(wall_s):
             reply, data = await self._tab.ask(kind, payload, room, **fields)
             await trio.lowlevel.checkpoint_if_cancelled()  # dropped just after its reply

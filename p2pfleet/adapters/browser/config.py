@@ -37,7 +37,7 @@ class TabsConfig:
     """
 
     visitors: bool = False
-    title: str = "p2pfleet"
+    title: str | Callable[[], str] = "p2pfleet"
     download_bytes: int | Callable[[], int] = 512 * MIB
     tabs_max: int = 500
     own_tabs_max: int = 64

@@ -5,10 +5,11 @@ Nothing is buffered beyond one read, one short text and the payload that the cal
 
 from __future__ import annotations
 
+import logging
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import trio
@@ -20,6 +21,8 @@ from p2pfleet.adapters.browser.messages import TEXT_MAX_CHARS, Message, Violatio
 from p2pfleet.core.rules.token_bucket import TokenBucket
 from p2pfleet.ports.tabs import TabGone
 
+log = logging.getLogger(__name__)
+
 CHUNK_BYTES: Final = 128 * 1024
 READ_BYTES: Final = 64 * 1024
 READ_COST_BYTES: Final = 1024
@@ -29,6 +32,21 @@ FRAMES_PER_S, FRAMES_BURST = 10, 100
 QUEUE_MAX: Final = 256
 LINGER_READS: Final = 16
 _CLOSE_FRAME: Final = 0x88
+
+
+class Stored(NamedTuple):
+    """A payload that is read piece by piece while it is sent. ``read`` blocks."""
+
+    size: int
+    read: Callable[[int, int], bytes]
+
+
+Payload = bytes | Stored
+
+
+def size_of(payload: Payload) -> int:
+    """Return a payload's length in bytes."""
+    return payload.size if isinstance(payload, Stored) else len(payload)
 
 
 class Link:
@@ -42,14 +60,15 @@ class Link:
         self._frames = TokenBucket(FRAMES_PER_S, FRAMES_BURST, trio.current_time)
         self._free_frames = self._frame_bytes = 0
         self._queue: deque[events.Event] = deque()
-        self._payload = memoryview(b"")
+        self._payload: Payload = b""
+        self._sent_bytes = 0
         self._wake = trio.Event()
         self._closing = False
 
-    def send(self, kind: str, payload: bytes | None = None, **fields: Any) -> None:
+    def send(self, kind: str, payload: Payload | None = None, **fields: Any) -> None:
         """Queue a message. Its payload replaces what is left of an earlier one."""
         if payload is not None:
-            self._payload = memoryview(payload or b"")
+            self._payload, self._sent_bytes = payload, 0
         self._put(events.TextMessage(msgspec.json.encode({"type": kind, **fields}).decode()))
 
     def heard(self) -> bool:
@@ -86,15 +105,27 @@ class Link:
             if self._socket.state is not ConnectionState.OPEN:
                 raise TabGone("it has closed")
             data = [self._socket.send(self._queue.popleft()) for _ in range(len(self._queue))]
-            chunk = b"" if self._closing else bytes(self._payload[:CHUNK_BYTES])
-            if chunk:
-                self._payload = self._payload[CHUNK_BYTES:] or memoryview(b"")
+            chunk = b"" if self._closing else await self._next_chunk()
+            if chunk and self._socket.state is ConnectionState.OPEN:
                 data.append(self._socket.send(events.BytesMessage(chunk)))
                 await self._limits.pace(self._party, len(chunk))
             try:
                 await self._stream.send_all(b"".join(data))
             except (trio.BrokenResourceError, trio.ClosedResourceError):
                 raise TabGone("it has closed") from None
+
+    async def _next_chunk(self) -> bytes:
+        payload, start = self._payload, self._sent_bytes
+        self._sent_bytes = end = min(start + CHUNK_BYTES, size_of(payload))
+        if end == size_of(payload):
+            self._payload, self._sent_bytes = b"", 0
+        if not isinstance(payload, Stored):
+            return payload[start:end]
+        try:
+            return await trio.to_thread.run_sync(payload.read, start, end - start)
+        except OSError as error:
+            log.warning("a model cannot be sent to a tab: %s", error)
+            raise TabGone("its model cannot be read") from None
 
     async def receive(self) -> Message:
         """Return the next message. Raises :class:`TabGone` or :class:`Violation`."""

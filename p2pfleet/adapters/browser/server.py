@@ -21,7 +21,6 @@ from p2pfleet.adapters.browser.http import Request, plain
 from p2pfleet.adapters.browser.limits import REQUESTS_MAX, Limits
 from p2pfleet.adapters.browser.link import CHUNK_BYTES, Link
 from p2pfleet.adapters.browser.messages import VERSION, Hello, Violation
-from p2pfleet.adapters.browser.models import Models
 from p2pfleet.adapters.browser.site import Site
 from p2pfleet.adapters.browser.tab import BrowserTab
 from p2pfleet.ports.tabs import TabGone, TabHandler, TabRefused
@@ -73,7 +72,7 @@ class _Server:
     ) -> None:
         self._channel = channel
         self._handler, self._config, self._tls, self._site = handler, config, tls, site
-        self._limits, self._models = Limits(config), Models()
+        self._limits = Limits(config)
 
     def admit(self, address: str) -> http.Answer:
         return partial(self._answer, address.removeprefix("::ffff:"))
@@ -144,7 +143,7 @@ class _Server:
             raise Violation("no greeting")
         if hello.version != VERSION or hello.build not in ("", self._site.build):
             raise TabRefused("The node was updated. Reload this page.")
-        tab = BrowserTab(link, hello, address, request.browser(), self._limits, self._models)
+        tab = BrowserTab(link, hello, address, request.browser(), self._limits)
         with self._limits.tabs.hold(party, tab) as place:
             if place is not None:
                 with place:

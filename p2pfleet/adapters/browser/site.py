@@ -25,6 +25,7 @@ SCRIPT: Final = Path(__file__).with_name("script")
 ENGINE_PATH: Final = f"engine-{engine.VERSION}-2/"
 """Browsers keep these files with their headers, so other headers need another suffix."""
 ENGINE_WAIT_S, ENGINE_RETRY_S = 5.0, 60.0
+"""A failed download is repeated after the first time, which doubles up to the second."""
 _SCRIPTS: Final = "default-src 'none'; script-src 'self' 'wasm-unsafe-eval'"
 _OPENER: Final = {"Cross-Origin-Opener-Policy": "same-origin"}
 _EMBEDDER: Final = {"Cross-Origin-Embedder-Policy": "require-corp"}
@@ -39,12 +40,17 @@ _FOR_OWNERS: Final = (
 )
 
 
+def size_text(mebibytes: int) -> str:
+    """Write a size as the project's page and the tab's state it."""
+    return f"{mebibytes // 1024:,} GiB" if mebibytes % 1024 == 0 else f"{mebibytes:,} MiB"
+
+
 def download_notice(model_bytes: int) -> str:
     """Say what pressing Start downloads."""
     return (
-        f"Start downloads a program of {engine.CPU_MB} MB ({engine.CPU_MB + engine.GPU_MB} MB with "
-        f"a GPU). Each job adds its inputs and a model of up to "
-        f"{math.ceil(model_bytes / 1e6):,} MB."
+        f"Start downloads a program of {engine.CPU_MB} MiB ({engine.CPU_MB + engine.GPU_MB} MiB "
+        "with a GPU). Each job adds its inputs and a model of up to "
+        f"{size_text(math.ceil(model_bytes / 2**20))}."
     )
 
 
@@ -67,7 +73,7 @@ class Site:
             for name, source in sources.items()
         }
         self._fetched: trio.Event | None = None
-        self._retry_s = math.inf
+        self._retry_s, self._pause_s = math.inf, ENGINE_WAIT_S / 2
 
     async def get(self, path: str) -> Response:
         """Return the response for a path without its leading slash."""
@@ -80,7 +86,8 @@ class Site:
     def _page(self) -> Response:
         config, largest = self._config, self._config.largest_model()
         texts = {
-            "title": config.title,
+            "title": config.title() if callable(config.title) else config.title,
+            "awake": " while there is work" if config.visitors else "",
             "about": _FOR_VISITORS if config.visitors else _FOR_OWNERS,
             "notice": download_notice(largest),
             "download": str(largest),
@@ -122,7 +129,8 @@ class Site:
             self._files |= {ENGINE_PATH + name: _constant(name, files[name]) for name in files}
         except Exception as error:  # a visitor's request must not end the node
             log.warning("%s", error, exc_info=not isinstance(error, P2pfleetError))
-            self._retry_s = trio.current_time() + ENGINE_RETRY_S
+            self._pause_s = min(2 * self._pause_s, ENGINE_RETRY_S)
+            self._retry_s = trio.current_time() + self._pause_s
         self._config.on_engine(self._retry_s == math.inf)
         fetched.set()
 

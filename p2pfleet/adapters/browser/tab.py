@@ -10,9 +10,8 @@ import trio
 
 from p2pfleet.adapters.browser.child import TabChild
 from p2pfleet.adapters.browser.limits import Limits
-from p2pfleet.adapters.browser.link import Link
+from p2pfleet.adapters.browser.link import Link, Payload
 from p2pfleet.adapters.browser.messages import Beat, Done, Hello, Reply, Solved, Violation
-from p2pfleet.adapters.browser.models import Models
 from p2pfleet.adapters.browser.places import NEVER
 from p2pfleet.ports.sandbox import ExecutionFault, SandboxJob
 from p2pfleet.ports.tabs import TabGone, TabWork
@@ -37,11 +36,11 @@ class BrowserTab:
     """See :class:`p2pfleet.ports.tabs.Tab`. :meth:`listen` and :meth:`watch` must be running."""
 
     def __init__(
-        self, link: Link, hello: Hello, address: str, browser: str, limits: Limits, models: Models
+        self, link: Link, hello: Hello, address: str, browser: str, limits: Limits
     ) -> None:
         self.address, self.browser, self.secret = address, browser, hello.secret
         self.memory_bytes, self.download_bytes = hello.memory, hello.download
-        self.link, self.models, self.message_bytes = link, models, limits.message_bytes
+        self.link, self.message_bytes = link, limits.message_bytes
         self._buffers, self._party = limits.buffers, limits.party_of(address)
         self._willing, self._silent, self._gone = hello.ready, False, False
         self._ready = hello.ready
@@ -49,7 +48,7 @@ class BrowserTab:
         self._child: TabChild | None = None
         self._ids = itertools.count(1)
         self._requests: dict[int, _Request] = {}
-        self._shown = ""
+        self._shown = "", ""
         self.answered_at = NEVER
         self.asked_at: float | None = None
 
@@ -75,10 +74,10 @@ class BrowserTab:
     def remember(self, secret: str) -> None:
         self.link.send("remember", secret=secret)
 
-    def show(self, text: str) -> None:
-        if text != self._shown:
-            self._shown = text
-            self.link.send("show", text=text)
+    def show(self, text: str, state: str = "") -> None:
+        if (text, state) != self._shown:
+            self._shown = text, state
+            self.link.send("show", text=text, state=state)
 
     async def solve(self, prefix: bytes, point: bytes, bits: int) -> int:
         with trio.move_on_after(SOLVE_S):
@@ -93,7 +92,7 @@ class BrowserTab:
         raise TabGone("it did not solve the puzzle")
 
     async def ask(
-        self, kind: str, payload: bytes | None = None, room: int = 0, **fields: Any
+        self, kind: str, payload: Payload | None = None, room: int = 0, **fields: Any
     ) -> tuple[Reply, bytearray]:
         """Send a request; return its reply, with a payload of at most ``room`` bytes.
 

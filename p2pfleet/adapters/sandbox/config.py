@@ -22,6 +22,9 @@ ENGINE_SINCE = {WEIGHTS: "1.32"}
 PREPACKED_MAX_BYTES = 2000 * 2**20
 """Generation with drafts packs separate weights up to this size (``protocol/weights.md``)."""
 
+INSPECTION_BYTES = 256 * 2**20
+"""The private memory of a child that only admits a model."""
+
 
 class SandboxConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The owner's caps; where the manifest allows less, the manifest wins.
@@ -104,6 +107,12 @@ class SandboxConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             weights_bytes=weights,
             prepack=_prepacks(options),
         )
+
+    def inspection_terms(self, limits: Limits, offset: int, model_bytes: int) -> ChildLimits:
+        """The limits of a child that only admits a model, which it maps from a file's offset."""
+        terms = self.terms(msgspec.structs.replace(limits, memory_bytes=INSPECTION_BYTES), 0)
+        mapped = offset + model_bytes
+        return terms._replace(model_bytes=mapped, inspect_from=offset, output_capacity=0)
 
     def load_wall_limit_ms(self, terms: ChildLimits) -> int:
         """The wall limit of loading a child's model."""

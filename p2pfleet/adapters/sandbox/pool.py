@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import io
 import logging
 import os
 from collections import deque
 from collections.abc import AsyncIterator, Hashable
 from contextlib import ExitStack, aclosing, asynccontextmanager
+from typing import BinaryIO, cast
 
 import msgspec
 import psutil
@@ -26,7 +28,15 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.core.model.memory import UNSHARED, Family, Sharing
 from p2pfleet.core.model.needs import EVERY_NEED
-from p2pfleet.ports.sandbox import Backend, ExecutionFault, Sandbox, SandboxProperty, SandboxReport
+from p2pfleet.ports.sandbox import (
+    Backend,
+    ExecutionFault,
+    ModelSignature,
+    Sandbox,
+    SandboxProperty,
+    SandboxReport,
+    StoredModel,
+)
 from p2pfleet.system import HAS_NAMESPACES, usable_memory
 
 logger = logging.getLogger(__name__)
@@ -157,8 +167,15 @@ class SandboxPool(Sandbox):
         once = 0 < packed_bytes <= room and await self._weights.has_files(options.weights)
         return Sharing(options.weights_bytes, packed_bytes // BLOCK * BLOCK if once else 0)
 
+    async def inspect(self, model: StoredModel, limits: Limits) -> ModelSignature:
+        """Have a locked-down child map the model's file and admit it; see the port."""
+        with await trio.to_thread.run_sync(model.open) as file:
+            terms = self._config.inspection_terms(limits, file.tell(), model.size)
+            job, _ = await self._start(None, file, terms, ())
+        return await job.inspected()
+
     async def _start(
-        self, family: Hashable | None, model: bytes, terms: ChildLimits, weights: Blobs
+        self, family: Hashable | None, model: bytes | BinaryIO, terms: ChildLimits, weights: Blobs
     ) -> tuple[ChildJob, ForkedChild]:
         if self.report.capability.grade == "none":
             raise ExecutionFault("crash", f"this machine cannot run models: {self.report.reason}")
@@ -173,7 +190,10 @@ class SandboxPool(Sandbox):
                     image = self._images.acquire(family, terms, held)
                     shared_fds.append(image.fd)
                     loading = image, held.enter_context(await image.turn())
-                model_fd = await read_only_model(model)
+                if isinstance(model, io.IOBase):
+                    model_fd = os.dup(model.fileno())
+                else:
+                    model_fd = await read_only_model(cast("bytes", model))
             except OSError as error:
                 raise ExecutionFault(
                     "crash", f"this machine has no room for it: {error}"

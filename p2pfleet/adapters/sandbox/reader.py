@@ -6,13 +6,22 @@ import onnxruntime, so no caller can make it execute a model.
 
 from __future__ import annotations
 
+import os
+
 import trio
 
 from p2pfleet.adapters.sandbox.config import SandboxConfig
+from p2pfleet.adapters.sandbox.inside.terms import ChildLimits
 from p2pfleet.adapters.sandbox.job import ChildJob
 from p2pfleet.adapters.sandbox.piped_child import PipedChild, framed, start_child
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
-from p2pfleet.ports.sandbox import ExecutionFault, Sandbox, SandboxReport
+from p2pfleet.ports.sandbox import (
+    ExecutionFault,
+    ModelSignature,
+    Sandbox,
+    SandboxReport,
+    StoredModel,
+)
 
 
 class ModelReader(Sandbox):
@@ -31,14 +40,24 @@ class ModelReader(Sandbox):
     async def start(self, model: bytes, limits: Limits, options: RunOptions = PLAIN) -> ChildJob:
         """Start a child that will be given the model; see the port."""
         terms = self._config.terms(limits, len(model), options)
+        return await self._start(terms, framed("job", len(model), terms), model)
+
+    async def inspect(self, model: StoredModel, limits: Limits) -> ModelSignature:
+        """Have a child map the model's file and admit it; see the port."""
+        with await trio.to_thread.run_sync(model.open) as file:
+            terms = self._config.inspection_terms(limits, file.tell(), model.size)
+            path = os.fsencode(os.path.abspath(file.name))  # noqa: ASYNC240
+            return await (await self._start(terms, framed("job", 0, terms, path))).inspected()
+
+    async def _start(self, terms: ChildLimits, *messages: bytes) -> ChildJob:
         try:
             child = await start_child(module="reading")
         except OSError as error:
             raise ExecutionFault("crash", f"cannot start a child process: {error}") from error
         job = ChildJob(child, terms, self._config)
         trio.lowlevel.spawn_system_task(_collect, child, job)
-        await child.stage(framed("job", len(model), terms))
-        await child.stage(model)
+        for message in messages:
+            await child.stage(message)
         return job
 
 

@@ -7,12 +7,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from p2pfleet.adapters.browser.admission import ACCEPTS
 from p2pfleet.adapters.browser.engine import VERSION
 from p2pfleet.adapters.sandbox.unconfined import UNCONFINED
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.needs import CLASS
 from p2pfleet.core.rules.consent import version_at_least
+from p2pfleet.core.rules.tabs import ACCEPTS
 from p2pfleet.ports.sandbox import Backend, Sandbox, SandboxProperty, SandboxReport
 
 BROWSER: Final = Backend(
@@ -40,7 +40,7 @@ def stated(backend: Backend, strangers: Sandbox, trusts_some: bool) -> SandboxRe
         return native
     own_class, found = secrets.token_bytes(32), native.capability
     if strangers.executes:
-        # The sandbox still loads strangers' models, so its grade and its version count too.
+        # The sandbox still admits strangers' models, so its grade and its version count too.
         older = VERSION if version_at_least(found.onnxruntime, VERSION) else found.onnxruntime
         return replace(
             native, capability=Capability(found.grade, own_class, older), backend=backend

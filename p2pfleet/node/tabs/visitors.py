@@ -16,15 +16,18 @@ import trio
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.model.puzzle import PREFIX, fits
 from p2pfleet.core.rules.subnets import block_of
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.node.tabs.ban_gate import BanGate
 from p2pfleet.node.tabs.block_file import BlockFile
+from p2pfleet.node.tabs.outlook import Outlook
 from p2pfleet.ports.sandbox import Sandbox
 from p2pfleet.ports.tabs import Tab, TabRefused
 from p2pfleet.runtime.crypto.visitor_keys import VisitorKey
 from p2pfleet.runtime.driver import Driver
+from p2pfleet.runtime.executor.tab_admission import retry_waits
 from p2pfleet.runtime.executor.visitors import VisitorRuns
 from p2pfleet.runtime.replies.public import Tabs
 from p2pfleet.system import channel
@@ -38,8 +41,6 @@ KEYS_A_TAB: Final = 10
 """Limits on the keys that can be resumed: of one block, and for each of ``visitors_max``."""
 PUZZLE_S: Final = 600.0
 SAVE_S: Final = 1.0
-DOWNLOAD_BYTES: Final = 100 * 2**20
-"""The page announces models of this size, unless an open job has a larger one."""
 
 
 @dataclass
@@ -61,7 +62,8 @@ class Visitors:
     ) -> None:
         self._config, self._driver, self._runs, self._sandbox = config, driver, runs, sandbox
         self._sessions: dict[str, _Session] = {}
-        self._tabs: dict[bytes, Tab] = {}
+        self._tabs: dict[PeerId, Tab] = {}
+        self._outlook = Outlook(driver.node, runs.judge_table)
         self._pruned_at = -math.inf
         self._serving = self._engine_failed = False
         self.gate = BanGate(lambda: driver.visitor_keys)
@@ -70,51 +72,65 @@ class Visitors:
         """Describe the gateway for JSON; ``None`` unless it serves visitors."""
         if not self._serving:
             return None
-        return Tabs(len(self._driver.node.visits), self._largest_model(), self._engine_failed)
+        online = len(self._driver.node.visits)
+        return Tabs(online, self._outlook.download_bytes(), self._engine_failed)
+
+    @property
+    def no_job_suits(self) -> bool:
+        """Whether public jobs are open, and tabs can compute none of them."""
+        return self._outlook.no_job_suits
 
     async def run(self, *, task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve tabs on the data folder's socket until cancelled. A failure is only logged."""
+        """Serve tabs on the data folder's socket until cancelled, and again after a failure."""
         from p2pfleet.adapters import browser
 
-        config, description = self._config, self._driver.node.consent.description
-        settings = browser.TabsConfig(
-            visitors=True,
-            title=description.description.name if description else config.network.parameters.name,
-            download_bytes=self._largest_model,
-            tabs_max=config.visitors_max,
-            on_engine=self._note_engine,
-        )
         self._runs.admission = browser.admission(self._sandbox)
-        file = config.data_dir / browser.VISITORS_SOCKET
         task_status.started()
-        blocks = BlockFile(config.data_dir)
+        blocks = BlockFile(self._config.data_dir)
         await self._driver.submit(await blocks.load())
         try:
-            with ExitStack() as stack:
-                with os_errors_explained(file):
-                    listener = stack.enter_context(channel.listen(file))
-                async with browser.serve_tabs(self.serve, listener, settings):
-                    self._serving = True
-                    while True:
-                        await trio.sleep(SAVE_S)
-                        self.tell_of_larger_models()
-                        await self._save(blocks)
-        except P2pfleetError as error:
-            log.warning("visitors cannot compute: %s", error)
+            for wait_s in retry_waits():
+                try:
+                    await self._listen(blocks)
+                except P2pfleetError as error:
+                    log.warning("visitors cannot compute; next attempt in %d s: %s", wait_s, error)
+                self._serving = False
+                await trio.sleep(wait_s)
         finally:
             self._serving = False
             with trio.CancelScope(shield=True):
                 await self._save(blocks)
 
-    def tell_of_larger_models(self) -> None:
-        """Tell each tab that gets none of a job's units because its user agreed to less."""
-        largest = self._largest_model() if self._tabs else 0
-        text = (
-            f"A job has a model of {math.ceil(largest / 1e6):,} MB, more than you agreed to "
-            "download. Reload the page and press Start to take part."
+    async def _listen(self, blocks: BlockFile) -> None:
+        from p2pfleet.adapters import browser
+
+        settings = browser.TabsConfig(
+            visitors=True,
+            title=self._title,
+            download_bytes=self._outlook.download_bytes,
+            tabs_max=self._config.visitors_max,
+            on_engine=self._note_engine,
         )
-        for tab in self._tabs.values():
-            tab.show(text if tab.download_bytes < largest else "")
+        file = self._config.data_dir / browser.VISITORS_SOCKET
+        with ExitStack() as stack:
+            with os_errors_explained(file):
+                listener = stack.enter_context(channel.listen(file))
+            async with browser.serve_tabs(self.serve, listener, settings):
+                self._serving = True
+                while True:
+                    await self.tell_tabs()
+                    await trio.sleep(SAVE_S)
+                    await self._save(blocks)
+
+    async def tell_tabs(self) -> None:
+        """Tell each tab what to say while it has no unit."""
+        await self._outlook.refresh(time.time_ns() // 10**6)
+        for peer, tab in self._tabs.items():
+            tab.show(*self._outlook.notice(peer, tab))
+
+    def _title(self) -> str:
+        described = self._driver.node.consent.description
+        return described.description.name if described else self._config.network.parameters.name
 
     def _note_engine(self, fetched: bool) -> None:
         self._engine_failed = not fetched
@@ -145,6 +161,7 @@ class Visitors:
         ready = ev.VisitorReady(key.peer, address, tab.memory_bytes, tab.download_bytes)
         self._runs.attach(key.peer, tab)
         self._tabs[key.peer] = tab
+        tab.show(*self._outlook.notice(key.peer, tab))
         try:
             while True:
                 told = tab.ready
@@ -208,13 +225,3 @@ class Visitors:
         needed.update(*(job.visitors.workers for job in node.jobs.values() if job.visitors))
         for peer in keys.keys() - needed:
             del keys[peer]
-
-    def _largest_model(self) -> int:
-        jobs = self._driver.node.jobs.values()
-        public = [
-            job.manifest.model_bytes
-            for job in jobs
-            if job.private is None and not (job.visitors and job.visitors.refusal)
-            if self._driver.node.consent.lists(job.manifest.publisher)
-        ]
-        return max([DOWNLOAD_BYTES, *public])

@@ -22,6 +22,7 @@ import trio
 from p2pfleet.core.events import Event, JobUnavailable, SlotsChanged, UnitFaulted, UnitUnavailable
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.model.job import Exact
+from p2pfleet.core.rules.tabs import PRIVATE
 from p2pfleet.core.wire.batches import Item, decode_batch, decode_inputs
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, SandboxJob
 from p2pfleet.ports.tabs import TabWork, Unsuited
@@ -30,6 +31,7 @@ from p2pfleet.runtime.executor.batches import run_units
 from p2pfleet.runtime.executor.comparison import verdict
 from p2pfleet.runtime.executor.pipeline import JobPipeline
 from p2pfleet.runtime.executor.pipeline.queue import Step
+from p2pfleet.runtime.executor.tab_admission import PackedModel, admitted
 from p2pfleet.runtime.executor.tab_slots import BrowserDemand, TabSlot, TabSlots
 
 log = logging.getLogger(__name__)
@@ -200,12 +202,15 @@ class TabRunner:
         """Return why the job does not suit tabs; else an empty text."""
         job = self._job
         if job.ciphers is not None:
-            return "it is private"
-        read = partial(self._context.packs.read, job.manifest.model)
-        try:
+            return PRIVATE
+        model = PackedModel(self._context.packs, job.manifest)
+
+        async def check() -> TabWork:
             async with self._native.room():
-                needs = job.inputs.needs
-                self._work = await self._tabs.admit(job.manifest, job.options, needs, read)
+                return await self._tabs.admit(job.manifest, job.options, job.inputs.needs, model)
+
+        try:
+            self._work = await admitted(check, trio.lowlevel.checkpoint)
         except Unsuited as why:
             return str(why)
         return ""

@@ -12,9 +12,19 @@ from msgspec.structs import replace
 
 from p2pfleet.core.effects import Execute
 from p2pfleet.core.errors import Malformed, P2pfleetError
-from p2pfleet.core.events import Event, FromVisitor, TabsAdmitted, UnitFaulted, UnitUnavailable
+from p2pfleet.core.events import (
+    Event,
+    FromVisitor,
+    JobUnavailable,
+    TabsAdmitted,
+    UnitFaulted,
+    UnitUnavailable,
+)
 from p2pfleet.core.model.ids import JobId, PeerId
+from p2pfleet.core.rules.tabs import PRIVATE, UNCHECKED, unfit_for_visitors, unfit_table
 from p2pfleet.core.state.volunteer.fair_share import FairShare
+from p2pfleet.core.wire.messages import Manifest
+from p2pfleet.core.wire.tables import decode_table
 from p2pfleet.ports.bulk import BlobNotFound
 from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.ports.tabs import Admit, Tab, TabWork, Unsuited
@@ -22,10 +32,11 @@ from p2pfleet.runtime.executor.batches import run_units
 from p2pfleet.runtime.executor.output_writer import Finished
 from p2pfleet.runtime.executor.pipeline import JobPipeline
 from p2pfleet.runtime.executor.pipeline.job import PipelineContext
+from p2pfleet.runtime.executor.tab_admission import ModelGone, PackedModel, admitted
 from p2pfleet.runtime.executor.tab_runner import Outdated
 from p2pfleet.runtime.executor.tab_slots import TabSlot
 
-INPUT_BYTES_MAX: Final = 16 * 2**20
+REQUIREMENT_S: Final = 30.0
 INPUTS_BYTES: Final = 128 * 2**20
 """The inputs of one job that may be in memory for all visitors together."""
 OUTPUT_BYTES_MAX: Final = 64 * 2**20
@@ -69,23 +80,42 @@ class VisitorRuns:
 
     def admit(self, job: JobId) -> None:
         """Start checking whether a job suits visitors."""
-        self._context.start(job, partial(self._admit, job), lambda why: [TabsAdmitted(job, why)])
+        failed = [TabsAdmitted(job, "its check ended in an internal error")]  # which is logged
+        self._context.start(job, partial(self._admit, job), lambda why: failed)
+
+    async def judge_table(self, manifest: Manifest) -> str | None:
+        """Return why a job's table excludes visitors, or nothing; ``None`` while it is not here."""
+
+        def judge() -> str | None:
+            try:
+                table = decode_table(self._context.packs.read(manifest.table))
+            except Malformed:
+                return PRIVATE  # it is not known to be public
+            except (KeyError, P2pfleetError):
+                return None
+            return unfit_table(manifest, table)
+
+        return await trio.to_thread.run_sync(judge)
 
     async def _admit(self, job: JobId) -> list[Event]:
-        opened = self._pipelines[job].job
-        manifest, largest = opened.manifest, opened.inputs.largest
-        if opened.ciphers is not None:
-            return [TabsAdmitted(job, "it is private")]
-        if largest > INPUT_BYTES_MAX:
-            return [TabsAdmitted(job, f"a unit's input is over {INPUT_BYTES_MAX // 2**20} MiB")]
-        if why := self._outdated(None):
+        opened, admit = self._pipelines[job].job, self.admission
+        manifest, needs, largest = opened.manifest, opened.inputs.needs, opened.inputs.largest
+        if why := unfit_for_visitors(manifest, needs, opened.ciphers is not None, largest):
             return [TabsAdmitted(job, why)]
-        assert self.admission is not None
-        read = partial(self._context.packs.read, manifest.model)
+        while why := self._outdated(None):  # the network's owner may lower the requirement
+            await self._context.submit(TabsAdmitted(job, why))
+            await trio.sleep(REQUIREMENT_S)
+        assert admit is not None
+        model = PackedModel(self._context.packs, manifest)
         try:
-            work = await self.admission(manifest, opened.options, opened.inputs.needs, read)
+            work = await admitted(
+                partial(admit, manifest, opened.options, needs, model),
+                partial(self._context.submit, TabsAdmitted(job, UNCHECKED)),
+            )
         except Unsuited as error:
             return [TabsAdmitted(job, str(error))]
+        except ModelGone as error:
+            return [TabsAdmitted(job, str(error)), JobUnavailable(job, str(error), final=False)]
         inputs = trio.Semaphore(INPUTS_BYTES // max(1, largest))
         self._jobs[job] = _Job(work, inputs, [], trio.Lock())
         return [TabsAdmitted(job, "")]

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 import socket
+import tempfile
+import weakref
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import msgspec
 import pytest
@@ -31,6 +33,27 @@ MIB = 2**20
 LIMITS = Limits(memory_bytes=256 * MIB, cpu_ms=10_000, output_bytes=64 * MIB)
 
 
+class StoredBytes:
+    """A ``StoredModel`` in the middle of a file, as in a pack. It counts what is asked of it."""
+
+    def __init__(self, model: bytes) -> None:
+        self.model, self.size, self.opened, self.pieces = model, len(model), 0, []
+
+    def open(self) -> BinaryIO:
+        self.opened += 1
+        self._folder = tempfile.TemporaryDirectory()
+        weakref.finalize(self, self._folder.cleanup)
+        path = Path(self._folder.name, "pack")
+        path.write_bytes(b"before" + self.model + b"after")
+        file = path.open("rb")
+        file.seek(len(b"before"))
+        return file
+
+    def read(self, offset: int, length: int) -> bytes:
+        self.pieces.append(length)
+        return self.model[offset : offset + length]
+
+
 def work_of(model: bytes, options: RunOptions = PLAIN, **changes: Any) -> TabWork:
     """Return a job with this model, without a sandbox's admission."""
     loaded = Model(lambda: model)
@@ -40,7 +63,7 @@ def work_of(model: bytes, options: RunOptions = PLAIN, **changes: Any) -> TabWor
         LIMITS, Tolerance(), FixedQuorum(1, 1), 1, 60_000, 0, 0, bytes(16),
     )  # fmt: skip
     manifest = msgspec.structs.replace(manifest, **changes)
-    return TabWork(manifest, options, ModelSignature(*specs), lambda: model)
+    return TabWork(manifest, options, ModelSignature(*specs), StoredBytes(model).read)
 
 
 async def loaded(tab: Tab, work: TabWork) -> SandboxJob:

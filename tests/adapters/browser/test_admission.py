@@ -9,15 +9,16 @@ from onnx import TensorProto, helper
 
 from p2pfleet.adapters.browser import admission
 from p2pfleet.adapters.sandbox import SandboxConfig
-from p2pfleet.adapters.sandbox.selector import BACKENDS
+from p2pfleet.adapters.sandbox.reader import ModelReader
+from p2pfleet.adapters.sandbox.selector import BACKENDS, open_executors
 from p2pfleet.core.model.ids import cid_of
-from p2pfleet.core.model.job import PLAIN, Exact, RunOptions, WeightBlob
+from p2pfleet.core.model.job import PLAIN, Exact, Limits, RunOptions, WeightBlob
 from p2pfleet.core.model.needs import class_need
 from p2pfleet.ports.tabs import Unsuited
 from tests.adapters.sandbox import models
 from tests.adapters.sandbox.guarded import guarded
 
-from .gateway import work_of
+from .gateway import LIMITS, StoredBytes, fault_of, work_of
 
 QUANTISED = models.model(
     [helper.make_node("QuantizeLinear", ["x", "scale"], ["y"])],
@@ -28,16 +29,18 @@ QUANTISED = models.model(
 
 
 @guarded()
-async def test_tabs_get_only_what_suits_them_and_each_model_is_loaded_once() -> None:
-    floats, reads = models.doubling(), []
+async def test_tabs_get_only_what_suits_them_and_each_model_is_checked_once() -> None:
+    floats, stored = models.doubling(), {}
     template = work_of(floats).manifest
     backend = next(one for one in BACKENDS if one.available)
-    async with backend.open(SandboxConfig(), None) as sandbox:
+    async with backend.open(SandboxConfig(idle=False, nice=0), None) as sandbox:
         admit = admission(sandbox)
 
         async def check(model, options=PLAIN, needs=(), **changes):
             manifest = msgspec.structs.replace(template, model=cid_of(model), **changes)
-            return await admit(manifest, options, needs, lambda: reads.append(model) or model)
+            return await admit(
+                manifest, options, needs, stored.setdefault(model, StoredBytes(model))
+            )
 
         work = await check(floats, RunOptions(batch=4, items=8), ("batches", "contrib_ops"))
         assert work.signature == work_of(floats).signature
@@ -49,6 +52,7 @@ async def test_tabs_get_only_what_suits_them_and_each_model_is_loaded_once() -> 
             ("weights", floats, {"options": RunOptions(weights=(WeightBlob(bytes(32), 1),))}),
             ("teleport", floats, {"needs": ("teleport",)}),
             ("1,024 MiB", floats, {"model_bytes": 2**30 + 1}),
+            ("2,048 MiB", floats, {"limits": Limits(2**31 + 1, 1, 1)}),
             ("quantised", QUANTISED, {}),
             ("refused", models.external_data("weights.bin"), {}),
             ("refused", b"junk", {}),
@@ -56,4 +60,18 @@ async def test_tabs_get_only_what_suits_them_and_each_model_is_loaded_once() -> 
         ):
             with pytest.raises(Unsuited, match=word):
                 await check(model, **terms)
-    assert len(reads) == len(set(reads)) == 5
+        with pytest.raises(Unsuited, match="generates"):
+            await check(b"never read", needs=("generation",))
+    assert [(one.opened, one.pieces) for one in stored.values()] == [(1, [])] * 5 + [(0, [])]
+
+
+@guarded()
+async def test_the_check_needs_neither_onnxruntime_nor_memory_for_the_model() -> None:
+    model, config = models.matmul(4096), SandboxConfig(memory_bytes=32 * 2**20, idle=False, nice=0)
+    stored, expected = StoredBytes(model), work_of(model).signature
+    assert stored.size > 2 * config.memory_bytes
+    async with open_executors(config) as executors:
+        for sandbox in (executors.strangers, ModelReader(config, executors.strangers.report)):
+            assert await sandbox.inspect(stored, LIMITS) == expected
+            fault = await fault_of(sandbox.inspect(StoredBytes(models.external_data("x")), LIMITS))
+            assert fault.kind == "model"

@@ -22,7 +22,7 @@ from tests.adapters.sandbox.models import NUMPY_TYPES, arrays, bundle
 from tests.jobs.tasks.test_token_codes import TEXTS, echo_model
 
 from . import scripted_tab
-from .gateway import MIB, fault_of, gateway, loaded, until_ready, work_of
+from .gateway import MIB, StoredBytes, fault_of, gateway, loaded, until_ready, work_of
 from .real_tab import ENGINE, open_tab, threaded_browser
 
 MATMUL = models.matmul(16)
@@ -56,7 +56,7 @@ async def test_a_tab_on_plain_http_from_start_to_stop() -> None:
         await browser.call(page.context.on, "request", lambda request: asked.append(request.url))
         url = there.url.replace("127.0.0.1", "lan.test")
         await browser.call(page.goto, f"{url}#code=once&start", wait_until="networkidle")
-        await browser.shows(page, "notice", "up to 91 MB")
+        await browser.shows(page, "notice", "up to 87 MiB")
         assert await browser.call(page.inner_text, "h1") == "<b>{{boot}}"
         assert not await browser.call(page.evaluate, "isSecureContext")
         assert (len(asked), there.connected) == (1, [])
@@ -69,9 +69,9 @@ async def test_a_tab_on_plain_http_from_start_to_stop() -> None:
         point = bindings.crypto_scalarmult_ed25519_base_noclamp(hashlib.sha256().digest())
         assert await tab.solve(b"p" * 51, point, 11) == scripted_tab.solve(b"p" * 51, point, 11)
 
-        reads = []
+        stored = StoredBytes(MATMUL)
         work = work_of(MATMUL, RunOptions(full_optimization=True), name="Rows <i>\u202e")
-        counted = msgspec.structs.replace(work, read=lambda: reads.append(1) or MATMUL)
+        counted = msgspec.structs.replace(work, read=stored.read)
         await computes_correctly(await loaded(tab, counted))
         await browser.shows(page, "items", "2")
 
@@ -92,7 +92,7 @@ async def test_a_tab_on_plain_http_from_start_to_stop() -> None:
         assert tab.secret == "for good"
         child = await loaded(tab, counted)
         await computes_correctly(child)
-        assert len(reads) == 1
+        assert stored.pieces == [stored.size]
         assert {urlsplit(one).netloc for one in asked} == {urlsplit(url).netloc}
 
         await browser.call(page.click, "#stop")

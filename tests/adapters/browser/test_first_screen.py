@@ -18,7 +18,7 @@ from tests.adapters.sandbox.guarded import guarded
 from tests.cli import fake_node
 from tests.ui.test_public import describe
 
-from .gateway import gateway, loaded, work_of
+from .gateway import gateway, loaded, until_ready, work_of
 from .real_tab import ENGINE, PHONE, on_first_screen, open_tab, press, tab_browser, threaded_browser
 from .test_chromium import BATTERY, MATMUL, computes_correctly
 from .test_project_page import page_of
@@ -124,6 +124,27 @@ async def test_a_started_tab_keeps_the_browser_and_a_phones_screen_awake() -> No
         assert not await browser.call(safari.is_checked, "#gpu")
         assert not await browser.call(safari.is_checked, "#awake")
         assert not await browser.call(safari.evaluate, "crossOriginIsolated"), "it is no visitor"
+
+
+@guarded(300)
+async def test_a_visitors_screen_stays_on_only_while_there_is_work(tmp_path: Path) -> None:
+    async with project(tmp_path) as (there, url, browser):
+        brief = {"main.js": ("AWAKE_TICKS = 30", "AWAKE_TICKS = 1")}
+        page = await opened(browser, url, BATTERY, brief, **PHONE)
+        await browser.call(press, page, "#start")
+        tab = await there.tabs.receive()
+        await until_ready(tab)
+        tab.show("It <b>generates</b> text.", "No open job suits this tab")
+        await browser.shows(page, "state", "No open job suits this tab")
+        await browser.shows(page, "detail", "It <b>generates</b> text.")
+        assert await browser.call(page.evaluate, "[locks, awake.checked]") == [0, True]
+        for _ in range(2):
+            child = await loaded(tab, work_of(MATMUL))
+            while await browser.call(page.evaluate, "locks") != 1:
+                await computes_correctly(child)
+            while await browser.call(page.evaluate, "locks") != 0:
+                await browser.call(page.wait_for_timeout, 50)
+        assert await browser.call(page.inner_text, "#state") == "No open job suits this tab"
 
 
 def layers() -> bytes:

@@ -19,7 +19,7 @@ from tests.adapters.sandbox.guarded import guarded, until
 from tests.adapters.sandbox.models import bundle
 
 from . import scripted_tab
-from .gateway import MIB, fault_of, gateway, loaded, until_ready, work_of
+from .gateway import MIB, StoredBytes, fault_of, gateway, loaded, until_ready, work_of
 from .scripted_tab import ScriptedTab, onnx_compute
 
 DOUBLING = work_of(models.doubling())
@@ -51,15 +51,26 @@ async def test_a_tab_computes_many_items_a_call_and_gets_each_model_once() -> No
 
 
 @guarded()
-async def test_tabs_that_load_together_share_one_copy_of_the_model() -> None:
-    model, reads = models.matmul(1024), []
-    work = msgspec.structs.replace(work_of(model), read=lambda: reads.append(1) or model)
+async def test_a_model_is_sent_in_small_pieces_and_never_held_whole() -> None:
+    stored = StoredBytes(models.matmul(1024))
+    work = msgspec.structs.replace(work_of(stored.model), read=stored.read)
     async with gateway() as there:
         tabs = [(await there.scripted())[1] for _ in range(4)]
         async with trio.open_nursery() as nursery:
             for tab in tabs:
                 nursery.start_soon(loaded, tab, work)
-    assert len(reads) == 1
+    assert (sum(stored.pieces), max(stored.pieces)) == (4 * stored.size, 128 * 1024)
+
+
+@guarded()
+async def test_a_model_that_cannot_be_read_ends_only_that_connection() -> None:
+    def gone(offset, length):
+        raise OSError("gone")
+
+    async with gateway() as there:
+        work = msgspec.structs.replace(DOUBLING, read=gone)
+        assert (await fault_of(loaded((await there.scripted())[1], work))).kind == "killed"
+        await loaded((await there.scripted())[1], DOUBLING)
 
 
 @pytest.mark.parametrize(

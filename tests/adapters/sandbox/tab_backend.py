@@ -18,7 +18,7 @@ from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.node.tabs.backend import OWN_BROWSER, stated
 from p2pfleet.ports.sandbox import Sandbox, SandboxJob, SandboxReport
 from p2pfleet.ports.tabs import Tab, TabWork
-from tests.adapters.browser.gateway import gateway, until_ready, work_of
+from tests.adapters.browser.gateway import StoredBytes, gateway, until_ready, work_of
 from tests.adapters.browser.real_tab import ENGINE
 from tests.runtime.fake_sandbox import REPORT
 
@@ -54,7 +54,7 @@ class TabSandbox(Sandbox):
     ) -> TabWork:
         manifest = work_of(models.doubling(), **terms).manifest
         manifest = replace(manifest, model=cid_of(model), model_bytes=len(model))
-        return await self._admit(manifest, options, needs, lambda: model)
+        return await self._admit(manifest, options, needs, StoredBytes(model))
 
     async def start(self, model: bytes, limits: Limits, options: RunOptions = PLAIN) -> SandboxJob:
         return self._tab.start(await self.admit(model, options, limits=limits))

@@ -83,8 +83,8 @@ class Rig:
         assert not self.of(ev.UnitFaulted, ev.UnitUnavailable)
 
 
-async def admit_all(manifest: Any, options: Any, needs: Any, read: Any) -> TabWork:
-    return TabWork(manifest, options, ModelSignature((), ()), read)
+async def admit_all(manifest: Any, options: Any, needs: Any, model: Any) -> TabWork:
+    return TabWork(manifest, options, ModelSignature((), ()), model.read)
 
 
 @asynccontextmanager

@@ -9,6 +9,8 @@ import * as view from "./view.js";
 
 const RETRY_MS = 3000;
 const IDLE_TICKS = 3;
+// A phone locks as soon as it may, so the screen stays on across a short gap between units or jobs.
+const AWAKE_TICKS = 30;
 // The smallest module with a SIMD instruction.
 const SIMD = Uint8Array.of(0, 97, 115, 109, 1, 0, 0, 0, 1, 5, 1, 96, 0, 1, 123, 3, 2, 1, 0, 10, 10, 1, 8, 0, 65, 0, 253, 15, 253, 98, 11);
 
@@ -33,11 +35,13 @@ class Session {
   #onBattery = true;
   #activity = "";
   #idleTicks = 0;
-  #shown = "";
+  #ticksSinceWork = Infinity;
+  #shown = { state: "", text: "" };
+  #updateScreen;
 
   /** @param {number} memory */
   constructor(memory) {
-    const { build, download: agreed } = document.body.dataset;
+    const { build, download: agreed, visitor } = document.body.dataset;
     const { signal } = this.#stopping;
     this.#connection = new Connection({
       hello: () => ({ build, memory, download: Number(agreed), secret: secret(), ready: this.#ready }),
@@ -50,11 +54,11 @@ class Session {
     view.part("stop").onclick = () => this.#stop("Stopped", "Thank you. Nothing is computed now.");
     view.running(true);
     holdLock(signal);
-    const updateScreen = keepScreenOn(signal, () => !this.#onBattery);
+    // An owner's device stays awake, since it is there to wait for work.
+    this.#updateScreen = keepScreenOn(signal, () => !this.#onBattery && (!visitor || !!this.#solver || this.#ticksSinceWork < AWAKE_TICKS));
     watchBattery(signal, (paused) => {
       this.#onBattery = paused;
       if (paused) this.#drop();
-      updateScreen();
       this.#beat();
     });
     this.#prepare();
@@ -79,6 +83,7 @@ class Session {
   #tick() {
     if (this.#stopping.signal.aborted) return;
     this.#idleTicks++;
+    this.#ticksSinceWork++;
     this.#connection.tick();
     this.#beat();
   }
@@ -107,7 +112,7 @@ class Session {
         remember(order.secret);
         break;
       case "show":
-        this.#shown = order.text;
+        this.#shown = order;
         break;
       case "drop":
         if (order.reason) this.#report(order.reason);
@@ -190,7 +195,7 @@ class Session {
   #lost() {
     this.#drop();
     this.#solver?.end();
-    [this.#solver, this.#shown] = [null, ""];
+    [this.#solver, this.#shown] = [null, { state: "", text: "" }];
     if (this.#offline?.[0] !== "Waiting") this.#offline = ["Reconnecting", "The node cannot be reached. Trying again."];
     this.#render();
   }
@@ -211,11 +216,14 @@ class Session {
 
   #render() {
     if (this.#stopping.signal.aborted) return;
+    const working = this.#job && this.#idleTicks < IDLE_TICKS ? this.#job : null;
+    if (working) this.#ticksSinceWork = 0;
+    this.#updateScreen();
     if (this.#offline) view.status(...this.#offline);
     else if (this.#preparing) view.status("Preparing", this.#preparing);
     else if (this.#solver) view.status("Preparing", "Making a key for this tab.");
     else if (this.#onBattery) view.status("Paused", "This device runs on its battery. Plug it in, or clear “Pause on battery”.");
-    else if (this.#job && this.#idleTicks < IDLE_TICKS) view.status(this.#activity, this.#job.terms.name);
-    else view.status("Waiting for work", this.#shown || "The tab computes as soon as there is a job for it.");
+    else if (working) view.status(this.#activity, working.terms.name);
+    else view.status(this.#shown.state || "Waiting for work", this.#shown.text || "The tab computes as soon as there is a job for it.");
   }
 }

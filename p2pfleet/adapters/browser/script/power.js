@@ -27,15 +27,18 @@ export function holdLock(signal) {
 /**
  * Keep the screen on while the user asks for that, until `signal` aborts.
  * @param {AbortSignal} signal
- * @param {() => boolean} needed Call the returned function when this changes.
+ * @param {() => boolean} needed Call the returned function when this may have changed.
  */
 export function keepScreenOn(signal, needed) {
   /** @type {Promise<WakeLockSentinel | undefined> | undefined} */
   let lock;
+  let holding = false;
   function update() {
-    lock?.then((held) => held?.release());
     // The browser releases the lock of a hidden page.
     const wanted = checkbox("awake").checked && needed() && !signal.aborted && !document.hidden;
+    if (wanted === holding) return;
+    holding = wanted;
+    lock?.then((held) => held?.release());
     lock = wanted ? navigator.wakeLock?.request("screen").catch(() => undefined) : undefined;
   }
   checkbox("awake").addEventListener("change", update, { signal });

@@ -19,7 +19,8 @@ type Order =
   | { type: "solve"; id: number; prefix: string; point: string; bits: number }
   | { type: "drop"; reason: string }
   | { type: "remember"; secret: string }
-  | { type: "show" | "refused"; text: string }
+  | { type: "show"; text: string; state: string }
+  | { type: "refused"; text: string }
   | { type: "welcome" | "full" | "beat" };
 
 type Bytes = Uint8Array<ArrayBuffer>;

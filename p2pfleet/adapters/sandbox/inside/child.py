@@ -13,6 +13,7 @@ import msgpack
 from .kernel import SharedMapping, map_in_a_row
 from .lockdown import CpuBudget, Locks, lock_down
 from .merging import Merger
+from .reading import answer
 from .serving import serve, survey
 from .terms import MAX_MESSAGE_BYTES, OWN_FD, ChildLimits
 
@@ -67,7 +68,11 @@ def live(terms: ChildLimits, origin: Origin, fds: tuple[int, ...]) -> None:
         budget.start(terms.load_cpu_ms)
         merger.merge()
 
-    if terms.survey:
+    if terms.inspect_from is not None:
+        budget.start(terms.load_cpu_ms)
+        channel.write(msgpack.packb(answer(channel.model[terms.inspect_from :], terms)))
+        channel.receive()
+    elif terms.survey:
         survey(channel, budget, terms)
     else:
         serve(channel, budget, terms, weights, nullcontext if merger is None else merging)

@@ -1,11 +1,13 @@
 """A child that admits one model and reports its signature, without onnxruntime.
 
 It reads the ``job`` message that ``alone`` describes, answers as ``serving`` does after a load, and
-exits. Only the Python code of ``admission`` sees the model.
+exits. A path at the end of that message names a file to map, in place of the payload. Only the
+Python code of ``admission`` sees the model. The Linux sandbox calls :func:`answer` too.
 """
 
 from __future__ import annotations
 
+import mmap
 import sys
 from typing import Any
 
@@ -14,7 +16,7 @@ import msgpack
 from .admission import Refusal, admit, needs_of
 from .admission.onnx_graph import Reader, Value
 from .admission.onnx_tensor import DTYPE_NAMES
-from .admission.protobuf import Wire
+from .admission.protobuf import Buffer, Wire
 from .terms import EXIT_MEMORY, HEAD_BYTES, MAX_REASON_CHARS, ChildLimits
 
 
@@ -24,14 +26,22 @@ def main() -> None:
     modules["onnxruntime"] = None  # makes importing it an error
     read = sys.stdin.buffer.read
     try:
-        _, size, terms = msgpack.unpackb(read(int.from_bytes(read(HEAD_BYTES), "big")))
-        reply = msgpack.packb(_answer(read(size), ChildLimits(*terms)))
+        _, size, fields, *paths = msgpack.unpackb(read(int.from_bytes(read(HEAD_BYTES), "big")))
+        terms = ChildLimits(*fields)
+        reply = msgpack.packb(answer(_mapped(paths[0], terms) if paths else read(size), terms))
     except MemoryError:
         sys.exit(EXIT_MEMORY)
     sys.stdout.buffer.write(len(reply).to_bytes(HEAD_BYTES, "big") + reply)
 
 
-def _answer(model: bytes, terms: ChildLimits) -> list[Any]:
+def _mapped(path: bytes, terms: ChildLimits) -> memoryview:
+    with open(path, "rb") as file:
+        mapping = mmap.mmap(file.fileno(), terms.model_bytes, access=mmap.ACCESS_READ)
+    return memoryview(mapping)[terms.inspect_from :]
+
+
+def answer(model: Buffer, terms: ChildLimits) -> list[Any]:
+    """Return the reply to a load: the model's signature, or why it is refused."""
     try:
         admitted = admit(model, contrib_ops=terms.contrib_ops)
     except Refusal as refusal:

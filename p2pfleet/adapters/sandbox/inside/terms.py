@@ -94,3 +94,6 @@ class ChildLimits(NamedTuple):
 
     survey: bool = False
     """Whether the child only tells the size of that copy. It gets no weights and loads nothing."""
+
+    inspect_from: int | None = None
+    """If the child only admits the model: where that begins in the file that it maps."""

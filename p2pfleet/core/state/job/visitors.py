@@ -94,7 +94,8 @@ class GatewayContext(msgspec.Struct, frozen=True):
     Attributes:
         visits: The ready visitors.
         is_idle: Whether one of them holds no unit of any job.
-        present: Whether a peer is connected, or is this node.
+        present: Whether a peer's outputs can be fetched: it is connected, or is this node. A host
+            also has those of voters that have gone.
         takes: Whether this node may claim in a shard now.
         authors: How many authors a shard has.
         volunteers: Returns the connected volunteers that count, and this node if it computes.
@@ -126,7 +127,7 @@ class JobVisitors(msgspec.Struct):
 
     Attributes:
         asked: Whether the runtime was asked if the job suits tabs; ``suits`` and ``refusal`` are
-            its answer.
+            its last answer. It answers again by itself after a passing failure.
         statements: The visitors' signed statements. ``told`` are the peers that have all of them.
         labels: Those that also label a visitor's block, for the publisher.
         units: By unit, the visitors that hold or have answered it. ``outputs``: units by digest.
@@ -325,6 +326,7 @@ class JobVisitors(msgspec.Struct):
     def shut(self) -> None:
         """Forget the units in tabs, since the runtime has dropped the job."""
         self.asked = self.suits = False
+        self.refusal = ""
         for peer in self.active:
             for number in self.workers[peer].held:
                 if peer in self.units.get(number, ()):

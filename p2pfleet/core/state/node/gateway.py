@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from p2pfleet.core.effects import AdmitToTabs, Effect, Send
 from p2pfleet.core.model.ids import Millis, PeerId
+from p2pfleet.core.rules.tabs import PRIVATE
 from p2pfleet.core.state.job.hand_out import HandOut
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.job.visitors import GatewayContext, JobVisitors
@@ -20,14 +21,17 @@ def gateway_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
         return []
     job.visitors = visitors = job.visitors or JobVisitors()
     if job.private is not None:
-        visitors.refusal = "it is private"
+        visitors.refusal = PRIVATE
         return []
     effects = _introduce(node, job, visitors)
     if not visitors.suits:
         return effects + _ask(node, job, visitors)
     terms, deadline_at = job.manifest, node.round_context(job).deadline_at
-    # An older publisher would not know where a visitor's outputs are.
-    served = job.own or terms.publisher in visitors.told
+    # An older publisher would not know where a visitor's outputs are. A host keeps them for one
+    # that is away.
+    is_host = node.is_host
+    kept = is_host and not node.membership.here(terms.publisher)
+    served = job.own or kept or terms.publisher in visitors.told
     wanted = served and terms.effort.budget is None and (deadline_at is None or now < deadline_at)
     blocks, wall_ms, counting = node.blocks, node.wall_ms(now), counts(job, node.standing)
     for peer in job.settlement.excluded:
@@ -38,7 +42,7 @@ def gateway_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
         incarnation=node.incarnation,
         now=now,
         counts=counting,
-        present=lambda peer: peer == node.me or node.membership.here(peer),
+        present=lambda peer: is_host or peer == node.me or node.membership.here(peer),
         sources=lambda: node.sources(job),
         visits=node.visits,
         is_idle=lambda peer: _is_idle(node, peer),

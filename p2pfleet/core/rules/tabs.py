@@ -1,0 +1,90 @@
+"""Which jobs browser tabs can compute, as far as manifest and table tell (``protocol/tabs.md``).
+
+Each function returns a clause that follows "because", or an empty text if it finds no obstacle.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from p2pfleet.core.model.job import Exact, PrivateTable, UnitTable
+from p2pfleet.core.model.needs import (
+    BATCHES,
+    CLASS,
+    CONTRIB_OPS,
+    FULL_OPTIMIZATION,
+    GENERATION,
+    MANY_TENSORS,
+    WEIGHTS,
+)
+from p2pfleet.core.wire.messages import Manifest
+from p2pfleet.core.wire.tables import needs_of
+
+ACCEPTS: Final = frozenset({BATCHES, CONTRIB_OPS, FULL_OPTIMIZATION, MANY_TENSORS})
+MODEL_MAX_BYTES: Final = 2**30
+"""The engine holds a model twice while it loads, in an address space of 4 GiB."""
+MEMORY_MAX_BYTES: Final = 2 * 2**30
+"""The most that the script offers to a job."""
+INPUT_MAX_BYTES: Final = 16 * 2**20
+
+PRIVATE: Final = "it is private"
+GENERATES: Final = "it generates text, which tabs do not"
+EXACT_FLOATS: Final = "its floating-point outputs are compared exactly"
+UNCHECKED: Final = "its model could not be checked yet, which is being tried again"
+
+
+def unfit_for_tabs(manifest: Manifest, needs: Iterable[str]) -> str:
+    """Return why no tab can run a job with these needs."""
+    lacking = sorted(set(needs) - ACCEPTS)
+    if GENERATION in lacking:
+        return GENERATES
+    if WEIGHTS in lacking:
+        return "its model keeps its weights in separate files, which tabs cannot load"
+    if any(need.startswith(CLASS) for need in lacking):
+        return "its results depend on the kind of processor, so it is for one numeric class"
+    if lacking:
+        return f"it needs {ascii(lacking[0])[:40]}, which tabs do not support"
+    if manifest.model_bytes > MODEL_MAX_BYTES:
+        return f"its model is larger than {MODEL_MAX_BYTES >> 20:,} MiB"
+    if manifest.limits.memory_bytes > MEMORY_MAX_BYTES:
+        return f"it needs more than {MEMORY_MAX_BYTES >> 20:,} MiB of memory"
+    return ""
+
+
+def unfit_outputs(manifest: Manifest, dtypes: Iterable[str]) -> str:
+    """Return why a tab's outputs of these types would not count."""
+    exact = isinstance(manifest.comparison, Exact)
+    return EXACT_FLOATS if exact and any(dtype.startswith("float") for dtype in dtypes) else ""
+
+
+def unfit_for_visitors(
+    manifest: Manifest, needs: Iterable[str], private: bool, input_bytes: int = 0
+) -> str:
+    """Return why no stranger's tab gets a job whose largest input has ``input_bytes``."""
+    if private:
+        return PRIVATE
+    if why := unfit_for_tabs(manifest, needs):
+        return why
+    if manifest.effort.budget is not None:
+        return "it has a budget of executions"
+    if input_bytes > INPUT_MAX_BYTES:
+        return f"a unit's input is over {INPUT_MAX_BYTES >> 20} MiB"
+    return ""
+
+
+def unfit_table(manifest: Manifest, table: UnitTable) -> str:
+    """Apply :func:`unfit_for_visitors` to a job's unit table."""
+    largest = max((unit.length for unit in table.units), default=0)
+    return unfit_for_visitors(manifest, needs_of(table), isinstance(table, PrivateTable), largest)
+
+
+def beyond_tab(manifest: Manifest, memory_bytes: int, download_bytes: int) -> str:
+    """Return why a job is too large for a tab with these limits."""
+    for size, limit, text in (
+        (manifest.limits.memory_bytes, memory_bytes, "it needs {} of memory, and {} are offered"),
+        (manifest.model_bytes, download_bytes, "its model has {}, and {} were agreed at Start"),
+    ):
+        if size > limit:
+            return text.format(f"{-(-size >> 20):,} MiB", f"{limit >> 20:,} MiB")
+    return ""
