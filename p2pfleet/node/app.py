@@ -176,7 +176,7 @@ async def _start(parts: Parts, services: Services, nursery: trio.Nursery) -> Non
     """Start the node's tasks. The core hears from peers only after it is restored."""
     machine, driver, network = parts.machine, parts.driver, parts.network
     config, clock, keeper = parts.folder.config, machine.clock, services.node.keeper
-    if config.slots:
+    if config.slots or "bootstrap" in config.roles:
         quota_bytes = config.disk_mb * 2**20
         await nursery.start(watch_records, config.data_dir, parts.folder.packs, quota_bytes)
     await nursery.start(parts.executor.run)

@@ -80,7 +80,7 @@ from p2pfleet.runtime.replies.jobs import (
 )
 from p2pfleet.runtime.replies.public import PublicView, Tabs
 from p2pfleet.runtime.replies.sandbox import UnitRun
-from p2pfleet.runtime.uploads import UploadMeter, with_upload
+from p2pfleet.runtime.uploads import QUIET_MS, UploadMeter, with_upload
 from p2pfleet.runtime.views import custody_view, ended_view, job_view, spent_view, stalled_view
 
 TASK_POLL_S = 0.1
@@ -279,7 +279,8 @@ class JobService:
     async def job(self, job: JobId, leaving: bool = False) -> JobView:
         """Describe a job. With ``leaving``, first ask its volunteers to copy its inputs now."""
         for part in self._groups.own_parts(job) if leaving else ():
-            await self.driver.submit(ev.PublisherLeaving(part, self._node.me))
+            if not self._goes_to_host(part):
+                await self.driver.submit(ev.PublisherLeaving(part, self._node.me))
         await self._groups.refresh(job)
         view = self._groups.view(job)
         if not await self.driver.durable_unless_stalled():
@@ -348,7 +349,8 @@ class JobService:
             view["reason"] = self.executor.refused.get(job) or view["reason"]
             if (known := node.jobs[job]).own:
                 size = known.manifest.model_bytes + known.options.weights_bytes
-                view = with_upload(view, self.uploads.view(job, size))
+                hosted = known.manifest.total_bytes if node.connected_hosts() else 0
+                view = with_upload(view, self.uploads.view(job, size, hosted))
                 if works_alone(view) and is_summary(view):
                     view["reason"] = alone_text(view, self._project_link(job))
             if trouble := self.driver.disk_trouble:
@@ -364,6 +366,13 @@ class JobService:
         if self._link is None or self._link[0] != job:
             self._link = job, name_and_link(self.config.data_dir, self.config.network)[1]
         return self._link[1]
+
+    def _goes_to_host(self, job: JobId) -> bool:
+        """Return whether a host is downloading an own job, or has not had time to begin."""
+        known = self._node.jobs.get(job)
+        if known is None or not self._node.consent.hosts:
+            return False
+        return self._now() - known.first_seen < QUIET_MS or self.uploads.is_active(job)
 
     def _custody(self, job: JobId) -> CustodyView:
         """Return the custody view, cached for 200 times as long as it took to compute.

@@ -153,12 +153,19 @@ class UploadMeter(TrafficLimit):
         """Whether a job is an own one, and more blobs are sent than one peer may fetch at once."""
         return job in self._models and len(self._open) >= BUSY_TRANSFERS
 
-    def view(self, job: JobId, model_bytes: int) -> UploadView:
-        """Describe the upload of an open own job's model."""
+    def is_active(self, job: JobId) -> bool:
+        """Whether an own job's upload has lately made progress."""
         model = self._models.get(job) or _Model()
-        active = self._clock.monotonic_ms() - model.reported_ms < QUIET_MS
+        return self._clock.monotonic_ms() - model.reported_ms < QUIET_MS
+
+    def view(self, job: JobId, model_bytes: int, hosted_bytes: int = 0) -> UploadView:
+        """Describe the upload of an open own job's model, and of ``hosted_bytes`` of inputs."""
+        model, active = self._models.get(job) or _Model(), self.is_active(job)
         sent, size = f"{model.reported / 1e6:,.1f} MB", f"{model_bytes / 1e6:,.1f} MB"
         summary = f"sending the model to volunteers ({sent} sent; a copy has {size})"
+        if hosted_bytes:
+            most = f"{(model_bytes + hosted_bytes) / 1e6:,.1f} MB"
+            summary = f"sending the model and inputs to the host ({sent} of up to {most} sent)"
         return {
             "model_bytes": model_bytes,
             "sent_bytes": model.reported,

@@ -118,6 +118,11 @@ def custody_view(node: Node, job: Job, now: Millis) -> CustodyView:
         "keepers": len(job.custody.table.custodians),
         "mine": len(job.custody.copies.mine),
         "recorded": record is not None and any(row.job == job.id for row in record.record.jobs),
+        "hosts": len(node.consent.hosts),
+        "hosts_connected": len(node.connected_hosts()),
+        "hosted": job.custody.table.host_has_inputs(
+            lambda peer: peer == node.me or node.membership.here(peer)
+        ),
     }
 
 

@@ -42,6 +42,7 @@ class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
     ``bulk_port`` is the TCP port of the bulk channel (0: the system chooses), on the hosts of
     ``listen``. Blobs of at least ``bulk_from_bytes`` open a connection of that channel, and those
     of at least ``pieces_from_bytes`` are fetched from up to ``piece_sources`` peers at once.
+    Without ``super_seeding``, a downloader never has to wait for a piece that others have had.
     """
 
     listen: tuple[str, ...] = ("/ip4/127.0.0.1/tcp/0",)
@@ -147,7 +148,22 @@ class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     pieces_from_bytes: int = 4 * 2**20
     piece_sources: int = 6
+    super_seeding: bool = True
     piece_timeout_s: float = 45.0
+
+    def for_host(self) -> NetworkConfig:
+        """Raise the limits for a project's host, on which every member may depend."""
+        return msgspec.structs.replace(
+            self,
+            max_peers=256,
+            relay_reservations=256,
+            relay_circuits=1024,
+            relay_circuits_per_peer=64,
+            relay_bytes_per_s=32.0 * 2**20,
+            serves=64,
+            bulk_connections=256,
+            super_seeding=False,
+        )
 
     def patient(self, times: int) -> NetworkConfig:
         """Multiply the timeouts by ``times``, for a slow link or an overloaded machine."""

@@ -7,6 +7,7 @@ and deleted after its row is removed; opening repairs what a crash left in betwe
 
 from __future__ import annotations
 
+import hashlib
 import logging
 import math
 import shutil
@@ -156,8 +157,11 @@ class FilePacks:
     def add_member(self, ref: BlobRef) -> None:
         """Index a range of a stored blob under its own CID, after checking it; see the port."""
         member = Member(cid_from_sha256(ref.sha256), ref.offset, ref.length)
-        (data,) = self.ranges([(ref.cid, ref.offset, ref.length)])
-        if data is None or cid_of(data) != member.cid:
+        digest, end = hashlib.sha256(), ref.offset + ref.length
+        starts = range(ref.offset, end, _MEGABYTE)  # a host's memory may be smaller than a model
+        for data in self.ranges([(ref.cid, at, min(_MEGABYTE, end - at)) for at in starts]):
+            digest.update(data or b"")
+        if digest.digest() != ref.sha256:
             return
         with self._lock:
             place = self._place(ref.cid)

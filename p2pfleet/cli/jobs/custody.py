@@ -1,4 +1,4 @@
-"""Wait until enough volunteers store a job's data that its publisher can go offline."""
+"""Wait until a host or enough volunteers store a job's data that its publisher can go offline."""
 
 from __future__ import annotations
 
@@ -26,13 +26,20 @@ def date_text(wall_ms: int) -> str:
     return time.strftime("%Y-%m-%d %H:%M", time.localtime(wall_ms / 1000))
 
 
+def _kept_text(custody: CustodyView) -> str:
+    by = f"{custody['copies']} volunteers"
+    if custody.get("hosts"):
+        by = "the project's host" if custody.get("hosted") else f"the project's host or {by}"
+    return f"{custody['kept']} of {custody['blobs']} files kept by {by}"
+
+
 def custody_text(custody: CustodyView) -> str:
-    """Describe in one line how many volunteers store the job's data."""
+    """Describe in one line who stores the job's data."""
     if not custody["blobs"]:
         return "the list of its files has not been fetched yet"
     text = (
-        f"{custody['kept']} of {custody['blobs']} files are kept by {custody['copies']} volunteers "
-        f"({custody['keepers']} keep at least one, {custody['mine']} files are kept here)"
+        f"{_kept_text(custody)} ({custody['keepers']} peers keep at least one, "
+        f"{custody['mine']} files are kept here)"
     )
     return text if custody["recorded"] else f"{text}; its publisher has not recorded it yet"
 
@@ -105,6 +112,14 @@ class CustodyWait:
     def _missing(self, job: JobView, custody: CustodyView) -> str:
         volunteers, copies = job["volunteers"], custody["copies"]
         waited = duration(self._timeout_s or 0)
+        if custody.get("hosts"):
+            cause = "the project's host is not connected"
+            if custody.get("hosts_connected"):
+                cause = (
+                    "the project's host has not stored the whole job; 'p2pfleet work' there says "
+                    "why, such as a full disk"
+                )
+            return f"nothing changed for {waited}: {cause}."
         if volunteers < copies:
             return (
                 f"after {waited} there are {volunteers} volunteers, but {copies} must store the "
@@ -119,9 +134,7 @@ class CustodyWait:
     def _show(
         self, custody: CustodyView, left: float | None, last: bool = False, upload: str = ""
     ) -> None:
-        line = (
-            f"{custody['kept']} of {custody['blobs']} files kept by {custody['copies']} volunteers"
-        )
+        line = _kept_text(custody)
         if upload:
             line += f"; {upload}"
         elif left is not None and not last:

@@ -113,7 +113,11 @@ def task_view(
         "basis": joint_basis([view["basis"] for view in views]),
         "rows": None if None in rows else _merged(rows),
         "custody": _merged(
-            [view["custody"] for view in active], copies=min, keepers=max, recorded=all
+            [view["custody"] for view in active],
+            **dict.fromkeys(("keepers", "hosts", "hosts_connected"), max),
+            copies=min,
+            recorded=all,
+            hosted=all,
         ),
         "energy": joint_energy([view["energy"] for view in views]),
         "parts": parts,

@@ -16,13 +16,14 @@ from p2pfleet.adapters.store import BanFile, FilePacks, JsonFile, SqliteStore
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.choice import Choice
-from p2pfleet.core.model.ids import Cid, JobId, PeerId, parse_peer
+from p2pfleet.core.model.ids import Cid, JobId, PeerId, cid_from_sha256, parse_peer
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.verified import VerifiedAdmission
 from p2pfleet.node.machine import Machine
 from p2pfleet.node.owner.entry_points import published_endpoints
+from p2pfleet.node.project import read_project
 from p2pfleet.node.work_filter import WorkFilter
 from p2pfleet.ports.sandbox import Backend
 from p2pfleet.ports.traffic import TrafficLimit
@@ -154,8 +155,14 @@ async def open_parts(
 
 
 def _own_models(node: Node) -> dict[JobId, set[Cid]]:
+    """Return the blobs of each own job's model, and its inputs too if they go to a host."""
+    hosted = bool(node.connected_hosts())
     return {
-        job.id: {job.manifest.model, *(blob.cid for blob in job.options.weights)}
+        job.id: {
+            job.manifest.model,
+            *(blob.cid for blob in job.options.weights),
+            *map(cid_from_sha256, job.custody.table.packs if hosted else ()),
+        }
         for job in node.jobs.values()
         if job.own
     }
@@ -192,6 +199,12 @@ def _bootstrap_peers(config: NodeConfig) -> tuple[PeerId, ...]:
     return tuple(sorted({parse_peer(one) for one in named if one}))
 
 
+def _is_host(config: NodeConfig, me: PeerId) -> bool:
+    """Return whether the stored description names this node as a host. The core reads it later."""
+    project = None if config.slots else read_project(config.data_dir)
+    return project is not None and any(host.peer == me for host in project.hosts)
+
+
 def _open_network(
     folder: Folder,
     clock: SystemClock,
@@ -210,6 +223,8 @@ def _open_network(
         relay=config.relay,
         target_peers=config.peers,
     )
+    if _is_host(config, link.node.me):
+        network_config = network_config.for_host()
     return open_network(
         network_config.patient(config.timeout_multiplier),
         seed=folder.seed,
@@ -276,6 +291,7 @@ def _executor(
             node.keepers,
             traffic.is_busy,
         ),
+        hosts=node,
     )
 
 

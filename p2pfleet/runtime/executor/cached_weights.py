@@ -5,14 +5,15 @@ See ``protocol/weights.md``. The model is treated as opaque bytes but for its tr
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+import hashlib
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 
 import trio
 
-from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.core.model.ids import JobId, PeerId, cid_from_sha256, cid_of
+from p2pfleet.core.model.ids import JobId, PeerId, cid_from_sha256
 from p2pfleet.core.model.job import BlobRef
+from p2pfleet.core.wire.names import PIECE_BYTES
 from p2pfleet.core.wire.weights_range import MIN_WEIGHTS_BYTES, TRAILER_BYTES, weights_range
 from p2pfleet.ports.bulk import BlobNotFound, Bulk, Packs
 from p2pfleet.runtime.executor.batcher import fetch_unchecked, run_all
@@ -66,7 +67,7 @@ async def fetch_model(
         with trio.move_on_after(GRAPH_TIMEOUT_S), suppress(BlobNotFound):
             before = await fetch_unchecked(bulk, model.cid, 0, weights.offset, peers_first)
             after = await fetch_unchecked(bulk, model.cid, end, model.length - end, peers_first)
-            await trio.to_thread.run_sync(_assemble, packs, job, before, weights, after)
+            await trio.to_thread.run_sync(_assemble, packs, job, model, before, weights, after)
     await fetch(job, model, sources)
     if weights is not None:
         await trio.to_thread.run_sync(packs.add_member, weights)
@@ -78,15 +79,30 @@ async def _has_most(packs: Packs, model: BlobRef, weights: BlobRef) -> bool:
     return small_graph and place is not None and place[2] == weights.length
 
 
-def _assemble(packs: Packs, job: JobId, before: bytes, weights: BlobRef, after: bytes) -> None:
-    """Store the model if the parts have its hash.
+def _assemble(
+    packs: Packs, job: JobId, model: BlobRef, before: bytes, weights: BlobRef, after: bytes
+) -> None:
+    """Store the model if the parts have its hash, without holding it in memory.
 
     The trailer can name any stored blob. So nothing is written before the check: a partial
     download is served to peers.
     """
-    try:
-        data = b"".join((before, packs.read(cid_from_sha256(weights.sha256)), after))
-    except (KeyError, P2pfleetError):  # evicted or damaged
-        return
-    if cid_of(data) == weights.cid:
-        packs.add(data, weights.cid, bytes(job))
+    cid, length = cid_from_sha256(weights.sha256), weights.length
+    spans = [(cid, at, min(PIECE_BYTES, length - at)) for at in range(0, length, PIECE_BYTES)]
+
+    def parts() -> Iterator[bytes]:
+        # A piece that was evicted or cannot be read gives a wrong hash.
+        yield before
+        yield from (piece or b"" for piece in packs.ranges(spans))
+        yield after
+
+    digest = hashlib.sha256()
+    for part in parts():
+        digest.update(part)
+    if digest.digest() == model.sha256:
+        packs.pin(bytes(job), [model.cid])
+        blob = packs.partial(model)
+        blob.restart()
+        for part in parts():
+            blob.write(part)
+        blob.finish()

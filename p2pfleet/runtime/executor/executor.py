@@ -14,6 +14,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+import msgspec
 import trio
 
 from p2pfleet.core import effects as ef
@@ -47,6 +48,7 @@ from p2pfleet.runtime.executor.batches import WITHHELD
 from p2pfleet.runtime.executor.cached_weights import fetch_model, fetch_weights
 from p2pfleet.runtime.executor.downloads import Downloads
 from p2pfleet.runtime.executor.governor import Governor
+from p2pfleet.runtime.executor.hosting import HostView, Opening, Openings
 from p2pfleet.runtime.executor.input_cache import POLL_S
 from p2pfleet.runtime.executor.input_search import InputSharing
 from p2pfleet.runtime.executor.inputs import Inputs, packs_known
@@ -99,6 +101,7 @@ class Executor:
         declared_outputs: Parses a model. Like ``is_quantised``, it sees own models only.
         link_blob: Stores a model or its weights without a download, if it can. It may block.
         sharing: Exchanges inputs with other volunteers.
+        hosts: Knows the project's hosts. It needs ``sharing``.
         offer_to: Gives the back end for a publisher, and the needs that its jobs may have.
     """
 
@@ -126,6 +129,7 @@ class Executor:
         link_blob: Callable[[BlobRef], None] | None = None,
         outdated: Outdated = lambda publisher: "",
         sharing: InputSharing | None = None,
+        hosts: HostView | None = None,
     ) -> None:
         self._me = me
         self._offer_to = offer_to
@@ -162,6 +166,8 @@ class Executor:
         self._disk = disk or DiskWatch()
         self._downloads = Downloads(packs, bulk, self._disk, self._start, submit)
         self.fetch, self.refused = self._downloads.fetch, self._downloads.refused
+        self._hosts = hosts
+        self._openings = sharing and hosts and Openings(hosts, sharing.peers, self.fetch)
         self._writer = OutputWriter(
             packs,
             self._pipelines.keys(),
@@ -190,6 +196,10 @@ class Executor:
             self._stopped = True
             self._children.close(self._project)
             self._own_children.close()
+
+    @property
+    def _is_host(self) -> bool:
+        return self._hosts is not None and self._hosts.is_host
 
     @property
     def cpu_percent(self) -> int:
@@ -246,7 +256,8 @@ class Executor:
                 self._downloads.begin(effect)
             case ef.OpenJob(job=job):
                 opening = partial(self._open, effect)
-                self._start(job, opening, lambda why: [ev.JobUnavailable(job, why, final=True)])
+                final = not self._is_host  # there, an unexpected error may be a lack of memory
+                self._start(job, opening, lambda why: [ev.JobUnavailable(job, why, final)])
             case ef.Withdraw(job=job):
                 if job in self._pipelines:
                     self._pipelines[job].queue.withdraw(effect.units, effect.kill)
@@ -339,17 +350,22 @@ class Executor:
         own = manifest.publisher == self._me
         model = BlobRef(manifest.model, 0, manifest.model_bytes, cid_sha256(manifest.model))
         table = BlobRef(manifest.table, 0, manifest.table_bytes, cid_sha256(manifest.table))
+        opening = (
+            Opening(effect.job, manifest, self._openings) if self._openings and not own else None
+        )
+        fetch = self.fetch if opening is None else opening.fetch
+        hosting = self._is_host and not own
         try:
             if not own:
                 await self._check_room(effect.job, (table, model), 0)
-            await self.fetch(effect.job, table, effect.sources, swarm=not own)
+            await fetch(effect.job, table, effect.sources, swarm=not own)
             raw = await trio.to_thread.run_sync(self._packs.read, manifest.table)
             units = await trio.to_thread.run_sync(checked_table, raw, manifest)
             needs, exact = needs_of(units), isinstance(manifest.comparison, Exact)
             backend, accepts = self._offer_to(manifest.publisher)
             why = backend.refusal(needs, exact) or unaccepted(needs, accepts)
             why = why if may_read(units, self._me) else NOT_CHOSEN
-            if why and not own:
+            if why and not (own or hosting):
                 return [ev.JobUnavailable(effect.job, why, final=True)]
             weights = [blob.ref for blob in options_of(units).weights]
             if not own:
@@ -358,11 +374,11 @@ class Executor:
             if self._link_blob is not None:
                 for ref in (model, *weights):
                     await trio.to_thread.run_sync(self._link_blob, ref)
-            await fetch_model(
-                effect.job, model, effect.sources, self._packs, self._bulk, self.fetch
-            )
+            if opening is not None:
+                opening.expect(weights)
+            await fetch_model(effect.job, model, effect.sources, self._packs, self._bulk, fetch)
             await fetch_weights(
-                weights, partial(self.fetch, effect.job, sources=effect.sources, swarm=not own)
+                weights, partial(fetch, effect.job, sources=effect.sources, swarm=not own)
             )
             # The core relies on the declared lengths, and no download checked those of cached
             # blobs.
@@ -371,9 +387,13 @@ class Executor:
                 if place is not None and place[2] != ref.length:
                     why = f"the manifest gives {ref.length} bytes for a blob of {place[2]} bytes"
                     return [ev.JobUnavailable(effect.job, why, final=True)]
+            if opening is not None and hosting:
+                await opening.keep_inputs(units, effect.sources)
+            elif opening is not None:
+                await opening.inputs_uploaded()
             context = self._own_context if own else self._context
             tabs, sharing = context.children.tabs, UNSHARED
-            if native := tabs is None or tabs.native(manifest.publisher):
+            if native := not hosting and (tabs is None or tabs.native(manifest.publisher)):
                 read = partial(self._packs.read, manifest.model)
                 sharing = await context.children.sharing(
                     read, manifest.limits, manifest.publisher, options_of(units)
@@ -403,7 +423,7 @@ class Executor:
         packs = await trio.to_thread.run_sync(packs_known, effect.job, manifest, units)
         await self._submit(packs)
         await self._submit(ev.JobOpened(effect.job, pipeline.calls.slots))
-        if tabs is not None:
+        if tabs is not None and not hosting:
             TabRunner(pipeline, tabs, self._outdated).start()
         return []
 
@@ -414,7 +434,8 @@ class Executor:
             with trio.move_on_after(POLL_S):
                 await self._opening[request.job].wait()
         if request.job not in self._pipelines:
-            return (ABSENT,) * len(request.units)
+            coming = self._hosts is not None and self._hosts.will_keep(request.job)
+            return (COMING if coming else ABSENT,) * len(request.units)
         return await self._pipelines[request.job].job.inputs.answer(peer, request)
 
     async def _check_room(self, job: JobId, refs: Sequence[BlobRef], input_bytes: int) -> None:
@@ -435,6 +456,9 @@ class Executor:
 
     async def _compare(self, effect: ef.Compare) -> ev.Compared:
         verdict = UNAVAILABLE
+        if effect.sources and self._hosts is not None:  # the voters may be gone
+            sources = tuple(dict.fromkeys((*self._hosts.connected_hosts(), *effect.sources)))
+            effect = msgspec.structs.replace(effect, sources=sources)
         if effect.job in self._pipelines:
             manifest: Manifest | None = self._pipelines[effect.job].job.manifest
         else:

@@ -89,7 +89,8 @@ class CustodyView(TypedDict):
     ``blobs`` counts model, table and packs (0 until the table is known), and ``kept`` those with
     all their ``copies``. ``outputs`` and ``outputs_kept`` count certified outputs likewise.
     ``keepers`` have declared any blob. ``recorded`` says that the publisher's signed jobs record
-    lists the job.
+    lists the job. A host's copy counts as all ``copies``; ``hosts`` is how many the project has,
+    of which ``hosts_connected`` are. ``hosted`` says that one of those declares every blob.
     """
 
     copies: int
@@ -101,6 +102,9 @@ class CustodyView(TypedDict):
     keepers: int
     mine: int
     recorded: bool
+    hosts: NotRequired[int]
+    hosts_connected: NotRequired[int]
+    hosted: NotRequired[bool]
 
 
 class DelegateView(TypedDict):

@@ -6,6 +6,7 @@ import hashlib
 import logging
 import os
 import secrets
+import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from itertools import compress
@@ -209,7 +210,7 @@ class BlobResponder:
                 held,
                 unpacked(request.held, count),
                 request.most,
-                request.waited_ms,
+                request.waited_ms if self._config.super_seeding else sys.maxsize,
             )
         else:
             wait_ms = _BUSY_MS

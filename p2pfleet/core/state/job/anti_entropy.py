@@ -45,6 +45,8 @@ class JobView(Protocol):
     def manifest(self) -> Manifest: ...
     @property
     def shards(self) -> Shards: ...
+    @property
+    def oversees(self) -> bool: ...
     def log(self, shard: int) -> FrameLog: ...
     def takes(self, shard: int) -> bool: ...
     def summary(
@@ -115,7 +117,7 @@ class FrameSync(msgspec.Struct):
     def periodic(self, job: JobView, here: Sequence[PeerId], now: Millis) -> list[Effect]:
         """Send one peer of each served shard a summary, in rotation, so no frame stays lost.
 
-        The publisher of several shards rotates through those that a connected peer has.
+        The publisher or a host of several shards rotates through those that a connected peer has.
         """
         effects = self._ask_for_more(job, here, now)
         if self.round_at > now:
@@ -123,9 +125,11 @@ class FrameSync(msgspec.Struct):
             return effects
         cursor, self.cursor = self.cursor, self.cursor + 1
         self._adjust_backoff()
-        if job.publisher is not None and job.manifest.shards > 1:
+        if job.oversees and job.manifest.shards > 1:
             self.due_at = self.round_at = Millis(now + VISITED_SUMMARY_MS * self.patience)
-            near = sorted({*job.shards.members, *job.shards.holders})
+            everywhere = range(job.manifest.shards) if job.shards.hosts else ()
+            unfinished = (shard for shard in everywhere if not job.settlement.all_final(shard))
+            near = sorted({*job.shards.members, *job.shards.holders, *unfinished})
             count = min(SHARDS_A_ROUND, len(near))
             for step in range(count):
                 shard = near[(cursor * count + step) % len(near)]
@@ -133,7 +137,7 @@ class FrameSync(msgspec.Struct):
                 whom = sorted(group)[cursor % len(group)]
                 if whom in here:
                     effects.extend(self._ask_for_all(job, shard, whom, now))
-            return effects + self._name_members(job, here)
+            return effects if job.publisher is None else effects + self._name_members(job, here)
         open_ones = [shard for shard in job.shards.served if job.settlement.undecided(shard)]
         pause = (SUMMARY_MS if open_ones else DONE_SUMMARY_MS) * self.patience
         self.due_at = self.round_at = Millis(now + pause)

@@ -23,6 +23,7 @@ from p2pfleet.core.state.job.visitors import JobVisitors
 from p2pfleet.core.state.peers.publisher_liveness import PublisherLiveness
 from p2pfleet.core.state.publisher.publisher import Publisher
 from p2pfleet.core.state.replication.custody import Custody
+from p2pfleet.core.state.replication.host_copies import HostCopies
 from p2pfleet.core.state.volunteer.volunteer import Volunteer
 from p2pfleet.core.state.voting.pruning import prune
 from p2pfleet.core.state.voting.settlement import Settlement
@@ -31,8 +32,10 @@ from p2pfleet.core.wire.messages import (
     AuthorPosition,
     Certificate,
     Draft,
+    Drop,
     Entry,
     FramesSummary,
+    Keep,
     Manifest,
     Sealed,
 )
@@ -143,8 +146,25 @@ class Job(msgspec.Struct):
         return self.publisher is not None or (self.volunteer is not None and self.volunteer.open)
 
     @property
+    def hosting(self) -> bool:
+        """Whether this node keeps the job as one of the project's hosts."""
+        return self.custody.host is not None
+
+    @property
+    def oversees(self) -> bool:
+        """Whether this node follows all shards, as the publisher or a host."""
+        return self.publisher is not None or self.hosting
+
+    def follow_hosts(self, hosts: tuple[PeerId, ...], hosting: bool) -> None:
+        """Note the project's ``hosts``, and whether this node is ``hosting`` as one of them."""
+        others = tuple(peer for peer in hosts if hosting or peer != self.shards.me)
+        self.participants.hosts = self.custody.table.hosts = others
+        self.shards.hosts = {peer: True for peer in self.shards.hosts if peer in others}
+        self.custody.host = (self.custody.host or HostCopies()) if hosting else None
+
+    @property
     def volunteers(self) -> int:
-        """The number of other nodes that take part, and of all visitors so far."""
+        """The number of other nodes that compute it, and of all visitors so far."""
         return self.participants.volunteers() + len(self.settlement.gateways)
 
     def admit(
@@ -171,8 +191,8 @@ class Job(msgspec.Struct):
         return found
 
     def takes(self, shard: int) -> bool:
-        """Whether this node accepts frames of a shard. The publisher accepts all."""
-        return self.publisher is not None or shard in self.shards.served
+        """Whether this node accepts frames of a shard. The publisher and hosts accept all."""
+        return self.oversees or shard in self.shards.served
 
     def restore(self, units: tuple[UnitRow, ...], snapshots: tuple[VerifiedSnapshot, ...]) -> None:
         """Restore the ledger and the trust snapshots from the store."""
@@ -272,7 +292,8 @@ class Job(msgspec.Struct):
         """Whether an output of this job must not be given to ``peer`` yet.
 
         A commitment does not entitle it: it could commit to junk, fetch the bytes, and commit to
-        them in the next attempt. A peer that has revealed has no second answer.
+        them in the next attempt. A peer that has revealed has no second answer. A host gets every
+        output that has been revealed.
         """
         numbers = None if self.visitors is None else self.visitors.outputs.get(digest)
         if self.publisher is not None and numbers is None:
@@ -286,6 +307,8 @@ class Job(msgspec.Struct):
             return False
         units = [self.settlement.unit(number) for number in numbers]
         if any(peer in self.settlement.nodes_of(unit.votes) for unit in units):
+            return False
+        if peer in self.participants.hosts and any(unit.holders(digest) for unit in units):
             return False
         if self.publisher is not None or any(unit.final for unit in units):
             return self.publisher is not None
@@ -333,7 +356,24 @@ class Job(msgspec.Struct):
         if entries:
             home = min(self.logs, default=0) if self.shards.home is None else self.shards.home
             at = Millis(now + flush_ms(self.manifest, self.volunteer))
-            self.outbox.add(self.settlement, entries, home, at)
+            spread = self.hosting and self.manifest.shards > 1
+            for shard, part in self._by_blob(entries) if spread else [(home, entries)]:
+                self.outbox.add(self.settlement, part, shard, at)
+
+    def _by_blob(self, entries: list[Entry]) -> list[tuple[int, list[Entry]]]:
+        """Give each blob's Keep or Drop to its own shard: one shard's budget cannot hold all."""
+        table, found = self.custody.table, list[tuple[int, list[Entry]]]()
+        for entry in entries:
+            if not isinstance(entry, Keep | Drop):
+                found.append((0, [entry]))
+                continue
+            groups: dict[int, list[Digest]] = {}
+            for digest in entry.digests:
+                units = table.outputs.get(digest)
+                shards = map(self.settlement.shard, units) if units else table.shards.get(digest)
+                groups.setdefault(min(shards or [0]), []).append(digest)
+            found += [(shard, [type(entry)(tuple(some))]) for shard, some in groups.items()]
+        return found
 
     def flush(self, me: PeerId, incarnation: int) -> list[Effect]:
         """Sign the queued entries now."""
@@ -400,7 +440,7 @@ class Job(msgspec.Struct):
             times.append(self.frame_sync.due_at)
             if self.visitors is not None and self.visitors.suits:
                 times += [self.visitors.sweep_at, self.visitors.flush_at]
-            if self.publisher is None and self.sealed.manifest.shards > 1:
+            if not self.oversees and self.sealed.manifest.shards > 1:
                 times.append(self.shards.look_at)
             times.append(self.custody.look_at)
             times.append(self.settlement.later_at)

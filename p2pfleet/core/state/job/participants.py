@@ -21,6 +21,8 @@ class Participants(msgspec.Struct):
     """The ``peers`` that take part in a job; ``shards`` knows which shards they serve.
 
     Attributes:
+        hosts: The project's hosts. They want the frames of every shard, and are members of none.
+        slotless: The connected peers that compute nothing themselves, such as hosts and gateways.
         unserved: Volunteers that the publisher does not count because of its earlier jobs.
         banned: The peers that the publisher's user has banned. The publisher derived them from
             ``bans_applied`` (its bans and the count of visitors), and sent them to ``bans_told``.
@@ -30,6 +32,8 @@ class Participants(msgspec.Struct):
     publisher: PeerId
     shards: Shards
     peers: dict[PeerId, bool] = {}
+    hosts: tuple[PeerId, ...] = ()
+    slotless: frozenset[PeerId] = frozenset()
     unserved: dict[PeerId, bool] = {}
     banned: frozenset[PeerId] = frozenset()
     bans_applied: tuple[BansChanged, int] | None = None
@@ -38,15 +42,15 @@ class Participants(msgspec.Struct):
     shared: int = 0
 
     def volunteers(self) -> int:
-        """Count the participants other than the publisher."""
-        return sum(peer != self.publisher for peer in self.peers)
+        """Count the participants that have slots, other than the publisher."""
+        return len(self.peers.keys() - self.slotless - {self.publisher})
 
     def deserted(self, settlement: Settlement) -> bool:
         """Whether volunteers or visitors take part and all of them are excluded."""
         if not settlement.caught:
             return False
         mere_gateways = set(settlement.gateways.values()).difference(settlement.answered)
-        workers = {*self.peers, *settlement.gateways} - mere_gateways
+        workers = {*self.peers, *settlement.gateways} - mere_gateways - self.slotless
         return bool(workers) and workers <= settlement.excluded.keys()
 
     def join(self, peer: PeerId, shard: int | None = None) -> bool:
@@ -56,6 +60,9 @@ class Participants(msgspec.Struct):
                 return False
             self.peers[peer] = True
             self.shared_with = None
+        if peer in self.hosts:
+            new, self.shards.hosts[peer] = peer not in self.shards.hosts, True
+            return new and shard is not None and self.shards.count > 1
         if shard is None or self.shards.count == 1 or peer == self.publisher:
             return False
         return self.shards.joined(peer, shard)
@@ -63,7 +70,7 @@ class Participants(msgspec.Struct):
     def kept_by(self, peer: PeerId, shard: int) -> bool:
         """Add a peer that has a shard's frames without serving it; return whether that is new."""
         self.join(peer)
-        return self.shards.count > 1 and self.shards.left(peer, shard)
+        return self.shards.count > 1 and peer not in self.hosts and self.shards.left(peer, shard)
 
     def left(self, peer: PeerId) -> None:
         """Forget a peer that has disconnected."""
@@ -73,15 +80,16 @@ class Participants(msgspec.Struct):
         self.shards.gone(peer)
 
     def others(self, here: Sequence[PeerId]) -> tuple[PeerId, ...]:
-        """Return the participants and the publisher among ``here``, keeping its order."""
-        return tuple([peer for peer in here if peer in self.peers or peer == self.publisher])
+        """Return the participants, hosts and publisher among ``here``, keeping its order."""
+        always = (self.publisher, *self.hosts)
+        return tuple([peer for peer in here if peer in self.peers or peer in always])
 
     def mates(self, shard: int, here: Sequence[PeerId]) -> tuple[PeerId, ...]:
-        """Return the peers among ``here`` that want a shard's frames: members and publisher."""
+        """Return the peers among ``here`` that want a shard's frames: members, hosts, publisher."""
         if self.shards.count == 1:
             return self.others(here)
-        group = self.shards.members.get(shard, {})
-        return tuple(peer for peer in here if peer in group or peer == self.publisher)
+        group, always = self.shards.members.get(shard, {}), (self.publisher, *self.hosts)
+        return tuple(peer for peer in here if peer in group or peer in always)
 
     def sharing(self, volunteers: tuple[PeerId, ...]) -> int:
         """Count the volunteers that share this node's work, including itself.
@@ -93,7 +101,7 @@ class Participants(msgspec.Struct):
             groups = (self.shards.members.get(shard, {}) for shard in self.shards.served)
             return 1 + len({peer for group in groups for peer in group})
         if self.shared_with is not volunteers:
-            others = {*volunteers, *self.peers}
+            others = {*volunteers, *self.peers} - self.slotless
             self.shared = len(others - {self.shards.me, self.publisher}) + 1
             self.shared_with = volunteers
         return self.shared

@@ -84,6 +84,7 @@ class Shards(msgspec.Struct):
         known: The shards that it has served, or of which it has frames.
         members: By shard, the connected peers that serve it; ``serves`` is the inverse.
         holders: By shard, those that only keep its frames; ``holds`` is the inverse.
+        hosts: The connected hosts that take part. They have the frames of every shard.
         heard: The latest report on each shard.
         starving: Since when a shard has too few members.
         recalled: When the publisher last wanted more of a finished or abandoned shard.
@@ -109,6 +110,7 @@ class Shards(msgspec.Struct):
     known: dict[int, bool] = {}
     members: Groups = {}
     holders: Groups = {}
+    hosts: dict[PeerId, bool] = {}
     serves: ByPeer = {}
     holds: ByPeer = {}
     heard: dict[int, Heard] = {}
@@ -172,6 +174,7 @@ class Shards(msgspec.Struct):
         """Forget a peer that has disconnected."""
         self.told_at.pop(peer, None)
         self.asked.pop(peer, None)
+        self.hosts.pop(peer, None)
         for groups, of in ((self.members, self.serves), (self.holders, self.holds)):
             for shard in list(of.get(peer, ())):
                 self._drop(groups, of, peer, shard)
@@ -195,11 +198,12 @@ class Shards(msgspec.Struct):
 
     def having(self, shard: int) -> dict[PeerId, bool]:
         """Return the connected peers that have frames of a shard."""
-        return {**self.members.get(shard, {}), **self.holders.get(shard, {})}
+        return {**self.members.get(shard, {}), **self.holders.get(shard, {}), **self.hosts}
 
     def reports_on(self, shard: int) -> bool:
         """Whether this node is one of a shard's reporters."""
-        return self.me in rule.reporters(self.salt, shard, [self.me, *self.having(shard)])
+        others = self.having(shard).keys() - self.hosts.keys()
+        return self.me in rule.reporters(self.salt, shard, [self.me, *others])
 
     # ---- reports -----------------------------------------------------------------------------
 

@@ -86,9 +86,9 @@ def route(node: NodeState, job: Job, unit: int, now: Millis) -> Route:
 
 
 def keepers(node: NodeState, job: Job, pack: Digest) -> list[PeerId]:
-    """Return the peers to ask for the inputs in a pack, because they have it in custody."""
+    """Return the peers to ask for the inputs in a pack, because they host or keep it."""
     declared = job.custody.table.sources(pack, _usable(node, job))
-    return declared[:KEEPERS_MAX]
+    return list(dict.fromkeys((*node.upstream(), *declared)))[:KEEPERS_MAX]
 
 
 def _usable(node: NodeState, job: Job) -> Callable[[PeerId], bool]:

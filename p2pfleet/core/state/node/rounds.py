@@ -40,6 +40,7 @@ class RoundContext(msgspec.Struct):
         room: Whether the custody quota allows so many more bytes.
         deadline_at: The job's deadline by the monotonic clock.
         current: Whether a peer is connected and answers syncs.
+        host_aware: Whether a peer is connected and speaks version 1.6 or later.
     """
 
     standing: ReputationTable
@@ -54,6 +55,7 @@ class RoundContext(msgspec.Struct):
     cpu_share: Callable[[Millis], float]
     deadline_at: Millis | None
     current: Callable[[PeerId], bool]
+    host_aware: Callable[[PeerId], bool]
     wall_offset: int = 0
 
 
@@ -185,6 +187,7 @@ def custody_context(job: Job, around: RoundContext, now: Millis) -> CustodyConte
         busy=lambda number: volunteer is not None and number in volunteer.held,
         shards=job.shards.served,
         serves=job.shards.serves,
+        serves_hosts=around.host_aware,
         away=not job.publisher_is_there(around.present, now),
     )
 
@@ -237,7 +240,7 @@ def _expected_workers(job: Job, around: RoundContext, shard: int, now: Millis) -
     if opening:
         near.update(around.willing)
     far = set(job.relay.active(shard, Millis(now - terms.lease_ms))) - near
-    others = {job.volunteer.me, terms.publisher}
+    others = {job.volunteer.me, terms.publisher, *job.participants.slotless}
     return ExpectedWorkers(
         connected=tuple(
             sorted(filter(around.current, near - {*others, *job.volunteer.assignments.silent}))
@@ -265,7 +268,10 @@ def volunteer_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]
         numbers = sorted({*settlement.touched, *answers.due(now)})
         settlement.touched.clear()
         if numbers:
-            effects.extend(answers.examine(settlement, numbers, now, counting, around.present))
+            # A host has the outputs of voters that are gone.
+            hosted = any(map(around.present, job.participants.hosts))
+            within_reach = (lambda peer: True) if hosted else around.present
+            effects.extend(answers.examine(settlement, numbers, now, counting, within_reach))
             volunteer.classes.observe(settlement, answers, numbers, counting, around.numeric_class)
     permission = around.permission
     if volunteer.me in settlement.excluded:  # its answers would count for nothing

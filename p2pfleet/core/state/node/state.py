@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import takewhile
+
 import msgspec
 from msgspec.structs import replace
 
@@ -124,8 +126,27 @@ class NodeState(msgspec.Struct):
 
     @property
     def is_host(self) -> bool:
-        """Whether the project's description names this node as a host."""
-        return self.me in self.consent.hosts
+        """Whether the project's description names this node as a host, and it was set up as one.
+
+        A description alone must not turn a volunteer, with its owner's limits, into a host.
+        """
+        return not self.slots and "bootstrap" in self.roles and self.me in self.consent.hosts
+
+    def connected_hosts(self) -> tuple[PeerId, ...]:
+        """Return the project's hosts that are present, in the description's order."""
+        return tuple(filter(self.membership.here, self.consent.hosts))
+
+    def upstream(self) -> tuple[PeerId, ...]:
+        """Return the present hosts to download from. A host asks only those listed before it."""
+        earlier = takewhile(lambda peer: peer != self.me, self.consent.hosts)
+        return tuple(filter(self.membership.here, earlier))
+
+    def will_keep(self, job_id: JobId) -> bool:
+        """Return whether this node is a host that is opening a job, or is about to."""
+        job = self.jobs.get(job_id)
+        if job is None or not job.hosting or job.volunteer is None or job.volunteer.open:
+            return False
+        return job.volunteer.opening or job.waits_to_open
 
     @property
     def still(self) -> bool:
@@ -240,11 +261,19 @@ class NodeState(msgspec.Struct):
 
     def consents(self, job: Job) -> bool:
         """Return whether a job may run here; give it a volunteer, or else a reason."""
-        # A gateway without slots opens the job for its visitors, and claims nothing itself.
-        opens = self.slots or self.visits or job.volunteer is not None
-        if not opens or job.manifest.publisher == self.me:
+        own = job.manifest.publisher == self.me
+        was_hosting = job.hosting
+        job.follow_hosts(self.consent.hosts, self.is_host and not own)
+        if was_hosting and not job.hosting:
+            job.reason = "this node is no longer one of the project's hosts"
+            return False
+        # A host or gateway without slots opens the job for others, and claims nothing itself.
+        opens = self.slots or self.visits or job.hosting or job.volunteer is not None
+        if not opens or own:
             return True
-        job.reason = self.consent.to(job.manifest)
+        # A host runs no model, so its sandbox and its limits for a unit do not matter.
+        listed = job.hosting and self.consent.lists(job.manifest.publisher)
+        job.reason = "" if listed else self.consent.to(job.manifest)
         if not self.roster.member(job.manifest.publisher):
             job.reason = "its publisher does not belong to this closed network any more"
         if not job.reason and job.volunteer is None:
@@ -268,9 +297,11 @@ class NodeState(msgspec.Struct):
         return self.membership.here(publisher) or self.consent.names(publisher)
 
     def sources(self, job: Job) -> tuple[PeerId, ...]:
-        """Return who may have a job's blobs: its publisher, its keepers, then all other peers."""
+        """Return who may have a job's blobs: hosts, its publisher, its keepers, then all others."""
         publisher = job.manifest.publisher
-        return job.custody.table.input_sources(self.membership.present_after(publisher), publisher)
+        peers = job.custody.table.input_sources(self.membership.present_after(publisher), publisher)
+        hosts = self.upstream() if job.participants.hosts else ()
+        return tuple(dict.fromkeys((*hosts, *peers))) if hosts else peers
 
     def settle_last_lot(self, job: Job, now: Millis) -> list[Effect]:
         """Settle and credit what has passed its audits in an own job that is ending."""
@@ -296,12 +327,13 @@ class NodeState(msgspec.Struct):
             self.still,
             self.permission if self.slots else replace(self.permission, takes_units=False),
             self.membership.volunteers(),
-            lambda length: self._has_room(job.manifest.publisher, length),
+            lambda length: self.has_room(job.manifest.publisher, length),
             lambda now: self.quotas.of(
                 job.id, self.jobs, self.consent.weights, now, self.agreed_ms(now)
             ),
             self._deadline_at(job),
             self.membership.current,
+            self.membership.host_aware.__contains__,
             self.wall_offset,
         )
 
@@ -318,12 +350,16 @@ class NodeState(msgspec.Struct):
         at = Millis(wall_ms - self.wall_offset)
         return self.skew.confirmed(at, wall_ms - job.manifest.issued_ms)
 
-    def _has_room(self, publisher: PeerId, length: int) -> bool:
+    def has_room(self, publisher: PeerId, length: int) -> bool:
         """Return whether ``length`` more bytes may be kept for a publisher.
 
         A stranger may hold as much as it leaves free. If the owner named publishers, a quarter of
-        the quota is reserved for them; each may hold up to half of the quota.
+        the quota is reserved for them; each may hold up to half of the quota. A host has three
+        quarters of its disk quota for that, of which ``model_bytes`` is half.
         """
+        if self.is_host:
+            weights = {b.sha256: b.length for j in self.jobs.values() for b in j.options.weights}
+            return self.kept_bytes + sum(weights.values()) + length <= self.model_bytes * 3 // 2
         theirs = length + sum(job.custody.copies.used for job in self.jobs_of(publisher))
         free = self.custody_bytes - self.kept_bytes - length
         if self.consent.names(publisher):

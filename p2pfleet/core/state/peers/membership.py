@@ -33,7 +33,7 @@ class Membership(msgspec.Struct):
     - ``empowered``: present peers of version 1.5 or later.
     - ``host_aware``: present peers of version 1.6 or later.
     - ``untimely``: connected peers' last Hellos that were ignored because of clock skew.
-    - ``listed*``: caches of :meth:`present`, :meth:`present_after` and :meth:`volunteers`.
+    - ``listed*``: caches of the methods that list peers.
     """
 
     terms: NetworkTerms
@@ -52,6 +52,7 @@ class Membership(msgspec.Struct):
     listed: tuple[PeerId, ...] | None = None
     listed_after: dict[PeerId, tuple[PeerId, ...]] = {}
     listed_volunteers: tuple[PeerId, ...] | None = None
+    listed_slotless: frozenset[PeerId] | None = None
 
     def hello(self, peer: PeerId) -> list[Send]:
         """Return the Hello for a new connection, once the node's own record is signed."""
@@ -100,7 +101,7 @@ class Membership(msgspec.Struct):
         self.foreign[peer] = oldest
 
     def _changed(self) -> None:
-        self.listed = self.listed_volunteers = None
+        self.listed = self.listed_volunteers = self.listed_slotless = None
         self.listed_after.clear()
 
     def greet(self, peer: PeerId, record: PeerRecord, offers: bool = True) -> bool:
@@ -156,6 +157,12 @@ class Membership(msgspec.Struct):
         """Return the present peers with the volunteer role, whatever their grade, sorted."""
         records = self.records
         return tuple(p for p in self.present() if p in records and "volunteer" in records[p].roles)
+
+    def slotless(self) -> frozenset[PeerId]:
+        """Return the present peers that compute nothing themselves, such as hosts and gateways."""
+        if self.listed_slotless is None:
+            self.listed_slotless = frozenset(self.present()).difference(self.candidates())
+        return self.listed_slotless
 
     def volunteers(self) -> tuple[PeerId, ...]:
         """Return the present volunteers whose grade allows untrusted work, sorted."""

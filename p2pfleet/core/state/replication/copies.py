@@ -61,15 +61,18 @@ class LocalCopies(msgspec.Struct):
             return []
         settlement = context.settlement
         length = table.length(settlement, digest)
-        if digest not in self.unsure and not self.fits(digest, length, context):
+        # A host leaves the last part of its disk to results.
+        result = table.me in table.hosts and table.lasting(settlement, digest)
+        if not (digest in self.unsure or result or self.fits(digest, length, context)):
             return []
-        voters = table.voters(settlement, digest)
-        sources = [peer for peer in sorted(voters) if context.present(peer) and peer != table.me]
+        voters = settlement.nodes_of(sorted(table.voters(settlement, digest)))
+        sources = [peer for peer in voters if context.present(peer) and peer != table.me]
         sources += [p for p in table.sources(digest, context.present) if p not in sources]
         publisher = settlement.manifest.publisher
         if digest in table.inputs and direct:
             others = [p for p in context.volunteers if p not in sources and p != table.me]
-            sources = [*([publisher] if context.present(publisher) else []), *sources, *others]
+            first = [p for p in (*table.hosts, publisher) if context.present(p)]
+            sources = list(dict.fromkeys([*first, *sources, *others]))
         self.fetching[digest] = length
         self.used += length
         ref = BlobRef(cid_from_sha256(digest), 0, length, bytes(digest))

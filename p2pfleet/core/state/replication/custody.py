@@ -14,6 +14,7 @@ from p2pfleet.core.events import KnownPacks
 from p2pfleet.core.model.ids import Digest, Millis, PeerId, cid_sha256
 from p2pfleet.core.state.replication.challenges import GOOD, LOST, Challenges
 from p2pfleet.core.state.replication.copies import LocalCopies
+from p2pfleet.core.state.replication.host_copies import HostCopies
 from p2pfleet.core.state.replication.repair import ReplicaRepair
 from p2pfleet.core.state.replication.replicas import (
     GRACE_MS,
@@ -22,18 +23,30 @@ from p2pfleet.core.state.replication.replicas import (
     ReplicaTable,
 )
 from p2pfleet.core.state.voting.settlement import Settlement
-from p2pfleet.core.wire.messages import CUSTODY_ITEMS_MAX, Drop, Entry, Frame, Keep, Manifest
+from p2pfleet.core.wire.messages import (
+    CUSTODY_ITEMS_MAX,
+    Drop,
+    Entry,
+    Frame,
+    Keep,
+    Manifest,
+    Reveal,
+)
 
 LOOK_MS = 1_000
 
 
 class Custody(msgspec.Struct):
-    """The replica table, this node's copies, repair and challenges; scanned at ``look_at``."""
+    """The replica table, this node's copies, repair and challenges; scanned at ``look_at``.
+
+    On a host, ``host`` chooses the copies instead of ``repair``.
+    """
 
     table: ReplicaTable
     challenges: Challenges
     copies: LocalCopies = msgspec.field(default_factory=LocalCopies)
     repair: ReplicaRepair = msgspec.field(default_factory=ReplicaRepair)
+    host: HostCopies | None = None
     look_at: Millis | None = None
 
     @classmethod
@@ -52,7 +65,7 @@ class Custody(msgspec.Struct):
         """Note the packs of the unit table. ``deferred``: the publisher will say when it leaves."""
         if self.table.known:
             return
-        if deferred:
+        if deferred and self.host is None:
             self.repair.pacing.defer(now, manifest.total_bytes)
         self.table.known = True
         self.table.inputs[Digest(cid_sha256(manifest.model))] = manifest.model_bytes
@@ -77,8 +90,8 @@ class Custody(msgspec.Struct):
             if number not in units:
                 units.append(number)
 
-    def applied(self, frame: Frame) -> None:
-        """Apply the Keep and Drop entries of a frame."""
+    def applied(self, frame: Frame, now: Millis) -> None:
+        """Apply the Keep and Drop entries of a frame, and on a host its reveals."""
         table, author = self.table, frame.author
         for entry in frame.entries:  # not by patterns, see rules.admission
             if type(entry) is Keep:
@@ -95,6 +108,8 @@ class Custody(msgspec.Struct):
                     self._mark_dirty(digest)
                     if author == table.me:
                         self.copies.drop(digest)
+            elif type(entry) is Reveal and self.host is not None:
+                self.host.revealed(table, entry, now)
 
     def _mark_dirty(self, digest: Digest) -> None:
         """Queue an output for review. Invented digests would delay the real ones."""
@@ -129,12 +144,15 @@ class Custody(msgspec.Struct):
         if looks:
             self.look_at = Millis(now + LOOK_MS - now % LOOK_MS)  # one tick for all jobs
             table.refresh(context)
-            repair.scan(table, copies, context)
+            if self.host is None:
+                repair.scan(table, copies, context)
+            else:
+                repair.todo = self.host.scan(table, copies, context)
             if now >= repair.pacing.challenges_at:
                 effects.extend(self.challenges.start(table, copies, context))
         while context.willing and repair.todo and copies.may_begin():
             digest = repair.todo.pop()
-            direct = repair.direct(table, copies, digest, context)
+            direct = self.host is not None or repair.direct(table, copies, digest, context)
             effects.extend(copies.fetch(table, digest, context, direct))
         waits = copies.fetching and not looks and len(copies.arrived) < CUSTODY_ITEMS_MAX
         return [] if waits else copies.declare(table, context.settlement), effects

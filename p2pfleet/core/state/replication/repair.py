@@ -235,7 +235,7 @@ class ReplicaRepair(msgspec.Struct):
         if table.claimed.get(digest):
             table.trial_until.setdefault(digest, Millis(now + TRIAL_MS))
         holders = table.holders(digest, context)
-        missing = COPIES - len(holders)
+        missing = COPIES - table.copies(holders)
         if missing <= 0:
             self.short.pop(digest, None)
         if digest in table.packs and self.pacing.waits(bool(holders), now):

@@ -32,6 +32,7 @@ class CustodyContext(msgspec.Struct, frozen=True):
         busy: Whether this node holds a claim on a unit.
         away: Whether the publisher is away.
         shards: The shards that this node serves; ``serves`` has those of its peers.
+        serves_hosts: Whether a peer is connected, and new enough to give outputs to a host.
     """
 
     settlement: Settlement
@@ -45,16 +46,18 @@ class CustodyContext(msgspec.Struct, frozen=True):
     away: bool
     shards: tuple[int, ...]
     serves: Mapping[PeerId, Sequence[int]]
+    serves_hosts: Callable[[PeerId], bool]
 
 
 class ReplicaTable(msgspec.Struct):
     """The blobs of a job and their keepers.
 
     Attributes:
+        hosts: The project's hosts. One's copy counts as all ``COPIES``.
         inputs: The lengths of model, table and packs, once they are ``known``.
         shards: By pack or file of weights, the shards that need it.
         packs: Those of them that hold the inputs of units.
-        outputs: Units by their certified digest.
+        outputs: Units by their certified digest; on a host by every revealed one.
         claimed: By blob, the peers that declare to keep it. ``custodians`` ever declared any.
         absent: Since when a peer is away. It counts for ``grace_ms``, or for at least
             ``PARTED_MS`` if it ``parted`` in good order.
@@ -68,6 +71,7 @@ class ReplicaTable(msgspec.Struct):
 
     me: PeerId
     grace_ms: int
+    hosts: tuple[PeerId, ...] = ()
     known: bool = False
     inputs: dict[Digest, int] = {}
     shards: dict[Digest, tuple[int, ...]] = {}
@@ -113,7 +117,7 @@ class ReplicaTable(msgspec.Struct):
         ]
 
     def _counts(self, digest: Digest, peer: PeerId, context: CustodyContext) -> bool:
-        if self.caught(digest, peer) or not context.counts(peer):
+        if self.caught(digest, peer) or not (context.counts(peer) or peer in self.hosts):
             return False
         # The trial belongs to the blob: a trial per key could be renewed with fresh keys.
         on_trial = context.now < self.trial_until.get(digest, context.now + 1)
@@ -138,6 +142,17 @@ class ReplicaTable(msgspec.Struct):
                 found.add(peer)
         return sorted(found)
 
+    def copies(self, holders: Sequence[PeerId]) -> int:
+        """Return how many copies the ``holders`` of a blob stand for."""
+        return max(len(holders), COPIES * any(peer in self.hosts for peer in holders))
+
+    def host_has_inputs(self, present: Callable[[PeerId], bool]) -> bool:
+        """Whether a connected host declares every input, and has failed no challenge for one."""
+        return self.known and any(
+            all(host in self.claimed.get(d, ()) and not self.caught(d, host) for d in self.inputs)
+            for host in filter(present, self.hosts)
+        )
+
     def voters(self, settlement: Settlement, digest: Digest) -> dict[PeerId, int]:
         """Return the voters of an output, with the length that each has declared."""
         return {
@@ -148,11 +163,11 @@ class ReplicaTable(msgspec.Struct):
         }
 
     def sources(self, digest: Digest, present: Callable[[PeerId], bool]) -> list[PeerId]:
-        """Return the connected peers that declare a blob; those that failed for it come last."""
+        """Return the connected peers that declare a blob: hosts first, those that failed last."""
         keepers = [peer for peer in self.claimed.get(digest, ()) if present(peer)]
         return sorted(
             (peer for peer in keepers if peer != self.me),
-            key=lambda peer: (self.failed.get((digest, peer), 0), peer),
+            key=lambda peer: (self.failed.get((digest, peer), 0), peer not in self.hosts, peer),
         )
 
     def input_sources(self, everybody: Sequence[PeerId], first: PeerId) -> tuple[PeerId, ...]:
@@ -205,7 +220,7 @@ class ReplicaTable(msgspec.Struct):
         return max(lengths, key=lengths.count, default=0)
 
     def kept(self, context: CustodyContext) -> dict[Digest, int]:
-        """Count the keepers of each input.
+        """Count the copies of each input.
 
         The publisher counts only copies that passed a challenge. In a job of several shards it
         cannot connect to every keeper, and takes the word of those that are not connected.
@@ -214,15 +229,16 @@ class ReplicaTable(msgspec.Struct):
         def counts(digest: Digest, peer: PeerId) -> bool:
             if not context.settlement.judge or self.checked(digest, peer):
                 return True
-            return context.settlement.manifest.shards > 1 and not context.present(peer)
+            unseen = not (context.present(peer) or peer in self.hosts)
+            return context.settlement.manifest.shards > 1 and unseen
 
         return {
-            digest: sum(counts(digest, peer) for peer in self.keepers(digest, context))
+            digest: self.copies([p for p in self.keepers(digest, context) if counts(digest, p)])
             for digest in self.inputs
         }
 
     def kept_outputs(self, context: CustodyContext) -> tuple[int, int]:
         """Count the certified outputs, and those of them that have all their copies."""
         lasting = [digest for digest in self.outputs if self.lasting(context.settlement, digest)]
-        kept = sum(len(self.holders(d, context)) >= COPIES for d in lasting)
+        kept = sum(self.copies(self.holders(d, context)) >= COPIES for d in lasting)
         return len(lasting), kept

@@ -25,6 +25,7 @@ def advance(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     """Run this node's round of a job, and then that of its visitors."""
     if not node.restored or node.stopping or job.id not in node.book.open:
         return []
+    job.participants.slotless = node.membership.slotless()
     if job.visitors is None and not node.visits:
         return input_routes.attach(node, job, _own_round(node, job, now), now)
     if job.visitors is not None and job.visitors.suits:
@@ -85,12 +86,12 @@ def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
             return []
         publisher = job.manifest.publisher
         turn_at = job.first_seen + neighbours.standby_ms(job.manifest, node.me)
-        if now < turn_at and not _is_neighbour(node, job):
+        if now < turn_at and not (job.hosting or _is_neighbour(node, job)):
             volunteer.open_at, job.reason = Millis(turn_at), ENOUGH_VOLUNTEERS
             return []
         if job.reason == ENOUGH_VOLUNTEERS:
             job.reason = ""
-        distant = not node.prefers(publisher)
+        distant = not (job.hosting or node.prefers(publisher))
         if node.openings.wait(publisher, job.id, now, node.waits_to_open, distant):
             volunteer.open_at = None
             return []

@@ -98,6 +98,7 @@ def on_inputs_known(node: NodeState, event: ev.InputsKnown, now: Millis) -> list
     current = job.own or terms.publisher in node.membership.empowered
     large = terms.total_bytes > SMALL_BYTES
     deferred = (event.options != PLAIN or (current and large)) and terms.shards <= FED_SHARDS_MAX
+    deferred = deferred or (current and bool(job.participants.hosts))
     job.custody.copies.weights = frozenset(blob.sha256 for blob in event.options.weights)
     job.custody.inputs_known(job.manifest, event.packs, now, deferred)
     return advance(node, job, now)
@@ -106,6 +107,8 @@ def on_inputs_known(node: NodeState, event: ev.InputsKnown, now: Millis) -> list
 def on_leaving(node: NodeState, event: ev.PublisherLeaving, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is None or event.peer != job.manifest.publisher:
+        return []
+    if job.own and job.custody.table.host_has_inputs(node.membership.here):
         return []
     job.custody.repair.pacing.leaves(now)
     peers = node.membership.candidates()

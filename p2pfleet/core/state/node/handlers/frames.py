@@ -25,6 +25,7 @@ CROSS_CHECK_ONE_IN = 4
 UNIT_BYTES = 1_500
 ENTRY_BYTES = 400
 ROOM_BYTES = 2**30
+HOST_ROOM_BYTES = 2**29
 STEP_BYTES = 2**24
 RATION_ENTRIES = 1_024
 RATION_TIMES_OWN = 4
@@ -89,7 +90,7 @@ def on_frame(node: NodeState, event: ev.FrameReceived, now: Millis) -> list[Effe
     outcome = intake.apply(
         job.settlement, frame, now, counting, corner=_subnet_limit(node), own=own, past=past
     )
-    job.custody.applied(frame.frame)
+    job.custody.applied(frame.frame, now)
     if job.publisher is not None:
         node.ledger.seen(source, job.settlement, body, now)
         if told:
@@ -164,12 +165,12 @@ def make_room(node: NodeState, now: Millis) -> list[Effect]:
     """
     node.frames_grown = 0
     sizes = {job.id: room_taken(job) for job in node.jobs.values() if not job.own and job.logs}
-    total = sum(sizes.values())
-    short = 4 * total > 3 * ROOM_BYTES
-    if short and (freed := abandoned.free_memory(node, sizes, ROOM_BYTES, now)):
+    total, room = sum(sizes.values()), HOST_ROOM_BYTES if node.is_host else ROOM_BYTES
+    short = 4 * total > 3 * room
+    if short and (freed := abandoned.free_memory(node, sizes, room, now)):
         return freed + make_room(node, now)
     node.rationed = {job: True for job in sizes if short and sizes[job] * len(sizes) >= total}
-    if total <= ROOM_BYTES:
+    if total <= room:
         return []
     by_publisher: dict[PeerId, list[JobId]] = {}
     for job in sizes:

@@ -53,8 +53,7 @@ def new_job(node: NodeState, sealed: VerifiedManifest, own: bool, now: Millis) -
         node.record_at = now if many else node.record_at
         node.standing.open(job.id, sealed.manifest.trust.model_class, sealed.manifest.issued_ms)
         node.ledger.begin(job.id, sealed.manifest)
-    else:
-        node.consents(job)
+    node.consents(job)
     node.book.add(job)
     return job
 

@@ -47,8 +47,11 @@ def _displaced(node: NodeState, new: Job, now: Millis) -> list[Job]:
     """Return the jobs to suspend if ``new`` is open; ``[new]`` if it has to wait itself.
 
     Idle jobs go first, then the newest job of the publisher that holds the most. Publishers whom
-    the owner named are exempt, and a single job may exceed the limit.
+    the owner named are exempt, and a single job may exceed the limit. On a host all jobs are, since
+    it must go on taking their results.
     """
+    if node.is_host:
+        return []
     jobs = [job for job in node.jobs.values() if job.joined and not job.own and job is not new]
     jobs.append(new)
     # A job that was suspended as idle would otherwise trade places with other idle ones for ever.

@@ -24,6 +24,8 @@ def on_requested(node: NodeState, event: ev.KeysRequested, now: Millis) -> list[
     job = node.jobs.get(event.job)
     if job is None or not (event.peer == node.me or node.membership.here(event.peer)):
         return []
+    if event.peer in job.participants.hosts:
+        return []  # a host keeps what it cannot read
     if job.publisher is None:
         return _delegated(node, job, event, now)
     if job.private is None and job.custody.table.known:

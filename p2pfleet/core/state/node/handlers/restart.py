@@ -78,7 +78,7 @@ def on_frame_restored(node: NodeState, event: ev.FrameRestored, now: Millis) -> 
     if own:
         node.outlive(frame.frame.incarnation)
     intake.apply(job.settlement, frame, now, counts(job, node.standing), decide=False, own=own)
-    job.custody.applied(frame.frame)
+    job.custody.applied(frame.frame, now)
     if own and job.volunteer is not None:
         job.volunteer.written(job.settlement, frame.hash, frame.frame.entries, now)
     if job.visitors is not None and job.settlement.gateways.get(frame.author) == node.me:

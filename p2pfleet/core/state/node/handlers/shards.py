@@ -39,6 +39,9 @@ def choose(job: Job, now: Millis) -> tuple[list[int], list[int]]:
     """Choose the shards to serve; return those that this node joins, and those it leaves."""
     volunteer, settlement = job.volunteer, job.settlement
     assert volunteer is not None
+    if job.hosting:  # it follows all shards, and is a member of none
+        job.shards.look_at = None
+        return [], []
     owing = volunteer.owing(settlement)
     near = ShardContext(
         need=settlement.at_first,
@@ -83,6 +86,13 @@ def recalled(job: Job, numbers: tuple[int, ...], now: Millis) -> list[int]:
 
 def peer_targets(job: Job, present: Callable[[PeerId], bool], now: Millis) -> list[PeerTarget]:
     """Return the peers that a job needs connections to."""
+    hosts = [peer for peer in job.participants.hosts if peer != job.shards.me]
+    absent = tuple(peer for peer in hosts if not present(peer))
+    dialled = [PeerTarget(meeting_key(job.id, 0), 0, False, whom=absent)] if absent else []
+    return dialled + _shard_targets(job, present, now)
+
+
+def _shard_targets(job: Job, present: Callable[[PeerId], bool], now: Millis) -> list[PeerTarget]:
     call = job.aggregator.calling = job.aggregator.calls(now)
     if job.publisher is not None:
         settlement, since = job.settlement, Millis(now - job.shards.overdue_ms)
