@@ -189,10 +189,10 @@ def test_two_publishers_cannot_fill_the_custody_quota_and_named_ones_have_a_rese
         bench.node.custody_bytes = 1_000
         for one in keys(count):
             custody = bench.node.jobs[announce(bench, one)].custody
-            while bench.node._has_room(one, 1):
+            while bench.node.has_room(one, 1):
                 custody.copies.used += 1
         assert bench.node.kept_bytes == 750
-        assert bench.node._has_room(PAULA, 250 if named else 125)
+        assert bench.node.has_room(PAULA, 250 if named else 125)
 
 
 def test_a_connected_publisher_gets_into_a_table_full_of_single_jobs(monkeypatch) -> None:

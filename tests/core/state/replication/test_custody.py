@@ -177,9 +177,9 @@ def test_beyond_the_quota_nothing_is_taken_and_one_publisher_gets_half_of_it() -
     arrive(bench, job.job, bench.wait(1_100))
     bench.wait(1_000)
     assert bench.node.kept_bytes == 500
-    assert not bench.node._has_room(PAULA, 1), "half of it for one publisher"
-    assert bench.node._has_room(peer("pete"), 250)
-    assert not bench.node._has_room(peer("pete"), 251), "the next one gets half of the rest"
+    assert not bench.node.has_room(PAULA, 1), "half of it for one publisher"
+    assert bench.node.has_room(peer("pete"), 250)
+    assert not bench.node.has_room(peer("pete"), 251), "the next one gets half of the rest"
 
 
 def test_what_is_missing_after_a_restart_is_dropped_and_the_rest_still_kept() -> None:
