@@ -296,6 +296,7 @@ class Machine:
                     "share": self.shares.weights[key],
                     "used_s": round(accounts[key].used_ms / 1000, 1) if key in accounts else 0.0,
                     "peers": len(node.membership.present()),
+                    "through_pages": list(one.network.through_pages),
                     "executed": node.executed,
                 }
             )

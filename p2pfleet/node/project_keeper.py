@@ -24,6 +24,7 @@ from p2pfleet.core.wire.messages import PROJECT_ADDRESSES_MAX, Description
 from p2pfleet.node.owner.entry_points import record_published
 from p2pfleet.node.owner.names import Names
 from p2pfleet.node.owner.recovery_file import left_behind
+from p2pfleet.node.page_routes import page_routes
 from p2pfleet.node.project import PROJECT_FILE, Project, keep_project, read_project, sign_project
 from p2pfleet.node.project.document import key_change_text
 from p2pfleet.node.project.release import with_release, without_release
@@ -112,7 +113,11 @@ class ProjectKeeper:
         try:
             project = self.project
             if project is not None and project != self._saved:
+                routes = await trio.to_thread.run_sync(
+                    page_routes, self._folder, project, self._signer.peer
+                )
                 self._network.enter_at(project.network.bootstrap)
+                self._network.use_pages(routes)
                 await trio.to_thread.run_sync(
                     keep_project, self._folder, project, self._signer.peer
                 )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Protocol
+from typing import Final, Protocol
 
 import msgspec
 import trio
@@ -14,6 +14,27 @@ from p2pfleet.core.effects import (
 from p2pfleet.core.errors import Verdict
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.wire.own_machines import MachineReport
+
+PAGE_PATH: Final = "p2p"
+"""The path under a page's URL at which its node takes libp2p connections in a WebSocket."""
+PAGE_CHANNEL: Final = "peers.sock"
+"""The local channel in the data folder on which the page's process forwards them."""
+PEER_ADDRESS_HEADER: Final = b"x-peer-address"
+"""The header in which that process states the client's IP address."""
+
+
+class PageRoute(msgspec.Struct, frozen=True):
+    """A page whose port may lead to ``peer``.
+
+    Attributes:
+        trusted: Whether ``url`` may be at a private address.
+        address: The peer's ordinary multiaddress, without its id; empty if none is known.
+    """
+
+    peer: PeerId
+    url: str
+    trusted: bool = False
+    address: str = ""
 
 
 class Connected(msgspec.Struct, frozen=True):
@@ -106,6 +127,11 @@ class Network(Protocol):
 
     def enter_at(self, addresses: Sequence[str]) -> None:
         """Dial these as bootstrap addresses from now on. A ``/dnsaddr`` needs a restart."""
+        ...
+
+    def use_pages(self, routes: Sequence[PageRoute]) -> None:
+        """Replace the pages that are dialled when TCP fails. If one of them is this node's own,
+        take the connections that its process forwards from now on."""
         ...
 
     async def put_record(self, key: str, data: bytes) -> bool:

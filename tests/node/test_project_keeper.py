@@ -53,7 +53,7 @@ def keeper_of(folder: Path, me: Signer, *addresses: str) -> tuple[ProjectKeeper,
     driver = SimpleNamespace(node=node, carry_out=carry_out)
     parts: Any = (
         SimpleNamespace(data_dir=folder, network=NetworkFile(PARAMETERS)), driver,
-        SimpleNamespace(addresses=addresses, told=addresses, enter_at=list),
+        SimpleNamespace(addresses=addresses, told=addresses, enter_at=list, use_pages=list),
         None, me, SimpleNamespace(wall_ms=lambda: 2),
     )  # fmt: skip
     return ProjectKeeper(*parts), driver

@@ -85,6 +85,11 @@ class OpenNetwork(Network, Protocol):
         """How many dials in a row ended right after the handshake, as those of a non-member do."""
         ...
 
+    @property
+    def through_pages(self) -> tuple[str, ...]:
+        """The URLs of the pages through which this node has dialled a connected peer."""
+        ...
+
     def bans(self) -> tuple[Ban, ...]:
         """Return the current bans, newest first."""
         ...

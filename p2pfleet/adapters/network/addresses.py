@@ -8,6 +8,7 @@ import socket
 from collections.abc import Iterable
 from functools import lru_cache
 from typing import Any
+from urllib.parse import urlsplit
 
 from multiaddr import Multiaddr
 
@@ -84,6 +85,11 @@ def at_home(address: Any) -> bool:
 def is_relayed(address: Any) -> bool:
     """Whether an address leads through a relay."""
     return CIRCUIT in str(address)
+
+
+def is_websocket(address: Any) -> bool:
+    """Whether the address of a connection, with or without a peer id, is that of a WebSocket."""
+    return str(address).partition("/p2p/")[0].endswith("/ws")
 
 
 def _split(address: Any) -> tuple[str, str | None]:
@@ -176,6 +182,13 @@ def endpoint(host: str, port: int) -> str:
     """The multiaddress of a TCP endpoint."""
     family = "ip6" if ":" in host else "ip4"
     return f"/{family}/{host.partition('%')[0]}/tcp/{port}"
+
+
+def named_endpoint(url: str) -> str:
+    """The multiaddress of the TCP endpoint in an HTTP URL, whose host may be a name."""
+    parts = urlsplit(url)
+    host, port = parts.hostname or "", parts.port or (443 if parts.scheme == "https" else 80)
+    return endpoint(host, port) if parse_host(host) else f"/dns/{host}/tcp/{port}"
 
 
 def expand(addresses: Iterable[Any]) -> list[Multiaddr]:

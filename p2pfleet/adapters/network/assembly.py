@@ -4,10 +4,11 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from ipaddress import ip_address
+from pathlib import Path
 from typing import Any
 
 import trio
@@ -52,6 +53,7 @@ from p2pfleet.adapters.network.nat.traversal import Nat
 from p2pfleet.adapters.network.nat.upnp import Published
 from p2pfleet.adapters.network.own_addresses import OwnAddresses, listen
 from p2pfleet.adapters.network.own_machines import OwnMachines
+from p2pfleet.adapters.network.pages import PageDialler, serve_page_channel, through_page
 from p2pfleet.adapters.network.sessions import Sessions
 from p2pfleet.core.errors import Accept, Reject, Verdict
 from p2pfleet.core.model.ids import NetworkId, PeerId, short_peer
@@ -64,6 +66,7 @@ from p2pfleet.ports.network import (
     MemberGate,
     Moved,
     NetworkEvent,
+    PageRoute,
     RecordRule,
     Refused,
     Validator,
@@ -111,7 +114,7 @@ class Assembly:
         self.gater = ConnectionGater(gate, swarm_key, traffic)
         self._traffic = traffic
         self.watched: frozenset[PeerId] = frozenset()
-        self._started = False
+        self._started = self._serves_page = False
         pair, exchange = create_new_key_pair(seed), create_new_exchange_pair()
         address_filter = AddressFilter(announced, config.bootstrap, self._filter_tightened)
         self.address_filter = address_filter
@@ -127,7 +130,8 @@ class Assembly:
         swarm.set_stream_handler(
             StreamGuard(config, swarm.common_stream_handler, self.places, self.report)
         )
-        self.admission = Admission(config, swarm, me, self.bans, self.gater)
+        self.pages = PageDialler(config, me, traffic)
+        self.admission = Admission(config, swarm, me, self.bans, self.gater, self.pages)
         self.sessions = Sessions(
             config,
             self.libp2p,
@@ -253,7 +257,7 @@ class Assembly:
     async def _introduce(self, peer: PeerId, conn: Any) -> None:
         with suppressed(f"introducing {short_peer(peer)}"):
             dialled = None
-            if conn.direction.name == "OUTBOUND":
+            if conn.direction.name == "OUTBOUND" and not through_page(conn):
                 remote = remote_endpoint(conn)
                 dialled = None if remote is None else endpoint(*remote)
                 if dialled is not None and self.nat.punching.was_punched(dialled):
@@ -285,6 +289,16 @@ class Assembly:
             self.blobs.disconnected(peer)
             self.inputs.pool.disconnected(peer)
             self.sessions.disconnected(peer)
+
+    def use_pages(self, routes: Sequence[PageRoute]) -> None:
+        """See the port."""
+        self.dialler.use_pages(routes)
+        place = self.config.page_channel
+        if place and not self._serves_page and any(one.peer == self.peer for one in routes):
+            self._serves_page = True
+            self.tasks.start_soon(
+                serve_page_channel, Path(place), self.config, self._traffic, self.admission.inbound
+            )
 
     def heard_on_lan(self, peer: PeerId, addresses: list[str]) -> None:
         """Handle an mDNS record. One with this node's own id may come from a copy."""
@@ -321,6 +335,7 @@ class Assembly:
             await self.dialler.load()
             await stack.enter_async_context(self.gossip.running())
             await stack.enter_async_context(self.rendezvous.running())
+            self.use_pages(self.config.pages)
             self.tasks.start_soon(self._dial_on)
             self.tasks.start_soon(self._follow_traffic_limit)
             self.tasks.start_soon(self.dialler.save_again)

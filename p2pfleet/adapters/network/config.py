@@ -6,6 +6,8 @@ from typing import Literal
 
 import msgspec
 
+from p2pfleet.ports.network import PageRoute
+
 
 class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Settings of :func:`open_network`. Durations in seconds, rates per second.
@@ -14,6 +16,9 @@ class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
     advertised addresses (for a forwarded port); by default they are the listening ones, with a
     wildcard expanded to the machine's interfaces. A bootstrap address ends in ``/p2p/<id>``, or is
     a ``/dnsaddr``.
+
+    ``pages`` are dialled when TCP fails, for which their peers get ``connect_before_page_s``. The
+    process of this node's own page forwards connections to the local channel ``page_channel``.
 
     ``max_peers`` bounds the peers that have a session. Up to ``spare_peers`` more may stay
     connected for ``spare_s``, so that newcomers can query a full node's DHT.
@@ -48,6 +53,8 @@ class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
     listen: tuple[str, ...] = ("/ip4/127.0.0.1/tcp/0",)
     announce: tuple[str, ...] = ()
     bootstrap: tuple[str, ...] = ()
+    pages: tuple[PageRoute, ...] = ()
+    page_channel: str = ""
 
     max_peers: int = 50
     target_peers: int = 24
@@ -61,6 +68,7 @@ class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
     accepts_per_address_s: float = 2.0
 
     connect_s: float = 6.0
+    connect_before_page_s: float = 2.0
     dial_s: float = 20.0
     negotiate_s: float = 20.0
     max_dials: int = 3
@@ -172,7 +180,7 @@ class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 _TIMEOUTS = (
-    "handshake_s", "connect_s", "dial_s", "negotiate_s", "greeting_s",
+    "handshake_s", "connect_s", "connect_before_page_s", "dial_s", "negotiate_s", "greeting_s",
     "beat_s", "silence_s", "ping_every_s", "ping_timeout_s", "send_timeout_s",
     "query_s", "lookup_s", "attend_first_s", "attend_every_s", "attend_again_s",
 )  # fmt: skip

@@ -9,6 +9,7 @@ import trio
 
 from p2pfleet.adapters.network.assembly import Assembly
 from p2pfleet.adapters.network.identity import library_id, peer_of
+from p2pfleet.adapters.network.pages import through_page
 from p2pfleet.core.effects import PeerTarget
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.ports.bulk import Bulk, InputPeers
@@ -31,7 +32,7 @@ class Host:
         self.announce = parts.gossip.publish
         self.put_record, self.get_record = parts.rendezvous.put_record, parts.rendezvous.get_record
         self.ask_machine = parts.machines.ask
-        self.report = parts.report
+        self.report, self.use_pages = parts.report, parts.use_pages
         self.bans = parts.bans.running
 
     @property
@@ -62,6 +63,16 @@ class Host:
     def turned_away(self) -> int:
         """How many dials in a row ended right after the handshake."""
         return self._parts.admission.turned_away
+
+    @property
+    def through_pages(self) -> tuple[str, ...]:
+        """The URLs of the pages through which this node has dialled a connected peer."""
+        routes = (
+            self._parts.pages.route(one.muxed_conn.peer_id)
+            for one in self._parts.swarm.get_connections()
+            if through_page(one) and one.direction.name == "OUTBOUND"
+        )
+        return tuple(sorted({route.url for route in routes if route is not None}))
 
     def enter_at(self, addresses: Sequence[str]) -> None:
         """Dial these as bootstrap addresses from now on."""

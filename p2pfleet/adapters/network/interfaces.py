@@ -58,12 +58,12 @@ def on_own_lan(host: str, interfaces: frozenset[Interface]) -> bool:
 
 
 def tcp_socket(connection: Any) -> Any:
-    """Return the socket under a libp2p connection; ``None`` if it is relayed."""
+    """Return the TCP socket under a libp2p connection; ``None`` if it has none of its own."""
     try:
         raw = connection.muxed_conn.secured_conn.conn
         while not isinstance(raw, trio.SocketStream):
-            raw = getattr(raw, "conn", None) or raw.stream
-        return raw.socket
+            raw = getattr(raw, "conn", None) or getattr(raw, "transport_stream", None) or raw.stream
+        return raw.socket if raw.socket.family in (socket.AF_INET, socket.AF_INET6) else None
     except AttributeError:
         return None
 

@@ -14,7 +14,7 @@ from p2pfleet.adapters.network import muxer
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.discovery.peerstore import BoundedPeerStore
 from p2pfleet.adapters.network.fast_streams import make_quick
-from p2pfleet.adapters.network.guard.admission import MAX_CONNECTIONS_PER_PEER, connect_quickly
+from p2pfleet.adapters.network.guard.admission import MAX_CONNECTIONS_PER_PEER
 from p2pfleet.adapters.network.guard.connection_gater import ConnectionGater
 from p2pfleet.adapters.network.guard.fault_isolation import TimedHandler
 from p2pfleet.adapters.network.guard.rate_limits import AddressGroups
@@ -66,7 +66,6 @@ def library_host(
     muxer.use_own_muxer(swarm)
     make_quick(host)
     replace(swarm, "retry_config", RetryConfig(max_retries=0))
-    connect_quickly(swarm, config.connect_s, gater)
     # The resource manager never releases what ends abnormally. Admission control and the stream
     # guard bound the same resources.
     swarm.set_resource_manager(None)

@@ -30,6 +30,7 @@ from libp2p.stream_muxer.exceptions import (
 )
 from libp2p.stream_muxer.yamux.yamux import PROTOCOL_ID
 
+from p2pfleet.adapters.network.addresses import is_websocket
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.guard.fault_isolation import (
     close_quietly,
@@ -66,6 +67,8 @@ _TURN = 64
 _CLOSE_S = 5.0
 _FAREWELL_S = 0.2
 _LATE_S = 1.0
+WEBSOCKET_PING_S = 20.0
+"""Proxies close a WebSocket that is idle for 30 or 60 s, however patient this node is set to be."""
 
 
 class MuxerError(Exception):
@@ -529,7 +532,10 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
 
     @property
     def _every_s(self) -> float:
-        return self._config.beat_s if self.watched else self._config.ping_every_s
+        every_s = self._config.beat_s if self.watched else self._config.ping_every_s
+        if every_s > WEBSOCKET_PING_S and any(map(is_websocket, self.get_transport_addresses())):
+            return WEBSOCKET_PING_S
+        return every_s
 
     async def _listen(self) -> None:
         """Ping the peer whenever it has been silent for the interval."""

@@ -69,6 +69,8 @@ OVERRIDDEN = (
     ("libp2p.security.noise.patterns:PatternXX", "handshake_inbound", "handshake_outbound"),
     ("libp2p.security.noise.patterns:BasePattern", "make_handshake_payload"),
     ("libp2p.network.connection.raw_connection:RawConnection", "read", "write", "close"),
+    # The client's address behind a WebSocket. Test: test_pages.py
+    ("libp2p.io.trio:TrioTCPStream", "get_remote_address"),
     # Validate, bound and score gossip. Tests: guard/test_scoring.py, test_hostile.py
     ("libp2p.pubsub.pubsub:Pubsub", "continuously_read_stream", "push_msg"),
     ("libp2p.pubsub.gossipsub:GossipSub", "handle_rpc", "publish", "add_peer", "remove_peer"),

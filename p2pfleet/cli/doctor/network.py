@@ -18,21 +18,30 @@ from p2pfleet.node.data_dir import folder_option
 from p2pfleet.node.notices import join_remedy
 from p2pfleet.node.project import PROJECT_FILE
 from p2pfleet.node.projects import home_of
+from p2pfleet.ports.network import PageRoute
 
 MOST_DIALLED = 8
-DIAL_S = 3.0
+DIAL_S, PAGE_S = 3.0, 10.0
 # What every libp2p node says and hears first on a connection, before any handshake.
 _GREETING = b"\x13/multistream/1.0.0\n"
 _ADDRESS = re.compile(r"/(?:ip4|ip6|dns|dns4|dns6)/([^/]+)/tcp/([0-9]+)/")
 
 
 async def entry(context: CheckContext) -> list[Finding]:
-    """Check the bootstrap addresses and, if none answers, whether a proxy is the reason."""
+    """Check the bootstrap addresses. If none answers, try the pages, and then a proxy."""
     from p2pfleet.adapters.network.addresses import at_home
 
     found, config = await bootstrap(context), context.config
     if config is None or found.level == "ok":
         return [found]
+    said = await dial_pages(context, config.network.swarm_key is not None)
+    if working := [url for url, what in said.items() if not what]:
+        seen = f"a node answers through the port of the page {working[0]}, though not by plain TCP"
+        return [Finding("bootstrap", "ok", seen)]
+    if said:
+        pages = "; ".join(f"{url}: {what}" for url, what in said.items())
+        seen = f"{found.seen}, and no node answers through a page ({pages[:300]})"
+        found = msgspec.structs.replace(found, seen=seen)
     targets = [
         (match[1], int(match[2])) if (match := _ADDRESS.match(one)) else (one.split("/")[2], 0)
         for one in config.bootstrap[:MOST_DIALLED]
@@ -124,7 +133,45 @@ async def dial(addresses: Sequence[str], encrypted: bool) -> list[str]:
     return found
 
 
-async def _is_node(encrypted: bool, stream: trio.SocketStream) -> bool:
+async def dial_pages(context: CheckContext, encrypted: bool) -> dict[str, str]:
+    """Why no node answers through each of the project's pages; empty if one does."""
+    from p2pfleet.adapters.network.websocket import open_websocket
+    from p2pfleet.node.page_routes import stored_page_routes
+    from p2pfleet.system.tls import client_context
+
+    if used := _pages_in_use(context):
+        return dict.fromkeys(used, "")
+    routes = await trio.to_thread.run_sync(stored_page_routes, context.folder)
+    found = {route.url: "no answer" for route in routes}
+
+    async def one(route: PageRoute) -> None:
+        try:
+            stream, _ = await open_websocket(route, client_context, DIAL_S)
+            async with stream:
+                found[route.url] = "" if await _is_node(encrypted, stream) else "it refuses us"
+        except trio.BrokenResourceError:
+            found[route.url] = "the connection was closed"
+        except OSError as error:
+            found[route.url] = error.strerror or str(error)
+
+    with trio.move_on_after(PAGE_S):
+        async with trio.open_nursery() as nursery:
+            for route in routes:
+                nursery.start_soon(one, route)
+    return found
+
+
+def _pages_in_use(context: CheckContext) -> list[str]:
+    """The pages through which the running node of this project is connected."""
+    if context.status is None:
+        return []
+    network, projects = context.status["network"]["id"], context.status.get("projects", [])
+    return [
+        url for one in projects if one["network"] == network for url in one.get("through_pages", [])
+    ]
+
+
+async def _is_node(encrypted: bool, stream: trio.abc.Stream) -> bool:
     if encrypted:
         return True
     await stream.send_all(_GREETING)
@@ -147,7 +194,8 @@ def peers(context: CheckContext) -> Finding:
         return Finding("peers", "problem", str(outside).partition(". Ask ")[0], advice)
     count = context.status["peers"]
     if count:
-        return Finding("peers", "ok", f"{count} connected")
+        pages = "".join(f"; through the port of the page {url}" for url in _pages_in_use(context))
+        return Finding("peers", "ok", f"{count} connected{pages}")
     return Finding(
         "peers",
         "warning",
@@ -180,6 +228,9 @@ def reachability(context: CheckContext) -> Finding:
         return Finding(name, "ok", "peers can dial this node")
     if all(map(on_loopback, addresses)):
         return Finding(name, "ok", "listening on loopback only, as on a local testnet")
+    if _pages_in_use(context):
+        how = "peers connect through a relay" if relayed else "no relay has a place for it yet"
+        return Finding(name, "ok", f"connected through the port of a page; {how}")
     if reachable is None:
         return Finding(name, "unknown", "no peer has tested it yet")
     if relayed:

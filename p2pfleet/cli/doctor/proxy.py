@@ -6,51 +6,22 @@ the project's bootstrap addresses.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import NamedTuple
-from urllib.parse import urlsplit
-from urllib.request import getproxies, getproxies_environment, proxy_bypass
+from urllib.request import proxy_bypass
 
 import trio
 
 from p2pfleet.cli.doctor.finding import Finding
+from p2pfleet.system.proxy import HOST, Proxy, authority, configured_proxy, request_tunnel
 
 ASK_S = 5.0
 ADVICE = (
-    "p2pfleet cannot use a proxy. Ask the network's administrator to allow outbound TCP to the "
-    "project's addresses and to other members, or use another network."
+    "A node uses only an http:// proxy, and only to connect through a project's page. Ask the "
+    "network's administrator to allow that or outbound TCP to the project's addresses, or use "
+    "another network."
 )
-_DEFAULT_PORTS = {"http": 80, "https": 443}
-_SOCKS_PORT = 1080
-_MAX_HEAD_BYTES = 8192
-_STATUS = re.compile(rb"HTTP/1\.[01] ([0-9]{3})")
-_HOST = re.compile(r"[\w.:-]+", re.ASCII)
 _SILENT, _LISTENS, _REACHES, _FAILS = 0, 1, 200, 504
-
-
-class Proxy(NamedTuple):
-    """A proxy's address, without the credentials that its variable may hold."""
-
-    variable: str
-    scheme: str
-    host: str
-    port: int
-
-
-def configured_proxy() -> Proxy | None:
-    """Return the first usable proxy in the environment or, off Linux, the system's settings."""
-    proxies, variables = getproxies(), getproxies_environment()
-    for kind in ("https", "all", "http"):
-        if text := proxies.get(kind):
-            with suppress(ValueError):
-                url = urlsplit(text if "://" in text else f"http://{text}")
-                if url.hostname and _HOST.fullmatch(url.hostname):
-                    port = url.port or _DEFAULT_PORTS.get(url.scheme, _SOCKS_PORT)
-                    source = f"{kind}_proxy" if kind in variables else "the system's settings"
-                    return Proxy(source, url.scheme, url.hostname, port)
-    return None
 
 
 async def check_proxy(
@@ -75,7 +46,7 @@ async def check_proxy(
     async with trio.open_nursery() as nursery:
         for target in targets:
             nursery.start_soon(ask, *target)
-    named = f"the proxy {_authority(proxy.host, proxy.port)} ({proxy.variable})"
+    named = f"the proxy {authority(proxy.host, proxy.port)} ({proxy.variable})"
     if _REACHES in answers:
         seen = f"this network allows only a proxy: the project answers only through {named}"
         return Finding("proxy", "problem", seen, ADVICE)
@@ -94,10 +65,6 @@ async def check_proxy(
     )  # fmt: skip
 
 
-def _authority(host: str, port: int) -> str:
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-
-
 async def _ask(
     proxy: Proxy, host: str, port: int, is_node: Callable[[trio.SocketStream], Awaitable[bool]]
 ) -> int:
@@ -105,16 +72,10 @@ async def _ask(
     result = _SILENT
     with trio.move_on_after(ASK_S), suppress(OSError, UnicodeError, trio.BrokenResourceError):
         async with await trio.open_tcp_stream(proxy.host, proxy.port) as stream:
-            if proxy.scheme != "http" or not port or not _HOST.fullmatch(host):
+            if proxy.scheme != "http" or not port or not HOST.fullmatch(host):
                 return _LISTENS
-            result, target, head = _FAILS, _authority(host, port), b""
-            await stream.send_all(f"CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n\r\n".encode())
-            # Byte by byte, because the node's greeting may follow at once.
-            while not head.endswith(b"\r\n\r\n") and len(head) < _MAX_HEAD_BYTES:
-                if not (byte := await stream.receive_some(1)):
-                    break
-                head += byte
-            status = int(found[1]) if (found := _STATUS.match(head)) else _FAILS
+            result = _FAILS
+            status = await request_tunnel(stream, host, port)
             if 400 <= status < 500:
                 return status
             if 200 <= status < 300 and await is_node(stream):

@@ -23,8 +23,10 @@ from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.verified import VerifiedAdmission
 from p2pfleet.node.machine import Machine
 from p2pfleet.node.owner.entry_points import published_endpoints
+from p2pfleet.node.page_routes import stored_page_routes
 from p2pfleet.node.project import read_project
 from p2pfleet.node.work_filter import WorkFilter
+from p2pfleet.ports.network import PAGE_CHANNEL
 from p2pfleet.ports.sandbox import Backend
 from p2pfleet.ports.traffic import TrafficLimit
 from p2pfleet.runtime.clock import SystemClock
@@ -217,6 +219,8 @@ def _open_network(
         listen=config.listen,
         announce=config.announce,
         bootstrap=config.bootstrap,
+        pages=stored_page_routes(config.data_dir, link.node.me),
+        page_channel=str(config.data_dir / PAGE_CHANNEL),
         bulk_port=config.bulk_port,
         mdns=config.mdns,
         upnp=config.upnp_mode,

@@ -75,6 +75,7 @@ class ProjectUse(TypedDict):
     share: int
     used_s: float
     peers: int
+    through_pages: NotRequired[list[str]]
     executed: int
 
 

@@ -15,10 +15,11 @@ import trio
 from p2pfleet.adapters.browser.http import NOT_FOUND, Request, Response
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.node.project.source import Source
+from p2pfleet.ports.network import PAGE_PATH
 from p2pfleet.ui.public.archive import ARCHIVE_FILE, Archive
 from p2pfleet.ui.public.content import Published, ask_node, program_of, read_published
 from p2pfleet.ui.public.render import POLICY, render
-from p2pfleet.ui.public.tabs import forwarded_head
+from p2pfleet.ui.public.tabs import Forward, forward_peer, forward_tab
 
 log = logging.getLogger(__name__)
 
@@ -50,12 +51,18 @@ class Site:
         self._prepared_s = -math.inf
         self._refreshed: trio.Event | None = None
 
-    def forwarded(self, request: Request, path: str, client: str) -> bytes | None:
-        """Return the request for the node if ``path`` is under ``tab/``, and not the page's own."""
-        page = self._published.project.description.page
-        for base in (f"{unquote(urlsplit(page).path)}/tab/", "/tab/"):
-            if path.startswith(base) and path not in self._responses:
-                return forwarded_head(request, path.removeprefix(base), client, page)
+    def forwarded(self, request: Request, path: str, client: str) -> Forward | Response | None:
+        """Return the request for the node, or its refusal; ``None`` if ``path`` is not for it."""
+        if path in self._responses:
+            return None
+        project = self._published.project
+        page = project.description.page
+        for url in (page, *(host.page for host in project.hosts), ""):
+            base = unquote(urlsplit(url).path)
+            if path == f"{base}/{PAGE_PATH}":
+                return forward_peer(request, client, page)
+            if path.startswith(f"{base}/tab/"):
+                return forward_tab(request, path.removeprefix(f"{base}/tab/"), client, page)
         return None
 
     async def get(self, request: Request, path: str) -> Response:

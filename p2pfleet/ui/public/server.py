@@ -55,9 +55,6 @@ _TOO_MANY: Final = http.plain(
 _TOO_MANY_DOWNLOADS: Final = http.plain(
     429, "Too many downloads. Try again in a minute.", {"Retry-After": "60"}
 )
-_NO_NODE: Final = http.plain(
-    503, "This project takes no more tabs at the moment.", {"Retry-After": "30"}
-)
 
 
 def listener_for(page: PageConfig) -> socket.socket:
@@ -191,7 +188,10 @@ class _Server:
             return http.NOT_FOUND
         if request.method not in http.METHODS:
             return http.WRONG_METHOD
-        if (head := self._site.forwarded(request, path, client)) is None:
+        forward = self._site.forwarded(request, path, client)
+        if isinstance(forward, http.Response):
+            return forward
+        if forward is None:
             response = await self._site.get(request, path)
             if request.method == b"GET" and response.status == 200 and path.endswith(ARCHIVE_FILE):
                 if not self._downloads.allows(client):
@@ -203,7 +203,7 @@ class _Server:
             if allowed:
                 self._open.pop(scope, None)
                 scope.deadline = math.inf
-                await tunnel(self._folder, head, stream)
+                await tunnel(self._folder, forward, stream)
                 return None
         scope.deadline = trio.current_time() + CLOSE_S
-        return _NO_NODE
+        return forward.refusal

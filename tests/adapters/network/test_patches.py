@@ -45,7 +45,7 @@ SOURCES = {path: ast.parse(path.read_text("utf-8")) for path in sorted(PACKAGE.r
 # What the package may assign to directly: its own objects, protobuf messages, and the documented
 # settings of trio and ssl. Anything of libp2p goes through patches.replace instead.
 OWN_OBJECTS = {
-    "self", "session", "known", "flight", "given", "budget", "providers",
+    "self", "session", "known", "flight", "given", "budget", "providers", "page",
     "ask.peer", "ask.dial.peer", "answer", "answer.dialResponse", "answer.reservation", "limit",
     "context", "self.context", "self._waiting", "self._dialling",
 }  # fmt: skip

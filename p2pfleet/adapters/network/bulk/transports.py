@@ -17,10 +17,14 @@ from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.guard.fault_isolation import Tasks
 from p2pfleet.adapters.network.guard.rate_limits import AddressGroups
 from p2pfleet.adapters.network.identity import library_id
+from p2pfleet.adapters.network.pages import through_page
 from p2pfleet.core.model.ids import NetworkId, PeerId
+from p2pfleet.core.wire.blobs import NoTicket, Ticket
 from p2pfleet.core.wire.names import BLOB_PROTOCOL, BULK_PROTOCOL, COMPRESSED_PROTOCOL
 from p2pfleet.ports.bulk import BlobGate, BlobReader
 from p2pfleet.ports.traffic import TrafficLimit
+
+_THROUGH_PAGE_MS = 60_000
 
 
 class Blobs:
@@ -65,12 +69,17 @@ class Blobs:
             connected,
         )
         self.fetch, self.fetch_several = self._fetcher.fetch, self._fetcher.fetch_several
-        control_server = BulkControlServer(
-            config, network, answers, self._server.ticket, report, places
-        )
+        control_server = BulkControlServer(config, network, answers, self._ticket, report, places)
         for protocol in (BLOB_PROTOCOL, COMPRESSED_PROTOCOL):
             host.set_stream_handler(protocol, BlobServer(config, answers, report).serve)
         host.set_stream_handler(BULK_PROTOCOL, control_server.serve)
+
+    def _ticket(self, peer: PeerId) -> Ticket | NoTicket:
+        """Refuse where plain TCP has failed already, so that the peer uses streams at once."""
+        connections = self._host.get_network().get_connections(library_id(peer))
+        if connections and all(map(through_page, connections)):
+            return NoTicket(_THROUGH_PAGE_MS)
+        return self._server.ticket(peer)
 
     @property
     def given_bytes(self) -> int:

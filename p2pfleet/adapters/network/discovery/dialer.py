@@ -3,7 +3,8 @@
 Addresses come from the bootstrap list, the saved address book, the LAN, the DHT and the peers
 themselves. They are dialled one by one; each failure doubles the peer's delay, with jitter. A peer
 that has connected before is *proven*: it is dialled first and kept through an outage. A node with
-no peers dials more addresses at once, since most of an old address book may be stale.
+no peers dials more addresses at once, since most of an old address book may be stale. A peer's page
+is dialled after its first addresses have failed.
 """
 
 from __future__ import annotations
@@ -12,7 +13,8 @@ import logging
 import math
 import random
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Any
 
 import trio
@@ -37,12 +39,13 @@ from p2pfleet.adapters.network.sessions import Sessions
 from p2pfleet.core.model.ids import PeerId, short_peer
 from p2pfleet.core.rules.backoff import backoff
 from p2pfleet.ports.clock import Clock
-from p2pfleet.ports.network import AddressBook
+from p2pfleet.ports.network import AddressBook, PageRoute
 from p2pfleet.system import local_network
 
 logger = logging.getLogger(__name__)
 
 _MAX_ADDRESSES = 8
+_BEFORE_PAGE = 2
 _EAGER_RETRY_MAX_S = 30.0
 _TICK_S = 5.0
 _FORGET_AFTER = 10
@@ -125,6 +128,17 @@ class Dialler:
             if (known := self._known.get(peer)) is not None:
                 known.add(address, proven=True)
 
+    def use_pages(self, routes: Sequence[PageRoute]) -> None:
+        """Replace the pages. Their peers count as bootstrap nodes, even without an address."""
+        for route in routes:
+            if route.peer != self._me:
+                known = self._known.setdefault(route.peer, _Known(route.peer, True))
+                known.bootstrap = True
+                if self._admission.pages.route(library_id(route.peer)) != route:
+                    known.not_before = 0.0
+        self._admission.pages.use(routes)
+        self._wake.set()
+
     async def load(self) -> None:
         """Load the saved address book."""
         try:
@@ -148,6 +162,7 @@ class Dialler:
 
     def start_over(self) -> None:
         """Reset all back-offs, because the machine's connectivity has changed."""
+        self._admission.pages.start_over()
         for known in self._known.values():
             known.failures = 0
             known.not_before = trio.current_time() + random.uniform(0.0, 0.3)  # noqa: S311
@@ -280,7 +295,7 @@ class Dialler:
                 for known in self._wanted():
                     if known.not_before > trio.current_time():
                         next_at = min(next_at, known.not_before)
-                    elif len(self._dialling) < most:
+                    elif len(self._dialling) < most or self._has_page(known):
                         self._dialling.add(known.peer)
                         nursery.start_soon(self._dial, known)
                 with trio.move_on_at(max(next_at, trio.current_time() + 0.05)):
@@ -301,11 +316,15 @@ class Dialler:
         idle.sort(key=lambda known: (known.peer not in self._sought, known.promise))
         return idle
 
+    def _has_page(self, known: _Known) -> bool:
+        return known.bootstrap and self._admission.pages.is_due(library_id(known.peer))
+
     def _idle(self, peer: PeerId) -> bool:
         identity = library_id(peer)
         return (
             identity not in self._swarm.connections
-            and not self._admission.dialling(identity)
+            # A dial by the DHT or for a relay does not try the page, so ours queues behind it.
+            and (not self._admission.dialling(identity) or self._admission.pages.is_due(identity))
             and self._admission.refusal(identity) is None
         )
 
@@ -328,12 +347,19 @@ class Dialler:
 
     async def _reach(self, known: _Known) -> bool:
         """Dial the addresses of a peer one by one; whether one led to a connection."""
-        identity = library_id(known.peer)
-        for address in _likely_first(list(known.addresses)):
+        identity, admission = library_id(known.peer), self._admission
+        addresses = _likely_first(list(known.addresses))
+        ways: list[tuple[str, Callable[[], Awaitable[None]]]] = [
+            (one, partial(self._dial_address, identity, one)) for one in addresses
+        ]
+        if (route := admission.pages.route(identity)) and admission.pages.is_due(identity):
+            direct = sum(not is_relayed(one) for one in addresses[:_BEFORE_PAGE])
+            ways.insert(direct, (route.url, partial(admission.dial_page, identity)))
+        for address, dial in ways:
             if not self._idle(known.peer):
                 return False
             try:
-                await self._admission.dial_address(identity, Multiaddr(address))
+                await dial()
                 return True
             except Exception as error:
                 logger.debug(
@@ -346,6 +372,9 @@ class Dialler:
         if identity not in self._swarm.connections:
             self._failed(known)
         return False
+
+    async def _dial_address(self, identity: Any, address: str) -> None:
+        await self._admission.dial_address(identity, Multiaddr(address))
 
 
 def _likely_first(addresses: list[str]) -> list[str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Any
 
 import trio
@@ -26,6 +27,7 @@ from p2pfleet.adapters.network.guard.rate_limits import Buckets, counting
 from p2pfleet.adapters.network.guard.socket_meter import ATTEMPT_BYTES
 from p2pfleet.adapters.network.identity import library_id, peer_of
 from p2pfleet.adapters.network.names import resolve_host
+from p2pfleet.adapters.network.pages import PageDialler
 from p2pfleet.adapters.network.patches import replace
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.rules.subnets import address_group, is_loopback
@@ -60,8 +62,15 @@ class Admission:
     """
 
     def __init__(
-        self, config: NetworkConfig, swarm: Any, me: PeerId, bans: Bans, gater: ConnectionGater
+        self,
+        config: NetworkConfig,
+        swarm: Any,
+        me: PeerId,
+        bans: Bans,
+        gater: ConnectionGater,
+        pages: PageDialler,
     ) -> None:
+        self.pages = pages
         self._config = config
         self._swarm = swarm
         self._me = me
@@ -89,9 +98,11 @@ class Admission:
         self._dial_peer: Callable[..., Any] = swarm.dial_peer
         self._upgrade: Callable[..., Any] = swarm.upgrader.upgrade_connection
         replace(swarm.upgrader, "upgrade_connection", self._upgrade_admitted)
-        replace(swarm, "_handle_inbound_connection", self.inbound)
+        replace(swarm, "_handle_inbound_connection", self._accepted)
         replace(swarm, "add_conn", self.add)
         replace(swarm, "dial_peer", self.dial)
+        for transport in swarm.transport_manager.get_transports():
+            replace(transport, "dial", _limited(transport.dial, pages.connect_s, gater))
 
     @property
     def capacity(self) -> int:
@@ -120,13 +131,16 @@ class Admission:
             return f"too many handshakes at once from {group}"
         return None
 
+    async def _accepted(self, socket: Any, listening: Any) -> None:
+        await self.inbound(RawConnection(socket, False), listening)
+
     async def inbound(self, socket: Any, listening: Any) -> None:
-        """Serve one accepted TCP connection until it ends."""
-        try:
-            group = address_group(str(socket.stream.socket.getpeername()[0]))
-        except OSError:
+        """Serve one raw connection, accepted by TCP or through the page, until it ends."""
+        remote = socket.get_remote_address()
+        if remote is None:
             await _close_socket(socket)
             return
+        group = address_group(str(remote[0]))
         reason = self._refusal_of_address(group)
         if reason is not None:
             refused(None, reason)
@@ -149,7 +163,7 @@ class Admission:
         try:
             with counting(self._shaking, group), trio.fail_after(self._config.handshake_s):
                 return await self._swarm.upgrade_inbound_raw_conn(
-                    self._gater.protected(RawConnection(socket, False)), listening
+                    self._gater.protected(socket), listening
                 )
         except trio.TooSlowError:
             refused(None, f"handshake from {group} took too long")
@@ -269,6 +283,20 @@ class Admission:
             await self.dial_address(library_id(relay[0]), Multiaddr(relay[1]))
         await self._dial_once(identity, lambda: dial_circuit(identity, address))
 
+    async def dial_page(self, identity: Any) -> None:
+        """Like :meth:`dial_address`, through the peer's page. Also raises :class:`OSError`."""
+
+        async def dial() -> None:
+            raw = await self.pages.open(identity)
+            try:
+                await self._swarm.upgrade_outbound_raw_conn(self._gater.protected(raw), identity)
+            except BaseException:
+                await _close_socket(raw)
+                raise
+
+        self._swarm.unblock_peer(identity)
+        await self._dial_once(identity, dial)
+
     async def inbound_circuit(self, raw: Any, way: Any, arrived: Callable[[Any], None]) -> None:
         """Serve one relayed connection until it ends. ``arrived`` gets the authenticated peer."""
         if self._closed or self._inbound[_CIRCUITS] >= self._config.max_peers:
@@ -296,7 +324,8 @@ class Admission:
             raise SwarmException(reason)
         done = self._dials[identity] = trio.Event()
         try:
-            async with self._dialling:
+            # Where only web ports are open, dials that will time out hold all the slots.
+            async with nullcontext() if self.pages.is_due(identity) else self._dialling:
                 with trio.fail_after(self._config.dial_s):
                     return await dial()
         except trio.TooSlowError as error:
@@ -306,18 +335,13 @@ class Admission:
             done.set()
 
 
-def connect_quickly(swarm: Any, seconds: float, gater: ConnectionGater) -> None:
-    """Give up on an address that does not accept a TCP connection within ``seconds``.
+def _limited(
+    dial: Callable[[Any], Any], seconds_for: Callable[[Any], float], gater: ConnectionGater
+) -> Callable[[Any], Any]:
+    """Give up on an address that does not accept a TCP connection within its peer's timeout.
 
     The handshake has a longer timeout, since that peer is reachable and may be busy.
     """
-    for transport in swarm.transport_manager.get_transports():
-        replace(transport, "dial", _limited(transport.dial, seconds, gater))
-
-
-def _limited(
-    dial: Callable[[Any], Any], seconds: float, gater: ConnectionGater
-) -> Callable[[Any], Any]:
     threads = trio.CapacityLimiter(_NAME_QUERIES)
 
     async def limited(address: Any) -> Any:
@@ -326,6 +350,8 @@ def _limited(
         except OSError as error:
             raise OpenConnectionError(f"cannot resolve {address}: {error}") from error
         failure = OpenConnectionError("no answer")
+        named = parse_dialable(str(address))
+        seconds = seconds_for(None if named is None else library_id(named[0]))
         for way in ways:
             try:
                 with trio.move_on_after(seconds):

@@ -55,7 +55,7 @@ class ConnectionGater:
 
     def protected(self, raw: Any) -> Any:
         """Meter a raw connection, and put it under the swarm key if there is one."""
-        if isinstance(raw.stream, TrioTCPStream):  # a relayed one is counted with its carrier
+        if type(raw.stream) is TrioTCPStream:  # any other is counted with its carrier
             meter_stream(raw.stream.stream, self.traffic)
         if self._key is None:
             return raw

@@ -33,7 +33,8 @@ class SocketMeter:
     def __init__(self, sock: Any, traffic: TrafficLimit) -> None:
         self._socket = sock
         self._traffic = traffic
-        self._header = HEADER_BYTES.get(sock.family, 0)
+        # A local channel stands for the TCP connection that the page's process holds.
+        self._header = HEADER_BYTES.get(sock.family, HEADER_BYTES[socket.AF_INET])
         self._sent = self._received = self._calls = self._counted = 0
         self.update()
 

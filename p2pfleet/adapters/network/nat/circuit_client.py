@@ -15,7 +15,13 @@ import trio
 from libp2p.peer.id import ID
 from libp2p.relay.circuit_v2.pb.circuit_pb2 import HopMessage, Status, StopMessage
 
-from p2pfleet.adapters.network.addresses import CIRCUIT, endpoint, parse_dialable, with_peer
+from p2pfleet.adapters.network.addresses import (
+    CIRCUIT,
+    endpoint,
+    named_endpoint,
+    parse_dialable,
+    with_peer,
+)
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.guard.admission import Admission
 from p2pfleet.adapters.network.guard.fault_isolation import (
@@ -37,6 +43,7 @@ from p2pfleet.adapters.network.nat.circuit import (
     serving,
     write_message,
 )
+from p2pfleet.adapters.network.pages import through_page
 from p2pfleet.adapters.network.streams import StreamFailed, TooLong, one_exchange, open_stream
 from p2pfleet.core.model.ids import PeerId
 
@@ -48,6 +55,8 @@ _ASK_AGAIN_S = 60.0
 _RENEW_S = 120.0
 _REROUTES_AT_ONCE = 8
 _GRACE_S = 2.0
+_RELAY_ADDRESS_CHARS = 74
+"""What two peer ids and the circuit leave of the longest address."""
 
 
 class Circuits:
@@ -136,10 +145,21 @@ class Circuits:
                 return connection
         return None
 
-    async def _reserve(self, relay: PeerId) -> bool:
+    def _address_of(self, relay: PeerId) -> str | None:
+        """Return where others can dial a relay. They cannot dial a page's port by plain TCP."""
         connection = self._direct(relay)
-        remote = None if connection is None else remote_endpoint(connection)
-        if remote is None:
+        if connection is None:
+            return None
+        remote = remote_endpoint(connection)
+        found = [] if remote is None else [endpoint(*remote)]
+        if through_page(connection) and (route := self._admission.pages.route(library_id(relay))):
+            # Without an ordinary address, any serves the peers that are connected to the relay.
+            found = [route.address, *found, named_endpoint(route.url)]
+        return next((one for one in found if 0 < len(one) <= _RELAY_ADDRESS_CHARS), None)
+
+    async def _reserve(self, relay: PeerId) -> bool:
+        address = self._address_of(relay)
+        if address is None:
             return False
         seconds = self._config.negotiate_s
         try:
@@ -153,7 +173,7 @@ class Circuits:
             return False
         # The expiry is by the relay's clock and is untrusted, so clamp it.
         seconds = min(max(answer.reservation.expire - time.time(), 60.0), 3600.0)
-        way = with_peer(endpoint(*remote), relay)
+        way = with_peer(address, relay)
         self._reserved[relay] = trio.current_time() + seconds, way
         return True
 

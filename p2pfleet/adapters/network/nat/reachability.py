@@ -36,6 +36,7 @@ from p2pfleet.adapters.network.nat.circuit import (
     serving,
     write_message,
 )
+from p2pfleet.adapters.network.pages import through_page
 from p2pfleet.adapters.network.streams import StreamFailed, TooLong, one_exchange
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.rules.subnets import address_group, is_loopback
@@ -176,7 +177,8 @@ class Reachability:
             ask = await read_message(stream, Message)
             answer = Message(type=Message.DIAL_RESPONSE)
             answer.dialResponse.status = Message.E_DIAL_REFUSED
-            remote = remote_endpoint(stream.swarm_conn)
+            # Behind a page, the address is only what a proxy has stated.
+            remote = None if through_page(stream.swarm_conn) else remote_endpoint(stream.swarm_conn)
             if ask.type != Message.DIAL or ID(ask.dial.peer.id) != stream.muxed_conn.peer_id:
                 answer.dialResponse.status = Message.E_BAD_REQUEST
             elif remote is not None and (found := self._candidates(ask, remote[0])):

@@ -7,7 +7,7 @@ from typing import Any
 
 from multiaddr import Multiaddr
 
-from p2pfleet.adapters.network.addresses import is_relayed, on_loopback
+from p2pfleet.adapters.network.addresses import is_relayed, is_websocket, on_loopback
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.discovery.address_filter import AddressFilter
 from p2pfleet.adapters.network.guard.admission import Admission
@@ -19,6 +19,7 @@ from p2pfleet.adapters.network.nat.hole_punching import Punching
 from p2pfleet.adapters.network.nat.reachability import Reachability
 from p2pfleet.adapters.network.nat.relay import Relay
 from p2pfleet.adapters.network.nat.upnp import PortMapper, Published
+from p2pfleet.adapters.network.pages import through_page
 from p2pfleet.adapters.network.sessions import Sessions
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.ports.traffic import TrafficLimit
@@ -54,7 +55,7 @@ class Nat:
         self._listening = listening
         self._changed = changed
         self.mapper = PortMapper(str(host.get_id()), config.upnp_renew_s, self._mapped, published)
-        self.reachability = Reachability(host, self._direct_peers, self._ports, protect, changed)
+        self.reachability = Reachability(host, self._witnesses, self._ports, protect, changed)
         self.punching = Punching(host, self._dialable, protect, address_filter.passes_on)
         if config.relay == "off":
             self.relay = self.circuits = None
@@ -118,10 +119,24 @@ class Nat:
         return list(dict.fromkeys(filter(None, (*self.reachability.mapped, self.mapper.address))))
 
     def _serves(self) -> bool:
-        return self._config.relay == "on" or self.reachability.reachable is True
+        reached = self.reachability.reachable is True or self._uses_page("INBOUND")
+        return self._config.relay == "on" or reached
 
     def _needs(self) -> bool:
-        return self.reachability.reachable is False
+        reachable = self.reachability.reachable
+        return self._uses_page("OUTBOUND") if reachable is None else not reachable
+
+    def _uses_page(self, direction: str) -> bool:
+        connections = self._host.get_network().get_connections()
+        return any(one.direction.name == direction and through_page(one) for one in connections)
+
+    def _witnesses(self) -> list[PeerId]:
+        """Return the peers that can test this node's ports. Over a WebSocket a peer may see a
+        proxy's address, or be unable to dial any other port."""
+        peers = self._sessions.peers()
+        return [
+            one.peer for one in peers if not (is_relayed(one.address) or is_websocket(one.address))
+        ]
 
     def _direct_peers(self) -> list[PeerId]:
         return [one.peer for one in self._sessions.peers() if not is_relayed(one.address)]

@@ -303,6 +303,7 @@ def test_empty_frames_and_messages_are_rate_limited(flood: bytes) -> None:
             ),
             is_initiator=False,
             close=reading.close,
+            get_transport_addresses=list,
             _drain=lambda limit: b"",
         )
         frames = Budget(AddressGroups(CONFIG), 2_000, 4_000)
