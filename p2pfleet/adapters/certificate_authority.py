@@ -160,5 +160,7 @@ def _session(directory: str, account: JWK | None) -> Iterator[client.ClientV2]:
 
 
 def _explained(error: messages.Error, retry_after_s: float) -> AuthorityError:
+    if not error.typ.startswith("urn:"):
+        return AuthorityError("unreachable", "its answer is not ACME", retry_after_s)
     detail = str(error.detail or error.description or error.typ)
     return AuthorityError(_CAUSES.get(error.code, "refused"), detail, retry_after_s)

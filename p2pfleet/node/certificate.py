@@ -45,6 +45,7 @@ class Attempts(msgspec.Struct, frozen=True):
     Attributes:
         retry_at: When to try again. ``project host`` brings it forward to ``not_before``.
         problem: Why the last attempt failed; empty while one is under way.
+        outages: Attempts in a row that did not reach the authority. They are no ``failures``.
     """
 
     failures: int = 0
@@ -52,6 +53,7 @@ class Attempts(msgspec.Struct, frozen=True):
     not_before: float = 0.0
     problem: str = ""
     remedy: str = ""
+    outages: int = 0
 
 
 class Validity(NamedTuple):
@@ -176,14 +178,18 @@ class Renewal:
             said, now = f"the authority says: {error}", self._now()
             if error.cause == "unreachable":  # it counts against no limit
                 said = f"the authority at {self._directory} cannot be used: {error}"
-                failed = replace(before, retry_at=min(failed.retry_at, now + OUTAGE_RETRY_S))
+                retry_at = now + min(_pause_s(before.outages), OUTAGE_RETRY_S)
+                failed = replace(before, retry_at=retry_at, outages=before.outages + 1)
             pause_s = error.retry_after_s or (3600.0 if error.cause == "limited" else 0.0)
             if pause_s > 0:
                 until = now + min(pause_s, RETRY_AFTER_MAX_S)
                 failed = replace(failed, not_before=until, retry_at=max(until, failed.retry_at))
             return replace(failed, problem=said, remedy=self._remedy(error.cause))
-        with os_errors_explained(self.file):
-            replace_file(self.file, pem)
+        try:
+            with os_errors_explained(self.file):
+                replace_file(self.file, pem)
+        except P2pfleetError as error:
+            return replace(failed, problem=error.message.rstrip("."), remedy=error.advice)
         valid = self.validity()
         if valid is None or valid.renew_at <= self._now():
             problem = "the new certificate is unusable, or already old by this machine's clock"
@@ -193,9 +199,8 @@ class Renewal:
 
     def _failed(self, before: Attempts) -> Attempts:
         now, failures = self._now(), before.failures + 1
-        pause_s = min(FIRST_RETRY_S * 2 ** min(before.failures, 16), LONGEST_RETRY_S)
         least_s = FAILURE_EVERY_S if failures >= FREE_FAILURES else 0.0
-        return Attempts(failures, now + max(pause_s, least_s), now + least_s)
+        return Attempts(failures, now + max(_pause_s(before.failures), least_s), now + least_s)
 
     def _remedy(self, cause: str) -> str:
         records = f"the A record of {self.name}, and any AAAA record,"
@@ -213,6 +218,10 @@ class Renewal:
         make_folder(self._folder)
         with os_errors_explained(self._folder):
             replace_file(self._folder / "attempts.json", msgspec.json.encode(attempts))
+
+
+def _pause_s(earlier: int) -> float:
+    return min(FIRST_RETRY_S * 2.0 ** min(earlier, 16), LONGEST_RETRY_S)
 
 
 def moment(unix_s: float) -> str:

@@ -14,7 +14,7 @@ from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.config.node_file import NODE_FILE, NodeConfig, load_config
 from p2pfleet.config.page import DEFAULT_PAGE_PORT
 from p2pfleet.core.errors import usage_error
-from p2pfleet.core.model.ids import peer_text
+from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.rules.hosts import Host
 from p2pfleet.node.data_dir import join_network, remembered_network, set_up
 from p2pfleet.node.owner.host_texts import NEW_KEY, HostKey, Token
@@ -40,6 +40,15 @@ def host_config(folder: Path) -> NodeConfig | None:
             "Run this command on the server. If this is the server, choose another --data-dir.",
         )
     return config
+
+
+def host_peer(folder: Path) -> PeerId | None:
+    """Return the identity with which the node of ``folder`` will next start."""
+    from p2pfleet.adapters.store.identity import load_identity, peer_of
+    from p2pfleet.node.renewal import IDENTITY_FILE, NEXT_FILE
+
+    files = (folder / NEXT_FILE, folder / IDENTITY_FILE)
+    return next((peer_of(load_identity(one)) for one in files if one.exists()), None)
 
 
 def listed_host(folder: Path, token: Token) -> tuple[Project, Host]:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import json
 import re
+from pathlib import Path
 
 import pytest
 
+from tests import debian
 from tests.e2e.hosted import NAME, Printed, hosted_internet, stop, wants_pebble
-from tests.e2e.local import wait_until
+from tests.e2e.local import affine_model, inputs, wait_until
+from tests.ui.proxy import AROUND, TEMPORARY
 
 pytestmark = [pytest.mark.e2e, wants_pebble]
 
@@ -47,8 +50,8 @@ def test_a_change_reaches_the_hosts_while_the_laptops_node_is_stopped(tmp_path):
 
         ana = net.machine("ana")
         assert "Warning: the project" not in ana.fleet("join", link, "--agree").stderr
-        refused = first.fleet("embed", "about.md", "--model", ".", check=False)
-        assert refused.returncode == 2
+        files = affine_model(tmp_path / "m.onnx"), *inputs(tmp_path / "in", 1)
+        assert "a host publishes no jobs" in first.fleet("submit", *files, check=False).stderr
 
         told = laptop.fleet("project", "update", "--remove-server", NAME).stderr
         assert f"The link is now https://{other}#" in told
@@ -104,3 +107,32 @@ def test_a_closed_projects_host_admits_members_and_follows_a_new_key(tmp_path):
         assert "has the change" in laptop.fleet("project", "update", "--name", "Voices").stderr
         assert shown(laptop, file="keys.json")["name"] == "Voices"
         assert server.client.call("status")["network"]["member"]
+
+
+@pytest.mark.long
+def test_the_printed_proxy_configuration_passes_the_page_and_websockets(tmp_path):
+    with hosted_internet(tmp_path) as net:
+        laptop, server, page = net.machine("laptop"), net.server(), f"https://{NAME}/voices"
+        printed, link = net.new_project(laptop, "--server", page)
+        text = net.set_up(server, printed, "").stdout
+        location = text[text.index("location ") :]
+        assert location in (Path(__file__).parents[2] / "docs" / "hosts.md").read_text()
+        server.shell(
+            f"openssl req -x509 -newkey rsa:2048 -nodes -keyout key -out pem -subj /CN={NAME} "
+            f"-addext subjectAltName=DNS:{NAME}; cat pem >>{net.roots}"
+        )
+        block = (
+            f"server {{ listen 443 ssl; ssl_certificate pem; ssl_certificate_key key; {location}}}"
+        )
+        temporary = " ".join(f"{kind}_temp_path {kind};" for kind in TEMPORARY)
+        text = AROUND.replace("TEMPORARY", temporary).replace("SERVER", block)
+        (server.home / "nginx.conf").write_text(text)
+        nginx, variables = debian.find("nginx")
+        settings = [f"{name}={value}" for name, value in variables.items()]
+        server.spawn("env", *settings, nginx, "-p", server.home, "-c", "nginx.conf", "-e", "stderr")
+        server.start("run")
+        wait_until("the page", lambda: laptop.get(NAME, 443, "/voices/")[0] == 200)
+
+        laptop.allow_only(443)
+        assert link.startswith(f"{page}#")
+        assert f"{page} has the change" in laptop.fleet("project", "update", "--name", "V").stderr

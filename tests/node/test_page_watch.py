@@ -16,6 +16,7 @@ import trio.testing
 
 from p2pfleet.core.model.network import NetworkParameters
 from p2pfleet.node import page_watch
+from p2pfleet.node.owner.hosts import Server
 from p2pfleet.node.owner.key_changes import replaced
 from p2pfleet.node.page_watch import PageWatch
 from p2pfleet.node.project import Project, files, keep_project, page_fetch, pins, sign_project
@@ -265,5 +266,32 @@ def test_the_owner_is_told_that_its_link_has_changed(page: Any, tmp_path: Path) 
             await trio.sleep(60)
         assert list(owner.said()) == ["link"]
         assert "http://192.168.1.9:8742#" in owner.said()["link"]
+
+    owner.run(script)
+
+
+HOSTED = Server("https://a.org", 4741)
+
+
+@pytest.mark.parametrize(("me", "peers"), [(MEMBER, [OTHER.peer]), (OTHER, [])])
+def test_with_a_host_a_sleeping_owner_is_no_trouble(page, tmp_path, me, peers) -> None:
+    held = signed(tmp_path, *HOSTED.entries(OTHER.peer), page=HOSTED.page)
+    node = Watching(tmp_path, held, me=me)
+    node.peers += peers
+    node.run(partial(trio.sleep, 1500))
+    assert (len(page.asked), node.said()) == (1, {})
+
+
+def test_the_owner_is_told_of_a_host_that_lacks_its_description(page, tmp_path) -> None:
+    older, held = (signed(tmp_path, *HOSTED.entries(OTHER.peer), page=HOSTED.page) for _ in "ab")
+    owner = Watching(tmp_path, held, me=SIGNER)
+
+    async def script() -> None:
+        for page.serves, words in (([], "does not serve"), ([older], "older description")):
+            await trio.sleep(100)
+            assert (list(owner.said()), words in owner.said()["host"]) == (["host"], True)
+        page.serves = [held]
+        await trio.sleep(100)
+        assert owner.said() == {}
 
     owner.run(script)

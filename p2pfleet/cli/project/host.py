@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import getpass
 import re
+import socket
 import sys
 import time
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -20,14 +23,14 @@ from p2pfleet.cli.output import Output, can_ask, exit_codes
 from p2pfleet.cli.project.source import given_source, source_option
 from p2pfleet.cli.project.visitors import visitors_costs, visitors_setting
 from p2pfleet.config.node_file import DATA_DIR_VARIABLE, NodeConfig, load_config
-from p2pfleet.config.page import DEFAULT_PAGE_PORT, DIRECTORY
+from p2pfleet.config.page import DEFAULT_PAGE_PORT, DIRECTORY, PageConfig
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
-from p2pfleet.core.model.ids import parse_peer, peer_text
+from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.rules.hosts import Host
 from p2pfleet.node import host_folder, projects
 from p2pfleet.node.certificate import HTTP_PORT, LETS_ENCRYPT, LETS_ENCRYPT_TERMS, Renewal, moment
 from p2pfleet.node.data_dir import DataDir, folder_option
-from p2pfleet.node.owner.host_texts import KEY_MAX, HostKey, Token, read_key, read_token
+from p2pfleet.node.owner.host_texts import COPY, KEY_MAX, HostKey, Token, read_key, read_token
 from p2pfleet.node.owner.hosts import is_certifiable, name_of, needs_proxy
 from p2pfleet.node.project import read_project
 from p2pfleet.node.project.source import named_source
@@ -100,18 +103,18 @@ def host(
     Repeat the command, with or without TOKEN, after an upgrade or a failure, or to change an
     option. Whatever is not given stays as it is.
     """
-    from p2pfleet.node.renewal import NEXT_FILE, current_peer
+    from p2pfleet.node.renewal import NEXT_FILE
 
     serviced = not no_service and service.has_systemd()
     place = DataDir(data_dir, None)
     folder = service.host_folder(place, serviced)
     output.place = DataDir(folder, None)
     given, source = read_token("".join(token)) if token else None, given_source(source)
-    before, me = host_folder.host_config(folder), current_peer(folder)
-    if before is None and me is not None and (given is None or me != peer_text(given.peer)):
+    before, me = host_folder.host_config(folder), host_folder.host_peer(folder)
+    if before is None and me is not None and (given is None or me != given.peer):
         raise usage_error(f"{folder} holds another identity.", "Choose another --data-dir.")
     project, this = host_folder.listed_host(folder, given or _stored(folder, me))
-    moved = before is None or before.page.url != this.page or me != peer_text(this.peer)
+    moved = before is None or before.page.url != this.page or me != this.peer
 
     settings = host_folder.place_settings(project, this) if moved else {}
     if behind_proxy is None:
@@ -128,11 +131,10 @@ def host(
     running = ControlClient(folder).alive()
     if serviced:
         service.check_host(folder)
-    if not running:
-        _check_ports(settings)
+    _check_ports(settings, before, running)
     if directory and directory != known:
         _settle_terms(output, directory, accept_terms)
-    key = None if me == peer_text(this.peer) else _ask_key(this)
+    key = None if me == this.peer else _ask_key(this)
 
     host_folder.write_host(folder, project, this, key, settings)
     if source is not None:
@@ -152,27 +154,21 @@ def host(
     elif running:
         projects.apply_projects(folder)
     if started := serviced or running:
-        _await_node(output, folder, folder / NEXT_FILE, unit)
+        client, waiting = ControlClient(folder), folder / NEXT_FILE
+        _await(output, "node", lambda: not waiting.exists() and client.alive(), unit)
         host_folder.drop_old_packs(folder)
-    if started and renewal is not None:
-        _await_certificate(output, renewal)
+        if renewal is None or _await_certificate(output, renewal):
+            _await(output, "page", lambda: _listens(config.page), unit)
     link = f"{this.page}#{project.fingerprint}"
     _report(output, config, this, link, renewal, unit, started)
 
 
-def _stored(folder: Path, me: str | None) -> Token:
+def _stored(folder: Path, me: PeerId | None) -> Token:
     """Return what a repetition without a token works on."""
-    from p2pfleet.adapters.store.identity import load_identity, peer_of
-    from p2pfleet.node.renewal import NEXT_FILE
-
-    project, waiting = read_project(folder), folder / NEXT_FILE
+    project = read_project(folder)
     if project is None or me is None:
-        raise usage_error(
-            f"{folder} is not a host's folder yet, so the command needs its TOKEN.",
-            "Copy the whole command that 'p2pfleet project new --server' or 'p2pfleet project "
-            "update --server' printed.",
-        )
-    return Token(project, peer_of(load_identity(waiting)) if waiting.exists() else parse_peer(me))
+        raise usage_error(f"{folder} is not a host's folder, so the command needs its TOKEN.", COPY)
+    return Token(project, me)
 
 
 def _directory(
@@ -204,24 +200,30 @@ def _directory(
     return directory
 
 
-def _check_ports(settings: dict[str, Any]) -> None:
-    """Raise :class:`P2pfleetError` if the node could not open a port that ``settings`` name."""
+def _ports(settings: dict[str, Any]) -> dict[int, str]:
+    """Return the ports that these keys of ``node.toml`` open, each with advice if it is taken."""
     from p2pfleet.ui.public.certified import PORT_ADVICE
 
-    ports: dict[int, str] = {}
-    if "listen" in settings:
-        ports[int(settings["listen"][0].rpartition("/")[2])] = (
-            "Stop the program that has it. Or, on the owner's machine, run 'p2pfleet project "
-            "update --server NAME --server-port PORT'."
-        )
-    if "bulk_port" in settings:
-        ports[settings["bulk_port"]] = "Choose another one with --bulk-port."
-    if settings.get("page_acme"):
-        ports |= dict.fromkeys((HTTP_PORT, host_folder.HTTPS_PORT), PORT_ADVICE)
-    elif "page_port" in settings:
-        ports[settings["page_port"]] = "Choose another one with --page-port."
-    for port, advice in ports.items():
-        listen("The host", None, port, f"{_UNCHANGED} {advice}").close()
+    node = int(settings["listen"][0].rpartition("/")[2])
+    found = {
+        node: "Stop the program that has it. Or, on the owner's machine, run 'p2pfleet project "
+        "update --server NAME --server-port PORT'.",
+        settings["bulk_port"]: "Choose another one with --bulk-port.",
+    }
+    if settings["page_acme"]:
+        return found | dict.fromkeys((HTTP_PORT, settings["page_port"]), PORT_ADVICE)
+    return found | {settings["page_port"] or 0: "Choose another one with --page-port."}
+
+
+def _check_ports(settings: dict[str, Any], before: NodeConfig | None, running: bool) -> None:
+    """Raise :class:`P2pfleetError` if the node could not open a port after a change."""
+    old: dict[str, Any] = {}
+    if before is not None:
+        old = {"listen": before.listen, "bulk_port": before.bulk_port}
+        old |= {"page_port": before.page.port, "page_acme": before.page.acme}
+    for port, advice in _ports(old | settings).items():
+        if not (running and old and port in _ports(old)):
+            listen("The host", None, port, f"{_UNCHANGED} {advice}").close()
 
 
 def _settle_terms(output: Output, directory: str, accepted: bool) -> None:
@@ -264,28 +266,40 @@ def _ask_key(this: Host) -> HostKey:
     return read_key(text, this.peer)
 
 
-def _await_node(output: Output, folder: Path, waiting: Path, unit: dict[str, Any] | None) -> None:
-    """Wait until the node answers, and has adopted the key in ``waiting``."""
+def _listens(page: PageConfig) -> bool:
+    address = "127.0.0.1" if page.listen in (None, "::", "0.0.0.0") else page.listen  # noqa: S104
+    with suppress(OSError), socket.create_connection((address, page.port or 0), timeout=5):
+        return True
+    return False
+
+
+def _await(output: Output, what: str, up: Callable[[], bool], unit: dict[str, Any] | None) -> None:
+    """Wait until the node or its page is ``up``. Raises :class:`P2pfleetError`."""
     deadline = time.monotonic() + START_S
-    with output.while_busy(lambda: "waiting for the node to start"):
-        while waiting.exists() or not ControlClient(folder).alive():
+    with output.while_busy(lambda: f"waiting for the {what} to start"):
+        while not up():
             if time.monotonic() > deadline:
-                log = "its output" if unit is None else service.journal(unit["system"])
+                log = (
+                    "the output of 'p2pfleet run'"
+                    if unit is None
+                    else service.journal(unit["system"])
+                )
                 raise P2pfleetError(
-                    f"The host is set up, but its node has not started in {START_S:.0f} s.",
+                    f"The host is set up, but its {what} has not started in {START_S:.0f} s.",
                     f"For the reason, see: {log}",
                 )
             time.sleep(0.2)
 
 
-def _await_certificate(output: Output, renewal: Renewal) -> None:
-    """Wait until there is a certificate that is not due, or an attempt has failed."""
+def _await_certificate(output: Output, renewal: Renewal) -> bool:
+    """Wait for a certificate that is not due, or for a failure. Return whether there is any."""
     deadline = time.monotonic() + CERTIFICATE_S
     with output.while_busy(lambda: f"waiting for the certificate of {renewal.name}"):
         while time.monotonic() < deadline and not renewal.attempts().problem:
             if (valid := renewal.validity()) and time.time() < valid.renew_at:
-                return
+                break
             time.sleep(0.2)
+    return renewal.validity() is not None
 
 
 def proxy_text(page: str, port: int) -> str:

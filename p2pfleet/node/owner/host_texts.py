@@ -22,6 +22,7 @@ TOKEN_PREFIX, KEY_PREFIX = "p2pfleet-host-1:", "p2pfleet-secret-1:"
 KEY_MAX = 1000
 """A terminal takes no line of more than 1,024 bytes on macOS, or 4,096 on Linux."""
 NEW_KEY = "on the owner's machine, run 'p2pfleet project update --server NAME' for a new one"
+COPY = "Copy the whole command that --server printed on the owner's machine."
 _Key = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
 
 
@@ -56,11 +57,7 @@ def read_token(text: str) -> Token:
             f"others can read this shell's history, {NEW_KEY}.",
         )
     if not text.startswith(TOKEN_PREFIX):
-        raise usage_error(
-            f"The argument does not start with {TOKEN_PREFIX}",
-            "Copy the whole command that 'p2pfleet project new --server' or 'p2pfleet project "
-            "update --server' printed.",
-        )
+        raise usage_error(f"The argument does not start with '{TOKEN_PREFIX}'.", COPY)
     try:
         unpacker = zlib.decompressobj()
         data = unpacker.decompress(_decoded(text[len(TOKEN_PREFIX) :]), 32 + MAX_DOCUMENT_BYTES)
