@@ -20,6 +20,7 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import network_id
+from p2pfleet.core.rules.hosts import hosts_in
 from p2pfleet.core.wire.messages import PROJECT_ADDRESSES_MAX, Description
 from p2pfleet.node.owner.entry_points import record_published
 from p2pfleet.node.owner.names import Names
@@ -184,6 +185,8 @@ def moved(
     local = all(map(on_loopback, here))
     usable = [one for one in here if not check_bootstrap(one) and (local or not on_loopback(one))]
     mine, before = [one for one in usable if one in told], own_part(known)
+    if hosts_in(known.addresses):  # volunteers enter through the hosts
+        mine = [one for one in mine if before and _public(one)]
     others = [one for one in without_release(known.addresses) if one not in before]
     mine = mine[: PROJECT_ADDRESSES_MAX - len(others)]
     changes: dict[str, Any] = {}
