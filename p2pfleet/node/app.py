@@ -46,6 +46,7 @@ from p2pfleet.runtime.executor.inputs import packs_known
 from p2pfleet.runtime.inbound import receive
 from p2pfleet.runtime.job_note import SUBMITTED
 from p2pfleet.runtime.offers import watch_offers
+from p2pfleet.runtime.replies.node import ProjectNotice
 from p2pfleet.runtime.restore import restore
 from p2pfleet.system.processes import lift_open_files_limit, tune_malloc
 
@@ -60,7 +61,7 @@ class RunningNode:
         self.machine = node_service.machine
         self.peer = node_service.driver.node.me
         self.addresses = node_service.network.addresses
-        services = (node_service, self.job_service, bans)
+        services = (node_service, self.job_service, bans, node_service.figures)
         self.methods = rpc_methods(
             services, self.job_service.find_job, self.job_service.config.data_dir
         )
@@ -162,12 +163,14 @@ async def _running(machine: Machine, folder: Folder) -> AsyncIterator[RunningNod
             await _start(parts, services, nursery)
             async with serve_control(config.data_dir, running.methods):
                 yield running
+            await services.figures.flush()
             with trio.move_on_after(STOP_S):
                 await parts.driver.carry_out(ev.StopRequested())
                 await services.node.keeper.save()
                 await parts.driver.drained()
         finally:
             running.job_service.close()
+            services.figures.store.close()
             machine.nodes = [one for one in machine.nodes if one.driver is not parts.driver]
         nursery.cancel_scope.cancel()
 
@@ -183,10 +186,12 @@ async def _start(parts: Parts, services: Services, nursery: trio.Nursery) -> Non
     await nursery.start(driver.run)
     page = PageWatch(config.data_dir, keeper, driver, machine.traffic, config.page)
     reason = services.node.idle_reason
+
+    def notices() -> list[ProjectNotice]:
+        return [*page.notices(), *services.figures.holders.notices()]
+
     await machine.attach(
-        ProjectNode(
-            config, driver, parts.executor, network, parts.work_filter, reason, page.notices
-        )
+        ProjectNode(config, driver, parts.executor, network, parts.work_filter, reason, notices)
     )
     await nursery.start(parts.disk.run, driver.submit)
     nursery.start_soon(parts.work_filter.run)
@@ -195,6 +200,7 @@ async def _start(parts: Parts, services: Services, nursery: trio.Nursery) -> Non
     await services.bans.load()
     await _restore(parts, keeper)
     nursery.start_soon(keeper.run)
+    nursery.start_soon(services.figures.run)
     nursery.start_soon(page.run)
     nursery.start_soon(services.node.notices.run)
     if config.visitors:

@@ -19,7 +19,6 @@ from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.jobs.results.items import failures_path
 from p2pfleet.jobs.submit.rows.staging import discard_staged
 from p2pfleet.node.disk_use import input_blobs
-from p2pfleet.node.owner.public_figures import remember_public
 from p2pfleet.ports.store import Store, StoredJob
 from p2pfleet.runtime.crypto.signing import stored_manifest
 from p2pfleet.runtime.job_note import note_path
@@ -75,7 +74,6 @@ class FinishedJobs:
 
     def clear(self, job: JobId) -> int:
         """Delete the files of a job that is marked as removed; return the blob bytes freed."""
-        remember_public(self._notes.parent, self._store, self._packs, job)
         rows = row_index_path(self._notes.parent, job.hex())
         for note in (note_path(self._notes, job.hex()), rows, failures_path(self._notes, job)):
             with os_errors_explained(note):

@@ -17,7 +17,7 @@ from p2pfleet.adapters.store import FilePacks, SqliteStore
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import Malformed, P2pfleetError, option, suggest, usage_error
-from p2pfleet.core.model.ids import Digest, JobId, Millis, peer_text
+from p2pfleet.core.model.ids import Digest, JobId, Millis
 from p2pfleet.core.model.job import BlobRef, Limits, PrivateTable
 from p2pfleet.core.rules.jobs_record import jobs_key
 from p2pfleet.core.state.job.job import FAILURES_KEPT, REMOVED, Ended
@@ -55,8 +55,8 @@ from p2pfleet.jobs.submit.submitter import Submitter, answer, told_of
 from p2pfleet.jobs.task_record import Origin
 from p2pfleet.jobs.usage import KEY_BYTES, Found
 from p2pfleet.node.data_dir import folder_option
+from p2pfleet.node.figures.counting import TaskCounter
 from p2pfleet.node.job_cleanup import FinishedJobs
-from p2pfleet.node.owner.public_figures import PublicFigures
 from p2pfleet.node.projects import name_and_link
 from p2pfleet.node.rpc import rpc
 from p2pfleet.ports.sandbox import ModelSignature
@@ -78,7 +78,6 @@ from p2pfleet.runtime.replies.jobs import (
     SubmitReply,
     WrittenResults,
 )
-from p2pfleet.runtime.replies.public import PublicView, Tabs
 from p2pfleet.runtime.replies.sandbox import UnitRun
 from p2pfleet.runtime.uploads import QUIET_MS, UploadMeter, with_upload
 from p2pfleet.runtime.views import custody_view, ended_view, job_view, spent_view, stalled_view
@@ -109,7 +108,6 @@ class JobService:
     uploads: UploadMeter
     read_signature: Callable[[str, Limits], Awaitable[ModelSignature]]
     run_unit: Callable[..., Awaitable[UnitRun]]
-    visitors: Callable[[], Tabs | None] = lambda: None
 
     def __post_init__(self) -> None:
         secret_of = self.signer.job_secret
@@ -140,15 +138,10 @@ class JobService:
             outcomes=self.outcomes, groups=self._groups, stored=self._stored,
         )  # fmt: skip
         self._records = self._groups.records
-        self._public = PublicFigures(
-            self.config.data_dir,
-            self._node,
-            self.store,
-            self.packs,
-            self.executor.fetch,
-            self.job,
-            self._records.folded,
+        self.counter = TaskCounter(
+            self.config.data_dir, self.store, self.packs, self.outcomes, self._groups
         )
+        self.before_removal: Callable[[list[JobId]], Awaitable[None]] | None = None
 
     def close(self) -> None:
         """Close the files that it has opened."""
@@ -288,13 +281,6 @@ class JobService:
             if any(one and one.state == "active" for one in stored):  # its end may not be durable
                 return stalled_view(view, self.driver.disk_trouble)
         return view
-
-    @rpc
-    async def public(self, publishers: tuple[str, ...]) -> PublicView:
-        """See :meth:`PublicFigures.view`."""
-        peers = {self._node.me, *(self._manifest(job).publisher for job in self._known())}
-        chosen = {peer for peer in peers if peer_text(peer) in publishers}
-        return await self._public.view(chosen, self.visitors())
 
     @rpc
     async def account(self, job: JobId) -> Account | None:
@@ -569,6 +555,8 @@ class JobService:
         if unsaved and not unfetched:
             return Removal(removed=[], unfetched=[job.hex() for job in unsaved], freed_bytes=0)
         done = Removal(removed=[job.hex() for job in found], unfetched=[], freed_bytes=0)
+        if self.before_removal is not None:
+            await self.before_removal(parts)
         async with self._groups.changing:
             await self._tasks.release()
             free, users = await self._records.remove(found)

@@ -6,6 +6,7 @@ the settings.
 
 from __future__ import annotations
 
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -115,6 +116,7 @@ class Machine:
         self.executors = executors
         self.nodes: list[ProjectNode] = []
         self.working = trio.CancelScope()
+        self._started_s = time.monotonic()
         self.restarts = self.restarting = False
         self._nursery, self._liar = nursery, liar
         self.shares = ProjectShares()
@@ -207,7 +209,8 @@ class Machine:
             (plain_name(one.config.network.parameters.name), one.idle_reason())
             for one in self.nodes
         ]
-        found = machine_state(self.controller.decision, reasons or [("", "the node is stopping")])
+        reasons = reasons or [("", "the node is stopping")]
+        found = machine_state(self.controller.decision, reasons, time.monotonic() - self._started_s)
         if found["setting"] == "total_memory_mb" and self.browser is None:
             found["setting"] = ""  # a paired device sets its own limit
         return found

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
@@ -18,7 +18,7 @@ from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import P2pfleetError, usage_error
-from p2pfleet.core.model.ids import peer_text
+from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import network_id
 from p2pfleet.core.rules.hosts import hosts_in
 from p2pfleet.core.wire.messages import PROJECT_ADDRESSES_MAX, Description
@@ -59,12 +59,13 @@ class ProjectKeeper:
         store: Store,
         signer: Signer,
         clock: Clock,
+        has_share: Callable[[PeerId], bool] = lambda peer: False,
     ) -> None:
         self._folder, self._parameters = config.data_dir, config.network.parameters
         self._driver, self._network, self._signer, self._clock = driver, network, signer, clock
         self.names = Names(
             self._folder,
-            lambda peer: bool(store.receipts_for(peer, 1)),
+            lambda peer: bool(store.receipts_for(peer, 1)) or has_share(peer),
             driver.node.membership.here,
         )
         self.page_moved_at = -math.inf

@@ -39,6 +39,7 @@ PROJECT_FILES: Final = (
     "identity.next", "published.json", "blocks.json", "hosts.json", "exported",
     "admission", "bans.json", "invitations.json", "machines.json", "names.json", "node.sqlite",
     "node.sqlite-shm", "node.sqlite-wal", "packs", "pin.json", "project.json", "recording",
+    "figures.sqlite", "figures.sqlite-shm", "figures.sqlite-wal", "name-told.json",
     "project-bans.json", "public-jobs", "share.json", "submitted", "turns.json", "work.json",
     "identity.key", NETWORK_FILE,
 )  # fmt: skip

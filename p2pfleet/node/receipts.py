@@ -8,24 +8,26 @@ from __future__ import annotations
 
 import errno
 import logging
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any, cast
 
 import msgspec
 
 from p2pfleet.core.errors import Malformed, P2pfleetError, suggest, usage_error
+from p2pfleet.core.model.amounts import amount_text, known_kind
 from p2pfleet.core.model.ids import JobId, NetworkId, PeerId, peer_text
 from p2pfleet.core.rules.credit import BONUS_MAX_MILLI, MILLI
 from p2pfleet.core.wire.codec import decode
-from p2pfleet.core.wire.messages import Manifest, Receipt, Sealed
+from p2pfleet.core.wire.messages import JobAmount, Manifest, Receipt, Sealed
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.core.wire.verified import VerifiedReceipt
 from p2pfleet.durable_file import replace_file
 from p2pfleet.jobs.results.writer import SealedText
 from p2pfleet.ports.store import Store
 from p2pfleet.runtime.crypto.signing import open_sealed
-from p2pfleet.runtime.replies.peers import CreditSum, CreditView
+from p2pfleet.runtime.replies.peers import CreditSum, CreditView, JobCredit
 
 log = logging.getLogger(__name__)
 
@@ -66,7 +68,12 @@ def stored_receipts(
             yield sealed, receipt
 
 
-def credit_view(store: Store, me: PeerId, publishers: Collection[PeerId] = ()) -> CreditView:
+def credit_view(
+    store: Store,
+    me: PeerId,
+    publishers: Collection[PeerId] = (),
+    amounts: Mapping[JobId, JobAmount] = MappingProxyType({}),
+) -> CreditView:
     """Sum the credit that this node earned, and issued for its own jobs, by publisher and job.
 
     Blocks. Raises :class:`P2pfleetError` when the store cannot be read.
@@ -85,18 +92,27 @@ def credit_view(store: Store, me: PeerId, publishers: Collection[PeerId] = ()) -
                 "own": publisher == me,
                 **_total(sums[publisher].values()),
                 "jobs": [
-                    {
-                        "job": job.hex(),
-                        "name": _name(store, job),
-                        **_total([sums[publisher][job]]),
-                        "issued_ms": issued[job],
-                    }
-                    for job in sums[publisher]
+                    _job_credit(store, job, total, issued[job], amounts.get(job))
+                    for job, total in sums[publisher].items()
                 ],
             }
             for text, publisher in sorted((peer_text(each), each) for each in sums)
         ],
     }
+
+
+def _job_credit(
+    store: Store, job: JobId, total: Sum, issued_ms: int, told: JobAmount | None
+) -> JobCredit:
+    fields = {"job": job.hex(), "name": _name(store, job), **_total([total])}
+    view = cast("JobCredit", {**fields, "issued_ms": issued_ms})
+    if told is not None:  # it may be ahead of the receipts, which are signed once a minute
+        kind, exact = known_kind(told.kind), told.units >= total.units
+        amount = told.amount if exact else told.amount * total.units // told.units
+        text = amount_text(kind, amount, exact)
+        view["task"] = told.task.hex()
+        view["did"] = {"kind": kind, "amount": amount, "exact": exact, "text": text}
+    return view
 
 
 def _total(sums: Collection[Sum]) -> CreditSum:

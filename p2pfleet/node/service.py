@@ -11,7 +11,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, cast
 
 import msgspec
 import psutil
@@ -28,6 +28,7 @@ from p2pfleet.core.model.ids import JobId, PeerId, parse_peer, peer_text
 from p2pfleet.core.rules.consent import STRANGERS_GRADES
 from p2pfleet.core.state.job.job import REMOVED
 from p2pfleet.energy.usage import DAYS_MAX, ledger_view
+from p2pfleet.node.figures.service import FiguresService
 from p2pfleet.node.job_service import JobService
 from p2pfleet.node.machine import Machine
 from p2pfleet.node.notices import Notices
@@ -49,7 +50,16 @@ from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.executor import Executor
 from p2pfleet.runtime.power.metering import local_day
 from p2pfleet.runtime.replies.energy import DecisionView, LedgerView
-from p2pfleet.runtime.replies.node import MachineView, ProjectUse, SettingsView, Status, WorkView
+from p2pfleet.runtime.replies.node import (
+    ForeignJob,
+    MachineView,
+    ProjectUse,
+    SettingsView,
+    Status,
+    TaskView,
+    WorkedJob,
+    WorkView,
+)
 from p2pfleet.runtime.replies.peers import BanView, CreditView, Member, PeerView, RecordView
 from p2pfleet.runtime.replies.sandbox import DeviceName, PairingCode, TabsView
 from p2pfleet.runtime.reputation_history import history_view
@@ -94,6 +104,7 @@ class NodeService:
     notices: Notices
     jobs: JobService
     keeper: ProjectKeeper
+    figures: FiguresService
     started: float = field(default_factory=time.monotonic)
 
     @rpc
@@ -145,7 +156,7 @@ class NodeService:
             "heat_warning": "" if "cpu_celsius" in heard_s else " ".join(heat_warning(config)),
             "meter": self.machine.metering.meter.method,
             "peers": len(node.membership.present()),
-            "works_on": works_on(node),
+            "works_on": [*map(self._with_progress, works_on(node))],
             "jobs": {"active": len(node.jobs), **ended},
             "executed": node.executed,
             "unwritten": self.executor.unwritten,
@@ -173,6 +184,15 @@ class NodeService:
             "data_dir": str(self.config.data_dir),
             "pid": os.getpid(),
         }
+
+    def _with_progress(self, job: ForeignJob) -> WorkedJob:
+        worked = cast("WorkedJob", job)
+        task = self.figures.progress(JobId(bytes.fromhex(job["id"])))
+        if task is not None:
+            worked["progress"] = TaskView(
+                kind=task.kind, done=task.done, total=task.items, text=task.text
+            )
+        return worked
 
     def idle_reason(self) -> str:
         """Return why this project's node computes nothing, or an empty string if it is working."""
@@ -309,7 +329,8 @@ class NodeService:
         if export is not None:
             count = await trio.to_thread.run_sync(export_receipts, self.store, Path(export), chosen)
             return {"exported": count}
-        return await trio.to_thread.run_sync(credit_view, self.store, self.driver.node.me, chosen)
+        amounts, me = await self.figures.amounts(), self.driver.node.me
+        return await trio.to_thread.run_sync(credit_view, self.store, me, chosen, amounts)
 
     # ---- the owner's choices -----------------------------------------------------------------
 

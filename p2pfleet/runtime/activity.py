@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import re
 from collections.abc import Callable, Sequence
 from typing import Final
@@ -31,15 +32,21 @@ _SETTINGS: Final = {
     "only runs jobs about": "subjects",
 }
 """The setting behind a reason that contains the phrase. Of an ended job, only the text is kept."""
+MEASURING: Final = "starting: measuring the CPU use of other programs, which takes a few seconds"
+MEASURING_S: Final = 20.0
+"""That use is the difference of two readings. Only after this time is its lack a fault."""
 _FIGURE: Final = re.compile(r"\b[0-9a-f]*\d[\w.,]*")
 
 
-def machine_state(decision: Decision, reasons: Sequence[tuple[str, str]]) -> StateView:
+def machine_state(
+    decision: Decision, reasons: Sequence[tuple[str, str]], uptime_s: float = math.inf
+) -> StateView:
     """Combine the energy policy's decision with each project's reason for computing nothing.
 
     Args:
         decision: The policy's current decision.
         reasons: Each project's name and reason, which is empty while it has units in progress.
+        uptime_s: The time since the start.
     """
     texts, why = [text for _, text in reasons], decision.reason
     setting = "cpu_percent" if why.preference == "cpu_share_pct" else why.preference
@@ -47,6 +54,8 @@ def machine_state(decision: Decision, reasons: Sequence[tuple[str, str]]) -> Sta
         sentence = "computing" if why.code == "free" else decision.sentence
         return StateView(kind="computing", code=why.code, sentence=sentence, setting=setting)
     if decision.action == "pause" and decision.sentence in texts:
+        if (why.code, why.sensors) == ("unheard", ("others_cpu_pct",)) and uptime_s < MEASURING_S:
+            return StateView(kind="idle", code="", sentence=MEASURING, setting="")
         return StateView(kind="paused", code=why.code, sentence=decision.sentence, setting=setting)
     if paused := [text for text in texts if text.startswith(PAUSED)]:
         return StateView(kind="paused", code="", sentence=paused[0], setting="")

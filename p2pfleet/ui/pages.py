@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.jobs.parts.messages import split_part_name
 from p2pfleet.node.data_dir import DEFAULT_NETWORK, folder_option
 from p2pfleet.node.projects import has_project
 from p2pfleet.node.timeline import TIMELINE
@@ -29,7 +30,9 @@ from p2pfleet.runtime.replies.peers import (
     PEERS,
     REPUTATION_HISTORY,
     VOLUNTEERS,
+    JobCredit,
     PublisherCredit,
+    did_text,
 )
 from p2pfleet.testnet.fork_server import PROGRAM
 from p2pfleet.ui.fleet import Fleet, Member
@@ -38,6 +41,7 @@ from p2pfleet.ui.prose import elements
 from p2pfleet.ui.reader import NodeReader
 
 LIVE_S: Final = 0.8
+DONE_SHOWN: Final = 5
 ENERGY_DAYS: Final = 56
 DOCTOR_EVERY_S: Final = 3600.0
 DOCTOR_TIMEOUT_S: Final = 120.0
@@ -124,7 +128,7 @@ def _projects(group: list[Member], warnings: list[str]) -> dict[str, Any]:
         )
         works_on += status["works_on"]
         publishers += work["publishers"] if (work := reader.read(WORK, 10)) else []
-        receipts = reader.in_background(("credit",), partial(CREDIT.call_sync, reader), 120).value
+        receipts = reader.in_background(("credit",), partial(CREDIT.call_sync, reader), 30).value
         credit += receipts["publishers"] if receipts else []
         names |= peer_names(reader, status)
         for text in _warnings(status):
@@ -137,9 +141,30 @@ def _projects(group: list[Member], warnings: list[str]) -> dict[str, Any]:
         "projects": projects,
         "works_on": works_on,
         "work": {"publishers": publishers},
-        "credit": {"publishers": credit},
+        "done": _done(credit),
         "names": names,
         "warnings": [*labelled, *warnings],
+    }
+
+
+def _done(credit: list[PublisherCredit]) -> dict[str, Any]:
+    """Sum this machine's accepted results, of ``all`` jobs and the ``latest``, with their parts."""
+    tasks: dict[tuple[str, str], list[JobCredit]] = {}
+    for one in credit:
+        for job in () if one["own"] else one["jobs"]:
+            tasks.setdefault((one["publisher"], job.get("task", job["job"])), []).append(job)
+    ordered = sorted(tasks.items(), key=lambda one: -max(job["issued_ms"] for job in one[1]))
+    return {
+        "jobs": len(tasks),
+        "all": did_text(job for jobs in tasks.values() for job in jobs),
+        "latest": [
+            {
+                "publisher": publisher,
+                "name": split_part_name(jobs[0]["name"])[0] or task[:12],
+                "text": did_text(jobs),
+            }
+            for (publisher, task), jobs in ordered[:DONE_SHOWN]
+        ],
     }
 
 

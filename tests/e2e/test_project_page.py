@@ -97,30 +97,29 @@ def test_only_public_jobs_of_listed_publishers_are_shown_and_counted(project):
     shown = project.submit(node, "shown")
     local.finished(node.client, shown)
 
-    def receipts():
-        jobs = node.client.call("credit")["publishers"][0]["jobs"]
-        return {job["name"]: job["work"] for job in jobs if job["units"] == 8}
+    def stated(count):
+        jobs = [job for job in figures(project)["jobs"] if job["counted"]]
+        return jobs if len(jobs) == count else None
 
-    wait_until("both jobs have their receipts", lambda: len(receipts()) == 2)
-    work = receipts()["shown"]
-    wait_until("the work", lambda: sum(figures(project)["work"].values()) == work)
+    def total(publishers=None):
+        return figures(project, publishers)["work"]["amounts"]
+
+    wait_until("the work", lambda: total() == {"items": 4})
     assert [(job["name"], job["done"]) for job in figures(project)["jobs"]] == [("shown", 4)]
 
     node.client.call("remove", jobs=[secret, shown], unfetched=True)
-    assert [path.name for path in (node.data_dir / "public-jobs").iterdir()] == [shown]
     with local.publisher(project.folder / "colleague", project.network.network_file) as colleague:
         order(project, "pause")
-        project.submit(colleague, "theirs in secret", private=True)
+        hidden = project.submit(colleague, "theirs in secret", private=True)
         project.submit(colleague, "theirs")
-        wait_until("both are known", lambda: len(node.client.call("jobs")) == 2)
-        (theirs,) = wait_until("the public one", lambda: figures(project)["jobs"])
-        assert (theirs["name"], theirs["exact"]) == ("theirs", False)
-        own = figures(project, [node.client.call("ping")["peer"]])
-        assert (own["jobs"], own["online"], sum(own["work"].values())) == ([], 2, work)
-        assert figures(project, [colleague.client.call("ping")["peer"]])["work"] is None
+        theirs, _ = wait_until("the public one", lambda: stated(2))
+        assert (theirs["name"], theirs["exact"], theirs["done"]) == ("theirs", True, 0)
         order(project, "resume")
+        local.finished(colleague.client, hidden)
         wait_until("it is over", lambda: figures(project)["jobs"][0]["completed"])
-        assert len(figures(project)["jobs"]) == 1
+    assert [job["name"] for job in figures(project)["jobs"]] == ["theirs", "shown"]
+    wait_until("both are counted", lambda: total() == {"items": 8})
+    assert total([node.client.call("ping")["peer"]]) == {"items": 4}, "a removed publisher's goes"
 
 
 @pytest.mark.skipif(find_chromium() is None, reason=MISSING)
@@ -136,7 +135,7 @@ def test_a_browser_follows_a_job_and_shows_markup_as_text(project):
         job = page.locator(".job", has=page.get_by_role("heading", name=MARKUP))
         expect(job.get_by_role("progressbar")).to_have_attribute("max", "4")
         order(project, "resume")
-        expect(job).to_contain_text("Results for 4 of 4 items")
+        expect(job).to_contain_text("Results for 4 items")
         expect(page.locator(".leaders bdi")).to_have_text([MARKUP])
         page.get_by_role("button", name="Copy the command").click()
         expect(page.locator("#join button:visible")).to_have_text("Copied")

@@ -1,6 +1,6 @@
 """The project's page shows another publisher's parts as one job."""
 
-from p2pfleet.node.owner.public_figures import public_jobs
+from p2pfleet.node.figures.page import public_jobs
 from tests.cli.fake_node import job
 
 
@@ -15,5 +15,6 @@ def test_parts_are_joined_by_their_publisher_name_and_number():
             ("ada", "embed", "completed", 7, 7),
         ]
     ]
-    found = [(one.name, one.completed, one.items, one.done) for one in public_jobs(views)]
+    jobs = public_jobs(list(enumerate(views)))
+    found = [(one.name, one.completed, one.items, one.done) for _, one in jobs]
     assert found == [("embed", False, 30, 15), ("embed", True, 7, 7)]

@@ -8,7 +8,7 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.node.data_dir import join_network
 from p2pfleet.node.owner.records import folder_key, issued_file
-from p2pfleet.ui import members
+from p2pfleet.ui import members, pages
 from p2pfleet.ui.fleet import Member
 from p2pfleet.ui.pages import machine_page, peer_names
 from p2pfleet.ui.reader import Entry, NodeReader
@@ -57,6 +57,26 @@ def test_the_machine_page_has_the_work_and_the_warnings_of_every_project():
 
     assert page["works_on"] == ["job"]
     assert page["warnings"] == ["lab: used twice", "wrong clock", "stars: expired"]
+
+
+def test_the_parts_of_a_job_are_one_row_of_the_work_done():
+    def job(name, issued_ms, amount=None, exact=True):
+        did = {"task": name[:5], "did": {"kind": "texts", "amount": amount, "exact": exact}}
+        found = {"job": name, "name": name, "issued_ms": issued_ms, "units": 14}
+        return found | did if amount else found
+
+    jobs = [job("embed (part 1)", 1, 200), job("of 0.4.0", 2), job("embed (part 2)", 3, 100)]
+    done = pages._done(
+        [
+            {"publisher": "a", "own": False, "jobs": jobs},
+            {"publisher": "b", "own": False, "jobs": [job("other", 0, 5, exact=False)]},
+            {"publisher": "me", "own": True, "jobs": [job("mine", 9, 1000)]},
+        ]
+    )
+    assert [(one["name"], one["text"]) for one in done["latest"]] == [
+        ("embed", "300 texts"), ("of 0.4.0", "14 units"), ("other", "about 5 texts"),
+    ]  # fmt: skip
+    assert (done["jobs"], done["all"]) == (3, "about 305 texts, 14 units")
 
 
 def test_a_page_that_shows_another_network_cannot_invite(tmp_path):

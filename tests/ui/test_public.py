@@ -18,11 +18,12 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.network import NetworkParameters
 from p2pfleet.node.project import sign_project
 from p2pfleet.runtime.crypto.signing import Signer
+from p2pfleet.runtime.replies.public import Leader, Progress, Work
 from p2pfleet.ui.public import app, limits, server
-from p2pfleet.ui.public.content import Figures, Progress
+from p2pfleet.ui.public.content import Figures
 from p2pfleet.ui.public.export import export_page
 from p2pfleet.ui.public.limits import Clients, Rate, RateLimit
-from p2pfleet.ui.public.render import POLICY, amount, render, to_html
+from p2pfleet.ui.public.render import POLICY, render, to_html
 from tests.adapters.telemetry import certificates
 from tests.cli import fake_node
 from tests.e2e.local import wait_until
@@ -77,7 +78,8 @@ def answer(connection: socket.socket, request: bytes = b"GET / HTTP/1.0\r\n\r\n"
 
 def test_markup_in_every_field_stays_text(tmp_path):
     project = describe(tmp_path, name=MARKUP, purpose=MARKUP, contact=f"https://a.org/{MARKUP}")
-    figures = Figures(1, (Progress(MARKUP, MARKUP, False, 3, 2, True),), 5, 1, ((MARKUP, 5),))
+    work = Work({MARKUP: 1}, 1, False, (Leader(MARKUP, 5, {}),))
+    figures = Figures(1, (Progress(MARKUP, MARKUP, False, 3, 2, True, MARKUP),), work)
     html = render(project, figures, 0, live=True).decode()
     assert html.count("&lt;img src=x onerror=alert(1)&gt;") == 9
     assert "img" not in dict(elements(html))
@@ -104,14 +106,29 @@ def test_markdown_keeps_its_form_and_loads_no_picture():
 
 
 def test_figures_are_never_overstated(tmp_path):
-    assert [amount(n) for n in (999_999, 10**6, 999_999_999, 6_499 * 10**9, 2 * 10**24)] == [
-        "999,999", "1 million", "999 million", "6.49 trillion", "2,000 sextillion",
-    ]  # fmt: skip
     jobs = (Progress("a", "", False, 1000, 999, True), Progress("b", "", False, 10, 5, False))
-    html = render(describe(tmp_path), Figures(0, jobs, None, 0, ()), 0, live=True).decode()
+    html = render(describe(tmp_path), Figures(0, jobs, None), 0, live=True).decode()
     assert re.findall(r'"state">([^<]*)', html) == ["99 %", "≥ 50 %"]
     assert "at least 5 of 10" in html
     assert "Work done" not in html, "a node that is no publisher has no receipts"
+
+
+def test_the_page_says_what_is_estimated_and_what_is_not_counted(tmp_path):
+    jobs = (
+        Progress("a", "", False, 7_200_000, 1_800_000, True, "speech", False, counted=True),
+        Progress("b", "", False, 300, 150, False, "texts", estimated=True, counted=True),
+        Progress("c", "", True, 300, 300, True, "pictures", counted=True),
+        Progress("of release 0.4.0", "", True, 14, 9, False),
+    )
+    html = render(describe(tmp_path), Figures(0, jobs, Work()), 0, live=True).decode()
+    assert re.findall(r'"state">([^<]*)', html) == ["about 25 %", "about 50 %", *["✓ Finished"] * 2]
+    assert re.findall(r'(?s)"state">.*?"note">([^<]*)', html) == [
+        "Results for 0.5 of about 2 hours of speech",
+        "Results for about 150 of 300 texts · its publisher is not connected now",
+        "Results for 300 pictures",
+        "14 items · not in the totals, because its publisher has not reported it",
+    ]
+    assert "about 620 MiB on disk" in html
 
 
 def test_a_closed_project_says_to_ask_for_an_invitation(tmp_path):
@@ -177,14 +194,14 @@ def test_visits_do_not_reach_the_node(tmp_path, monkeypatch):
     monkeypatch.setattr(app, "REFRESH_S", 3600)
     monkeypatch.setattr(app, "WAIT_S", 60)
     with fake_node.serving(tmp_path) as node, served(tmp_path) as client:
-        work = {"a": 5, "b": 700, "c": 30}
+        leaders = [{"name": "Cy", "operations": 30, "amounts": {"texts": 12, "speech": 90_000}}]
+        work = {"amounts": {"texts": 300, "speech": 5_400_000}, "helpers": 4, "leaders": leaders}
         node.answers["public"] = lambda _: {"online": 3, "jobs": [], "work": work, "visitors": None}
-        node.answers["names"] = lambda _: {"a": "Ada", "c": "Cy", "d": "Idle"}
         pages = {client.get("/", params={"n": number}).text for number in range(5)}
     assert len(node.of("public")) == len(pages) == 1
     html = pages.pop()
-    assert re.findall(r'"number">([^<]*)', html) == ["3", "3", "735"]
-    assert re.findall(r"<td><bdi>(\w+)", html) == ["Cy", "Ada"]
+    assert re.findall(r'"number">([^<]*)', html) == ["3", "4", "1.5 hours of speech", "300 texts"]
+    assert re.search(r"Cy</bdi>.*<div>1.5 minutes of speech</div><div>12 texts</div>", html)
 
 
 # ---- limits ----

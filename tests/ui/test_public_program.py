@@ -321,7 +321,7 @@ def test_a_closed_projects_command_only_installs(tmp_path):
 
 
 def test_every_anchor_of_the_page_is_a_link_without_a_fingerprint(tmp_path):
-    page = render(describe(tmp_path), Figures(0, (), 0, 0, ()), 0, live=True).decode()
+    page = render(describe(tmp_path), Figures(0, (), None), 0, live=True).decode()
     anchors = [attributes["id"] for _, attributes in elements(page) if "id" in attributes]
     assert "join" in anchors
     assert {parse_link(f"https://a.org/#{one}").fingerprint for one in anchors} == {""}

@@ -13,7 +13,7 @@ from p2pfleet.cli.output import Output, exit_codes, flop, table
 from p2pfleet.core.errors import ExitCode, usage_error
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.node.data_dir import DataDir
-from p2pfleet.runtime.replies.peers import CREDIT, CreditSum, CreditView
+from p2pfleet.runtime.replies.peers import CREDIT, CreditSum, CreditView, did_text
 
 COLUMNS = ("publisher", "kind", "job", "units", "work", "credit", "receipts", "issued_ms")
 
@@ -79,10 +79,13 @@ def _lines(found: CreditView) -> list[str]:
     for publisher in found["publishers"]:
         said = "owed to the volunteers of" if publisher["own"] else "earned from"
         lines += ["", f"{said} {publisher['publisher']}:"]
-        rows = [(job["job"][:12], job["name"], *_figures(job)) for job in publisher["jobs"]]
-        rows.append(("all", "", *_figures(publisher)))
-        lines += table(("job", "name", "units", "work", "credit", "receipts"), rows)
+        jobs = publisher["jobs"]
+        rows = [(job["job"][:12], job["name"], did_text([job]), *_figures(job)) for job in jobs]
+        rows.append(("all", "", did_text(jobs), *_figures(publisher)))
+        lines += table(("job", "name", "accepted", "units", "work", "credit", "receipts"), rows)
     lines += ["", "Work is the models' operations (FLOP); credit adds a bonus for fast answers."]
+    if any(one["own"] for one in found["publishers"]):
+        lines.append("What you owe counts a result once for each volunteer that computed it.")
     if len(found["publishers"]) > 1:
         lines.append("Credit from different publishers is not added up.")
     return lines[1:]

@@ -14,8 +14,9 @@ from p2pfleet.cli.output import Output, duration, exit_codes, table
 from p2pfleet.core.errors import Advice, ExitCode, Malformed, find_commands, suggest, usage_error
 from p2pfleet.core.model.ids import PeerId, parse_peer
 from p2pfleet.node.data_dir import DataDir
+from p2pfleet.runtime.activity import MEASURING
 from p2pfleet.runtime.replies.energy import FINISH, PAUSE, RESUME
-from p2pfleet.runtime.replies.node import STATUS, ForeignJob, Grants
+from p2pfleet.runtime.replies.node import STATUS, Grants, WorkedJob
 from p2pfleet.runtime.replies.peers import BANS, PEERS, REPUTATION, RecordView
 from p2pfleet.runtime.replies.sandbox import BrowserView, DeviceView, SandboxView
 
@@ -96,14 +97,14 @@ def status(output: Output, place: DataDir) -> None:
         for one in reply.get("projects", [])
         for url in one.get("through_pages", [])
     ]
-    if found["paused"] and energy["code"] in ("unheard", "stale"):
+    if found["paused"] and energy["code"] in ("unheard", "stale") and state != MEASURING:
         lines.insert(3, "to do     run 'p2pfleet doctor' to see which sensor data is missing")
     if "state" in found and (setting := found["state"]["setting"]):
         lines.insert(3, f"{'setting':<10}{setting}; change it with 'p2pfleet ui'")
     if found["version"] != __version__:
         lines.insert(2, f"{'restart':<10}restart the node to use job commands of {__version__}")
     for notice in found.get("project_notices", []):
-        label = {"release": "upgrade", "host": "host"}.get(notice["kind"], "page")
+        label = {"release": "upgrade", "name": "name", "host": "host"}.get(notice["kind"], "page")
         lines.insert(2, f"{label:<10}{notice['text']} {notice['remedy']}")
     if found["upgrade"]:
         lines.insert(2, f"{'upgrade':<10}{found['upgrade']}")
@@ -121,10 +122,11 @@ def status(output: Output, place: DataDir) -> None:
     output.result(reply, [find_commands(line, "resume", "doctor", "ui") for line in lines])
 
 
-def works_on_text(jobs: list[ForeignJob]) -> str:
+def works_on_text(jobs: list[WorkedJob]) -> str:
     """Name the first three jobs being computed, as their publishers describe them."""
     named = [
         f"{job['name']} ({job['subject']}{': ' if job['purpose'] else ''}{job['purpose']})"
+        + (f", at {job['progress']['text']}" if "progress" in job else "")
         for job in jobs[:3]
     ]
     more = len(jobs) - len(named)

@@ -10,6 +10,7 @@ import click
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.options import machines_folder
 from p2pfleet.cli.output import Output, exit_codes, table
+from p2pfleet.cli.project.withdrawal import withdraw_name
 from p2pfleet.config.network_file import NETWORK_FILE, load_network
 from p2pfleet.core.errors import ExitCode, suggest, usage_error
 from p2pfleet.core.model.choice import SHARE_MAX
@@ -56,6 +57,8 @@ def leave(output: Output, home: Path, name: str | None) -> None:
     NAME is the project's name, link or network id, and is needed only with several projects. A
     running node hands its units back and goes on with the other projects, or stops. This machine's
     identity and credit in the project are kept, in case you join again.
+
+    Your name is taken off the project's page. If that cannot be reached, the command says so.
     """
     from p2pfleet.adapters.store import load_or_create_identity, peer_of
 
@@ -67,6 +70,7 @@ def leave(output: Output, home: Path, name: str | None) -> None:
             f"this machine owns {found['name']}, so it cannot leave it.",
             f"To stop computing: p2pfleet pause{folder_option(home)}",
         )
+    named = withdraw_name(output, home, folder)
     ran = projects.leave(home, folder)
     rest = [_row(one) for one in projects.project_folders(home)]
     lines = [f"left {found['name']}"]
@@ -74,7 +78,8 @@ def leave(output: Output, home: Path, name: str | None) -> None:
         lines.append(f"still helping {', '.join(one['name'] for one in rest)}")
     elif ran:
         lines.append("the node has stopped, since it has no other project")
-    output.result({"left": found["name"], "network": found["network"], "projects": rest}, lines)
+    document = {"left": found["name"], "network": found["network"], "projects": rest}
+    output.result({**document, "name_stays_on": named.pages}, [*lines, *named.lines])
 
 
 def _show(output: Output, home: Path) -> None:

@@ -27,6 +27,8 @@ class RowLayout(msgspec.Struct, frozen=True, omit_defaults=True):
             item does.
         task: The job is a task, so another shape cannot be the model's doing.
         vocabulary: In a generation task, the number of tokens that the tokenizer has.
+        kind: What a task's rows are (``amounts.py``). Releases up to 0.4.0 did not record it.
+        sound_ms: If they are windows of recordings, the sound in each item.
     """
 
     counts: tuple[int, ...] = ()
@@ -37,11 +39,15 @@ class RowLayout(msgspec.Struct, frozen=True, omit_defaults=True):
     step: int = 0
     task: bool = False
     vocabulary: int = 0
+    kind: str = ""
+    sound_ms: tuple[int, ...] = ()
 
     def part(self, items: range) -> RowLayout:
         """Return the layout of these items alone."""
         cut = slice(items.start, items.stop)
-        return msgspec.structs.replace(self, counts=self.counts[cut], lengths=self.lengths[cut])
+        return msgspec.structs.replace(
+            self, counts=self.counts[cut], lengths=self.lengths[cut], sound_ms=self.sound_ms[cut]
+        )
 
     def spans(self) -> list[range]:
         """Return the rows of each item, numbered through all items."""

@@ -407,7 +407,7 @@ class Submitter:
         self, parts: Sequence[tuple[Member, Manifest]], units: Sequence[int]
     ) -> tuple[tuple[Source, ...], RowLayout]:
         """Find ``units`` in the jobs that have them, and count their rows."""
-        sources, layouts, counts = [], [], list[int]()
+        sources, layouts, counts, sound = [], [], list[int](), list[int]()
         for part, manifest in parts:
             if items := [part.items.index(unit) for unit in units if unit in part.items]:
                 names = self.unit_names(part.id)
@@ -415,7 +415,10 @@ class Submitter:
                 stored = self._read(part.id).layout
                 layouts.append(layout := NO_ROWS if stored is None else stored.layout())
                 counts += (layout.counts[item] for item in items if layout.counts)
+                sound += (layout.sound_ms[item] for item in items if layout.sound_ms)
         rows = RowLayout(tuple(counts), task=layouts[0].task, vocabulary=layouts[0].vocabulary)
+        if len(sound) in (0, len(counts)):  # parts of release 0.4.0 have no durations
+            rows = replace(rows, kind=layouts[0].kind, sound_ms=tuple(sound))
         return tuple(sources), rows
 
     def _note(

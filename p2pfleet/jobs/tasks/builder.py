@@ -304,6 +304,7 @@ class JobBuilder:
     ) -> Iterator[Chunk]:
         """Yield the user's rows, reporting progress. The arguments are those of ``read_source``."""
         self._input.medium = medium
+        self.about.setdefault("amounts", medium.kind)
         chunks = self._input.read(
             columns, self.notes, choose=choose, names=names, warnings=self.warnings
         )

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from p2pfleet.core.errors import option, usage_error, uses_keywords
+from p2pfleet.core.model import amounts
 from p2pfleet.jobs.task_options import FOR_PICTURES, FOR_SOUND, FOR_TEXT, TaskOptions
 
 RAW_SUFFIXES = (
@@ -35,6 +36,7 @@ class Medium:
     Attributes:
         plural: What messages call the items.
         noun: What messages call a row of the job.
+        kind: What volunteers are told that they work on.
         options: The group of the options that apply only to it.
         suffixes: The files to take from a folder.
         select: Returns those of a folder's files to read, and adds a note on the others.
@@ -47,6 +49,7 @@ class Medium:
 
     plural: str
     noun: str
+    kind: str
     options: str
     suffixes: tuple[str, ...]
     select: Callable[[list[str], list[str]], list[str]] = lambda names, notes: names
@@ -80,11 +83,13 @@ def _without_raw_twins(found: list[str], notes: list[str]) -> list[str]:
 
 
 TEXTS = Medium(
-    "texts", "row", FOR_TEXT, (".txt",), in_files=False, chunk=CHUNK_TEXTS, sample=(32, 128),
-    ignores=("fast_decode", "pixel_range"),
+    "texts", "row", amounts.TEXTS, FOR_TEXT, (".txt",), in_files=False, chunk=CHUNK_TEXTS,
+    sample=(32, 128), ignores=("fast_decode", "pixel_range"),
 )  # fmt: skip
-PICTURES = Medium("pictures", "picture", FOR_PICTURES, PICTURE_SUFFIXES, _without_raw_twins)
+PICTURES = Medium(
+    "pictures", "picture", amounts.PICTURES, FOR_PICTURES, PICTURE_SUFFIXES, _without_raw_twins
+)
 SOUNDS = Medium(
-    "recordings", "window", FOR_SOUND, SOUND_SUFFIXES, chunk=1, sample=(6, 1), windowed=True,
-    ignores=("fast_decode",),
+    "recordings", "window", amounts.SOUND, FOR_SOUND, SOUND_SUFFIXES, chunk=1, sample=(6, 1),
+    windowed=True, ignores=("fast_decode",),
 )  # fmt: skip

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import trio
 
 from p2pfleet.adapters.store import MachineFile
+from p2pfleet.adapters.store.figures import FigureStore
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.verified import VerifiedAdmission
@@ -16,6 +17,10 @@ from p2pfleet.jobs.submit.prepare import NodeServices, prepare, read_signature
 from p2pfleet.jobs.submit.submitter import Submitter
 from p2pfleet.node.assembly.parts import Parts
 from p2pfleet.node.ban_service import BanService
+from p2pfleet.node.figures.page import PublicFigures
+from p2pfleet.node.figures.reporter import WorkReporter
+from p2pfleet.node.figures.service import FiguresService
+from p2pfleet.node.figures.withdrawal import NameHolders
 from p2pfleet.node.job_cleanup import FinishedJobs
 from p2pfleet.node.job_service import JobService
 from p2pfleet.node.notices import Notices
@@ -34,6 +39,7 @@ class Services(NamedTuple):
     node: NodeService
     bans: BanService
     visitors: Visitors
+    figures: FiguresService
 
 
 async def load_services(
@@ -56,10 +62,12 @@ async def load_services(
     )
     await own_machines.load()
     visitors = Visitors(config, driver, parts.executor.visitors, machine.executors.strangers)
-    jobs = await _job_service(parts, visitors, SpareBench(nursery))
+    jobs = await _job_service(parts, SpareBench(nursery))
     nursery.start_soon(parts.uploads.run)
-    keeper = ProjectKeeper(config, driver, network, store, parts.signer, clock)
+    stated = FigureStore(config.data_dir)
+    keeper = ProjectKeeper(config, driver, network, store, parts.signer, clock, stated.has_share)
     await keeper.names.load()
+    figures = _figures(parts, stated, jobs, keeper, visitors)
     invitation = None if admission is None else admission.invitation
     service = NodeService(
         notices=Notices(config.data_dir, driver.node, network, clock, invitation),
@@ -77,12 +85,33 @@ async def load_services(
         work_filter=parts.work_filter,
         jobs=jobs,
         keeper=keeper,
+        figures=figures,
     )
     bans = BanService(config.data_dir, driver, keeper.names, visitors.gate, clock)
-    return Services(service, bans, visitors)
+    return Services(service, bans, visitors, figures)
 
 
-async def _job_service(parts: Parts, visitors: Visitors, spare: SpareBench) -> JobService:
+def _figures(
+    parts: Parts, stated: FigureStore, jobs: JobService, keeper: ProjectKeeper, visitors: Visitors
+) -> FiguresService:
+    config, _, store, packs = parts.folder
+    folder, driver, clock = config.data_dir, parts.driver, parts.machine.clock
+    figures = FiguresService(
+        driver=driver,
+        store=stated,
+        reporter=WorkReporter(folder, driver, store, stated, jobs.counter, parts.signer, clock),
+        page=PublicFigures(
+            driver.node, stated, keeper.names, packs, parts.executor.fetch, jobs.job, clock
+        ),
+        names=keeper.names,
+        holders=NameHolders(folder, driver.node),
+        visitors=visitors.view,
+    )
+    jobs.before_removal = figures.count_now
+    return figures
+
+
+async def _job_service(parts: Parts, spare: SpareBench) -> JobService:
     config, _, store, packs = parts.folder
     clock, sandbox = parts.machine.clock, parts.machine.executors.own
     finished = FinishedJobs(store, packs, config.data_dir / SUBMITTED)
@@ -107,7 +136,6 @@ async def _job_service(parts: Parts, visitors: Visitors, spare: SpareBench) -> J
             read_signature, sandbox=sandbox, most=config.unit_limits, spare=spare, packs=packs
         ),
         run_unit=partial(_run_unit, parts),
-        visitors=visitors.view,
     )
 
 

@@ -41,6 +41,7 @@ class Names:
         self._heard: dict[PeerId, str] = {}
         self._kept: dict[PeerId, str] = {}
         self._saved: dict[str, str] = {}
+        self._saving = trio.Lock()
 
     async def load(self) -> None:
         """Read the saved names. Raises :class:`P2pfleetError` if the file is damaged."""
@@ -64,6 +65,16 @@ class Names:
 
     async def save(self) -> None:
         """Write the names of those who have earned credit by now. Raises :class:`P2pfleetError`."""
+        async with self._saving:
+            await self._save()
+
+    async def save_without(self, peer: PeerId) -> None:
+        """Return once the file lacks a name that ``peer`` withdrew. Raises as :meth:`save` does."""
+        async with self._saving:
+            if peer_text(peer) in self._saved:
+                await self._save()
+
+    async def _save(self) -> None:
         if heard := list(self._heard):
             for peer in await trio.to_thread.run_sync(lambda: list(filter(self._earned, heard))):
                 if peer in self._heard:

@@ -9,7 +9,7 @@ from p2pfleet.runtime.replies.jobs import LabelView
 from p2pfleet.runtime.replies.sandbox import SandboxView, TabsView
 from p2pfleet.runtime.traffic import Traffic
 
-NoticeKind = Literal["release", "lost", "export", "link", "host"]
+NoticeKind = Literal["name", "release", "lost", "export", "link", "host"]
 
 
 class NetworkView(TypedDict):
@@ -107,6 +107,15 @@ class Grants(TypedDict):
     disk_used_mb: float
 
 
+class TaskView(TypedDict):
+    """How far a job is with all its parts: ``done`` of ``total``, as amounts of a ``kind``."""
+
+    kind: str
+    done: int
+    total: int
+    text: str
+
+
 class JobReason(TypedDict):
     id: str
     name: str
@@ -117,6 +126,12 @@ class ForeignJob(JobReason, LabelView):
     publisher: str
     works: bool
     claimed: int
+
+
+class WorkedJob(ForeignJob):
+    """``progress`` is missing until the publisher has told it."""
+
+    progress: NotRequired[TaskView]
 
 
 class StateView(TypedDict):
@@ -159,7 +174,7 @@ class Status(TypedDict):
     heat_warning: NotRequired[str]
     meter: Method
     peers: int
-    works_on: list[ForeignJob]
+    works_on: list[WorkedJob]
     jobs: dict[str, int]
     executed: int
     unwritten: int

@@ -1,7 +1,10 @@
 """Replies that describe peers: connections, reputation, membership, bans and credit."""
 
+from collections import Counter
+from collections.abc import Iterable
 from typing import Literal, NotRequired, TypedDict
 
+from p2pfleet.core.model.amounts import KINDS, amount_text
 from p2pfleet.ports.control import ControlMethod
 
 
@@ -103,10 +106,39 @@ class CreditSum(TypedDict):
     receipts: int
 
 
+class AmountView(TypedDict):
+    """What accepted units stand for: rows of a ``kind``, or milliseconds of sound.
+
+    Unless it is ``exact``, it is scaled up from the publisher's figure for fewer units.
+    """
+
+    kind: str
+    amount: int
+    exact: bool
+    text: str
+
+
 class JobCredit(CreditSum):
+    """``did`` is missing until the publisher has told it, which none up to release 0.4.0 does."""
+
     job: str
     name: str
     issued_ms: int
+    task: NotRequired[str]
+    did: NotRequired[AmountView]
+
+
+def did_text(jobs: Iterable[JobCredit]) -> str:
+    """Sum what was done in ``jobs``: ``300 texts, 2 hours of speech, 14 units``."""
+    amounts, estimated, units = Counter[str](), set(), 0
+    for job in jobs:
+        if did := job.get("did"):
+            amounts[did["kind"]] += did["amount"]
+            estimated |= set() if did["exact"] else {did["kind"]}
+        else:
+            units += job["units"]
+    texts = [amount_text(k, amounts[k], k not in estimated) for k in KINDS if k in amounts]
+    return ", ".join([*texts, f"{units:,} unit{'s' * (units > 1)}"] if units else texts)
 
 
 class PublisherCredit(CreditSum):

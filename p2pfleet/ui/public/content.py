@@ -18,14 +18,12 @@ from p2pfleet.node.project.document import (
     parse_project,
 )
 from p2pfleet.node.project.source import Source, source_of
-from p2pfleet.runtime.replies.peers import NAMES
-from p2pfleet.runtime.replies.public import PUBLIC, Progress, Tabs
+from p2pfleet.runtime.replies.public import PUBLIC, Progress, Tabs, Work
 from p2pfleet.ui.public.archive import Archive, own_archive
 
 log = logging.getLogger(__name__)
 
 NODE_TIMEOUT_S: Final = 5.0
-LEADERS_MAX: Final = 20
 
 
 @dataclass(frozen=True)
@@ -50,17 +48,13 @@ class Figures:
 
     Attributes:
         online: The volunteers that are connected to it.
-        work: The operations on its receipts; ``None`` if it is no publisher of the project.
-        contributors: The machines that those receipts name.
-        leaders: The name and the operations of those with a name, the most first.
+        work: The totals; ``None`` unless it is the project's owner, a host or a publisher.
         visitors: ``None`` unless the node takes visitors.
     """
 
     online: int
     jobs: tuple[Progress, ...]
-    work: int | None
-    contributors: int
-    leaders: tuple[tuple[str, int], ...]
+    work: Work | None
     visitors: Tabs | None = None
 
 
@@ -101,14 +95,7 @@ def ask_node(folder: Path, project: Project) -> Figures | None:
     publishers = [peer_text(one) for one in project.description.publishers]
     try:
         reply = PUBLIC.call_sync(client, publishers=publishers)
-        work = reply["work"] or {}
-        names = NAMES.call_sync(client) if work else {}
     except P2pfleetError as error:
         log.debug("the node gave no figures: %s", error)
         return None
-    named = [(names[peer], done) for peer, done in work.items() if names.get(peer)]
-    leaders = sorted(named, key=lambda row: (-row[1], row[0]))[:LEADERS_MAX]
-    total = None if reply["work"] is None else sum(work.values())
-    return Figures(
-        reply["online"], reply["jobs"], total, len(work), tuple(leaders), reply["visitors"]
-    )
+    return Figures(**reply)

@@ -17,6 +17,7 @@ from markdown_it import MarkdownIt
 from markdown_it.token import Token
 
 from p2pfleet.adapters.browser.site import download_notice
+from p2pfleet.core.model.amounts import amounts_text, count_text
 from p2pfleet.node.project.document import KEYS_FILE, PROJECT_FILE, Project
 from p2pfleet.node.project.source import Source
 from p2pfleet.ui.public.archive import ARCHIVE_FILE, Archive
@@ -30,7 +31,8 @@ _ICON: Final = base64.b64encode((_HERE.parent / "static" / "icon.svg").read_byte
 GENERATOR: Final = '<meta name="generator" content="p2pfleet">'
 _MAIL: Final = re.compile(r"[\w.+-]+@[\w-]+(\.[\w-]+)+", re.ASCII)
 _URL: Final = re.compile(r"https?://[!-~]+")
-_SCALES: Final = ("million", "billion", "trillion", "quadrillion", "quintillion", "sextillion")
+INSTALLED_MB: Final = 620
+"""The installed program on disk, as measured on Linux."""
 
 
 def _hash(source: str) -> str:
@@ -88,6 +90,8 @@ def render(
         commands=commands,
         code=_qr_code(link),
         figures=figures,
+        hosted=bool(project.hosts),
+        installed_mb=INSTALLED_MB,
         live=live,
         when=time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(now_s)),
         generator=GENERATOR,
@@ -98,15 +102,6 @@ def render(
         rel=LINK_REL,
     )
     return html.encode()
-
-
-def amount(count: int) -> str:
-    """Write a count for the public, never rounded up: ``999,999``, ``6.49 billion``."""
-    if count < 10**6:
-        return f"{count:,}"
-    step = min((len(str(count)) - 7) // 3, len(_SCALES) - 1)
-    dropped = 10 ** (len(str(count)) - 3)
-    return f"{count // dropped * dropped / 1000 ** (step + 2):,g} {_SCALES[step]}"
 
 
 def _size(mebibytes: int) -> str:
@@ -128,7 +123,12 @@ def _template() -> jinja2.Template:
         trim_blocks=True,
         lstrip_blocks=True,
     )
-    environment.filters |= {"amount": amount, "size": _size, "digits": "{:,}".format}
+    environment.filters |= {
+        "count": count_text,
+        "amounts": amounts_text,
+        "size": _size,
+        "digits": "{:,}".format,
+    }
     environment.filters["notice"] = download_notice
     return environment.get_template("page.html")
 

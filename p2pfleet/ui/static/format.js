@@ -45,13 +45,6 @@ export function energy(kwh) {
 export const dataSize = (mb) => (mb >= 1000 ? amount(mb / 1000, "GB") : amount(mb, "MB"));
 export const memorySize = (mib) => (mib >= 1024 ? amount(mib / 1024, "GiB") : `${mib}\u00A0MiB`);
 
-/** Work or credit, which count a model's operations. */
-export function flop(operations) {
-  const value = +operations.toPrecision(3);
-  const power = Math.min(6, Math.floor(Math.log10(Math.max(1, value)) / 3));
-  return amount(value / 1000 ** power, `${["", ..."kMGTPE"][power]}FLOP`);
-}
-
 /** A quantity with three digits, at most two of them decimals, that stays on one line. */
 export function amount(value, unit) {
   return `${rounded(value < 1 ? +value.toFixed(2) : value)}\u00A0${unit}`;

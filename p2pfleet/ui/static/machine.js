@@ -13,7 +13,7 @@ const DAY_MS = 86_400_000;
 const STATES = { computing: "Computing", idle: "Idle", paused: "Paused" };
 
 export function machinePage(data) {
-  const cards = [projectsCard(data), data.status.slots > 0 && workCard(data.energy, data.credit)].filter(Boolean);
+  const cards = [projectsCard(data), data.status.slots > 0 && workCard(data.energy, data.done)].filter(Boolean);
   if (cards.length === 1 || data.projects.length > 1) for (const card of cards) card.classList.add("wide");
   return [stateCard(data), cards, data.status.slots > 0 && [sensorsCard(data), data.timeline && timelineCard(data.timeline)]];
 }

@@ -28,7 +28,7 @@ export function settingsPage(data) {
   ];
 }
 
-/** Only a project's owner and publishers, and paired devices, are told the name. */
+/** Only a project's owner, publishers and hosts, and paired devices, are told the name. */
 function nameCard({ node, projects, status, settings: { values: { display_name: name } } }) {
   if (!name && !projects.some(({ project }) => project) && !status.devices?.paired.length) return null;
   const save = (event) => {
@@ -38,7 +38,7 @@ function nameCard({ node, projects, status, settings: { values: { display_name: 
   const input = h("input", { name: "chosen", value: name, maxlength: 40, placeholder: "Anonymous", autocomplete: "nickname", "aria-label": "Your name" });
   return wideCard(
     "Name",
-    note("Anyone can see it on the project's public page. Leave it empty to stay unnamed."),
+    note("Anyone can see it on the project's public page. Leave it empty to stay unnamed; a page drops a cleared name when this node next reaches it."),
     h("form.entry", { "data-key": JSON.stringify([node, name]), "data-setting": "display_name", onsubmit: save }, input, h("button", "Save name")),
   );
 }

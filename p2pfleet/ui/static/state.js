@@ -39,9 +39,16 @@ export function stateCard(data) {
     "busy",
     ["Computing “", foreign(job.name), "” for ", publisher, others.length ? `, and ${others.length} more.` : "."],
     job.purpose && note("Its publisher says: “", foreign(job.purpose), `” (${job.subject})`),
+    job.progress && taskProgress(job.progress),
     state.sentence !== "computing" && note(sentence(state.sentence)),
     details(data),
   );
+}
+
+/** How far all volunteers together are with the job. */
+function taskProgress({ done, total, text }) {
+  const range = { role: "progressbar", "aria-label": "The job's progress", "aria-valuemax": total, "aria-valuenow": done };
+  return h("div", h("div.progress.thin", range, h("span.settled", { style: { width: `${(100 * done) / Math.max(1, total)}%` } })), note(`The job has results for ${text}.`));
 }
 
 /** What follows the state on the first page: when and how a pause ends, warnings, and the buttons. */

@@ -1,7 +1,7 @@
 // Energy and work by period, from the node's energy ledger and its receipts.
 
 import { h } from "./dom.js";
-import { amount, count, duration, energy, flop, number, sum } from "./format.js";
+import { amount, count, duration, energy, sum } from "./format.js";
 import { card, foreign, note, peerName, table, tiles } from "./parts.js";
 
 const DAY_MS = 86_400_000;
@@ -49,23 +49,18 @@ function energyByWeek(ledger) {
   );
 }
 
-export function workCard(ledger, credit) {
+export function workCard(ledger, done) {
   if (!ledger) return card("Work done", note("Loading…"));
   const tile = ([name, rows]) => {
     const units = rows.filter((row) => row.for === "units");
-    return [name, count(sum(units, "units"), "unit"), [`Processor: ${duration(sum(units, "cpu_s"))}`, rows.length > 0 && h("div", "Energy: ", figure(rows, "kwh", energy))]];
+    return [name, duration(sum(units, "cpu_s")), ["of processor time", rows.length > 0 && h("div", "Energy: ", figure(rows, "kwh", energy))]];
   };
-  const jobs = (credit?.publishers ?? [])
-    .filter((one) => !one.own)
-    .flatMap((one) => one.jobs.map((job) => ({ ...job, publisher: one.publisher })))
-    .sort((a, b) => b.issued_ms - a.issued_ms);
-  const row = (job) => [[foreign(job.name || job.job.slice(0, 12)), note("for ", peerName(job.publisher))], number(job.units), flop(job.credit)];
+  const row = (job) => [[foreign(job.name), note("for ", peerName(job.publisher))], job.text];
   return card(
     "Work done",
+    done.jobs > 0 && tiles([["Your accepted results", done.all, `in ${count(done.jobs, "job")}`]]),
     tiles(periods(ledger).slice(0, 2).map(tile)),
-    jobs.length
-      ? [note(`You have contributed to ${count(jobs.length, "job")}. Most recently:`), table(["Job", ">Accepted units", ">Credit"], jobs.slice(0, 5).map(row)), note("Credit counts calculations; 1 GFLOP is a billion.")]
-      : note("Jobs appear here once their publishers have accepted your results."),
+    done.jobs > 0 ? table(["Latest jobs", ">Accepted"], done.latest.map(row)) : note("Jobs appear here once their publishers have accepted your results."),
     energyByWeek(ledger),
   );
 }

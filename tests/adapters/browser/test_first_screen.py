@@ -60,7 +60,7 @@ async def opened(browser, url: str, script: str = "", changes=None, **context):
 
 def test_start_and_its_terms_are_on_the_first_screen(tmp_path: Path) -> None:
     longest = describe(tmp_path, name=("Weather logbooks of the Atlantic " * 3)[:80])
-    html = render(longest, Figures(0, (), 0, 0, (), Tabs(0, 2**30)), 0, live=True).decode()
+    html = render(longest, Figures(0, (), None, Tabs(0, 2**30)), 0, live=True).decode()
     with tab_browser() as browser:
         page = browser.new_page()
         page.set_content(html)

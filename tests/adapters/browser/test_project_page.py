@@ -45,10 +45,10 @@ def page_of(folder: Path, **settings) -> Iterator[tuple[str, int]]:
 def test_start_is_offered_only_where_it_works(tmp_path: Path) -> None:
     project = describe(tmp_path)
     for visitors, live in ((Tabs(1, 90_400_000), True), (Tabs(1, 1), False), (None, True)):
-        html = render(project, Figures(0, (), None, 0, (), visitors), 0, live=live).decode()
+        html = render(project, Figures(0, (), None, visitors), 0, live=live).decode()
         assert ('id="start"' in html) == ("up to 87 MiB" in html) == bool(visitors and live)
         assert "failed to download" not in html
-    html = render(project, Figures(0, (), None, 0, (), Tabs(0, 1, True)), 0, live=True).decode()
+    html = render(project, Figures(0, (), None, Tabs(0, 1, True)), 0, live=True).decode()
     assert "failed to download" in html
 
 

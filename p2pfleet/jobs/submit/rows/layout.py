@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from math import gcd
 from pathlib import Path
@@ -11,8 +12,9 @@ import numpy as np
 import trio
 from msgspec.structs import replace
 
-from p2pfleet.adapters.inputs.row_index import read_row_index
+from p2pfleet.adapters.inputs.row_index import IndexedRows, read_row_index
 from p2pfleet.core.errors import Malformed
+from p2pfleet.core.model.amounts import TIMED
 from p2pfleet.core.model.job import Comparison
 from p2pfleet.core.model.rows import NO_ROWS, RowLayout, Shape
 from p2pfleet.core.wire.tensors import decode_bundle
@@ -35,12 +37,35 @@ def indexed_rows(index: Path | None, items: int) -> RowLayout:
         return NO_ROWS
     counts = np.zeros(items, np.int64)
     task: Mapping[str, Any] | None = None
+    samples, heard = [0] * items, (-1, 0)
     for batch in read_row_index(index):
         sent = batch.units.drop_null().to_numpy()
         np.add.at(counts, sent[sent < items], 1)
         task = batch.task
-    vocabulary = (task or {}).get("vocabulary", 0)
-    return RowLayout(tuple(counts.tolist()), task=task is not None, vocabulary=vocabulary)
+        if task and task.get("amounts") in TIMED:
+            heard = _add_windows(batch, samples, heard)
+    about = task or {}
+    kind, vocabulary = about.get("amounts", ""), about.get("vocabulary", 0)
+    sound_ms = tuple(1000 * one // about["rate"] for one in samples) if kind in TIMED else ()
+    return RowLayout(
+        tuple(counts.tolist()), task=task is not None, vocabulary=vocabulary, kind=kind,
+        sound_ms=sound_ms,
+    )  # fmt: skip
+
+
+def _add_windows(rows: IndexedRows, samples: list[int], heard: tuple[int, int]) -> tuple[int, int]:
+    """Add each window's samples to its item, without those that the window before it covers.
+
+    ``heard`` is that window's recording and end, which is also returned for the next rows.
+    """
+    for item, data in zip(rows.units.to_pylist(), rows.data.to_pylist(), strict=True):
+        recording, _, start, end, _ = json.loads(data)  # a ``WindowSpan``
+        if end is not None:
+            start = max(start, heard[1]) if recording == heard[0] else start
+            if item is not None and item < len(samples):
+                samples[item] += max(0, end - start)
+            heard = recording, max(start, end)
+    return heard
 
 
 def row_inputs(signature: ModelSignature, axis: int) -> tuple[str, ...]:

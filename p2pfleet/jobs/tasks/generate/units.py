@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from p2pfleet.adapters.inputs.row_index import ROW_DATA
 from p2pfleet.adapters.inputs.tables.table import add_note
+from p2pfleet.core.model.amounts import PROMPTS
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.wire.generation import UnitDecoding, prompt_bundle
 from p2pfleet.jobs.tasks.builder import SAME_INPUT, JobBuilder, RowLocation
@@ -72,6 +73,7 @@ class UnitWriter:
         self._size = self._requests = self._longest = self._shortened = self._continued = 0
         job.about.update(end_tokens=encoder.end_tokens, tokenizer=encoder.packed, masks=2)
         job.about["vocabulary"] = encoder.vocabulary
+        job.about["amounts"] = PROMPTS
         job.about["continues"] = encoder.template is None
 
     def write(self, chunk: Chunk, requests: Sequence[Request]) -> None:

@@ -16,6 +16,7 @@ import numpy as np
 
 from p2pfleet.adapters.inputs.row_index import TaskResults
 from p2pfleet.core.errors import option, usage_error
+from p2pfleet.core.model.amounts import SPEECH
 from p2pfleet.core.rules.comparison import TIED_CHOICES
 from p2pfleet.jobs.task_options import TranscribeOptions
 from p2pfleet.jobs.tasks.builder import JobBuilder
@@ -65,7 +66,7 @@ class Transcribe(TranscribeOptions, Task):
             job.about.update(end=settings["end"], first_stamp=settings["first_stamp"])
         tokenizer = packed_tokenizer(read_json(job.model, "tokenizer.json"))
         job.about.update(rate=RATE, languages=languages, tokenizer=tokenizer)
-        job.about["subtitles"] = self.subtitles
+        job.about.update(subtitles=self.subtitles, amounts=SPEECH)
         with interpreting(job.model, SETTINGS):
             task, prompt = self._task(job, settings), self._prompt(job, settings)
             filters, bits = np.array(settings["filters"]), self.mel_bits

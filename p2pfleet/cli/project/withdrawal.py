@@ -1,0 +1,91 @@
+"""Take a volunteer's name off the page of a project that it leaves, and say what stays."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from p2pfleet.adapters.control.client import ControlClient
+from p2pfleet.cli.output import Output
+from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.runtime.replies.public import WITHDRAW_NAME, NameLeft
+
+WAIT_S: Final = 20.0
+
+
+class Withdrawal(NamedTuple):
+    """The ``pages`` that may still show the name, and what to tell the user."""
+
+    pages: list[str]
+    lines: list[str]
+
+
+def withdraw_name(output: Output, home: Path, folder: Path) -> Withdrawal:
+    """Ask the project in ``folder`` to drop the name. No failure keeps the user from leaving."""
+    from p2pfleet.adapters.store import load_or_create_identity, peer_of
+    from p2pfleet.node.figures.withdrawal import page_servers, remedy
+    from p2pfleet.node.project import read_project
+
+    try:
+        project = read_project(folder)
+        if project is None or not (folder / "node.sqlite").exists():  # no node has run
+            return Withdrawal([], [])
+        me = peer_of(load_or_create_identity(folder / "identity.key"))
+    except P2pfleetError as error:
+        return Withdrawal([], [f"if you chose a name, it stays on the project's page: {error}"])
+    pages = sorted(set(page_servers(project.description).values()))
+    try:
+        left = _ask(output, home, folder)
+    except P2pfleetError as error:
+        left, why = NameLeft(pages, []), f"this machine could not tell it ({error.message})"
+    else:
+        why = "the machine behind it could not be reached"
+    if left is None:
+        return Withdrawal([], [])
+    lines = []
+    if cleared := [page for page in pages if page not in left.pages]:
+        lines.append(f"your name is off {' and '.join(cleared)}")
+        if any(page not in (host.page for host in project.hosts) for page in cleared):
+            lines[-1] += "; if that page is a static copy, from its next export on"
+    if left.pages:
+        lines.append(f"your name may stay on {' and '.join(left.pages)}, because {why}")
+        lines.append(remedy(project.description, me))
+    elif left.peers:
+        lines.append(
+            f"machines of the project that were offline keep it in their own lists: "
+            f"{len(left.peers)}"
+        )
+    return Withdrawal(left.pages, lines)
+
+
+def _ask(output: Output, home: Path, folder: Path) -> NameLeft | None:
+    """Withdraw the name through the running node, or through one that computes nothing.
+
+    Returns ``None`` if no node of the project can have a name.
+    """
+    import trio
+    from msgspec.structs import replace
+
+    from p2pfleet.config.node_file import load_config
+    from p2pfleet.node.figures.withdrawal import holders_file
+    from p2pfleet.node.logs import logged_aside
+    from p2pfleet.node.projects import project_configs
+
+    client, first = ControlClient(folder, 2 * WAIT_S), load_config(None, data_dir=home)
+    running = client.alive()
+    if not (first.display_name or holders_file(folder).load()):
+        return None
+    output.note("taking your name off the project's page")
+    if running:
+        return WITHDRAW_NAME.call_sync(client, wait_s=WAIT_S)
+    own = next(one for one in project_configs(first) if one.data_dir == folder)
+    config = replace(own, display_name="", roles=("publisher",), slots=0, visitors=False)
+
+    async def ask() -> object:
+        from p2pfleet.node.app import open_node
+
+        async with open_node(config) as node:
+            return await node.call(WITHDRAW_NAME.name, wait_s=WAIT_S, told=bool(own.display_name))
+
+    with logged_aside(home / "client.log", config.log_level):
+        return WITHDRAW_NAME.decode(trio.run(ask))

@@ -1,0 +1,185 @@
+"""A laptop's jobs and the volunteers' names on the pages of two hosts, with real nodes."""
+
+from __future__ import annotations
+
+import itertools
+import time
+from contextlib import ExitStack
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from p2pfleet import Client
+from p2pfleet.core.model.ids import peer_text
+from p2pfleet.core.model.network import NetworkParameters
+from p2pfleet.core.rules.hosts import Host
+from p2pfleet.jobs.tasks.pictures import encoder as pictures
+from p2pfleet.node.data_dir import join_network
+from p2pfleet.node.owner.names import names_file
+from p2pfleet.node.owner.records import folder_key
+from p2pfleet.node.project import sign_project
+from tests.e2e import local
+from tests.e2e.local import wait_until
+from tests.e2e.test_project_page import free_port
+from tests.jobs.tasks.tiny import WORDS, picture_model, text_model
+
+pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore:the image processor")]
+
+PAGES = ("https://one.example.org", "https://two.example.org")
+
+
+QUIET = 'mdns = false\nupnp = false\n{}\n[energy]\nbased_on = "none"\n'
+
+
+@pytest.fixture(scope="module")
+def project(tmp_path_factory):
+    """Two named volunteers and the first host run. The owner never does."""
+    folder, keys = tmp_path_factory.mktemp("figures"), {}
+    for name in ("owner", "laptop", "one", "two", "Ada", "Bo"):
+        (folder / name).mkdir(mode=0o700)
+        keys[name] = folder_key(folder / name)
+    parameters = NetworkParameters("birds", True, keys["owner"].peer)
+    listen = {name: f"/ip4/127.0.0.1/tcp/{free_port()}" for name in ("one", "two")}
+    addresses = [f"{at}/p2p/{peer_text(keys[name].peer)}" for name, at in listen.items()]
+    addresses += [Host(keys[name].peer, url).entry for name, url in zip(listen, PAGES, strict=True)]
+    signed = sign_project(
+        folder / "owner", parameters, keys["owner"], time.time_ns() // 10**6, name="Birds",
+        page=PAGES[0], contact="a@b.org", publishers=(keys["laptop"].peer,), addresses=addresses,
+    )  # fmt: skip
+    with ExitStack() as stack:
+        nodes = {}
+        for name in keys.keys() - {"owner"}:
+            home, address = folder / name, listen.get(name, "/ip4/127.0.0.1/tcp/0")
+            role = "bootstrap" if name in listen else "publisher"
+            settings = f'listen = ["{address}"]\nroles = ["{role}"]'
+            if name in ("Ada", "Bo"):
+                settings = settings.replace(role, "volunteer") + f'\ndisplay_name = "{name}"'
+            join_network(home, signed.network)
+            (home / "project.json").write_bytes(signed.document)
+            (home / "node.toml").write_text(QUIET.format(settings))
+            nodes[name] = local.NodeProcess(home, "run", "--data-dir", home)
+            stack.callback(nodes[name].stop)
+        for name in ("one", "Ada", "Bo"):
+            nodes[name].start()
+        wait_until("both names", lambda: len(nodes["one"].client.call("names")) == 2)
+        hosts, publisher = (nodes["one"], nodes["two"]), peer_text(keys["laptop"].peer)
+        yield SimpleNamespace(folder=folder, hosts=hosts, publisher=publisher, **nodes)
+
+
+def running(*nodes):
+    for node in nodes:
+        if not node.client.alive():
+            node.start()
+
+
+def page(project, host=0):
+    return project.hosts[host].client.call("public", publishers=[project.publisher])
+
+
+def leaders(project, host=0):
+    return {one["name"]: one["amounts"] for one in page(project, host)["work"]["leaders"]}
+
+
+def embed(project, texts, *options):
+    folder = project.folder
+    (folder / "texts.txt").write_text("\n".join(texts))
+    return local.document(
+        "embed", text_model(folder / "model"), folder / "texts.txt", "--quorum", "2",
+        "--output", folder / f"{len(list(folder.iterdir()))}.csv", *options,
+        "--data-dir", folder / "laptop",
+    )  # fmt: skip
+
+
+TEXTS = [" ".join(words) for words in itertools.product(WORDS[5:], repeat=4)]
+
+
+def test_a_short_command_leaves_its_exact_figures_on_the_page(project):
+    embed(project, TEXTS[:300], "--purpose", "Search old letters")
+
+    shown = page(project)  # no waiting: the command has ended only after the host's answer
+    (job,) = shown["jobs"]
+    assert (job["purpose"], job["completed"], job["kind"]) == ("Search old letters", True, "texts")
+    assert (job["done"], job["items"], shown["online"]) == (300, 300, 2)
+    assert (shown["work"]["amounts"], shown["work"]["helpers"]) == ({"texts": 300}, 2)
+    assert leaders(project) == {"Ada": {"texts": 300}, "Bo": {"texts": 300}}
+
+    def credit():
+        return local.p2pfleet("credit", "--data-dir", project.Ada.data_dir).stdout
+
+    wait_until("the volunteer knows what it did", lambda: " 300 texts " in credit())
+
+    embed(project, TEXTS[300:320], "--private")
+    assert page(project) == shown
+    embed(project, TEXTS[:310] + TEXTS[309:310])
+    assert page(project)["jobs"][0]["items"] == 311
+    assert page(project)["work"]["amounts"] == {"texts": 311}, "reused rows count once"
+
+
+@pytest.mark.long
+def test_parts_are_one_job_and_a_new_host_gets_removed_ones(project, monkeypatch):
+    before, folder, laptop = page(project)["work"]["amounts"], project.folder, project.laptop
+    monkeypatch.setattr(pictures, "FIRST_PART_PICTURES", 16)
+    monkeypatch.setattr(pictures, "LARGE_UNIT_PIXELS", 2 * 8**2)
+    rows = [np.full((8, 8, 3), number, np.uint8) for number in range(60)]
+    laptop.start()
+    with Client(data_dir=laptop.data_dir) as client:
+        client.classify(picture_model(folder / "pictures"), rows, quorum=2)
+    jobs = [job for job in laptop.client.call("jobs") if job["own"]]
+    assert len(jobs[-1]["parts"]) > 1
+    laptop.client.call("remove", jobs=[job["id"] for job in jobs], unfetched=True)
+    laptop.stop()
+    wait_until("the sum", lambda: page(project)["work"]["amounts"] == {**before, "pictures": 60})
+    first = page(project)
+    shown = [(job["name"], job["done"]) for job in first["jobs"] if job["kind"] == "pictures"]
+    assert shown == [("classify pictures", 60)]
+
+    for node in (project.Ada, project.Bo, project.one):
+        node.kill()
+    running(project.one)
+    assert page(project)["work"] == first["work"], "the totals and the names are on disk"
+    running(project.two, project.Ada, project.Bo, laptop)
+    wait_until("the new host has all", lambda: page(project, 1)["work"] == first["work"])
+    assert page(project, 1)["jobs"] == first["jobs"]
+    laptop.stop()
+
+
+def saved_names(host):
+    return sorted(names_file(host.data_dir).load().values())
+
+
+def test_leaving_takes_the_name_off_every_page(project):
+    embed(project, TEXTS[400:410])
+    assert saved_names(project.one) == ["Ada", "Bo"]
+    project.Ada.stop()
+    running(project.two, project.Ada)
+
+    left = local.p2pfleet("leave", "--data-dir", project.Ada.data_dir)
+
+    assert f"your name is off {PAGES[0]} and {PAGES[1]}\n" in left.stdout
+    assert (list(leaders(project)), saved_names(project.one)) == (["Bo"], ["Bo"])
+
+
+@pytest.mark.long
+def test_a_host_that_is_off_is_named_until_it_has_dropped_the_name(project):
+    bo, stays = project.Bo, f"stays on {PAGES[1]} until"
+
+    def status():
+        return local.p2pfleet("status", "--data-dir", bo.data_dir).stdout
+
+    project.two.stop()
+    bo.client.call("configure", display_name="")
+    wait_until("the first page is clear", lambda: stays in status())
+    bo.stop()
+    bo.start()
+    wait_until("the node still knows", lambda: stays in status())
+    assert "Bo" not in leaders(project)
+    bo.client.call("configure", display_name="Bo")
+    wait_until("the name is back", lambda: "Bo" in leaders(project))
+    bo.stop()
+
+    left = local.p2pfleet("leave", "--data-dir", bo.data_dir)
+
+    assert f"your name is off {PAGES[0]}\nyour name may stay on {PAGES[1]}," in left.stdout
+    assert (left.returncode, "Ask a@b.org" in left.stdout) == (0, True)
+    assert "Bo" not in leaders(project)
