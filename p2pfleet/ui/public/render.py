@@ -16,7 +16,7 @@ import segno
 from markdown_it import MarkdownIt
 from markdown_it.token import Token
 
-from p2pfleet.adapters.browser.site import download_notice
+from p2pfleet.adapters.browser.site import download_notice, size_text
 from p2pfleet.core.model.amounts import amounts_text, count_text
 from p2pfleet.node.project.document import KEYS_FILE, PROJECT_FILE, Project
 from p2pfleet.node.project.source import Source
@@ -104,10 +104,6 @@ def render(
     return html.encode()
 
 
-def _size(mebibytes: int) -> str:
-    return f"{mebibytes // 1024:,} GiB" if mebibytes % 1024 == 0 else f"{mebibytes:,} MiB"
-
-
 @functools.lru_cache(maxsize=1)
 def _qr_code(link: str) -> str:
     code = segno.make_qr(link, error="m")
@@ -126,7 +122,7 @@ def _template() -> jinja2.Template:
     environment.filters |= {
         "count": count_text,
         "amounts": amounts_text,
-        "size": _size,
+        "size": size_text,
         "digits": "{:,}".format,
     }
     environment.filters["notice"] = download_notice
