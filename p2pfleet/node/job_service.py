@@ -184,7 +184,7 @@ class JobService:
         prepared_s = request.prepared_s + time.monotonic() - began
         assert draft.first is not None
         chosen = draft.table.chosen if isinstance(draft.table, PrivateTable) else ()
-        needs = JobNeeds(draft.manifest, draft.needs, chosen)
+        needs = JobNeeds(draft.manifest, draft.needs, chosen, not_for_tabs=draft.not_for_tabs)
         remembered = await trio.to_thread.run_sync(self.uploads.rate)
         network = msgspec.structs.replace(
             await self._capacity(needs, draft, 0 if request.local else DISCOVERY_S),
@@ -207,7 +207,7 @@ class JobService:
         members = self._node.membership
         await trio.sleep(max(0.0, self._started + DISCOVERY_S - time.monotonic()))
         await refresh_offers(self.driver, self.clock)
-        peers = [peer for peer in members.candidates() if members.here(peer)]
+        peers = members.with_slots()
         offers = [members.offers[peer][1] for peer in peers if peer in members.offers]
         line = Line.of(upload_mbit, await trio.to_thread.run_sync(self.uploads.rate))
         return {

@@ -1,4 +1,4 @@
-"""Ask the connected volunteers for their offers when an estimate or a waiting job needs them."""
+"""Ask the connected volunteers and gateways for offers, for an estimate or a waiting job."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import trio
 from p2pfleet.core.events import OffersWanted
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.state.node.survey import short_of_volunteers
+from p2pfleet.core.state.node.tab_offer import possible_gateways
 from p2pfleet.ports.clock import Clock
 from p2pfleet.runtime.driver import Driver
 
@@ -15,14 +16,16 @@ ANSWER_S = 5.0
 
 
 async def refresh_offers(driver: Driver, clock: Clock) -> None:
-    """Ask for offers, and return when every volunteer has answered or after ``ANSWER_S``."""
+    """Ask for offers, and return when every peer has answered or after ``ANSWER_S``."""
     members, asked_at = driver.node.membership, clock.monotonic_ms()
     asked = [peer for peer in members.candidates() if peer not in members.older]
+    gateways = possible_gateways(driver.node)
     await driver.carry_out(OffersWanted())
     with trio.move_on_after(ANSWER_S):
-        for peer in asked:
-            while members.here(peer) and members.offers.get(peer, (-1,))[0] < asked_at:
-                await driver.changed()
+        for peers, answers in ((asked, members.offers), (gateways, members.tab_offers)):
+            for peer in peers:
+                while members.here(peer) and answers.get(peer, (-1,))[0] < asked_at:
+                    await driver.changed()
 
 
 async def watch_offers(driver: Driver, clock: Clock) -> None:

@@ -65,9 +65,11 @@ def job_view(node: Node, job: Job, now: Millis, custody: CustodyView) -> JobView
     waiting = None if found is None else waiting_view(found, limits, weights_bytes=weights)
     reason = _job_reason(node, job) if waiting is None else waiting["summary"]
     not_for_tabs = "" if job.visitors is None else job.visitors.refusal
-    if waiting is not None and job.settlement.gateways:
+    if found is not None and found.tabs:  # the summary names them
+        not_for_tabs = found.not_for_tabs
+    elif waiting is not None and job.settlement.gateways:
         reason += f"; browser tabs that have taken part: {len(job.settlement.gateways):,}"
-    if waiting is not None and not_for_tabs:
+    elif waiting is not None and not_for_tabs:
         reason += f"; browser tabs skip the job, because {not_for_tabs}"
     ended = job.ended("active", None, now)
     waiting_rows = 0 if job.publisher is None else job.publisher.judge.rows_waiting()

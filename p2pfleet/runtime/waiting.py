@@ -4,14 +4,27 @@ from __future__ import annotations
 
 from p2pfleet.core.errors import option
 from p2pfleet.core.model.job import Limits
-from p2pfleet.core.state.node.survey import ABLE, Cause, Group, Survey
-from p2pfleet.runtime.replies.jobs import WaitingView
+from p2pfleet.core.rules.tabs import GENERATES, UNCHECKED
+from p2pfleet.core.state.node.survey import ABLE, Cause, Group, Survey, TabGroup
+from p2pfleet.runtime.replies.jobs import NOT_FOR_TABS, TABS, CauseView, WaitingView
 
 NOBODY_ADVICE = (
     "Check that volunteers run on this network ('p2pfleet peers' on one of them), that the "
     "bootstrap addresses in its network.toml are correct and reachable, and that no firewall "
     "blocks them."
 )
+_ENTRY_ADVICE = {
+    None: NOBODY_ADVICE,
+    True: "This node has reached the project's server, but nobody computes for the project now. "
+    "Share the project's link, which 'p2pfleet project show' prints.",
+    False: "Volunteers reach this node through the project's host. Check that the host runs "
+    "('p2pfleet status' on it), and that this machine can reach it ('p2pfleet doctor').",
+}
+_OTHERS_ADVICE = "Volunteers who have installed p2pfleet on Linux compute more jobs than tabs do."
+_TABS_ADVICE = {
+    GENERATES: "Only volunteers who have installed p2pfleet on Linux generate text.",
+    UNCHECKED: "The log of the node that serves the tabs says why the check failed.",
+}
 _WEIGHTS_ADVICE = (
     "The model's weights alone take {weights_mb:,} MiB. Ask the owners to set "
     "'memory_mb = {memory_mb}' in node.toml, or use a smaller or quantised model."
@@ -77,6 +90,10 @@ _WORDS: dict[Cause, tuple[str, str]] = {
         "{is} not chosen for this private job",
         "Start the chosen volunteers, or name others with {volunteers}.",
     ),
+    "banned": (
+        "{is} banned",
+        "'p2pfleet project bans' lists the bans, and 'p2pfleet project unban' lifts one.",
+    ),
     "distrusted": (
         "{is} excluded for wrong results",
         "'p2pfleet reputation' shows why volunteers are excluded.",
@@ -116,28 +133,43 @@ def waiting_view(
         weights_bytes: The size of the weights beside its model.
         published: False for an estimate, where nobody can have joined yet.
     """
-    able = len(found.peers(*ABLE))
-    described = [_described(group, asked, published, weights_bytes) for group in found.groups]
-    summary = f"{found.connected} connected: {', '.join(text for text, _ in described)}"
-    advice = [remedy for _, remedy in described if remedy]
-    if not found.groups:
-        summary, advice = "no volunteer is connected", [NOBODY_ADVICE]
+    able = len(found.peers(*ABLE)) + found.able_tabs
+    connected = found.connected + sum(group.count for group in found.tabs)
+    causes: list[CauseView] = []
+    advice = []
+    for group in found.groups:
+        text, remedy = _described(group, asked, published, weights_bytes)
+        causes.append({"cause": group.cause, "count": len(group.peers), "text": text})
+        advice.append(remedy)
+    for tabs in found.tabs:
+        cause = NOT_FOR_TABS if tabs.reason else TABS
+        causes.append({"cause": cause, "count": tabs.count, "text": _tabs_text(tabs)})
+        advice.append(_TABS_ADVICE.get(tabs.reason, _OTHERS_ADVICE if tabs.reason else ""))
+    summary = f"{connected} connected: {', '.join(one['text'] for one in causes)}"
+    if not causes:
+        summary, advice = "no volunteer is connected", [_ENTRY_ADVICE[found.entry]]
+        if found.entry is False:
+            summary += ", and neither is the project's host"
     elif 0 < able < found.needed:
         summary += f"; a unit needs {found.needed}"
         advice.append(f"Start more volunteers, or ask for fewer replicas with {option('quorum')}.")
     if able < found.needed and found.peers("numeric_class"):
         summary += f"; {option('audit', 0)} accepts other classes, without an error bound"
     return {
-        "connected": found.connected,
+        "connected": connected,
         "able": able,
         "needed": found.needed,
-        "causes": [
-            {"cause": group.cause, "count": len(group.peers), "text": text}
-            for group, (text, _) in zip(found.groups, described, strict=True)
-        ],
+        "causes": causes,
         "summary": summary,
-        "advice": " ".join(advice),
+        "advice": " ".join(dict.fromkeys(filter(None, advice))),
     }
+
+
+def _tabs_text(group: TabGroup) -> str:
+    tabs = "1 browser tab" if group.count == 1 else f"{group.count:,} browser tabs"
+    if not group.reason:
+        return f"{tabs} can compute the job"
+    return f"{tabs} {'skips' if group.count == 1 else 'skip'} the job because {group.reason}"
 
 
 def _described(group: Group, asked: Limits, published: bool, weights_bytes: int) -> tuple[str, str]:

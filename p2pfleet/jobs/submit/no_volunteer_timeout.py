@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError, find_commands
-from p2pfleet.runtime.replies.jobs import JobView
+from p2pfleet.runtime.replies.jobs import TABS, JobView
 from p2pfleet.system.clocks import SleepWatch
 
 VOLUNTEER_TIMEOUT_S = 30.0
@@ -53,8 +53,9 @@ def is_summary(job: JobView) -> bool:
 class NoVolunteerTimeout:
     """Fail a job that no volunteer joins within ``timeout_s``; ``None`` waits forever.
 
-    The time starts again whenever more of the model has been sent, after a sleep, and while the
-    disk stalls the job. A job that its publisher computes too has no limit.
+    The time starts again whenever more of the model has been sent, after a sleep, while the
+    disk stalls the job, and while tabs that it suits wait for their gateway to fetch it. A job
+    that its publisher computes too has no limit.
     """
 
     def __init__(self, timeout_s: float | None) -> None:
@@ -82,7 +83,12 @@ class NoVolunteerTimeout:
         if self._deadline is None or job.get("own_cores"):
             return
         sent = upload["sent_bytes"] if (upload := job.get("upload")) else 0
-        if self._sleep.slept() or sent != self._sent_bytes or job.get("disk_trouble"):
+        tabs = (
+            any(one["cause"] == TABS for one in job["waiting"]["causes"])
+            if job["waiting"]
+            else False
+        )
+        if self._sleep.slept() or sent != self._sent_bytes or job.get("disk_trouble") or tabs:
             self._sent_bytes = sent
             self.restart()
         if time.monotonic() < self._deadline:
@@ -96,8 +102,15 @@ class NoVolunteerTimeout:
         if waiting and waiting["connected"]:
             problem = f"no volunteer took the job {within}; {waiting['summary']}."
             remedy = waiting["advice"]
+        elif waiting:
+            remedy = waiting["advice"] or remedy
         reason = job["reason"]
         if reason and not is_summary(job):
             problem += f" The job waits: {reason}."
-        suggestion = find_commands(remedy, "reputation", "identity show") + f" {advice}"
+        suggestion = (
+            find_commands(
+                remedy, "reputation", "identity show", "doctor", "project (?:show|bans|unban)"
+            )
+            + f" {advice}"
+        )
         raise P2pfleetError(problem, suggestion, ExitCode.NO_PEERS)

@@ -43,12 +43,14 @@ from p2pfleet.core.model.memory import UNSHARED, Sharing
 from p2pfleet.core.model.needs import WEIGHTS
 from p2pfleet.core.model.rows import NO_ROWS, RowLayout
 from p2pfleet.core.rules.comparison import FLOATS
+from p2pfleet.core.rules.tabs import unfit_outputs, unfit_table
 from p2pfleet.core.rules.terms import ITEM_OVERHEAD_US, Load
 from p2pfleet.core.state.job.neighbours import Supply
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest, Ringer
 from p2pfleet.core.wire.names import MAX_TABLE_BYTES
 from p2pfleet.core.wire.tables import options_of, with_needs, with_options
+from p2pfleet.core.wire.tensors import decode_bundle
 from p2pfleet.core.wire.weights_range import without_trailer
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.jobs.submit import legacy
@@ -149,6 +151,15 @@ class PreparedJob(msgspec.Struct, frozen=True):
     def options(self) -> RunOptions:
         """How its units are executed."""
         return PLAIN if self.table is None else options_of(self.table)
+
+    @property
+    def not_for_tabs(self) -> str:
+        """Why visitors' tabs would skip it, by its table and the trial's output."""
+        if why := "" if self.table is None else unfit_table(self.manifest, self.table):
+            return why
+        outputs = b"" if self.first is None else self.first.outputs
+        tensors = decode_bundle(outputs, len(outputs)) if outputs else ()
+        return unfit_outputs(self.manifest, (tensor.dtype for tensor in tensors))
 
     def terms(self) -> TermsView:
         """What the job asks for, in plain words and numbers."""

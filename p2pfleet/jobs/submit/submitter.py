@@ -34,7 +34,8 @@ from p2pfleet.core.model.needs import BATCHES, CLASS, GENERATION, PROMPT_BATCHES
 from p2pfleet.core.model.rows import NO_ROWS, RowLayout, StoredLayout
 from p2pfleet.core.rules import audit
 from p2pfleet.core.state.job.neighbours import EVERYBODY, NEIGHBOURS_MIN
-from p2pfleet.core.state.node.survey import ABLE, JobNeeds, survey
+from p2pfleet.core.state.node.survey import ABLE, JobNeeds, survey, tab_offers
+from p2pfleet.core.state.node.tab_offer import possible_gateways
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.jobs.group import Member, unit_names
@@ -313,26 +314,46 @@ class Submitter:
     ) -> Audience:
         """Count the connected volunteers that could run the job by whether they accept batches.
 
-        A publisher that computes its own share does not wait for any to connect.
+        A publisher that computes its own share does not wait for any to connect. Tabs count
+        unless the request alone excludes them.
         """
         own = self.own_cores(request)
         members = self._driver.node.membership
 
         def connected() -> set[PeerId]:
-            return {peer for peer in members.candidates() if not chosen or peer in chosen}
+            return {peer for peer in members.with_slots() if not chosen or peer in chosen}
+
+        for_tabs = not request.private and request.decoding is None and request.budget is None
+
+        def gateways() -> set[PeerId]:
+            return set(possible_gateways(self._driver.node)) if for_tabs else set()
+
+        def tabs() -> int:
+            found = tab_offers(self._driver.node, Millis(self._clock.monotonic_ms()))
+            return sum(offer.tabs for _, offer in found) if for_tabs else 0
+
+        answered: set[PeerId] = set()
 
         with trio.move_on_after(max(0.0, self._discovered - time.monotonic())):
-            while not own and len(connected()) < first_replicas(stop):
-                await self._driver.changed()
+            while not own and len(connected()) + tabs() < first_replicas(stop):
+                if new := gateways() - answered:
+                    await refresh_offers(self._driver, self._clock)
+                    answered |= new
+                else:
+                    await self._driver.changed()
         # A volunteer that does not answer delays one job, not each.
         silent = {
             one for one in connected() if one not in members.offers and one not in members.older
         }
         stale = time.monotonic() > self._offers_until and len(connected()) >= NEIGHBOURS_MIN
-        if stale or silent - self._asked:
+        # Tabs come and go unseen, so their gateways are asked each time.
+        silent |= gateways() - members.tab_offers.keys()
+        if stale or silent - self._asked or gateways() - silent - answered:
             self._offers_until = time.monotonic() + OFFERS_S
             await refresh_offers(self._driver, self._clock)
-        self._asked = {peer for peer in silent if peer not in members.offers}
+        self._asked = {
+            peer for peer in silent if peer not in {*members.offers, *members.tab_offers}
+        }
         offers = [members.offers[peer][1] for peer in connected() if peer in members.offers]
         current = sum(BATCHES in offer.accepts for offer in offers)
         older = len(offers) - current + sum(peer in members.older for peer in connected())
@@ -347,7 +368,9 @@ class Submitter:
         ready = [p for p in connected() if p in members.offers and members.offers[p][1].available]
         served = partial(self._driver.node.standing.served, model_class=request.model_class)
         slots = tuple(members.records[peer].slots for peer in ready if served(peer))
-        return Audience(current, older, counts, tuple(sorted(classes)), own, slots)
+        visitors = tabs()
+        counts, slots = (*counts, *[0] * visitors), (*slots, *[1] * visitors)
+        return Audience(current + visitors, older, counts, tuple(sorted(classes)), own, slots)
 
     async def retry(
         self,

@@ -29,6 +29,10 @@ class EffortView(TypedDict):
     budget: int | None
 
 
+TABS, NOT_FOR_TABS = "tabs", "not_for_tabs"
+"""The causes of browser tabs that can compute a job, and of those that skip it."""
+
+
 class CauseView(TypedDict):
     cause: str
     count: int
@@ -36,8 +40,8 @@ class CauseView(TypedDict):
 
 
 class WaitingView(TypedDict):
-    """The ``connected`` volunteers: how many are ``able`` (no obstacle is known), and how many a
-    unit needs."""
+    """The ``connected`` volunteers and tabs: how many are ``able`` (no obstacle is known), and how
+    many a unit needs."""
 
     connected: int
     able: int

@@ -1,4 +1,4 @@
-"""Count the connected volunteers by what keeps each from a job (``protocol/offers.md``).
+"""Count the connected volunteers and tabs by what keeps each from a job (``protocol/offers.md``).
 
 A survey rests on what peers say of themselves. It feeds explanations, estimates and the plan of a
 new job, and no state machine reads it.
@@ -6,12 +6,13 @@ new job, and no state machine reads it.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections import Counter
+from collections.abc import Collection, Iterator
 from typing import Literal, get_args
 
 import msgspec
 
-from p2pfleet.core.model.ids import Millis, PeerId
+from p2pfleet.core.model.ids import JobId, Millis, PeerId
 from p2pfleet.core.model.needs import (
     ALL_CONTRIB_OPS,
     BATCHES,
@@ -21,9 +22,11 @@ from p2pfleet.core.model.needs import (
     GENERATION,
 )
 from p2pfleet.core.rules.consent import STRANGERS_GRADES, refused
+from p2pfleet.core.rules.tabs import PRIVATE, beyond_tab, unfit_for_visitors
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node.state import NodeState
-from p2pfleet.core.wire.messages import Manifest, Offer
+from p2pfleet.core.state.node.tab_offer import tabs_offer
+from p2pfleet.core.wire.messages import Manifest, Offer, TabsOffer
 
 OFFER_LIFE_MS = 15_000
 
@@ -40,6 +43,7 @@ Cause = Literal[
     "sandbox",
     "runtime",
     "not_chosen",
+    "banned",
     "distrusted",
     "unlisted",
     "unavailable",
@@ -58,11 +62,34 @@ class Group(msgspec.Struct, frozen=True):
     most: int = 0
 
 
+class TabGroup(msgspec.Struct, frozen=True):
+    """Visitors' tabs at this node or at connected gateways, and why they skip a job, if they do."""
+
+    count: int
+    reason: str = ""
+
+
 class Survey(msgspec.Struct, frozen=True):
-    """The connected volunteers by cause, and how many of them a unit needs at first."""
+    """The connected volunteers by cause, and how many of them a unit needs at first.
+
+    ``entry`` tells whether a node through which volunteers enter the project is connected: a host,
+    or without hosts the owner, if that is another node. It is ``None`` if that says nothing.
+    """
 
     groups: tuple[Group, ...]
     needed: int
+    tabs: tuple[TabGroup, ...] = ()
+    entry: bool | None = None
+
+    @property
+    def able_tabs(self) -> int:
+        """The number of tabs with no known obstacle."""
+        return sum(group.count for group in self.tabs if not group.reason)
+
+    @property
+    def not_for_tabs(self) -> str:
+        """Why the tabs skip the job, if there are some and all do."""
+        return "" if self.able_tabs or not self.tabs else self.tabs[0].reason
 
     @property
     def connected(self) -> int:
@@ -75,24 +102,42 @@ class Survey(msgspec.Struct, frozen=True):
 
 
 class JobNeeds(msgspec.Struct, frozen=True):
-    """What decides who may run a job, published or not. ``chosen`` is empty if anybody may."""
+    """What decides who may run a job, published or not. ``chosen`` is empty if anybody may.
+
+    ``not_for_tabs`` is an obstacle to all tabs that the other fields do not show.
+    """
 
     manifest: Manifest
     needs: Collection[str] = ()
     chosen: Collection[PeerId] = ()
     excluded: Collection[PeerId] = ()
     joined: Collection[PeerId] = ()
+    banned: Collection[PeerId] = ()
+    job: JobId | None = None
+    not_for_tabs: str = ""
 
 
 def survey(node: NodeState, terms: JobNeeds, needed: int, now: Millis) -> Survey:
     """Group the connected volunteers by the first cause that applies to each."""
     found: dict[Cause, dict[PeerId, int]] = {cause: {} for cause in get_args(Cause)}
     for peer in sorted({*node.membership.candidates(), *terms.joined}):
-        if node.membership.here(peer):
+        if _computes(node, peer):
             cause, limit = _cause(node, terms, peer, now)
             found[cause][peer] = limit
     groups = (Group(cause, tuple(by), max(by.values())) for cause, by in found.items() if by)
-    return Survey(tuple(groups), needed)
+    tabs = Counter[str]()
+    for gateway, offer in tab_offers(node, now):
+        tabs[_tabs_obstacle(terms, gateway, offer)] += offer.tabs
+    by_reason = tuple(TabGroup(count, reason) for reason, count in sorted(tabs.items()))
+    return Survey(tuple(groups), needed, by_reason, _entry(node))
+
+
+def tab_offers(node: NodeState, now: Millis) -> Iterator[tuple[PeerId, TabsOffer]]:
+    """Yield the gateways that have tabs for this node, itself included, with their offers."""
+    offers = {**node.membership.tab_offers, node.me: (now, tabs_offer(node, node.me, now))}
+    for gateway, (at, offer) in sorted(offers.items()):
+        if offer.tabs and now - at <= OFFER_LIFE_MS:
+            yield gateway, offer
 
 
 def short_of_volunteers(node: NodeState, job: Job, now: Millis) -> bool:
@@ -100,7 +145,8 @@ def short_of_volunteers(node: NodeState, job: Job, now: Millis) -> bool:
     settlement = job.settlement
     if job.publisher is None or not (settlement.count("open") or settlement.count("contested")):
         return False
-    joined = sum(map(node.membership.here, job.participants.peers)) + len(settlement.gateways)
+    joined = sum(_computes(node, peer) for peer in job.participants.peers)
+    joined += len(settlement.gateways)
     return joined < settlement.at_first or not settlement.running(now)
 
 
@@ -110,12 +156,43 @@ def job_survey(node: NodeState, job: Job, now: Millis) -> Survey | None:
         return None
     chosen = () if job.private is None else job.private.chosen or ()
     terms = JobNeeds(
-        job.manifest, job.needs, chosen, job.settlement.excluded, job.participants.peers
+        job.manifest,
+        job.needs,
+        chosen,
+        job.settlement.excluded,
+        job.participants.peers,
+        job.participants.banned,
+        job.id,
+        "" if job.private is None else PRIVATE,
     )
     # In a task the publisher seconds a lone newcomer, unless that is a visitor.
     seconded = job.settlement.vets_voters and not job.settlement.gateways
     found = survey(node, terms, 1 if seconded else job.settlement.at_first, now)
     return found if len(found.peers("working")) < found.needed else None
+
+
+def _computes(node: NodeState, peer: PeerId) -> bool:
+    """Whether a peer is present and has slots. A host or a mere gateway is no volunteer."""
+    record = node.membership.records.get(peer)
+    return node.membership.here(peer) and record is not None and record.slots > 0
+
+
+def _entry(node: NodeState) -> bool | None:
+    if hosts := node.consent.hosts:
+        return any(map(node.membership.here, hosts))
+    owner = node.consent.signer if node.consent.description else None
+    return True if owner is not None and node.membership.here(owner) else None
+
+
+def _tabs_obstacle(terms: JobNeeds, gateway: PeerId, offer: TabsOffer) -> str:
+    told = (one.reason for one in offer.skipped if one.job == terms.job)
+    return (
+        terms.not_for_tabs
+        or unfit_for_visitors(terms.manifest, terms.needs, bool(terms.chosen))
+        or ("the node that serves the tabs is banned" if gateway in terms.banned else "")
+        or next(told, "")
+        or beyond_tab(terms.manifest, offer.memory_bytes, offer.download_bytes)
+    )
 
 
 def _cause(node: NodeState, terms: JobNeeds, peer: PeerId, now: Millis) -> tuple[Cause, int]:
@@ -125,6 +202,8 @@ def _cause(node: NodeState, terms: JobNeeds, peer: PeerId, now: Millis) -> tuple
         offer = None
     if terms.chosen and peer not in terms.chosen:
         return "not_chosen", 0
+    if peer in terms.banned:
+        return "banned", 0
     if peer in terms.excluded or peer in node.standing.proved:
         return "distrusted", 0
     if not node.standing.served(peer, terms.manifest.trust.model_class, terms.manifest.issued_ms):

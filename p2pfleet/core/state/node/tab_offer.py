@@ -51,6 +51,15 @@ def skipped_by(job: Job, peer: PeerId, memory_bytes: int, download_bytes: int) -
     return beyond_tab(job.manifest, memory_bytes, download_bytes)
 
 
+def possible_gateways(node: NodeState) -> tuple[PeerId, ...]:
+    """Return the present peers that compute nothing themselves, and would answer with tabs."""
+    members = node.membership
+    if node.consent.description is None:
+        return ()
+    computing = set(members.with_slots())
+    return tuple(p for p in members.present() if p in members.host_aware and p not in computing)
+
+
 def tabs_offer(node: NodeState, publisher: PeerId, now: Millis) -> TabsOffer:
     """Describe this node's ready tabs to a publisher, which may be this node."""
     visits = node.visits if node.admits(publisher) else {}

@@ -50,7 +50,7 @@ UNCOMPRESSED = ("p2pfleet/0.1.0", "p2pfleet/0.3.0.dev0")
 class NetworkCapacity(msgspec.Struct, frozen=True):
     """What a publisher sees of the network now.
 
-    ``slots`` has the number of slots of each volunteer that can take the job, and ``survey``
+    ``slots`` has the slots of each volunteer or tab that can take the job, and ``survey``
     says why the others cannot. ``publishers`` is how many others have open jobs. ``checks`` is the
     median in the publisher's trust snapshot, ``None`` without one. ``cpu_w`` is the power of a busy
     thread, and ``told`` whether this machine's owner configured it. ``auditors`` is how many
@@ -89,7 +89,7 @@ class NetworkCapacity(msgspec.Struct, frozen=True):
         found = survey(node, terms, 1 if weighted else _replicas(terms.manifest, middle), now)
         fitting = slots_that_fit(memory_for_own_jobs(), terms.manifest.limits.memory_bytes, sharing)
         return cls(
-            tuple(max(1, records[peer].slots) for peer in found.peers(*ABLE)),
+            (*(records[peer].slots for peer in found.peers(*ABLE)), *[1] * found.able_tabs),
             len(others),
             middle,
             cpu_w(meter, os.cpu_count() or 1),
@@ -121,6 +121,8 @@ def with_offers(
         told["warnings"].append(f"{who} can take the job now; {why}")
     elif view["able"] < view["connected"]:
         told["notes"].append(f"not every volunteer can take the job now; {why}")
+    elif not view["connected"] and network.survey.entry is not None:
+        told["notes"].append(why)
     return {**figures, **told, "offers": view}
 
 
@@ -339,15 +341,24 @@ def _reasons(manifest: Manifest, network: NetworkCapacity, short: bool) -> dict[
     if network.weighted:
         votes = "two until a volunteer is trusted and then one"
     busy = f", shared with {network.publishers} other publishers" if network.publishers else ""
-    connected = volunteers if network.survey is None else network.survey.connected
-    some = f"{volunteers} of {connected}" if volunteers < connected else f"{volunteers}"
+    found = network.survey or Survey((), 1)
+    tabs, nodes = sum(group.count for group in found.tabs), volunteers - found.able_tabs
+    connected = max(nodes, found.connected)
+    some = f"{_some(nodes, connected)} volunteers"
+    if tabs:
+        some += f" and {_some(found.able_tabs, tabs)} browser tab{'s' * (tabs > 1)}"
+    busy += "; a tab counts as one core of this machine, but is slower" if found.able_tabs else ""
     cores = min(network.own_cores, network.auditors)
     own = f"; {cores_text(cores)} here" if cores else ""
     here = (
-        f"{some} volunteers connected now, {slots} units at once{busy}{own}; includes preparation, "
+        f"{some} connected now, {slots} units at once{busy}{own}; includes preparation, "
         f"transfers, settlement and the audits here, {network.auditors} at once"
     )
     nobody = "no connected volunteer can take it" if connected else "no volunteer is connected now"
+    if found.not_for_tabs:
+        nobody = (
+            f"browser tabs skip the job because {found.not_for_tabs}, and no volunteer can take it"
+        )
     return {
         "unit_seconds": "CPU time of the first unit on this machine; others may take longer",
         "replicas": f"{votes}{known}; more if results differ",
@@ -366,6 +377,10 @@ def _reasons(manifest: Manifest, network: NetworkCapacity, short: bool) -> dict[
         "wrong_share_max": f"with {100 * error_bound.CONFIDENCE:g} % confidence, if the audits "
         "find no wrong result",
     }
+
+
+def _some(able: int, connected: int) -> str:
+    return f"{able} of {connected}" if able < connected else f"{able}"
 
 
 def _digits(value: float) -> float:

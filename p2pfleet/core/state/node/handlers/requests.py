@@ -7,6 +7,7 @@ from p2pfleet.core.effects import Effect, Send
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.state import NodeState
+from p2pfleet.core.state.node.tab_offer import possible_gateways, tabs_offer
 from p2pfleet.core.wire.messages import AuthorPosition, Offer, OfferWanted, Synced
 
 
@@ -55,18 +56,25 @@ def on_follow(node: NodeState, event: ev.FollowRequested, now: Millis) -> list[E
 
 
 def on_offers_wanted(node: NodeState, event: ev.OffersWanted, now: Millis) -> list[Effect]:
-    peers = tuple(p for p in node.membership.candidates() if p not in node.membership.older)
+    asked = {*node.membership.candidates(), *possible_gateways(node)}
+    peers = tuple(sorted(asked.difference(node.membership.older)))
     return [Send(peers, OfferWanted())] if peers else []
 
 
 def on_offer_wanted(node: NodeState, event: ev.OfferRequested, now: Millis) -> list[Effect]:
     """Every reason for not working gives the same answer, so the peer cannot tell them apart."""
-    if not node.membership.here(event.peer) or "volunteer" not in node.roles:
+    if not node.membership.here(event.peer):
         return []
+    effects: list[Effect] = []
+    computes = node.slots and "volunteer" in node.roles
+    if event.peer in node.membership.host_aware and (node.visits or not computes):
+        effects.append(Send((event.peer,), tabs_offer(node, event.peer, now)))
+    if "volunteer" not in node.roles:
+        return effects
     working = node.slots > 0 and node.permission.takes_units and not (node.still or node.stopping)
     welcome = node.consent.serves(event.peer) and node.refused.get(event.peer, 0) <= now
     offer = Offer(node.consent.most, node.consent.accepts_from(event.peer), working and welcome)
-    return [Send((event.peer,), offer)]
+    return [*effects, Send((event.peer,), offer)]
 
 
 def on_offer(node: NodeState, event: ev.OfferReceived, now: Millis) -> list[Effect]:
