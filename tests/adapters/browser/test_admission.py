@@ -28,6 +28,12 @@ QUANTISED = models.model(
 )
 
 
+def chain(first_input: str) -> bytes:
+    """Two nodes in the wrong order, which onnxruntime accepts unless they form a cycle."""
+    nodes = [helper.make_node("Relu", ["h"], ["y"]), helper.make_node("Relu", [first_input], ["h"])]
+    return models.model(nodes, [("x", TensorProto.FLOAT, [1])], [("y", TensorProto.FLOAT, [1])])
+
+
 @guarded()
 async def test_tabs_get_only_what_suits_them_and_each_model_is_checked_once() -> None:
     floats, stored = models.doubling(), {}
@@ -45,6 +51,7 @@ async def test_tabs_get_only_what_suits_them_and_each_model_is_checked_once() ->
         work = await check(floats, RunOptions(batch=4, items=8), ("batches", "contrib_ops"))
         assert work.signature == work_of(floats).signature
         await check(models.doubling("int64"), comparison=Exact())
+        await check(chain("x"))
         for word, model, terms in (
             ("exactly", floats, {"comparison": Exact()}),
             ("numeric class", floats, {"needs": (class_need(bytes(32)),)}),
@@ -55,6 +62,7 @@ async def test_tabs_get_only_what_suits_them_and_each_model_is_checked_once() ->
             ("2,048 MiB", floats, {"limits": Limits(2**31 + 1, 1, 1)}),
             ("quantised", QUANTISED, {}),
             ("refused", models.external_data("weights.bin"), {}),
+            ("cycle", chain("y"), {}),
             ("refused", b"junk", {}),
             ("refused", b"junk", {}),
         ):
@@ -62,7 +70,7 @@ async def test_tabs_get_only_what_suits_them_and_each_model_is_checked_once() ->
                 await check(model, **terms)
         with pytest.raises(Unsuited, match="generates"):
             await check(b"never read", needs=("generation",))
-    assert [(one.opened, one.pieces) for one in stored.values()] == [(1, [])] * 5 + [(0, [])]
+    assert [(one.opened, one.pieces) for one in stored.values()] == [(1, [])] * 7 + [(0, [])]
 
 
 @guarded()

@@ -14,6 +14,7 @@ from typing import Any
 import msgpack
 
 from .admission import Refusal, admit, needs_of
+from .admission.cycles import acyclic
 from .admission.onnx_graph import Reader, Value
 from .admission.onnx_tensor import DTYPE_NAMES
 from .admission.protobuf import Buffer, Wire
@@ -44,9 +45,13 @@ def answer(model: Buffer, terms: ChildLimits) -> list[Any]:
     """Return the reply to a load: the model's signature, or why it is refused."""
     try:
         admitted = admit(model, contrib_ops=terms.contrib_ops)
+        wire = Wire(model)
+        parsed = Reader(wire).model()
+        for graph in (*(function.body for function in parsed.functions), parsed.graph):
+            acyclic(wire, graph)
     except Refusal as refusal:
         return _fault(str(refusal))
-    graph = Reader(Wire(model)).model().graph
+    graph = parsed.graph
     constants = {one.name for one in graph.initializers} | {one.values.name for one in graph.sparse}
     inputs = [value for value in graph.inputs if value.name not in constants]
     if any(value.kind is None for value in (*inputs, *graph.outputs)):
