@@ -207,7 +207,7 @@ class JobService:
         members = self._node.membership
         await trio.sleep(max(0.0, self._started + DISCOVERY_S - time.monotonic()))
         await refresh_offers(self.driver, self.clock)
-        peers = members.with_slots()
+        peers = members.candidates()
         offers = [members.offers[peer][1] for peer in peers if peer in members.offers]
         line = Line.of(upload_mbit, await trio.to_thread.run_sync(self.uploads.rate))
         return {

@@ -321,7 +321,7 @@ class Submitter:
         members = self._driver.node.membership
 
         def connected() -> set[PeerId]:
-            return {peer for peer in members.with_slots() if not chosen or peer in chosen}
+            return {peer for peer in members.candidates() if not chosen or peer in chosen}
 
         for_tabs = not request.private and request.decoding is None and request.budget is None
 

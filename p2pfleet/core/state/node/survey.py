@@ -120,10 +120,9 @@ class JobNeeds(msgspec.Struct, frozen=True):
 def survey(node: NodeState, terms: JobNeeds, needed: int, now: Millis) -> Survey:
     """Group the connected volunteers by the first cause that applies to each."""
     found: dict[Cause, dict[PeerId, int]] = {cause: {} for cause in get_args(Cause)}
-    for peer in sorted({*node.membership.candidates(), *terms.joined}):
-        if _computes(node, peer):
-            cause, limit = _cause(node, terms, peer, now)
-            found[cause][peer] = limit
+    for peer in node.membership.candidates():  # a host joins a job too, but is no volunteer
+        cause, limit = _cause(node, terms, peer, now)
+        found[cause][peer] = limit
     groups = (Group(cause, tuple(by), max(by.values())) for cause, by in found.items() if by)
     tabs = Counter[str]()
     for gateway, offer in tab_offers(node, now):
@@ -145,7 +144,7 @@ def short_of_volunteers(node: NodeState, job: Job, now: Millis) -> bool:
     settlement = job.settlement
     if job.publisher is None or not (settlement.count("open") or settlement.count("contested")):
         return False
-    joined = sum(_computes(node, peer) for peer in job.participants.peers)
+    joined = len(job.participants.peers.keys() & node.membership.candidates())
     joined += len(settlement.gateways)
     return joined < settlement.at_first or not settlement.running(now)
 
@@ -169,12 +168,6 @@ def job_survey(node: NodeState, job: Job, now: Millis) -> Survey | None:
     seconded = job.settlement.vets_voters and not job.settlement.gateways
     found = survey(node, terms, 1 if seconded else job.settlement.at_first, now)
     return found if len(found.peers("working")) < found.needed else None
-
-
-def _computes(node: NodeState, peer: PeerId) -> bool:
-    """Whether a peer is present and has slots. A host or a mere gateway is no volunteer."""
-    record = node.membership.records.get(peer)
-    return node.membership.here(peer) and record is not None and record.slots > 0
 
 
 def _entry(node: NodeState) -> bool | None:

@@ -56,8 +56,7 @@ def possible_gateways(node: NodeState) -> tuple[PeerId, ...]:
     members = node.membership
     if node.consent.description is None:
         return ()
-    computing = set(members.with_slots())
-    return tuple(p for p in members.present() if p in members.host_aware and p not in computing)
+    return tuple(sorted(members.slotless().intersection(members.host_aware)))
 
 
 def tabs_offer(node: NodeState, publisher: PeerId, now: Millis) -> TabsOffer:

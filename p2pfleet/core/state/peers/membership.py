@@ -164,10 +164,6 @@ class Membership(msgspec.Struct):
             self.listed_slotless = frozenset(self.present()).difference(self.candidates())
         return self.listed_slotless
 
-    def with_slots(self) -> tuple[PeerId, ...]:
-        """Return those :meth:`candidates` that run units themselves."""
-        return tuple(peer for peer in self.candidates() if self.records[peer].slots)
-
     def volunteers(self) -> tuple[PeerId, ...]:
         """Return the present volunteers whose grade allows untrusted work, sorted."""
         if self.listed_volunteers is None:

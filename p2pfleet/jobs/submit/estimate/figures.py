@@ -89,7 +89,7 @@ class NetworkCapacity(msgspec.Struct, frozen=True):
         found = survey(node, terms, 1 if weighted else _replicas(terms.manifest, middle), now)
         fitting = slots_that_fit(memory_for_own_jobs(), terms.manifest.limits.memory_bytes, sharing)
         return cls(
-            (*(records[peer].slots for peer in found.peers(*ABLE)), *[1] * found.able_tabs),
+            (*(max(1, records[peer].slots) for peer in found.peers(*ABLE)), *[1] * found.able_tabs),
             len(others),
             middle,
             cpu_w(meter, os.cpu_count() or 1),

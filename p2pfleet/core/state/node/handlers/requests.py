@@ -66,10 +66,10 @@ def on_offer_wanted(node: NodeState, event: ev.OfferRequested, now: Millis) -> l
     if not node.membership.here(event.peer):
         return []
     effects: list[Effect] = []
-    computes = node.slots and "volunteer" in node.roles
+    computes = "volunteer" in node.roles
     if event.peer in node.membership.host_aware and (node.visits or not computes):
         effects.append(Send((event.peer,), tabs_offer(node, event.peer, now)))
-    if "volunteer" not in node.roles:
+    if not computes:
         return effects
     working = node.slots > 0 and node.permission.takes_units and not (node.still or node.stopping)
     welcome = node.consent.serves(event.peer) and node.refused.get(event.peer, 0) <= now
