@@ -142,12 +142,16 @@ def write_host(
 
 def hand_over(folder: Path) -> None:
     """Give the files that root has written to the account of the service."""
-    for path in (*folder.glob("*"), *folder.glob("acme/*/*")):
-        if not path.is_symlink():
-            give_to_owner_of(path, folder)
+    for path in (*_inside(folder, "*"), *_inside(folder, "acme/*/*")):
+        give_to_owner_of(path, folder)
+
+
+def _inside(folder: Path, pattern: str) -> list[Path]:
+    """Return the matches that no link leads to. The service's account may have made links."""
+    return [one for one in folder.resolve().glob(pattern) if one == one.resolve()]
 
 
 def drop_old_packs(folder: Path) -> None:
     """Delete what a replaced key has kept, since the new one has the whole quota again."""
-    for packs in folder.glob("identity-*/packs"):
+    for packs in _inside(folder, "identity-*/packs"):
         shutil.rmtree(packs, ignore_errors=True)

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import json
+import os
+import pty
 import re
+import subprocess
 from pathlib import Path
 
 import pytest
 
 from tests import debian
-from tests.e2e.hosted import NAME, Printed, hosted_internet, stop, wants_pebble
+from tests.e2e.hosted import DIRECTORY, NAME, Printed, hosted_internet, stop, wants_pebble
 from tests.e2e.local import affine_model, inputs, wait_until
 from tests.ui.proxy import AROUND, TEMPORARY
 
@@ -136,3 +139,26 @@ def test_the_printed_proxy_configuration_passes_the_page_and_websockets(tmp_path
         laptop.allow_only(443)
         assert link.startswith(f"{page}#")
         assert f"{page} has the change" in laptop.fleet("project", "update", "--name", "V").stderr
+
+
+@pytest.mark.long
+def test_a_terminal_shows_the_terms_and_not_the_key(tmp_path):
+    with hosted_internet(tmp_path) as net:
+        server = net.server()
+        printed, _ = net.new_project(net.machine("laptop"))
+        line = f"{printed.command} --acme-directory {DIRECTORY} --no-service"
+        ours, theirs = pty.openpty()
+        process = subprocess.Popen(
+            server.command("sh", "-c", line), env=server.environment, start_new_session=True,
+            stdin=theirs, stdout=theirs, stderr=theirs,
+        )  # fmt: skip
+        os.close(theirs)
+        screen = b""
+        with open(ours, "r+b", buffering=0) as terminal:
+            for shown, typed in (("[y/N]", "y"), ("not shown): ", printed.key), ("next ", "")):
+                while shown.encode() not in screen:
+                    screen += terminal.read(4096)
+                terminal.write(f"{typed}\n".encode() if typed else b"")
+            assert process.wait() == 0
+        assert b"Its terms: data:text/plain" in screen
+        assert printed.key[20:40].encode() not in screen

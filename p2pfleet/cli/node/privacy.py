@@ -98,6 +98,9 @@ def _services(place: DataDir) -> list[dict[str, str]]:
         None, data_dir=place.folder, network=place.network, read_sections=read_sources
     )
     found = [service_of(source) for source in config.sources]
+    if config.page.acme:
+        what = "this host's name and IP address; a public authority publishes each certificate"
+        found.append((config.page.acme, what))
     return [{"to": one[0], "what": one[1]} for one in found if one is not None]
 
 

@@ -104,7 +104,7 @@ def note_change(
     if not (gone or new):
         return
     for one in gone:
-        if new and one.page == new.server.page:
+        if new and hosts.name_of(one.page) == hosts.name_of(new.server.page):
             output.note(f"The old key of {one.page} is no longer a host's.")
         else:
             output.note(

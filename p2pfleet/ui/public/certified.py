@@ -38,6 +38,8 @@ class Certified:
     """Keeps the certificate of a host's ``page``, in threads that end with the process."""
 
     def __init__(self, folder: Path, page: PageConfig) -> None:
+        if page.listen == "::":  # a machine without IPv6 cannot bind that
+            page = replace(page, listen=None)
         self._page, self._renewal = page, Renewal(folder, page)
         self._answers: dict[bytes, http.Response] = {}
         self._open, self._clients = Quota(CONNECTIONS_MAX, OWN_CONNECTIONS_MAX), Clients(())

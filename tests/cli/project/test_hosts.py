@@ -21,6 +21,7 @@ from p2pfleet.core.errors import usage_error
 from p2pfleet.core.model.ids import parse_peer, peer_text
 from p2pfleet.core.model.puzzle import fits
 from p2pfleet.core.wire.messages import SEQUENCE_MAX
+from p2pfleet.node import host_folder
 from p2pfleet.node.certificate import LETS_ENCRYPT
 from p2pfleet.node.owner.host_texts import read_key, read_token
 from p2pfleet.node.owner.hosts import Server
@@ -119,6 +120,8 @@ def test_a_host_is_set_up_only_once_the_terms_are_accepted(made):
     )
     assert (found.mdns, found.upnp, found.announce) == (False, False, (f"/dns/{NAME}/tcp/4741",))
     assert (found.page.port, found.page.acme, found.page.url) == (443, LETS_ENCRYPT, PAGE)
+    told = CliRunner().invoke(cli, ["privacy", "--data-dir", "server", "--json"])
+    assert [one["to"] for one in document(told)["services"]] == [LETS_ENCRYPT]
     assert peer_text(folder_key(Path("server")).peer) == made["server"]["peer"]
 
 
@@ -346,3 +349,16 @@ def test_only_a_system_unit_that_needs_low_ports_may_bind_them(made):
     document(host(None, "--no-proxy", "--accept-terms"))
     assert "AmbientCapabilities=CAP_NET_BIND_SERVICE" in unit(True)
     assert not [one for one in unit(False) if "Capabilit" in one]
+
+
+@pytest.mark.skipif(os.name != "posix", reason="symbolic links")
+def test_root_follows_no_link_out_of_the_services_folder(tmp_path, monkeypatch):
+    folder, outside, given = tmp_path.resolve() / "server", tmp_path / "outside", []
+    for one in (folder / "acme", outside / "packs"):
+        one.mkdir(parents=True)
+    for link in ("acme/a", "identity-a"):
+        (folder / link).symlink_to(outside)
+    monkeypatch.setattr(host_folder, "give_to_owner_of", lambda path, _: given.append(path))
+    host_folder.hand_over(folder)
+    host_folder.drop_old_packs(folder)
+    assert (given, (outside / "packs").exists()) == ([folder / "acme"], True)
