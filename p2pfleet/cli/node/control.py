@@ -94,7 +94,7 @@ def status(output: Output, place: DataDir) -> None:
     ]
     lines += [
         f"{'route':<10}connected through the port of the page {url}, because plain TCP failed"
-        for one in reply.get("projects", [])
+        for one in helped
         for url in one.get("through_pages", [])
     ]
     if found["paused"] and energy["code"] in ("unheard", "stale") and state != MEASURING:
