@@ -27,8 +27,8 @@ RETRY_S, RETRY_MAX_S = 5.0, 600.0
 def page_beside(folder: Path, page: PageConfig) -> Iterator[None]:
     """Serve the page of the project in ``folder`` while the block runs, if ``page`` has a port.
 
-    The child has low priority, and ends with this process however that ends. If it fails, that is
-    logged and it is started again. Nothing is raised into the block.
+    The child has low priority, except on a host, and ends with this process however that ends. If
+    it fails, that is logged and it is started again. Nothing is raised into the block.
     """
     if page.port is None:
         yield
@@ -49,6 +49,7 @@ class _Child:
             *PROGRAM, "project", "serve", "--data-dir", str(folder),
             "--beside-node", msgspec.json.encode(page).decode(),
         ]  # fmt: skip
+        self._yields = page.url is None  # a host computes nothing, and nodes enter by its page
         self._stopped = threading.Event()
         self._lock = threading.Lock()
         self._process: subprocess.Popen[bytes] | None = None
@@ -88,6 +89,7 @@ class _Child:
                 self._command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, **OWN_GROUP
             )
         with process:
-            lower_priority(process.pid, NICENESS)
+            if self._yields:
+                lower_priority(process.pid, NICENESS)
             code = process.wait()
         return f"signal {-code}" if code < 0 else f"exit code {code}"
