@@ -72,13 +72,8 @@ class Visitors:
         """Describe the gateway for JSON; ``None`` unless it serves visitors."""
         if not self._serving:
             return None
-        online = len(self._driver.node.visits)
-        return Tabs(online, self._outlook.download_bytes(), self._engine_failed)
-
-    @property
-    def no_job_suits(self) -> bool:
-        """Whether public jobs are open, and tabs can compute none of them."""
-        return self._outlook.no_job_suits
+        online, outlook = len(self._driver.node.visits), self._outlook
+        return Tabs(online, outlook.download_bytes(), self._engine_failed, outlook.no_job_suits)
 
     async def run(self, *, task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
         """Serve tabs on the data folder's socket until cancelled, and again after a failure."""
