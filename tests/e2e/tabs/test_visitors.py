@@ -145,6 +145,29 @@ def test_a_private_job_and_exact_floats_never_reach_a_tab(project, terms, tmp_pa
     node.client.call("cancel", job=kept)
 
 
+def test_a_publisher_elsewhere_and_the_tabs_learn_that_a_job_does_not_suit(project, tmp_path):
+    node, model = project.colleague, local.affine_model(tmp_path / "model.onnx", width=8)
+    job = {"name": "y", "model": str(model), "own_cores": 0}
+    job["inputs"] = list(map(str, local.inputs(tmp_path / "in", 4, width=8)))
+
+    def causes(offers):
+        return {one["cause"]: one["count"] for one in offers["causes"]}
+
+    with scripted_tabs(project, [HONEST] * 2) as tabs:
+        for terms, cause in (({}, "tabs"), ({"tolerance": False}, "not_for_tabs")):
+            found = node.client.call("estimate", **job, **terms)
+            assert causes(found["offers"]) == {"unavailable": 1, cause: 2}
+        hidden = node.client.call("submit", **job, private=True)["job"]
+        exact = node.client.call("submit", **job, tolerance=False, audit=0)["job"]
+        wait_until("the tabs know", lambda: all("compared exactly" in tab.shown for tab in tabs))
+        assert all(tab.shown.startswith("The open job") for tab in tabs), "one is private"
+        assert project.gateway.client.call("public", publishers=[])["visitors"]["no_job_suits"]
+        wait_until("it knows", lambda: "exactly" in node.client.call("job", job=exact)["reason"])
+        assert causes(node.client.call("job", job=exact)["waiting"])["not_for_tabs"] == 2
+        for one in (hidden, exact):
+            node.client.call("cancel", job=one)
+
+
 def test_the_units_of_a_frozen_and_of_a_failing_tab_move_on(project, tmp_path):
     def freezing(model, inputs):
         tabs[0].frozen = True
