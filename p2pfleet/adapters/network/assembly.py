@@ -146,7 +146,15 @@ class Assembly:
             lambda newcomer, here: self.connection_manager.makes_room(newcomer, here),
         )
         self.dialler: Dialler = Dialler(
-            config, swarm, me, addresses, clock, self.sessions, self.admission, address_filter.hear
+            config,
+            swarm,
+            me,
+            addresses,
+            clock,
+            self.sessions,
+            self.admission,
+            self.pages,
+            address_filter.hear,
         )
         self.rendezvous = Rendezvous(
             config,
@@ -169,6 +177,7 @@ class Assembly:
             config,
             self.libp2p,
             self.admission,
+            self.pages,
             self.sessions,
             tasks,
             self.own.listening,

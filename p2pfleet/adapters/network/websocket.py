@@ -155,7 +155,8 @@ async def open_websocket(
             return await _request(stream, url.netloc, f"{url.path}/{PAGE_PATH}"), remote
     except trio.BrokenResourceError as error:
         if isinstance(error.__cause__, ssl.SSLCertVerificationError):
-            raise NotOffered("its certificate is not trusted") from error
+            # Not a refusal: a new host may be waiting for its certificate.
+            raise ConnectionError("its certificate is not trusted") from error
         raise ConnectionError("the connection was closed") from error
     except (ProtocolError, h11.ProtocolError, ValueError) as error:
         raise NotOffered("its address or its answer is malformed") from error

@@ -211,7 +211,7 @@ async def test_the_pages_certificate_is_checked(tmp_path, monkeypatch):
     describe(tmp_path)
     with page_of(tmp_path, certificate=str(chain), key=str(key)) as place:
         url = url_of(place).replace("http", "https")
-        with pytest.raises(NotOffered, match="certificate"):
+        with pytest.raises(ConnectionError, match="certificate"):
             await open_websocket(PageRoute(HOST, url, True), client_context, 30)
         monkeypatch.setenv("SSL_CERT_FILE", str(chain))
         async with host_in(tmp_path) as host, member(1, url) as one:

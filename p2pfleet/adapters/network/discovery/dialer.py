@@ -35,6 +35,7 @@ from p2pfleet.adapters.network.guard.fault_isolation import describe
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.adapters.network.interfaces import on_own_lan, own_interfaces
 from p2pfleet.adapters.network.names import follow_dnsaddr, is_dnsaddr
+from p2pfleet.adapters.network.pages import PageDialler
 from p2pfleet.adapters.network.sessions import Sessions
 from p2pfleet.core.model.ids import PeerId, short_peer
 from p2pfleet.core.rules.backoff import backoff
@@ -97,6 +98,7 @@ class Dialler:
         clock: Clock,
         sessions: Sessions,
         admission: Admission,
+        pages: PageDialler,
         heard: Callable[[list[str]], None],
     ) -> None:
         self._config = config
@@ -106,6 +108,7 @@ class Dialler:
         self._clock = clock
         self._sessions = sessions
         self._admission = admission
+        self._pages = pages
         self._heard = heard
         self._known: OrderedDict[PeerId, _Known] = OrderedDict()
         self._dialling: set[PeerId] = set()
@@ -134,9 +137,9 @@ class Dialler:
             if route.peer != self._me:
                 known = self._known.setdefault(route.peer, _Known(route.peer, True))
                 known.bootstrap = True
-                if self._admission.pages.route(library_id(route.peer)) != route:
+                if self._pages.route(library_id(route.peer)) != route:
                     known.not_before = 0.0
-        self._admission.pages.use(routes)
+        self._pages.use(routes)
         self._wake.set()
 
     async def load(self) -> None:
@@ -162,7 +165,7 @@ class Dialler:
 
     def start_over(self) -> None:
         """Reset all back-offs, because the machine's connectivity has changed."""
-        self._admission.pages.start_over()
+        self._pages.start_over()
         for known in self._known.values():
             known.failures = 0
             known.not_before = trio.current_time() + random.uniform(0.0, 0.3)  # noqa: S311
@@ -317,14 +320,14 @@ class Dialler:
         return idle
 
     def _has_page(self, known: _Known) -> bool:
-        return known.bootstrap and self._admission.pages.is_due(library_id(known.peer))
+        return known.bootstrap and self._pages.is_due(library_id(known.peer))
 
     def _idle(self, peer: PeerId) -> bool:
         identity = library_id(peer)
         return (
             identity not in self._swarm.connections
             # A dial by the DHT or for a relay does not try the page, so ours queues behind it.
-            and (not self._admission.dialling(identity) or self._admission.pages.is_due(identity))
+            and (not self._admission.dialling(identity) or self._pages.is_due(identity))
             and self._admission.refusal(identity) is None
         )
 
@@ -347,14 +350,14 @@ class Dialler:
 
     async def _reach(self, known: _Known) -> bool:
         """Dial the addresses of a peer one by one; whether one led to a connection."""
-        identity, admission = library_id(known.peer), self._admission
+        identity = library_id(known.peer)
         addresses = _likely_first(list(known.addresses))
         ways: list[tuple[str, Callable[[], Awaitable[None]]]] = [
             (one, partial(self._dial_address, identity, one)) for one in addresses
         ]
-        if (route := admission.pages.route(identity)) and admission.pages.is_due(identity):
+        if (route := self._pages.route(identity)) and self._pages.is_due(identity):
             direct = sum(not is_relayed(one) for one in addresses[:_BEFORE_PAGE])
-            ways.insert(direct, (route.url, partial(admission.dial_page, identity)))
+            ways.insert(direct, (route.url, partial(self._admission.dial_page, identity)))
         for address, dial in ways:
             if not self._idle(known.peer):
                 return False

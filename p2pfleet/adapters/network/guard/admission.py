@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from contextlib import nullcontext
-from typing import Any
+from typing import Any, Protocol
 
 import trio
 from libp2p.network.connection.raw_connection import RawConnection
@@ -27,7 +27,6 @@ from p2pfleet.adapters.network.guard.rate_limits import Buckets, counting
 from p2pfleet.adapters.network.guard.socket_meter import ATTEMPT_BYTES
 from p2pfleet.adapters.network.identity import library_id, peer_of
 from p2pfleet.adapters.network.names import resolve_host
-from p2pfleet.adapters.network.pages import PageDialler
 from p2pfleet.adapters.network.patches import replace
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.rules.subnets import address_group, is_loopback
@@ -54,6 +53,16 @@ class _NotAdmitted(SwarmException):  # type: ignore[misc]
         self.banned = banned
 
 
+class Pages(Protocol):
+    """What dialling needs of ``PageDialler``, which documents the methods."""
+
+    def is_due(self, identity: Any) -> bool: ...
+
+    def connect_s(self, identity: Any) -> float: ...
+
+    async def open(self, identity: Any) -> Any: ...
+
+
 class Admission:
     """Checks every inbound and outbound connection of the swarm.
 
@@ -68,9 +77,9 @@ class Admission:
         me: PeerId,
         bans: Bans,
         gater: ConnectionGater,
-        pages: PageDialler,
+        pages: Pages,
     ) -> None:
-        self.pages = pages
+        self._pages = pages
         self._config = config
         self._swarm = swarm
         self._me = me
@@ -287,7 +296,7 @@ class Admission:
         """Like :meth:`dial_address`, through the peer's page. Also raises :class:`OSError`."""
 
         async def dial() -> None:
-            raw = await self.pages.open(identity)
+            raw = await self._pages.open(identity)
             try:
                 await self._swarm.upgrade_outbound_raw_conn(self._gater.protected(raw), identity)
             except BaseException:
@@ -325,7 +334,7 @@ class Admission:
         done = self._dials[identity] = trio.Event()
         try:
             # Where only web ports are open, dials that will time out hold all the slots.
-            async with nullcontext() if self.pages.is_due(identity) else self._dialling:
+            async with nullcontext() if self._pages.is_due(identity) else self._dialling:
                 with trio.fail_after(self._config.dial_s):
                     return await dial()
         except trio.TooSlowError as error:

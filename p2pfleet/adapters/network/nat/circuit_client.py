@@ -43,7 +43,7 @@ from p2pfleet.adapters.network.nat.circuit import (
     serving,
     write_message,
 )
-from p2pfleet.adapters.network.pages import through_page
+from p2pfleet.adapters.network.pages import PageDialler, through_page
 from p2pfleet.adapters.network.streams import StreamFailed, TooLong, one_exchange, open_stream
 from p2pfleet.core.model.ids import PeerId
 
@@ -71,6 +71,7 @@ class Circuits:
         config: NetworkConfig,
         host: Any,
         admission: Admission,
+        pages: PageDialler,
         relays: Callable[[], list[PeerId]],
         needed: Callable[[], bool],
         changed: Callable[[], None],
@@ -82,6 +83,7 @@ class Circuits:
         self._host = host
         self._swarm = host.get_network()
         self._admission = admission
+        self._pages = pages
         self._relays = relays
         self._needed = needed
         self._changed = changed
@@ -152,7 +154,7 @@ class Circuits:
             return None
         remote = remote_endpoint(connection)
         found = [] if remote is None else [endpoint(*remote)]
-        if through_page(connection) and (route := self._admission.pages.route(library_id(relay))):
+        if through_page(connection) and (route := self._pages.route(library_id(relay))):
             # Without an ordinary address, any serves the peers that are connected to the relay.
             found = [route.address, *found, named_endpoint(route.url)]
         return next((one for one in found if 0 < len(one) <= _RELAY_ADDRESS_CHARS), None)

@@ -19,7 +19,7 @@ from p2pfleet.adapters.network.nat.hole_punching import Punching
 from p2pfleet.adapters.network.nat.reachability import Reachability
 from p2pfleet.adapters.network.nat.relay import Relay
 from p2pfleet.adapters.network.nat.upnp import PortMapper, Published
-from p2pfleet.adapters.network.pages import through_page
+from p2pfleet.adapters.network.pages import PageDialler, through_page
 from p2pfleet.adapters.network.sessions import Sessions
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.ports.traffic import TrafficLimit
@@ -38,6 +38,7 @@ class Nat:
         config: NetworkConfig,
         host: Any,
         admission: Admission,
+        pages: PageDialler,
         sessions: Sessions,
         tasks: Tasks,
         listening: Callable[[], list[Any]],
@@ -65,6 +66,7 @@ class Nat:
             config,
             host,
             admission,
+            pages,
             self._relays,
             self._needs,
             changed,
