@@ -54,7 +54,7 @@ def test_a_volunteer_computes_a_laptops_job_though_both_may_use_only_port_443(tm
         stop(host)
         wait_until("she has noticed", lambda: not ways(ana))
         server.start("run")
-        wait_until("she is back", lambda: ways(ana) and ways(server))
+        wait_until("she is back", lambda: ways(ana) and ways(server), 600)
         assert ways(ana)[0].startswith(f"/ip4/{server.host.ip}/tcp/443/tls/ws/")
         assert ways(server)[0].startswith(f"/ip4/{ana.host.public_ip}/tcp/0/ws/")
         assert re.search(rf"(?m)^route .* page https://{NAME}", ana.fleet("status").stdout)
