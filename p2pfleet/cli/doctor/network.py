@@ -163,12 +163,10 @@ async def dial_pages(context: CheckContext, encrypted: bool) -> dict[str, str]:
 
 def _pages_in_use(context: CheckContext) -> list[str]:
     """The pages through which the running node of this project is connected."""
-    if context.status is None:
+    if (status := context.status) is None:
         return []
-    network, projects = context.status["network"]["id"], context.status.get("projects", [])
-    return [
-        url for one in projects if one["network"] == network for url in one.get("through_pages", [])
-    ]
+    own = (one for one in status.get("projects", []) if one["network"] == status["network"]["id"])
+    return [url for one in own for url in one.get("through_pages", [])]
 
 
 async def _is_node(encrypted: bool, stream: trio.abc.Stream) -> bool:
@@ -229,7 +227,7 @@ def reachability(context: CheckContext) -> Finding:
     if all(map(on_loopback, addresses)):
         return Finding(name, "ok", "listening on loopback only, as on a local testnet")
     if _pages_in_use(context):
-        how = "peers connect through a relay" if relayed else "no relay has a place for it yet"
+        how = "peers connect through a relay" if relayed else "it has no relay at the moment"
         return Finding(name, "ok", f"connected through the port of a page; {how}")
     if reachable is None:
         return Finding(name, "unknown", "no peer has tested it yet")
