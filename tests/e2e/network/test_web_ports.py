@@ -71,5 +71,3 @@ def test_a_volunteer_computes_a_laptops_job_though_both_may_use_only_port_443(tm
         laptop.start("run")
         wait_until("they meet", lambda: any("/p2p-circuit/" in one for one in ways(laptop)))
         assert server.client.call("status")["reachable"] is not False
-        print(ana.fleet("status").stdout, ana.fleet("peers").stdout)
-        print(ana.fleet("doctor", check=False).stdout)
