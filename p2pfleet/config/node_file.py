@@ -92,6 +92,7 @@ class _PlainKeys(msgspec.Struct, frozen=True, kw_only=True):
     agreed: bool = False
     display_name: DisplayName = ""
     heard_days: Annotated[int, Meta(ge=0, le=7)] = 7
+    owner_bans: bool = True
     visitors: bool = False
     visitors_max: Annotated[int, Meta(ge=1, le=10_000)] = 500
 

@@ -201,6 +201,7 @@ async def _start(parts: Parts, services: Services, nursery: trio.Nursery) -> Non
     await _restore(parts, keeper)
     nursery.start_soon(keeper.run)
     nursery.start_soon(services.figures.run)
+    nursery.start_soon(services.bans.run)
     nursery.start_soon(page.run)
     nursery.start_soon(services.node.notices.run)
     if config.visitors:

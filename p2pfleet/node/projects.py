@@ -40,7 +40,8 @@ PROJECT_FILES: Final = (
     "admission", "bans.json", "invitations.json", "machines.json", "names.json", "node.sqlite",
     "node.sqlite-shm", "node.sqlite-wal", "packs", "pin.json", "project.json", "recording",
     "figures.sqlite", "figures.sqlite-shm", "figures.sqlite-wal", "name-told.json",
-    "project-bans.json", "public-jobs", "share.json", "submitted", "turns.json", "work.json",
+    "owner-bans.json", "project-bans.json", "public-jobs", "share.json", "submitted", "turns.json",
+    "work.json",
     "identity.key", NETWORK_FILE,
 )  # fmt: skip
 """What belongs to a project and not to the machine, in the order in which it is moved."""

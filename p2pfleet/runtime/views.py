@@ -395,12 +395,27 @@ def upgrade_reason(node: Node) -> str:
     return upgrade_sentence(max(ahead), len(ahead)) if ahead else ""
 
 
+def _host_text(node: Node) -> str:
+    """Say what a host keeps, and why it lacks a job if it does."""
+    text = f"this host runs no units; open jobs kept: {sum(j.joined for j in node.jobs.values())}"
+    for job in node.jobs.values():
+        table, why = job.custody.table, "" if job.joined else job.reason
+        lacking = sum(n for one, n in table.inputs.items() if not job.custody.copies.is_here(one))
+        if lacking and not node.has_room(job.manifest.publisher, lacking):
+            why = "its inputs do not fit; raise disk_mb in node.toml"
+        if why:
+            return f"{text}; job {job.id.hex()[:8]} is not kept: {why}"
+    return text
+
+
 def idle_reason(node: Node) -> str:
     """Return why the node computes nothing, or an empty string if it is working."""
     if node.permission.action != "run":
         return node.permission.reason
     if node.hindered:
         return f"paused: {node.hindered}"
+    if node.is_host:
+        return _host_text(node)
     if node.slots == 0:
         return "this node does not run units"
     if node.under_way:

@@ -116,7 +116,7 @@ class CustodyWait:
             cause = "the project's host is not connected"
             if custody.get("hosts_connected"):
                 cause = (
-                    "the project's host has not stored the whole job; 'p2pfleet work' there says "
+                    "the project's host has not stored the whole job; 'p2pfleet status' there says "
                     "why, such as a full disk"
                 )
             return f"nothing changed for {waited}: {cause}."

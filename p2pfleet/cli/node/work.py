@@ -113,7 +113,7 @@ def _show(output: Output, found: WorkView) -> None:
     lines = [_everybody(found, in_project), ""]
     publishers = [
         (
-            one["peer"], {True: "yes", False: "no", None: "unlisted"}[one["allowed"]],
+            one["peer"], {True: "yes", False: "no", None: "by default"}[one["allowed"]],
             one["share"], one["jobs"], duration(one["core_s"]),
         )
         for one in found["publishers"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -12,11 +13,13 @@ import click
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.options import owners_folder
 from p2pfleet.cli.output import Output, exit_codes, table
-from p2pfleet.core.errors import ExitCode, suggest, usage_error
+from p2pfleet.cli.project.servers import DELIVER_S
+from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.node.owner.records import folder_key
 from p2pfleet.runtime.replies.peers import (
+    HOSTS_WITHOUT_BANS,
     PROJECT_BAN,
     PROJECT_UNBAN,
     VOLUNTEERS,
@@ -60,14 +63,15 @@ def volunteers(output: Output, folder: Path) -> None:
 @click.option("--reason", default="", metavar="TEXT", help="A note that only you see.")
 @owners_folder
 def ban(output: Output, folder: Path, who: str, reason: str) -> None:
-    """Ban WHO from this node's jobs, at once and until you unban it.
+    """Ban WHO until you unban it.
 
     WHO is a volunteer's peer id or name, or an IP address, which bans the visitors from its block
     (IPv4 /24, IPv6 /48). 'p2pfleet project volunteers' lists both. Their unsettled results are
     computed again; settled ones stay.
 
-    A ban does not stop a person who comes back with a new key or from another network, and does
-    not apply to the jobs of the project's other publishers.
+    The owner's bans hold at the project's hosts and, by default, in the jobs of all its
+    publishers. Another publisher's hold in its own jobs. A ban does not stop a person who comes
+    back with a new key or from another network.
     """
     from p2pfleet.node.owner.bans import with_ban
 
@@ -78,7 +82,11 @@ def ban(output: Output, folder: Path, who: str, reason: str) -> None:
     else:
         made = _edit(folder, lambda old: with_ban(old, who, reason, _names(folder), me, now_ms))
     undo = f"p2pfleet project unban {made['peer'] or made['block']}{folder_option(folder)}"
-    output.result({"banned": made}, [f"banned {_called(made)}", f"To undo it: {undo}"])
+    waiting = _pass_on(output, folder)
+    output.result(
+        {"banned": made, "hosts_waiting": waiting},
+        [f"banned {_called(made)}", f"To undo it: {undo}"],
+    )
 
 
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
@@ -94,24 +102,70 @@ def unban(output: Output, folder: Path, who: str) -> None:
         lifted = PROJECT_UNBAN.call_sync(client, who=who)
     else:
         lifted = _edit(folder, lambda old: without_ban(old, who))
-    output.result({"unbanned": lifted}, [f"unbanned {_called(lifted)}"])
+    waiting = _pass_on(output, folder)
+    output.result({"unbanned": lifted, "hosts_waiting": waiting}, [f"unbanned {_called(lifted)}"])
 
 
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
 @owners_folder
 def bans(output: Output, folder: Path) -> None:
-    """List the volunteers and address blocks that you have banned, the newest first.
+    """List the banned volunteers and address blocks: yours, the newest first, then the owner's.
 
     'p2pfleet peers --banned' lists the temporary bans that the node imposes for invalid messages.
     """
     _check_publisher(folder)
     found = _listing(folder)[1]["bans"]
     rows = [
-        (one["peer"] or one["block"], one["name"], _day(one["since_ms"]), one["reason"])
+        (
+            one["peer"] or one["block"],
+            one["name"],
+            _day(one["since_ms"]) if one["since_ms"] else "",
+            "by the project's owner" if one.get("by_owner") else one["reason"],
+        )
         for one in found
     ]
     lines = table(("banned", "name", "since", "reason"), rows) if rows else ["Nobody is banned."]
     output.result({"bans": found}, lines)
+
+
+def _pass_on(output: Output, folder: Path) -> list[str]:
+    """As the owner, bring the bans to the hosts; return the pages of those that lack them.
+
+    If the folder's node is stopped, one runs in this process meanwhile.
+    """
+    import trio
+
+    from p2pfleet.api.link import LOG_FILE, open_embedded
+    from p2pfleet.cli.embedded import supervise
+    from p2pfleet.config.node_file import load_config
+    from p2pfleet.node.logs import logged_aside
+    from p2pfleet.node.project import read_project
+
+    project, client = read_project(folder), ControlClient(folder)
+    if project is None or project.description.owner != folder_key(folder, existing=True).peer:
+        return []
+    running, waiting = client.alive(), [host.page for host in project.hosts]
+    run = f"p2pfleet run{folder_option(folder)}"
+    if not waiting:
+        if not running and project.description.publishers != (project.description.owner,):
+            output.note(f"The other publishers learn of it once this node runs: {run}")
+        return []
+
+    async def confirm(_: object) -> None:
+        with trio.move_on_after(DELIVER_S):
+            while waiting:
+                waiting[:] = await trio.to_thread.run_sync(HOSTS_WITHOUT_BANS.call_sync, client)
+                await trio.sleep(0.2)
+
+    output.note("passing the change to the hosts")
+    with suppress(P2pfleetError), logged_aside(folder / LOG_FILE, "info"):
+        config = load_config(None, data_dir=folder, roles=("publisher",))
+        node: AbstractAsyncContextManager[object] = nullcontext()
+        supervise(node if running else open_embedded(config), confirm)
+    later = "this node reaches it" if running else f"this node runs and reaches it: {run}"
+    for page in waiting:
+        output.note(f"The host {page} does not have the change yet. It gets it once {later}")
+    return waiting
 
 
 def _check_publisher(folder: Path) -> str:
@@ -149,7 +203,27 @@ def _listing(folder: Path) -> tuple[bool, VolunteersView]:
         for who, name in sorted(_names(folder).items())
     ]
     listed = [one.view() for one in reversed(saved)]
+    listed += [{**one.view(), "by_owner": True} for one in _owners(folder)]
     return False, {"volunteers": named, "blocks": [], "bans": listed}
+
+
+def _owners(folder: Path) -> Bans:
+    """Return the saved bans of the project's owner that bind a stopped node of another key."""
+    from p2pfleet.config.node_file import load_config
+    from p2pfleet.core.wire.codec import decode
+    from p2pfleet.core.wire.messages import BanList
+    from p2pfleet.core.wire.names import MAX_FRAME_BYTES
+    from p2pfleet.node.owner.bans import bans_in, owner_bans_file
+    from p2pfleet.node.project import read_project
+
+    sealed, project = owner_bans_file(folder).load(), read_project(folder)
+    if sealed is None or project is None or not load_config(None, data_dir=folder).owner_bans:
+        return ()
+    if sealed.signer != project.description.owner or sealed.signer == folder_key(folder).peer:
+        return ()
+    with suppress(Malformed):
+        return bans_in(decode(sealed.body, BanList, MAX_FRAME_BYTES))
+    return ()
 
 
 def _edit(folder: Path, change: Callable[[Bans], tuple[Bans, Ban]]) -> ProjectBan:

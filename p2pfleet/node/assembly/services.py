@@ -87,7 +87,9 @@ async def load_services(
         keeper=keeper,
         figures=figures,
     )
-    bans = BanService(config.data_dir, driver, keeper.names, visitors.gate, clock)
+    bans = BanService(
+        config.data_dir, driver, keeper.names, visitors.gate, clock, config.owner_bans
+    )
     return Services(service, bans, visitors, figures)
 
 

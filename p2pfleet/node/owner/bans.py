@@ -18,10 +18,10 @@ from p2pfleet.adapters.store import JsonFile
 from p2pfleet.core.errors import Malformed, suggest, usage_error
 from p2pfleet.core.model.ids import parse_peer, peer_text
 from p2pfleet.core.rules.subnets import IPV4_BITS, IPV6_BITS, UNKNOWN, block_of
+from p2pfleet.core.wire.messages import BANS_MAX, BanList, Sealed
 from p2pfleet.runtime.replies.peers import ProjectBan
 
 BANS_FILE: Final = "project-bans.json"
-BANS_MAX: Final = 500
 REASON_MAX: Final = 200
 VISITORS_MAX: Final = 4096
 """The visitors' keys that all bans hold together, so that the file stays readable."""
@@ -73,6 +73,20 @@ Bans = tuple[Ban, ...]
 def bans_file(folder: Path) -> JsonFile[Bans | None]:
     """Return the bans of the node in ``folder``; they are ``None`` if it never had any."""
     return JsonFile(folder / BANS_FILE, None, "Repair it, or delete it to lift all bans.", Bans)
+
+
+def owner_bans_file(folder: Path) -> JsonFile[Sealed | None]:
+    """Return the last list that the project's owner signed, as the node in ``folder`` has it."""
+    advice = "Delete it; the node gets the list again from the project's owner or hosts."
+    return JsonFile(folder / "owner-bans.json", None, advice, Sealed)
+
+
+def bans_in(listed: BanList) -> Bans:
+    """Return the bans of an owner's list. The first block has the visitors' keys of all."""
+    blocks = [Ban(block=one) for one in listed.blocks if parse_block(one) == one]
+    visitors = tuple(map(peer_text, listed.visitors))
+    blocks[:1] = [msgspec.structs.replace(one, visitors=visitors) for one in blocks[:1]]
+    return (*(Ban(peer=peer_text(one)) for one in listed.volunteers), *blocks)
 
 
 def parse_block(text: str) -> str | None:

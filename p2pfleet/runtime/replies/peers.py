@@ -72,6 +72,7 @@ class ProjectBan(TypedDict):
     name: str
     reason: str
     since_ms: int
+    by_owner: NotRequired[bool]
 
 
 class Conduct(TypedDict):
@@ -163,5 +164,6 @@ MEMBERS = ControlMethod[list[Member]]("members")
 NAMES = ControlMethod[dict[str, str]]("names")
 VOLUNTEERS = ControlMethod[VolunteersView]("volunteers")
 PROJECT_BAN = ControlMethod[ProjectBan]("project_ban")
+HOSTS_WITHOUT_BANS = ControlMethod[list[str]]("hosts_without_bans")
 PROJECT_UNBAN = ControlMethod[ProjectBan]("project_unban")
 CREDIT = ControlMethod[CreditView]("credit")

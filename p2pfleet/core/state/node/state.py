@@ -56,6 +56,7 @@ class NodeState(msgspec.Struct):
         refused: Banned peers, with the end of each ban.
         bans: The keys that are banned from its jobs; ``None`` if there never were any.
         owner_bans: The bans of the project's owner, if this node is that, a publisher or a host.
+        bans_at_hosts: By host, the sequence of the last such list that it delivered.
         host_blocks: By host, where its visitors come from. Only the owner knows other hosts'.
         hindered: Why the disk takes no outputs; empty if it does.
         visits: The visitors whose tabs are ready, if this node is a gateway.
@@ -90,6 +91,7 @@ class NodeState(msgspec.Struct):
     refused: dict[PeerId, Millis] = {}
     bans: BansChanged | None = None
     owner_bans: VerifiedBanList | None = None
+    bans_at_hosts: dict[PeerId, int] = {}
     host_blocks: dict[PeerId, Blocks] = {}
     proofs: dict[PeerId, Proof] = {}
     visits: dict[PeerId, Visit] = {}

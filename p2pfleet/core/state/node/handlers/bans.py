@@ -44,18 +44,19 @@ def on_received(node: NodeState, event: ev.BannedReceived, now: Millis) -> list[
 
 
 def on_list(node: NodeState, event: ev.BanListReceived, now: Millis) -> list[Effect]:
-    """Keep and forward a newer list by the project's owner."""
+    """Keep a newer list by the project's owner, and forward it. The sender's copy confirms it."""
     offered, known = event.bans.bans, node.owner_bans
     if offered.network != node.network:
         return [Report(event.source, Reject("the bans belong to another network"))]
     # No verdict: the sender may hold another description, with another key or other readers.
     if offered.owner != node.consent.signer or node.me not in node.consent.name_readers:
         return []
+    if event.source in node.consent.hosts:
+        node.bans_at_hosts[event.source] = offered.sequence
     if known is not None and offered.sequence <= known.bans.sequence:
         return []
     node.owner_bans = event.bans
-    others = (peer for peer in node.membership.present() if peer != event.source)
-    return [ReviewBans(), *_deliver(node, others)]
+    return [ReviewBans(), *_deliver(node, node.membership.present())]
 
 
 def on_blocks(node: NodeState, event: ev.BlocksReceived, now: Millis) -> list[Effect]:
