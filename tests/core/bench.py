@@ -60,8 +60,9 @@ class Bench:
         consent: Consent = CONSENT,
         incarnation: int = WALL_MS,
         prompt: bool = True,
+        roles: tuple[str, ...] = (),
     ) -> None:
-        roles = ("volunteer",) if slots else ("publisher",)
+        roles = roles or (("volunteer",) if slots else ("publisher",))
         self.node = Node.create(me, NETWORK, slots, roles, msgspec.structs.replace(consent))
         self.now = Millis(5_000)
         self.effects: list[ef.Effect] = []

@@ -18,7 +18,8 @@ from p2pfleet.node.tabs.ban_gate import BanGate
 from p2pfleet.ports.tabs import TabRefused
 from tests.adapters.network.harness import trio_test
 from tests.core.bench import publishing
-from tests.core.samples import ALICE, BOB, CAROL, PAULA
+from tests.core.samples import ALICE, BOB, CAROL, OWNER, PAULA, received, seal
+from tests.core.state.replication.test_hosts import HOST, ban_list, meet, member
 
 
 @pytest.mark.parametrize(
@@ -104,3 +105,68 @@ async def test_only_the_owner_sees_the_name_of_a_banned_volunteer(tmp_path):
     assert (listed[peer_text(ALICE)]["name"], listed[peer_text(ALICE)]["banned"]) == ("Ann", True)
     await owner.bans.project_unban("Ann")
     assert owner.names.view() == {peer_text(ALICE): "Ann"}
+
+
+class Member:
+    """A node of a project with a host, and its ban service."""
+
+    def __init__(self, folder: Path, me: PeerId, follows_owner: bool = True) -> None:
+        folder.mkdir(exist_ok=True)
+        self.bench = member(me)
+        self.node = self.bench.node
+        self.gate = BanGate(lambda: (CAROL,))
+        names = Names(folder, lambda _: False, lambda _: True)
+        clock = SimpleNamespace(wall_ms=lambda: 1)
+        self.bans = BanService(folder, self, names, self.gate, clock, follows_owner)
+
+    async def carry_out(self, event: ev.Event) -> None:
+        self.bench.tell(event)
+
+    async def publish(self, body) -> None:
+        self.bench.tell(received(self.node.me, seal(body)))
+
+    async def take(self, event: ev.Event) -> None:
+        self.bench.tell(event)
+        await self.bans.review()
+
+
+@trio_test()
+async def test_the_owners_ban_of_a_block_ends_a_hosts_tab_and_voids_its_votes(tmp_path):
+    owner, host, colleague = (Member(tmp_path / one.hex(), one) for one in (OWNER, HOST, PAULA))
+    meet(owner.bench, HOST)
+    with host.gate.visit(CAROL, "11.0.0.1"):
+        await host.bans.review()
+    await owner.take(ev.BlocksReceived(HOST, host.node.host_blocks[HOST]))
+    (block,) = (await owner.bans.volunteers())["blocks"]
+    assert (block["block"], block["tabs"]) == ("11.0.0.0/24", 1)
+
+    await owner.bans.project_ban("11.0.0.7")
+    assert await owner.bans.hosts_without_bans() == ["https://a.example"]
+    listed = owner.node.owner_bans
+    for one, source in ((host, OWNER), (colleague, HOST), (owner, HOST)):
+        await one.take(ev.BanListReceived(source, listed))
+    assert await owner.bans.hosts_without_bans() == []
+    with pytest.raises(TabRefused):
+        host.gate.check("11.0.0.200")
+    assert owner.node.bans.visitors == colleague.node.bans.visitors == (CAROL,)
+
+    await owner.bans.project_unban("11.0.0.7")
+    await colleague.take(ev.BanListReceived(HOST, owner.node.owner_bans))
+    assert colleague.node.bans.visitors == ()
+
+
+@pytest.mark.parametrize(("me", "banned"), [(PAULA, ()), (HOST, (BOB,))])
+@trio_test()
+async def test_a_publisher_can_ignore_the_owners_bans_but_a_host_cannot(tmp_path, me, banned):
+    node = Member(tmp_path, me, follows_owner=False)
+    await node.take(ev.BanListReceived(OWNER, ban_list(BOB)))
+    assert (node.node.bans.volunteers if node.node.bans else ()) == banned
+
+
+@trio_test()
+async def test_an_owner_that_lost_its_bans_takes_them_back_from_a_host(tmp_path):
+    owner = Member(tmp_path, OWNER)
+    await owner.take(ev.BanListReceived(HOST, ban_list(BOB, sequence=9)))
+    await owner.bans.project_ban(peer_text(ALICE))
+    listed = owner.node.owner_bans.bans
+    assert (listed.volunteers, listed.sequence) == ((BOB, ALICE), 10)

@@ -1,0 +1,240 @@
+"""Jobs whose model, inputs and results pass through a project's host."""
+
+from __future__ import annotations
+
+import shutil
+
+import numpy as np
+import pytest
+
+from tests.e2e.hosted_locally import LocalProject, assert_right, blobs_of, configure, executed
+from tests.e2e.local import affine_model, document, finished, inputs, p2pfleet, wait_until
+
+pytestmark = pytest.mark.e2e
+
+UNITS = 32
+
+
+def job_files(folder, rows=64, width=256, units=UNITS):
+    """A model, and over 1 MiB of inputs, which volunteers do not copy by themselves."""
+    model = affine_model(folder / "m.onnx", width=width)
+    return model, inputs(folder / "in", units, rows, width)
+
+
+def detach(project, model, files, *options):
+    made = project.owner("submit", model, *files, "--batch", "1", "--detach", *options)
+    return made["job"]["id"] if isinstance(made["job"], dict) else made["job"]
+
+
+def custody(host, job):
+    return host.client.call("job", job=job)["custody"]
+
+
+def work_and_leave(project, name, job, votes):
+    """Run a volunteer until the hosts have ``votes`` votes and all outputs; then delete it."""
+    volunteer = project.volunteer(name)
+    for host in project.hosts:
+
+        def kept(host=host):
+            view = host.client.call("job", job=job)
+            return (
+                view["votes"] >= votes
+                and view["custody"]["mine"] >= view["custody"]["blobs"] + UNITS
+            )
+
+        wait_until(f"the host has the votes and outputs of {name}", kept, 180)
+    assert executed(volunteer) >= UNITS
+    volunteer.stop()
+    shutil.rmtree(volunteer.data_dir)
+
+
+@pytest.mark.parametrize("shards", [1, pytest.param(2, marks=pytest.mark.long)])
+def test_a_detached_job_is_collected_from_the_host_after_all_volunteers_left(tmp_path, shards):
+    model, files = job_files(tmp_path)
+    with LocalProject(tmp_path) as project:
+        (host,) = project.hosts
+        job = detach(project, model, files, "--shards", str(shards))
+        assert custody(host, job)["hosted"]
+        work_and_leave(project, "friday", job, UNITS)
+        host.kill()
+        host.start()
+        work_and_leave(project, "sunday", job, 2 * UNITS)
+        project.owner("job", "results", job, "--output", tmp_path / "out.npz")
+        assert_right(tmp_path / "out.npz", model, files)
+        view = project.owner("job", "show", job)
+        assert (view["state"], view["votes"]) == ("completed", 2 * UNITS)
+        assert executed(host) == 0
+
+
+def large_model(folder):
+    """A model of 9 MB, which travels in pieces."""
+    return affine_model(folder / "m.onnx", width=1536), inputs(folder / "in", UNITS, 8, 1536)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("hosts", [1, 2])
+def test_the_publisher_uploads_once_while_volunteers_are_connected_to_it(tmp_path, hosts):
+    model, files = large_model(tmp_path)
+    with LocalProject(tmp_path, hosts) as project:
+        laptop = project.run(project.laptop)
+        volunteers = [project.volunteer(name) for name in ("ann", "bob", "cy")]
+        wait_until("all are connected", lambda: laptop.client.call("status")["peers"] == 3 + hosts)
+        for host in project.hosts:
+            wait_until(
+                "all know the host", lambda h=host: h.client.call("status")["peers"] >= 3 + hosts
+            )
+        # A fourth vote never comes, so the job stays open and keeps its count.
+        job = project.owner("submit", model, *files, "--batch", "1", "--quorum", "4")["job"]["id"]
+        wait_until(
+            "all have voted", lambda: laptop.client.call("job", job=job)["votes"] == 3 * UNITS
+        )
+        view = laptop.client.call("job", job=job)
+        once = model.stat().st_size + sum(file.stat().st_size for file in files)
+        assert 0.95 * once < view["upload"]["sent_bytes"] < 1.1 * once
+        assert view["volunteers"] == 3
+        assert [executed(one) for one in volunteers] == [UNITS] * 3
+
+
+@pytest.mark.long
+def test_a_job_completes_after_one_of_two_hosts_is_killed(tmp_path):
+    model, files = job_files(tmp_path)
+    with LocalProject(tmp_path, hosts=2) as project:
+        job = detach(project, model, files)
+        wait_until("the second host has it", lambda: custody(project.hosts[1], job)["mine"] >= 3)
+        work_and_leave(project, "friday", job, UNITS)
+        project.hosts.pop(0).kill()
+        work_and_leave(project, "sunday", job, 2 * UNITS)
+        project.owner("job", "results", job, "--output", tmp_path / "out.npz")
+        assert_right(tmp_path / "out.npz", model, files)
+        assert project.owner("job", "show", job)["votes"] == 2 * UNITS
+
+
+def alter(files):
+    """Change the last bytes of each file, which are numbers in a model, input or output."""
+    for file in files:
+        data = bytearray(file.read_bytes())
+        data[-64:] = bytes(byte ^ 0x40 for byte in data[-64:])
+        file.chmod(0o600)
+        with file.open("r+b") as stream:
+            stream.write(data)
+
+
+@pytest.mark.long
+def test_a_model_and_inputs_that_a_host_altered_are_not_computed(tmp_path):
+    model, files = large_model(tmp_path)
+    with LocalProject(tmp_path) as project:
+        (host,) = project.hosts
+        job = detach(project, model, files, "--quorum", "1", "--audit", "0")
+        alter(file for file in blobs_of(host) if file.stat().st_size > 2**20)
+        volunteer = project.volunteer("ann")
+        wait_until(
+            "the volunteer refuses the model",
+            lambda: "wrong" in volunteer.client.call("job", job=job)["reason"],
+        )
+        assert executed(volunteer) == 0
+        laptop = project.run(project.laptop)
+        assert finished(laptop.client, job, 400)["settled"] == UNITS
+        project.owner("job", "results", job, "--output", tmp_path / "out.npz")
+        assert_right(tmp_path / "out.npz", model, files)
+        assert executed(volunteer) >= UNITS
+
+
+@pytest.mark.long
+def test_results_that_a_host_altered_are_not_accepted(tmp_path):
+    model, files = job_files(tmp_path)
+    with LocalProject(tmp_path) as project:
+        (host,) = project.hosts
+        job = detach(project, model, files, "--quorum", "1", "--audit", "0")
+        before = set(blobs_of(host))
+        work_and_leave(project, "friday", job, UNITS)
+        alter(set(blobs_of(host)) - before)
+        laptop = project.run(project.laptop)
+        wait_until("the host is caught", lambda: laptop.client.call("bans"))
+        assert laptop.client.call("job", job=job)["settled"] < UNITS
+        address = laptop.client.call("status")["addresses"][0]
+        project.run(project.join("monday", bootstrap=f'["{address}"]'))
+        assert finished(laptop.client, job, 400)["settled"] == UNITS
+        project.owner("job", "results", job, "--output", tmp_path / "out.npz")
+        assert_right(tmp_path / "out.npz", model, files)
+
+
+@pytest.mark.long
+def test_a_host_keeps_a_private_job_without_being_able_to_read_it(tmp_path):
+    model, files = job_files(tmp_path)
+    with LocalProject(tmp_path) as project:
+        (host,) = project.hosts
+        volunteer = project.volunteer("ann")
+        ann, laptop = (
+            one.client.call("status")["peer"] for one in (volunteer, project.run(project.laptop))
+        )
+        document("work", "allow", laptop, "--data-dir", volunteer.data_dir)
+        chosen = ("--private", "--volunteers", ann, "--key-delegate", ann, "--quorum", "1")
+        volunteer.client.call("pause")
+        job = detach(project, model, files, *chosen)
+        assert custody(host, job)["hosted"]
+        stored = b"".join(file.read_bytes() for file in blobs_of(host))
+        volunteer.client.call("resume")
+        project.owner("job", "results", job, "--output", tmp_path / "out.npz")
+        assert_right(tmp_path / "out.npz", model, files)
+        assert len(stored) > sum(np.load(file)["x"].nbytes for file in files)
+        everything = b"".join(one.read_bytes() for one in host.data_dir.rglob("*") if one.is_file())
+        outputs = np.load(tmp_path / "out.npz")["y"].reshape(UNITS, -1)
+        for secret in (*(np.load(file)["x"] for file in files), *outputs):
+            assert secret.tobytes()[:64] not in everything
+
+
+@pytest.mark.long
+def test_with_a_hosts_key_nobody_publishes_or_describes(tmp_path):
+    model, files = job_files(tmp_path, units=2)
+    with LocalProject(tmp_path) as project:
+        (host,) = project.hosts
+        volunteer = project.volunteer("ann")
+        stolen = project.join("thief", "--profile", "publisher")
+        shutil.copy(host.data_dir / "identity.key", stolen / "identity.key")
+        address = volunteer.client.call("status")["addresses"][0]
+        host.stop()
+        refused = p2pfleet("project", "update", "--name", "Mine", "--data-dir", stolen)
+        assert (refused.returncode, "belongs to" in refused.stderr) == (2, True)
+        # A thief removes the checks on its own side; without a description it has none.
+        (stolen / "project.json").unlink()
+        configure(stolen, bootstrap="[]")
+        thief = project.run(stolen)
+        job = thief.client.call(
+            "submit", model=str(model), inputs=[str(files[0])], quorum=1, own_cores=0
+        )["job"]
+        thief.stop()
+        configure(stolen, bootstrap=f'["{address}"]')
+        thief.start()
+        wait_until(
+            "the volunteer has turned it down",
+            lambda: (
+                "not one of the project's publishers" in thief.client.call("job", job=job)["reason"]
+            ),
+        )
+        assert (volunteer.client.call("jobs"), executed(volunteer)) == ([], 0)
+
+
+@pytest.mark.long
+def test_the_owners_ban_reaches_a_colleague_through_the_host_while_the_owner_sleeps(tmp_path):
+    model, files = job_files(tmp_path, units=8)
+    with LocalProject(tmp_path) as project:
+        colleague = project.join("colleague", "--profile", "publisher")
+        peer = document("identity", "show", "--data-dir", colleague)["peer"]
+        project.owner("project", "update", "--publisher", peer)
+        ann, bob = project.volunteer("ann"), project.volunteer("bob")
+        banned = bob.client.call("status")["peer"]
+        assert project.owner("project", "ban", banned, "--reason", "rude")["hosts_waiting"] == []
+        project.hosts[0].kill()
+        project.hosts[0].start()
+        node = project.run(colleague)
+        (ban,) = wait_until("it has the ban", lambda: node.client.call("volunteers")["bans"])
+        assert (ban["peer"], ban["by_owner"], ban["reason"]) == (banned, True, "")
+        options = ("--batch", "1", "--quorum", "1", "--own-cores", "0", "--data-dir", colleague)
+        document("submit", model, *files, *options, "--output", tmp_path / "out.npz")
+        assert_right(tmp_path / "out.npz", model, files)
+        assert executed(ann) >= 8
+        assert not bob.client.call("credit")["publishers"]
+        refused = p2pfleet("project", "unban", banned, "--data-dir", colleague)
+        assert (refused.returncode, "owner_bans = false" in refused.stderr) == (2, True)
+        project.hosts[0].stop()
+        assert len(project.owner("project", "unban", banned)["hosts_waiting"]) == 1
