@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
 import subprocess
@@ -12,7 +13,7 @@ import numpy as np
 import onnxruntime
 
 from tests.compat.json_fields import free_port
-from tests.e2e.local import COMMAND, NodeProcess, document, wait_until
+from tests.e2e.local import COMMAND, NodeProcess, document, p2pfleet, wait_until
 
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
 
@@ -69,9 +70,11 @@ class LocalProject(ExitStack):
         configure(folder, **self._host_keys)
         self.hosts.append(self.run(folder))
 
-    def owner(self, *arguments):
+    def owner(self, *arguments, timeout_s: float = 180):
         """Run a command on the laptop, and return its JSON."""
-        return document(*arguments, "--data-dir", self.laptop)
+        done = p2pfleet(*arguments, "--json", "--data-dir", self.laptop, timeout_s=timeout_s)
+        assert done.returncode == 0, f"{arguments[:3]}: {done.stdout}{done.stderr}"
+        return json.loads(done.stdout)
 
     def run(self, folder: Path) -> NodeProcess:
         node = NodeProcess(folder, "run", "--data-dir", folder)

@@ -26,7 +26,7 @@ _MODES = {
     "--local": "Compute the job on this machine's cores. Needs no set-up. Without it, the inputs "
     "are sent to the volunteers of your network.",
     "--dry-run": "Run all checks and estimate cost and time without publishing.",
-    "--detach": "Return once three volunteers store the model and every input. This machine can "
+    "--detach": "Return once a host or three volunteers store the model and inputs. This machine can "
     "then go offline and fetch the results later.",
 }
 _FLAGS = {

@@ -23,11 +23,18 @@ def job_files(folder, rows=64, width=256, units=UNITS):
 
 def detach(project, model, files, *options):
     made = project.owner("submit", model, *files, "--batch", "1", "--detach", *options)
-    return made["job"]["id"] if isinstance(made["job"], dict) else made["job"]
+    return made["job"]["id"]
 
 
 def custody(host, job):
     return host.client.call("job", job=job)["custody"]
+
+
+def assert_only_audited(project, job):
+    """The laptop executed a sample, and took all other results from volunteers."""
+    basis = project.owner("job", "show", job)["basis"]
+    assert (basis["settled"], basis["own"], basis["wrong"]) == (UNITS, 0, 0)
+    assert basis["executed"] <= UNITS // 4
 
 
 def work_and_leave(project, name, job, votes):
@@ -61,8 +68,7 @@ def test_a_detached_job_is_collected_from_the_host_after_all_volunteers_left(tmp
         work_and_leave(project, "sunday", job, 2 * UNITS)
         project.owner("job", "results", job, "--output", tmp_path / "out.npz")
         assert_right(tmp_path / "out.npz", model, files)
-        view = project.owner("job", "show", job)
-        assert (view["state"], view["votes"]) == ("completed", 2 * UNITS)
+        assert_only_audited(project, job)
         assert executed(host) == 0
 
 
@@ -84,7 +90,8 @@ def test_the_publisher_uploads_once_while_volunteers_are_connected_to_it(tmp_pat
                 "all know the host", lambda h=host: h.client.call("status")["peers"] >= 3 + hosts
             )
         # A fourth vote never comes, so the job stays open and keeps its count.
-        job = project.owner("submit", model, *files, "--batch", "1", "--quorum", "4")["job"]["id"]
+        terms = ("--batch", "1", "--quorum", "4", "--own-cores", "0")
+        job = project.owner("submit", model, *files, *terms)["job"]["id"]
         wait_until(
             "all have voted", lambda: laptop.client.call("job", job=job)["votes"] == 3 * UNITS
         )
@@ -106,7 +113,7 @@ def test_a_job_completes_after_one_of_two_hosts_is_killed(tmp_path):
         work_and_leave(project, "sunday", job, 2 * UNITS)
         project.owner("job", "results", job, "--output", tmp_path / "out.npz")
         assert_right(tmp_path / "out.npz", model, files)
-        assert project.owner("job", "show", job)["votes"] == 2 * UNITS
+        assert_only_audited(project, job)
 
 
 def alter(files):
