@@ -26,8 +26,8 @@ _MODES = {
     "--local": "Compute the job on this machine's cores. Needs no set-up. Without it, the inputs "
     "are sent to the volunteers of your network.",
     "--dry-run": "Run all checks and estimate cost and time without publishing.",
-    "--detach": "Return once a host or three volunteers store the model and inputs. This machine can "
-    "then go offline and fetch the results later.",
+    "--detach": "Return once a host or three volunteers store the model and inputs. This machine "
+    "can then go offline and fetch the results later.",
 }
 _FLAGS = {
     "--anew": "Compute everything again: reuse no earlier rows, and resume no unfinished job.",
