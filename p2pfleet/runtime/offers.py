@@ -6,7 +6,7 @@ import trio
 
 from p2pfleet.core.events import OffersWanted
 from p2pfleet.core.model.ids import Millis
-from p2pfleet.core.state.node.survey import short_of_volunteers
+from p2pfleet.core.state.node.survey import offers_needed
 from p2pfleet.core.state.node.tab_offer import possible_gateways
 from p2pfleet.ports.clock import Clock
 from p2pfleet.runtime.driver import Driver
@@ -29,10 +29,10 @@ async def refresh_offers(driver: Driver, clock: Clock) -> None:
 
 
 async def watch_offers(driver: Driver, clock: Clock) -> None:
-    """Keep the offers fresh while an own job is short of volunteers; runs until cancelled."""
+    """Keep the offers fresh while an own job needs them; runs until cancelled."""
     node = driver.node
     while True:
         now = Millis(clock.monotonic_ms())
-        if any(short_of_volunteers(node, job, now) for job in node.jobs.values()):
+        if offers_needed(node, now):
             await driver.submit(OffersWanted())
         await trio.sleep(ASK_EVERY_S)

@@ -149,6 +149,16 @@ def short_of_volunteers(node: NodeState, job: Job, now: Millis) -> bool:
     return joined < settlement.at_first or not settlement.running(now)
 
 
+def offers_needed(node: NodeState, now: Millis) -> bool:
+    """Return whether an own job is short of volunteers, or an offer of tabs is about to expire.
+
+    Tabs show only in offers. Without one, a gap between their claims would read as nobody.
+    """
+    offers = node.membership.tab_offers.values()
+    ageing = any(offer.tabs and now - at > OFFER_LIFE_MS // 2 for at, offer in offers)
+    return any(ageing or short_of_volunteers(node, job, now) for job in node.jobs_of(node.me))
+
+
 def job_survey(node: NodeState, job: Job, now: Millis) -> Survey | None:
     """Survey the volunteers for an own job; ``None`` unless it waits for some."""
     if not short_of_volunteers(node, job, now):

@@ -10,7 +10,7 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.metering import MeterConfig
 from p2pfleet.core.rules.hosts import Host
-from p2pfleet.core.state.node.survey import OFFER_LIFE_MS, JobNeeds
+from p2pfleet.core.state.node.survey import OFFER_LIFE_MS, JobNeeds, offers_needed
 from p2pfleet.core.state.node.tab_offer import DECLINED
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.codec import decode, encode
@@ -99,6 +99,14 @@ def test_tabs_count_as_able_until_their_offer_is_old():
     assert "2 browser tabs can compute the job" in found["reason"]
     bench.wait(OFFER_LIFE_MS + 1)
     assert causes(bench, job) == {}
+
+
+def test_an_offer_of_tabs_is_renewed_while_the_job_runs(monkeypatch):
+    monkeypatch.setattr("p2pfleet.core.state.node.survey.short_of_volunteers", lambda *_: False)
+    bench, _ = laptop()
+    offered(bench)
+    assert not offers_needed(bench.node, bench.now)
+    assert offers_needed(bench.node, bench.now + OFFER_LIFE_MS - 4_000)
 
 
 @pytest.mark.parametrize("why", ["it is quantised", "needs 512 MiB of memory"])
