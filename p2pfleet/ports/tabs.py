@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import msgspec
 
@@ -37,6 +37,14 @@ Raises :class:`Unsuited`; or ``ExecutionFault`` or OSError if a later attempt ma
 
 class TabGone(Exception):
     """The tab has closed, or has broken the protocol."""
+
+
+class TabFigures(NamedTuple):
+    """What a visitor ``did``, a sentence on its job's ``progress``, and that as a ``percent``."""
+
+    did: str
+    progress: str
+    percent: int
 
 
 class Tab(Protocol):
@@ -85,6 +93,10 @@ class Tab(Protocol):
 
     def show(self, text: str, state: str = "") -> None:
         """Tell its user why it has no work, under the heading ``state``; no text withdraws that."""
+        ...
+
+    def show_figures(self, figures: TabFigures) -> None:
+        """Tell its user what it has computed, in place of its own count of items."""
         ...
 
     async def solve(self, prefix: bytes, point: bytes, bits: int) -> int:

@@ -12,7 +12,11 @@ from __future__ import annotations
 import argparse
 import io
 import itertools
+import re
+import subprocess
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -27,10 +31,12 @@ from p2pfleet.ui.fleet import Fleet
 from p2pfleet.ui.public import server as public
 from p2pfleet.ui.server import serving
 from tests.adapters.browser.real_tab import start_tab, tab_browser
-from tests.e2e.local import STARTER, wait_until
+from tests.e2e.local import COMMAND, STARTER, document, wait_until
 from tests.e2e.node.test_replayed_day import MINUTE, T0, part
 from tests.e2e.tabs import gateway
 from tests.e2e.tabs.test_browsers import items
+from tests.jobs.tasks.tiny import WORDS, text_model
+from tests.sound.tiny import bursts, wav, whisper
 from tests.ui.browser import chromium
 
 PICTURE = Path(__file__).parents[2] / "docs" / "dashboard.png"
@@ -76,6 +82,27 @@ def submit(network: LocalNetwork, publisher: int, name: str, rows: int) -> str:
     return answer["job"]
 
 
+def embedding(owner: Path, name: str, count: int) -> list[str | Path]:
+    """Return the command that embeds ``count`` different texts for the project."""
+    folder = owner.with_name(name)
+    model, words = text_model(folder / "model"), itertools.product(WORDS[5:], repeat=7)
+    (folder / "lines.txt").write_text("\n".join(map(" ".join, itertools.islice(words, count))))
+    return [
+        "embed", model, folder / "lines.txt", "--name", name, "--batch", "1", "--anew",
+        "--purpose", "makes the officers' remarks searchable", "--subject", "climate",
+        "--output", folder / "vectors.parquet", "--data-dir", owner,
+    ]  # fmt: skip
+
+
+@contextmanager
+def meanwhile(command: list[str | Path]) -> Iterator[None]:
+    with subprocess.Popen([*COMMAND, *command]) as process:
+        try:
+            yield
+        finally:
+            process.kill()
+
+
 def photograph(url: str, pages: dict[str, str], folder: Path | None) -> None:
     with chromium() as browser:
         for size, scheme in itertools.product(SIZES, ("light", "dark")):
@@ -112,7 +139,7 @@ def dashboard(folder: Path | None) -> None:
         try:
             network.up(5, 1, interruptions, while_we_live=True, slow_s=1.0)
             publisher = start_owner(network, interruptions)
-            submit(network, publisher, "digits-sample", 100)
+            document(*embedding(network.folder(publisher), "Baltic, 1850 to 1859", 3_000))
             job = submit(network, publisher, "digits", 2)
             evening_ms = T0 + 23 * 60 * MINUTE + 20 * MINUTE
             wait_until("evening", lambda: network.ask(0, "timeline")["now_ms"] > evening_ms, 600)
@@ -144,12 +171,21 @@ def project(folder: Path | None) -> None:
         try:
             network.up(len(VOLUNTEERS), 0, interruptions, while_we_live=True, slow_s=0.3)
             publisher = start_owner(network, interruptions)
-            first = submit(network, publisher, "Baltic, 1850 to 1859", 100)
-            view = partial(network.ask, publisher, "job")
-            wait_until("the first job is over", lambda: view(job=first)["state"] == "completed")
-            job = submit(network, publisher, "North Atlantic, 1860 to 1869", 8)
-            wait_until("a part is done", lambda: view(job=job)["done"] > 70)
-            with public.serving(owner, listener, settings), chromium() as browser:
+            for number in range(6):
+                wav(owner.parent / "talks" / f"{number}.wav", bursts(25, number))
+            document(
+                "transcribe", whisper(owner.parent / "whisper"), owner.parent / "talks", "--no-vad",
+                "--name", "Interviews with crews", "--output", owner.parent / "talks.csv",
+                "--data-dir", owner,
+            )  # fmt: skip
+            listed = [network.ask(publisher, "ping")["peer"]]
+            view = partial(network.ask, publisher, "public", publishers=listed)
+            with (
+                public.serving(owner, listener, settings),
+                chromium() as browser,
+                meanwhile(embedding(owner, "North Atlantic, 1860 to 1869", 60_000)),
+            ):
+                wait_until("some is final", lambda: view()["work"]["amounts"].get("texts"), 600)
                 for size, scheme in itertools.product(SIZES, ("light", "dark")):
                     viewport = dict(zip(("width", "height"), SIZES[size], strict=True))
                     page = browser.new_page(viewport=viewport, color_scheme=scheme)
@@ -178,11 +214,11 @@ def tab(_: Path | None) -> None:
             for width, more in ((phone, {}), (car, {"color_scheme": "dark", "has_touch": True}))
         ]
         wait_until("both are there", lambda: gateway.online(served) == 2)
-        gateway.submit_digits(served.gateway, 1, batch=1)
-        wait_until("both compute", lambda: min(map(items, pages)) > 100)
-        for left, page in zip((0, phone + gap), pages, strict=True):
-            picture.paste(Image.open(io.BytesIO(page.screenshot())), (left, 0))
-    STARTER.end()
+        with meanwhile(embedding(served.gateway.data_dir, "North Atlantic", 200_000)):
+            wait_until("both compute", lambda: min(map(items, pages)) > 20, 600)
+            for left, page in zip((0, phone + gap), pages, strict=True):
+                page.get_by_text(re.compile("has results for [1-9]")).wait_for()
+                picture.paste(Image.open(io.BytesIO(page.screenshot())), (left, 0))
     picture.quantize(128).save(PICTURE.with_stem("tab"), optimize=True)
 
 
@@ -194,3 +230,4 @@ if __name__ == "__main__":
     for take in (dashboard, project, tab):
         if options.only in (None, take.__name__):
             take(options.folder)
+    STARTER.end()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import json
 import time
 from contextlib import ExitStack
 from types import SimpleNamespace
@@ -23,8 +24,9 @@ from tests.e2e import local
 from tests.e2e.local import wait_until
 from tests.e2e.test_project_page import free_port
 from tests.jobs.tasks.tiny import WORDS, picture_model, text_model
+from tests.sound.tiny import bursts, wav, whisper
 
-pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore:the image processor")]
+pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore::p2pfleet.JobWarning")]
 
 PAGES = ("https://one.example.org", "https://two.example.org")
 
@@ -142,6 +144,27 @@ def test_parts_are_one_job_and_a_new_host_gets_removed_ones(project, monkeypatch
     wait_until("the new host has all", lambda: page(project, 1)["work"] == first["work"])
     assert page(project, 1)["jobs"] == first["jobs"]
     laptop.stop()
+
+
+@pytest.mark.long
+def test_speech_is_counted_in_seconds_and_a_retry_belongs_to_its_job(project):
+    folder, place = project.folder, ("--data-dir", project.laptop.data_dir)
+    for number in range(3):
+        wav(folder / "talks" / f"{number}.wav", bursts(20, number))
+    before = len(page(project)["jobs"])
+    failed = local.p2pfleet(
+        "transcribe", whisper(folder / "whisper"), folder / "talks", "--no-vad", "--quorum", "2",
+        "--budget", "4", "--batch", "1", "--output", folder / "talks.csv", "--json", *place,
+    )  # fmt: skip
+    first = page(project)["jobs"][0]
+    assert (first["kind"], first["items"], first["done"] < 60_000) == ("speech", 60_000, True)
+
+    job = json.loads(failed.stdout)["job"]["id"]
+    local.document("job", "retry", job, "--output", folder / "all.csv", *place)
+
+    shown = page(project)
+    assert (len(shown["jobs"]), shown["jobs"][0]["done"]) == (before + 1, 60_000)
+    assert shown["work"]["amounts"]["speech"] == leaders(project)["Ada"]["speech"] == 60_000
 
 
 def saved_names(host):

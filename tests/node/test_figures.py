@@ -4,6 +4,7 @@ import json
 
 import pyarrow as pa
 import pytest
+import trio
 from msgspec.structs import replace
 
 from p2pfleet.adapters.inputs.row_index import ROW_DATA, RowIndexWriter
@@ -18,6 +19,8 @@ from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.verified import VerifiedStatement
 from p2pfleet.jobs.submit.rows.layout import indexed_rows
+from p2pfleet.node.figures.page import progress_of
+from p2pfleet.node.figures.visitors import VisitorFigures
 from p2pfleet.ports.network import Received
 from p2pfleet.runtime.activity import MEASURING, machine_state
 from p2pfleet.runtime.crypto.signing import Signer
@@ -27,6 +30,7 @@ from tests.core.samples import (
     ALICE,
     BOB,
     CAPABILITY,
+    CAROL,
     NETWORK,
     OWNER,
     PAULA,
@@ -135,6 +139,48 @@ def test_only_its_publisher_says_how_far_a_job_is_and_only_work_has_amounts():
     assert kept.message.figures.open == ()
     amounts = ms.Amounts((ms.JobAmount(job, job, "texts", 1, 5),))
     assert bench.tell(ev.FiguresReceived(PAULA, amounts)) == []
+
+
+def test_progress_is_estimated_from_votes_only_while_the_publisher_is_away():
+    bench, sealed = Bench(OWNER, slots=0), seal(manifest(publisher=PAULA, units=4))
+    bench.meet(PAULA)
+    bench.tell(received(PAULA, sealed))
+    job = ms.job_id(sealed)
+    task = replace(figures_of(parts=(ms.OpenPart(job, 200, 50),)), state="active", done=150)
+    bench.node.jobs[job].settlement.tally["certified"] = 3
+    assert progress_of(bench.node, PAULA, task).text == "150 of 300 texts"
+    bench.tell(ev.PeerDisconnected(PAULA))
+    assert progress_of(bench.node, PAULA, task).text == "about 250 of 300 texts"
+    assert progress_of(bench.node, BOB, task).text == "at least 150 of 300 texts"
+
+
+def test_a_tab_is_told_an_estimate_and_then_its_exact_share():
+    bench, sealed = Bench(OWNER, slots=0), seal(manifest(publisher=PAULA, units=4))
+    bench.meet(PAULA)
+    bench.tell(received(PAULA, sealed))
+    job, told, last = ms.job_id(sealed), {}, statement(1, settled=170).statement
+
+    async def stated(publisher, task):
+        return last if (publisher, task) == (PAULA, last.figures.task) else None
+
+    tabs = VisitorFigures(bench.node, told.get, stated)
+
+    async def shown(peer=ALICE):
+        await tabs.refresh({ALICE, CAROL})
+        return tabs.of(peer)
+
+    async def main():
+        assert await shown() is None
+        for peer in (ALICE, ALICE, CAROL):
+            tabs.computed(peer, job)
+        assert await shown() == ("about 2 items", "", 0)
+        told[job] = replace(figures_of(parts=(ms.OpenPart(job, 300, 0),)), state="active", done=75)
+        assert await shown() == ("about 150 texts", "“a” has results for 75 of 300 texts.", 25)
+        del bench.node.jobs[job]
+        assert await shown() == ("170 texts", "“a” is finished, with results for 300 texts.", 100)
+        assert (await shown(CAROL)).did == "about 75 texts"
+
+    trio.run(main)
 
 
 def test_overlapping_windows_count_their_sound_once(tmp_path):

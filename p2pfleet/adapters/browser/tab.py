@@ -14,7 +14,7 @@ from p2pfleet.adapters.browser.link import Link, Payload
 from p2pfleet.adapters.browser.messages import Beat, Done, Hello, Reply, Solved, Violation
 from p2pfleet.adapters.browser.places import NEVER
 from p2pfleet.ports.sandbox import ExecutionFault, SandboxJob
-from p2pfleet.ports.tabs import TabGone, TabWork
+from p2pfleet.ports.tabs import TabFigures, TabGone, TabWork
 
 TICK_S: Final = 1.0
 FROZEN_TICKS, GONE_TICKS, BEAT_TICKS = 4, 60, 10
@@ -48,6 +48,7 @@ class BrowserTab:
         self._child: TabChild | None = None
         self._ids = itertools.count(1)
         self._requests: dict[int, _Request] = {}
+        self._figures: TabFigures | None = None
         self._shown = "", ""
         self.answered_at = NEVER
         self.asked_at: float | None = None
@@ -78,6 +79,11 @@ class BrowserTab:
         if (text, state) != self._shown:
             self._shown = text, state
             self.link.send("show", text=text, state=state)
+
+    def show_figures(self, figures: TabFigures) -> None:
+        if figures != self._figures:
+            self._figures = figures
+            self.link.send("figures", **figures._asdict())
 
     async def solve(self, prefix: bytes, point: bytes, bits: int) -> int:
         with trio.move_on_after(SOLVE_S):

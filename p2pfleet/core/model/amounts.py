@@ -5,7 +5,7 @@ An amount is a number of rows or, for sound, of milliseconds. Different kinds do
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from typing import Final
 
 TEXTS, PROMPTS, PICTURES, SPEECH, SOUND = "texts", "prompts", "pictures", "speech", "sound"
@@ -38,9 +38,9 @@ def amount_text(kind: str, amount: int, exact: bool = True) -> str:
     return f"{'' if exact else 'about '}{number} {noun}"
 
 
-def amounts_text(amounts: Mapping[str, int]) -> list[str]:
-    """Write each of the ``amounts``, by kind, that is not 0."""
-    return [amount_text(kind, amounts[kind]) for kind in KINDS if amounts.get(kind)]
+def amounts_text(amounts: Mapping[str, int], estimated: Container[str] = ()) -> list[str]:
+    """Write each of the ``amounts``, by kind, that is not 0. Some kinds are ``estimated``."""
+    return [amount_text(k, amounts[k], k not in estimated) for k in KINDS if amounts.get(k)]
 
 
 def progress_text(kind: str, done: int, total: int, exact: bool = True) -> str:

@@ -20,6 +20,7 @@ from p2pfleet.node.ban_service import BanService
 from p2pfleet.node.figures.page import PublicFigures
 from p2pfleet.node.figures.reporter import WorkReporter
 from p2pfleet.node.figures.service import FiguresService
+from p2pfleet.node.figures.visitors import VisitorFigures
 from p2pfleet.node.figures.withdrawal import NameHolders
 from p2pfleet.node.job_cleanup import FinishedJobs
 from p2pfleet.node.job_service import JobService
@@ -109,6 +110,7 @@ def _figures(
         holders=NameHolders(folder, driver.node),
         visitors=visitors.view,
     )
+    visitors.count_with(VisitorFigures(driver.node, figures.task_of, figures.statement))
     jobs.before_removal = figures.count_now
     return figures
 

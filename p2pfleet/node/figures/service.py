@@ -25,6 +25,7 @@ from p2pfleet.core.wire.messages import (
     StatementsHeld,
     TaskFigures,
     TaskProgress,
+    WorkStatement,
 )
 from p2pfleet.node.figures.page import PublicFigures, progress_of
 from p2pfleet.node.figures.reporter import WorkReporter
@@ -163,6 +164,12 @@ class FiguresService:
         if task is None or known is None:
             return None
         return progress_of(self._node, known.manifest.publisher, task)
+
+    async def statement(self, publisher: PeerId, task: JobId) -> WorkStatement | None:
+        """Return a publisher's statement on a task, if this node has it and can read it."""
+        with suppress(P2pfleetError):
+            return await trio.to_thread.run_sync(self.store.of_task, publisher, task)
+        return None
 
     async def amounts(self) -> dict[JobId, JobAmount]:
         """Return what this node did in other publishers' jobs, and its volunteers in its own."""

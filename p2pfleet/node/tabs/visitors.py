@@ -20,6 +20,7 @@ from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.model.puzzle import PREFIX, fits
 from p2pfleet.core.rules.subnets import block_of
 from p2pfleet.durable_file import os_errors_explained
+from p2pfleet.node.figures.visitors import VisitorFigures
 from p2pfleet.node.tabs.ban_gate import BanGate
 from p2pfleet.node.tabs.block_file import BlockFile
 from p2pfleet.node.tabs.outlook import Outlook
@@ -64,9 +65,14 @@ class Visitors:
         self._sessions: dict[str, _Session] = {}
         self._tabs: dict[PeerId, Tab] = {}
         self._outlook = Outlook(driver.node, runs.judge_table)
+        self._figures: VisitorFigures | None = None
         self._pruned_at = -math.inf
         self._serving = self._engine_failed = False
         self.gate = BanGate(lambda: driver.visitor_keys)
+
+    def count_with(self, figures: VisitorFigures) -> None:
+        """Show each tab what it has computed, and its job's progress."""
+        self._figures, self._runs.on_computed = figures, figures.computed
 
     def view(self) -> Tabs | None:
         """Describe the gateway for JSON; ``None`` unless it serves visitors."""
@@ -118,10 +124,14 @@ class Visitors:
                     await self._save(blocks)
 
     async def tell_tabs(self) -> None:
-        """Tell each tab what to say while it has no unit."""
+        """Tell each tab what to say while it has no unit, and its figures."""
+        if self._figures is not None:
+            await self._figures.refresh(self._driver.visitor_keys)
         await self._outlook.refresh(time.time_ns() // 10**6)
         for peer, tab in self._tabs.items():
             tab.show(*self._outlook.notice(peer, tab))
+            if self._figures is not None and (figures := self._figures.of(peer)):
+                tab.show_figures(figures)
 
     def _title(self) -> str:
         described = self._driver.node.consent.description

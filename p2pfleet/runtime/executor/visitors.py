@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from functools import partial
 from typing import Final, NamedTuple
@@ -54,12 +54,14 @@ class VisitorRuns:
 
     Attributes:
         admission: Decides whether a job suits tabs. It is set when the node serves visitors.
+        on_computed: Called with the visitor and the job of each unit whose output is stored.
     """
 
     def __init__(
         self, context: PipelineContext, pipelines: Mapping[JobId, JobPipeline], outdated: Outdated
     ) -> None:
         self.admission: Admit | None = None
+        self.on_computed: Callable[[PeerId, JobId], None] = lambda peer, job: None
         self._context, self._pipelines, self._outdated = context, pipelines, outdated
         self._jobs: dict[JobId, _Job] = {}
         self._visitors: dict[PeerId, TabSlot] = {}
@@ -129,6 +131,7 @@ class VisitorRuns:
         async def work() -> list[FromVisitor]:
             try:
                 await self._store(act.job, await self._run(peer, act))
+                self.on_computed(peer, act.job)
             except ExecutionFault as fault:
                 if fault.kind == "input":  # a malformed batch is not the visitor's fault
                     return unavailable(fault.reason)

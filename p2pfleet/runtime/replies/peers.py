@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Literal, NotRequired, TypedDict
 
-from p2pfleet.core.model.amounts import KINDS, amount_text
+from p2pfleet.core.model.amounts import amounts_text
 from p2pfleet.ports.control import ControlMethod
 
 
@@ -138,7 +138,7 @@ def did_text(jobs: Iterable[JobCredit]) -> str:
             estimated |= set() if did["exact"] else {did["kind"]}
         else:
             units += job["units"]
-    texts = [amount_text(k, amounts[k], k not in estimated) for k in KINDS if k in amounts]
+    texts = amounts_text(amounts, estimated)
     return ", ".join([*texts, f"{units:,} unit{'s' * (units > 1)}"] if units else texts)
 
 

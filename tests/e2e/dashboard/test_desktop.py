@@ -197,16 +197,20 @@ def test_every_setting_of_the_node_has_a_control_that_a_link_reaches(desk, page)
 def test_the_first_page_is_short_and_breaks_only_long_words(desk, page, width):
     def with_receipts(route):
         view = route.fetch().json()
-        jobs = [
-            {"name": name, "job": "", "units": 1_234_567, "credit": 6.49e9, "issued_ms": 0}
+        latest = [
+            {"name": name, "publisher": view["status"]["peer"], "text": "1,234 hours of speech"}
             for name in ("digits", "0123456789abcdef" * 4)
         ]
-        view["credit"] = {"publishers": [{"publisher": view["status"]["peer"], "jobs": jobs}]}
+        view["done"] = {"jobs": 2, "all": "2,468 hours of speech, 300 texts", "latest": latest}
+        view["status"]["state"]["kind"] = "computing"
+        progress = {"done": 120, "total": 300, "text": "120 of 300 texts"}
+        view["works_on"] = [latest[0] | {"purpose": "", "progress": progress}]
         route.fulfill(json=view)
 
     page.route("**/api/view?*", with_receipts)
     visit(page, f"{desk.url}#page=machine", width)
     expect(page.get_by_role("region", name="Work done")).to_contain_text("digits")
+    expect(page.get_by_role("progressbar")).to_have_attribute("aria-valuenow", "120")
 
     check_layout(page, "work")
     assert page.locator(".table").first.evaluate("one => one.scrollWidth === one.clientWidth")

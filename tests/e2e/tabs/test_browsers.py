@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import socket
 import subprocess
@@ -73,7 +74,7 @@ def meanwhile(page, work, *arguments):
 
 
 def items(page) -> int:
-    return int(page.inner_text("#items").replace(",", ""))
+    return int(page.text_content("#items").replace(",", ""))
 
 
 def embed(project, folder, count, *options) -> float:
@@ -116,6 +117,10 @@ def test_tabs_read_the_digits(project, tmp_path, mixed):
     with tabs(project, [None, None]) as pages, volunteer(project, mixed):
         wrong, basis = wrong_digits(node, submit_digits(node, 10 if mixed else 50), tmp_path / "r")
         assert all(map(items, pages))
+        for page in pages:
+            page.get_by_text("is finished, with results for").wait_for()
+            assert re.fullmatch(r"(about )?[1-9][0-9]* items?", page.inner_text("#did"))
+            assert page.locator("#back").evaluate("one => one.href") == f"{project.url}/"
     assert (wrong, basis["one_gateway"] > 0 or mixed) == (0, True)
 
 
@@ -210,5 +215,5 @@ def test_a_tab_joins_the_demo(monkeypatch):
             lines.append(demo.stdout.readline())
         with tab_browser() as browser:
             page = start_tab(browser, json.loads("".join(lines))["page"])
-            wait_until("it computes", lambda: page.is_visible("#items") and items(page))
+            wait_until("it computes", lambda: page.is_visible("#totals") and items(page))
             wait_until("it names its job", lambda: "digits, round" in page.inner_text("body"))

@@ -114,6 +114,9 @@ class Session {
       case "show":
         this.#shown = order;
         break;
+      case "figures":
+        view.figures(order);
+        break;
       case "drop":
         if (order.reason) this.#report(order.reason);
         this.#drop();

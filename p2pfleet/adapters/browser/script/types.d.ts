@@ -19,6 +19,7 @@ type Order =
   | { type: "solve"; id: number; prefix: string; point: string; bits: number }
   | { type: "drop"; reason: string }
   | { type: "remember"; secret: string }
+  | { type: "figures"; did: string; progress: string; percent: number }
   | { type: "show"; text: string; state: string }
   | { type: "refused"; text: string }
   | { type: "welcome" | "full" | "beat" };

@@ -36,11 +36,25 @@ export function status(state, detail) {
 export function running(on) {
   part("start").hidden = part("notice").hidden = on;
   part("stop").hidden = !on;
+  if (!on) part("job").hidden = true;
   part("totals").hidden = !on && !items;
 }
 
 export const problem = (/** @type {string} */ text) => write("problem", text);
 export const gpuNote = (/** @type {string} */ text) => write("gpu-note", text);
+
+/**
+ * Show the node's account of this tab's work, in place of the count of items.
+ * @param {{did: string, progress: string, percent: number}} told
+ */
+export function figures({ did, progress, percent }) {
+  write("did", did);
+  write("progress", progress);
+  /** @type {HTMLProgressElement} */ (part("share")).value = percent;
+  part("job").hidden = !progress;
+  part("amounts").hidden = !did;
+  part("count").hidden = !!did;
+}
 
 /**
  * Add a call's items to the contribution.
