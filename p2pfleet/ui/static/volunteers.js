@@ -41,10 +41,11 @@ export function volunteersCard({ volunteers: { volunteers, blocks, bans }, node,
   };
   const allowed = (one) => !one.banned;
   const connection = (one) => (one.connected ? badge("good", "Connected") : badge("idle", "Not connected"));
-  const banRow = (one) => [shown(one), badge("bad", `Banned ${clock(one.since_ms, Infinity)}`), one.reason, button(one, true)];
+  const banRow = (one) =>
+    one.by_owner ? [shown(one), badge("bad", "Banned by the project's owner"), "", ""] : [shown(one), badge("bad", `Banned ${clock(one.since_ms, Infinity)}`), one.reason, button(one, true)];
   return wideCard(
     "Volunteers",
-    note("A ban applies at once to this node's jobs. It does not stop somebody who comes back with a new key or from another network."),
+    note("The owner's bans hold at the project's hosts and, by default, in all its publishers' jobs; another publisher's hold in its own. A ban does not stop somebody who comes back with a new key or from another network."),
     h(
       "form.entry",
       { "data-key": "ban", onsubmit: submit },
