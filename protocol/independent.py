@@ -205,7 +205,7 @@ FIGURES = record(
     state=text(0, 9, "active|completed|ended"),
     kind=KIND,
     total=COUNT,
-    exact=boolean,
+    size=text(0, 5, "exact|about|least"),
     done=COUNT,
     open=many(record(job=HASH, total=COUNT, done=COUNT), 0, 32),
 )

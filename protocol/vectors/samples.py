@@ -304,7 +304,7 @@ def acceptance(by: Signer, who: Signer, later_ms: int = 1, uses: int = 1) -> Acc
 
 ALICES_PAGE = page(ALICE.peer[0] >> 4, MemberEntry(ALICE.peer, "Alice's machine", True))
 FIGURES = TaskFigures(
-    JOB, "embed", "Letters", 5, 9, "active", "texts", 300, True, 120, (OpenPart(JOB, 300, 120),)
+    JOB, "embed", "Letters", 5, 9, "active", "texts", 300, "exact", 120, (OpenPart(JOB, 300, 120),)
 )
 STATEMENT = WorkStatement(ID, OWNER.peer, 7, FIGURES, 100, 1, (PeerShare(ALICE.peer, 100, 2**40),))
 VALID_BODIES: tuple[tuple[str, str, Any], ...] = (

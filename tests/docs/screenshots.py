@@ -215,7 +215,7 @@ def tab(_: Path | None) -> None:
             for width, more in ((phone, {}), (car, {"color_scheme": "dark", "has_touch": True}))
         ]
         wait_until("both are there", lambda: gateway.online(served) == 2)
-        with meanwhile(embedding(served.gateway.data_dir, "North Atlantic", 200_000)):
+        with meanwhile(embedding(served.gateway.data_dir, "North Atlantic", 100_000)):
             wait_until("both compute", lambda: min(map(items, pages)) > 20, 600)
             for left, page in zip((0, phone + gap), pages, strict=True):
                 page.get_by_text(re.compile("has results for [1-9]")).wait_for()

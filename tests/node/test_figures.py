@@ -43,7 +43,7 @@ from tests.core.samples import (
 
 def figures_of(task=1, kind="texts", parts=()):
     return ms.TaskFigures(
-        bytes([task]) * 32, "a", "", task, 9, "completed", kind, 300, True, 300, parts
+        bytes([task]) * 32, "a", "", task, 9, "completed", kind, 300, "exact", 300, parts
     )
 
 
@@ -202,7 +202,8 @@ def test_amounts_are_never_rounded_up():
         "1,111 hours of speech",
     ]  # fmt: skip
     assert (amount_text("pictures", 1), amount_text("novel", 2)) == ("1 picture", "2 items")
-    assert progress_text("texts", 1, 3000, exact=False) == "1 of about 3,000 texts"
+    assert progress_text("texts", 1, 3000, "about") == "1 of about 3,000 texts"
+    assert progress_text("texts", 1, 3000, "least") == "1 of at least 3,000 texts"
 
 
 @pytest.mark.parametrize(

@@ -115,7 +115,7 @@ def test_figures_are_never_overstated(tmp_path):
 
 def test_the_page_says_what_is_estimated_and_what_is_not_counted(tmp_path):
     jobs = (
-        Progress("a", "", False, 7_200_000, 1_800_000, True, "speech", False, counted=True),
+        Progress("a", "", False, 7_200_000, 1_800_000, True, "speech", "about", counted=True),
         Progress("b", "", False, 300, 150, False, "texts", estimated=True, counted=True),
         Progress("c", "", True, 300, 300, True, "pictures", counted=True),
         Progress("of release 0.4.0", "", True, 14, 9, False),

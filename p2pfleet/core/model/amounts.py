@@ -6,7 +6,7 @@ An amount is a number of rows or, for sound, of milliseconds. Different kinds do
 from __future__ import annotations
 
 from collections.abc import Container, Mapping
-from typing import Final
+from typing import Final, Literal
 
 TEXTS, PROMPTS, PICTURES, SPEECH, SOUND = "texts", "prompts", "pictures", "speech", "sound"
 ROWS, ITEMS = "rows", "items"
@@ -14,6 +14,10 @@ ROWS, ITEMS = "rows", "items"
 KINDS: Final = (SPEECH, SOUND, PICTURES, TEXTS, PROMPTS, ROWS, ITEMS)
 TIMED: Final = (SPEECH, SOUND)
 
+Size = Literal["exact", "about", "least"]
+"""A total is known, or extrapolated, or only a lower bound while the input is being read."""
+
+_SIZES: Final = {"exact": "", "about": "about ", "least": "at least "}
 _SCALES: Final = ("million", "billion", "trillion", "quadrillion", "quintillion", "sextillion")
 _TIMES: Final = (("hour", 3_600_000), ("minute", 60_000), ("second", 1_000))
 
@@ -43,9 +47,9 @@ def amounts_text(amounts: Mapping[str, int], estimated: Container[str] = ()) -> 
     return [amount_text(k, amounts[k], k not in estimated) for k in KINDS if amounts.get(k)]
 
 
-def progress_text(kind: str, done: int, total: int, exact: bool = True) -> str:
-    """Write a part of a total, which may not be ``exact``: ``0.5 of about 2 hours of sound``."""
-    return f"{_number(kind, done, total)[0]} of {amount_text(kind, total, exact)}"
+def progress_text(kind: str, done: int, total: int, size: Size = "exact") -> str:
+    """Write a part of a total: ``0.5 of about 2 hours of sound``."""
+    return f"{_number(kind, done, total)[0]} of {_SIZES[size]}{amount_text(kind, total)}"
 
 
 def _number(kind: str, amount: int, whole: int) -> tuple[str, str]:

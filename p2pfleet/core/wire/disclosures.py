@@ -519,7 +519,7 @@ DISCLOSURES: tuple[Disclosure, ...] = (
         publishing=True,
         fields={
             "TaskProgress": "figures",
-            "TaskFigures": "task name purpose started_ms expires_ms state kind total exact done "
+            "TaskFigures": "task name purpose started_ms expires_ms state kind total size done "
             "open",
             "OpenPart": "job total done",
             "Amounts": "jobs",

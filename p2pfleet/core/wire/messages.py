@@ -12,6 +12,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
+from p2pfleet.core.model.amounts import Size
 from p2pfleet.core.model.capability import Capability, Version
 from p2pfleet.core.model.decoding import DRAFT_BYTES_MAX
 from p2pfleet.core.model.ids import (
@@ -514,8 +515,7 @@ class OpenPart(Packed, frozen=True):
 class TaskFigures(Packed, frozen=True):
     """A job with all its parts and retries, in amounts of one ``kind`` (``model/amounts.py``).
 
-    Unless it is ``exact``, the ``total`` is extrapolated or may still grow. An ``ended`` task was
-    cancelled or interrupted, or has expired.
+    An ``ended`` task was cancelled or interrupted, or has expired.
     """
 
     task: JobIdField
@@ -526,7 +526,7 @@ class TaskFigures(Packed, frozen=True):
     state: Literal["active", "completed", "ended"]
     kind: Kind
     total: Counter
-    exact: bool
+    size: Size
     done: Counter
     open: Annotated[tuple[OpenPart, ...], Meta(max_length=OPEN_PARTS_MAX)]
 

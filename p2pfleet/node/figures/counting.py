@@ -12,7 +12,7 @@ from typing import Final, Literal
 import trio
 
 from p2pfleet.core.effects import Earning
-from p2pfleet.core.model.amounts import ITEMS, ROWS, TIMED
+from p2pfleet.core.model.amounts import ITEMS, ROWS, TIMED, Size
 from p2pfleet.core.model.ids import JobId, PeerId
 from p2pfleet.core.model.rows import NO_ROWS, RowLayout
 from p2pfleet.core.rules.credit import base
@@ -166,10 +166,10 @@ class TaskCounter:
                 open_parts.append(OpenPart(job, total, has))
         if not manifests:
             return None
-        total, exact = _expected(view, sum(worth), sum(used or rows), kind in TIMED)
+        total, size = _expected(view, sum(worth), sum(used or rows), kind in TIMED)
         figures = TaskFigures(
             task, view["name"], view["purpose"], min(one.issued_ms for one in manifests),
-            max(one.expires_ms for one in manifests), _state(view), kind, total, exact,
+            max(one.expires_ms for one in manifests), _state(view), kind, total, size,
             sum(compress(worth, done)), tuple(open_parts[:OPEN_PARTS_MAX]),
         )  # fmt: skip
         public = all(table_is_public(self._packs, one) for one in manifests)
@@ -188,7 +188,7 @@ class TaskCounter:
         body = stored_manifest(stored.manifest)
         figures = TaskFigures(
             job, body.name, body.labels.purpose, body.issued_ms, body.expires_ms, "ended", ITEMS,
-            0, False, 0, (),
+            0, "least", 0, (),
         )  # fmt: skip
         receipts = (decode(one.body, Receipt, MAX_FRAME_BYTES) for one in self._store.receipts(job))
         return TaskCount(figures, True, work=Counter({one.peer: one.work for one in receipts}))
@@ -213,14 +213,15 @@ def _earned(
     return units, amounts
 
 
-def _expected(view: JobView, amount: int, rows: int, timed: bool) -> tuple[int, bool]:
-    """Add the rows that are not published yet to a task's amount, and say if that is exact."""
+def _expected(view: JobView, amount: int, rows: int, timed: bool) -> tuple[int, Size]:
+    """Add the rows that are not published yet to a task's amount, and say how sure that is."""
     if view.get("prepared", True):
-        return amount, True
+        return amount, "exact"
     later = view.get("unpublished")
     if later is None or not rows:
-        return amount, False
-    return amount + amount * later["rows"] // rows, later["exact"] and not timed
+        return amount, "least"
+    total = amount + amount * later["rows"] // rows
+    return total, "exact" if later["exact"] and not timed else "about"
 
 
 def _state(view: JobView) -> Literal["active", "completed", "ended"]:

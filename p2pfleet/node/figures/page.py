@@ -171,7 +171,7 @@ def progress_of(node: Node, publisher: PeerId, task: TaskFigures) -> Progress:
     more = 0 if current else sum(_since(node, publisher, part) for part in task.open)
     return Progress(
         task.name, task.purpose, completed, task.total, min(task.total, task.done + more), current,
-        known_kind(task.kind), task.exact, estimated=more > 0, counted=True,
+        known_kind(task.kind), task.size, estimated=more > 0, counted=True,
     )  # fmt: skip
 
 

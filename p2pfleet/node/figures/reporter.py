@@ -39,8 +39,8 @@ from p2pfleet.runtime.job_note import SUBMITTED
 
 log = logging.getLogger(__name__)
 
-COUNT_S, COUNT_MAX_S = 3.0, 60.0
-"""An open task is counted again after 50 times as long as it took, within these bounds."""
+COUNT_S, COUNT_MAX_S = 3.0, 30.0
+"""An open task is counted again after 20 times as long as it took, within these bounds."""
 RETRY_S: Final = 10.0
 MESSAGE_BYTES: Final = 60 * 1024
 OPEN_MAX: Final = 1_024
@@ -163,7 +163,7 @@ class WorkReporter:
             self._due[task] = self._failed[task] = trio.current_time() + RETRY_S
             return
         self._failed.pop(task, None)
-        pause_s = min(max(COUNT_S, 50 * (time.monotonic() - began)), COUNT_MAX_S)
+        pause_s = min(max(COUNT_S, 20 * (time.monotonic() - began)), COUNT_MAX_S)
         self._due[task] = trio.current_time() + pause_s
         if not active:
             del self._due[task]

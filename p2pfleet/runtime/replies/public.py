@@ -4,7 +4,7 @@ from typing import TypedDict
 
 import msgspec
 
-from p2pfleet.core.model.amounts import ITEMS, amount_text, progress_text
+from p2pfleet.core.model.amounts import ITEMS, Size, amount_text, progress_text
 from p2pfleet.ports.control import ControlMethod
 
 
@@ -13,7 +13,7 @@ class Progress(msgspec.Struct, frozen=True):
 
     Attributes:
         exact: Otherwise at least ``done`` has a result or, if ``estimated``, about that much.
-        sized: Otherwise ``items`` is extrapolated, or may still grow.
+        size: How well ``items`` is known.
         counted: Its publisher has stated these figures, so the page's totals include its work.
     """
 
@@ -24,7 +24,7 @@ class Progress(msgspec.Struct, frozen=True):
     done: int
     exact: bool
     kind: str = ITEMS
-    sized: bool = True
+    size: Size = "exact"
     estimated: bool = False
     counted: bool = False
 
@@ -37,9 +37,9 @@ class Progress(msgspec.Struct, frozen=True):
     def text(self) -> str:
         """The progress as a phrase, such as ``at least 120 of 300 texts``."""
         if self.completed and (self.done == self.items or not self.exact):
-            return amount_text(self.kind, self.items, self.sized)
+            return amount_text(self.kind, self.items)
         how = "about " if self.estimated else "" if self.exact else "at least "
-        return how + progress_text(self.kind, self.done, self.items, self.sized)
+        return how + progress_text(self.kind, self.done, self.items, self.size)
 
 
 class Leader(msgspec.Struct, frozen=True):

@@ -66,7 +66,7 @@ CID = cid_of(b"x")
 MEMBER = ms.MemberEntry(ALICE, "Alice's machine", True)
 INVITATION = ms.Invitation(NETWORK, ALICE, BOB, "LAB-PC-7", 1, 7, 9)
 ADMISSION = ms.Admission(NETWORK, BOB, ALICE, seal(INVITATION))
-FIGURES = ms.TaskFigures(SAMPLE.job, "embed", "", 1, 2, "active", "texts", 300, True, 5, ())
+FIGURES = ms.TaskFigures(SAMPLE.job, "embed", "", 1, 2, "active", "texts", 300, "exact", 5, ())
 SAMPLES: tuple[Any, ...] = (
     manifest(),
     CLOSURE,
@@ -418,8 +418,8 @@ def test_the_largest_statement_of_work_fits_a_body() -> None:
     most, wide = 2**53 - 1, "\U0001f426"
     parts = (ms.OpenPart(SAMPLE.job, most, most),) * ms.OPEN_PARTS_MAX
     figures = ms.TaskFigures(
-        SAMPLE.job, wide * 120, wide * 160, most, most, "completed", "k" * 16, most, True, most,
-        parts,
+        SAMPLE.job, wide * 120, wide * 160, most, most, "completed", "k" * 16, most, "exact",
+        most, parts,
     )  # fmt: skip
     keys: list[Any] = [number.to_bytes(32) for number in range(ms.SHARES_MAX)]
     shares = tuple(ms.PeerShare(key, most, ms.WORK_MAX) for key in keys)
