@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import os
 import shutil
+import subprocess
 
 import numpy as np
 import pytest
 
 from tests.e2e.hosted_locally import LocalProject, assert_right, blobs_of, configure, executed
-from tests.e2e.local import affine_model, document, finished, inputs, p2pfleet, wait_until
+from tests.e2e.local import COMMAND, affine_model, document, finished, inputs, p2pfleet, wait_until
+from tests.e2e.node.test_wrong_clock import LIBRARY
 
 pytestmark = pytest.mark.e2e
 
@@ -70,6 +73,36 @@ def test_a_detached_job_is_collected_from_the_host_after_all_volunteers_left(tmp
         assert_right(tmp_path / "out.npz", model, files)
         assert_only_audited(project, job)
         assert executed(host) == 0
+
+
+@pytest.mark.long
+@pytest.mark.skipif(LIBRARY is None, reason="needs Debian's package libfaketime")
+def test_a_job_of_several_shards_is_collected_three_days_later(tmp_path, monkeypatch):
+    model, files = job_files(tmp_path)
+    clock = tmp_path / "clock"
+    clock.write_text("+0\n")
+    faked = {
+        "LD_PRELOAD": str(LIBRARY), "FAKETIME_TIMESTAMP_FILE": str(clock),
+        "FAKETIME_CACHE_DURATION": "1", "FAKETIME_DONT_FAKE_MONOTONIC": "1", "NO_FAKE_STAT": "1",
+    }  # fmt: skip
+    with LocalProject(tmp_path) as project:
+        (host,) = project.hosts
+        host.stop()
+        command = [*COMMAND, "run", "--data-dir", host.data_dir]
+        host.process = subprocess.Popen(command, env=os.environ | faked)
+        wait_until("the host answers", host.client.alive)
+        job = detach(project, model, files, "--shards", "4")
+        volunteers = [project.volunteer(name) for name in ("ann", "bob")]
+        wait_until("the host has all", lambda: custody(host, job)["outputs_kept"] == UNITS, 500)
+        for one in volunteers:
+            assert executed(one) >= UNITS
+            one.stop()
+            shutil.rmtree(one.data_dir)
+        clock.write_text("+3d\n")
+        collect = [*COMMAND, "job", "results", job, "--output", tmp_path / "out.npz"]
+        subprocess.run([*collect, "--data-dir", project.laptop], env=os.environ | faked, check=True)
+        assert_right(tmp_path / "out.npz", model, files)
+        assert_only_audited(project, job)
 
 
 def large_model(folder):

@@ -1,0 +1,159 @@
+"""A laptop's job from the two commands to the page, with everybody but the host behind NAT."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import json
+import re
+import shlex
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+from huggingface_hub import snapshot_download
+from playwright.sync_api import Page, expect, sync_playwright
+
+from tests.adapters.browser.real_tab import CACHE, needs_tabs, press
+from tests.compat.conftest import old  # noqa: F401 - a fixture
+from tests.e2e.hosted import AUTHORITY, HostedInternet, Machine, hosted_internet, wants_pebble
+from tests.e2e.hosted_locally import assert_right
+from tests.e2e.local import COMMAND, affine_model, document, inputs, wait_until
+from tests.ui.browser import find_chromium
+
+pytestmark = [pytest.mark.e2e, pytest.mark.long, wants_pebble]
+
+ROWS = 3000
+TOPICS = [
+    "harvest",
+    "flood",
+    "school",
+    "mill",
+    "railway",
+    "wedding",
+    "strike",
+    "chapel",
+    "market",
+    "war",
+]
+
+
+def minilm(folder: Path) -> Path:
+    files = ["*.json", "vocab.txt", "onnx/model.onnx"]
+    return Path(
+        shutil.copytree(snapshot_download("Xenova/all-MiniLM-L6-v2", allow_patterns=files), folder)
+    )
+
+
+def volunteer(net: HostedInternet, name: str, link: str, *ports: int, program=("p2pfleet",)):
+    machine = net.machine(name)
+    if ports:
+        machine.allow_only(*ports)
+    machine.shell(shlex.join([*program, "join", link, "--agree", "--name", name]))
+    config = machine.folder / "node.toml"
+    config.write_text(config.read_text().replace('based_on = "home"', 'based_on = "none"'))
+    machine.spawn(*program, "run")
+    wait_until("a peer", lambda: machine.client.alive() and machine.client.call("status")["peers"])
+    return machine
+
+
+def browser_of(net: HostedInternet, machine: Machine) -> Page:
+    """Start Chromium there. It accepts only certificates that pebble's intermediate has signed."""
+    issuer = x509.load_pem_x509_certificate(machine.get(AUTHORITY, 15000, "/intermediates/0")[2])
+    key = issuer.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+    pinned = base64.b64encode(hashlib.sha256(key).digest()).decode()
+    program = machine.home / "chromium"
+    program.write_text(f'#!/bin/sh\nexec {shlex.join(machine.command(find_chromium()))} "$@"\n')
+    program.chmod(0o700)
+    context = net.stack.enter_context(sync_playwright()).chromium.launch_persistent_context(
+        machine.home / "profile",
+        executable_path=program,
+        args=["--disable-gpu", f"--ignore-certificate-errors-spki-list={pinned}"],
+    )
+    page = net.stack.enter_context(context).pages[0]
+    page.set_default_timeout(300_000)
+    return page
+
+
+def test_two_nodes_and_a_tab_embed_a_laptops_table_and_the_page_counts_it(tmp_path, monkeypatch):
+    needs_tabs()
+    model = minilm(tmp_path / "minilm")
+    monkeypatch.setenv("XDG_CACHE_HOME", str(CACHE))  # it has the tabs' engine
+    texts = [f"In {1900 + n % 97} witness {n} spoke of the {TOPICS[n % 10]}." for n in range(ROWS)]
+    (tmp_path / "texts.csv").write_text("\n".join(["text", *texts]))
+    with hosted_internet(tmp_path / "net", lifetime_s=120) as net:
+        laptop, server = net.machine("laptop"), net.server()
+        laptop.allow_only(443)
+        printed, link = net.new_project(laptop)
+        net.host(server, printed)
+        first = laptop.certificate()
+        nodes = [volunteer(net, "ana", link, 443), volunteer(net, "ben", link)]
+        tab = browser_of(net, net.machine("visitor"))
+        tab.goto(link)
+        press(tab, "#start")
+        expect(tab.locator("#state")).to_contain_text("Waiting", timeout=300_000)
+
+        before = laptop.host.traffic().sent_bytes
+        embed = ("embed", model, tmp_path / "texts.csv", "--name", "Interviews", "--own-cores", "0")
+        job = laptop.spawn("p2pfleet", *embed, "--output", tmp_path / "fleet.npy")
+        for node in nodes:  # else they could finish before the tab has loaded the model
+            wait_until("it computes", lambda n=node: n.client.call("status")["executed"], 900)
+            node.client.call("pause")
+        expect(tab.locator("#totals")).to_contain_text(
+            re.compile(r"[1-9][\d,]* texts"), timeout=600_000
+        )
+        tab.screenshot(path=tmp_path / "tab.png", full_page=True)
+        for node in nodes:
+            node.client.call("resume")
+        assert job.wait(1800) == 0, laptop.log()
+        copies = (laptop.host.traffic().sent_bytes - before) / (
+            model / "onnx/model.onnx"
+        ).stat().st_size
+        print(f"{laptop.log()}\nthe laptop sent {copies:.3f} times the model, headers included")
+        assert copies <= 1.1
+
+        page = tab.context.new_page()
+        page.goto(link)
+        expect(page.locator("#totals")).to_contain_text(f"{ROWS:,} texts", timeout=30_000)
+        page.screenshot(path=tmp_path / "page.png", full_page=True)
+        assert re.search(r"Machines that helped\s+3\b", page.inner_text("#totals"))
+        assert re.search(rf"Interviews\s+✓ Finished\s+.*{ROWS:,} texts", page.inner_text("#work"))
+        for node in nodes:
+            (earned,) = json.loads(node.fleet("credit", "--json").stdout)["publishers"]
+            row = rf"{node.host.name}\s+{earned['amounts']['texts']:,} texts"
+            assert re.search(row, page.inner_text("#work"))
+        wait_until("a new certificate", lambda: laptop.certificate() not in (None, first))
+        assert server.log().count("project page: listening") == 1
+        assert not any("Traceback" in one.log() for one in (laptop, server, *nodes))
+
+    alone = ("--local", "--output", tmp_path / "alone.npy", "--data-dir", tmp_path / "alone")
+    document("embed", model, tmp_path / "texts.csv", *alone)
+    np.testing.assert_allclose(
+        np.load(tmp_path / "fleet.npy"), np.load(tmp_path / "alone.npy"), atol=1e-4
+    )
+
+
+@pytest.mark.parametrize("old", ["0.4.0"], indirect=True)
+def test_a_volunteer_of_an_older_release_joins_and_computes(tmp_path, old):  # noqa: F811
+    model, files = (
+        affine_model(tmp_path / "m.onnx", width=256),
+        inputs(tmp_path / "in", 32, 64, 256),
+    )
+    with hosted_internet(tmp_path / "net") as net:
+        laptop, _, link = net.project()
+        terms = ("--batch", "1", "--shards", "2", "--detach", "--json")
+        job = json.loads(laptop.fleet("submit", model, *files, *terms).stdout)["job"]["id"]
+        released = volunteer(net, "ana", link, program=("env", f"PYTHONPATH={old}", *COMMAND))
+        assert released.client.call("status")["version"] == "0.4.0"
+        current = volunteer(net, "ben", link)
+        for one in (released, current):
+            wait_until(
+                "it computes all", lambda o=one: o.client.call("status")["executed"] >= 32, 400
+            )
+        laptop.fleet("job", "results", job, "--output", tmp_path / "out.npz")
+        assert_right(tmp_path / "out.npz", model, files)
+        wait_until("it has a receipt", lambda: released.client.call("credit")["publishers"])
+        assert not released.client.call("bans")
