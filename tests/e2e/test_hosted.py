@@ -49,6 +49,7 @@ def test_a_change_reaches_the_hosts_while_the_laptops_node_is_stopped(tmp_path):
         second = net.server(other)
         net.host(second, Printed.of(laptop.fleet("project", "update", "--server", other).stdout))
         assert shown(laptop)["addresses"] == shown(laptop, other)["addresses"]
+        assert link.replace(NAME, other).encode() in laptop.get(other, 443, "/")[2]
         assert laptop.fleet("project", "replace-key").stderr.count("has the change") == 2
 
         ana = net.machine("ana")

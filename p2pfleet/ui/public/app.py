@@ -39,12 +39,14 @@ _PAGE_HEADERS: Final = {
 class Site:
     """The page and the signed documents of the project in ``folder``.
 
+    A host's page has a ``url`` of its own. It links there, since the other hosts may be down.
+
     Raises:
         P2pfleetError: There is no project, or its file is damaged.
     """
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, folder: Path, url: str | None = None) -> None:
+        self._folder, self._url = folder, url
         self._published = read_published(folder)
         self._problem = self._program_problem = ""
         self._responses = self._prepare(self._published, ask=False)
@@ -110,7 +112,10 @@ class Site:
         """Return each path's response, plain and for a client that accepts gzip."""
         project, program = published.project, self._program()
         figures = ask_node(self._folder, project) if ask else None
-        html = render(project, figures, time.time(), live=True, program=program)
+        listed = self._url in [host.page for host in project.hosts]
+        page = self._url if self._url and listed else project.description.page
+        link = f"{page}#{project.fingerprint}"
+        html = render(project, figures, time.time(), live=True, link=link, program=program)
         plain = Response(200, _PAGE_HEADERS, html)
         packed = Response(200, _PAGE_HEADERS | {"Content-Encoding": "gzip"}, gzip.compress(html, 6))
         documents = {
@@ -121,7 +126,7 @@ class Site:
             zipped = _HEADERS | {"Content-Type": "application/zip"}
             documents[ARCHIVE_FILE] = Response(200, zipped, program.content)
         # A proxy may pass on the path of the page's address, or strip it.
-        prefix = urlsplit(project.description.page).path
+        prefix = urlsplit(page).path
         slash = Response(307, {"Location": f"./{prefix.rpartition('/')[2]}/"}, b"")
         responses: dict[str, tuple[Response, ...]] = {unquote(prefix): (slash, slash)}
         for base in ("/", f"{unquote(prefix)}/"):

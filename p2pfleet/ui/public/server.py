@@ -83,7 +83,7 @@ def serving(folder: Path, listener: socket.socket, page: PageConfig) -> Iterator
         P2pfleetError: There is no project, or the certificate cannot be used.
     """
     certificate = Certificate(page.certificate, page.key) if page.certificate else None
-    server = _Server(folder, Clients(page.proxies), certificate)
+    server = _Server(folder, Clients(page.proxies), certificate, page.url)
     allow_open_files(2 * (CONNECTIONS_MAX + TUNNELS_MAX))
     stopped = threading.Event()
     thread = threading.Thread(
@@ -129,9 +129,15 @@ class Certificate:
 class _Server:
     """A connection's one request is a whole page view, or is forwarded to the node."""
 
-    def __init__(self, folder: Path, clients: Clients, certificate: Certificate | None) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        clients: Clients,
+        certificate: Certificate | None,
+        url: str | None = None,
+    ) -> None:
         self._folder, self._clients, self._certificate = folder, clients, certificate
-        self._site = Site(folder)
+        self._site = Site(folder, url)
         self._connections = RateLimit(ALL_CONNECTIONS, OWN_CONNECTIONS)
         self._requests = RateLimit(ALL_REQUESTS, OWN_REQUESTS)
         self._downloads = RateLimit(ALL_DOWNLOADS, OWN_DOWNLOADS)
