@@ -16,6 +16,10 @@ class BlobNotFound(Exception):
     """No source delivered the blob. The message gives each source's answer."""
 
 
+class WrongBlob(BlobNotFound):
+    """No source delivered the blob, and one sent bytes that do not have its hash."""
+
+
 class ArrivingPieces(Protocol):
     """A blob that arrives in pieces of PIECE_BYTES, in any order. Thread-safe and resumable."""
 

@@ -137,7 +137,7 @@ class CustodyWait:
         line = _kept_text(custody)
         if upload:
             line += f"; {upload}"
-        elif left is not None and not last:
+        elif left and not last:
             line += f", about {duration(left)} left"
         now = time.monotonic()
         if line != self._line and (last or now >= self._line_at):

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from typing import Final, Protocol
 from weakref import WeakValueDictionary
 
@@ -20,7 +19,7 @@ from p2pfleet.core.model.job import BlobRef, UnitTable
 from p2pfleet.core.rules.custody import step_ms
 from p2pfleet.core.wire.inputs import COMING, InputsRequest
 from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.ports.bulk import BlobNotFound, InputPeers
+from p2pfleet.ports.bulk import BlobNotFound, InputPeers, WrongBlob
 from p2pfleet.runtime.executor.cached_weights import fetch_weights
 from p2pfleet.runtime.executor.input_cache import POLL_S
 from p2pfleet.runtime.executor.inputs import pack_sizes
@@ -90,15 +89,21 @@ class Opening:
             await self._download(ref, sources, swarm)
 
     async def _download(self, ref: BlobRef, sources: Sequence[PeerId], swarm: bool) -> None:
+        coming = True
         while hosts := self._hosts.upstream():
             asked_at = trio.current_time()
-            with suppress(BlobNotFound):
+            try:
                 return await self._fetch(self._job, ref, hosts, False)
-            unheard = asked_at < self._began + UNHEARD_S
-            if not (await self._is_coming() or unheard):
-                with suppress(BlobNotFound):  # it may have arrived since the first attempt
-                    return await self._fetch(self._job, ref, hosts, False)
+            except WrongBlob as error:  # asking again would only repeat the download
+                sources, swarm = [peer for peer in sources if peer not in hosts], False
+                if not sources:
+                    raise
+                log.warning("a host's copy is damaged: %s", error)
                 break
+            except BlobNotFound:
+                if not coming:  # this was the attempt after the host's last word
+                    break
+            coming = await self._is_coming() or asked_at < self._began + UNHEARD_S
             await trio.sleep_until(asked_at + POLL_S / 4)
         return await self._fetch(self._job, ref, sources, swarm)
 

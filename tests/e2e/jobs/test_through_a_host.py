@@ -209,11 +209,9 @@ def test_a_host_keeps_a_private_job_without_being_able_to_read_it(tmp_path):
         )
         document("work", "allow", laptop, "--data-dir", volunteer.data_dir)
         chosen = ("--private", "--volunteers", ann, "--key-delegate", ann, "--quorum", "1")
-        volunteer.client.call("pause")
         job = detach(project, model, files, *chosen)
         assert custody(host, job)["hosted"]
         stored = b"".join(file.read_bytes() for file in blobs_of(host))
-        volunteer.client.call("resume")
         project.owner("job", "results", job, "--output", tmp_path / "out.npz")
         assert_right(tmp_path / "out.npz", model, files)
         assert len(stored) > sum(np.load(file)["x"].nbytes for file in files)
@@ -240,7 +238,7 @@ def test_with_a_hosts_key_nobody_publishes_or_describes(tmp_path):
         configure(stolen, bootstrap="[]")
         thief = project.run(stolen)
         job = thief.client.call(
-            "submit", model=str(model), inputs=[str(files[0])], quorum=1, own_cores=0
+            "submit", name="mine", model=str(model), inputs=[str(files[0])], quorum=1, own_cores=0
         )["job"]
         thief.stop()
         configure(stolen, bootstrap=f'["{address}"]')

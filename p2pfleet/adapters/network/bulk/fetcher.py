@@ -26,7 +26,7 @@ from p2pfleet.core.model.ids import Cid, NetworkId, PeerId, sha256, short_peer
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.wire.blobs import BlobRange, BlobRequest, RangesRequest
 from p2pfleet.core.wire.names import PIECE_BYTES, SMALL_RANGE_BYTES
-from p2pfleet.ports.bulk import ArrivingPieces, BlobNotFound, PartialBlob
+from p2pfleet.ports.bulk import ArrivingPieces, BlobNotFound, PartialBlob, WrongBlob
 from p2pfleet.ports.traffic import TrafficLimit
 
 logger = logging.getLogger(__name__)
@@ -177,7 +177,7 @@ class BlobFetcher:
                 return source
             self._wrong(source, suspects)
         await trio.to_thread.run_sync(partial.restart)
-        raise BlobNotFound("; ".join(suspects.answers) or "all received data was wrong")
+        raise WrongBlob("; ".join(suspects.answers) or "all received data was wrong")
 
     def _piece_fetch(
         self,
@@ -233,6 +233,7 @@ class BlobFetcher:
         """Fill ``partial`` from the first source that can."""
         answers: list[str] = []
         alone: PeerId | None = None
+        failure = BlobNotFound
         for source in sources:
             # Earlier bytes may be the wrong ones, so a source is blamed only if it sent all.
             for _ in range(2):
@@ -250,8 +251,9 @@ class BlobFetcher:
                 if not mixed:
                     self._wrong(source)
                     answers.append(f"{short_peer(source)}: sent wrong bytes")
+                    failure = WrongBlob
                     break
-        raise BlobNotFound("; ".join(answers) or "no source is available")
+        raise failure("; ".join(answers) or "no source is available")
 
     async def _fetch_from(self, source: PeerId, partial: PartialBlob) -> str | None:
         """Fetch the missing bytes from ``source``; return ``None``, or the reason for a failure."""
