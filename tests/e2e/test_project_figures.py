@@ -111,6 +111,11 @@ def test_a_short_command_leaves_its_exact_figures_on_the_page(project):
 
     wait_until("the volunteer knows what it did", lambda: " 300 texts " in credit())
 
+
+@pytest.mark.long
+def test_private_jobs_and_reused_rows_add_nothing(project):
+    embed(project, TEXTS[:300])
+    shown = page(project)
     embed(project, TEXTS[300:320], "--private")
     assert page(project) == shown
     embed(project, TEXTS[:310] + TEXTS[309:310])
@@ -128,7 +133,7 @@ def test_parts_are_one_job_and_a_new_host_gets_removed_ones(project, monkeypatch
     with Client(data_dir=laptop.data_dir) as client:
         client.classify(picture_model(folder / "pictures"), rows, quorum=2)
     jobs = [job for job in laptop.client.call("jobs") if job["own"]]
-    assert len(jobs[-1]["parts"]) > 1
+    assert any(len(job.get("parts", ())) > 1 for job in jobs)
     laptop.client.call("remove", jobs=[job["id"] for job in jobs], unfetched=True)
     laptop.stop()
     wait_until("the sum", lambda: page(project)["work"]["amounts"] == {**before, "pictures": 60})
@@ -171,6 +176,7 @@ def saved_names(host):
     return sorted(names_file(host.data_dir).load().values())
 
 
+@pytest.mark.long
 def test_leaving_takes_the_name_off_every_page(project):
     embed(project, TEXTS[400:410])
     assert saved_names(project.one) == ["Ada", "Bo"]

@@ -1,6 +1,7 @@
 """Statements of work: who may send them, how they add up, and the amounts that they count."""
 
 import json
+from types import SimpleNamespace
 
 import pyarrow as pa
 import pytest
@@ -14,17 +15,22 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.errors import Forged, Reject
 from p2pfleet.core.model.amounts import amount_text, count_text, progress_text
 from p2pfleet.core.model.energy import Decision, Reason
+from p2pfleet.core.model.rows import RowLayout, StoredLayout
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.verified import VerifiedStatement
+from p2pfleet.jobs.parts.records import TaskRecords
 from p2pfleet.jobs.submit.rows.layout import indexed_rows
+from p2pfleet.jobs.task_record import Part, Record
+from p2pfleet.node.figures.counting import TaskCounter
 from p2pfleet.node.figures.page import progress_of
 from p2pfleet.node.figures.visitors import VisitorFigures
 from p2pfleet.ports.network import Received
 from p2pfleet.runtime.activity import MEASURING, machine_state
 from p2pfleet.runtime.crypto.signing import Signer
 from p2pfleet.runtime.inbound import interpret
+from p2pfleet.runtime.job_note import JobNote
 from tests.core.bench import Bench
 from tests.core.samples import (
     ALICE,
@@ -179,6 +185,28 @@ def test_a_tab_is_told_an_estimate_and_then_its_exact_share():
         del bench.node.jobs[job]
         assert await shown() == ("170 texts", "“a” is finished, with results for 300 texts.", 100)
         assert (await shown(CAROL)).did == "about 75 texts"
+
+    trio.run(main)
+
+
+def test_a_part_that_is_being_published_is_not_taken_for_a_task(tmp_path):
+    first, part, notes = bytes([1]) * 32, bytes([2]) * 32, tmp_path / "submitted"
+    notes.mkdir()
+    JobNote(layout=StoredLayout.of(RowLayout((4,), task=True), 0)).save(notes, part.hex())
+    records = TaskRecords(notes, lambda job: True)
+    groups = SimpleNamespace(
+        records=records,
+        changing=trio.Lock(),
+        own_members=lambda task: records[task].own_jobs if task in records else [task],
+    )
+    counter = TaskCounter(tmp_path, None, None, None, groups)
+
+    async def main():
+        async with groups.changing:
+            assert [counter.task_of(part, ended) for ended in (False, True)] == [None, None]
+            parts = Part(first.hex(), 1), Part(part.hex(), 1)
+            await records.keep(Record("embed", "", parts, task=first.hex()))
+            assert counter.task_of(part, False) == first
 
     trio.run(main)
 

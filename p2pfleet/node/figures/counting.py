@@ -99,12 +99,20 @@ class TaskCounter:
         self._folder, self._notes = folder, folder / SUBMITTED
         self._store, self._packs, self._outcomes, self._groups = store, packs, outcomes, groups
 
-    def task_of(self, job: JobId) -> JobId | None:
-        """Return the task of which ``job`` is a part or a retry; ``None`` if none lists it yet."""
+    def task_of(self, job: JobId, ended: bool) -> JobId | None:
+        """Return the task of which ``job`` is a part or a retry; ``None`` if none lists it yet.
+
+        Either is linked to its task just after it is published, unless a crash prevents that.
+        """
         first = JobId(bytes.fromhex(first_job(self._folder, job.hex())))
         owner = self._groups.records.owner(first)
         task = owner if owner in self._groups.records else first
-        return task if job in self.jobs_of(task) else None
+        linked = job in self.jobs_of(task)
+        if self._groups.changing.locked() and not (linked and task in self._groups.records):
+            note = JobNote.read(self._notes, job.hex())
+            if not linked or (note.layout is not None and note.layout.rest.task):
+                return None
+        return task if linked else job if ended else None
 
     def jobs_of(self, task: JobId) -> list[JobId]:
         """Return the jobs that were published for ``task``."""

@@ -111,7 +111,7 @@ class WorkReporter:
             del self._earlier[len(self._earlier) - len(earlier) :]
             for job in only or (*jobs, *earlier):
                 task, final = self._counted.get(job, (None, False))
-                if not final and (task := task or self._find_task(job)):
+                if not final and (task := task or self._counter.task_of(job, job not in node.jobs)):
                     tasks.setdefault(task, []).append(job)
             for task, members in tasks.items():
                 ended = any(job not in node.jobs for job in members)
@@ -149,10 +149,6 @@ class WorkReporter:
                     if (manifest.publisher, manifest.network) == (me, self._node.network):
                         self._earlier.append(job.job)
         self._loaded = True
-
-    def _find_task(self, job: JobId) -> JobId | None:
-        """A retry is linked to its task just after it is published, unless a crash prevents it."""
-        return self._counter.task_of(job) or (None if job in self._node.jobs else job)
 
     async def _try(self, task: JobId, members: list[JobId]) -> None:
         began = time.monotonic()
