@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import sqlite3
-import threading
 from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from p2pfleet.adapters.store.database import Database, DatabaseKind
+from p2pfleet.adapters.store.database import DatabaseKind
+from p2pfleet.adapters.store.lazy_database import LazyDatabase
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.amounts import known_kind
 from p2pfleet.core.model.ids import JobId, PeerId
@@ -67,26 +67,14 @@ class Totals(NamedTuple):
     omitted: bool
 
 
-class FigureStore:
+class FigureStore(LazyDatabase):
     """The figures in ``data_dir``. The first write makes the file.
 
     Methods block, and raise :class:`P2pfleetError`. Sums use ``total``, which cannot overflow.
     """
 
     def __init__(self, data_dir: Path) -> None:
-        self._path, self._lock = data_dir / FILE, threading.Lock()
-        self._opened: Database | None = None
-
-    @property
-    def _database(self) -> Database:
-        with self._lock:
-            self._opened = self._opened or Database.open(self._path, _KIND)
-            return self._opened
-
-    def close(self) -> None:
-        """Close the file."""
-        if self._opened is not None:
-            self._opened.close()
+        super().__init__(data_dir / FILE, _KIND)
 
     def _rows(self, query: str, *values: Any, among: Collection[bytes] = ()) -> list[Any]:
         """Run a query, in which ``{}`` stands for the values ``among``, after the others."""

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import sqlite3
-import threading
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from p2pfleet.adapters.store.database import Database, DatabaseKind
+from p2pfleet.adapters.store.database import DatabaseKind
+from p2pfleet.adapters.store.lazy_database import LazyDatabase
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.durable_file import os_errors_explained
@@ -59,23 +59,11 @@ def dependence_of(layout: RowLayout, generates: bool) -> int:
     return UNTESTED if max(layout.counts, default=2) == 1 else DEPENDENT
 
 
-class KeyIndex:
+class KeyIndex(LazyDatabase):
     """The index in ``data_dir``, which is opened at its first use. Methods block."""
 
     def __init__(self, data_dir: Path) -> None:
-        self._path, self._lock = data_dir / FILE, threading.Lock()
-        self._opened: Database | None = None
-
-    @property
-    def _database(self) -> Database:
-        with self._lock:
-            self._opened = self._opened or Database.open(self._path, _KIND)
-            return self._opened
-
-    def close(self) -> None:
-        """Close the file."""
-        if self._opened is not None:
-            self._opened.close()
+        super().__init__(data_dir / FILE, _KIND)
 
     def add(self, job: JobId, model: str, dependence: int, keys: Path) -> None:
         """Add a job with the entries of the file ``keys``, unless it is there."""
