@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from huggingface_hub import snapshot_download
 from playwright.sync_api import Page, expect, sync_playwright
 
-from tests.adapters.browser.real_tab import CACHE, needs_tabs, press
+from tests.adapters.browser.real_tab import CACHE, needs_tabs
 from tests.compat.conftest import old  # noqa: F401 - a fixture
 from tests.e2e.hosted import AUTHORITY, HostedInternet, Machine, hosted_internet, wants_pebble
 from tests.e2e.hosted_locally import assert_right
@@ -93,7 +93,7 @@ def test_two_nodes_and_a_tab_embed_a_laptops_table_and_the_page_counts_it(tmp_pa
         nodes = [volunteer(net, "ana", link, 443), volunteer(net, "ben", link)]
         tab = browser_of(net, net.machine("visitor"))
         tab.goto(link)
-        press(tab, "#start")
+        tab.click("#start")
         expect(tab.locator("#state")).to_contain_text("Waiting", timeout=300_000)
 
         before = laptop.host.traffic().sent_bytes

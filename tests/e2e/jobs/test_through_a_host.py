@@ -208,13 +208,25 @@ def test_a_host_keeps_a_private_job_without_being_able_to_read_it(tmp_path):
             one.client.call("status")["peer"] for one in (volunteer, project.run(project.laptop))
         )
         document("work", "allow", laptop, "--data-dir", volunteer.data_dir)
-        chosen = ("--private", "--volunteers", ann, "--key-delegate", ann, "--quorum", "1")
-        job = detach(project, model, files, *chosen)
+        second = project.join("bob")
+        bob = document("identity", "show", "--data-dir", second)["peer"]
+        job = detach(
+            project,
+            model,
+            files,
+            "--private",
+            "--volunteers",
+            f"{ann},{bob}",
+            "--key-delegate",
+            ann,
+        )
         assert custody(host, job)["hosted"]
+        wait_until("it has the outputs", lambda: custody(host, job)["mine"] >= 3 + UNITS)
         stored = b"".join(file.read_bytes() for file in blobs_of(host))
+        project.run(second)
         project.owner("job", "results", job, "--output", tmp_path / "out.npz")
         assert_right(tmp_path / "out.npz", model, files)
-        assert len(stored) > sum(np.load(file)["x"].nbytes for file in files)
+        assert len(stored) > 2 * sum(np.load(file)["x"].nbytes for file in files)
         everything = b"".join(one.read_bytes() for one in host.data_dir.rglob("*") if one.is_file())
         outputs = np.load(tmp_path / "out.npz")["y"].reshape(UNITS, -1)
         for secret in (*(np.load(file)["x"] for file in files), *outputs):
