@@ -11,6 +11,7 @@ import shutil
 from pathlib import Path
 
 import numpy as np
+import pandas as pd
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
@@ -98,9 +99,12 @@ def test_two_nodes_and_a_tab_embed_a_laptops_table_and_the_page_counts_it(tmp_pa
 
         before = laptop.host.traffic().sent_bytes
         embed = ("embed", model, tmp_path / "texts.csv", "--name", "Interviews", "--own-cores", "0")
-        job = laptop.spawn("p2pfleet", *embed, "--output", tmp_path / "fleet.npy")
+        job = laptop.spawn("p2pfleet", *embed, "--output", tmp_path / "fleet.parquet")
         for node in nodes:  # else they could finish before the tab has loaded the model
-            wait_until("it computes", lambda n=node: n.client.call("status")["executed"], 900)
+            wait_until(
+                "it computes", lambda n=node: job.poll() or n.client.call("status")["executed"], 900
+            )
+            assert job.poll() is None, laptop.log()
             node.client.call("pause")
         expect(tab.locator("#totals")).to_contain_text(
             re.compile(r"[1-9][\d,]* texts"), timeout=600_000
@@ -129,10 +133,12 @@ def test_two_nodes_and_a_tab_embed_a_laptops_table_and_the_page_counts_it(tmp_pa
         assert server.log().count("project page: listening") == 1
         assert not any("Traceback" in one.log() for one in (laptop, server, *nodes))
 
-    alone = ("--local", "--output", tmp_path / "alone.npy", "--data-dir", tmp_path / "alone")
+    alone = ("--local", "--output", tmp_path / "alone.parquet", "--data-dir", tmp_path / "alone")
     document("embed", model, tmp_path / "texts.csv", *alone)
+    fleet, local = (pd.read_parquet(tmp_path / f"{name}.parquet") for name in ("fleet", "alone"))
+    assert list(fleet["text"]) == texts
     np.testing.assert_allclose(
-        np.load(tmp_path / "fleet.npy"), np.load(tmp_path / "alone.npy"), atol=1e-4
+        np.stack(fleet["embedding"]), np.stack(local["embedding"]), atol=1e-4
     )
 
 

@@ -204,9 +204,8 @@ def test_a_host_keeps_a_private_job_without_being_able_to_read_it(tmp_path):
     with LocalProject(tmp_path) as project:
         (host,) = project.hosts
         volunteer = project.volunteer("ann")
-        ann, laptop = (
-            one.client.call("status")["peer"] for one in (volunteer, project.run(project.laptop))
-        )
+        node = project.run(project.laptop)
+        ann, laptop = (one.client.call("status")["peer"] for one in (volunteer, node))
         document("work", "allow", laptop, "--data-dir", volunteer.data_dir)
         second = project.join("bob")
         bob = document("identity", "show", "--data-dir", second)["peer"]
@@ -224,6 +223,7 @@ def test_a_host_keeps_a_private_job_without_being_able_to_read_it(tmp_path):
         wait_until("it has the outputs", lambda: custody(host, job)["mine"] >= 3 + UNITS)
         stored = b"".join(file.read_bytes() for file in blobs_of(host))
         project.run(second)
+        finished(node.client, job, 300)
         project.owner("job", "results", job, "--output", tmp_path / "out.npz")
         assert_right(tmp_path / "out.npz", model, files)
         assert len(stored) > 2 * sum(np.load(file)["x"].nbytes for file in files)
