@@ -170,7 +170,7 @@ class NodeService:
                 "total_memory_mb": config.units_memory_mb,
                 "cpu_percent": self.executor.cpu_percent,
                 "disk_mb": config.disk_mb,
-                "custody_mb": config.custody_mb,
+                "custody_mb": config.disk_mb if node.is_host else config.custody_mb,
                 "custody_used_mb": round(kept_bytes / 2**20, 1),
                 "unit_cpu_s": config.unit_cpu_s,
                 "disk_used_mb": round(used_bytes / 2**20, 1),

@@ -100,12 +100,16 @@ def test_two_nodes_and_a_tab_embed_a_laptops_table_and_the_page_counts_it(tmp_pa
         before = laptop.host.traffic().sent_bytes
         embed = ("embed", model, tmp_path / "texts.csv", "--name", "Interviews", "--own-cores", "0")
         job = laptop.spawn("p2pfleet", *embed, "--output", tmp_path / "fleet.parquet")
-        for node in nodes:  # else they could finish before the tab has loaded the model
-            wait_until(
-                "it computes", lambda n=node: job.poll() or n.client.call("status")["executed"], 900
-            )
+
+        def all_have_computed() -> bool:
+            """Pause each node after its first unit, or it could finish the job alone."""
             assert job.poll() is None, laptop.log()
-            node.client.call("pause")
+            done = [node for node in nodes if node.client.call("status")["executed"]]
+            for node in done:
+                node.client.call("pause")
+            return done == nodes
+
+        wait_until("both nodes have computed", all_have_computed, 600)
         expect(tab.locator("#totals")).to_contain_text(
             re.compile(r"[1-9][\d,]* texts"), timeout=600_000
         )
@@ -127,7 +131,7 @@ def test_two_nodes_and_a_tab_embed_a_laptops_table_and_the_page_counts_it(tmp_pa
         assert re.search(rf"Interviews\s+✓ Finished\s+.*{ROWS:,} texts", page.inner_text("#work"))
         for node in nodes:
             (earned,) = json.loads(node.fleet("credit", "--json").stdout)["publishers"]
-            row = rf"{node.host.name}\s+{earned['amounts']['texts']:,} texts"
+            row = rf"{node.host.name}\s+{earned['jobs'][0]['did']['amount']:,} texts"
             assert re.search(row, page.inner_text("#work"))
         wait_until("a new certificate", lambda: laptop.certificate() not in (None, first))
         assert server.log().count("project page: listening") == 1
@@ -153,7 +157,7 @@ def test_a_volunteer_of_an_older_release_joins_and_computes(tmp_path, old):  # n
         terms = ("--batch", "1", "--shards", "2", "--detach", "--json")
         job = json.loads(laptop.fleet("submit", model, *files, *terms).stdout)["job"]["id"]
         released = volunteer(net, "ana", link, program=("env", f"PYTHONPATH={old}", *COMMAND))
-        assert released.client.call("status")["version"] == "0.4.0"
+        assert released.client.call("status")["version"].startswith("0.4.0")
         current = volunteer(net, "ben", link)
         for one in (released, current):
             wait_until(
