@@ -113,7 +113,7 @@ def measure(gigabytes: float, folder: Path) -> dict[str, float]:
             sent = laptop.client.call("job", job=job)["upload"]["sent_bytes"]
             laptop.stop()
 
-            memory = {"memory_mb": int(size * 1.5) >> 20, "total_memory_mb": int(size * 2) >> 20}
+            memory = dict.fromkeys(("memory_mb", "total_memory_mb"), 1024 + (2 * size >> 20))
             folders = [project.join(name, slots=1, **memory) for name in ("ann", "bob", "cy")]
             began, used_s = time.monotonic(), sum(psutil.Process(pid).cpu_times()[:2])
             volunteers = [project.run(one) for one in folders]
