@@ -85,6 +85,10 @@ from p2pfleet.runtime.views import custody_view, ended_view, job_view, spent_vie
 TASK_POLL_S = 0.1
 LISTED_MAX = 64
 DISCOVERY_S, DISCOVERY_POLL_S = 10.0, 0.5
+NOT_HOSTED = (
+    "the host has not confirmed the whole job, so keep this machine awake "
+    "(if this lasts, 'p2pfleet status' there says why)"
+)
 
 Index = Annotated[int, msgspec.Meta(ge=0, lt=2**32)]
 Mbit = Annotated[float, msgspec.Meta(ge=0.001, le=1e6)]
@@ -336,7 +340,10 @@ class JobService:
             if (known := node.jobs[job]).own:
                 size = known.manifest.model_bytes + known.options.weights_bytes
                 hosted = known.manifest.total_bytes if node.connected_hosts() else 0
-                view = with_upload(view, self.uploads.view(job, size, hosted))
+                upload = self.uploads.view(job, size, hosted)
+                if self._host_lacks(job, view):
+                    upload["summary"] = NOT_HOSTED
+                view = with_upload(view, upload)
                 if works_alone(view) and is_summary(view):
                     view["reason"] = alone_text(view, self._project_link(job))
             if trouble := self.driver.disk_trouble:
@@ -359,6 +366,13 @@ class JobService:
         if known is None or not self._node.consent.hosts:
             return False
         return self._now() - known.first_seen < QUIET_MS or self.uploads.is_active(job)
+
+    def _host_lacks(self, job: JobId, view: JobView) -> bool:
+        """Return whether a host is connected, lacks an own job and has stopped downloading it."""
+        custody = view["custody"]
+        if not custody or not custody.get("hosts_connected") or custody.get("hosted"):
+            return False
+        return view["votes"] > 0 and not self._goes_to_host(job)
 
     def _custody(self, job: JobId) -> CustodyView:
         """Return the custody view, cached for 200 times as long as it took to compute.

@@ -11,7 +11,7 @@ from typing import Final
 import trio
 
 from p2pfleet.core.model.energy import Decision
-from p2pfleet.runtime.replies.node import StateView
+from p2pfleet.runtime.replies.node import MEASURING, StateView
 
 log = logging.getLogger(__name__)
 
@@ -32,9 +32,8 @@ _SETTINGS: Final = {
     "only runs jobs about": "subjects",
 }
 """The setting behind a reason that contains the phrase. Of an ended job, only the text is kept."""
-MEASURING: Final = "starting: measuring the CPU use of other programs, which takes a few seconds"
 MEASURING_S: Final = 20.0
-"""That use is the difference of two readings. Only after this time is its lack a fault."""
+"""Other programs' CPU use is the difference of two readings; it may lack for this long."""
 _FIGURE: Final = re.compile(r"\b[0-9a-f]*\d[\w.,]*")
 
 

@@ -165,7 +165,7 @@ class UploadMeter(TrafficLimit):
         summary = f"sending the model to volunteers ({sent} sent; a copy has {size})"
         if hosted_bytes:
             most = f"{(model_bytes + hosted_bytes) / 1e6:,.1f} MB"
-            summary = f"sending the model and inputs to the host ({sent} of up to {most} sent)"
+            summary = f"sending the model and inputs ({sent} sent; a copy has {most})"
         return {
             "model_bytes": model_bytes,
             "sent_bytes": model.reported,

@@ -40,7 +40,7 @@ from p2pfleet.runtime.replies.jobs import (
     SpentView,
     StopView,
 )
-from p2pfleet.runtime.replies.node import ForeignJob, JobReason
+from p2pfleet.runtime.replies.node import MORE_DISK, ForeignJob, JobReason
 from p2pfleet.runtime.replies.peers import BanView, EventView, PeerView, RecordView
 from p2pfleet.runtime.replies.sandbox import SandboxView
 from p2pfleet.runtime.waiting import waiting_view
@@ -402,9 +402,10 @@ def _host_text(node: Node) -> str:
         table, why = job.custody.table, "" if job.joined else job.reason
         lacking = sum(n for one, n in table.inputs.items() if not job.custody.copies.is_here(one))
         if lacking and not node.has_room(job.manifest.publisher, lacking):
-            why = "its inputs do not fit; raise disk_mb in node.toml"
+            why = "its inputs do not fit the disk quota"
         if why:
-            return f"{text}; job {job.id.hex()[:8]} is not kept: {why}"
+            remedy = f"; {MORE_DISK}" if "disk" in why else ""
+            return f"{text}; job {job.id.hex()[:8]} is not kept: {why}{remedy}"
     return text
 
 

@@ -58,7 +58,7 @@ def test_the_commands_are_those_that_scripts_rely_on() -> None:
         "devices list", "devices pair", "devices remove",
         "project new", "project update", "project show", "project serve", "project export",
         "project replace-key", "project add-recovery", "project recover",
-        "project volunteers", "project ban", "project unban", "project bans",
+        "project host", "project volunteers", "project ban", "project unban", "project bans",
         "project list", "project share", "join", "leave", "identity renew", "testnet up",
         "testnet run", "testnet status", "testnet down", "testnet node", "demo", "sim",
     }  # fmt: skip

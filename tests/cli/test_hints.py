@@ -40,6 +40,8 @@ NOT_FOR_THIS_FOLDER = (
     "Ask the project's owner",
     "The network's owner makes one",
     "on that machine",
+    "on the publisher's machine",
+    "On each host",
     "Elsewhere, ",
     "' wrote",
     "` wrote",

@@ -15,6 +15,7 @@ from msgspec import inspect
 import p2pfleet
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.node.ban_service import BanService
+from p2pfleet.node.figures.service import FiguresService
 from p2pfleet.node.job_service import JobService
 from p2pfleet.node.service import NodeService
 from p2pfleet.ports.control import ControlMethod
@@ -27,7 +28,7 @@ from tests.compat.released import DATA
 from tests.node.test_rpc import METHODS
 
 PACKAGE = Path(p2pfleet.__file__).parent
-SERVICES = (NodeService, JobService, BanService)
+SERVICES = (NodeService, JobService, BanService, FiguresService)
 REPLIES = {
     name: get_type_hints(getattr(service, name))["return"]
     for service in SERVICES

@@ -204,7 +204,7 @@ def test_a_gateway_that_cannot_open_its_socket_tries_again(tmp_path, monkeypatch
 
     monkeypatch.setattr(visitors.channel, "listen", flaky)
     run(test)
-    assert [at - attempts[0] for at in attempts] == [0, 2, 6]
+    assert [at - attempts[0] for at in attempts] == pytest.approx([0, 2, 6])
 
 
 @guarded()

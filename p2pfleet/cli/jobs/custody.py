@@ -94,9 +94,15 @@ class CustodyWait:
         if custody["signed"] > self._best:
             self._best, self._better_at = custody["signed"], now
         if self._timeout_s is not None and now - self._better_at >= self._timeout_s:
+            advice = f"The job needs its publisher online: {self._advice} (or submit with --wait)."
+            if custody.get("hosts") and not kept:
+                advice = (
+                    "Start or repair the host and repeat this command. Until then, the job needs "
+                    f"its publisher online: {self._advice}."
+                )
             raise CommandFailed(
                 self._delegate_missing(delegate) if kept else self._missing(job, custody),
-                f"The job needs its publisher online: {self._advice} (or submit with --wait).",
+                advice,
                 ExitCode.UNKEPT,
                 {"job": job},
             )

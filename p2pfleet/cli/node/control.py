@@ -14,9 +14,8 @@ from p2pfleet.cli.output import Output, duration, exit_codes, table
 from p2pfleet.core.errors import Advice, ExitCode, Malformed, find_commands, suggest, usage_error
 from p2pfleet.core.model.ids import PeerId, parse_peer
 from p2pfleet.node.data_dir import DataDir
-from p2pfleet.runtime.activity import MEASURING
 from p2pfleet.runtime.replies.energy import FINISH, PAUSE, RESUME
-from p2pfleet.runtime.replies.node import STATUS, Grants, WorkedJob
+from p2pfleet.runtime.replies.node import MEASURING, MORE_DISK, STATUS, Grants, WorkedJob
 from p2pfleet.runtime.replies.peers import BANS, PEERS, REPUTATION, RecordView
 from p2pfleet.runtime.replies.sandbox import BrowserView, DeviceView, SandboxView
 
@@ -99,7 +98,7 @@ def status(output: Output, place: DataDir) -> None:
     ]
     if found["paused"] and energy["code"] in ("unheard", "stale") and state != MEASURING:
         lines.insert(3, "to do     run 'p2pfleet doctor' to see which sensor data is missing")
-    if "state" in found and (setting := found["state"]["setting"]):
+    if "state" in found and (setting := found["state"]["setting"]) and MORE_DISK not in state:
         lines.insert(3, f"{'setting':<10}{setting}; change it with 'p2pfleet ui'")
     if found["version"] != __version__:
         lines.insert(2, f"{'restart':<10}restart the node to use job commands of {__version__}")

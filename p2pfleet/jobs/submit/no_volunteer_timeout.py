@@ -23,7 +23,7 @@ def done_units(job: JobView) -> int:
 
 
 def upload_summary(job: JobView) -> str:
-    """Say how much of the model has been sent; empty unless it is being sent now."""
+    """Say how much of the model has been sent, or that a host lacks the job; else nothing."""
     return upload["summary"] if (upload := job.get("upload")) else ""
 
 

@@ -10,6 +10,8 @@ from p2pfleet.runtime.replies.sandbox import SandboxView, TabsView
 from p2pfleet.runtime.traffic import Traffic
 
 NoticeKind = Literal["name", "release", "lost", "export", "link", "host"]
+MEASURING = "starting: measuring the CPU use of other programs, which takes a few seconds"
+MORE_DISK = "to raise the quota, run 'p2pfleet project host --disk-mb N'"
 
 
 class NetworkView(TypedDict):

@@ -9,6 +9,7 @@ import subprocess
 import numpy as np
 import pytest
 
+from p2pfleet.node.job_service import NOT_HOSTED
 from tests.e2e.hosted_locally import LocalProject, assert_right, blobs_of, configure, executed
 from tests.e2e.local import COMMAND, affine_model, document, finished, inputs, p2pfleet, wait_until
 from tests.e2e.node.test_wrong_clock import LIBRARY
@@ -133,6 +134,26 @@ def test_the_publisher_uploads_once_while_volunteers_are_connected_to_it(tmp_pat
         assert 0.95 * once < view["upload"]["sent_bytes"] < 1.1 * once
         assert view["volunteers"] == 3
         assert [executed(one) for one in volunteers] == [UNITS] * 3
+
+
+@pytest.mark.long
+def test_a_job_that_does_not_fit_the_host_says_so_on_both_machines(tmp_path):
+    model, files = job_files(tmp_path, rows=2048)  # 64 MiB of inputs
+    with LocalProject(tmp_path, disk_mb=64) as project:
+        (host,) = project.hosts
+        laptop = project.run(project.laptop)
+        volunteer = project.volunteer("ann")
+        terms = ("--batch", "1", "--own-cores", "0", "--quorum", "2")
+        job = project.owner("submit", model, *files, *terms)["job"]["id"]
+        wait_until(
+            "the laptop says that the host lacks the job",
+            lambda: laptop.client.call("job", job=job)["upload"]["summary"] == NOT_HOSTED,
+            120,
+        )
+        assert executed(volunteer)
+        status = p2pfleet("status", "--data-dir", host.data_dir).stdout
+        assert "project host --disk-mb N" in status
+        assert "p2pfleet ui" not in status
 
 
 @pytest.mark.long

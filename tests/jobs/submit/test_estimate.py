@@ -46,6 +46,13 @@ def test_the_estimate_says_that_answers_count_at_their_limit() -> None:
     assert "token limit" in basis(gap_ppm=0)
 
 
+def test_each_host_adds_a_copy_of_the_model_and_inputs() -> None:
+    hosted = msgspec.structs.replace(FOUR, hosts=2)
+    assert estimate(MANIFEST, FIRST, hosted)["transfer_bytes"] == 33_000_000 + 2 * 6_000_000
+    alone = msgspec.structs.replace(FOUR, slots=(), own_cores=1, hosts=1)
+    assert estimate(MANIFEST, FIRST, alone)["transfer_bytes"] == 6_000_000
+
+
 def test_an_estimate_multiplies_the_first_unit() -> None:
     found = estimate(MANIFEST, FIRST, FOUR)
     assert (found["units"], found["unit_seconds"]) == (1_000, 1.8)

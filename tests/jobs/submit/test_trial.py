@@ -75,14 +75,16 @@ class Publisher:
         self.own_class = sandbox.report.capability.numeric_class
         self.run = run
         self.members = SimpleNamespace(volunteers=list, offers={}, older={}, here=bool)
+        self.members.tab_offers = {}
         self.members.candidates = lambda: [*self.members.offers, *self.members.older]
         self.connect(current=2)
         self.node = SimpleNamespace(
             me=bytes(32), jobs={}, ended={}, clock_fault="", snapshot_for=lambda _: None,
             book=SimpleNamespace(knows=lambda _: True), membership=self.members,
-            consent=SimpleNamespace(description=None, lists=lambda _: True),
+            consent=SimpleNamespace(description=None, lists=lambda _: True, hosts=()),
             standing=SimpleNamespace(served=lambda peer, model_class, issued_ms=0: True, proved=()),
-            crowd=lambda: len(self.members.volunteers()),
+            crowd=lambda: len(self.members.volunteers()), admits=bool, visits={},
+            connected_hosts=tuple,
         )  # fmt: skip
         config = SimpleNamespace(
             network=SimpleNamespace(id=bytes(32), parameters=SimpleNamespace(testnet=True)),
@@ -96,7 +98,7 @@ class Publisher:
             cast("Any", config),
             cast("Any", driver),
             self.packs,
-            cast("Any", SimpleNamespace(wall_ms=lambda: 1)),
+            cast("Any", SimpleNamespace(wall_ms=lambda: 1, monotonic_ms=lambda: 1)),
             partial(prepare, NodeServices(self.packs, sandbox, sha256)),
         )
 

@@ -42,8 +42,8 @@ class Participants(msgspec.Struct):
     shared: int = 0
 
     def volunteers(self) -> int:
-        """Count the participants that have slots, other than the publisher."""
-        return len(self.peers.keys() - self.slotless - {self.publisher})
+        """Count the participants that have slots, other than the publisher and banned ones."""
+        return len(self.peers.keys() - self.slotless - self.banned - {self.publisher})
 
     def deserted(self, settlement: Settlement) -> bool:
         """Whether volunteers or visitors take part and all of them are excluded."""

@@ -56,6 +56,7 @@ class NetworkCapacity(msgspec.Struct, frozen=True):
     thread, and ``told`` whether this machine's owner configured it. ``auditors`` is how many
     units this machine runs at once, and ``own_cores`` how many it gives the job. ``older`` of the
     volunteers run a release in ``UNCOMPRESSED``. A ``weighted`` job has the default rule of tasks.
+    ``hosts`` of the project are connected.
     """
 
     slots: tuple[int, ...]
@@ -69,6 +70,7 @@ class NetworkCapacity(msgspec.Struct, frozen=True):
     older: int = 0
     line: Line = Line()
     weighted: bool = False
+    hosts: int = 0
 
     @classmethod
     def of(
@@ -98,6 +100,7 @@ class NetworkCapacity(msgspec.Struct, frozen=True):
             min(usable_cores(), fitting),
             older=sum(records[peer].software in UNCOMPRESSED for peer in found.peers(*ABLE)),
             weighted=weighted,
+            hosts=len(node.connected_hosts()),
         )
 
     @property
@@ -181,6 +184,7 @@ def estimate(
     executions, share = forecast["executions"], 1.0 if found is None else found.share
     theirs = executions / items - (1 - share)
     moved = _moved(job, share, theirs, volunteers) if share else 0
+    moved += network.hosts * job.copy_bytes
     quorums: list[QuorumForecast] = [{"quorum": one, **course(one)[0]} for one in (2, 1)]
     short = (manifest.effort.budget or math.inf) * job.batch < items * replicas
     limit = None if found is None else found.limit
@@ -248,6 +252,12 @@ class _Job(NamedTuple):
     @property
     def model_bytes(self) -> int:
         return self.manifest.model_bytes + self.options.weights_bytes
+
+    @property
+    def copy_bytes(self) -> float:
+        """The bytes that a host downloads: the model and all inputs."""
+        inputs = self.manifest.total_bytes * self.shrinking.inputs
+        return inputs + self.model_bytes * self.shrinking.model
 
     def here_s(self, cores: int) -> float:
         """Return the time of the whole job on ``cores`` of this machine."""

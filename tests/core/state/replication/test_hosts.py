@@ -317,3 +317,12 @@ def test_visitors_blocks_go_from_a_host_to_the_owner_alone():
     owner.tell(ev.BlocksReceived(ALICE, blocks))
     owner.tell(ev.BlocksReceived(HOST, blocks))
     assert owner.node.host_blocks == {HOST: blocks}
+
+
+def test_a_banned_peer_is_not_counted_as_a_volunteer_of_the_job():
+    bench, job_id, _ = hosting()
+    job = bench.node.jobs[job_id]
+    job.participants.peers.update({ALICE: True, BOB: True})
+    before = job.volunteers
+    job.participants.banned = frozenset({BOB})
+    assert job.volunteers == before - 1
