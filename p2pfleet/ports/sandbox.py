@@ -7,7 +7,6 @@ from contextlib import AbstractAsyncContextManager
 from typing import BinaryIO, Protocol, TypedDict
 
 import msgspec
-import trio
 
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
@@ -308,6 +307,7 @@ class Sandbox(Protocol):
         p2pfleet's back ends do that without onnxruntime and without a copy of the model.
         Raises :class:`ExecutionFault` or OSError.
         """
+        import trio  # slow, and every command imports this module
 
         def whole() -> bytes:
             with model.open() as file:

@@ -15,6 +15,7 @@ from p2pfleet.adapters.control.client import STABLE_METHODS
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.node.ban_service import BanService
+from p2pfleet.node.figures.service import FiguresService
 from p2pfleet.node.job_service import JobService
 from p2pfleet.node.rpc import rpc, rpc_methods
 from p2pfleet.node.service import NodeService
@@ -22,7 +23,8 @@ from p2pfleet.node.service import NodeService
 JOB = JobId(b"\xab" * 32)
 # Without their fields: a request that passes the checks fails with an AttributeError.
 METHODS = rpc_methods(
-    [object.__new__(one) for one in (NodeService, JobService, BanService)], lambda _: JOB
+    [object.__new__(one) for one in (NodeService, JobService, BanService, FiguresService)],
+    lambda _: JOB,
 )
 
 
