@@ -25,7 +25,7 @@ import numpy as np
 import psutil
 
 from tests.bench.slots import memory_of
-from tests.e2e.hosted_locally import LocalProject, blobs_of, executed
+from tests.e2e.hosted_locally import LocalProject, blobs_of, configure, executed
 from tests.e2e.local import COMMAND, wait_until
 from tests.weights.models import chain, chained
 
@@ -98,11 +98,12 @@ def measure(gigabytes: float, folder: Path) -> dict[str, float]:
         wait_until("the host answers", host.client.alive)
         with peak_of(pid := host.process.pid) as peak:
             idle = memory_of(family(pid), pid)
+            memory = dict.fromkeys(("memory_mb", "total_memory_mb"), 1024 + (2 * size >> 20))
+            configure(project.laptop, **memory)
             laptop = project.run(project.laptop)
             options = ("--split=0:1", "--quorum=3", "--batch=1", "--own-cores=0")
-            job = project.owner("submit", model, folder / "x.npy", *options, timeout_s=1200)["job"][
-                "id"
-            ]
+            made = project.owner("submit", model, folder / "x.npy", *options, timeout_s=1200)
+            job = made["job"]["id"]
             began = time.monotonic()
             first = stored(host)
             wait_until("the host has it", lambda: stored(host) >= size, 1200)
@@ -113,7 +114,6 @@ def measure(gigabytes: float, folder: Path) -> dict[str, float]:
             sent = laptop.client.call("job", job=job)["upload"]["sent_bytes"]
             laptop.stop()
 
-            memory = dict.fromkeys(("memory_mb", "total_memory_mb"), 1024 + (2 * size >> 20))
             folders = [project.join(name, slots=1, **memory) for name in ("ann", "bob", "cy")]
             began, used_s = time.monotonic(), sum(psutil.Process(pid).cpu_times()[:2])
             volunteers = [project.run(one) for one in folders]
