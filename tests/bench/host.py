@@ -98,7 +98,7 @@ def measure(gigabytes: float, folder: Path) -> dict[str, float]:
         wait_until("the host answers", host.client.alive)
         with peak_of(pid := host.process.pid) as peak:
             idle = memory_of(family(pid), pid)
-            memory = dict.fromkeys(("memory_mb", "total_memory_mb"), 1024 + (2 * size >> 20))
+            memory = dict.fromkeys(("memory_mb", "total_memory_mb"), 2048 + (4 * size >> 20))
             configure(project.laptop, **memory)
             laptop = project.run(project.laptop)
             options = ("--split=0:1", "--quorum=3", "--batch=1", "--own-cores=0")
