@@ -29,7 +29,7 @@ from tests.e2e.hosted_locally import LocalProject, blobs_of, configure, executed
 from tests.e2e.local import COMMAND, wait_until
 from tests.weights.models import chain, chained
 
-LIMIT_BYTES, WIDTH, UNITS = 10**9, 4096, 6
+LIMIT_BYTES, WIDTH, UNITS = 10**9, 4096, 2
 
 
 def family(pid: int) -> list[psutil.Process]:
@@ -125,7 +125,7 @@ def measure(gigabytes: float, folder: Path) -> dict[str, float]:
             )
             project.owner("job", "results", job, "--output", folder / "y.npz", timeout_s=1200)
             assert host.client.call("status")["pid"] == pid, "the host was restarted"
-    (result,) = np.load(folder / "y.npz").values()
+    result = np.load(folder / "y.npz")[f"x{layers}"]
     np.testing.assert_allclose(result.reshape(x.shape), chained(x, layers), atol=1e-3)
     return {
         "model_mb": round(size / 1e6),
