@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 import msgspec
 
@@ -45,12 +45,17 @@ class Participants(msgspec.Struct):
         """Count the participants that have slots, other than the publisher and banned ones."""
         return len(self.peers.keys() - self.slotless - self.banned - {self.publisher})
 
-    def deserted(self, settlement: Settlement) -> bool:
-        """Whether volunteers or visitors take part and all of them are excluded."""
+    def deserted(self, settlement: Settlement, visiting: Collection[PeerId]) -> bool:
+        """Whether volunteers or visitors take part and all of them are excluded.
+
+        One of this node's ``visiting`` tabs that was caught in an earlier job of the task gets no
+        unit, so it never appears in the job. It counts all the same.
+        """
         if not settlement.caught:
             return False
         mere_gateways = set(settlement.gateways.values()).difference(settlement.answered)
         workers = {*self.peers, *settlement.gateways} - mere_gateways - self.slotless
+        workers.update(peer for peer in visiting if settlement.excluded.get(peer))
         return bool(workers) and workers <= settlement.excluded.keys()
 
     def join(self, peer: PeerId, shard: int | None = None) -> bool:

@@ -6,7 +6,7 @@ the job's next frame and return effects.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 
 import msgspec
@@ -41,6 +41,7 @@ class RoundContext(msgspec.Struct):
         deadline_at: The job's deadline by the monotonic clock.
         current: Whether a peer is connected and answers syncs.
         host_aware: Whether a peer is connected and speaks version 1.6 or later.
+        visiting: This node's visitors whose tabs are ready.
     """
 
     standing: ReputationTable
@@ -57,6 +58,7 @@ class RoundContext(msgspec.Struct):
     current: Callable[[PeerId], bool]
     host_aware: Callable[[PeerId], bool]
     wall_offset: int = 0
+    visiting: Collection[PeerId] = ()
 
 
 def counts(job: Job, standing: ReputationTable) -> Callable[[PeerId], bool]:
@@ -87,7 +89,7 @@ def publisher_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]
     counting, judge.settling.wall_ms = context.counts, now + around.wall_offset
     effects = _update_reputations(job, around, now)
     effects += rows(job, decision.due(settlement, now, counting))
-    deserted = partial(job.participants.deserted, settlement)
+    deserted = partial(job.participants.deserted, settlement, around.visiting)
     judge.stalls.look(settlement, now, counting, publisher.lost_units, deserted, judge.left_over)
     effects.extend(rows(job, _ended_early(job, around, now, counting)))
     for _ in range(ROUNDS_MAX):

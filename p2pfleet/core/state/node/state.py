@@ -337,6 +337,7 @@ class NodeState(msgspec.Struct):
             self.membership.current,
             self.membership.host_aware.__contains__,
             self.wall_offset,
+            self.visits,
         )
 
     def _deadline_at(self, job: Job) -> Millis | None:

@@ -9,6 +9,7 @@ from p2pfleet.core.model.record import MILLI, Record
 from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.rules import audit
 from p2pfleet.core.rules.terms import TASK_STOP
+from p2pfleet.core.state.publisher.stalls import STALLED_MS
 from p2pfleet.core.state.voting.grants import Grants
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.runtime.views import record_view
@@ -228,3 +229,17 @@ def test_a_trusted_volunteers_failure_report_fails_no_row():
     told = bench.hear(poll[ALICE].says(ms.Claim((0,)), ms.Failure(0, 0, "model: broken")))
     assert executed_units(attend(bench, told, answer, check=agrees)) == [0]
     assert (settlement.units[0].state, status(bench)) == ("settled", "trusted")
+
+
+@pytest.mark.parametrize("visiting", [False, True])
+def test_the_publisher_computes_a_later_part_if_only_a_caught_tab_is_there(visiting):
+    caught = ef.RecordRow("any", ALICE, CAUGHT, WALL_MS)
+    bench = Bench(PAULA, slots=0, restore=[ev.RecordsRestored((caught,))])
+    later, _ = task(bench, units=3)
+    bench.tell(ev.TaskStarted(later.job, WALL_MS))
+    if visiting:
+        bench.tell(ev.VisitorReady(ALICE, "", 2**31, 2**30))
+    attend(bench, bench.effects)
+    attend(bench, bench.wait(2 * STALLED_MS), answer, check=agrees)
+    bench.wait(5_000)
+    assert later.count("settled") == (3 if visiting else 0)
