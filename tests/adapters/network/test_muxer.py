@@ -40,6 +40,9 @@ class Secured:
             encrypt=bytes, decrypt=bytes, read_writer=SimpleNamespace(read_write_closer=raw)
         )
 
+    def get_transport_addresses(self) -> list[Any]:
+        return []
+
     def _drain(self, limit: int | None) -> bytes:
         return b""
 

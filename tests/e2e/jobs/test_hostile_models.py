@@ -28,6 +28,8 @@ FOLDER = "P2PFLEET_HOSTILE_MODELS"
 TERMS: dict[str, Any] = {"cpu_s": 0.5, "memory_mb": 256, "output_mb": 16, "lease_s": 20}
 AT_ONCE = 24
 PATIENCE_S = 300
+ACCOUNTS = ("turns.json", "traffic.json", "figures.sqlite")
+"""The node's accounts of publishers' turns, its traffic and its credit. A timer creates each."""
 
 
 class End(NamedTuple):
@@ -127,8 +129,7 @@ class Ground:
             "data folder": sorted(
                 str(path.relative_to(data_dir))
                 for path in data_dir.rglob("*")
-                # Whose turn it is belongs to the publishers, not to a job; saved now and then.
-                if packs not in path.parents and path.name != "turns.json"
+                if packs not in path.parents and not path.name.startswith(ACCOUNTS)
             ),
         }
 

@@ -150,9 +150,10 @@ const TRUST = fields(
   text(1, 64), orNil(hash), orNil(hash), integer(0, 1_000_000), integer(1, 1_000_000),
   integer(100, 3_600_000), integer(100, 3_600_000)
 )
+// eslint-disable-next-line no-control-regex
+const LINE = /^[^\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]*$/
 const LABELS = fields(
-  // eslint-disable-next-line no-control-regex
-  text(0, 160, /^[^\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]*$/),
+  text(0, 160, LINE),
   text(1, 32, /^[a-z]+(-[a-z]+)*$/), text(0, 64, /^[A-Za-z0-9.+:() -]*$/)
 )
 const EFFORT = fields(integer(0, 2), orNil(counter), orNil(integer(1, 64_000_000)))
@@ -290,6 +291,8 @@ const BODIES = {
   'p2pfleet/1/key-change': other('key-change'),
   'p2pfleet/1/visitor': other('visitor'),
   'p2pfleet/1/block-visitor': other('visitor'),
+  'p2pfleet/1/bans': other('bans'),
+  'p2pfleet/1/work': other('statement of work'),
   'p2pfleet/1/frame': other('frame'),
   'p2pfleet/1/snapshot': other('snapshot'),
   'p2pfleet/1/receipt': other('receipt'),
@@ -321,6 +324,13 @@ const peersOfJob = (name, least) => (value) => {
   need(peers.every((peer, at) => at === 0 || Buffer.compare(peers[at - 1], peer) < 0), 'order')
   return found
 }
+const KIND = text(1, 16, /^[a-z]+$/)
+const TABS = integer(0, 65_535)
+const TASK_FIGURES = fields(
+  hash, text(1, 120), text(0, 160, LINE), counter, counter, tag('active', 'completed', 'ended'),
+  KIND, counter, tag('exact', 'about', 'least'), counter,
+  listOf(fields(hash, counter, counter), 0, 32)
+)
 const MESSAGE = either({
   hello: ascending(2, fields(tag('hello'), hash, version, version, version, SEALED)),
   goodbye: ascending(1, fields(tag('goodbye'), version, version, version, text(0, 64))),
@@ -345,6 +355,18 @@ const MESSAGE = either({
   leaving: fields(tag('leaving'), hash),
   ask: fields(tag('ask')),
   name: fields(tag('name'), text(0, 40)),
+  unnamed: fields(tag('unnamed')),
+  tabs: fields(tag('tabs'), TABS, counter, counter, listOf(fields(hash, text(0, 200, LINE)), 0, 64)),
+  blocks: fields(
+    tag('blocks'),
+    listOf(fields(text(1, 24, /^[0-9a-z.:/]+$/), TABS, listOf(bytes(32), 0, 128)), 0, 256)
+  ),
+  statements: fields(tag('statements'), counter, listOf(SEALED, 0, 64)),
+  held: fields(tag('held'), counter),
+  progress: fields(tag('progress'), TASK_FIGURES),
+  amounts: fields(
+    tag('amounts'), listOf(fields(hash, hash, KIND, integer(1, 1_000_000), counter), 1, 32)
+  ),
   succession: fields(tag('succession'), listOf(SEALED, 1, 18), SEALED, orNil(SEALED)),
   offer: fields(
     tag('offer'), fields(integer(2 ** 20, 2 ** 40), integer(1, DAY_MS), integer(1, 2 ** 32)),

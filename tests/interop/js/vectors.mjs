@@ -41,7 +41,7 @@ const READERS = {
 // Bodies of these tags are passed on by their tag, unread.
 const UNREAD = [
   'frame', 'snapshot', 'requirement', 'receipt', 'members', 'invitation', 'admission', 'acceptance',
-  'jobs', 'description', 'key-change', 'visitor'
+  'jobs', 'description', 'key-change', 'visitor', 'bans', 'work'
 ].map((type) => `p2pfleet/1/${type}`)
 const unread = (encoding) => UNREAD.some((tag) => Buffer.from(encoding).includes(tag))
 
