@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Hashable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import BinaryIO, Protocol, TypedDict
 
@@ -259,6 +259,7 @@ class StoredModel(Protocol):
     """A model of ``size`` bytes on the disk. Its methods block, and raise OSError."""
 
     size: int
+    weights_bytes: int = 0
 
     def open(self) -> BinaryIO:
         """Check its hash, and return a file for reading that is positioned at its first byte."""
@@ -267,6 +268,22 @@ class StoredModel(Protocol):
     def read(self, offset: int, length: int) -> bytes:
         """Return a part of it, unchecked."""
         ...
+
+    def read_weights(self, index: int) -> bytes:
+        """Return one blob of its separate weights, checked against its hash."""
+        ...
+
+
+class RemoteModel(msgspec.Struct, frozen=True):
+    """A decoder that runs in a browser.
+
+    Attributes:
+        call: Exchanges a bundle for another. Raises :class:`ExecutionFault`.
+        prompt_tokens: The length of a usual prompt, for which the browser must be fast enough.
+    """
+
+    call: Callable[[bytes], Awaitable[bytes]]
+    prompt_tokens: int
 
 
 class Sandbox(Protocol):
@@ -296,6 +313,12 @@ class Sandbox(Protocol):
         child that holds more than its own part of the memory limit ends with a ``memory`` fault.
         """
         return await self.start(model, limits, options)
+
+    async def start_remote(
+        self, model: bytes, limits: Limits, options: RunOptions, remote: RemoteModel
+    ) -> SandboxJob:
+        """Like :meth:`start`, but the child runs only the decoding loop, and gets no weights."""
+        raise ExecutionFault("unsuited", "this back end cannot generate with a browser")
 
     async def sharing(self, model: bytes, limits: Limits, options: RunOptions) -> Sharing:
         """Return what the children of a ``Family`` with this model would hold once."""

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from p2pfleet.adapters.sandbox.inside.generation.caches import PaddedCache, SharedCache
-from p2pfleet.adapters.sandbox.inside.generation.decoder import load
+from p2pfleet.adapters.sandbox.inside.generation.native import load
 from p2pfleet.adapters.sandbox.pool import open_sandbox
 from p2pfleet.adapters.sandbox.unconfined import open_unconfined
 from p2pfleet.core.model.decoding import Decoding

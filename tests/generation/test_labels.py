@@ -11,7 +11,7 @@ from p2pfleet.adapters.sandbox.inside.generation import packer
 from p2pfleet.adapters.sandbox.inside.generation.masks import read_masks
 from p2pfleet.adapters.sandbox.inside.generation.tree_cache import Request, TreeCache
 from p2pfleet.adapters.sandbox.inside.generation.whole_choices import ChoiceScores
-from p2pfleet.adapters.sandbox.inside.model import ModelError
+from p2pfleet.adapters.sandbox.inside.units import ModelError
 from p2pfleet.core.wire.generation import prompt_bundle, with_draft
 from p2pfleet.jobs.submit.generation.trial import CHOICES_TOLERANCE
 from p2pfleet.jobs.tasks.masks import Masks

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 
 from p2pfleet.adapters.inputs import arrays_from_bundle
 from p2pfleet.adapters.sandbox.config import SandboxConfig
-from p2pfleet.adapters.sandbox.inside.generation.decoder import load
 from p2pfleet.adapters.sandbox.inside.generation.loop import CHUNK_TOKENS
-from p2pfleet.adapters.sandbox.inside.model import ModelError
+from p2pfleet.adapters.sandbox.inside.generation.native import load
+from p2pfleet.adapters.sandbox.inside.units import ModelError
 from p2pfleet.adapters.sandbox.pool import open_sandbox
 from p2pfleet.adapters.sandbox.unconfined import open_unconfined
 from p2pfleet.core.model.decoding import Decoding
@@ -41,7 +41,7 @@ class Loop:
     def __init__(self, model, decoding=GREEDY):
         self.model = load(memoryview(model), CONFIG.terms(LIMITS, 1, RunOptions(decoding=decoding)))
         self.calls = []
-        run = self.model._session.run
+        run = self.model._engine.run
 
         def counting(names, feeds):
             self.calls.append(feeds["input_ids"].shape[1])

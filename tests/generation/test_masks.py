@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from p2pfleet.adapters.inputs import arrays_from_bundle
 from p2pfleet.adapters.sandbox.inside.generation.choices import ChoiceTree
 from p2pfleet.adapters.sandbox.inside.generation.mask_format import MASKS_BYTES_MAX, MASKS_MAX
-from p2pfleet.adapters.sandbox.inside.model import ModelError
+from p2pfleet.adapters.sandbox.inside.units import ModelError
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.wire.generation import UnitDecoding, prompt_bundle

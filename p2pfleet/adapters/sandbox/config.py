@@ -12,7 +12,7 @@ from p2pfleet.adapters.sandbox.inside.terms import ChildLimits
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.core.model.needs import WEIGHTS
-from p2pfleet.ports.sandbox import ExecutionFault
+from p2pfleet.ports.sandbox import ExecutionFault, RemoteModel, StoredModel
 
 Milliseconds = Annotated[int, Meta(ge=1, le=7 * 24 * 3600 * 1000)]
 
@@ -21,6 +21,9 @@ ENGINE_SINCE = {WEIGHTS: "1.32"}
 """The oldest onnxruntime that is known to compute on separate weights without copying them."""
 PREPACKED_MAX_BYTES = 2000 * 2**20
 """Generation with drafts packs separate weights up to this size (``protocol/weights.md``)."""
+
+ENGINE_CALL_BYTES = 64 * 2**20
+"""The inputs of one call of a remote model."""
 
 INSPECTION_BYTES = 256 * 2**20
 """The private memory of a child that only admits a model."""
@@ -108,14 +111,24 @@ class SandboxConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             prepack=_prepacks(options),
         )
 
-    def inspection_terms(self, limits: Limits, offset: int, model_bytes: int) -> ChildLimits:
+    def inspection_terms(self, limits: Limits, offset: int, model: StoredModel) -> ChildLimits:
         """The limits of a child that only admits a model, which it maps from a file's offset."""
         terms = self.terms(msgspec.structs.replace(limits, memory_bytes=INSPECTION_BYTES), 0)
-        mapped = offset + model_bytes
-        return terms._replace(model_bytes=mapped, inspect_from=offset, output_capacity=0)
+        terms = terms._replace(model_bytes=offset + model.size, weights_bytes=model.weights_bytes)
+        return terms._replace(inspect_from=offset, output_capacity=0)
+
+    def remote_terms(
+        self, limits: Limits, model_bytes: int, options: RunOptions, remote: RemoteModel
+    ) -> ChildLimits:
+        """The limits of a child that runs only the decoding loop. Raises as :meth:`terms`."""
+        terms = self.terms(limits, model_bytes, options)
+        room = max(terms.output_capacity, ENGINE_CALL_BYTES)
+        return terms._replace(remote_tokens=max(1, remote.prompt_tokens), output_capacity=room)
 
     def load_wall_limit_ms(self, terms: ChildLimits) -> int:
         """The wall limit of loading a child's model."""
+        if terms.remote_tokens:  # each call of the browser has a limit of its own
+            return self.max_wall_ms
         return max(self.load_wall_ms, self.wall_ms(terms.load_cpu_ms) if terms.weights_bytes else 0)
 
     def wall_ms(self, cpu_ms: int) -> int:

@@ -25,13 +25,20 @@ from p2pfleet.adapters.sandbox.replies import (
     BadReply,
     Counted,
     Done,
+    EngineCall,
     OutputCheck,
     Ready,
     Surveyed,
     parse_reply,
     shapes_of,
 )
-from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature, SandboxJob
+from p2pfleet.ports.sandbox import (
+    Execution,
+    ExecutionFault,
+    ModelSignature,
+    RemoteModel,
+    SandboxJob,
+)
 
 _GRACE_SECONDS = 1
 _SURVIVED = ("input", "output")
@@ -72,7 +79,13 @@ class Child(Protocol):
 
 
 class ChildJob(SandboxJob):
-    """One child with one model. Enforces the wall limit, and checks every reply."""
+    """One child with one model. Enforces the wall limit, and checks every reply.
+
+    Attributes:
+        remote: Where the model runs, if that is not the child.
+    """
+
+    remote: RemoteModel | None = None
 
     def __init__(self, child: Child, terms: ChildLimits, config: SandboxConfig) -> None:
         self._child = child
@@ -261,6 +274,8 @@ class ChildJob(SandboxJob):
         try:
             with self._stopwatch.scope:
                 reply = parse_reply(await self._child.exchange(message), self._request, expected)
+                while isinstance(reply, EngineCall):
+                    reply = parse_reply(await self._forward(reply), self._request, expected)
                 took_ms = math.ceil(self._stopwatch.elapsed() * 1000)
                 units = reply.units if isinstance(reply, Done | Advanced) else ()
                 last = units[-1][0] if units else b""
@@ -274,6 +289,16 @@ class ChildJob(SandboxJob):
                 raise ExecutionFault("killed", "the child was stopped by this node") from None
             raise fault_of_exit(status, cpu_ms, self._terms.memory_bytes) from None
         raise _too_late(wall_ms)
+
+    async def _forward(self, call: EngineCall) -> bytes:
+        """Pass a bundle to the remote model and the result back; return the next message."""
+        if self.remote is None:
+            raise BadReply("an unexpected reply")
+        if isinstance(bundle := call.payload, int):
+            _check_size(bundle, self._terms.output_capacity)
+            bundle = await self._child.output(bundle)
+        payload = await self._payload([await self.remote.call(bundle)])
+        return await self._child.exchange(msgspec.msgpack.encode([0, payload]))
 
     async def _end(self, grace: float = 0) -> int | None:
         ended, self._ended = self._ended, True

@@ -32,6 +32,7 @@ from p2pfleet.ports.sandbox import (
     Backend,
     ExecutionFault,
     ModelSignature,
+    RemoteModel,
     Sandbox,
     SandboxProperty,
     SandboxReport,
@@ -170,9 +171,18 @@ class SandboxPool(Sandbox):
     async def inspect(self, model: StoredModel, limits: Limits) -> ModelSignature:
         """Have a locked-down child map the model's file and admit it; see the port."""
         with await trio.to_thread.run_sync(model.open) as file:
-            terms = self._config.inspection_terms(limits, file.tell(), model.size)
+            terms = self._config.inspection_terms(limits, file.tell(), model)
             job, _ = await self._start(None, file, terms, ())
         return await job.inspected()
+
+    async def start_remote(
+        self, model: bytes, limits: Limits, options: RunOptions, remote: RemoteModel
+    ) -> ChildJob:
+        """Start a child that runs only the decoding loop; see the port."""
+        terms = self._config.remote_terms(limits, len(model), options, remote)
+        job, _ = await self._start(None, model, terms, ())
+        job.remote = remote
+        return job
 
     async def _start(
         self, family: Hashable | None, model: bytes | BinaryIO, terms: ChildLimits, weights: Blobs

@@ -1,7 +1,8 @@
 """The executor for strangers' models where nothing confines a native process.
 
-It admits a model and reads its signature, so that a browser tab can run it. Its children cannot
-import onnxruntime, so no caller can make it execute a model.
+It admits a model and reads its signature, so that a browser tab can run it, and it runs the
+decoding loop for such a tab. Its children cannot import onnxruntime, so no caller can make it
+execute a model.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.ports.sandbox import (
     ExecutionFault,
     ModelSignature,
+    RemoteModel,
     Sandbox,
     SandboxReport,
     StoredModel,
@@ -45,13 +47,22 @@ class ModelReader(Sandbox):
     async def inspect(self, model: StoredModel, limits: Limits) -> ModelSignature:
         """Have a child map the model's file and admit it; see the port."""
         with await trio.to_thread.run_sync(model.open) as file:
-            terms = self._config.inspection_terms(limits, file.tell(), model.size)
+            terms = self._config.inspection_terms(limits, file.tell(), model)
             path = os.fsencode(os.path.abspath(file.name))  # noqa: ASYNC240
             return await (await self._start(terms, framed("job", 0, terms, path))).inspected()
 
+    async def start_remote(
+        self, model: bytes, limits: Limits, options: RunOptions, remote: RemoteModel
+    ) -> ChildJob:
+        """Start a child that runs only the decoding loop; see the port."""
+        terms = self._config.remote_terms(limits, len(model), options, remote)
+        job = await self._start(terms, framed("job", len(model), terms), model)
+        job.remote = remote
+        return job
+
     async def _start(self, terms: ChildLimits, *messages: bytes) -> ChildJob:
         try:
-            child = await start_child(module="reading")
+            child = await start_child(module="alone,remote" if terms.remote_tokens else "reading")
         except OSError as error:
             raise ExecutionFault("crash", f"cannot start a child process: {error}") from error
         job = ChildJob(child, terms, self._config)

@@ -85,6 +85,12 @@ class Surveyed(_Reply, frozen=True, tag="surveyed"):
     packed_bytes: Annotated[int, Meta(ge=0, lt=2**53)]
 
 
+class EngineCall(_Reply, frozen=True, tag="call"):
+    """A bundle for the browser that runs the model, or the size of a large one."""
+
+    payload: Payload
+
+
 class FaultReply(_Reply, frozen=True, tag="fault"):
     """The model or the unit cannot be run."""
 
@@ -92,7 +98,7 @@ class FaultReply(_Reply, frozen=True, tag="fault"):
     reason: Annotated[str, Meta(max_length=MAX_REASON_CHARS)]
 
 
-Reply = Ready | Done | Advanced | Counted | Surveyed | FaultReply
+Reply = Ready | Done | Advanced | Counted | Surveyed | EngineCall | FaultReply
 _R = TypeVar("_R")
 
 
@@ -104,12 +110,14 @@ def shapes_of(bundle: bytes) -> list[tuple[str, tuple[int, ...]]]:
 _decoder: msgspec.msgpack.Decoder[Reply] = msgspec.msgpack.Decoder(Reply)
 
 
-def parse_reply(data: bytes, request: int, expected: type[_R]) -> _R:
+def parse_reply(data: bytes, request: int, expected: type[_R]) -> _R | EngineCall:
     """Return the child's answer to ``request``. Raises :class:`BadReply`, or the fault in it."""
     try:
         reply = _decoder.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise BadReply(f"not a reply: {str(error)[:200]}") from error
+    if isinstance(reply, EngineCall):
+        return reply
     if reply.request != request:
         raise BadReply(f"a reply to request {reply.request} where {request} was asked")
     if isinstance(reply, FaultReply):

@@ -10,7 +10,7 @@ from pathlib import Path
 from p2pfleet.adapters.inputs import Array, arrays_from_bundle
 from p2pfleet.adapters.models import store_model
 from p2pfleet.adapters.sandbox.config import SandboxConfig
-from p2pfleet.adapters.sandbox.inside.generation.decoder import load
+from p2pfleet.adapters.sandbox.inside.generation.native import load
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import Cid, cid_of
 from p2pfleet.core.model.job import Limits, RunOptions

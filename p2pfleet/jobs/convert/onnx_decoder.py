@@ -12,7 +12,7 @@ from google.protobuf.message import DecodeError
 
 from p2pfleet.adapters.models import ModelSource, read_parts
 from p2pfleet.adapters.sandbox.inside.generation.names import PAST
-from p2pfleet.adapters.sandbox.inside.model import ModelError
+from p2pfleet.adapters.sandbox.inside.units import ModelError
 from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.jobs.convert import quantiser
 from p2pfleet.jobs.convert.loss import PASSAGE, logits_of, measure_loss

@@ -18,7 +18,7 @@ from p2pfleet.adapters.inputs.bundle_file import read_bundles
 from p2pfleet.adapters.inputs.row_index import read_row_index
 from p2pfleet.adapters.models import ModelSource
 from p2pfleet.adapters.sandbox.inside.generation.sampling import SKETCH_MAX
-from p2pfleet.adapters.sandbox.inside.model import ModelError
+from p2pfleet.adapters.sandbox.inside.units import ModelError
 from p2pfleet.core.rules.comparison import TIE_MARGIN, TIE_MARGINS, TIED_CHOICES
 from p2pfleet.jobs.convert import long_probes
 from p2pfleet.jobs.convert.loading import UNLIMITED, LoadedModel

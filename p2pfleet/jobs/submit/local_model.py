@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from p2pfleet.adapters.inputs import Array, arrays_from_bundle, bundle_from_arrays
-from p2pfleet.adapters.sandbox.inside.model import Model, ModelError, Spec
+from p2pfleet.adapters.sandbox.inside.model import Model
+from p2pfleet.adapters.sandbox.inside.units import ModelError, Spec
 from p2pfleet.core.model.job import MAX_BLOB_BYTES
 from p2pfleet.ports.sandbox import ExecutionFault, ModelSignature, TensorSpec
 

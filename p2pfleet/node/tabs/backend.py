@@ -12,7 +12,7 @@ from p2pfleet.adapters.sandbox.unconfined import UNCONFINED
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.needs import CLASS
 from p2pfleet.core.rules.consent import version_at_least
-from p2pfleet.core.rules.tabs import ACCEPTS
+from p2pfleet.core.rules.tabs import ACCEPTS, OWN_ACCEPTS
 from p2pfleet.ports.sandbox import Backend, Sandbox, SandboxProperty, SandboxReport
 
 BROWSER: Final = Backend(
@@ -22,11 +22,11 @@ BROWSER: Final = Backend(
     limits=(
         SandboxProperty("wall limit", True, "the node ends a unit that takes too long"),
         SandboxProperty("CPU limit", False, "only the wall limit applies"),
-        SandboxProperty("memory limit", False, "the tab caps its engine's memory, not the GPU's"),
+        SandboxProperty("memory limit", False, "the tab caps its engine's memory and GPU buffers"),
     ),
     accepts=ACCEPTS,
 )
-OWN_BROWSER: Final = replace(BROWSER, in_browser=True)
+OWN_BROWSER: Final = replace(BROWSER, in_browser=True, accepts=OWN_ACCEPTS)
 
 
 def stated(backend: Backend, strangers: Sandbox, trusts_some: bool) -> SandboxReport:

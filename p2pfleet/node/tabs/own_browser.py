@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import math
 import shutil
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final
 
@@ -33,7 +33,7 @@ from p2pfleet.node.tabs.pairing import hashed, new_secret
 from p2pfleet.ports.tabs import Tab, TabRefused
 from p2pfleet.ports.traffic import UNLIMITED, TrafficLimit
 from p2pfleet.runtime.executor.tab_slots import BrowserDemand, TabSlot
-from p2pfleet.runtime.replies.sandbox import BrowserView, TabView
+from p2pfleet.runtime.replies.sandbox import BrowserView, ProbeView, TabView
 from p2pfleet.system import listen
 from p2pfleet.system.browsers import BROWSERS, INSTALL_ADVICE, installation, shell_platform
 from p2pfleet.system.nurseries import background
@@ -140,6 +140,13 @@ class OwnBrowser:
         self._fetched = False
         self._units = 0
         self._running, self._count = trio.CancelScope(), 0
+        self.probe: ProbeView | None = None
+        self.on_probed: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+
+    @property
+    def generates(self) -> bool:
+        """Whether its GPU has passed the probe. ``on_probed`` is called when that changes."""
+        return self.probe is not None and self.probe["passed"]
 
     @property
     def problem(self) -> str | None:
@@ -162,6 +169,7 @@ class OwnBrowser:
         }
         return {
             **(views[0] if views else absent),
+            "probe": self.probe,
             "tabs": len(views),
             "units": self._units + sum(slot.executed for slot in self._slots.values()),
             "problem": self.problem,

@@ -12,6 +12,7 @@ import trio
 
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import cid_sha256
+from p2pfleet.core.model.job import PLAIN, RunOptions
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.sandbox import ExecutionFault
@@ -31,7 +32,8 @@ class ModelGone(OSError):
 class PackedModel:
     """A job's model in the node's packs. Implements ``StoredModel``."""
 
-    def __init__(self, packs: Packs, manifest: Manifest) -> None:
+    def __init__(self, packs: Packs, manifest: Manifest, options: RunOptions = PLAIN) -> None:
+        self._weights, self.weights_bytes = options.weights, options.weights_bytes
         self._packs, self._cid, self.size = packs, manifest.model, manifest.model_bytes
 
     def open(self) -> BinaryIO:
@@ -58,6 +60,13 @@ class PackedModel:
         if piece is None:
             raise ModelGone("the stored model is gone")
         return piece
+
+    def read_weights(self, index: int) -> bytes:
+        """See the port. Raises :class:`ModelGone`."""
+        try:
+            return self._packs.read(self._weights[index].cid)
+        except (KeyError, P2pfleetError):
+            raise ModelGone("the stored weights are gone or were damaged") from None
 
 
 def retry_waits() -> Iterator[float]:

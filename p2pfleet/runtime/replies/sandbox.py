@@ -34,7 +34,16 @@ class DeviceView(DeviceName, TabView):
     units: int
 
 
+class ProbeView(TypedDict):
+    """The last probe of the GPU. ``verdict`` is a clause; ``adapter`` is empty if there is none."""
+
+    adapter: str
+    passed: bool
+    verdict: str
+
+
 class BrowserView(TabView):
+    probe: NotRequired[ProbeView | None]
     tabs: int
     units: int
     problem: str | None

@@ -36,7 +36,8 @@ LIMITS = Limits(memory_bytes=256 * MIB, cpu_ms=10_000, output_bytes=64 * MIB)
 class StoredBytes:
     """A ``StoredModel`` in the middle of a file, as in a pack. It counts what is asked of it."""
 
-    def __init__(self, model: bytes) -> None:
+    def __init__(self, model: bytes, weights: tuple[bytes, ...] = ()) -> None:
+        self.weights_bytes, self.read_weights = sum(map(len, weights)), weights.__getitem__
         self.model, self.size, self.opened, self.pieces = model, len(model), 0, []
 
     def open(self) -> BinaryIO:

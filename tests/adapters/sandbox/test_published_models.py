@@ -14,8 +14,9 @@ from p2pfleet import Client, Job
 from p2pfleet.adapters.inputs import arrays_from_bundle, bundle_from_arrays
 from p2pfleet.adapters.models import resolve_model
 from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
-from p2pfleet.adapters.sandbox.inside.model import Model, ModelError
+from p2pfleet.adapters.sandbox.inside.model import Model
 from p2pfleet.adapters.sandbox.inside.terms import MAX_REASON_CHARS
+from p2pfleet.adapters.sandbox.inside.units import ModelError
 from p2pfleet.adapters.sandbox.quantisation import is_quantised
 from p2pfleet.core.model.job import Limits
 from p2pfleet.core.model.needs import ALL_CONTRIB_OPS, CONTRIB_OPS, MANY_TENSORS

@@ -11,7 +11,8 @@ import onnxruntime
 import trio
 
 from p2pfleet.adapters.sandbox.config import SandboxConfig
-from p2pfleet.adapters.sandbox.inside.model import Model, ModelError
+from p2pfleet.adapters.sandbox.inside.model import Model
+from p2pfleet.adapters.sandbox.inside.units import ModelError
 from p2pfleet.adapters.sandbox.inside.work import count_for
 from p2pfleet.adapters.sandbox.replies import shapes_of
 from p2pfleet.adapters.sandbox.weights import ReadBlob

@@ -23,13 +23,13 @@ import msgpack
 from .terms import EXIT_MEMORY, HEAD_BYTES, ChildLimits
 
 
-def main() -> None:
-    """Answer until the node closes its end."""
+def main(mode: str = "") -> None:
+    """Answer until the node closes its end. The mode ``remote`` cannot import onnxruntime."""
     limits = _Limits()
     channel = _PipeChannel(limits)
     status = 1
     try:
-        _work(channel, limits)
+        (_work_remotely if mode == "remote" else _work)(channel, limits)
         status = 0
     except MemoryError:
         status = EXIT_MEMORY
@@ -44,6 +44,7 @@ def _work(channel: _PipeChannel, limits: _Limits) -> None:
     # Imported once the channel has taken standard output, where a library might print.
     import onnxruntime
 
+    from .generation.native import load
     from .numeric import numeric_class
     from .serving import serve
     from .warm import warm_up
@@ -59,7 +60,21 @@ def _work(channel: _PipeChannel, limits: _Limits) -> None:
     limits.begin(terms)
     # The model lies in private memory here, once as it came and once as it is read.
     limits.grant(2 * len(channel.model))
-    serve(channel, limits, terms, weights)
+    serve(channel, limits, terms, lambda: load(channel.model, terms, weights))
+
+
+def _work_remotely(channel: _PipeChannel, limits: _Limits) -> None:
+    modules: dict[str, Any] = sys.modules
+    modules["onnxruntime"] = None  # makes importing it an error
+
+    from .generation.remote import load_remote
+    from .serving import serve
+
+    request = channel.receive()
+    channel.model, terms = request[1][0], ChildLimits(*request[2])
+    limits.begin(terms)
+    limits.grant(len(channel.model))
+    serve(channel, limits, terms, lambda: load_remote(channel, terms))
 
 
 class _PipeChannel:

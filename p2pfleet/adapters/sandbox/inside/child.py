@@ -10,6 +10,8 @@ from typing import Any, NamedTuple
 
 import msgpack
 
+from .generation.native import load
+from .generation.remote import load_remote
 from .kernel import SharedMapping, map_in_a_row
 from .lockdown import CpuBudget, Locks, lock_down
 from .merging import Merger
@@ -74,8 +76,11 @@ def live(terms: ChildLimits, origin: Origin, fds: tuple[int, ...]) -> None:
         channel.receive()
     elif terms.survey:
         survey(channel, budget, terms)
+    elif terms.remote_tokens:
+        serve(channel, budget, terms, lambda: load_remote(channel, terms))
     else:
-        serve(channel, budget, terms, weights, nullcontext if merger is None else merging)
+        loading = nullcontext if merger is None else merging
+        serve(channel, budget, terms, lambda: load(channel.model, terms, weights), loading)
 
 
 def _exchange(message: bytes) -> bytes:

@@ -1,28 +1,18 @@
-"""Load a model in the child, check input bundles against it, and run it."""
+"""Load a model into onnxruntime in the child, and run it."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
-import numpy as np
 import onnxruntime as ort
 
 from .admission import Admitted, Refusal, admit, needs_of
 from .admission.rules import BFLOAT16_REMEDY, STANDARD_REMEDY
 from .admission.weights import LOCATION
-from .bundle import (
-    ITEM_BYTES,
-    MAX_NAME_CHARS,
-    MAX_RANK,
-    MAX_TENSORS,
-    BadBundle,
-    BundleReader,
-    Entry,
-)
-from .bundle import bundle_head as _bundle_head
-from .bundle import tensor_head as _tensor_head
+from .bundle import ITEM_BYTES, MAX_NAME_CHARS, MAX_RANK, MAX_TENSORS
+from .units import ModelError, Spec, UnitModel, fault_of
 
 SESSION_ENTRIES = {
     # Without it, int8 products are wrong by up to a fifth on x86 CPUs without VNNI.
@@ -43,9 +33,6 @@ _DTYPES = {
     "tensor(float16)": "float16", "tensor(float)": "float32", "tensor(double)": "float64",
 }  # fmt: skip
 
-_NUMPY_DTYPES = {name: np.dtype(name) for name in ITEM_BYTES}
-
-_OUT_OF_MEMORY = re.compile(r"bad_alloc|bad allocation|failed to allocate|out of memory", re.I)
 _NEW_IR = re.compile(r"Unsupported model IR version: (\d+), max supported IR version: (\d+)")
 _NEW_OPSET = re.compile(
     r"Opset (\d+) is under development.*?support for domain (\S*) is till opset (\d+)", re.S
@@ -57,23 +44,6 @@ _NO_OPERATOR = re.compile(
 
 _QUOTED_CHARS = 600
 """How much of onnxruntime's own message leaves room for a remedy."""
-
-
-class ModelError(Exception):
-    """The model or the bundle cannot be used; ``kind`` as in ``ExecutionFault``."""
-
-    def __init__(self, kind: str, reason: str) -> None:
-        super().__init__(reason)
-        self.kind = kind
-        self.reason = reason
-
-
-class Spec(NamedTuple):
-    """One input or output of the model; free axes are ``None``."""
-
-    name: str
-    dtype: str
-    shape: tuple[int | None, ...]
 
 
 def session_options(full_optimization: bool = False) -> ort.SessionOptions:
@@ -118,7 +88,7 @@ def open_session(model: bytes, options: ort.SessionOptions | None = None) -> ort
     return session
 
 
-class Model:
+class Model(UnitModel):
     """A loaded model. Every failure is a :class:`ModelError`.
 
     ``contrib_ops`` is as in :func:`admit`, ``needs`` as in ``ModelSignature``.
@@ -133,71 +103,26 @@ class Model:
         weights: memoryview | None = None,
         prepack: bool = False,
     ) -> None:
+        super().__init__()
         self._weights = weights
-        self._reader = BundleReader()
-        self._checked: list[Entry] | None = None
         try:
-            admitted, self._session = _admitted_session(
+            admitted, self.session = _admitted_session(
                 read(), contrib_ops, full_optimization, weights, prepack
             )
-            self.inputs = _specs("input", self._session.get_inputs())
-            self.outputs = _specs("output", self._session.get_outputs())
+            self.inputs = _specs("input", self.session.get_inputs())
+            self.outputs = _specs("output", self.session.get_outputs())
         except ModelError:
             raise
         except Exception as error:
-            raise _fault_of(error) from None
+            raise fault_of(error) from None
         # The wrapper's checks of the inputs repeat ours, and add a third to a tiny model's call.
         # What it wraps is private; without that, the wrapper gives the same results.
-        self._run = getattr(self._session, "_sess", self._session).run
+        self._run = getattr(self.session, "_sess", self.session).run
         self._unranked = admitted.unranked
-        self._packed_bytes = admitted.packed_bytes
+        self.packed_bytes = admitted.packed_bytes
         self._names = [spec.name for spec in self.outputs]
         self.quantised = admitted.quantised
         self.needs = needs_of(admitted, max(len(self.inputs), len(self.outputs)))
-
-    def run(self, bundle: memoryview, limit: int) -> Result:
-        """The outputs for the input ``bundle``; they must fit ``limit`` bytes once written."""
-        feeds = self._feeds(bundle)
-        try:
-            return self.result(self._call(feeds), limit)
-        except ModelError:
-            raise
-        except Exception as error:
-            raise _fault_of(error) from None
-
-    def result(self, values: list[Any], limit: int) -> Result:
-        """Return the outputs ``values``, which must fit ``limit`` bytes once written."""
-        result = Result(self.outputs, values)
-        if result.size > limit:
-            raise ModelError(
-                "output", f"the outputs take {result.size} bytes; the limit is {limit}"
-            )
-        return result
-
-    def call_shapes(self, unit: list[Any]) -> list[Any]:
-        """Return ``[name, dims]`` of the graph's inputs, given those of a unit's tensors."""
-        return unit
-
-    def _feeds(self, bundle: memoryview) -> dict[str, Any]:
-        try:
-            entries = self._reader.read(bundle)
-            if entries is not self._checked:  # the reader repeats its list for a repeated layout
-                _check_inputs(self._expected(entries), self._unranked, entries)
-                self._checked = entries
-            # Copied, because in the bundle the elements lie wherever the names end, unaligned.
-            return {
-                name: np.ndarray(shape, dtype, bundle, start).copy()
-                for name, dtype, shape, start, _ in entries
-            }
-        except BadBundle as error:
-            raise ModelError("input", f"not a canonical bundle: {error}") from None
-        except ModelError:
-            raise
-        except Exception as error:
-            raise _fault_of(error) from None
-
-    def _expected(self, entries: list[Entry]) -> tuple[Spec, ...]:
-        return self.inputs
 
     def _call(self, feeds: dict[str, Any]) -> list[Any]:
         values: list[Any] = self._run(self._names, feeds, None)
@@ -257,35 +182,6 @@ def _explain(error: str) -> str:
     return ""
 
 
-class Result:
-    """The outputs of one run, ready to be written as a canonical bundle of ``size`` bytes."""
-
-    def __init__(self, specs: tuple[Spec, ...], values: list[Any]) -> None:
-        head = _bundle_head(len(specs))
-        self._parts: list[Any] = [head]
-        self.size = len(head)
-        for (name, dtype, _), value in zip(specs, values, strict=True):
-            if not isinstance(value, np.ndarray) or value.dtype != _NUMPY_DTYPES[dtype]:
-                raise ModelError("model", f"output {name!r} is not a tensor of {dtype}")
-            try:
-                head = _tensor_head(name, dtype, value.shape)
-            except BadBundle as error:
-                raise ModelError("output", str(error)) from None
-            self._parts += head, value.ravel()
-            self.size += len(head) + value.nbytes
-
-    def __bytes__(self) -> bytes:
-        return b"".join(self._parts)
-
-    def write(self, target: memoryview) -> None:
-        """Write the bundle to the start of ``target``."""
-        position = 0
-        for part in self._parts:
-            data = part if isinstance(part, bytes) else part.view(np.uint8).data
-            target[position : position + len(data)] = data
-            position += len(data)
-
-
 def _specs(role: str, nodes: list[Any]) -> tuple[Spec, ...]:
     if len(nodes) > MAX_TENSORS:
         raise ModelError(
@@ -312,49 +208,3 @@ def _specs(role: str, nodes: list[Any]) -> tuple[Spec, ...]:
         )
         specs.append(Spec(node.name, _DTYPES[node.type], shape))
     return tuple(specs)
-
-
-def _check_inputs(specs: tuple[Spec, ...], unranked: frozenset[str], entries: list[Entry]) -> None:
-    if len(entries) != len(specs):
-        raise ModelError(
-            "input",
-            f"the bundle holds {len(entries)} tensors where the model takes {len(specs)}: "
-            + ", ".join(repr(spec.name) for spec in specs),
-        )
-    for spec, entry in zip(specs, entries, strict=True):
-        _check_input(spec, entry, ranked=spec.name not in unranked)
-
-
-def _check_input(spec: Spec, entry: Entry, *, ranked: bool) -> None:
-    if entry.name != spec.name:
-        raise ModelError(
-            "input", f"got tensor {entry.name!r} where the model takes input {spec.name!r}"
-        )
-    if entry.dtype != spec.dtype:
-        raise ModelError(
-            "input",
-            f"input {spec.name!r} is given as {entry.dtype} where the model takes {spec.dtype}",
-        )
-    # onnxruntime shows a scalar and a tensor of undeclared rank alike, as no axes at all.
-    if ranked and (
-        len(spec.shape) != len(entry.shape)
-        or any(want not in (None, have) for want, have in zip(spec.shape, entry.shape, strict=True))
-    ):
-        wanted = ", ".join("any" if dim is None else str(dim) for dim in spec.shape)
-        raise ModelError(
-            "input",
-            f"input {spec.name!r} is given with shape {list(entry.shape)} where the model takes "
-            f"[{wanted}]",
-        )
-    if entry.start == entry.stop:  # only an empty tensor can declare more than its bundle holds
-        try:
-            np.empty(entry.shape, entry.dtype)
-        except ValueError:
-            raise ModelError("input", f"input {spec.name!r} has an impossible shape") from None
-
-
-def _fault_of(error: Exception) -> ModelError:
-    text = str(error) or type(error).__name__
-    if isinstance(error, MemoryError) or _OUT_OF_MEMORY.search(text):
-        return ModelError("memory", "the model needs more memory than its limit")
-    return ModelError("model", text)

@@ -25,7 +25,7 @@ _TYPES = {
 
 
 class Node(NamedTuple):
-    """One operator of a model; ``""`` stands for an input that is left out."""
+    """One operator, perhaps after its domain and a dot; ``""`` is an input that is left out."""
 
     op: str
     inputs: tuple[str, ...]
@@ -75,7 +75,8 @@ def node_field(one: Node) -> bytes:
     """The field of a graph that holds a node."""
     parts = [delimited(1, name) for name in one.inputs]
     parts += [delimited(2, name) for name in one.outputs]
-    parts.append(delimited(4, one.op))
+    domain, _, op = one.op.rpartition(".")
+    parts += [delimited(4, op), delimited(7, domain) if domain else b""]
     parts += [delimited(5, _attribute(name, value)) for name, value in one.attributes.items()]
     return delimited(1, b"".join(parts))
 

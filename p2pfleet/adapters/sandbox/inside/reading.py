@@ -44,7 +44,7 @@ def _mapped(path: bytes, terms: ChildLimits) -> memoryview:
 def answer(model: Buffer, terms: ChildLimits) -> list[Any]:
     """Return the reply to a load: the model's signature, or why it is refused."""
     try:
-        admitted = admit(model, contrib_ops=terms.contrib_ops)
+        admitted = admit(model, contrib_ops=terms.contrib_ops, weights_bytes=terms.weights_bytes)
         wire = Wire(model)
         parsed = Reader(wire).model()
         for graph in (*(function.body for function in parsed.functions), parsed.graph):

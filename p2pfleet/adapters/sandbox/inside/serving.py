@@ -4,12 +4,12 @@ A request is ``[number, payload]``. The payload is a list of bundles, or the siz
 bundle that travels beside the message. ``[number, shapes, "count"]`` asks how much work a unit is.
 ``[number, payload, "group", units]`` advances a decoder's units with these numbers, of which the
 payload holds the first ones; the others are in progress.
-The node's ``replies`` module describes the answers.
+The node's ``replies`` module describes the answers. Before its answer, a child whose model runs in
+a browser sends any number of ``["call", 0, payload]``, and gets ``[0, payload]`` for each.
 """
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Protocol
@@ -17,8 +17,7 @@ from typing import Any, Protocol
 import msgpack
 
 from .admission import Refusal, admit
-from .generation.decoder import Decoder, load
-from .model import Model, ModelError, Result
+from .generation.decoder import Decoder
 from .terms import (
     CALL_US,
     GROUP_CALL_US,
@@ -27,6 +26,7 @@ from .terms import (
     MAX_REASON_CHARS,
     ChildLimits,
 )
+from .units import ModelError, Result, UnitModel
 from .work import count_for
 
 REARM_US = 1_000
@@ -65,14 +65,14 @@ def serve(
     channel: Channel,
     budget: CpuTimer,
     terms: ChildLimits,
-    weights: memoryview | None,
+    load: Callable[[], UnitModel],
     loading: Callable[[], AbstractContextManager[object]] = nullcontext,
 ) -> None:
     """Return when the node hangs up, or when the model cannot be loaded or counted."""
     budget.start(terms.load_cpu_ms)
     try:
         with loading():
-            model = load(channel.model, terms, weights)
+            model = load()
         budget.stop()
         _send(channel, ["ready", 0, model.inputs, model.outputs, model.needs, model.quantised])
     except ModelError as fault:
@@ -119,7 +119,7 @@ def survey(channel: Channel, budget: CpuTimer, terms: ChildLimits) -> None:
 
 
 def _run(
-    model: Model,
+    model: UnitModel,
     bundles: list[Any],
     channel: Channel,
     terms: ChildLimits,
@@ -131,14 +131,14 @@ def _run(
     """
     done: list[tuple[bytes | int, int]] = []
     size = used_us = rearm_us = 0
-    began_ns = time.thread_time_ns()  # exact, unlike the process's; one thread computes
+    began_ns = model.clock_ns()
     try:
         for bundle in bundles:
             if used_us >= rearm_us:
                 budget.start(terms.cpu_ms)
                 rearm_us = used_us + REARM_US
             answer = _payload(model.run(memoryview(bundle), terms.output_bytes), channel, terms)
-            before_us, used_us = used_us, (time.thread_time_ns() - began_ns) // 1000
+            before_us, used_us = used_us, (model.clock_ns() - began_ns) // 1000
             done.append((answer, used_us - before_us))
             size += answer if isinstance(answer, int) else len(answer)
             if size > INLINE_BYTES or used_us > CALL_US:
@@ -155,12 +155,12 @@ def _advance(
     model: Decoder, bundles: list[Any], numbers: list[int], terms: ChildLimits, budget: CpuTimer
 ) -> None:
     """Update the group's units, and run it until one has finished or the reply is overdue."""
-    group, until_ns = model.group, time.thread_time_ns() + 1000 * GROUP_CALL_US
+    group, until_ns = model.group, model.clock_ns() + 1000 * GROUP_CALL_US
     group.keep(numbers[len(bundles) :])
     for number, bundle in zip(numbers, bundles, strict=False):
         model.join(number, memoryview(bundle))
     try:
-        while group.busy and not group.finished and time.thread_time_ns() < until_ns:
+        while group.busy and not group.finished and model.clock_ns() < until_ns:
             budget.start(terms.cpu_ms)
             group.advance()
     finally:
@@ -183,6 +183,14 @@ def _finished(
                 group.finished[number] = None
     aside = [number for number, answer in group.finished.items() if answer is None]
     return list(done.values()), list(done), aside
+
+
+def call_engine(channel: Channel, terms: ChildLimits, bundle: Result) -> memoryview:
+    """Have the node pass a bundle to the browser. The result is valid until the next message."""
+    _send(channel, ["call", 0, _payload(bundle, channel, terms)])
+    if (request := channel.receive()) is None:
+        raise SystemExit  # the node has hung up; the decoding loop would retry after an Exception
+    return memoryview(request[1][0])
 
 
 def _payload(result: Result, channel: Channel, terms: ChildLimits) -> bytes | int:

@@ -97,3 +97,6 @@ class ChildLimits(NamedTuple):
 
     inspect_from: int | None = None
     """If the child only admits the model: where that begins in the file that it maps."""
+
+    remote_tokens: int = 0
+    """If a browser runs the decoder (``generation/remote.py``): the length of a usual prompt."""

@@ -34,10 +34,10 @@ from .admission.onnx_graph import (
 )
 from .admission.protobuf import BadMessage, Buffer, Wire
 from .admission.refusal import Refusal
-from .model import ModelError
 from .shapes.call import Call
 from .shapes.guess import NOTHING, SCALAR, Guess, guess_of
 from .shapes.rules import operations, outputs_of
+from .units import ModelError
 
 MAX_WORK = 2**53 - 1
 

@@ -31,7 +31,7 @@ def _import_taken_over(name: str, package: str | None = None) -> ModuleType:
         serving = _import(f"{name.partition('.')[0]}.serving")
         _load("p2pfleet_escapes", _here / "__init__.py", _here)
         taken_over = _import("p2pfleet_escapes.taken_over").taken_over
-        serving.load = taken_over(serving.ModelError)  # type: ignore[attr-defined]
+        module.child.load = taken_over(serving.ModelError)  # type: ignore[attr-defined]
     return module
 
 

@@ -18,9 +18,9 @@ import msgpack
 
 from p2pfleet.adapters.sandbox.arena import Arena, memory_file, restrict
 from p2pfleet.adapters.sandbox.config import SandboxConfig
-from p2pfleet.adapters.sandbox.inside import child, serving
+from p2pfleet.adapters.sandbox.inside import child
 from p2pfleet.adapters.sandbox.inside.lockdown import Locks
-from p2pfleet.adapters.sandbox.inside.model import ModelError
+from p2pfleet.adapters.sandbox.inside.units import ModelError
 from p2pfleet.core.model.job import Limits
 
 from . import outcome
@@ -44,7 +44,7 @@ def main() -> None:
         "lock_down": _seclude,
         "OWN_FD": _ALL_DESCRIPTORS,
     }
-    load = mock.patch.object(serving, "load", taken_over(ModelError))
+    load = mock.patch.object(child, "load", taken_over(ModelError))
     with mock.patch.multiple(child, **changes), load, surroundings() as around:
         null_fd = os.open(os.devnull, os.O_RDWR)
         sibling = _sibling()

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from ..model import ModelError
+from ..units import ModelError
 from .choices import ChoiceTree, Tokens
 from .masks import Mask
 from .sampling import SKETCH_COLUMNS, Array, Sampling, sketch

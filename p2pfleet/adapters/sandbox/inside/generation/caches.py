@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from typing import Any, Protocol
 
 import numpy as np
-import onnxruntime as ort
 
-from .layout import Layout
+from .engine import Engine, Place, Step
+from .names import SHARED
 
 Array = np.ndarray[Any, Any]
 
@@ -34,9 +34,9 @@ class GroupCache(Protocol):
 class _Rows:
     """The present and the reserved length of each row, for a memory of ``tokens`` positions."""
 
-    def __init__(self, session: ort.InferenceSession, layout: Layout, tokens: int) -> None:
-        self._session = session
-        self._layout = layout
+    def __init__(self, engine: Engine, tokens: int) -> None:
+        self._engine = engine
+        self._layout = engine.layout
         self._tokens = tokens
         self._lengths: list[int] = []
         self._reserved: list[int] = []
@@ -67,56 +67,42 @@ class SharedCache(_Rows):
     The operator takes each row's length from the mask, so padding costs no time.
     """
 
-    def __init__(self, session: ort.InferenceSession, layout: Layout, tokens: int) -> None:
-        super().__init__(session, layout, tokens)
-        self._buffers = [one.empty for one in layout.caches]
-        self._binding = session.io_binding()
-        self._bound = 0
+    def __init__(self, engine: Engine, tokens: int) -> None:
+        super().__init__(engine, tokens)
+        self._buffers = [one.empty for one in self._layout.caches]
+        self._bound: dict[int, Step] = {}  # by the number of rows; only the last is kept
 
     def add(self, past: Sequence[Array], length: int) -> None:
         """Copy ``past`` into the next row, after resizing the buffers if they lack room."""
         row, (rows, _, width, _) = len(self._lengths), self._buffers[0].shape
         if row == rows or length > width:
-            width, used = self._width(length), max(self._lengths, default=0)
+            width = self._width(length)
             rows = max(1, min(2 * row, self._tokens // width))
-            self._binding, self._bound = self._session.io_binding(), 0
+            self._bound = {}
             for at, old in enumerate(self._buffers):
                 _, heads, _, size = old.shape
-                new = np.zeros((rows, heads, width, size), old.dtype)
-                new[:row, :, :used] = old[:row, :, :used]
+                new = self._engine.zeros((rows, heads, width, size), old.dtype)
+                for index, used in enumerate(self._lengths):
+                    self._engine.copy(Place(new, index), Place(old, index), used, 2)
                 self._buffers[at] = new
         super().add(past, length)
         for buffer, array in zip(self._buffers, past, strict=True):
-            buffer[row, :, : self._lengths[row]] = array[0]
+            self._engine.copy(Place(buffer, row), Place(array, 0), self._lengths[row], 2)
 
     def remove(self, row: int) -> None:
         """Move the last row into the gap, so that the rows in use stay contiguous."""
         last, used = len(self._lengths) - 1, self._lengths[-1]
         if row != last:
             for buffer in self._buffers:
-                buffer[row, :, :used] = buffer[last, :, :used]
+                self._engine.copy(Place(buffer, row), Place(buffer, last), used, 2)
         super().remove(row)
 
     def step(self, tokens: Sequence[int]) -> Array:
         """Run the model on the buffers in place."""
-        binding, layout = self._binding, self._layout
-        if self._bound != len(tokens):
-            self._bound = len(tokens)
-            binding.clear_binding_outputs()
-            binding.bind_output("logits")
-            for one, name, buffer in zip(
-                layout.caches, layout.outputs[1:], self._buffers, strict=True
-            ):
-                value = ort.OrtValue.ortvalue_from_numpy(buffer[: len(tokens)])
-                binding.bind_ortvalue_input(one.name, value)
-                binding.bind_ortvalue_output(name, value)
-        feeds = layout.feeds([[token] for token in tokens], (), self._grown())
-        for name, array in feeds.items():
-            # bind_cpu_input does not know the inputs that have a default.
-            binding.bind_ortvalue_input(name, ort.OrtValue.ortvalue_from_numpy(array))
-        self._session.run_with_iobinding(binding)
-        logits: Array = binding.get_outputs()[0].numpy()
-        return logits
+        if (rows := len(tokens)) not in self._bound:
+            self._bound = {rows: self._engine.in_place(self._buffers, rows)}
+        feeds = self._layout.feeds([[token] for token in tokens], (), self._grown())
+        return self._bound[rows](feeds)
 
 
 class PaddedCache(_Rows):
@@ -125,8 +111,8 @@ class PaddedCache(_Rows):
     Rows are padded on the left to the longest, and packed anew whenever one joins or leaves.
     """
 
-    def __init__(self, session: ort.InferenceSession, layout: Layout, tokens: int) -> None:
-        super().__init__(session, layout, tokens // 3)  # past, present, and the allocator's waste
+    def __init__(self, engine: Engine, tokens: int) -> None:
+        super().__init__(engine, tokens // 3)  # past, present, and the allocator's waste
         self._sources: list[tuple[Sequence[Array], int]] = []
         self._past: list[Array] = []
 
@@ -149,7 +135,7 @@ class PaddedCache(_Rows):
         self._sources = []
         feeds = layout.feeds([[token] for token in tokens], past, self._grown()[:, ::-1])
         logits: Array
-        logits, *self._past = self._session.run(layout.outputs, feeds)
+        logits, *self._past = self._engine.run(layout.outputs, feeds)
         self._sources = [(self._past, row) for row in range(len(tokens))]
         return logits
 
@@ -157,14 +143,19 @@ class PaddedCache(_Rows):
         cache = self._layout.caches[at]
         shape = [len(self._lengths), *cache.empty.shape[1:]]
         shape[cache.axis] = max(self._lengths)
-        packed = np.zeros(shape, cache.empty.dtype)
-        between = (slice(None),) * (cache.axis - 1)
+        packed: Array = self._engine.zeros(shape, cache.empty.dtype)
         for row, ((past, index), length) in enumerate(
             zip(self._sources, self._lengths, strict=True)
         ):
-            last = *between, slice(-length, None)
-            packed[row][last] = past[at][index][last]
+            target = Place(packed, row, shape[cache.axis] - length)
+            source = Place(past[at], index, past[at].shape[cache.axis] - length)
+            self._engine.copy(target, source, length, cache.axis)
         return packed
+
+
+def new_cache(engine: Engine, tokens: int) -> GroupCache:
+    """Return the kind of cache that the model can use, with memory for ``tokens`` positions."""
+    return (SharedCache if engine.layout.grouping == SHARED else PaddedCache)(engine, tokens)
 
 
 def fill_gap(values: list[Any], index: int) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator, Sequence
 
 import numpy as np
 
-from ..model import ModelError
+from ..units import ModelError
 from .sampling import Array, sketch
 
 Tokens = tuple[int, ...]

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
-from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from ..bundle import Entry
-from ..model import Model, ModelError, Spec
 from ..terms import ChildLimits
-from ..work import output_shapes
+from ..units import ModelError, Spec, UnitModel
 from .answer import Answer
+from .engine import Engine
 from .group import Group
-from .layout import Layout
 from .loop import Reader
 from .mask_format import MASKS_KEY, VERSION_2
 from .masks import read_masks, sequences
@@ -39,49 +38,41 @@ PROBABILITIES = Spec("probabilities", "float32", (None,))
 """A third output in a job with masks."""
 
 
-def load(model: memoryview, terms: ChildLimits, weights: memoryview | None = None) -> Model:
-    """Load a child's model as its terms say. Raises :class:`ModelError`."""
-    build = (
-        partial(Model, model.tobytes) if terms.decoding is None else partial(Decoder, model, terms)
-    )
-    return build(
-        contrib_ops=terms.contrib_ops,
-        full_optimization=terms.full_optimization,
-        weights=weights,
-        prepack=terms.prepack,
-    )
+class Graph(NamedTuple):
+    """The properties of a loaded decoder. ``packed_bytes`` is the engine's copy of its weights."""
+
+    metadata: Mapping[str, str]
+    needs: tuple[str, ...]
+    quantised: bool = False
+    packed_bytes: int = 0
 
 
-class Decoder(Model):
+class Decoder(UnitModel):
     """Generates one answer in :meth:`run`, or many in ``group``. Cache and logits stay inside."""
 
-    def __init__(self, model: memoryview, terms: ChildLimits, **options: Any) -> None:
-        super().__init__(model.tobytes, **options)
+    def __init__(self, engine: Engine, graph: Graph, terms: ChildLimits) -> None:
+        super().__init__()
         assert terms.decoding is not None
         self._max_tokens, self._ends, self._temperature, self._top_p, self._seed = terms.decoding
-        session = self._session
-        metadata = session.get_modelmeta().custom_metadata_map
+        metadata, self.needs, self.quantised, packed_bytes = graph
+        self._engine, self._layout = engine, engine.layout
         self._masks = read_masks(metadata.get(MASKS_KEY, ""))
         self.needs += ("masks",) if self._masks else ()
         self.needs += ("few_logits",) if FEW_LOGITS in metadata else ()
-        self._layout = Layout(
-            self.inputs,
-            self.outputs,
-            lambda: output_shapes(model),
-            metadata,
-            [one.name for one in session.get_overridable_initializers()],
-        )
         if metadata.get(MASKS_KEY, "").startswith(VERSION_2) or self._layout.has_tree_inputs:
             self.needs += ("masks_2",)
-        self._texts = Reader(session.run, self._layout, bool(self._masks) or FEW_LOGITS in metadata)
-        free = terms.memory_bytes - 3 * terms.model_bytes - self._packed_bytes
+        self._texts = Reader(engine.run, self._layout, bool(self._masks) or FEW_LOGITS in metadata)
+        free = terms.memory_bytes - 3 * terms.model_bytes - packed_bytes
         free -= sum(mask.classes.nbytes + mask.moves.nbytes for mask in self._masks)
         slots = min(self._layout.tree_tokens, free // max(1, self._layout.token_bytes) // 2)
         size = terms.model_bytes + terms.weights_bytes
-        packer = Packer(TreeCache(session, self._layout), slots, size, terms.cpu_ms)
-        self.group = Group(session, self._layout, self._texts, packer, free, terms.cpu_ms)
+        packer = Packer(TreeCache(engine), slots, size, terms.cpu_ms)
+        self.group = Group(engine, self._texts, packer, free, terms.cpu_ms)
         self.inputs, self.outputs = INPUTS, OUTPUTS + ((PROBABILITIES,) if self._masks else ())
-        self._unranked = frozenset()
+
+    def clock_ns(self) -> int:
+        """Read the engine's clock."""
+        return self._engine.clock_ns()
 
     def call_shapes(self, unit: list[Any]) -> list[Any]:
         """Return the shapes of one pass over the whole prompt."""

@@ -8,19 +8,15 @@ A call has one set of rotary factors, so the rows are either all short texts or 
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Collection
 
-import onnxruntime as ort
-
-from ..model import ModelError
 from ..terms import CALL_UNITS_MAX
+from ..units import ModelError
 from .answer import Answer
-from .caches import GroupCache, PaddedCache, SharedCache, fill_gap
-from .layout import Layout
+from .caches import GroupCache, fill_gap, new_cache
+from .engine import Engine
 from .loop import Reader
-from .names import SHARED
 from .packer import Packer
 
 CACHE_SHARE = 2 / 3
@@ -48,8 +44,7 @@ class Group:
 
     def __init__(
         self,
-        session: ort.InferenceSession,
-        layout: Layout,
+        engine: Engine,
         reader: Reader,
         packer: Packer,
         free_bytes: int,
@@ -57,7 +52,7 @@ class Group:
     ) -> None:
         self.finished: dict[int, Answer | None] = {}
         self.used_us: Counter[int] = Counter()
-        self._session, self._layout, self._reader, self._cpu_ms = session, layout, reader, cpu_ms
+        self._engine, self._reader, self._cpu_ms, layout = engine, reader, cpu_ms, engine.layout
         self._free_tokens: int = free_bytes // max(1, layout.token_bytes)
         self._packer = packer
         self._cache_tokens = self._owed_us = 0
@@ -91,7 +86,7 @@ class Group:
 
     def advance(self) -> None:
         """Read the first waiting units if they have room; otherwise add a token to every row."""
-        began_ns = time.thread_time_ns()
+        began_ns = self._engine.clock_ns()
         number, first = next(iter(self._waiting.items()), (0, None))
         packs, owed = first is not None and self._packer.takes(first), 0.0
         if packs and not (self._rows and self._owed_us > 0):
@@ -102,7 +97,7 @@ class Group:
         else:
             shares, owed = {number: 1 for number, _ in self._rows}, -1
             self._step()
-        used_us, total = (time.thread_time_ns() - began_ns) // 1000, max(1, sum(shares.values()))
+        used_us, total = (self._engine.clock_ns() - began_ns) // 1000, max(1, sum(shares.values()))
         self._owed_us = max(0, self._owed_us + int(owed * used_us)) if self._rows else 0
         for number, share in shares.items():
             self.used_us[number] += used_us * share // total
@@ -223,5 +218,4 @@ class Group:
 
     def _new_cache(self, length: int) -> GroupCache:
         self._cache_tokens = self._tokens_beside(length)
-        kind = SharedCache if self._layout.grouping == SHARED else PaddedCache
-        return kind(self._session, self._layout, self._cache_tokens)
+        return new_cache(self._engine, self._cache_tokens)

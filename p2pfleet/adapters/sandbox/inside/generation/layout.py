@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ..model import ModelError, Spec
+from ..units import ModelError, Spec
 from .names import (
     BIAS,
     GROUPING,

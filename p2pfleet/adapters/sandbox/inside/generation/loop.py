@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from ..model import ModelError
+from ..units import ModelError
 from .answer import Answer
 from .layout import Layout
 from .sampling import SKETCH_COLUMNS

@@ -15,7 +15,7 @@ from itertools import groupby, pairwise
 
 import numpy as np
 
-from ..model import ModelError
+from ..units import ModelError
 from .mask_format import (
     CHOICE_TOKENS_MAX,
     CHOICES_MAX,

@@ -7,10 +7,9 @@ choices gain from this. Free text does not, and moves to a group with one row fo
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Sequence
 
-from ..model import ModelError
+from ..units import ModelError
 from .answer import Answer
 from .loop import FEW_LOGITS_ROWS, common_length
 from .tree_cache import Request, TreeCache
@@ -65,7 +64,8 @@ class Packer:
         Returns:
             The tokens that were read for each of ``answers``; ``None`` if it has failed.
         """
-        new, began_ns = min(self._most, self._in_time or self._most), time.thread_time_ns()
+        clock_ns = self.cache.engine.clock_ns
+        new, began_ns = min(self._most, self._in_time or self._most), clock_ns()
         rows = max(FEW_LOGITS_ROWS, new // 4)
         # The time limit is for one text, so the first call measures how many more it allows.
         served = len(answers) if self._in_time else 1
@@ -81,9 +81,7 @@ class Packer:
             self.cache.clear()
             self._most //= 2
             return [0] * len(answers)
-        token_ms = (
-            max(1, time.thread_time_ns() - began_ns) / 1e6 / sum(one.tokens for one in replies)
-        )
+        token_ms = max(1, clock_ns() - began_ns) / 1e6 / sum(one.tokens for one in replies)
         self._in_time = max(1, self._in_time, int(self._cpu_ms / token_ms / TIME_MARGIN))
         counts: list[int | None] = []
         for answer, request, reply in zip(answers, requests, replies, strict=False):

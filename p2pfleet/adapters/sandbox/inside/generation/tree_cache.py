@@ -10,10 +10,9 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
-import onnxruntime as ort
 
 from .choices import Tokens
-from .layout import Layout
+from .engine import Engine
 from .sampling import Array
 
 _ROOT = 0
@@ -73,10 +72,10 @@ class _Call:
 
 
 class TreeCache:
-    """The cache of the last call's texts. After an exception it must be cleared."""
+    """The cache of the last call's texts, in numpy arrays. Clear it after an exception."""
 
-    def __init__(self, session: ort.InferenceSession, layout: Layout) -> None:
-        self._session, self._layout = session, layout
+    def __init__(self, engine: Engine) -> None:
+        self.engine = engine
         self.clear()
 
     def clear(self) -> None:
@@ -131,22 +130,15 @@ class TreeCache:
         }
         visible = _ancestors([moved[call.parents[slot]] for slot in order], len(kept))
         bias = np.where(visible, np.float32(0), _HIDDEN)
-        layout, binding = self._layout, self._session.io_binding()
+        layout = self.engine.layout
         feeds = layout.tree_feeds(call.tokens, visible.sum(1) - 1, bias, at or [0])
-        for name, array in feeds.items():
-            binding.bind_ortvalue_input(name, ort.OrtValue.ortvalue_from_numpy(array))
-        binding.bind_output("logits")
         old, self._buffers = self._buffers, []
-        for one, name in zip(layout.caches, layout.outputs[1:], strict=True):
+        for one in layout.caches:
             _, heads, _, size = one.empty.shape
             self._buffers.append(buffer := np.zeros((1, heads, self.size, size), one.empty.dtype))
             if old:
                 buffer[:, :, : len(kept)] = old.pop(0).take(kept, 2)
-            value = ort.OrtValue.ortvalue_from_numpy(buffer)
-            binding.bind_ortvalue_input(one.name, value)
-            binding.bind_ortvalue_output(name, value)
-        self._session.run_with_iobinding(binding)
-        logits: Array = binding.get_outputs()[0].numpy()[0]
+        logits: Array = self.engine.in_place(self._buffers, 1)(feeds)[0]
         if logits.ndim != 2 or len(logits) != max(1, len(at)):
             raise ValueError("the model does not return the wanted logits")
         return logits

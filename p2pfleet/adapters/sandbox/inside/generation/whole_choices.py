@@ -7,7 +7,7 @@ from functools import lru_cache
 
 import numpy as np
 
-from ..model import ModelError
+from ..units import ModelError
 from .choices import Tokens
 from .masks import Mask
 from .sampling import Array, sketch

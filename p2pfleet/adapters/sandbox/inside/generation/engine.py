@@ -1,0 +1,42 @@
+"""The interface between the decoding loop and the engine that holds the model and its KV cache."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple, Protocol
+
+import numpy as np
+
+from .layout import Array, Layout
+
+Step = Callable[[dict[str, Array]], Array]
+"""Takes the inputs other than the cache, and returns the logits."""
+
+
+class Place(NamedTuple):
+    """A position in one row of a tensor of the KV cache."""
+
+    tensor: Any
+    row: int
+    position: int = 0
+
+
+class Engine(Protocol):
+    """Runs a decoder. Of its cache's tensors the loop uses only ``shape``, ``dtype``, ``take``."""
+
+    layout: Layout
+
+    def clock_ns(self) -> int:
+        """Read the clock by which units are charged."""
+
+    def run(self, names: list[str], feeds: dict[str, Any]) -> list[Any]:
+        """Return ``layout.outputs``, which ``names`` repeats: the logits and a longer cache."""
+
+    def in_place(self, buffers: Sequence[Any], rows: int) -> Step:
+        """Return a call that has the first ``rows`` of ``buffers`` as both past and present."""
+
+    def zeros(self, shape: Sequence[int], dtype: np.dtype[Any]) -> Any:
+        """Return a new tensor for the cache."""
+
+    def copy(self, target: Place, source: Place, count: int, axis: int) -> None:
+        """Copy ``count`` positions, which lie along ``axis``."""

@@ -1,0 +1,78 @@
+"""Load a child's model into onnxruntime, and run a decoder there."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+import onnxruntime as ort
+
+from ..model import Model
+from ..terms import ChildLimits
+from ..units import UnitModel
+from ..work import output_shapes
+from .decoder import Decoder, Graph
+from .engine import Place, Step
+from .layout import Array, Layout
+
+
+def load(model: memoryview, terms: ChildLimits, weights: memoryview | None = None) -> UnitModel:
+    """Load a child's model as its terms say. Raises :class:`ModelError`."""
+    loaded = Model(
+        model.tobytes,
+        contrib_ops=terms.contrib_ops,
+        full_optimization=terms.full_optimization,
+        weights=weights,
+        prepack=terms.prepack,
+    )
+    if terms.decoding is None:
+        return loaded
+    metadata = loaded.session.get_modelmeta().custom_metadata_map
+    optional = [one.name for one in loaded.session.get_overridable_initializers()]
+    layout = Layout(loaded.inputs, loaded.outputs, lambda: output_shapes(model), metadata, optional)
+    graph = Graph(metadata, loaded.needs, loaded.quantised, loaded.packed_bytes)
+    return Decoder(NativeEngine(loaded, layout), graph, terms)
+
+
+class NativeEngine:
+    """Implements ``Engine`` with a cache of numpy arrays."""
+
+    def __init__(self, model: Model, layout: Layout) -> None:
+        self.layout, self._model = layout, model
+
+    def clock_ns(self) -> int:
+        return self._model.clock_ns()
+
+    def run(self, names: list[str], feeds: dict[str, Any]) -> list[Any]:
+        values: list[Any] = self._model.session.run(names, feeds)
+        return values
+
+    def in_place(self, buffers: Sequence[Any], rows: int) -> Step:
+        session, layout = self._model.session, self.layout
+        binding = session.io_binding()
+        binding.bind_output("logits")
+        for one, name, buffer in zip(layout.caches, layout.outputs[1:], buffers, strict=True):
+            value = ort.OrtValue.ortvalue_from_numpy(buffer[:rows])
+            binding.bind_ortvalue_input(one.name, value)
+            binding.bind_ortvalue_output(name, value)
+
+        def step(feeds: dict[str, Array]) -> Array:
+            for name, array in feeds.items():
+                # bind_cpu_input does not know the inputs that have a default.
+                binding.bind_ortvalue_input(name, ort.OrtValue.ortvalue_from_numpy(array))
+            session.run_with_iobinding(binding)
+            logits: Array = binding.get_outputs()[0].numpy()
+            return logits
+
+        return step
+
+    def zeros(self, shape: Sequence[int], dtype: np.dtype[Any]) -> Array:
+        return np.zeros(shape, dtype)
+
+    def copy(self, target: Place, source: Place, count: int, axis: int) -> None:
+        into, taken = (
+            tensor[row, *(slice(None),) * (axis - 1), at : at + count]
+            for tensor, row, at in (target, source)
+        )
+        into[...] = taken
