@@ -156,6 +156,17 @@ class LimitsChanged(_Event, frozen=True, tag="LimitsChanged"):
     share: float
 
 
+class BackendChanged(_Event, frozen=True, tag="BackendChanged"):
+    """This machine can now compute more, or less.
+
+    It ``accepts`` these needs of strangers, and runs the jobs of the ``native`` publishers in the
+    back end for trusted ones.
+    """
+
+    accepts: tuple[str, ...]
+    native: tuple[PeerId, ...] = ()
+
+
 class ClockSet(_Event, frozen=True, tag="ClockSet"):
     """The wall clock was set; it is now ``offset_ms`` ahead of the monotonic clock."""
 
@@ -861,6 +872,7 @@ Event = (
     | NameReceived
     | ChoiceMade
     | LimitsChanged
+    | BackendChanged
     | VersionsDiffer
     | MembersReceived
     | AdmissionShown

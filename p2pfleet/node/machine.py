@@ -29,6 +29,7 @@ from p2pfleet.core.effects import SetPaused
 from p2pfleet.core.errors import suggest, usage_error
 from p2pfleet.core.model.ids import Cid, PeerId
 from p2pfleet.core.model.network import plain_name
+from p2pfleet.core.rules.tabs import GPU_ACCEPTS
 from p2pfleet.core.state.volunteer.fair_share import ProjectShares
 from p2pfleet.node.projects import name_and_link, set_share, share_of
 from p2pfleet.node.settings import Settings
@@ -96,7 +97,7 @@ class Machine:
         config: The data folder's configuration, with the owner's later changes.
         store: The first project's store, which also holds the machine's energy ledger.
         report: What the node states of its back end.
-        trusted_report: The back end of the trusted publishers' jobs.
+        trusted_report: The back end of the trusted publishers' jobs, if that is another.
         working: Cancelled to stop all nodes in good order.
         restarts: Whether the program opens the nodes again after ``restart``.
     """
@@ -122,7 +123,8 @@ class Machine:
         self.shares = ProjectShares()
         admit = admission(executors.strangers)
         tabs = TabSlots(admit, config.devices.only)
-        self.report = self.trusted_report = report_for(config, executors.strangers)
+        self.report = report_for(config, executors.strangers)
+        self.trusted_report: SandboxReport | None = None
         if in_browser := self.report.backend.in_browser:
             tabs = TabSlots(admit, True, self.trusts, lambda: jobs_bytes(self.config))
             self.trusted_report = without_class(executors.trusted.report)
@@ -175,6 +177,18 @@ class Machine:
         self.browser: OwnBrowser | None = None
         if in_browser or (config.devices.gpu and config.slots):
             self.browser = OwnBrowser(lambda: self.config, self.tabs, self.shares, counted)
+            self.browser.on_probed = self.apply_backend
+
+    async def apply_backend(self) -> None:
+        """Tell every project's core what this machine can compute now."""
+        backend = backend_for(self.config)
+        if backend.open is None:
+            if self.browser is not None and self.browser.generates:
+                backend = msgspec.structs.replace(backend, accepts=GPU_ACCEPTS)
+            self.report = msgspec.structs.replace(self.report, backend=backend)
+        for node in list(self.nodes):
+            accepts = self.report.accepts(self.config.contrib_ops)
+            await node.driver.carry_out(ev.BackendChanged(accepts))
 
     def trusts(self, publisher: PeerId) -> bool:
         """Whether ``trusted_publishers`` has a publisher. No other list or filter gives trust."""
@@ -230,6 +244,7 @@ class Machine:
         if len(self.nodes) > 1:
             await node.driver.carry_out(ev.PermissionChanged(self.controller.permission))
             await self.resize()
+            await self.apply_backend()
             return
         await self._nursery.start(self.controller.run)
         self._nursery.start_soon(self.timeline.run)

@@ -40,7 +40,6 @@ from p2pfleet.node.settings import READ_AT_START
 from p2pfleet.node.telemetry_setup import heat_warning
 from p2pfleet.node.timeline import TimelineView
 from p2pfleet.node.work_filter import FilterChange, WorkFilter
-from p2pfleet.ports.sandbox import SandboxReport
 from p2pfleet.runtime.activity import NO_UNIT, PAUSED
 from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.crypto.membership import opened_pages
@@ -96,7 +95,6 @@ class NodeService:
     network: OpenNetwork
     executor: Executor
     clock: SystemClock
-    sandbox: SandboxReport
     disk: DiskWatch
     machine: Machine
     own_machines: OwnMachines
@@ -162,7 +160,7 @@ class NodeService:
             "unwritten": self.executor.unwritten,
             "traffic": self.driver.traffic,
             "traffic_today": self.machine.traffic.view(),
-            "sandbox": sandbox_view(self.sandbox),
+            "sandbox": sandbox_view(self.machine.report),
             "accepts": list(node.consent.accepts),
             "limits": {
                 "threads": node.slots,
@@ -204,7 +202,7 @@ class NodeService:
         reason = idle_reason(node)
         if not node.slots or node.still or not reason:
             return reason
-        browser = machine.browser if self.sandbox.backend.in_browser else None
+        browser = machine.browser if self.machine.report.backend.in_browser else None
         if machine.tabs.lacking:
             if browser is None:
                 return "this node computes only in tabs, and none is ready"
@@ -213,8 +211,8 @@ class NodeService:
         if reason == NO_UNIT and browser is not None and (skips := browser.view()["skips"]):
             return f"the browser skips a job: {skips}"
         if reason == node.consent.strangers():
-            weak = self.sandbox.capability.grade not in STRANGERS_GRADES
-            return f"{reason}. {self.sandbox.advice}" if weak else reason
+            weak = self.machine.report.capability.grade not in STRANGERS_GRADES
+            return f"{reason}. {self.machine.report.advice}" if weak else reason
         if not node.membership.present() and (outside := self.notices.outside()):
             return f"not a member: {outside}"
         return reason

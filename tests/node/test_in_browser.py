@@ -137,6 +137,13 @@ async def test_a_strangers_model_runs_only_in_a_tab(tmp_path: Path, leave_linux)
         assert engine.VERSION in node.consent.strangers()
         assert engine.VERSION in volunteer.job_service.executor._outdated(None)
         node.consent.requirement = None
+
+        browser = volunteer.machine.browser
+        for passed in (True, False):
+            browser.probe = {"adapter": "a GPU", "passed": passed, "verdict": ""}
+            await browser.on_probed()
+            backend, accepts = volunteer.job_service.executor._offer_to(publisher.peer)
+            assert (GENERATION in accepts, GENERATION in backend.accepts) == (passed, passed)
     assert not unconfined
 
 

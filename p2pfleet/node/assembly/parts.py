@@ -171,6 +171,7 @@ def _own_models(node: Node) -> dict[JobId, set[Cid]]:
 
 
 def _core(machine: Machine, config: NodeConfig, me: PeerId, choice: Choice) -> Node:
+    trusted = machine.trusted_report
     consent = Consent(
         machine.report.capability,
         config.unit_limits,
@@ -179,7 +180,7 @@ def _core(machine: Machine, config: NodeConfig, me: PeerId, choice: Choice) -> N
         choice=choice,
         total_memory_mb=config.units_memory_mb,
         accepts=machine.report.accepts(config.contrib_ops),
-        trusted_accepts=machine.trusted_report.accepts(config.contrib_ops),
+        trusted_accepts=None if trusted is None else trusted.accepts(config.contrib_ops),
         changes=opened_changes(config.network),
     )
     return Node.create(
@@ -260,8 +261,8 @@ def _executor(
     config, packs, node = folder.config, folder.packs, link.node
 
     def offer_to(publisher: PeerId) -> tuple[Backend, tuple[str, ...]]:
-        report = machine.trusted_report if machine.trusts(publisher) else machine.report
-        return report.backend, node.consent.accepts_from(publisher)
+        report = machine.trusted_report if machine.trusts(publisher) else None
+        return (report or machine.report).backend, node.consent.accepts_from(publisher)
 
     def outdated(publisher: PeerId | None) -> str:
         trusted = publisher is not None and machine.trusts(publisher)

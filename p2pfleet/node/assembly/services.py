@@ -79,7 +79,6 @@ async def load_services(
         network=network,
         executor=parts.executor,
         clock=clock,
-        sandbox=machine.report,
         disk=parts.disk,
         machine=machine,
         own_machines=own_machines,

@@ -40,6 +40,7 @@ class Consent(msgspec.Struct):
         trusted_accepts: Those for ``trusted`` publishers, if their jobs run in another back end.
         description: The project, whose publishers alone are served unless the owner names others.
         changes: The project's key changes. They may be known before its description.
+        native: Further publishers whose jobs run in that back end. They gain nothing else.
     """
 
     capability: Capability
@@ -53,6 +54,7 @@ class Consent(msgspec.Struct):
     description: VerifiedDescription | None = None
     trusted_accepts: tuple[str, ...] | None = None
     changes: KeyChain = ()
+    native: tuple[PeerId, ...] = ()
 
     @property
     def signer(self) -> PeerId | None:
@@ -158,7 +160,7 @@ class Consent(msgspec.Struct):
 
     def accepts_from(self, publisher: PeerId) -> tuple[str, ...]:
         """Return the needs that this node meets in a publisher's jobs."""
-        native = publisher in self.trusted and self.trusted_accepts is not None
+        native = publisher in (*self.trusted, *self.native) and self.trusted_accepts is not None
         return (self.trusted_accepts or ()) if native else self.accepts
 
     def outdated(self, version: str) -> str:

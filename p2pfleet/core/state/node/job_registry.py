@@ -42,6 +42,9 @@ class JobRegistry(msgspec.Struct):
         lost_worked: Whether such a job, or the tombstone of one, was forgotten.
         return_at: When a ``dropped`` job may next return; ``returns`` counts how often one did.
         abandoned: The expiry of jobs that were deleted for room. They return with their publisher.
+        refused: The tombstones of jobs that this node could not run.
+        unmet: The open jobs whose needs this node met once, and no longer does.
+        rejudged: The open jobs whose next refusal may stem from an earlier back end.
     """
 
     open: dict[JobId, Job] = {}
@@ -54,6 +57,9 @@ class JobRegistry(msgspec.Struct):
     return_at: Millis = Millis(0)
     returns: int = 0
     abandoned: dict[JobId, int] = {}
+    refused: dict[JobId, bool] = {}
+    unmet: dict[JobId, bool] = {}
+    rejudged: dict[JobId, bool] = {}
 
     def knows(self, job: JobId) -> bool:
         """Whether the job is open here, or has ended."""
@@ -67,6 +73,7 @@ class JobRegistry(msgspec.Struct):
     def add(self, job: Job) -> None:
         """Register an open job."""
         self.ended.pop(job.id, None)
+        self.unmet.pop(job.id, None)
         self.open[job.id] = job
 
     def must_wait(self, job: JobId, now: Millis) -> bool:
@@ -94,9 +101,21 @@ class JobRegistry(msgspec.Struct):
         del self.open[job.id]
         self.sources.pop(job.id, None)
         if worked_for(job):
-            self.dropped[job.id] = True
-            if len(self.dropped) > DROPPED_MAX:
-                self.dropped, self.lost_worked = {}, True
+            self._note_dropped(job.id)
+
+    def _note_dropped(self, job: JobId) -> None:
+        self.dropped[job] = True
+        if len(self.dropped) > DROPPED_MAX:
+            self.dropped, self.lost_worked = {}, True
+
+    def forget_refused(self) -> list[Ended]:
+        """Let the ``refused`` jobs return, and give back their entries of ``ended``."""
+        jobs, self.refused = self.refused, {}
+        for job in jobs:
+            self.tombstones.pop(job, None)
+            if not self.unworked.pop(job, False):
+                self._note_dropped(job)
+        return [self.ended.pop(job) for job in jobs if job in self.ended]
 
     def end(self, ended: Ended, restored: bool = False) -> list[Ended]:
         """Close a job and return the entries of ``ended`` that were evicted for it.
@@ -117,6 +136,7 @@ class JobRegistry(msgspec.Struct):
                 lost = by_expiry[: max(1, TOMBSTONES_MAX // 8)]
             for gone in lost:
                 del self.tombstones[gone]
+                self.refused.pop(gone, None)
                 self.lost_worked |= not self.unworked.pop(gone, False)
         if len(self.ended) <= ENDED_MAX:
             return []
@@ -134,6 +154,7 @@ class JobRegistry(msgspec.Struct):
         """Drop the tombstones of jobs that nobody may announce any more."""
         self.tombstones = {job: until for job, until in self.tombstones.items() if until >= wall_ms}
         self.abandoned = {job: until for job, until in self.abandoned.items() if until >= wall_ms}
+        self.refused = {job: True for job in self.refused if job in self.tombstones}
         self.unworked = {
             job: sure
             for job, sure in self.unworked.items()

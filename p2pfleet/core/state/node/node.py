@@ -377,6 +377,7 @@ _HANDLERS: dict[type, Callable[[Node, Any, Millis], list[Effect]]] = {
     ev.RosterSummaryReceived: closed.on_roster_summary,
     ev.ChoiceMade: consent.on_chosen,
     ev.LimitsChanged: consent.on_limits,
+    ev.BackendChanged: consent.on_backend,
     ev.RequirementReceived: consent.on_requirement,
     ev.JobsRecordReceived: directory.on_jobs_record,
     ev.JobsWanted: directory.on_jobs_wanted,

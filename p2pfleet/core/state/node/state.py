@@ -276,6 +276,8 @@ class NodeState(msgspec.Struct):
         # A host runs no model, so its sandbox and its limits for a unit do not matter.
         listed = job.hosting and self.consent.lists(job.manifest.publisher)
         job.reason = "" if listed else self.consent.to(job.manifest)
+        if not job.reason and job.id in self.book.unmet:
+            job.reason = "it needs a GPU or trust in its publisher, which this node no longer has"
         if not self.roster.member(job.manifest.publisher):
             job.reason = "its publisher does not belong to this closed network any more"
         if not job.reason and job.volunteer is None:

@@ -66,7 +66,8 @@ def on_unavailable(node: NodeState, event: ev.JobUnavailable, now: Millis) -> li
     if job is None or job.volunteer is None:
         return []
     job.reason = event.reason
-    if event.final:
+    if event.final and not node.book.rejudged.pop(job.id, False):
+        node.book.refused[job.id] = True
         return end(node, job, "refused", None, now) + open_next(node, now)
     if job.volunteer.open:
         return models.suspend(node, job, event.reason, now)

@@ -1,4 +1,4 @@
-"""Handle changes to the owner's work filter and to the network's requirement."""
+"""Handle changes to the owner's work filter, the back end and the network's requirement."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from p2pfleet.core.effects import Effect, Report, SaveRequirement
 from p2pfleet.core.errors import Accept
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.state.node.handlers.advance import advance
+from p2pfleet.core.state.node.handlers.jobs import delete
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.wire.messages import Deliver
 
@@ -51,6 +52,30 @@ def on_limits(node: NodeState, event: ev.LimitsChanged, now: Millis) -> list[Eff
         if job.volunteer is not None:
             effects.extend(job.leave(node.me, node.incarnation, now))
             node.openings.end(job.manifest.publisher, job.id)
+    return effects + look_again(node, now)
+
+
+def on_backend(node: NodeState, event: ev.BackendChanged, now: Millis) -> list[Effect]:
+    """Leave the jobs that no longer fit, move others to their new back end, and retry refusals."""
+    consent, book = node.consent, node.book
+    if (event.accepts, event.native) == (consent.accepts, consent.native):
+        return []
+    moved = set(consent.native).symmetric_difference(event.native).difference(consent.trusted)
+    consent.accepts, consent.native = event.accepts, event.native
+    effects = delete(node, book.forget_refused())
+    book.unmet, book.rejudged = {}, {}
+    for job in node.jobs.values():
+        publisher = job.manifest.publisher
+        if job.own or job.hosting:
+            continue
+        book.rejudged[job.id] = True
+        if set(job.needs).difference(consent.accepts_from(publisher)):
+            book.unmet[job.id] = True
+        if publisher in moved:
+            effects.extend(job.leave(node.me, node.incarnation, now))
+            node.openings.end(publisher, job.id)
+    if node.restored and consent.description is None:  # in a project, look_again asks
+        effects.extend(node.broadcast(node.repair.known_jobs(book)))
     return effects + look_again(node, now)
 
 
