@@ -31,12 +31,12 @@ from p2pfleet.node.assembly.services import Services, load_services
 from p2pfleet.node.ban_service import BanService
 from p2pfleet.node.disk_use import open_packs, watch_records
 from p2pfleet.node.machine import Machine, ProjectNode, open_machine
-from p2pfleet.node.page_watch import PageWatch
-from p2pfleet.node.project_keeper import ProjectKeeper
 from p2pfleet.node.projects import project_configs
 from p2pfleet.node.renewal import finish_renewal
 from p2pfleet.node.rpc import rpc_methods
 from p2pfleet.node.service import NodeService
+from p2pfleet.node.web.page_watch import PageWatch
+from p2pfleet.node.web.project_keeper import ProjectKeeper
 from p2pfleet.runtime.clock import SystemClock, watch_clock
 from p2pfleet.runtime.crypto.membership import ADMISSION_FILE, check_signatures, read_admission
 from p2pfleet.runtime.crypto.roster_gate import RosterGate, shown_by

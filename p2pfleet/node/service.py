@@ -33,12 +33,12 @@ from p2pfleet.node.job_service import JobService
 from p2pfleet.node.machine import Machine
 from p2pfleet.node.notices import Notices
 from p2pfleet.node.own_machines import OwnMachines
-from p2pfleet.node.project_keeper import ProjectKeeper
 from p2pfleet.node.receipts import credit_view, export_receipts
 from p2pfleet.node.rpc import rpc
 from p2pfleet.node.settings import READ_AT_START
 from p2pfleet.node.telemetry_setup import heat_warning
 from p2pfleet.node.timeline import TimelineView
+from p2pfleet.node.web.project_keeper import ProjectKeeper
 from p2pfleet.node.work_filter import FilterChange, WorkFilter
 from p2pfleet.runtime.activity import NO_UNIT, PAUSED
 from p2pfleet.runtime.clock import SystemClock

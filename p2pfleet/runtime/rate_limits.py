@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Hashable
 
 from p2pfleet.core.model.ids import PeerId
-from p2pfleet.core.rules.token_bucket import LruTable, buckets
+from p2pfleet.core.rules.rates.token_bucket import LruTable, buckets
 from p2pfleet.ports.clock import Clock
 
 ANNOUNCED_AN_HOUR = 1_024

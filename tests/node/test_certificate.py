@@ -16,8 +16,8 @@ from p2pfleet.adapters import certificate_authority as authority
 from p2pfleet.adapters.certificate_authority import AuthorityError
 from p2pfleet.config.page import PageConfig
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.node import certificate
-from p2pfleet.node.certificate import Renewal
+from p2pfleet.node.web import certificate
+from p2pfleet.node.web.certificate import Renewal
 from tests.cli.project.test_join import reply, site
 
 __all__ = ["site"]

@@ -15,11 +15,11 @@ import trio
 import trio.testing
 
 from p2pfleet.core.model.network import NetworkParameters
-from p2pfleet.node import page_watch
 from p2pfleet.node.owner.hosts import Server
 from p2pfleet.node.owner.key_changes import replaced
-from p2pfleet.node.page_watch import PageWatch
 from p2pfleet.node.project import Project, files, keep_project, page_fetch, pins, sign_project
+from p2pfleet.node.web import page_watch
+from p2pfleet.node.web.page_watch import PageWatch
 from p2pfleet.runtime.crypto.signing import Signer
 from tests.cli.project.test_join import Site, reply, serving, site
 from tests.core.samples import ALICE, BOB

@@ -22,7 +22,7 @@ from p2pfleet.jobs.project_terms import check_listed, project_warnings
 from p2pfleet.node.owner import names
 from p2pfleet.node.project import Project, files, keep_project, read_project, sign_project
 from p2pfleet.node.project.release import is_newer, release_in
-from p2pfleet.node.project_keeper import LOST_S, ProjectKeeper, moved
+from p2pfleet.node.web.project_keeper import LOST_S, ProjectKeeper, moved
 from p2pfleet.runtime.crypto.signing import Signer
 from tests.core.bench import Bench
 from tests.core.samples import ALICE, BOB, CAPABILITY, OWNER, PAULA, description, manifest

@@ -13,7 +13,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pfleet.core.model.ids import PeerId
-from p2pfleet.core.rules.fair_share import CATCH_UP_MS, LEAD_MS, entering, lead_ms, next_publisher
+from p2pfleet.core.rules.rates.fair_share import (
+    CATCH_UP_MS,
+    LEAD_MS,
+    entering,
+    lead_ms,
+    next_publisher,
+)
 from p2pfleet.core.state.volunteer.fair_share import Account, FairShare, Run
 
 PEERS = [PeerId(bytes([number]) * 32) for number in range(4)]

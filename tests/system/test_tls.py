@@ -235,7 +235,7 @@ _CONNECTS = re.compile(
 _OWN_CONTEXTS = {
     "system/tls.py",
     "adapters/browser/http.py",  # a server
-    "node/certificate.py",  # checks that a server can load its certificate
+    "node/web/certificate.py",  # checks that a server can load its certificate
     "adapters/network/bulk/certificate.py",  # nodes know each other by key
 }
 

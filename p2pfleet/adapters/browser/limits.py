@@ -11,8 +11,8 @@ import trio
 
 from p2pfleet.adapters.browser.config import TabsConfig
 from p2pfleet.adapters.browser.places import Places
+from p2pfleet.core.rules.rates.token_bucket import TokenBucket, buckets
 from p2pfleet.core.rules.subnets import UNKNOWN, address_group, block_of
-from p2pfleet.core.rules.token_bucket import TokenBucket, buckets
 
 REQUESTS_MAX, OWN_REQUESTS_MAX = 1024, 128
 BURST_S: Final = 120

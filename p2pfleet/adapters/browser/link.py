@@ -18,7 +18,7 @@ from wsproto.connection import Connection, ConnectionState, ConnectionType
 
 from p2pfleet.adapters.browser.limits import Limits
 from p2pfleet.adapters.browser.messages import TEXT_MAX_CHARS, Message, Violation, parse
-from p2pfleet.core.rules.token_bucket import TokenBucket
+from p2pfleet.core.rules.rates.token_bucket import TokenBucket
 from p2pfleet.ports.tabs import TabGone
 
 log = logging.getLogger(__name__)

@@ -32,7 +32,7 @@ from p2pfleet.adapters.network.identity import peer_of
 from p2pfleet.adapters.network.patches import replace
 from p2pfleet.core.errors import Accept, Forged, Ignore, Reject, Verdict
 from p2pfleet.core.model.ids import PeerId
-from p2pfleet.core.rules.token_bucket import TokenBucket
+from p2pfleet.core.rules.rates.token_bucket import TokenBucket
 from p2pfleet.core.wire.names import MAX_ANNOUNCEMENT_BYTES
 from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.network import Announced, NetworkEvent, Validator

@@ -17,7 +17,7 @@ from multiaddr.resolvers import DNSResolver
 from p2pfleet.adapters.network.addresses import endpoint, is_relayed, parse_dialable, usable
 from p2pfleet.adapters.network.patches import replace
 from p2pfleet.core.model.ids import PeerId, peer_text
-from p2pfleet.core.rules.backoff import backoff
+from p2pfleet.core.rules.rates.backoff import backoff
 
 logger = logging.getLogger(__name__)
 

@@ -33,7 +33,7 @@ from p2pfleet.adapters.network.websocket import (
     open_websocket,
 )
 from p2pfleet.core.model.ids import PeerId
-from p2pfleet.core.rules.backoff import backoff
+from p2pfleet.core.rules.rates.backoff import backoff
 from p2pfleet.core.rules.subnets import parse_host
 from p2pfleet.ports.network import PageRoute
 from p2pfleet.ports.traffic import TrafficLimit

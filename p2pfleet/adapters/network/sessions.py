@@ -38,7 +38,7 @@ from p2pfleet.adapters.network.streams import (
 )
 from p2pfleet.core.errors import Reject, Verdict
 from p2pfleet.core.model.ids import PeerId, short_peer
-from p2pfleet.core.rules.backoff import backoff
+from p2pfleet.core.rules.rates.backoff import backoff
 from p2pfleet.core.wire.names import FRAME_PROTOCOL, MAX_MESSAGE_BYTES
 from p2pfleet.ports.network import Connected, Disconnected, NetworkEvent, PeerGone, Received
 

@@ -15,7 +15,7 @@ from libp2p.network.stream.exceptions import StreamEOF
 from libp2p.protocol_muxer.multiselect_communicator import MultiselectCommunicator
 
 from p2pfleet.adapters.network.guard.fault_isolation import reset_quietly
-from p2pfleet.core.rules.token_bucket import JointLimit
+from p2pfleet.core.rules.rates.token_bucket import JointLimit
 
 PREFIX_BYTES = 4
 _READ_BYTES = 256 * 1024

@@ -15,8 +15,8 @@ from wsproto import ConnectionType, WSConnection, events
 from wsproto.utilities import ProtocolError
 
 from p2pfleet import __version__
+from p2pfleet.core.rules.rates.token_bucket import TokenBucket
 from p2pfleet.core.rules.subnets import parse_host
-from p2pfleet.core.rules.token_bucket import TokenBucket
 from p2pfleet.ports.network import PAGE_PATH, PEER_ADDRESS_HEADER, PageRoute
 from p2pfleet.system.proxy import configured_proxy, request_tunnel
 

@@ -2,7 +2,7 @@
 
 import random
 
-from p2pfleet.core.rules.backoff import backoff
+from p2pfleet.core.rules.rates.backoff import backoff
 
 STEADY_S = 60.0
 """A connection that lasts this long resets the delay."""

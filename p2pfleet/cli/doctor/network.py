@@ -136,7 +136,7 @@ async def dial(addresses: Sequence[str], encrypted: bool) -> list[str]:
 async def dial_pages(context: CheckContext, encrypted: bool) -> dict[str, str]:
     """Why no node answers through each of the project's pages; empty if one does."""
     from p2pfleet.adapters.network.websocket import open_websocket
-    from p2pfleet.node.page_routes import stored_page_routes
+    from p2pfleet.node.web.page_routes import stored_page_routes
     from p2pfleet.system.tls import client_context
 
     if used := _pages_in_use(context):

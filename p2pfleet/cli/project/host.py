@@ -27,13 +27,20 @@ from p2pfleet.config.page import DEFAULT_PAGE_PORT, DIRECTORY, PageConfig
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.rules.hosts import Host
-from p2pfleet.node import host_folder, projects
-from p2pfleet.node.certificate import HTTP_PORT, LETS_ENCRYPT, LETS_ENCRYPT_TERMS, Renewal, moment
+from p2pfleet.node import projects
 from p2pfleet.node.data_dir import DataDir, folder_option
 from p2pfleet.node.owner.host_texts import COPY, KEY_MAX, HostKey, Token, read_key, read_token
 from p2pfleet.node.owner.hosts import is_certifiable, name_of, needs_proxy
 from p2pfleet.node.project import read_project
 from p2pfleet.node.project.source import named_source
+from p2pfleet.node.web import host_folder
+from p2pfleet.node.web.certificate import (
+    HTTP_PORT,
+    LETS_ENCRYPT,
+    LETS_ENCRYPT_TERMS,
+    Renewal,
+    moment,
+)
 from p2pfleet.system import listen
 from p2pfleet.system.processes import is_root
 

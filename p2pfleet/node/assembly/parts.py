@@ -23,8 +23,8 @@ from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.verified import VerifiedAdmission
 from p2pfleet.node.machine import Machine
 from p2pfleet.node.owner.entry_points import published_endpoints
-from p2pfleet.node.page_routes import stored_page_routes
 from p2pfleet.node.project import read_project
+from p2pfleet.node.web.page_routes import stored_page_routes
 from p2pfleet.node.work_filter import WorkFilter
 from p2pfleet.ports.network import PAGE_CHANNEL
 from p2pfleet.ports.sandbox import Backend

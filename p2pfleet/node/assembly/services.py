@@ -26,9 +26,9 @@ from p2pfleet.node.job_cleanup import FinishedJobs
 from p2pfleet.node.job_service import JobService
 from p2pfleet.node.notices import Notices
 from p2pfleet.node.own_machines import OwnMachines, Reporter
-from p2pfleet.node.project_keeper import ProjectKeeper
 from p2pfleet.node.service import NodeService
 from p2pfleet.node.tabs.visitors import Visitors
+from p2pfleet.node.web.project_keeper import ProjectKeeper
 from p2pfleet.runtime.executor.unit_run import run_unit
 from p2pfleet.runtime.job_note import SUBMITTED
 from p2pfleet.runtime.replies.sandbox import UnitRun

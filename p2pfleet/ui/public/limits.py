@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
 from p2pfleet.adapters.browser.limits import ADDRESSES_MAX
+from p2pfleet.core.rules.rates.token_bucket import JointLimit, TokenBucket, buckets
 from p2pfleet.core.rules.subnets import address_group, parse_host
-from p2pfleet.core.rules.token_bucket import JointLimit, TokenBucket, buckets
 
 UNREADABLE: Final = "0.0.0.0"  # noqa: S104
 """The one client that all unreadable addresses count as."""

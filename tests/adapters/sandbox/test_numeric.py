@@ -21,11 +21,11 @@ from onnx import TensorProto, helper, numpy_helper
 from p2pfleet.adapters.sandbox.inside import numeric
 from p2pfleet.adapters.sandbox.inside.model import session_options
 from p2pfleet.adapters.sandbox.inside.numeric import SUITE, numeric_class, probe_results
-from p2pfleet.adapters.sandbox.inside.numeric_models import probes
+from p2pfleet.adapters.sandbox.inside.numeric.models import probes
 from p2pfleet.adapters.sandbox.inside.onnx_writer import node, write_model
 from p2pfleet.adapters.sandbox.inside.probe_values import bytes_of, extremes, floats, integers
 
-INSIDE = Path(numeric.__file__).parent
+INSIDE = Path(numeric.__file__).parents[1]
 LIBRARIES = Path(np.__file__).parents[1]
 IN_A_CHILD = """
 import importlib, resource, sys, types

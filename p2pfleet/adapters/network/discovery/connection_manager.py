@@ -29,7 +29,7 @@ from p2pfleet.adapters.network.guard.fault_isolation import describe, suppressed
 from p2pfleet.adapters.network.sessions import Session
 from p2pfleet.core.effects import PeerTarget
 from p2pfleet.core.model.ids import PeerId
-from p2pfleet.core.rules.backoff import backoff
+from p2pfleet.core.rules.rates.backoff import backoff
 
 logger = logging.getLogger(__name__)
 

@@ -45,8 +45,8 @@ from p2pfleet.adapters.network.identity import library_id, peer_of
 from p2pfleet.adapters.network.patches import replace
 from p2pfleet.core.errors import Malformed, Reject, Verdict
 from p2pfleet.core.model.ids import NetworkId, PeerId
-from p2pfleet.core.rules.backoff import backoff
 from p2pfleet.core.rules.jobs_record import NAMESPACE
+from p2pfleet.core.rules.rates.backoff import backoff
 from p2pfleet.core.wire.names import rendezvous_key
 from p2pfleet.ports.network import RecordRule
 

@@ -38,7 +38,7 @@ from p2pfleet.adapters.network.names import follow_dnsaddr, is_dnsaddr
 from p2pfleet.adapters.network.pages import PageDialler
 from p2pfleet.adapters.network.sessions import Sessions
 from p2pfleet.core.model.ids import PeerId, short_peer
-from p2pfleet.core.rules.backoff import backoff
+from p2pfleet.core.rules.rates.backoff import backoff
 from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.network import AddressBook, PageRoute
 from p2pfleet.system import local_network

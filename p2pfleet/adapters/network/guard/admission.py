@@ -29,8 +29,8 @@ from p2pfleet.adapters.network.identity import library_id, peer_of
 from p2pfleet.adapters.network.names import resolve_host
 from p2pfleet.adapters.network.patches import replace
 from p2pfleet.core.model.ids import PeerId
+from p2pfleet.core.rules.rates.token_bucket import TokenBucket
 from p2pfleet.core.rules.subnets import address_group, is_loopback
-from p2pfleet.core.rules.token_bucket import TokenBucket
 
 MAX_CONNECTIONS_PER_PEER = 2
 _HANDSHAKES_PER_ADDRESS = 8

@@ -25,7 +25,7 @@ from p2pfleet.adapters.network.guard.fault_isolation import describe
 from p2pfleet.adapters.network.guard.rate_limits import MAX_TRACKED_PEERS, remember
 from p2pfleet.core.errors import Forged, Proven, Reject
 from p2pfleet.core.model.ids import PeerId
-from p2pfleet.core.rules.backoff import backoff
+from p2pfleet.core.rules.rates.backoff import backoff
 from p2pfleet.core.rules.subnets import address_group, is_loopback
 from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.network import Ban, BanStore

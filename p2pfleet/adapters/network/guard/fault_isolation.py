@@ -30,7 +30,7 @@ from p2pfleet.adapters.network.identity import peer_of
 from p2pfleet.adapters.network.patches import replace
 from p2pfleet.core.errors import Reject, Verdict
 from p2pfleet.core.model.ids import PeerId, short_peer
-from p2pfleet.core.rules.token_bucket import JointLimit
+from p2pfleet.core.rules.rates.token_bucket import JointLimit
 from p2pfleet.system.sockets import allow_restart
 
 logger = logging.getLogger(__name__)

@@ -15,8 +15,8 @@ from typing import Any
 import trio
 
 from p2pfleet.adapters.network.config import NetworkConfig
+from p2pfleet.core.rules.rates.token_bucket import JointLimit, LruTable, TokenBucket
 from p2pfleet.core.rules.subnets import address_group, is_loopback
-from p2pfleet.core.rules.token_bucket import JointLimit, LruTable, TokenBucket
 
 MAX_TRACKED_PEERS = 4096
 PEERS_A_PLACE = 4.0

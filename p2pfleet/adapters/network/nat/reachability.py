@@ -39,8 +39,8 @@ from p2pfleet.adapters.network.nat.circuit import (
 from p2pfleet.adapters.network.pages import through_page
 from p2pfleet.adapters.network.streams import StreamFailed, TooLong, one_exchange
 from p2pfleet.core.model.ids import PeerId
+from p2pfleet.core.rules.rates.token_bucket import TokenBucket
 from p2pfleet.core.rules.subnets import address_group, is_loopback
-from p2pfleet.core.rules.token_bucket import TokenBucket
 
 logger = logging.getLogger(__name__)
 

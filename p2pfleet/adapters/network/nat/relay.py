@@ -39,8 +39,8 @@ from p2pfleet.adapters.network.streams import (
     read_some,
     write_with_timeout,
 )
+from p2pfleet.core.rules.rates.token_bucket import TokenBucket
 from p2pfleet.core.rules.subnets import address_group
-from p2pfleet.core.rules.token_bucket import TokenBucket
 from p2pfleet.ports.traffic import OverBudget, TrafficLimit
 
 logger = logging.getLogger(__name__)

@@ -16,7 +16,7 @@ import trio
 
 from p2pfleet.adapters.network.addresses import endpoint
 from p2pfleet.adapters.network.nat.gateway import NoMapping, Refused, find_connection
-from p2pfleet.core.rules.backoff import backoff
+from p2pfleet.core.rules.rates.backoff import backoff
 
 __all__ = ["NoMapping", "PortMapper", "Published", "Router"]
 

@@ -67,14 +67,13 @@ def _work_remotely(channel: _PipeChannel, limits: _Limits) -> None:
     modules: dict[str, Any] = sys.modules
     modules["onnxruntime"] = None  # makes importing it an error
 
-    from .generation.remote import load_remote
-    from .serving import serve
+    from .serving import serve_remote
 
     request = channel.receive()
     channel.model, terms = request[1][0], ChildLimits(*request[2])
     limits.begin(terms)
     limits.grant(len(channel.model))
-    serve(channel, limits, terms, lambda: load_remote(channel, terms))
+    serve_remote(channel, limits, terms)
 
 
 class _PipeChannel:

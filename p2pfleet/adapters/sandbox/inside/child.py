@@ -11,12 +11,11 @@ from typing import Any, NamedTuple
 import msgpack
 
 from .generation.native import load
-from .generation.remote import load_remote
 from .kernel import SharedMapping, map_in_a_row
 from .lockdown import CpuBudget, Locks, lock_down
 from .merging import Merger
 from .reading import answer
-from .serving import serve, survey
+from .serving import serve, serve_remote, survey
 from .terms import MAX_MESSAGE_BYTES, OWN_FD, ChildLimits
 
 CHANNEL = 0
@@ -77,7 +76,7 @@ def live(terms: ChildLimits, origin: Origin, fds: tuple[int, ...]) -> None:
     elif terms.survey:
         survey(channel, budget, terms)
     elif terms.remote_tokens:
-        serve(channel, budget, terms, lambda: load_remote(channel, terms))
+        serve_remote(channel, budget, terms)
     else:
         loading = nullcontext if merger is None else merging
         serve(channel, budget, terms, lambda: load(channel.model, terms, weights), loading)

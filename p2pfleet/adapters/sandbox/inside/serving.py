@@ -12,12 +12,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import Any, Protocol
 
 import msgpack
 
 from .admission import Refusal, admit
 from .generation.decoder import Decoder
+from .generation.remote import load_remote
 from .terms import (
     CALL_US,
     GROUP_CALL_US,
@@ -185,7 +187,13 @@ def _finished(
     return list(done.values()), list(done), aside
 
 
-def call_engine(channel: Channel, terms: ChildLimits, bundle: Result) -> memoryview:
+def serve_remote(channel: Channel, budget: CpuTimer, terms: ChildLimits) -> None:
+    """Serve with a decoder that runs in a browser."""
+    call = partial(_call_engine, channel, terms)
+    serve(channel, budget, terms, partial(load_remote, channel.model, terms, call))
+
+
+def _call_engine(channel: Channel, terms: ChildLimits, bundle: Result) -> memoryview:
     """Have the node pass a bundle to the browser. The result is valid until the next message."""
     _send(channel, ["call", 0, _payload(bundle, channel, terms)])
     if (request := channel.receive()) is None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from p2pfleet.core.model.ids import JobId, Millis, PeerId
-from p2pfleet.core.rules.backoff import backoff
+from p2pfleet.core.rules.rates.backoff import backoff
 from p2pfleet.core.state.job.job import Ended, Job
 
 JOBS_MAX = 512

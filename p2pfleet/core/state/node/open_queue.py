@@ -16,7 +16,7 @@ from itertools import islice
 import msgspec
 
 from p2pfleet.core.model.ids import JobId, Millis, PeerId
-from p2pfleet.core.rules.backoff import backoff
+from p2pfleet.core.rules.rates.backoff import backoff
 
 AT_ONCE = 4
 DISTANT = PeerId(b"")

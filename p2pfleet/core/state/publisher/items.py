@@ -13,7 +13,7 @@ import msgspec
 from p2pfleet.core.effects import CheckItems
 from p2pfleet.core.events import ItemsChecked
 from p2pfleet.core.model.ids import Digest, Millis, PeerId
-from p2pfleet.core.rules.backoff import backoff
+from p2pfleet.core.rules.rates.backoff import backoff
 
 SCREENS_AT_ONCE = 8
 SMALL_SCREENS_AT_ONCE = 64

@@ -11,7 +11,7 @@ import msgspec
 from p2pfleet.core.effects import Effect, Fetch
 from p2pfleet.core.model.ids import Digest, Millis, PeerId, cid_from_sha256
 from p2pfleet.core.model.job import BlobRef
-from p2pfleet.core.rules.backoff import backoff
+from p2pfleet.core.rules.rates.backoff import backoff
 from p2pfleet.core.state.publisher.judge import Judge
 from p2pfleet.core.state.voting.expiry import Ending
 from p2pfleet.core.state.voting.settlement import Settlement

@@ -9,7 +9,7 @@ import msgspec
 from p2pfleet.core.effects import Effect, Fetch
 from p2pfleet.core.model.ids import Digest, Millis, cid_from_sha256
 from p2pfleet.core.model.job import BlobRef
-from p2pfleet.core.rules.backoff import AWAY_MAX_MS, backoff
+from p2pfleet.core.rules.rates.backoff import AWAY_MAX_MS, backoff
 from p2pfleet.core.state.replication.replicas import CustodyContext, ReplicaTable
 from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.core.wire.messages import CUSTODY_ITEMS_MAX, Drop, Entry, Keep

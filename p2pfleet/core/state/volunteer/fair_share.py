@@ -13,7 +13,7 @@ import msgspec
 
 from p2pfleet.core.model.choice import PUBLISHERS_MAX
 from p2pfleet.core.model.ids import NetworkId, PeerId
-from p2pfleet.core.rules import fair_share as rules
+from p2pfleet.core.rules.rates import fair_share as rules
 
 FIRST_MS: Final = 1_000.0
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from p2pfleet.core.model.ids import Millis, PeerId
-from p2pfleet.core.rules.backoff import AWAY_MAX_MS, backoff
+from p2pfleet.core.rules.rates.backoff import AWAY_MAX_MS, backoff
 
 FIRST_MS = 2_000
 

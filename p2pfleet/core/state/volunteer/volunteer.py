@@ -15,7 +15,7 @@ import msgspec
 from p2pfleet.core.effects import Effect, Execute, OpenJob
 from p2pfleet.core.model.ids import Digest, FrameHash, Millis, PeerId
 from p2pfleet.core.rules import claims as rule
-from p2pfleet.core.rules.backoff import AWAY_MAX_MS, backoff
+from p2pfleet.core.rules.rates.backoff import AWAY_MAX_MS, backoff
 from p2pfleet.core.state.volunteer.answers import Answers
 from p2pfleet.core.state.volunteer.assignments import Assignments
 from p2pfleet.core.state.volunteer.backups import late_peers

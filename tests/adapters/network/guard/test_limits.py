@@ -15,8 +15,8 @@ from p2pfleet.adapters.network.addresses import (
 )
 from p2pfleet.adapters.network.streams import SendQueue
 from p2pfleet.core.model.ids import PeerId, peer_text
+from p2pfleet.core.rules.rates.token_bucket import TokenBucket
 from p2pfleet.core.rules.subnets import address_group, is_loopback
-from p2pfleet.core.rules.token_bucket import TokenBucket
 from tests.adapters.network.harness import trio_test
 
 PEER = PeerId(bytes(range(32)))

@@ -16,9 +16,8 @@ import numpy as np
 from ..admission.protobuf import BadMessage, Wire, head
 from ..probe_values import integers
 from ..reading import answer
-from ..serving import Channel, call_engine
 from ..terms import ChildLimits
-from ..units import ModelError, Spec, fault_of
+from ..units import ModelError, Result, Spec, fault_of
 from ..work import output_shapes
 from .caches import new_cache
 from .decoder import Decoder, Graph
@@ -45,9 +44,10 @@ _NOT_IN_GRAPHS, _NOT_IN_NODES = 3, 15
 _T = TypeVar("_T")
 
 
-def load_remote(channel: Channel, terms: ChildLimits) -> Decoder:
-    """Admit the channel's model, and load it in the browser. Raises :class:`ModelError`."""
-    model = channel.model
+def load_remote(
+    model: memoryview, terms: ChildLimits, call: Callable[[Result], memoryview]
+) -> Decoder:
+    """Admit a model, and load it in the browser through ``call``. Raises :class:`ModelError`."""
     kind, _, *found = answer(model, terms)
     if kind == "fault":
         raise ModelError(*found)
@@ -63,7 +63,7 @@ def load_remote(channel: Channel, terms: ChildLimits) -> Decoder:
     if any(one.empty.dtype != np.float32 for one in layout.caches):
         raise ModelError("model", "its KV cache is not in float32")
     defaults = {name: _DEFAULTS[name] for name in optional}
-    engine = RemoteEngine(partial(call_engine, channel, terms), layout, defaults)
+    engine = RemoteEngine(call, layout, defaults)
     decoder = Decoder(engine, Graph(metadata, found[2]), terms)
     engine.open(patches)
     try:

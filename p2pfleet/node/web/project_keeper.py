@@ -25,10 +25,10 @@ from p2pfleet.core.wire.messages import PROJECT_ADDRESSES_MAX, Description
 from p2pfleet.node.owner.entry_points import record_published
 from p2pfleet.node.owner.names import Names
 from p2pfleet.node.owner.recovery_file import left_behind
-from p2pfleet.node.page_routes import page_routes
 from p2pfleet.node.project import PROJECT_FILE, Project, keep_project, read_project, sign_project
 from p2pfleet.node.project.document import key_change_text
 from p2pfleet.node.project.release import with_release, without_release
+from p2pfleet.node.web.page_routes import page_routes
 from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.network import Network
 from p2pfleet.ports.store import Store

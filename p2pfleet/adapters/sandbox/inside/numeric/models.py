@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from .onnx_writer import Array, Node, node, write_model
-from .probe_values import bytes_of, extremes, floats
+from ..onnx_writer import Array, Node, node, write_model
+from ..probe_values import bytes_of, extremes, floats
 
 
 class Probe(NamedTuple):

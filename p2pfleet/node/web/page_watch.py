@@ -20,13 +20,13 @@ from p2pfleet import __version__
 from p2pfleet.config.page import PageConfig
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.node.certificate import Renewal
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.node.project import Project, pins
 from p2pfleet.node.project.page_fetch import fetch_offers, is_public
 from p2pfleet.node.project.release import is_newer
-from p2pfleet.node.project_keeper import ProjectKeeper
 from p2pfleet.node.projects import home_of
+from p2pfleet.node.web.certificate import Renewal
+from p2pfleet.node.web.project_keeper import ProjectKeeper
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.power.traffic_budget import TrafficBudget
 from p2pfleet.runtime.replies.node import NoticeKind, ProjectNotice

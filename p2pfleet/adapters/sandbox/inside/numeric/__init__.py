@@ -17,9 +17,9 @@ from typing import Any
 
 import numpy as np
 
-from .model import open_session
-from .numeric_models import probes
-from .onnx_writer import Array
+from ..model import open_session
+from ..onnx_writer import Array
+from .models import probes
 
 SUITE = b"p2pfleet-numeric-1"
 """The name of the suite, hashed first: classes of different suites never look alike."""

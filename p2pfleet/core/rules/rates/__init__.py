@@ -1,0 +1,1 @@
+"""Rules for how often and how fast: retries, rate limits and shares of the processor."""
