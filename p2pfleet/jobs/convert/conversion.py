@@ -81,8 +81,9 @@ def _report_earlier_rounding(folder: Path, precision: str, converter: Converter)
         tell, gain = converter.warn, "smaller and more accurate"
     tell(
         f"The {precision} weights in {folder} are from an earlier release. They are used so that "
-        f"jobs that began with them can continue. A new conversion can be {gain}, but reuses no "
-        f"rows of those jobs. When they have ended, {remedy}."
+        f"jobs that began with them can continue. A new conversion can be {gain}, and its weights "
+        "stay on a volunteer's GPU between calls, but it reuses no rows of those jobs. When they "
+        f"have ended, {remedy}."
     )
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from functools import cache
+from functools import cache, cached_property
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
@@ -23,7 +23,7 @@ BLOCK = 32
 CHUNK_ROWS = 32
 """Rows that are rounded together; they fit into the processor's cache."""
 TILE_WEIGHTS = 2**20
-"""An int8 matrix is cast to float32 in tiles of up to this size. Larger ones halve the speed."""
+"""An int8 matrix becomes float32 in tiles of up to this size. Larger ones halve the speed."""
 HEAD_INPUT = "p2pfleet/head_input"
 """The value that all tiles of the output layer read; a prepared model slices it."""
 DATA_FILE = "model.onnx.data"
@@ -34,6 +34,9 @@ _DAMPING = 0.1
 """This share of the median importance is added to each, for inputs that calibration left idle."""
 _SPLIT_OPSET = 13
 """From this opset on, ``Split`` takes computed sizes."""
+_DEQUANTISE_OPSET = 10
+_ZERO = 128
+"""The zero point of 8-bit weights. They are unsigned, because WebGPU cannot gather signed bytes."""
 _SPAN_MAX, _ALIASED = 3072, 512
 """Products of wider inputs overflow the L2 cache. If the width is a multiple of the second number,
 the rows of the input evict each other from the L1 cache. Either costs a third of the speed."""
@@ -86,6 +89,8 @@ class Rounding:
             steps = _unpacked(codes) - _unpacked(zeros[0])[:, : scales.shape[1], None]
             codes = steps.view(np.int8)
         found: Array = codes.astype(np.float32)
+        if not zeros:
+            found -= _ZERO
         found *= scales[..., None]
         return found.reshape(rows.shape)
 
@@ -114,7 +119,7 @@ def is_tied(table: Array, rows: Array) -> bool:
 
 def _int8(rows: Array) -> tuple[Array, ...]:
     scales = np.maximum(np.abs(rows).max(1), 1e-30) / 127
-    return np.rint(rows / scales[:, None]).astype(np.int8), scales
+    return (np.rint(rows / scales[:, None]) + _ZERO).astype(np.uint8), scales
 
 
 def _int4(rows: Array, importance: Array) -> tuple[Array, ...]:
@@ -225,6 +230,7 @@ class _Writer:
         graph = model.graph
         self._graph, self._arrays, self._rounding, self._file = graph, arrays, rounding, file
         self._nodes: list[Any] = []
+        self._early: set[str] = set()
         self._tensors: list[Any] = []
         self._matrices = {
             one.name: arrays[one.name] if one.name in arrays else numpy_helper.to_array(one)
@@ -284,10 +290,9 @@ class _Writer:
                 self._tensor(self._arrays[tensor.name], tensor.name, dtype)
             elif tensor.name not in unread:
                 self._tensors.append(tensor)
-        # onnxruntime visits a node's later inputs first, so it would cast a tile of every layer at
-        # the start of a call. With the casts first in the file, each runs just before its product.
-        stored = {tensor.name for tensor in self._tensors}
-        nodes.sort(key=lambda node: not (node.op_type == "Cast" and node.input[0] in stored))
+        # onnxruntime visits a node's later inputs first, so it would expand a tile of every layer
+        # at the start of a call. First in the file, each is expanded just before its product.
+        nodes.sort(key=lambda node: self._early.isdisjoint(node.output))
         fields = {"node": nodes, "initializer": self._tensors}
         for field in ("input", "value_info"):
             fields[field] = [one for one in getattr(graph, field) if one.name not in unread]
@@ -319,11 +324,33 @@ class _Writer:
             value = self._node("Identity", [value], HEAD_INPUT)
         terms, each = [], [tiles] if tiles else self._tiles(rows, ranges)
         for part, own in zip(self._split(value, ranges), each, strict=True):
-            floats = (self._node("Cast", [name], to=TensorProto.FLOAT) for name in own.codes)
+            start = len(self._nodes)
+            floats = [self._floats(name) for name in own.codes]
+            self._early.update(node.output[0] for node in self._nodes[start:])
             products = [self._node("MatMul", [part, tile]) for tile in floats]
             terms.append(self._node("Concat", products, axis=-1))
         total = self._node("Sum", terms) if terms[1:] else terms[0]
         self._node("Mul", [total, each[0].scales], output)
+
+    def _floats(self, codes: str) -> str:
+        """Expand 8-bit ``codes`` to float32, without their scales."""
+        if self._opset < _DEQUANTISE_OPSET:
+            unsigned = self._node("Cast", [codes], to=TensorProto.FLOAT)
+            return self._node("Sub", [unsigned, self._tensor(np.array(_ZERO, np.float32))])
+        return self._node("DequantizeLinear", [codes, *self._scale_and_zero])
+
+    @cached_property
+    def _scale_and_zero(self) -> tuple[str, str]:
+        """A scale of 1 that is computed from the input, and the zero point.
+
+        With a constant scale, onnxruntime fuses DequantizeLinear and MatMul into a product that
+        rounds its activations.
+        """
+        size = self._node("Size", ["input_ids"])
+        positive = self._node("Cast", [size], to=TensorProto.FLOAT)
+        one = self._node("Sign", [positive])
+        self._early |= {size, positive, one}
+        return one, self._tensor(np.array(_ZERO, np.uint8))
 
     def _multiply_int4(
         self, value: str, parts: list[Array], ranges: list[slice], output: str
@@ -362,17 +389,23 @@ class _Writer:
         def integers(values: Any) -> str:
             return self._tensor(np.array(values, np.int64))
 
+        def cut(value: str, start: int, stop: int) -> str:
+            return node("Slice", [value, integers([start]), integers([stop])])
+
+        count = len(tiles.codes)
         flat = node("Reshape", [node("Cast", [tokens], to=TensorProto.INT64), integers([-1])])
-        ascending, _, places = self._outputs("Unique", [flat], 3)
-        size, numbers = integers(tiles.size), integers(np.arange(len(tiles.codes))[:, None])
-        is_inside = node("Equal", [node("Div", [ascending, size]), numbers])
-        ones = node("Cast", [is_inside], to=TensorProto.INT64)
-        counts = node("ReduceSum", [ones, integers([1])], keepdims=0)
-        columns = self._outputs("Split", [node("Mod", [ascending, size]), counts], len(tiles.codes))
+        # Each tile's first token is added, because WebGPU's operators fail on empty tensors.
+        asked = node("Concat", [integers(np.arange(count) * tiles.size), flat], axis=0)
+        ascending, _, places = self._outputs("Unique", [asked], 3)
+        bounds = node("Concat", [cut(places, 0, count), node("Shape", [ascending])], axis=0)
+        sizes = node("Sub", [cut(bounds, 1, count + 1), cut(bounds, 0, count)])
+        inside = node("Mod", [ascending, integers(tiles.size)])
+        columns = self._outputs("Split", [inside, sizes], count)
         parts = [node("Gather", pair, axis=1) for pair in zip(tiles.codes, columns, strict=True)]
-        codes = node("Cast", [node("Concat", parts, axis=1)], to=TensorProto.FLOAT)
+        codes = node("Concat", [self._floats(part) for part in parts], axis=1)
         values = node("Mul", [codes, node("Gather", [tiles.scales, ascending])])
-        rows = node("Gather", [node("Transpose", [values], perm=[1, 0]), places])
+        order = cut(places, count, 2**63 - 1)
+        rows = node("Gather", [node("Transpose", [values], perm=[1, 0]), order])
         # The work of all later nodes is counted from this shape, so it must not depend on values.
         shape = node("Concat", [node("Shape", [tokens]), integers([tiles.width])], axis=0)
         node("Reshape", [rows, shape], output)
@@ -383,22 +416,21 @@ class _Writer:
                 self._tied[node.output[0]] = tiles = self._tiles(rows, [slice(None)])[0]
                 self._look_up_in_tiles(tiles, tokens, output)
                 return
-        codes, scales, *zeros = self._parts(rows)
-        shape = self._tensor(np.array([len(rows), -1], np.int64))
-        table = self._node("Reshape", [codes if zeros else scales, shape])
-        if zeros:
-            sizes = {"bits": 4, "block_size": BLOCK, "gather_axis": 0, "quantize_axis": 1}
-            self._node(
-                "GatherBlockQuantized", [table, tokens, scales, *zeros], output, _CONTRIB, **sizes
-            )
-        else:
-            found = self._node(
-                "Cast", [self._node("Gather", [codes, tokens])], to=TensorProto.FLOAT
-            )
-            self._node("Mul", [found, self._node("Gather", [table, tokens])], output)
-
-    def _parts(self, rows: Array) -> list[str]:
-        return [self._tensor(part) for part in self._rounding.parts(rows)]
+        codes, scales, *zeros = self._rounding.parts(rows)
+        if not zeros:
+            found = self._floats(self._node("Gather", [self._tensor(codes), tokens]))
+            factors = self._node("Gather", [self._tensor(scales[:, None]), tokens])
+            self._node("Mul", [found, factors], output)
+            return
+        if is_odd := scales.shape[1] % 2:  # WebGPU wants a block for each half byte of zero points
+            codes, scales = (np.concatenate([one, one[:, :1]], 1) for one in (codes, scales))
+        table, *rest = map(self._tensor, (codes.reshape(len(rows), -1), scales, *zeros))
+        sizes = {"bits": 4, "block_size": BLOCK, "gather_axis": 0, "quantize_axis": 1}
+        to = "" if is_odd else output
+        found = self._node("GatherBlockQuantized", [table, tokens, *rest], to, _CONTRIB, **sizes)
+        if is_odd:
+            columns = self._tensor(np.arange(rows.shape[1], dtype=np.int32))
+            self._node("Gather", [found, columns], output, axis=-1)
 
     def _name(self) -> str:
         return f"p2pfleet/q{next(self._numbers)}"

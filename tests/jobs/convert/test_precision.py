@@ -140,7 +140,7 @@ def test_a_tied_model_with_an_odd_number_of_blocks_has_the_estimated_size(tmp_pa
 
 
 @pytest.mark.parametrize("precision", ROUNDED)
-@pytest.mark.parametrize("head", ["shared", "copy", "other", "old opset"])
+@pytest.mark.parametrize("head", ["shared", "copy", "other", 9, 12])
 def test_every_token_finds_its_embedding_which_is_stored_once_if_tied(
     tmp_path, monkeypatch, precision, head
 ):
@@ -148,8 +148,8 @@ def test_every_token_finds_its_embedding_which_is_stored_once_if_tied(
     random = np.random.default_rng(0)
     model, _ = tied(table := random.normal(size=(500, 64)).astype("f4"))
     model.graph.output.append(helper.make_tensor_value_info("x0", TensorProto.FLOAT, ["n", 64]))
-    if head == "old opset":
-        model.opset_import[0].version = 12
+    if isinstance(head, int):
+        model.opset_import[0].version = head
     elif head != "shared":
         copy = table.T.copy()
         copy[-1, -1] += head == "other"
@@ -201,9 +201,32 @@ def test_onnxruntime_holds_one_int8_tile_in_float32_at_a_time(tmp_path):
     session.run(None, {"input_ids": np.array([1])})
     events = json.loads(Path(session.end_profiling()).read_bytes())
     ran = [one["args"] for one in events if one["cat"] == "Node"]
-    casts = [at for at, one in enumerate(ran) if one["op_name"] == "Cast"]
-    assert [ran[at + 1]["op_name"] for at in casts[2:]] == ["MatMul"] * 6
+    casts = [at for at, one in enumerate(ran) if one["op_name"] == "DequantizeLinear"]
+    # The first three expand embeddings. A fused product would round its activations.
+    assert [ran[at + 1]["op_name"] for at in casts[3:]] == ["MatMul"] * 6
     assert max(int(ran[at]["output_size"]) for at in casts) <= 4 * 2**20
+
+
+@pytest.mark.parametrize("precision", ROUNDED)
+@pytest.mark.parametrize("is_tied", [True, False])
+def test_the_graph_avoids_what_webgpu_cannot_run(tmp_path, monkeypatch, precision, is_tied):
+    monkeypatch.setattr(quantiser, "TILE_WEIGHTS", 48 * 96)
+    if not is_tied:
+        monkeypatch.setattr(quantiser, "is_tied", lambda *_: False)
+    model, _ = tied(np.ones((200, 96), "f4"), layers=1)
+    quantiser.write_model(model, {}, quantiser.Rounding(precision), tmp_path)
+    nodes, tensors = model.graph.node, {one.name: one for one in model.graph.initializer}
+    large = {name for name, one in tensors.items() if np.prod(one.dims) > 1000}
+    assert {tensors[name].data_type for name in large} == {TensorProto.UINT8}
+    readers = {node.op_type for node in nodes if large & {*node.input}}
+    assert readers <= {"DequantizeLinear", "Gather", "GatherBlockQuantized", "MatMulNBits"}
+    for node in nodes:
+        if node.op_type == "GatherBlockQuantized":
+            assert [tensors[name].dims[1] for name in node.input[2:]] == [4, 2]
+        model.graph.output.add(name=node.output[-1])
+    (tmp_path / "model.onnx").write_bytes(model.SerializeToString())
+    session = ort.InferenceSession(tmp_path / "model.onnx", session_options())
+    assert all(value.size for value in session.run(None, {"input_ids": [7]}))
 
 
 def test_each_precision_is_cached_by_itself_and_its_loss_is_reported_at_every_use(model):
@@ -254,7 +277,7 @@ def test_a_conversion_of_an_earlier_release_is_kept_for_its_jobs_with_a_warning(
     folder, warnings = cached(model, "int4", 0.01, without="rounding"), []
     converter = Converter(warn=warnings.append)
     assert rounded(model, "int4", converter).parent == folder
-    assert [str(folder) in one and "delete" in one for one in warnings] == [True]
+    assert [str(folder) in one and "delete" in one and "GPU" in one for one in warnings] == [True]
     rounded(shutil.move(folder, "mine"), None, converter)
     assert "convert the original again" in warnings[1]
     rounded(model, "int4", converter)
