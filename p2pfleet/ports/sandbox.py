@@ -314,6 +314,16 @@ class Sandbox(Protocol):
         """
         return await self.start(model, limits, options)
 
+    def most_threads(self, model: bytes, options: RunOptions) -> int:
+        """Return how many threads a child may have; 1 if they could change a verdict."""
+        return 1
+
+    async def start_threaded(
+        self, threads: int, model: bytes, limits: Limits, options: RunOptions
+    ) -> SandboxJob:
+        """Like :meth:`start`, with up to :meth:`most_threads`. Their CPU time counts together."""
+        return await self.start(model, limits, options)
+
     async def start_remote(
         self, model: bytes, limits: Limits, options: RunOptions, remote: RemoteModel
     ) -> SandboxJob:

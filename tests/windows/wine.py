@@ -53,6 +53,11 @@ LINGER_S = 20
 NO_DESKTOP = ";explorer.exe=d"
 _CURL = "import sys, urllib.request as r; sys.stdout.buffer.write(r.urlopen(sys.argv[-1]).read())"
 # As patch_trio, for an environment that is used as soon as it is installed.
+OTHERS_CPU_TIMES = """
+import psutil
+psutil.Process.cpu_times = lambda self: [sum(one[at] for one in self.threads()) for at in (1, 2)]
+"""
+"""Asked for another process's CPU time, Wine returns the caller's. That of threads is right."""
 _PATCH_TRIO = """
 import pathlib, sys
 file = pathlib.Path(sys.prefix, "Lib/site-packages/trio/_core/_io_windows.py")

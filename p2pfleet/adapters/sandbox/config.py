@@ -37,7 +37,7 @@ class SandboxConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     at most ``min(output_bytes, memory_bytes)`` of output in shared memory. To load a model takes
     about three times its size (a model of 32 MB: 97 MB), the smallest ones run with 2 MB.
 
-    The number of threads is not here: it is one, because results may depend on it.
+    The number of threads is not here: results may depend on it (``Sandbox.most_threads``).
     """
 
     memory_bytes: Annotated[int, Meta(ge=2**20, le=2**40)] = 2 * 2**30

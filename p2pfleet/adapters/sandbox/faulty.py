@@ -47,6 +47,16 @@ class FaultySandbox(Sandbox):
         """See the port."""
         return _FaultyJob(await self.sandbox.start_in(family, model, limits, options), self)
 
+    def most_threads(self, model: bytes, options: RunOptions) -> int:
+        """See the port."""
+        return self.sandbox.most_threads(model, options)
+
+    async def start_threaded(
+        self, threads: int, model: bytes, limits: Limits, options: RunOptions
+    ) -> SandboxJob:
+        """See the port."""
+        return _FaultyJob(await self.sandbox.start_threaded(threads, model, limits, options), self)
+
     async def sharing(self, model: bytes, limits: Limits, options: RunOptions) -> Sharing:
         """See the port."""
         return await self.sandbox.sharing(model, limits, options)

@@ -102,6 +102,7 @@ class ChildJob(SandboxJob):
         self._ran = False
         self._busy = False
         self._killed = False
+        self._exceeded: ExecutionFault | None = None  # the limit for which the node killed it
         self._over = False
         self._ended = False
         self._released = False
@@ -169,7 +170,8 @@ class ChildJob(SandboxJob):
         if self._busy or self._released:
             call.close()
             assert not self._busy, "a SandboxJob serves one task at a time"
-            raise ExecutionFault("killed", "the child of this job has ended already")
+            ended = ExecutionFault("killed", "the child of this job has ended already")
+            raise self._exceeded or ended
         self._busy = True
         try:
             return await call
@@ -220,7 +222,7 @@ class ChildJob(SandboxJob):
             raise BadReply("a large output that is not the last")
         _check_size(max(map(len, outputs)), terms.output_bytes)
         if not self._child.times_itself and max(times_us) > terms.cpu_ms * 1000:
-            raise _too_slow(terms.cpu_ms)
+            raise too_slow(terms.cpu_ms)
         self._check_output(outputs)
         return outputs, times_us
 
@@ -236,7 +238,7 @@ class ChildJob(SandboxJob):
         ended = {*reply.numbers, *reply.aside}
         if len(reply.numbers) != len(reply.units) or not ended <= shares.keys():
             raise BadReply("an unexpected reply")
-        self._uncharged_us += 1000 * wall_ms
+        self._uncharged_us += 1000 * wall_ms * self._terms.threads
         for number in numbers:
             shares[number] += wall_ms / len(numbers)
         if max(shares.values()) > self._unit_ms[0]:
@@ -256,8 +258,8 @@ class ChildJob(SandboxJob):
         if len(reply.units) > len(inputs):
             raise BadReply("an unexpected reply")
         outputs, times_us = self._outputs(reply, large)
-        if sum(times_us) > wall_ms * 1000:
-            ends_us = [min(end, wall_ms * 1000) for end in accumulate(times_us, initial=0)]
+        if sum(times_us) > (most_us := 1000 * wall_ms * self._terms.threads):
+            ends_us = [min(end, most_us) for end in accumulate(times_us, initial=0)]
             times_us = tuple(end - start for start, end in pairwise(ends_us))
         return list(map(Execution, outputs, times_us, repeat(math.ceil(wall_ms / len(outputs)))))
 
@@ -270,6 +272,7 @@ class ChildJob(SandboxJob):
         if request:
             self._request += 1
             message = msgspec.msgpack.encode([self._request, *request])
+        self._begin(cpu_ms)
         self._stopwatch.start(wall_ms / 1000)
         try:
             with self._stopwatch.scope:
@@ -286,9 +289,13 @@ class ChildJob(SandboxJob):
         except EOFError:
             status = await self._end(_GRACE_SECONDS)
             if self._killed:
-                raise ExecutionFault("killed", "the child was stopped by this node") from None
+                stopped = ExecutionFault("killed", "the child was stopped by this node")
+                raise self._exceeded or stopped from None
             raise fault_of_exit(status, cpu_ms, self._terms.memory_bytes) from None
         raise _too_late(wall_ms)
+
+    def _begin(self, cpu_ms: int) -> None:
+        """Called before each request with its CPU limit, for a subclass that enforces it."""
 
     async def _forward(self, call: EngineCall) -> bytes:
         """Pass a bundle to the remote model and the result back; return the next message."""
@@ -359,14 +366,14 @@ def fault_of_exit(status: int | None, cpu_ms: int, memory_bytes: int) -> Executi
     if status is None:
         return ExecutionFault("crash", "the sandbox's server ended, and the child with it")
     if status == EXIT_MEMORY:
-        return ExecutionFault("memory", f"it needs more than {memory_bytes} bytes of memory")
+        return too_large(memory_bytes)
     if status == EXIT_UNLOCKED:
         return ExecutionFault("crash", "the child says that it could not be locked down")
     if status >= 0:
         return ExecutionFault("crash", f"the child ended by itself (status {status})")
     name = next((one.name for one in signal.Signals if one == -status), f"signal {-status}")
     if name in ("SIGXCPU", "SIGPROF"):
-        return _too_slow(cpu_ms)
+        return too_slow(cpu_ms)
     if name == "SIGSYS":
         return ExecutionFault(
             "crash", "the model tried a forbidden system call, and seccomp ended the child"
@@ -378,7 +385,13 @@ def _too_late(wall_ms: int) -> ExecutionFault:
     return ExecutionFault("wall", f"it took longer than {wall_ms} ms on this machine")
 
 
-def _too_slow(cpu_ms: int) -> ExecutionFault:
+def too_large(memory_bytes: int) -> ExecutionFault:
+    """Return the fault of a child that exceeds its memory limit."""
+    return ExecutionFault("memory", f"it needs more than {memory_bytes} bytes of memory")
+
+
+def too_slow(cpu_ms: int) -> ExecutionFault:
+    """Return the fault of a child that exceeds its CPU limit."""
     return ExecutionFault("cpu", f"it needs more than {cpu_ms} ms of CPU time")
 
 

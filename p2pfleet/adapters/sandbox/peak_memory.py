@@ -54,7 +54,8 @@ class PeakMemory:
             return None
         now = _mapped(pid)
         if now is None:
-            return None if psutil.LINUX else _resident(pid)
+            # This approximates the peak, since onnxruntime keeps what it has allocated.
+            return None if psutil.LINUX else used_bytes(pid)
         private = now.private
         if now.peak > self._address_space:
             self._address_space = now.peak
@@ -78,9 +79,10 @@ def _status(pid: int, *names: bytes) -> list[int] | None:
         return None
 
 
-def _resident(pid: int) -> int | None:
-    """Approximate the peak on other systems: onnxruntime keeps what it has allocated."""
+def used_bytes(pid: int) -> int | None:
+    """Return a process's resident memory; on Windows, what it has committed if that is more."""
     try:
-        return int(psutil.Process(pid).memory_info().rss)
+        found = psutil.Process(pid).memory_info()
+        return int(max(found.rss, getattr(found, "private", 0)))
     except psutil.Error:
         return None

@@ -41,17 +41,19 @@ class PipedChild:
         self._requests: Any = process.stdin
         self._replies: Any = process.stdout
         self._staged: list[bytes] = []
+        self.largest_input_bytes = 0
         self._buffer = bytearray()
         self._peak = PeakMemory()
         self._frozen = False
-        self._handle: psutil.Process | None = None
+        self.handle: psutil.Process | None = None
         # Knows when the process was made, so that a number used again is not mistaken for it.
         with suppress(psutil.Error):
-            self._handle = psutil.Process(process.pid)
+            self.handle = psutil.Process(process.pid)
 
     async def stage(self, bundle: bytes) -> None:
         """Keep bytes for the next exchange, whose wall limit covers a pipe that is full."""
         self._staged.append(bundle)
+        self.largest_input_bytes = max(self.largest_input_bytes, len(bundle))
 
     async def send(self, data: bytes) -> None:
         """Write raw bytes. A child that is gone shows when its reply is awaited."""
@@ -88,10 +90,10 @@ class PipedChild:
 
     def freeze(self, frozen: bool) -> None:
         """Stop it, or let it go on."""
-        if self._handle is not None and frozen != self._frozen:  # Windows counts suspensions
+        if self.handle is not None and frozen != self._frozen:  # Windows counts suspensions
             self._frozen = frozen
             with suppress(psutil.Error):
-                (self._handle.suspend if frozen else self._handle.resume)()
+                (self.handle.suspend if frozen else self.handle.resume)()
 
     def kill(self) -> None:
         """End it at once."""

@@ -14,7 +14,8 @@ import trio
 from p2pfleet.adapters.sandbox.config import SandboxConfig
 from p2pfleet.adapters.sandbox.inside.terms import ChildLimits
 from p2pfleet.adapters.sandbox.job import ChildJob
-from p2pfleet.adapters.sandbox.piped_child import PipedChild, framed, start_child
+from p2pfleet.adapters.sandbox.piped_child import framed, start_child
+from p2pfleet.adapters.sandbox.watched_job import WatchedJob
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.ports.sandbox import (
     ExecutionFault,
@@ -24,6 +25,8 @@ from p2pfleet.ports.sandbox import (
     SandboxReport,
     StoredModel,
 )
+from p2pfleet.system.processes import lower_priority
+from p2pfleet.system.signals import CPU_TIMER
 
 
 class ModelReader(Sandbox):
@@ -65,13 +68,10 @@ class ModelReader(Sandbox):
             child = await start_child(module="alone,remote" if terms.remote_tokens else "reading")
         except OSError as error:
             raise ExecutionFault("crash", f"cannot start a child process: {error}") from error
-        job = ChildJob(child, terms, self._config)
-        trio.lowlevel.spawn_system_task(_collect, child, job)
+        if terms.remote_tokens and not CPU_TIMER:  # else the child lowers it once it has started
+            lower_priority(child.process.pid, terms.nice)
+        job = WatchedJob(child, terms, self._config)
+        trio.lowlevel.spawn_system_task(job.watch)
         for message in messages:
             await child.stage(message)
         return job
-
-
-async def _collect(child: PipedChild, job: ChildJob) -> None:
-    await child.process.wait()
-    job.release()

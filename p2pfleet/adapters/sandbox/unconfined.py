@@ -2,7 +2,8 @@
 
 For own and trusted models only: one that breaks out of onnxruntime can read the user's files
 and reach the network. Each job still gets its own process, the same admission rules and session
-options, validated replies, a wall-clock limit, a CPU limit on Unix and a memory limit on Linux.
+options, validated replies, and limits on wall time, CPU time and memory. Children share no weights,
+so one child may get several threads (``protocol/weights.md``).
 """
 
 from __future__ import annotations
@@ -10,17 +11,18 @@ from __future__ import annotations
 import tempfile
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
-from typing import Annotated
+from typing import Annotated, Final
 
 import msgspec
 import trio
 from msgspec import Meta
 
-from p2pfleet.adapters.sandbox.config import ENGINE, ENGINE_SINCE, SandboxConfig
+from p2pfleet.adapters.sandbox.config import ENGINE_SINCE, SandboxConfig
 from p2pfleet.adapters.sandbox.interpreter import INSTALL_ADVICE, last_words
 from p2pfleet.adapters.sandbox.job import ChildJob
 from p2pfleet.adapters.sandbox.piped_child import PipedChild, framed, start_child
 from p2pfleet.adapters.sandbox.replies import BadReply
+from p2pfleet.adapters.sandbox.watched_job import WATCH_MS, WatchedJob
 from p2pfleet.adapters.sandbox.weights import ReadBlob, SharedWeights
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.capability import Capability, Grade, RuntimeVersion
@@ -31,6 +33,13 @@ from p2pfleet.system import HAS_NAMESPACES
 from p2pfleet.system.processes import lower_priority
 from p2pfleet.system.signals import CPU_TIMER
 
+THREAD_BYTES: Final = 64 * 2**20
+"""A child gets at most one thread for so many weights: small products do not divide well."""
+THREADS_MAX: Final = 16
+
+_RACY: Final = b"ScatterND"
+"""On several threads, its result for repeated indices changes from call to call."""
+_WATCHED: Final = f"checked by the node every {WATCH_MS} ms"
 _Probed = tuple[Annotated[bytes, Meta(min_length=32, max_length=32)], RuntimeVersion]
 
 
@@ -52,18 +61,12 @@ async def open_unconfined(
 
 UNCONFINED = Backend(
     name="unconfined",
-    engine=ENGINE,
+    engine="onnxruntime on the CPU, one thread per slot",
     confinement="an ordinary process per job",
     limits=(
         SandboxProperty("wall limit", True, "enforced by the node"),
-        SandboxProperty(
-            "CPU limit", CPU_TIMER, "a process timer" if CPU_TIMER else "only reported afterwards"
-        ),
-        SandboxProperty(
-            "memory limit",
-            HAS_NAMESPACES,
-            "RLIMIT_DATA" if HAS_NAMESPACES else "not enforced on this system",
-        ),
+        SandboxProperty("CPU limit", True, "a process timer" if CPU_TIMER else _WATCHED),
+        SandboxProperty("memory limit", True, "RLIMIT_DATA" if HAS_NAMESPACES else _WATCHED),
     ),
     accepts=EVERY_NEED,
     since=ENGINE_SINCE,
@@ -80,7 +83,7 @@ class UnconfinedSandbox(Sandbox):
         self._read = read
         self._config = config
         self._report = report
-        self._jobs: dict[PipedChild, ChildJob] = {}
+        self._jobs: dict[PipedChild, WatchedJob] = {}
         self._closing = trio.Event()
 
     @property
@@ -99,7 +102,21 @@ class UnconfinedSandbox(Sandbox):
 
     async def start(self, model: bytes, limits: Limits, options: RunOptions = PLAIN) -> ChildJob:
         """Start a child that will be given the model; see the port."""
+        return await self.start_threaded(1, model, limits, options)
+
+    def most_threads(self, model: bytes, options: RunOptions) -> int:
+        """Allow several only with drafts, whose checks expect other rounding on any machine."""
+        decoding = options.decoding
+        if decoding is None or not decoding.gap_ppm or decoding.numeric_class or _RACY in model:
+            return 1
+        return max(1, min(THREADS_MAX, -(-options.weights_bytes // THREAD_BYTES)))
+
+    async def start_threaded(
+        self, threads: int, model: bytes, limits: Limits, options: RunOptions
+    ) -> ChildJob:
+        """Start a child that computes on ``threads`` threads; see the port."""
         terms = self._config.terms(limits, len(model), options)
+        terms = terms._replace(threads=threads, load_cpu_ms=threads * terms.load_cpu_ms)
         if self._closing.is_set():
             raise ExecutionFault("killed", "the executor is closed")
         try:
@@ -108,7 +125,7 @@ class UnconfinedSandbox(Sandbox):
             raise ExecutionFault("crash", f"cannot start a child process: {error}") from error
         if not CPU_TIMER:  # else the child lowers it once it has started
             lower_priority(child.process.pid, terms.nice)
-        job = self._jobs[child] = ChildJob(child, terms, self._config)
+        job = self._jobs[child] = WatchedJob(child, terms, self._config, terms.weights_bytes)
         # A system task, because children are collected also while nobody waits for them.
         trio.lowlevel.spawn_system_task(self._collect, child)
         await child.stage(framed("job", len(model), terms))
@@ -134,8 +151,8 @@ class UnconfinedSandbox(Sandbox):
             await child.end(0)
 
     async def _collect(self, child: PipedChild) -> None:
-        await child.process.wait()
-        self._jobs.pop(child).release()
+        await self._jobs[child].watch()
+        del self._jobs[child]
 
 
 async def _probe(wall_ms: int) -> SandboxReport:

@@ -21,6 +21,7 @@ from p2pfleet.core.wire.batches import (
 )
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, SandboxJob
 from p2pfleet.runtime.executor.batcher import run_all
+from p2pfleet.runtime.executor.worker_pool import WarmChildFault
 
 Lend = Callable[[bool], AbstractAsyncContextManager[SandboxJob]]
 """Lends a child with the model loaded; with ``True``, one that has run nothing yet.
@@ -201,7 +202,9 @@ class _Run:
         if self._asked > 1 and fault.kind not in _BLAMES_FIRST_ITEM:
             self._alone_until = len(self.items) + self._asked
             return True
-        if fault.kind in _MAYBE_OF_EARLIER_ITEMS and not unused:
+        if (
+            fault.kind in _MAYBE_OF_EARLIER_ITEMS or isinstance(fault, WarmChildFault)
+        ) and not unused:
             return True
         if fault.kind == "wall":
             self._timeouts[len(self.items)] += unused

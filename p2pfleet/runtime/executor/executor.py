@@ -392,12 +392,12 @@ class Executor:
             elif opening is not None:
                 await opening.inputs_uploaded()
             context = self._own_context if own else self._context
-            tabs, sharing = context.children.tabs, UNSHARED
+            tabs, sharing, threads = context.children.tabs, UNSHARED, 1
             if native := not hosting and (tabs is None or tabs.native(manifest.publisher)):
                 read = partial(self._packs.read, manifest.model)
-                sharing = await context.children.sharing(
-                    read, manifest.limits, manifest.publisher, options_of(units)
-                )
+                child = read, manifest.limits, manifest.publisher, options_of(units)
+                sharing = await context.children.sharing(*child)
+                threads = 1 if exact else await context.children.most_threads(*child)
         except (BlobNotFound, P2pfleetError) as error:
             return [ev.JobUnavailable(effect.job, str(error)[:300], final=False)]
         except KeyError:
@@ -416,13 +416,15 @@ class Executor:
                 await self._ciphers(effect.job, manifest) if own else UnitCiphers(manifest, None)
             )
         opened = OpenedJob(effect.job, manifest, inputs, ciphers, context)
-        pipeline = JobPipeline(opened, native, sharing)
+        pipeline = JobPipeline(opened, native, sharing, threads)
         self._pipelines[effect.job] = pipeline
         if own:
             self._checkers[effect.job] = ItemChecker(pipeline, self._packs, self._outputs)
         packs = await trio.to_thread.run_sync(packs_known, effect.job, manifest, units)
         await self._submit(packs)
-        await self._submit(ev.JobOpened(effect.job, pipeline.calls.slots))
+        # A volunteer claims a group for each child. A publisher counts and prints cores.
+        slots = pipeline.calls.slots * (pipeline.calls.threads if own else 1)
+        await self._submit(ev.JobOpened(effect.job, slots))
         if tabs is not None and not hosting:
             TabRunner(pipeline, tabs, self._outdated).start()
         return []

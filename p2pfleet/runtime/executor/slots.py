@@ -24,6 +24,15 @@ LEAST_LOAD_S: Final = 0.1
 _FREE: Final = Charge(0)
 
 
+def divide_cores(cores: int, fitting: int, most_threads: int) -> tuple[int, int]:
+    """Return how many children to run, of those ``fitting`` the memory, and the threads of each.
+
+    They use as many cores as equal children can. A tie goes to more children, which are faster.
+    """
+    counts = range(min(cores, fitting), 0, -1)
+    return max(((count, min(most_threads, cores // count)) for count in counts), key=math.prod)
+
+
 class _Waiter:
     def __init__(self, job: JobId, size: Fraction | int, charge: Charge) -> None:
         self.job = job

@@ -67,6 +67,11 @@ class _Idle(NamedTuple):
     charge: Charge
     load_s: float
     project: bytes = b""
+    threads: int = 1
+    stopgap: bool = True  # it has one thread because it was started for a trial or a repetition
+
+    def suits(self, threads: int, exactly: bool) -> bool:
+        return self.threads == threads if exactly or self.stopgap else self.threads <= threads
 
     def serves(self, job: JobId, loaded: Loaded | None) -> bool:
         return self.job == job or (loaded is not None and self.loaded == loaded)
@@ -75,8 +80,12 @@ class _Idle(NamedTuple):
 class WarmChildFault(ExecutionFault):
     """A child that had run other units, or shares memory, ran out of memory; a new one may not.
 
-    onnxruntime keeps the blocks that it allocated for earlier shapes.
+    onnxruntime keeps the blocks that it allocated for earlier shapes. Several threads need more
+    memory and CPU time than one, so no limit that they exceed is final either.
     """
+
+
+THREAD_FAULTS: Final = ("memory", "cpu", "wall")
 
 
 class WorkerPool:
@@ -140,6 +149,15 @@ class WorkerPool:
         sharing = await self._sandbox_of(publisher).sharing(data, limits, options)
         return sharing if self.slots_for(limits, sharing) > 1 else UNSHARED
 
+    async def most_threads(
+        self, model: Callable[[], bytes], limits: Limits, publisher: PeerId, options: RunOptions
+    ) -> int:
+        """Return how many threads a child may have, if the memory holds too few for all slots."""
+        if not options.weights or self.slots_for(limits) == self.slots:
+            return 1
+        data = await trio.to_thread.run_sync(model)
+        return self._sandbox_of(publisher).most_threads(data, options)
+
     def slots_for(self, limits: Limits, sharing: Sharing = UNSHARED) -> int:
         """Return how many children with these limits can run at once."""
         if self._memory_bytes is None:
@@ -188,6 +206,7 @@ class WorkerPool:
         charged: Limits | None = None,
         cores: int = 0,
         sharing: Sharing = UNSHARED,
+        threads: int = 1,
     ) -> AsyncIterator[SandboxJob]:
         """Lend a child with the job's model loaded, for one call. Raises ExecutionFault.
 
@@ -195,14 +214,17 @@ class WorkerPool:
         fault or a cancellation kills it.
 
         Args:
-            new: Lend a child that has run nothing yet and shares no memory.
+            new: Lend a child that has run nothing yet, shares no memory and has one thread.
             shared: The model's id, if the publisher's other jobs may use the same child.
             ramp: A further limit on the job's concurrent calls.
             charged: What the child counts as in the pool, if that is more than ``limits``.
             cores: Only so many calls that give this number get or await a slot at once. So other
                 calls do not queue behind them.
             sharing: What :meth:`sharing` has returned for the job.
+            threads: The child's threads, each of which occupies a slot. Without ``cores``, a warm
+                child with fewer may serve, so that audits do not load the model again.
         """
+        threads = 1 if new else min(threads, self.slots)
         charge = Charge((charged or limits).memory_bytes)
         kin = Family(job if shared is None else (publisher, shared, options.weights), sharing)
         if together := sharing != UNSHARED and not new and kin not in self._unfit:
@@ -211,10 +233,12 @@ class WorkerPool:
         async with (
             self._share(cores) if cores else nullcontext(),
             nullcontext() if ramp is None else ramp.admit(),
-            self._room(PeerId(project + publisher), job, charge) as slot,
+            self._room(PeerId(project + publisher), job, charge, threads) as slot,
         ):
             idle = self._take(job, loaded)
-            if idle is not None and (new or idle.charge.family != charge.family):
+            if idle is not None and (
+                new or idle.charge.family != charge.family or not idle.suits(threads, cores > 0)
+            ):
                 idle.child.kill()
                 idle = None
             fresh, began = idle is None, trio.current_time()
@@ -225,10 +249,14 @@ class WorkerPool:
                 # Sharing doubles the time of a load, and a ramp's first child often stays alone.
                 alone = self.slots_for(limits) == 1 or (ramp is not None and ramp.single)
                 family = kin if together else None if new or alone else loaded or job
-                child = await self._sandbox_of(publisher).start_in(family, data, limits, options)
+                sandbox = self._sandbox_of(publisher)
+                if threads > 1:
+                    child = await sandbox.start_threaded(threads, data, limits, options)
+                else:
+                    child = await sandbox.start_in(family, data, limits, options)
                 del data
             else:
-                child = idle.child
+                child, threads = idle.child, idle.threads
             key = self._next
             self._next += 1
             self._busy[key] = (job, child, project)
@@ -252,7 +280,8 @@ class WorkerPool:
                 healthy = fault.kind in ("input", "output")
                 if fault.kind == "memory" and together and loading:
                     self._unfit.append(kin)
-                if fault.kind == "memory" and (together or not fresh):
+                used = fault.kind == "memory" and (together or not fresh)
+                if used or (threads > 1 and fault.kind in THREAD_FAULTS):
                     raise WarmChildFault(fault.kind, fault.reason) from fault
                 raise
             finally:
@@ -261,7 +290,9 @@ class WorkerPool:
                 known = self._busy.pop(key, None)
                 if healthy and known is not None:
                     child.freeze()
-                    self._idle.append(_Idle(job, child, loaded, charge, load_s, project))
+                    self._idle.append(
+                        _Idle(job, child, loaded, charge, load_s, project, threads, new)
+                    )
                     while self._memory_bytes is None and len(self._idle) > self.slots:
                         self._idle.pop(0).child.kill()
                 else:
@@ -289,11 +320,15 @@ class WorkerPool:
         return self._room(publisher, job, Charge(limits.memory_bytes))
 
     @asynccontextmanager
-    async def _room(self, publisher: PeerId, job: JobId, charge: Charge) -> AsyncIterator[Slot]:
+    async def _room(
+        self, publisher: PeerId, job: JobId, charge: Charge, threads: int = 1
+    ) -> AsyncIterator[Slot]:
         fitting = self.slots
         if self._memory_bytes is not None:
             fitting = slots_that_fit(self._memory_bytes, charge.limit_bytes, charge.family.sharing)
-        size = Fraction(self.slots, min(self.slots, fitting))
+        size = max(
+            Fraction(self.slots, min(self.slots, fitting)), Fraction(min(threads, self.slots))
+        )
         async with self._slots.slot(publisher, job, size, charge) as slot:
             await self._unpaused()
             yield slot

@@ -22,6 +22,8 @@ import msgpack
 
 from .terms import EXIT_MEMORY, HEAD_BYTES, ChildLimits
 
+_STACK_BYTES = 8 * 2**20
+
 
 def main(mode: str = "") -> None:
     """Answer until the node closes its end. The mode ``remote`` cannot import onnxruntime."""
@@ -155,6 +157,7 @@ class _Limits:
                 for line in Path("/proc/self/status").read_text().splitlines():
                     if line.startswith("VmData:"):
                         self._memory = int(line.split()[1]) * 1024 + terms.memory_bytes
+                        self._memory += (terms.threads - 1) * _STACK_BYTES
 
     def grant(self, extra: int) -> None:
         """Allow ``extra`` bytes more than the job may take: for a bundle or the model itself."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -25,6 +26,13 @@ SESSION_ENTRIES = {
     "optimization.constant_folding_max_output_size_in_bytes": "1048576",
     "session.load_model_format": "ONNX",
 }
+THREADED_ENTRIES = {
+    # Waking a thread for each operator is slow, so threads spin, but only while the model runs.
+    "session.intra_op.allow_spinning": "1",
+    "session.force_spinning_stop": "1",
+    # Smaller shares of an operator, so that a slow or busy core delays the others less.
+    "session.dynamic_block_base": "4",
+}
 
 _DTYPES = {
     "tensor(bool)": "bool", "tensor(int8)": "int8", "tensor(int16)": "int16",
@@ -46,7 +54,7 @@ _QUOTED_CHARS = 600
 """How much of onnxruntime's own message leaves room for a remedy."""
 
 
-def session_options(full_optimization: bool = False) -> ort.SessionOptions:
+def session_options(full_optimization: bool = False, threads: int = 1) -> ort.SessionOptions:
     """The options that every volunteer uses: results depend on them."""
     options = ort.SessionOptions()
     level = ort.GraphOptimizationLevel
@@ -54,10 +62,10 @@ def session_options(full_optimization: bool = False) -> ort.SessionOptions:
         level.ORT_ENABLE_ALL if full_optimization else level.ORT_ENABLE_EXTENDED
     )
     options.execution_mode = ort.ExecutionMode.ORT_SEQUENTIAL
-    options.intra_op_num_threads = 1
+    options.intra_op_num_threads = threads
     options.inter_op_num_threads = 1
     options.log_severity_level = 3
-    for name, value in SESSION_ENTRIES.items():
+    for name, value in (SESSION_ENTRIES | (THREADED_ENTRIES if threads > 1 else {})).items():
         options.add_session_config_entry(name, value)
     return options
 
@@ -102,12 +110,13 @@ class Model(UnitModel):
         full_optimization: bool = False,
         weights: memoryview | None = None,
         prepack: bool = False,
+        threads: int = 1,
     ) -> None:
         super().__init__()
-        self._weights = weights
+        self._weights, self._threads = weights, threads
         try:
             admitted, self.session = _admitted_session(
-                read(), contrib_ops, full_optimization, weights, prepack
+                read(), contrib_ops, session_options(full_optimization, threads), weights, prepack
             )
             self.inputs = _specs("input", self.session.get_inputs())
             self.outputs = _specs("output", self.session.get_outputs())
@@ -124,6 +133,10 @@ class Model(UnitModel):
         self.quantised = admitted.quantised
         self.needs = needs_of(admitted, max(len(self.inputs), len(self.outputs)))
 
+    def clock_ns(self) -> int:
+        """Read the CPU time of all threads that compute."""
+        return time.process_time_ns() if self._threads > 1 else super().clock_ns()
+
     def _call(self, feeds: dict[str, Any]) -> list[Any]:
         values: list[Any] = self._run(self._names, feeds, None)
         return values
@@ -132,7 +145,7 @@ class Model(UnitModel):
 def _admitted_session(
     model: bytes,
     contrib_ops: bool | None,
-    full_optimization: bool,
+    options: ort.SessionOptions,
     weights: memoryview | None,
     prepack: bool,
 ) -> tuple[Admitted, ort.InferenceSession]:
@@ -144,7 +157,6 @@ def _admitted_session(
     except Refusal as refusal:
         reason = f"{refusal}. {refusal.remedy}" if refusal.remedy else str(refusal)
         raise ModelError("model", reason) from None
-    options = session_options(full_optimization)
     if weights:
         _use_weights(options, weights, admitted.packs)
     try:

@@ -100,3 +100,6 @@ class ChildLimits(NamedTuple):
 
     remote_tokens: int = 0
     """If a browser runs the decoder (``generation/remote.py``): the length of a usual prompt."""
+
+    threads: int = 1
+    """The threads that compute. Their CPU time counts together. Always 1 in the Linux sandbox."""

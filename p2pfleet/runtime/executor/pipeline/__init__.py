@@ -19,10 +19,12 @@ from p2pfleet.runtime.executor.pipeline.queue import UnitQueue
 class JobPipeline:
     """A job's queue and its first consumer, which has no slots unless ``native``."""
 
-    def __init__(self, job: OpenedJob, native: bool, sharing: Sharing) -> None:
+    def __init__(
+        self, job: OpenedJob, native: bool, sharing: Sharing, most_threads: int = 1
+    ) -> None:
         self.job = job
         self.queue = UnitQueue(job)
-        self.calls = NativeCalls(job, self.queue, native, sharing)
+        self.calls = NativeCalls(job, self.queue, native, sharing, most_threads)
         self.queue.consumers.append(self.calls)
 
     def add(self, order: Execute) -> None:

@@ -18,8 +18,8 @@ from p2pfleet.runtime.executor.batches import duration_ms, run_items, run_units
 from p2pfleet.runtime.executor.pipeline.groups import run_group
 from p2pfleet.runtime.executor.pipeline.job import OpenedJob
 from p2pfleet.runtime.executor.pipeline.queue import AHEAD_BYTES, Step, UnitQueue
-from p2pfleet.runtime.executor.slots import Ramp
-from p2pfleet.runtime.executor.worker_pool import WarmChildFault
+from p2pfleet.runtime.executor.slots import Ramp, divide_cores
+from p2pfleet.runtime.executor.worker_pool import THREAD_FAULTS, WarmChildFault
 
 USUAL_OUTPUT_BYTES: Final = 64 * 2**20
 """The output limit of most jobs, far above their outputs."""
@@ -41,10 +41,13 @@ class NativeCalls:
 
     Attributes:
         slots: How many calls run at once.
+        threads: The threads of the child of each.
         unit_ms: The time of a unit in the last call.
     """
 
-    def __init__(self, job: OpenedJob, queue: UnitQueue, native: bool, sharing: Sharing) -> None:
+    def __init__(
+        self, job: OpenedJob, queue: UnitQueue, native: bool, sharing: Sharing, most_threads: int
+    ) -> None:
         self._job, self._queue, self._pool = job, queue, job.context.children
         own, limits = job.context.own, job.manifest.limits
         self._groups = job.drafts is not None and not own
@@ -54,11 +57,14 @@ class NativeCalls:
         self._limits = self._pool.with_spare_memory(limits, sharing) if self._groups else limits
         buffers = 0 if own else _buffer_bytes(job.inputs.largest, limits.output_bytes)
         self._charged = replace(self._limits, memory_bytes=self._limits.memory_bytes + buffers)
-        self.slots = self._pool.slots_for(self._charged, sharing) if native else 0
+        self._fitting = self._pool.slots_for(self._charged, sharing)
+        self._most_threads = most_threads
+        children, self.threads = divide_cores(self._pool.slots, self._fitting, most_threads)
+        self.slots = children if native else 0
         # One call more than slots, because a publisher with no waiting call loses the next slot.
         self.width = self.slots + 1
         self.unit_ms: float | None = None
-        self._ramp = Ramp(self.slots) if own else None
+        self._ramp = Ramp(self._fitting) if own else None
         self._calls = 0
         self._cores = self._background_calls = 0
         self._turns: dict[trio.Lock, SandboxJob] = {}  # of the running groups
@@ -70,7 +76,10 @@ class NativeCalls:
 
     def share(self, cores: int, left_ms: int) -> None:
         """Run background units on ``cores`` cores, in a job that has ``left_ms`` of work left."""
-        self._cores = min(cores, self.slots)
+        cores = min(cores, self._pool.slots)
+        self._cores, self.threads = divide_cores(cores, self._fitting, self._most_threads)
+        self.slots = min(self._fitting, self._pool.slots // self.threads)
+        self.width = self.slots + 1
         if self._ramp is not None:
             self._ramp.expect(left_ms / 1000)
 
@@ -119,6 +128,7 @@ class NativeCalls:
             cores=cores,
             project=job.context.project,
             sharing=self._sharing,
+            threads=self.threads,
         )
 
     @asynccontextmanager
@@ -131,7 +141,12 @@ class NativeCalls:
             turn = min(self._turns, key=lambda one: one.statistics().tasks_waiting)
             async with turn:
                 if turn in self._turns:
-                    yield self._turns[turn]
+                    try:
+                        yield self._turns[turn]
+                    except ExecutionFault as fault:
+                        if self._most_threads > 1 and fault.kind in THREAD_FAULTS:
+                            raise WarmChildFault(fault.kind, fault.reason) from fault
+                        raise
                     return
         async with self.child(new) as child:
             yield child

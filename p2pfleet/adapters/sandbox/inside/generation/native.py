@@ -25,6 +25,7 @@ def load(model: memoryview, terms: ChildLimits, weights: memoryview | None = Non
         full_optimization=terms.full_optimization,
         weights=weights,
         prepack=terms.prepack,
+        threads=terms.threads,
     )
     if terms.decoding is None:
         return loaded
