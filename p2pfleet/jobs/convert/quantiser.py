@@ -329,8 +329,12 @@ class _Writer:
             self._early.update(node.output[0] for node in self._nodes[start:])
             products = [self._node("MatMul", [part, tile]) for tile in floats]
             terms.append(self._node("Concat", products, axis=-1))
-        total = self._node("Sum", terms) if terms[1:] else terms[0]
-        self._node("Mul", [total, each[0].scales], output)
+        self._node("Mul", [self._sum(terms), each[0].scales], output)
+
+    def _sum(self, terms: list[str], output: str = "") -> str:
+        """Add in pairs, because WebGPU has no Sum. A single term keeps its name."""
+        *rest, last = terms
+        return self._node("Add", [self._sum(rest), last], output) if rest else last
 
     def _floats(self, codes: str) -> str:
         """Expand 8-bit ``codes`` to float32, without their scales."""
@@ -362,8 +366,7 @@ class _Writer:
             sizes = {"K": span.stop - span.start, "N": len(codes), "bits": 4, "block_size": BLOCK}
             inputs, to = [part, *map(self._tensor, own)], "" if ranges[1:] else output
             terms.append(self._node("MatMulNBits", inputs, to, _CONTRIB, accuracy_level=1, **sizes))
-        if terms[1:]:
-            self._node("Sum", terms, output)
+        self._sum(terms, output)
 
     def _split(self, value: str, ranges: list[slice]) -> list[str]:
         if len(ranges) == 1:

@@ -375,11 +375,12 @@ def test_products_are_cut_into_widths_that_suit_the_caches():
 @pytest.mark.parametrize("precision", ROUNDED)
 @pytest.mark.parametrize("width", [512, 672])
 def test_a_cut_product_has_the_same_values_and_credit(tmp_path, monkeypatch, precision, width):
-    monkeypatch.setattr(quantiser, "_SPAN_MAX", 512)
+    monkeypatch.setattr(quantiser, "_SPAN_MAX", 256)
     model, arrays = tied(np.random.default_rng(0).normal(size=(900, width)).astype("f4"), layers=1)
     work = count(model.SerializeToString(), shapes := {"input_ids": (900,)})
     quantiser.write_model(model, {}, rounding := quantiser.Rounding(precision), tmp_path)
-    assert [len(node.input) for node in model.graph.node if node.op_type == "Sum"] == [2]
+    # WebGPU has no Sum. The last Add is that of the bias.
+    assert sum(node.op_type == "Add" for node in model.graph.node) == {512: 2, 672: 3}[width]
     written = onnx.load(tmp_path / "model.onnx").SerializeToString()
     (found,) = ort.InferenceSession(written, session_options()).run(None, {"input_ids": [3, 1]})
     head = quantiser.Rounding("int8").values(arrays["table"])
