@@ -65,6 +65,13 @@ old, new = b"which=WSAIoctls.SIO_BSP_HANDLE_SELECT", b"which=WSAIoctls.SIO_BASE_
 if file.exists() and old in (source := file.read_bytes()):
     file.write_bytes(source.replace(old, new))
 """
+# Linux lets a process use AMX only after it has asked, which Wine 8 does not; ONNX Runtime then
+# crashes. This library calls arch_prctl(ARCH_REQ_XCOMP_PERM, XFEATURE_XTILEDATA) when it is loaded.
+_ALLOW_AMX = """
+ask: mov $158, %eax; mov $0x1023, %edi; mov $18, %esi; syscall; ret
+.section .init_array
+.quad ask
+"""
 
 
 def path(file: os.PathLike[str] | str) -> str:
@@ -135,7 +142,8 @@ def environment() -> dict[str, str]:
     """Start Wine's server, and return the variables with which :data:`WINE` uses it."""
     with _locked():
         _once(prefix(), _make_prefix)
-    variables = _environment(prefix())
+        _once(amx := CACHE / f"amx-{_digest(_ALLOW_AMX)}", _make_amx_library)
+    variables = _environment(prefix()) | {"LD_PRELOAD": str(amx / "amx.so")}
     # Wine's services inherit the output of the first program, and would hold its pipes open.
     _quietly([SERVER, f"-p{LINGER_S}"], variables)
     _quietly([WINE, "cmd", "/c", "exit"], variables)
@@ -277,6 +285,13 @@ def _make_prefix(place: Path) -> None:
     record = place / "drive_c" / "metadata" / f"p2pfleet-{installed.version}.dist-info"
     record.mkdir(parents=True)
     (record / "METADATA").write_text(installed.read_text("METADATA"))
+
+
+def _make_amx_library(place: Path) -> None:
+    place.mkdir(exist_ok=True)
+    (place / "amx.s").write_text(_ALLOW_AMX)
+    _check(["as", "--noexecstack", "-o", place / "amx.o", place / "amx.s"])
+    _check(["ld", "--shared", "-o", place / "amx.so", place / "amx.o"])
 
 
 def _digest(*parts: object) -> str:
