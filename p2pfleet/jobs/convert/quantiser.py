@@ -347,7 +347,7 @@ class _Writer:
     def _scale_and_zero(self) -> tuple[str, str]:
         """A scale of 1 that is computed from the input, and the zero point.
 
-        With a constant scale, onnxruntime fuses DequantizeLinear and MatMul into a product that
+        With a constant scale, onnxruntime can fuse DequantizeLinear and MatMul into a product that
         rounds its activations.
         """
         size = self._node("Size", ["input_ids"])

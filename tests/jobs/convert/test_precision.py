@@ -223,6 +223,8 @@ def test_the_graph_avoids_what_webgpu_cannot_run(tmp_path, monkeypatch, precisio
     for node in nodes:
         if node.op_type == "GatherBlockQuantized":
             assert [tensors[name].dims[1] for name in node.input[2:]] == [4, 2]
+        if node.op_type == "DequantizeLinear":
+            assert node.input[1] not in tensors, "a constant scale lets activations be rounded"
         model.graph.output.add(name=node.output[-1])
     (tmp_path / "model.onnx").write_bytes(model.SerializeToString())
     session = ort.InferenceSession(tmp_path / "model.onnx", session_options())
