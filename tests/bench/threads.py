@@ -1,6 +1,6 @@
 """Compare an unconfined child with several threads to one with a single thread.
 
-    python -m tests.bench.threads FOLDER [ROUNDS [THREADS [PROMPTS]]]
+    python -m tests.bench.threads FOLDER [ROUNDS [THREADS [PROMPTS [PROMPT_TOKENS]]]]
 
 FOLDER holds a converted language model. The children take turns, and in each round both decode the
 same new group of prompts. Rates are by the wall clock, so the machine must be quiet. Memory is
@@ -28,7 +28,7 @@ from p2pfleet.ports.sandbox import Execution, SandboxJob
 from tests.bench.slots import CONFIG, LIMITS, MB, figures
 from tests.weights.conftest import Store
 
-PROMPT_TOKENS, TOKENS = 40, 16
+TOKENS = 16
 
 
 async def decode(child: SandboxJob, prompts: list[list[int]]) -> tuple[float, list[Execution]]:
@@ -44,7 +44,7 @@ async def decode(child: SandboxJob, prompts: list[list[int]]) -> tuple[float, li
 
 
 async def measure(
-    folder: Path, rounds: int = 3, threads: int = 2, size: int = GROUP_UNITS
+    folder: Path, rounds: int = 3, threads: int = 2, size: int = GROUP_UNITS, length: int = 40
 ) -> dict[str, object]:
     store, random = Store(), np.random.default_rng(0)
     model, weights, _ = store_decoder(folder / "model.onnx", store.keep)
@@ -59,7 +59,7 @@ async def measure(
             pids += {one.pid for one in psutil.Process().children()} - set(pids)
         seconds, answers = ([], []), ([], [])
         for turn in range(rounds):
-            prompts = random.integers(100, 20_000, (size, PROMPT_TOKENS)).tolist()
+            prompts = random.integers(100, 20_000, (size, length)).tolist()
             for at in (turn % 2, 1 - turn % 2):
                 took, done = await decode(children[at], prompts)
                 seconds[at].append(took)

@@ -83,6 +83,6 @@ def used_bytes(pid: int) -> int | None:
     """Return a process's resident memory; on Windows, what it has committed if that is more."""
     try:
         found = psutil.Process(pid).memory_info()
-        return int(max(found.rss, getattr(found, "private", 0)))
+        return int(max(found.rss, found.vms if psutil.WINDOWS else 0))
     except psutil.Error:
         return None
