@@ -38,7 +38,7 @@ _GROUPS = {
         "node.control:pause": "Stop computing immediately; the node stays on the network.",
         "node.control:finish": "Finish the running units, then stop computing.",
         "node.control:resume": "Resume computing, subject to the energy policy.",
-        "node.work:work": (
+        "node.work.commands:work": (
             "Show or change which publishers and subjects the running node works for."
         ),
         "node.devices:devices": (

@@ -116,6 +116,7 @@ class NodeConfig(_PlainKeys, frozen=True):
         beside: The data folder of a testnet's publisher, whose models this node links instead of
             downloading them; not settable in a file.
         file: The configuration file that was read, if any.
+        gpu_flag: The GPU is on by ``run --gpu``, whatever the file says.
     """
 
     data_dir: Path
@@ -137,6 +138,7 @@ class NodeConfig(_PlainKeys, frozen=True):
     beside: Path | None = None
     file: Path | None = None
     devices: DevicesConfig = DevicesConfig()
+    gpu_flag: bool = False
 
     @property
     def upnp_mode(self) -> Literal["auto", "on", "off"]:

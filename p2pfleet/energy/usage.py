@@ -14,6 +14,7 @@ from p2pfleet.core.model.metering import (
     GUESSED_CPU_W,
     MEASURED,
     UJ_A_KWH,
+    WITHOUT_GPU,
     Amount,
     MeterConfig,
     Method,
@@ -161,6 +162,7 @@ def assumptions(config: MeterConfig, used: Iterable[Method]) -> list[str]:
         said.append(
             "Idle power is not configured (idle_w, full_w), so it is included in the shares."
         )
+    said.append(WITHOUT_GPU)
     said.append(
         "Cost, CO2 and solar share cover only periods with tariff or meter data; the rest counts "
         "as unknown, not as 0. Solar energy is priced like other energy."

@@ -28,9 +28,12 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.effects import SetPaused
 from p2pfleet.core.errors import suggest, usage_error
 from p2pfleet.core.model.ids import Cid, PeerId
-from p2pfleet.core.model.network import plain_name
+from p2pfleet.core.model.network import NetworkFile, plain_name
 from p2pfleet.core.rules.tabs import GPU_ACCEPTS
+from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.volunteer.fair_share import ProjectShares
+from p2pfleet.node.abilities import abilities_view
+from p2pfleet.node.project import Project
 from p2pfleet.node.projects import name_and_link, set_share, share_of
 from p2pfleet.node.settings import Settings
 from p2pfleet.node.tabs.backend import BROWSER, OWN_BROWSER, stated, without_class
@@ -39,6 +42,7 @@ from p2pfleet.node.tabs.own_browser import OwnBrowser, jobs_bytes
 from p2pfleet.node.tabs.own_tabs import OwnTabs
 from p2pfleet.node.telemetry_setup import OpenSources, run_home_assistant
 from p2pfleet.node.timeline import Timeline
+from p2pfleet.node.trust import trust_obstacle, trusted_in
 from p2pfleet.node.work_filter import WorkFilter
 from p2pfleet.ports.meter import EnergyMeter
 from p2pfleet.ports.sandbox import Backend, Sandbox, SandboxReport
@@ -54,7 +58,7 @@ from p2pfleet.runtime.power.awake import Activity, keep_awake
 from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.power.metering import Metering
 from p2pfleet.runtime.power.traffic_budget import TRAFFIC_FILE, DayCount, TrafficBudget
-from p2pfleet.runtime.replies.node import ProjectNotice, ProjectUse, StateView
+from p2pfleet.runtime.replies.node import AbilitiesView, ProjectNotice, ProjectUse, StateView
 from p2pfleet.runtime.replies.sandbox import TabsView
 from p2pfleet.system import HAS_NAMESPACES, usable_memory
 from p2pfleet.system.processes import keep_on_all_cores
@@ -98,6 +102,7 @@ class Machine:
         store: The first project's store, which also holds the machine's energy ledger.
         report: What the node states of its back end.
         trusted_report: The back end of the trusted publishers' jobs, if that is another.
+        trusted: The publishers that the owner has trusted in a project.
         working: Cancelled to stop all nodes in good order.
         restarts: Whether the program opens the nodes again after ``restart``.
     """
@@ -120,6 +125,8 @@ class Machine:
         self._started_s = time.monotonic()
         self.restarts = self.restarting = False
         self._nursery, self._liar = nursery, liar
+        self.trusted: frozenset[PeerId] = frozenset()
+        self._applying = trio.Lock()
         self.shares = ProjectShares()
         admit = admission(executors.strangers)
         tabs = TabSlots(admit, config.devices.only)
@@ -180,19 +187,32 @@ class Machine:
             self.browser.on_probed = self.apply_backend
 
     async def apply_backend(self) -> None:
-        """Tell every project's core what this machine can compute now."""
-        backend = backend_for(self.config)
-        if backend.open is None:
-            if self.browser is not None and self.browser.generates:
-                backend = msgspec.structs.replace(backend, accepts=GPU_ACCEPTS)
-            self.report = msgspec.structs.replace(self.report, backend=backend)
-        for node in list(self.nodes):
+        """Tell every project's core what this machine can compute now, and whom it trusts."""
+        async with self._applying:
+            before, self.trusted = self.trusted, await self._stored_trust()
+            backend = backend_for(self.config)
+            if backend.open is None:
+                if self.browser is not None and self.browser.generates:
+                    backend = msgspec.structs.replace(backend, accepts=GPU_ACCEPTS)
+                some = bool(self.trusted or self.config.trusted_publishers)
+                report = stated(backend, self.executors.strangers, some)
+                self.report = msgspec.structs.replace(report, capability=self.report.capability)
             accepts = self.report.accepts(self.config.contrib_ops)
-            await node.driver.carry_out(ev.BackendChanged(accepts))
+            await self.tell(ev.BackendChanged(accepts, tuple(sorted(self.trusted))))
+            for publisher in before - self.trusted:
+                self.workers.end_idle(publisher)
+
+    async def _stored_trust(self) -> frozenset[PeerId]:
+        found: set[PeerId] = set()
+        for node in [] if trust_obstacle(self.config) else list(self.nodes):
+            keys = await trio.to_thread.run_sync(trusted_in, [node.config.data_dir])
+            consent = node.driver.node.consent  # on a full disk, it is ahead of the file
+            found.update(filter(consent.lists, keys.difference(consent.retired)))
+        return frozenset(found)
 
     def trusts(self, publisher: PeerId) -> bool:
-        """Whether ``trusted_publishers`` has a publisher. No other list or filter gives trust."""
-        return publisher in self.config.trusted_publishers
+        """Whether the owner trusts a publisher. No project's list and no filter gives trust."""
+        return publisher in self.trusted or publisher in self.config.trusted_publishers
 
     def sandbox_of(self, publisher: PeerId) -> Sandbox:
         """Return the executor for another publisher's models."""
@@ -241,10 +261,10 @@ class Machine:
         share = await trio.to_thread.run_sync(share_of, node.config.data_dir)
         self.shares.weights[PeerId(node.config.network.id)] = share
         self.nodes.append(node)
+        await self.apply_backend()
         if len(self.nodes) > 1:
             await node.driver.carry_out(ev.PermissionChanged(self.controller.permission))
             await self.resize()
-            await self.apply_backend()
             return
         await self._nursery.start(self.controller.run)
         self._nursery.start_soon(self.timeline.run)
@@ -316,9 +336,27 @@ class Machine:
                     "peers": len(node.membership.present()),
                     "through_pages": list(one.network.through_pages),
                     "executed": node.executed,
+                    "abilities": self.abilities(one.config.network, node.consent),
                 }
             )
         return found
+
+    def abilities(self, network: NetworkFile, consent: Consent) -> AbilitiesView | None:
+        """Say which of a project's work this machine can do, if it is a volunteer."""
+        if not self.slots:
+            return None
+        browser, known, backend = self.browser, consent.description, self.report.backend
+        if broken := bool(backend.in_browser and browser and browser.problem):
+            broken = not self.devices.view()["paired"]
+        return abilities_view(
+            self.config,
+            backend,
+            None if known is None else Project(network.parameters, known),
+            network,
+            trusted=self.trusted,
+            confines=not (broken or consent.strangers()),
+            probe=None if browser is None else browser.probe,
+        )
 
     def tabs_view(self) -> TabsView:
         """Describe the paired devices, this machine's browser and their back end for JSON."""

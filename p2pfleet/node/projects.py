@@ -41,7 +41,7 @@ PROJECT_FILES: Final = (
     "node.sqlite-shm", "node.sqlite-wal", "packs", "pin.json", "project.json", "recording",
     "figures.sqlite", "figures.sqlite-shm", "figures.sqlite-wal", "name-told.json",
     "owner-bans.json", "project-bans.json", "public-jobs", "share.json", "submitted", "turns.json",
-    "work.json",
+    "work.json", "trust.json",
     "identity.key", NETWORK_FILE,
 )  # fmt: skip
 """What belongs to a project and not to the machine, in the order in which it is moved."""
@@ -208,7 +208,8 @@ def finish_leaving(home: Path) -> None:
             if (folder / LEAVING).exists():
                 if not any((folder / "submitted").glob("*")):  # it holds only other people's data
                     shutil.rmtree(folder / "packs", ignore_errors=True)
-                (folder / "pin.json").unlink(missing_ok=True)
+                for name in ("pin.json", "trust.json"):
+                    (folder / name).unlink(missing_ok=True)
                 kept = home / LEFT / _folder_name(load_network(folder / NETWORK_FILE))
                 if kept.exists():
                     kept.rename(f"{kept}-{time.time_ns()}")

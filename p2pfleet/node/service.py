@@ -38,6 +38,7 @@ from p2pfleet.node.rpc import rpc
 from p2pfleet.node.settings import READ_AT_START
 from p2pfleet.node.telemetry_setup import heat_warning
 from p2pfleet.node.timeline import TimelineView
+from p2pfleet.node.trust import end_trust, give_trust
 from p2pfleet.node.web.project_keeper import ProjectKeeper
 from p2pfleet.node.work_filter import FilterChange, WorkFilter
 from p2pfleet.runtime.activity import NO_UNIT, PAUSED
@@ -162,6 +163,7 @@ class NodeService:
             "traffic_today": self.machine.traffic.view(),
             "sandbox": sandbox_view(self.machine.report),
             "accepts": list(node.consent.accepts),
+            "abilities": self.machine.abilities(self.config.network, node.consent),
             "limits": {
                 "threads": node.slots,
                 "memory_mb": config.memory_mb,
@@ -377,12 +379,34 @@ class NodeService:
     @rpc
     async def work(self) -> WorkView:
         """List publishers and jobs, with whether this node works for them and why not."""
-        return self.work_filter.view(self.driver.node)
+        node = self.driver.node
+        abilities = self.machine.abilities(self.config.network, node.consent)
+        return {**self.work_filter.view(node), "abilities": abilities}
 
     @rpc
     async def choose(self, change: FilterChange, /) -> WorkView:
         """Save and apply a change of the work filter, and reply as ``work`` does."""
         await self.work_filter.change(change, self.driver.carry_out)
+        if change.reset:
+            return await self.untrust(None if change.peer is None else (change.peer,))
+        return await self.work()
+
+    @rpc
+    async def trust(self, peers: tuple[str, ...]) -> WorkView:
+        """Run these publishers' models without a sandbox, and reply as ``work`` does."""
+        keys = [_peer(one) for one in peers]
+        await self.keeper.save(names=False)
+        await trio.to_thread.run_sync(give_trust, self.machine.config, self.config.data_dir, keys)
+        await self.machine.apply_backend()
+        return await self.work()
+
+    @rpc
+    async def untrust(self, peers: tuple[str, ...] | None = None) -> WorkView:
+        """End the trust in these publishers, or in all of the project, and stop their models."""
+        keys = None if peers is None else [_peer(one) for one in peers]
+        with trio.CancelScope(shield=True):  # also if the caller goes away
+            await trio.to_thread.run_sync(end_trust, self.config.data_dir, keys)
+            await self.machine.apply_backend()
         return await self.work()
 
     @rpc

@@ -16,6 +16,7 @@ from p2pfleet.core.errors import suggest, usage_error
 from p2pfleet.core.events import Event, NameChosen
 from p2pfleet.core.model.energy import BOUNDS, DEFAULT_HEAT
 from p2pfleet.core.model.labels import SUBJECTS
+from p2pfleet.node.abilities import with_gpu
 from p2pfleet.node.telemetry_setup import (
     OpenSources,
     heat_warning,
@@ -26,10 +27,10 @@ from p2pfleet.node.telemetry_setup import (
 from p2pfleet.resources import resource_path
 from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.replies.node import SettingsView
-from p2pfleet.system import sleep, usable_cores, usable_memory
+from p2pfleet.system import HAS_NAMESPACES, sleep, usable_cores, usable_memory
 
-READ_AT_START: Final = frozenset({"memory_mb", "unit_cpu_s", "disk_mb"})
-"""The editable keys that the sandbox and the store read only when they open."""
+READ_AT_START: Final = frozenset({"memory_mb", "unit_cpu_s", "disk_mb", "gpu"})
+"""The editable keys that the sandbox, the browser and the store read only when they open."""
 
 
 class Configured(Protocol):
@@ -111,7 +112,9 @@ class Settings:
                 await node.work_filter.reconfigure(
                     found.work, changes.keys(), node.driver.carry_out
                 )
-        return self.view(changes.keys())
+        view = self.view(changes.keys())
+        view["warnings"] += gpu_warnings(changes.get("gpu") is True)
+        return view
 
     def _save(self, changes: Mapping[str, Any]) -> NodeConfig:
         from p2pfleet.config.editing import edited, replace_if_valid
@@ -124,6 +127,10 @@ class Settings:
                     "Create your own configuration with '{}', and run without --profile.", "init"
                 ),
             )
+        if changes.get("gpu") is True:
+            with_gpu(config)
+        if changes.get("gpu") is False and config.gpu_flag:
+            raise usage_error("this node was started with --gpu.", "Start it without that option.")
         if self._file.exists():
             text, _ = read_toml(self._file)
         else:  # write down the defaults that apply without a file
@@ -141,6 +148,12 @@ class Settings:
             read_sections=read_sources,
         )
         return replace_if_valid(self._file, edited(text, changes, config), load)
+
+
+def gpu_warnings(turned_on: bool) -> list[str]:
+    """Return what else the owner has to do. A systemd unit's restrictions follow ``gpu``."""
+    text = "If the node is a service, run 'p2pfleet service install' again to give it the GPU."
+    return [text] if turned_on and HAS_NAMESPACES else []
 
 
 def _check_machine_has(changes: Mapping[str, Any]) -> None:

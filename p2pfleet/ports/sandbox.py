@@ -11,8 +11,9 @@ import msgspec
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.core.model.memory import UNSHARED, Sharing
-from p2pfleet.core.model.needs import CLASS, EVERY_NEED, accepted_needs
+from p2pfleet.core.model.needs import CLASS, EVERY_NEED, GENERATION, accepted_needs
 from p2pfleet.core.rules.consent import version_at_least
+from p2pfleet.core.rules.tabs import NEEDS_GPU
 
 
 class TensorSpec(msgspec.Struct, frozen=True):
@@ -138,6 +139,8 @@ class Backend(msgspec.Struct, frozen=True, kw_only=True):
         """Return why this back end skips a job, whatever its owner allows; else an empty text."""
         if exact and not self.exact:
             return f"it is compared exactly, which the {self.name} back end does not support"
+        if self.in_browser and GENERATION in needs and GENERATION not in self.accepts:
+            return NEEDS_GPU
         kinds = {CLASS if need.startswith(CLASS) else need for need in needs}
         lacking = ", ".join(sorted(map(str.strip, kinds & EVERY_NEED - self.accepts)))
         return lacking and f"it needs {lacking}, which the {self.name} back end does not support"

@@ -20,9 +20,13 @@ _ENTRY_ADVICE = {
     False: "Volunteers reach this node through the project's host. Check that the host runs "
     "('p2pfleet status' on it), and that this machine can reach it ('p2pfleet doctor').",
 }
-_OTHERS_ADVICE = "Volunteers who have installed p2pfleet on Linux compute more jobs than tabs do."
+_OTHERS_ADVICE = "Volunteers who have installed p2pfleet compute more jobs than tabs do."
+_GENERATORS = (
+    "Volunteers generate text on Linux, and on Windows and macOS once their owners turn on a "
+    "suitable GPU (p2pfleet work gpu on) or trust the project (p2pfleet work trust)."
+)
 _TABS_ADVICE = {
-    GENERATES: "Only volunteers who have installed p2pfleet on Linux generate text.",
+    GENERATES: f"Text generation needs an installed p2pfleet. {_GENERATORS}",
     UNCHECKED: "The log of the node that serves the tabs says why the check failed.",
 }
 _WEIGHTS_ADVICE = (
@@ -68,8 +72,8 @@ _WORDS: dict[Cause, tuple[str, str]] = {
     ),
     "browser": (
         "compute{s} only in a browser, which cannot run this job",
-        "Browsers run no text generation, separate weights or unreviewed operators. The job needs "
-        "volunteers on Linux, or owners who add this node to trusted_publishers.",
+        f"{_GENERATORS} A browser runs no unreviewed operators and no job for one numeric class. "
+        "It loads separate weights only if a p2pfleet later than 0.4.0 has started it.",
     ),
     "version": (
         "run{s} a p2pfleet that is too old for this job",

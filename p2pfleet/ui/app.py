@@ -34,7 +34,7 @@ MEDIA_TYPES: Final = {
 BODY_MAX_BYTES: Final = 256 * 1024
 NODE_METHODS: Final = (
     "pause", "finish", "resume", "configure", "share", "cancel", "retry", "device_pair_cancel",
-    "device_remove", "project_ban", "project_unban",
+    "device_remove", "project_ban", "project_unban", "trust", "untrust",
 )  # fmt: skip
 CHANGED_BY_ACTIONS: Final = (
     "status", "jobs", "settings", "work", "timeline", "members", "invitations", "names",

@@ -26,7 +26,10 @@ METRICS: Final[dict[str, tuple[str, tuple[str, ...]]]] = {
     "jobs": ("Known jobs by state.", ("state",)),
     "job_units": ("Units of this node's active jobs by state.", ("job_id", "state")),
     "units_executed_total": ("Units executed since the node started.", ()),
-    "energy_joules_total": ("Energy used, by method; see 'p2pfleet energy'.", ("method",)),
+    "energy_joules_total": (
+        "Energy by method, without a GPU's; see 'p2pfleet energy'.",
+        ("method",),
+    ),
     "message_bytes_total": ("Protocol messages, without models and tensors.", ("direction",)),
     "sensor": ("A sensor's last value; yes is 1.", ("name",)),
     "sensor_age_seconds": ("Time since a sensor's value was confirmed.", ("name",)),

@@ -175,6 +175,9 @@ def _warnings(status: Status) -> Iterator[str]:
         None, (copied, network["outside"], status["upgrade"], status["clock"]["warning"])
     )
     yield from (f"{one['text']} {one['remedy']}" for one in status.get("project_notices", ()))
+    trust = able["trust"] if (able := status.get("abilities")) else None
+    if trust and trust["trusted"] and trust["untrusted"]:
+        yield "The project has publishers that you have not trusted; see Trust in Settings."
     if network["id"] == DEFAULT_NETWORK.id.hex() and not status["peers"]:
         yield "This machine has no project yet. To help one, run 'p2pfleet join' with its link."
 

@@ -76,7 +76,7 @@ def test_a_tab_follows_a_job_from_its_arrival_through_a_failed_check():
 @pytest.mark.parametrize(
     ("terms", "words", "for_all"),
     [
-        ({"table": GENERATES}, "Only p2pfleet installed on Linux", True),
+        ({"table": GENERATES}, "Only the installed program", True),
         ({"effort": Effort(budget=9)}, "budget", True),
         ({"limits": Limits(1536 * MIB, 1000, 1000)}, "needs 1,536 MiB of memory", False),
         ({"model_bytes": 600 * MIB}, "600 MiB, more than you agreed to download. Reload", False),

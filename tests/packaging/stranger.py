@@ -81,11 +81,14 @@ class Terminal:
     def type(self, keys: str) -> None:
         os.write(self._master, keys.encode())
 
-    def join(self, home: Path) -> None:
+    def join(self, home: Path, *declined: str) -> None:
         """Consent, and start the node whose data folder will be below ``home``."""
         self.expect("Do you agree")
         assert not list(home.rglob("identity.key"))
         self.type("y\r")
+        for question in declined:
+            self.expect(question)
+            self.type("\r")
         self.expect("Start the node now?")
         # With the profile's energy policy, a volunteer pauses while other tests use the CPU.
         config = next(home.rglob("identity.key")).with_name("node.toml")

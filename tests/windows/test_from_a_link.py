@@ -72,7 +72,7 @@ def test_from_a_link_to_computing(tmp_path: Path) -> None:
         environment = wine.environment() | variables
         environment["WINEDLLOVERRIDES"] += wine.NO_DESKTOP
         with terminal(subprocess.Popen, shell, env=environment, cwd=tmp_path) as typed:
-            typed.join(local)
+            typed.join(local, "sandbox?")
             with tab_browser() as browser:  # no Windows browser runs under Wine
                 start_tab(browser, ask("devices pair")["url"].replace(pc.host.ip, "127.0.0.1"))
                 project.compute()

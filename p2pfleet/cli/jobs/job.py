@@ -143,7 +143,9 @@ def energy_text(spent: SpentView) -> str:
     joules = spent["joules"]
     amount = f"{joules:g} J" if joules < 10_000 else f"{joules / 3.6e6:.3g} kWh"
     who = f"{spent['volunteers']} of {spent['earned']} volunteers"
-    return f"about {amount}, reported by {who} ({spent['measured']} of them measured it)"
+    return (
+        f"about {amount}, reported by {who} ({spent['measured']} of them measured it), without GPUs"
+    )
 
 
 @job.command(epilog=_EXIT_CODES)

@@ -28,7 +28,7 @@ from p2pfleet.core.model.network import plain_name
 from p2pfleet.core.rules.energy.limits import below_critical
 from p2pfleet.core.rules.energy.metering import cpu_w
 from p2pfleet.node.data_dir import DataDir, folder_option, make_folder
-from p2pfleet.node.projects import PROJECTS
+from p2pfleet.node.projects import PROJECTS, project_folders
 from p2pfleet.runtime.replies.node import STATUS
 from p2pfleet.system import HAS_NAMESPACES, usable_cores, usable_memory
 from p2pfleet.system.browsers import browser_name
@@ -70,26 +70,32 @@ class Agreement(msgspec.Struct, frozen=True):
     share: MachineShare | None = None
 
 
-def summary_text(config: NodeConfig) -> list[str]:
-    """Return the main terms of :func:`agreement_text` in at most 13 lines."""
-    from p2pfleet.node.machine import backend_for, in_tabs
+def summary_text(config: NodeConfig, trusts: bool = False) -> list[str]:
+    """Return the main terms of :func:`agreement_text` in at most 13 lines.
 
+    ``trusts`` says that the owner is about to trust a project.
+    """
+    from p2pfleet.node.machine import backend_for, in_tabs
+    from p2pfleet.node.trust import trusted_in
+
+    trusts |= bool(config.trusted_publishers or trusted_in(project_folders(config.data_dir)))
     kind = "a browser's" if in_tabs(config) else "a"
     runs = f"Models and data of people you do not know, in {kind} sandbox. No sandbox is perfect."
-    if check_sandbox(config).problem:
+    if check_sandbox(config).problem and not trusts:
         runs = f"Nothing, until the warning above is dealt with. Then: {runs}"
     if backend_for(config).in_browser:
         runs += " It downloads and starts browser software."
     runs += " Models reach the GPU." if config.devices.gpu else ""
-    runs += " Trusted publishers need no sandbox." if config.trusted_publishers else ""
+    runs += " Trusted publishers need no sandbox." if trusts else ""
     heat, daily = _heat_limit(config), config.energy.daily_mb
     watts = cpu_w(config.meter, os.cpu_count() or 1) * config.slots + config.meter.awake_w
+    when = "plus the GPU's" if config.devices.gpu else "while computing"
     rows = {
         "Runs": runs,
         "Uses": f"Up to {config.slots} of the {usable_cores()} cores at the lowest priority, "
         f"{config.units_memory_mb + config.browser_mb:,} of {usable_memory().total // 2**20:,} "
         f"MiB of memory for models, and {config.disk_mb:,} MiB of disk.",
-        "Power": f"About {watts:.0f} W extra while computing. "
+        "Power": f"About {watts:.0f} W extra {when}. "
         + ("No heat limit." if heat is None else f"Pauses at {heat:g} °C."),
         "Network": "Peers and a project's web server see your IP address. Your router may be asked "
         "to forward ports (UPnP). "
@@ -156,8 +162,9 @@ def _confinement_text(config: NodeConfig, backend: Backend) -> str:
     if config.slots and backend.open is not None:
         text = "Only ONNX models and data of the publishers that you trust."
     return (
-        f"{text} Models of trusted_publishers in node.toml run with no sandbox, so trust only "
-        "those who may read your files."
+        f"{text} Models of publishers that you choose to trust ('p2pfleet work trust', or "
+        "trusted_publishers in node.toml) run with no sandbox, so trust only those who may read "
+        "and change your files. Agreeing to this text trusts nobody."
     )
 
 
@@ -206,6 +213,7 @@ def _power_text(config: NodeConfig) -> str:
     stops = (
         "" if cap is None else f" Computing stops before the node's meter shows {cap:g} kWh a day."
     )
+    stops += " The figures and the meter leave the GPU out." if config.devices.gpu else ""
     return (
         f"About {watts:.0f} W extra while computing ({source}){awake}: "
         f"{(watts + meter.awake_w) * 24 / 1000:.2g} kWh for a full day.{stops}"

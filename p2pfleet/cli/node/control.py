@@ -9,6 +9,7 @@ import click
 
 from p2pfleet import __version__
 from p2pfleet.adapters.control.client import ControlClient
+from p2pfleet.cli.node.abilities import ability_lines
 from p2pfleet.cli.options import located, parse_duration
 from p2pfleet.cli.output import Output, duration, exit_codes, table
 from p2pfleet.core.errors import Advice, ExitCode, Malformed, find_commands, suggest, usage_error
@@ -17,7 +18,7 @@ from p2pfleet.node.data_dir import DataDir
 from p2pfleet.runtime.replies.energy import FINISH, PAUSE, RESUME
 from p2pfleet.runtime.replies.node import MEASURING, MORE_DISK, STATUS, Grants, WorkedJob
 from p2pfleet.runtime.replies.peers import BANS, PEERS, REPUTATION, RecordView
-from p2pfleet.runtime.replies.sandbox import BrowserView, DeviceView, SandboxView
+from p2pfleet.runtime.replies.sandbox import BrowserView, DeviceView, ProbeView, SandboxView
 
 NEEDS_NODE = exit_codes(ExitCode.NO_NODE)
 
@@ -84,13 +85,18 @@ def status(output: Output, place: DataDir) -> None:
             if one
         ]
         lines += [f"{'device':<10}{tabs['problem']}"] if tabs["problem"] else []
+        browser, able = tabs["gpu"] or tabs["browser"], found.get("abilities")
+        if browser and able and able["gpu"]["on"]:
+            lines.append(f"{'GPU':<10}{probe_text(browser.get('probe'))}")
     helped = found.get("projects", [])  # a running node of an older release has none
-    lines += [
-        f"{'project':<10}{one['name']}: share {one['share']}, {one['peers']} peers, "
-        f"{one['executed']} units since the start"
-        for one in helped
-        if len(helped) > 1
-    ]
+    for use in helped:
+        if len(helped) > 1:
+            lines.append(
+                f"{'project':<10}{use['name']}: share {use['share']}, {use['peers']} peers, "
+                f"{use['executed']} units since the start"
+            )
+        if able := use.get("abilities"):
+            lines += ability_lines(able, Path(use["folder"]))
     lines += [
         f"{'route':<10}connected through the port of the page {url}, because plain TCP failed"
         for one in helped
@@ -142,6 +148,14 @@ def device_text(device: DeviceView | BrowserView) -> str:
         return f"last seen {duration(time.time() - seen_ms / 1000)} ago"
     state = "starting" if device["state"] == "away" else device["state"]
     return f"{state}, skips a job: {device['skips']}" if device["skips"] else state
+
+
+def probe_text(probe: ProbeView | None) -> str:
+    """Say what the GPU's last probe found."""
+    if probe is None:
+        return "not tested yet"
+    outcome = "passed the test" if probe["passed"] else "did not pass the test"
+    return f"{probe['adapter']} {outcome}: {probe['verdict']}".strip()
 
 
 def limits_text(limits: Grants) -> str:

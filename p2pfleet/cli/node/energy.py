@@ -16,6 +16,7 @@ from p2pfleet.cli.options import located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest, usage_error
+from p2pfleet.core.model.metering import WITHOUT_GPU
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.runtime.replies.energy import ENERGY, LedgerRow, LedgerView
 
@@ -49,6 +50,7 @@ def energy(output: Output, place: DataDir, as_csv: bool, days: int, job: str | N
 
         levels = {"day": found["days"], "job": found["jobs"], "unit": found["units"]}
         print_csv(CSV_COLUMNS, ({"row": one, **row} for one in levels for row in levels[one]))
+        output.note(WITHOUT_GPU)
     else:
         output.result(found, lines_of(found))
     return ExitCode.OK

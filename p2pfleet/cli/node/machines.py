@@ -11,6 +11,7 @@ from p2pfleet.cli.node.control import client_of
 from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, duration, exit_codes, flop, table
 from p2pfleet.core.errors import Advice, ExitCode, suggest
+from p2pfleet.core.model.metering import WITHOUT_GPU
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.runtime.replies.node import MACHINE_ADD, MACHINES, MachineView, ReportView
 
@@ -123,7 +124,7 @@ def _lines(found: list[MachineView], totals: dict[str, int]) -> Sequence[str | A
     kwh = f"{totals['energy_j'] / JOULES_A_KWH:.2f}"
     rows.append(("all", totals["units"], flop(totals["credit"]), kwh, "", "", ""))
     headings = ("machine", "units", "credit", "kWh", "version", "seen", "state")
-    lines = table(headings, rows)
+    lines = [*table(headings, rows), WITHOUT_GPU]
     if len(found) == 1:
         return [*lines, "", suggest("Add your other machines: {}", "machines add NAME PEER")]
     return lines

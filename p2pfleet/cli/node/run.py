@@ -52,7 +52,8 @@ if TYPE_CHECKING:
 @click.option("--slots", type=click.IntRange(0, 1024), help="Number of units to run at once.")
 @click.option(
     "--gpu", is_flag=True,
-    help="Also compute on the GPU, through Chrome, Chromium or Edge (in node.toml: gpu).",
+    help="Also compute and generate text on the GPU, through a browser; models then reach its "
+    "driver. 'p2pfleet work gpu on' saves this choice.",
 )  # fmt: skip
 @agree_option
 @located
@@ -73,6 +74,7 @@ def run(
 
     A volunteer's first start shows the volunteer agreement and asks you to accept it.
     """
+    from p2pfleet.node.abilities import with_gpu
     from p2pfleet.node.telemetry_setup import read_sources
 
     file, home = profile_file(profile) if profile else None, place.folder
@@ -89,7 +91,7 @@ def run(
             read_sections=read_sources,
             sized=is_volunteer_profile(file),
         )
-        return _with_gpu(config) if gpu else config
+        return replace(with_gpu(config), gpu_flag=True) if gpu else config
 
     for start in itertools.count():
         config = load()
@@ -107,14 +109,6 @@ def run(
             output.note("stopped: this machine has left its last project")
             return
         place = DataDir(home, None)  # the network of --network may have been left
-
-
-def _with_gpu(config: NodeConfig) -> NodeConfig:
-    from p2pfleet.node.tabs.own_browser import browser_obstacle
-
-    if obstacle := browser_obstacle(config):
-        raise obstacle
-    return replace(config, devices=replace(config.devices, gpu=True))
 
 
 def run_node(
@@ -175,7 +169,7 @@ def run_node(
             "the node did not shut down in time and was terminated.",
             "No data is lost. If this happens again, report it with the end of the node's log.",
         )
-    output.note("the projects have changed" if again else "stopped")
+    output.note("the projects or settings have changed" if again else "stopped")
     return again
 
 
@@ -189,6 +183,8 @@ def _announce(output: Output, config: NodeConfig, node: RunningNode, first: bool
         output.note(f"also helping {other['name']}, with a share of {other['share']}")
     if node.machine.report.backend.in_browser:
         output.note("strangers' jobs run only in a browser's sandbox")
+    for key in sorted(map(peer_text, node.machine.trusted)):
+        output.note(f"models of the trusted publisher {key} run without a sandbox")
     output.note(f"status: p2pfleet status{folder_option(config.data_dir)}")
     if output.as_json and first:
         document = {

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 import click
 from click.core import ParameterSource
 
+from p2pfleet.cli.node.abilities import ability_lines, confirm_gpu, confirm_trust, work_lines
 from p2pfleet.cli.node.agreement import (
     agreement_text,
     choose_browser,
@@ -40,7 +41,7 @@ from p2pfleet.core.errors import (
     usage_error,
 )
 from p2pfleet.core.model.choice import SHARE_MAX
-from p2pfleet.core.model.ids import peer_text
+from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import NetworkFile, plain_name
 from p2pfleet.core.wire.messages import DISPLAY_NAME_MAX
 from p2pfleet.node import projects
@@ -58,6 +59,8 @@ from p2pfleet.node.project import (
 )
 from p2pfleet.node.project.links import Link, fetch_project, parse_fingerprint, parse_link
 from p2pfleet.node.project.source import is_public_name
+from p2pfleet.node.trust import give_trust, publishers_of, trust_obstacle, trusted_in
+from p2pfleet.runtime.replies.node import AbilitiesView
 
 if TYPE_CHECKING:
     from p2pfleet.runtime.crypto.membership import OpenedInvitation
@@ -80,6 +83,10 @@ class _Offer:
     link: Link | None = None
     invitation: OpenedInvitation | None = None
     protected: bool = True
+
+    @property
+    def publishers(self) -> frozenset[PeerId]:
+        return publishers_of(self.project, self.network)
 
     @property
     def name(self) -> str:
@@ -108,6 +115,15 @@ class _Offer:
     help="Run jobs in a browser's sandbox, where the system's own is too weak (in node.toml: "
     "browser).",
 )  # fmt: skip
+@click.option(
+    "--trust", is_flag=True,
+    help="On Windows and macOS: run the models of the project's present publishers without a "
+    "sandbox. That is faster and also generates text, but puts your files at risk.",
+)  # fmt: skip
+@click.option(
+    "--gpu", is_flag=True,
+    help="Also compute on the GPU; models then reach its driver (in node.toml: gpu).",
+)  # fmt: skip
 @profile_option
 @click.option(
     "--start/--no-start", default=None,
@@ -125,6 +141,8 @@ def join(
     start: bool | None,
     details: bool = False,
     browser: bool = False,
+    trust: bool = False,
+    gpu: bool = False,
 ) -> None:
     """Help the project at LINK with this machine.
 
@@ -133,6 +151,10 @@ def join(
     what, and changes nothing unless you agree. A machine can join several projects; 'p2pfleet
     leave' undoes it.
     """
+    from p2pfleet.config.editing import set_keys
+    from p2pfleet.node.abilities import with_gpu
+    from p2pfleet.node.settings import gpu_warnings
+
     context = click.get_current_context()
     name = None if name is None else one_line("--name", name, DISPLAY_NAME_MAX, empty=True)
     offer = _checked(output, home, _open(link, home))
@@ -147,12 +169,26 @@ def join(
         raise usage_error(f"--browser does not work here, because {problem}", _UNCHANGED)
     chosen = warn_of_sandbox(output, chosen, "join with --browser", can_ask(output) and not agree)
     asked = not (member and may_start(config))
+    if trust and (obstacle := trust_obstacle(chosen)):
+        raise obstacle
+    chosen = with_gpu(chosen) if gpu else chosen
+    keys = offer.publishers if trust else frozenset[PeerId]()
+    if keys:
+        confirm_trust(output, keys, asks=False)
+    if gpu:
+        confirm_gpu(output, asks=False)
     if asked or details:
-        _consent(output, offer, chosen, agree or not asked, details)
+        _consent(output, offer, chosen, keys, agree or not asked, details)
+    if asked and can_ask(output) and not (agree or trust or trust_obstacle(chosen)):
+        chosen, keys = _offer_more(output, offer, chosen)
 
     folder, peer = _set_up(output, home, offer, profile, name, share)
-    if chosen != config:
+    if chosen.devices.browser != config.devices.browser:
         choose_browser(home)
+    if chosen.devices.gpu != config.devices.gpu:
+        set_keys(home, {"gpu": True})
+    if keys:
+        give_trust(chosen, folder, keys)
     if asked and config.slots and not (agree and config.network.parameters.testnet):
         record_consent(output, load_config(None, data_dir=home), "--agree" if agree else "terminal")
     finish_setup(output, home, profile, agree)
@@ -166,13 +202,18 @@ def join(
     if offer.invitation is not None and not member:
         output.note(start_by(offer.invitation))
     restart = not member or offer.invitation is not None or (name, share) != (None, None)
-    restart = restart or chosen != config
+    restart = restart or chosen != config or bool(keys)
     running = projects.apply_projects(home) if restart else projects.reload_network(folder)
 
     used = home if config.slots else folder
     where = folder_option(used)
     go_on = f"p2pfleet status{where}" if running and config.slots else next_command(profile, used)
-    check = check_sandbox(chosen)
+    check, able = check_sandbox(chosen), _abilities(offer, chosen, keys)
+    idle = check.problem and able and able["work"][0]["can"] == "no"
+    if running and gpu:
+        for warning in gpu_warnings(not config.devices.gpu):
+            output.note(warning)
+    unasked = able and not (chosen.devices.gpu or chosen.devices.browser or able["trust"])
     startable = config.slots > 0 and not running
     output.result(
         {
@@ -184,11 +225,14 @@ def join(
             "share": projects.share_of(folder),
             "running": running,
             "sandbox": check.view() if config.slots else None,
+            "abilities": able,
             "next": go_on,
         },
         [
             f"joined    {offer.name}{' (already)' if member else ''}",
-            *(["warning   this machine runs no jobs yet; see above"] if check.problem else []),
+            *(["warning   this machine runs no jobs yet; see above"] if idle else []),
+            *(ability_lines(able, folder) if able else []),
+            *([f"GPU       off; to give it too: p2pfleet work gpu on{where}"] if unasked else []),
             f"peer id   {peer}",
             f"folder    {folder}",
             f"next      {go_on}",
@@ -203,6 +247,38 @@ def join(
         sys.stdout.flush()
         output.as_json = False  # the one document has been printed
         context.invoke(run, data_dir=home)
+
+
+def _abilities(offer: _Offer, config: NodeConfig, keys: frozenset[PeerId]) -> AbilitiesView | None:
+    """Say what a volunteer can do for the project, if it also trusts ``keys``."""
+    from p2pfleet.node.abilities import abilities_view
+    from p2pfleet.node.machine import backend_for
+
+    if not config.slots:
+        return None
+    return abilities_view(
+        config,
+        backend_for(config),
+        offer.project,
+        offer.network,
+        trusted=keys | trusted_in(projects.project_folders(config.data_dir)),
+        confines=not check_sandbox(config).problem,
+    )
+
+
+def _offer_more(
+    output: Output, offer: _Offer, config: NodeConfig
+) -> tuple[NodeConfig, frozenset[PeerId]]:
+    """Ask about the GPU and about trust. Return the chosen settings and the keys to trust."""
+    from p2pfleet.node.abilities import with_gpu
+
+    output.note("The rest is optional. If you are unsure, answer no.")
+    with suppress(P2pfleetError):  # a GPU that cannot be used is not offered
+        if not config.devices.gpu:
+            possible = with_gpu(config)
+            config = possible if confirm_gpu(output, asks=True) else config
+    trusts = offer.publishers and confirm_trust(output, offer.publishers, asks=True)
+    return config, offer.publishers if trusts else frozenset()
 
 
 def _out_of_reach(project: Project, link: Link | None) -> str:
@@ -361,7 +437,14 @@ def _preview(home: Path, network: NetworkFile, profile: str) -> NodeConfig:
         return load_config(file, data_dir=home, network=named, sized=sized)
 
 
-def _consent(output: Output, offer: _Offer, config: NodeConfig, agree: bool, details: bool) -> None:
+def _consent(
+    output: Output,
+    offer: _Offer,
+    config: NodeConfig,
+    keys: frozenset[PeerId],
+    agree: bool,
+    details: bool,
+) -> None:
     """Show who asks for what, and get a volunteer's consent unless ``agree`` has given it.
 
     Raises:
@@ -385,7 +468,15 @@ def _consent(output: Output, offer: _Offer, config: NodeConfig, agree: bool, det
         )
         if not click.confirm("Trust this project's key?", default=False, err=True):
             raise refused
-    terms = summary_text(config) if config.slots else row("To stop", "'p2pfleet leave' ends it.")
+    able = _abilities(offer, config, keys)
+    if able and any(one["can"] != "yes" for one in able["work"]):
+        for line in (*work_lines(able, "Can do"), ""):
+            output.note(line)
+    terms = (
+        summary_text(config, bool(keys))
+        if config.slots
+        else row("To stop", "'p2pfleet leave' ends it.")
+    )
     screen = [*_introduction(offer, config, _SCREEN_LINES - len(terms)), *terms]
     whole = (
         screen[: -len(terms)] if offer.project is None else [*card(offer.project), _OWNERS_WORDS]

@@ -144,3 +144,6 @@ class Entry(msgspec.Struct, frozen=True):
     amount: Amount
     job: JobId | None = None
     unit: int | None = None
+
+
+WITHOUT_GPU = "Energy figures follow CPU time, so they leave out most or all of a GPU's use."

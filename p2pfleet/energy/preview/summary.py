@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from p2pfleet.config.preferences import OwnerPreferences
-from p2pfleet.core.model.metering import GUESSED_CPU_W
+from p2pfleet.core.model.metering import GUESSED_CPU_W, WITHOUT_GPU
 from p2pfleet.core.rules.energy.metering import cpu_w
 from p2pfleet.energy.preview.replay import Pace, Preview, Span
 from p2pfleet.energy.usage import amount_view
@@ -84,7 +84,7 @@ def preview_view(found: Preview, preferences: OwnerPreferences, pace: Pace) -> d
             f"preview without it: --set {preference}={OFF.get(preference, 'false')}"
             for preference, names in found.missing
         ],
-        "assumptions": rests,
+        "assumptions": [*rests, WITHOUT_GPU],
     }
 
 

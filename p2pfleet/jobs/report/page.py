@@ -287,7 +287,8 @@ def _terms(facts: Facts) -> Iterator[str]:
     if energy is not None and energy.volunteers:
         told = (
             f"about {joules(energy.joules)}, as {energy.volunteers:,} of "
-            f"{counted(energy.earned, 'volunteer')} say; {energy.measured:,} of them measured it"
+            f"{counted(energy.earned, 'volunteer')} say; {energy.measured:,} of them measured it; "
+            "GPUs are left out"
         )
         rows.append(("energy", told))
     yield "<h2>Job terms</h2>"

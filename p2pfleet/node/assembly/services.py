@@ -67,6 +67,7 @@ async def load_services(
     nursery.start_soon(parts.uploads.run)
     stated = FigureStore(config.data_dir)
     keeper = ProjectKeeper(config, driver, network, store, parts.signer, clock, stated.has_share)
+    keeper.on_changed = machine.apply_backend
     await keeper.names.load()
     figures = _figures(parts, stated, jobs, keeper, visitors)
     invitation = None if admission is None else admission.invitation

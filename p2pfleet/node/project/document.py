@@ -128,6 +128,11 @@ class Project:
         return self.verified.description
 
     @property
+    def trustable(self) -> frozenset[PeerId]:
+        """Its publishers, without keys that it has replaced."""
+        return frozenset(self.description.publishers).difference(self.retired)
+
+    @property
     def changes(self) -> KeyChain:
         return self.verified.changes
 

@@ -21,6 +21,7 @@ from p2pfleet.core.wire.verified import VerifiedDescription
 from p2pfleet.durable_file import os_errors_explained, replace_file
 from p2pfleet.node.project.document import MAX_DOCUMENT_BYTES, PROJECT_FILE, Project, parse_project
 from p2pfleet.node.project.release import with_release
+from p2pfleet.node.project.trust_file import read_trust, write_trust
 from p2pfleet.system.files import locked
 
 if TYPE_CHECKING:
@@ -68,7 +69,7 @@ def keep_project(folder: Path, project: Project, me: PeerId | None = None) -> No
     Raises:
         P2pfleetError: A file cannot be read or written.
     """
-    with _locked(folder):
+    with project_lock(folder):
         known = read_project(folder)
         project = project if known is None else known.updated(project)
         if project != known:
@@ -79,7 +80,7 @@ def put_project(
     folder: Path, project: Project, me: PeerId | None, network: NetworkFile | None = None
 ) -> None:
     """Save ``project`` whatever ``folder`` holds, and with it a ``network`` file that fits it."""
-    with _locked(folder):
+    with project_lock(folder):
         _replace(folder, read_project(folder), project, me, network)
 
 
@@ -90,6 +91,9 @@ def _replace(
     me: PeerId | None,
     network: NetworkFile | None = None,
 ) -> None:
+    # For good, so that listing a stolen key again does not restore the trust in it.
+    if (trusted := read_trust(folder)) - project.trustable:
+        write_trust(folder, trusted & project.trustable)
     with os_errors_explained(folder / PROJECT_FILE):
         replace_file(folder / PROJECT_FILE, project.document)
     if not (folder / NETWORK_FILE).exists():
@@ -120,7 +124,7 @@ def _with_key(network: NetworkFile, project: Project) -> NetworkFile:
 
 
 @contextmanager
-def _locked(folder: Path) -> Iterator[None]:
+def project_lock(folder: Path) -> Iterator[None]:
     """Keep a command and the running node from replacing the description at the same time."""
     with ExitStack() as stack:
         with suppress(OSError):  # some network file systems cannot lock a folder
@@ -168,7 +172,7 @@ def sign_project(
         P2pfleetError: ``signer`` is not the owner, a field is beyond its limits, or the key's
             sequence numbers are used up.
     """
-    with _locked(folder):
+    with project_lock(folder):
         known = read_project(folder)
         check_owner(parameters, known, signer.peer)
         values = {"sequence": -1} if known is None else asdict(known.description)

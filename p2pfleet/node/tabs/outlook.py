@@ -30,9 +30,9 @@ _PREPARING: Final = "Preparing a job"
 FETCHING: Final = Notice("The project's server is fetching a job and checking it.", _PREPARING)
 RETRYING: Final = Notice("The project's server could not check a job, and tries again.", _PREPARING)
 _UNSUITED: Final = "No open job suits this tab"
-_INSTALL: Final = "The installed program runs more jobs on Linux; see the project's page."
+_INSTALL: Final = "The installed program runs more jobs; see the project's page."
 _REMEDIES: Final = {
-    GENERATES: "Only p2pfleet installed on Linux can do that; see the project's page.",
+    GENERATES: "Only the installed program can do that; see the project's page.",
     AWAY: "",
     BUSY: "",
     EXCLUDED: "",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
@@ -49,6 +49,7 @@ class ProjectKeeper:
 
     Attributes:
         page_moved_at: When the page last moved with the node's address, by trio's clock.
+        on_changed: Called for each new description, also if it could not be saved.
     """
 
     def __init__(
@@ -69,6 +70,7 @@ class ProjectKeeper:
             driver.node.membership.here,
         )
         self.page_moved_at = -math.inf
+        self.on_changed: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
         self._saved: Project | None = None
         self._wake = trio.Event()
         self._moved: tuple[dict[str, Any], float] = ({}, 0.0)
@@ -112,9 +114,10 @@ class ProjectKeeper:
 
     async def save(self, names: bool = True, follow: bool = False) -> None:
         """Write what has changed. A failure is logged, and the next call tries again."""
+        project = self.project
+        changed = project != self._saved
         try:
-            project = self.project
-            if project is not None and project != self._saved:
+            if project is not None and changed:
                 routes = await trio.to_thread.run_sync(
                     page_routes, self._folder, project, self._signer.peer
                 )
@@ -134,6 +137,8 @@ class ProjectKeeper:
             if str(error) != self._trouble:
                 log.warning("the project's files are not up to date: %s", error)
             self._trouble = str(error)
+        if changed:
+            await self.on_changed()
 
     def _take(self, effect: ef.KeepDescription | ef.KeepName) -> None:
         if isinstance(effect, ef.KeepName):

@@ -77,8 +77,11 @@ async def run_unit(
     if not sandbox.executes:
         raise P2pfleetError(
             "On this system, a stranger's model runs only in a browser, as a volunteer's work.",
-            "Run this on Linux, or add the job's publisher to trusted_publishers in node.toml if "
-            "you trust it with your files.",
+            suggest(
+                "Run this on Linux, or, if you trust the job's publisher with your files, use "
+                "'{}' or trusted_publishers in node.toml.",
+                "work trust",
+            ),
         )
     model, data, cipher, options = await _blobs(job, manifest, number, packs, fetch, secret_of)
     state, certified = await decided(options.unit_of(number))
@@ -171,7 +174,7 @@ def _check_may_run(consent: Consent, manifest: Manifest, own: bool) -> None:
     why = refused(
         consent.capability,
         None if requirement is None else requirement.requirement.onnxruntime,
-        manifest.publisher in consent.trusted,
+        consent.needs_no_sandbox(manifest.publisher),
     )
     if why:
         raise P2pfleetError(

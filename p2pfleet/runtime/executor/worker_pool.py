@@ -396,6 +396,12 @@ class WorkerPool:
         self._ended = (self._ended | {job}).intersection(self._warm())
         return job in self._ended
 
+    def end_idle(self, publisher: PeerId) -> None:
+        """Kill the children that are kept warm for a publisher's next job."""
+        for idle in [one for one in self._idle if one.loaded and one.loaded.publisher == publisher]:
+            self._idle.remove(idle)
+            idle.child.kill()
+
     def close(self, project: bytes = b"") -> None:
         """Kill the children of ``project``, or all."""
         for key in [key for key, busy in self._busy.items() if project in (b"", busy[2])]:

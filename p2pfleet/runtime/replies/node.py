@@ -9,6 +9,8 @@ from p2pfleet.runtime.replies.jobs import LabelView
 from p2pfleet.runtime.replies.sandbox import SandboxView, TabsView
 from p2pfleet.runtime.traffic import Traffic
 
+Work = Literal["all", "inference", "generation", "special", "largest"]
+Remedy = Literal["gpu", "trust", "memory"]
 NoticeKind = Literal["name", "release", "lost", "export", "link", "host"]
 MEASURING = "starting: measuring the CPU use of other programs, which takes a few seconds"
 MORE_DISK = "to raise the quota, run 'p2pfleet project host --disk-mb N'"
@@ -68,6 +70,37 @@ class ProjectNotice(TypedDict):
     remedy: str
 
 
+class Ability(TypedDict):
+    """Whether a machine ``can`` do a kind of work. ``text`` is a sentence without its subject."""
+
+    work: Work
+    can: Literal["yes", "partly", "no"]
+    text: str
+    remedies: list[Remedy]
+
+
+class TrustView(TypedDict):
+    """A project's publishers. The ``configured`` ones are trusted by ``node.toml``."""
+
+    trusted: list[str]
+    configured: list[str]
+    untrusted: list[str]
+    risk: str
+
+
+class GpuChoice(TypedDict):
+    on: bool
+    risk: str
+
+
+class AbilitiesView(TypedDict):
+    """What a volunteer can do for a project. ``trust`` is ``None`` where it is not offered."""
+
+    work: list[Ability]
+    gpu: GpuChoice
+    trust: TrustView | None
+
+
 class ProjectUse(TypedDict):
     """A project's use of this machine. ``used_s`` is its time on the cores since the start."""
 
@@ -78,6 +111,7 @@ class ProjectUse(TypedDict):
     used_s: float
     peers: int
     through_pages: NotRequired[list[str]]
+    abilities: NotRequired[AbilitiesView | None]
     executed: int
 
 
@@ -184,6 +218,7 @@ class Status(TypedDict):
     traffic_today: NotRequired[TrafficToday]
     sandbox: SandboxView
     accepts: NotRequired[list[str]]
+    abilities: NotRequired[AbilitiesView | None]
     limits: Grants
     projects: NotRequired[list[ProjectUse]]
     devices: NotRequired[TabsView]
@@ -210,6 +245,7 @@ class WorkView(TypedDict):
     publishers: list[PublisherView]
     jobs: list[ForeignJob]
     skipped: NotRequired[list[JobReason]]
+    abilities: NotRequired[AbilitiesView | None]
 
 
 class SettingsView(TypedDict):
@@ -257,5 +293,6 @@ STATUS = ControlMethod[Status]("status")
 WORK = ControlMethod[WorkView]("work")
 CHOOSE = ControlMethod[WorkView]("choose")
 SETTINGS = ControlMethod[SettingsView]("settings")
+CONFIGURE = ControlMethod[SettingsView]("configure")
 MACHINES = ControlMethod[list[MachineView]]("machines")
 MACHINE_ADD = ControlMethod[dict[str, str]]("machine_add")

@@ -20,6 +20,7 @@ from p2pfleet.adapters.browser.site import download_notice, size_text
 from p2pfleet.core.model.amounts import amounts_text, count_text
 from p2pfleet.node.project.document import KEYS_FILE, PROJECT_FILE, Project
 from p2pfleet.node.project.source import Source
+from p2pfleet.runtime.abilities import Setup, abilities
 from p2pfleet.ui.public.archive import ARCHIVE_FILE, Archive
 from p2pfleet.ui.public.command import SYSTEMS, install_command
 from p2pfleet.ui.public.content import Figures
@@ -33,6 +34,11 @@ _MAIL: Final = re.compile(r"[\w.+-]+@[\w-]+(\.[\w-]+)+", re.ASCII)
 _URL: Final = re.compile(r"https?://[!-~]+")
 INSTALLED_MB: Final = 620
 """The installed program on disk, as measured on Linux."""
+_SETUPS: Final = {
+    "Linux": Setup("native"),
+    "Windows or macOS": Setup("browser", "none"),
+    "A browser tab": Setup("tabs"),
+}
 
 
 def _hash(source: str) -> str:
@@ -90,6 +96,10 @@ def render(
         commands=commands,
         code=_qr_code(link),
         figures=figures,
+        abilities={
+            name: abilities(setup, description.download_mb, description.memory_mb)
+            for name, setup in _SETUPS.items()
+        },
         hosted=bool(project.hosts),
         installed_mb=INSTALLED_MB,
         live=live,

@@ -1,5 +1,6 @@
 // The volunteer's page: what is my machine doing, and why?
 
+import { abilitiesCard } from "./abilities.js";
 import { legend } from "./charts.js";
 import { h } from "./dom.js";
 import { clock, duration } from "./format.js";
@@ -13,9 +14,9 @@ const DAY_MS = 86_400_000;
 const STATES = { computing: "Computing", idle: "Idle", paused: "Paused" };
 
 export function machinePage(data) {
-  const cards = [projectsCard(data), data.status.slots > 0 && workCard(data.energy, data.done)].filter(Boolean);
+  const cards = [projectsCard(data), data.status.slots > 0 && workCard(data.energy, data.done, data.status.abilities?.gpu.on)].filter(Boolean);
   if (cards.length === 1 || data.projects.length > 1) for (const card of cards) card.classList.add("wide");
-  return [stateCard(data), cards, data.status.slots > 0 && [sensorsCard(data), data.timeline && timelineCard(data.timeline)]];
+  return [stateCard(data), cards, abilitiesCard(data), data.status.slots > 0 && [sensorsCard(data), data.timeline && timelineCard(data.timeline)]];
 }
 
 function timelineCard({ now_ms: now, spans: all }) {

@@ -1,5 +1,6 @@
 // The page on which the machine's owner changes what it gives, and to whom.
 
+import { gpuCard, trustCard } from "./abilities.js";
 import { devicesCard } from "./devices.js";
 import { h } from "./dom.js";
 import { duration, energy, number } from "./format.js";
@@ -22,6 +23,7 @@ export function settingsPage(data) {
     editable && nameCard(data),
     sharesCard(data),
     editable && publishersCard(data),
+    editable && [gpuCard(data), trustCard(data)],
     computes && status.devices && devicesCard(data),
     place(doctorCard(data), status, "health"),
     machinesCard(data),
@@ -68,7 +70,7 @@ function machinesCard({ machines, folder_option: folder }) {
   return card(
     "Your other machines",
     others.length
-      ? table(["Machine", "State", ">Units", ">Energy"], others.map(row))
+      ? table(["Machine", "State", ">Units", ">Energy, without GPU"], others.map(row))
       : [note("None yet. To pair two machines, run this on each with the other's id from 'p2pfleet identity show':"), command(`p2pfleet machines add NAME PEER${folder}`)],
   );
 }

@@ -49,11 +49,11 @@ function energyByWeek(ledger) {
   );
 }
 
-export function workCard(ledger, done) {
+export function workCard(ledger, done, gpu) {
   if (!ledger) return card("Work done", note("Loading…"));
   const tile = ([name, rows]) => {
     const units = rows.filter((row) => row.for === "units");
-    return [name, duration(sum(units, "cpu_s")), ["of processor time", rows.length > 0 && h("div", "Energy: ", figure(rows, "kwh", energy))]];
+    return [name, duration(sum(units, "cpu_s")), ["of processor time", rows.length > 0 && h("div", gpu ? "Energy, without the GPU: " : "Energy: ", figure(rows, "kwh", energy))]];
   };
   const row = (job) => [[foreign(job.name), note("for ", peerName(job.publisher))], job.text];
   return card(

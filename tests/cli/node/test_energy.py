@@ -112,6 +112,7 @@ def test_what_is_not_known_is_none_and_never_nothing(found: dict[str, Any]) -> N
 
 def test_every_method_that_was_used_and_every_assumption_is_named(found: dict[str, Any]) -> None:
     said = "\n".join(found["assumptions"])
+    assert "GPU" in said
     assert "rapl: the processor's energy counter" in said
     assert "configured: seconds awake" in said
     assert "a guess" in said

@@ -105,7 +105,9 @@ def test_a_replacement_keeps_the_link_the_colleagues_and_the_requirement(
     before = new(run, site)
     run("project", "update", "--publisher", STRANGER)
     run("network", "require", home / "network.toml", "--onnxruntime", "1.2")
+    (home / "trust.json").write_text(json.dumps([before["peer"], STRANGER]))
     after = run("project", "replace-key")
+    assert json.loads((home / "trust.json").read_text()) == [STRANGER]
     old, key = before["peer"], peer_text(folder_key(home).peer)
     assert (after["link"], after["owner"], after["retired_keys"]) == (before["link"], key, [old])
     assert sorted(after["publishers"]) == sorted([key, STRANGER])

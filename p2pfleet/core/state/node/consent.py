@@ -40,7 +40,7 @@ class Consent(msgspec.Struct):
         trusted_accepts: Those for ``trusted`` publishers, if their jobs run in another back end.
         description: The project, whose publishers alone are served unless the owner names others.
         changes: The project's key changes. They may be known before its description.
-        native: Further publishers whose jobs run in that back end. They gain nothing else.
+        native: Further publishers whose models are trusted. The work filter applies to them.
     """
 
     capability: Capability
@@ -140,7 +140,7 @@ class Consent(msgspec.Struct):
         return (
             unwanted(self.choice, publisher, manifest.labels.known_subject, trusted)
             or self._unlisted(publisher)
-            or self._refused(trusted)
+            or self._refused(self.needs_no_sandbox(publisher))
             or self._too_large(manifest.limits)
         )
 
@@ -156,11 +156,15 @@ class Consent(msgspec.Struct):
         """Return whether a publisher's jobs may run here, leaving their subjects aside."""
         if publisher in self.choice.deny or not (self.choice.strangers or self.names(publisher)):
             return False
-        return not (self._unlisted(publisher) or self._refused(publisher in self.trusted))
+        return not (self._unlisted(publisher) or self._refused(self.needs_no_sandbox(publisher)))
+
+    def needs_no_sandbox(self, publisher: PeerId) -> bool:
+        """Whether the owner trusts a publisher's models."""
+        return publisher in self.trusted or publisher in self.native
 
     def accepts_from(self, publisher: PeerId) -> tuple[str, ...]:
         """Return the needs that this node meets in a publisher's jobs."""
-        native = publisher in (*self.trusted, *self.native) and self.trusted_accepts is not None
+        native = self.needs_no_sandbox(publisher) and self.trusted_accepts is not None
         return (self.trusted_accepts or ()) if native else self.accepts
 
     def outdated(self, version: str) -> str:

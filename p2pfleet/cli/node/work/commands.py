@@ -6,7 +6,9 @@ from typing import Any
 
 import click
 
+from p2pfleet.cli.node.abilities import ability_lines
 from p2pfleet.cli.node.control import NEEDS_NODE, check_peer, client_of
+from p2pfleet.cli.node.work.trust import gpu, trust, untrust
 from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, duration, table
 from p2pfleet.core.model.choice import SHARE_MAX
@@ -100,8 +102,15 @@ def subjects(output: Output, place: DataDir, only: tuple[str, ...], not_: tuple[
 @click.argument("peer", metavar="[PEER]", required=False, callback=_peer)
 @located
 def reset(output: Output, place: DataDir, peer: str | None) -> None:
-    """Undo your changes for PEER, or all changes, and return to the settings in node.toml."""
+    """Undo your changes for PEER, or all changes, and return to the settings in node.toml.
+
+    That also ends what 'work trust' gave.
+    """
     _change(output, place, peer=peer, reset=True)
+
+
+for _command in (trust, untrust, gpu):
+    work.add_command(_command)
 
 
 def _change(output: Output, place: DataDir, **change: Any) -> None:
@@ -111,6 +120,8 @@ def _change(output: Output, place: DataDir, **change: Any) -> None:
 def _show(output: Output, found: WorkView) -> None:
     in_project = output.place is not None and (output.place.folder / PROJECT_FILE).exists()
     lines = [_everybody(found, in_project), ""]
+    if (able := found.get("abilities")) and output.place is not None:
+        lines += [*ability_lines(able, output.place.folder), ""]
     publishers = [
         (
             one["peer"], {True: "yes", False: "no", None: "by default"}[one["allowed"]],

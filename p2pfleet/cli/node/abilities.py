@@ -1,0 +1,61 @@
+"""Print which work a machine can do, and ask the questions about trust and the GPU."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from pathlib import Path
+from typing import Final
+
+import click
+
+from p2pfleet.cli.node.consent_screen import row
+from p2pfleet.cli.output import Output
+from p2pfleet.core.model.ids import PeerId, peer_text
+from p2pfleet.node.data_dir import folder_option
+from p2pfleet.runtime.replies.node import AbilitiesView
+
+_REMEDIES: Final = {
+    "gpu": "to turn the GPU on: p2pfleet work gpu on",
+    "trust": "to trust the project, with no sandbox: p2pfleet work trust",
+    "memory": "to give more memory: p2pfleet ui",
+}
+
+
+def work_lines(found: AbilitiesView, label: str = "can do") -> list[str]:
+    """Say what the machine does and skips."""
+    return row(label, " ".join(one["text"] for one in found["work"]))
+
+
+def ability_lines(found: AbilitiesView, folder: Path) -> list[str]:
+    """Add to :func:`work_lines` who is trusted, and the commands for the project in ``folder``."""
+    lines, trust = work_lines(found), found["trust"]
+    if trust and (trust["trusted"] or trust["configured"]):
+        lines += [f"trusted   {key}: no sandbox" for key in trust["trusted"]]
+        lines += [f"trusted   {key}: no sandbox, by node.toml" for key in trust["configured"]]
+        lines += [f"untrusted {key}: also publishes here" for key in trust["untrusted"]]
+    wanted = {remedy for one in found["work"] for remedy in one["remedies"]}
+    where = folder_option(folder)
+    return lines + [f"more work {text}{where}" for key, text in _REMEDIES.items() if key in wanted]
+
+
+def confirm_trust(output: Output, keys: Collection[PeerId], asks: bool) -> bool:
+    """Show the keys and the risk. The answer is yes unless it ``asks``; then no is the default."""
+    from p2pfleet.node.trust import TRUST_RISK
+
+    text = (
+        "With trust, this machine computes at native speed, and also generates text. "
+        f"{TRUST_RISK} It holds only for these keys, until 'p2pfleet work untrust' or 'leave':"
+    )
+    for line in ("", *row("Trust", text), *sorted(f"{'':<10}{peer_text(key)}" for key in keys)):
+        output.note(line)
+    return not asks or click.confirm("Run their models without a sandbox?", err=True)
+
+
+def confirm_gpu(output: Output, asks: bool) -> bool:
+    """Show the GPU's use and risk, and answer as :func:`confirm_trust` does."""
+    from p2pfleet.node.abilities import GPU_RISK
+
+    text = f"A GPU that passes a test can compute too, and generate text. {GPU_RISK}"
+    for line in ("", *row("GPU", text)):
+        output.note(line)
+    return not asks or click.confirm("Use the GPU?", err=True)

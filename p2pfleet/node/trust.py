@@ -1,0 +1,81 @@
+"""Give and end the owner's trust in a project's publishers (``docs/volunteering/trust.md``).
+
+Trust is stored with the project in which it was given, and holds for that key on the whole machine.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from pathlib import Path
+from typing import Final
+
+from p2pfleet import system
+from p2pfleet.config.node_file import NodeConfig
+from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
+from p2pfleet.core.model.ids import PeerId, peer_text
+from p2pfleet.core.model.network import NetworkFile
+from p2pfleet.node.project import Project
+from p2pfleet.node.project.files import project_lock, read_project
+from p2pfleet.node.project.trust_file import read_trust, write_trust
+from p2pfleet.node.projects import home_of, project_folders
+
+TRUST_RISK: Final = (
+    "A trusted publisher's models run without a sandbox. A harmful model, from that publisher or "
+    "from a thief of its key, could read, change or send your files and run programs as you."
+)
+
+
+def trust_obstacle(config: NodeConfig) -> P2pfleetError | None:
+    """Return why trust is not offered on this machine, if it is not."""
+    if system.HAS_NAMESPACES:
+        return usage_error(
+            "trust is offered only on systems without a native sandbox, and Linux has one.",
+            suggest("If jobs do not run in it, see '{}'.", "doctor"),
+        )
+    if not config.slots or config.devices.only:
+        return usage_error(
+            "trust would change nothing, because this machine itself runs no units.",
+            "See slots and devices_only in node.toml.",
+        )
+    return None
+
+
+def publishers_of(project: Project | None, network: NetworkFile) -> frozenset[PeerId]:
+    """Return the keys that trusting a project means now. A plain network has only its owner's."""
+    if project is not None:
+        return project.trustable
+    return frozenset(() if network.owner is None else (network.owner,))
+
+
+def trusted_in(folders: Iterable[Path]) -> frozenset[PeerId]:
+    """Return the keys that were trusted in any of these projects."""
+    return frozenset(key for folder in folders for key in read_trust(folder))
+
+
+def give_trust(config: NodeConfig, folder: Path, keys: Collection[PeerId]) -> None:
+    """Trust ``keys`` in the project of ``folder``.
+
+    Raises:
+        P2pfleetError: Trust is not offered here, or the project does not list a key.
+    """
+    if obstacle := trust_obstacle(config):
+        raise obstacle
+    with project_lock(folder):
+        project = read_project(folder)
+        if project is not None and (others := set(keys) - project.trustable):
+            raise usage_error(
+                f"{peer_text(min(others))} is not one of the project's publishers.",
+                suggest("Nothing was changed. '{}' lists them.", "project show"),
+            )
+        write_trust(folder, read_trust(folder).union(keys))
+
+
+def end_trust(folder: Path, keys: Collection[PeerId] | None = None) -> None:
+    """End the trust in ``keys``, or in all publishers of this project, on the whole machine."""
+    if keys is None:
+        project = read_project(folder)
+        keys = read_trust(folder).union(project.trustable if project else ())
+    for one in {folder, *project_folders(home_of(folder))}:
+        if read_trust(one).intersection(keys):
+            with project_lock(one):
+                write_trust(one, read_trust(one).difference(keys))
