@@ -52,7 +52,7 @@ from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.executor import Executor
 from p2pfleet.runtime.executor.governor import Governor
-from p2pfleet.runtime.executor.tab_slots import TabSlots
+from p2pfleet.runtime.executor.tabs.tab_slots import TabSlots
 from p2pfleet.runtime.executor.worker_pool import WorkerPool
 from p2pfleet.runtime.power.awake import Activity, keep_awake
 from p2pfleet.runtime.power.controller import PowerController
@@ -128,7 +128,7 @@ class Machine:
         self.trusted: frozenset[PeerId] = frozenset()
         self._applying = trio.Lock()
         self.shares = ProjectShares()
-        admit = admission(executors.strangers)
+        admit = admission(executors.strangers, own=True)
         tabs = TabSlots(admit, config.devices.only)
         self.report = report_for(config, executors.strangers)
         self.trusted_report: SandboxReport | None = None
@@ -183,7 +183,9 @@ class Machine:
         self.devices = Devices(config, self.tabs, self.shares, counted, clock)
         self.browser: OwnBrowser | None = None
         if in_browser or (config.devices.gpu and config.slots):
-            self.browser = OwnBrowser(lambda: self.config, self.tabs, self.shares, counted)
+            self.browser = OwnBrowser(
+                lambda: self.config, self.tabs, self.shares, executors.strangers, counted
+            )
             self.browser.on_probed = self.apply_backend
 
     async def apply_backend(self) -> None:

@@ -7,21 +7,43 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
-from p2pfleet.core.model.job import RunOptions
+from p2pfleet.core.model.job import Limits, RunOptions
+from p2pfleet.core.rules.tabs import browser_bytes
 from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.ports.sandbox import ModelSignature, SandboxJob, StoredModel
+from p2pfleet.ports.sandbox import ModelSignature, RemoteModel, SandboxJob, StoredModel
 
 
 class TabWork(msgspec.Struct, frozen=True):
     """A job that suits tabs, and whose model has passed admission.
 
-    ``read`` is that of its :class:`StoredModel`.
+    Attributes:
+        read: That of its :class:`StoredModel`, as is ``read_weights``.
+        start_loop: For generation, starts the child that runs the decoding loop.
+        gpu_bytes: What it may take on the GPU; ``None`` for as much as the tab offers a job.
+        adapter: If not empty, it may use only the GPU of this name.
     """
 
     manifest: Manifest
     options: RunOptions
     signature: ModelSignature
     read: Callable[[int, int], bytes]
+    read_weights: Callable[[int], bytes] | None = None
+    start_loop: Callable[[Limits, RemoteModel], Awaitable[SandboxJob]] | None = None
+    gpu_bytes: int | None = None
+    adapter: str = ""
+
+    @property
+    def footprint(self) -> int:
+        """The most memory that it takes in a node's own browser, in one engine."""
+        terms, weights_bytes = self.manifest, self.options.weights_bytes
+        return browser_bytes(terms.limits.memory_bytes, terms.model_bytes, weights_bytes)
+
+
+class GpuAdapter(NamedTuple):
+    """A tab's GPU. ``name`` is empty if it has none; a ``software`` one is the processor."""
+
+    name: str
+    software: bool
 
 
 class Unsuited(Exception):
@@ -83,8 +105,13 @@ class Tab(Protocol):
 
         Its faults never blame the job. ``killed``: the tab closed, froze or paused, or on our own
         order. ``wall``: it was too slow. ``unsuited``: the model or a unit failed there, ran out of
-        memory, or gave a malformed output. After any fault the child is dead.
+        memory, or gave a malformed output. After any fault the child is dead. Loading a
+        decoder raises :class:`Unsuited` if the GPU is wrong or too slow for it.
         """
+        ...
+
+    async def adapter(self) -> GpuAdapter:
+        """Ask which GPU it would use now. Raises ``ExecutionFault`` if it has closed."""
         ...
 
     def remember(self, secret: str) -> None:

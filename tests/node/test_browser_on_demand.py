@@ -73,7 +73,7 @@ def browser(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeBrowser:
     fake = FakeBrowser(tmp_path / ("chrome.exe" if sys.platform == "win32" else "chromium"))
     fake.program.touch(0o755)
     monkeypatch.setenv("CHROMIUM", str(fake.program))
-    monkeypatch.setattr(own_browser, "run_chromium", fake.run)
+    monkeypatch.setattr("p2pfleet.node.tabs.own_pages.run_chromium", fake.run)
     monkeypatch.setattr(own_browser, "fetch_engine", dict)
     return fake
 

@@ -34,7 +34,7 @@ from p2pfleet.node.tabs.pairing import (
     Paired,
     devices_file,
 )
-from p2pfleet.runtime.executor import tab_slots
+from p2pfleet.runtime.executor.tabs import tab_slots
 from p2pfleet.system import cpu_time
 from tests.adapters.browser.scripted_tab import ScriptedTab, onnx_compute
 from tests.adapters.sandbox.guarded import guarded, until
@@ -338,7 +338,7 @@ async def test_only_its_own_browser_reaches_the_server_for_the_gpu(tmp_path, mon
         yield
 
     monkeypatch.setattr(own_browser, "browser_obstacle", lambda config: None)
-    monkeypatch.setattr(own_browser, "run_chromium", browser)
+    monkeypatch.setattr("p2pfleet.node.tabs.own_pages.run_chromium", browser)
     monkeypatch.setattr(own_browser, "current_chromium", lambda traffic: "chromium")
     async with open_node(config(tmp_path, devices=DevicesConfig(gpu=True))) as node:
         node.machine.tabs.slots.browser.ask()

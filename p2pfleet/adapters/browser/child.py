@@ -24,6 +24,7 @@ from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.comparison import ABSOLUTE_UNIT, RELATIVE_UNIT, Tolerance
 from p2pfleet.core.model.ids import cid_sha256
 from p2pfleet.core.rules.comparison import allowance
+from p2pfleet.core.rules.tabs import ADDRESS_BYTES, BESIDE_WEIGHTS_BYTES
 from p2pfleet.core.wire.tensors import decode_bundle
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature, SandboxJob, TensorSpec
 from p2pfleet.ports.tabs import TabWork
@@ -66,6 +67,9 @@ class TabChild(SandboxJob):
         self._loaded = False
         self._ended = ""
         self._items = 1
+        self._load_s = LOAD_S * (1 + work.options.weights_bytes / 2**30)
+        cpu_s = work.manifest.limits.cpu_ms / 1000
+        self._unit_s = min(WALL_FACTOR * cpu_s + WALL_GRACE_S, WALL_MAX_S)
 
     @property
     def signature(self) -> ModelSignature:
@@ -80,6 +84,20 @@ class TabChild(SandboxJob):
     async def execute_some(self, inputs: Sequence[bytes]) -> list[Execution]:
         fitting = bisect_right(list(accumulate(map(len, inputs[: self._items]))), CALL_BYTES)
         return await self._call(lambda: self._execute(inputs[: max(1, fitting)]))
+
+    async def call_decoder(self, bundle: bytes) -> bytes:
+        """Pass on one call of the decoding loop, which checks the result. The first one loads."""
+
+        async def call() -> bytes:
+            room, sizes = self._tab.message_bytes, [len(bundle)]
+            wall_s = self._load_s + self._unit_s  # any call may compile shaders
+            reply, payload = await self._ask(wall_s, "run", bundle, room, sizes=sizes, limit=room)
+            if not isinstance(reply, Done):
+                raise _unsuited("the tab gave an unexpected reply")
+            self.gpu = reply.gpu and self._loaded
+            return bytes(payload)
+
+        return await self._call(call)
 
     def peak_memory(self) -> int | None:
         return None
@@ -137,12 +155,15 @@ class TabChild(SandboxJob):
             self._scope = None
 
     async def _load(self) -> None:
-        tab, manifest = self._tab, self._work.manifest
-        size, memory = manifest.model_bytes, manifest.limits.memory_bytes
+        tab, work, manifest = self._tab, self._work, self._work.manifest
+        size, memory = manifest.model_bytes, min(manifest.limits.memory_bytes, ADDRESS_BYTES)
         if size > tab.download_bytes:
             raise _unsuited(f"its model has {_mb(size)}; {_mb(tab.download_bytes)} were agreed")
         if memory > tab.memory_bytes:
             raise _unsuited(f"it needs {_mb(memory)}; the tab has {_mb(tab.memory_bytes)}")
+        gpu_bytes = tab.memory_bytes if work.gpu_bytes is None else work.gpu_bytes
+        if decoder := work.options.decoding is not None:
+            memory, gpu_bytes = decoder_memory(work)
         reply, _ = await self._ask(
             LOAD_S,
             "load",
@@ -151,14 +172,27 @@ class TabChild(SandboxJob):
             size=size,
             memory=min(memory + 2 * size + ENGINE_BYTES, tab.memory_bytes),
             optimization="all" if self._work.options.full_optimization else "extended",
-            outputs=[output.name for output in self.signature.outputs],
-            tolerances=self._tolerances(),
+            outputs=["logits"] if decoder else [output.name for output in self.signature.outputs],
+            tolerances=self._tolerances() if gpu_bytes and not decoder else None,
+            weights=work.options.weights_bytes,
+            decoder=decoder,
+            gpu_memory=gpu_bytes,
+            adapter=work.adapter,
         )
         if isinstance(reply, Missing):
-            reply, _ = await self._ask(LOAD_S, "model", Stored(size, self._work.read), sizes=[size])
+            await self._send_weights()
+            reply, _ = await self._ask(self._load_s, "model", Stored(size, work.read), sizes=[size])
         if not isinstance(reply, Loaded):
             raise _unsuited("the tab gave an unexpected reply")
         self._loaded = True
+
+    async def _send_weights(self) -> None:
+        offset, read = 0, self._work.read_weights
+        for index in range(len(self._work.options.weights)):
+            assert read is not None
+            blob = await trio.to_thread.run_sync(read, index)
+            await self._ask(LOAD_S, "weights", blob, offset=offset, sizes=[len(blob)])
+            offset += len(blob)
 
     def _tolerances(self) -> list[tuple[float, float]] | None:
         """Return each output's absolute and relative tolerance; ``None`` keeps the GPU out."""
@@ -179,7 +213,7 @@ class TabChild(SandboxJob):
         room = min(limits.output_bytes * len(inputs), self._tab.message_bytes)
         began_s = trio.current_time()
         reply, payload = await self._ask(
-            min(WALL_FACTOR * limits.cpu_ms / 1000 + WALL_GRACE_S, WALL_MAX_S),
+            self._unit_s,
             "run",
             b"".join(inputs),
             room,
@@ -216,6 +250,13 @@ class TabChild(SandboxJob):
                 raise _unsuited(printable(reply.reason))
             return reply, data
         raise ExecutionFault("wall", f"it took longer than {wall_s:.0f} s in the tab")
+
+
+def decoder_memory(work: TabWork) -> tuple[int, int]:
+    """Divide a decoder's memory between the engine, beside its copies of the model, and the GPU."""
+    total = work.footprint - 2 * work.manifest.model_bytes
+    engine = min(total // 4, BESIDE_WEIGHTS_BYTES)
+    return engine, total - engine
 
 
 def _fits(bundle: bytes, specs: Sequence[TensorSpec], shapes: bool) -> bool:

@@ -47,7 +47,7 @@ class Reply(_Message, frozen=True):
 
 
 class Missing(Reply, frozen=True):
-    """The model is not in the tab's cache."""
+    """The tab does not have all of the model yet."""
 
 
 class Loaded(Reply, frozen=True):
@@ -68,13 +68,20 @@ class Failed(Reply, frozen=True):
     reason: Annotated[str, Meta(max_length=1000)]
 
 
+class Adapter(Reply, frozen=True):
+    """The GPU that WebGPU offers; without one, the name is empty."""
+
+    name: Annotated[str, Meta(max_length=200, pattern=r"^[ -~]*\Z")]
+    software: bool
+
+
 class Solved(Reply, frozen=True):
     """The solution of a key's puzzle."""
 
     k: Number
 
 
-Message = Hello | Beat | Missing | Loaded | Done | Failed | Solved
+Message = Hello | Beat | Missing | Loaded | Done | Failed | Adapter | Solved
 _DECODER: Final = msgspec.json.Decoder(Message)
 
 

@@ -9,17 +9,18 @@ from typing import Any, Final
 import trio
 
 from p2pfleet.adapters.browser.child import TabChild
+from p2pfleet.adapters.browser.decoder import TabDecoder
 from p2pfleet.adapters.browser.limits import Limits
 from p2pfleet.adapters.browser.link import Link, Payload
-from p2pfleet.adapters.browser.messages import Beat, Done, Hello, Reply, Solved, Violation
+from p2pfleet.adapters.browser.messages import Adapter, Beat, Done, Hello, Reply, Solved, Violation
 from p2pfleet.adapters.browser.places import NEVER
 from p2pfleet.ports.sandbox import ExecutionFault, SandboxJob
-from p2pfleet.ports.tabs import TabFigures, TabGone, TabWork
+from p2pfleet.ports.tabs import GpuAdapter, TabFigures, TabGone, TabWork
 
 TICK_S: Final = 1.0
 FROZEN_TICKS, GONE_TICKS, BEAT_TICKS = 4, 60, 10
 """Silence is counted in ticks, so that a stall of the node itself is not blamed on its tabs."""
-SOLVE_S: Final = 600.0
+SOLVE_S, ADAPTER_S = 600.0, 60.0
 SMALL_BYTES: Final = 64 * 1024
 """Replies up to this size need no share of the buffers, so large ones cannot starve them."""
 UNANSWERED_MAX: Final = 16
@@ -70,7 +71,14 @@ class BrowserTab:
         self._child = TabChild(self, work)
         if not self._ready:
             self._child.end("the tab is paused or has closed")
-        return self._child
+        return self._child if work.start_loop is None else TabDecoder(self._child, work)
+
+    async def adapter(self) -> GpuAdapter:
+        with trio.move_on_after(ADAPTER_S):
+            reply, _ = await self.ask("adapter")
+            if isinstance(reply, Adapter):
+                return GpuAdapter(reply.name, reply.software)
+        return GpuAdapter("", software=False)
 
     def remember(self, secret: str) -> None:
         self.link.send("remember", secret=secret)

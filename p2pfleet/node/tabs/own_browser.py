@@ -1,7 +1,7 @@
 """The browser that a node starts on its own machine, without a window.
 
 It has one tab for the GPU, or one for each slot where it is the only sandbox (``in_browser``).
-It runs only while a job has work for it, and is started again after an update.
+It runs only while a job has work for it or its GPU is probed, and restarts after an update.
 """
 
 from __future__ import annotations
@@ -11,30 +11,29 @@ import math
 import shutil
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import trio
 
 from p2pfleet.adapters.browser import (
-    TabsConfig,
     current_chromium,
     fetch_engine,
     find_chromium,
-    run_chromium,
-    serve_tabs,
 )
 from p2pfleet.config.devices import BROWSER_MB, TAB_MB
 from p2pfleet.config.machine_share import SMALL_UNIT_MB
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.state.volunteer.fair_share import FairShare
+from p2pfleet.node.tabs.gpu_probe import WRONG, probe
+from p2pfleet.node.tabs.own_pages import open_tabs
 from p2pfleet.node.tabs.own_tabs import OwnTabs
-from p2pfleet.node.tabs.pairing import hashed, new_secret
-from p2pfleet.ports.tabs import Tab, TabRefused
+from p2pfleet.ports.sandbox import ExecutionFault, Sandbox
+from p2pfleet.ports.tabs import Tab, Unsuited
 from p2pfleet.ports.traffic import UNLIMITED, TrafficLimit
-from p2pfleet.runtime.executor.tab_slots import BrowserDemand, TabSlot
+from p2pfleet.runtime.executor.tabs.tab_slots import BrowserDemand, TabSlot
 from p2pfleet.runtime.replies.sandbox import BrowserView, ProbeView, TabView
-from p2pfleet.system import listen
 from p2pfleet.system.browsers import BROWSERS, INSTALL_ADVICE, installation, shell_platform
 from p2pfleet.system.nurseries import background
 from p2pfleet.system.processes import is_root
@@ -47,6 +46,8 @@ LOOK_S: Final = 0.5
 IDLE_S: Final = 60.0
 STANDBY_S: Final = 20.0
 """How long claims are kept for a browser that is starting."""
+REPROBE_S: Final = 120.0
+"""After a refusal. The wait grows up to a day, which it is at once after a wrong result."""
 UPDATE_S: Final = 60.0
 LIFETIME_S: Final = 86_400.0
 """For updates that leave the program's file alone, as behind a snap's launcher."""
@@ -128,12 +129,13 @@ class OwnBrowser:
         config: Callable[[], NodeConfig],
         tabs: OwnTabs,
         fair_share: FairShare,
+        sandbox: Sandbox,
         traffic: TrafficLimit = UNLIMITED,
     ) -> None:
         self._config, self._tabs, self._fair_share = config, tabs, fair_share
-        self._traffic = traffic
+        self._sandbox, self._traffic = sandbox, traffic
         self._demand = tabs.slots.browser = BrowserDemand(config().devices.gpu)
-        self._numbers: dict[str, int] = {}  # of the tabs, by the hashes of their secrets
+        self._probe_at, self._reprobe_s = -math.inf, REPROBE_S
         self._slots: dict[int, TabSlot] = {}
         self._obstacle: str | None = None  # known without starting it
         self._failure: str | None = None  # of the last start
@@ -234,7 +236,7 @@ class OwnBrowser:
     def _wanted(self) -> bool:
         demand = self._demand
         recent = trio.current_time() - demand.asked_at < IDLE_S
-        waited_for = bool(demand.waiting) and self._tabs.takes_units
+        waited_for = (bool(demand.waiting) or self._probe_due()) and self._tabs.takes_units
         return not self._tabs.slots.paused and (recent or waited_for)
 
     async def _await_work(self) -> bool:
@@ -244,7 +246,9 @@ class OwnBrowser:
             while not self._wanted():
                 demand.changed = trio.Event()
                 # A waiting job does not signal when the energy policy allows work again.
-                with trio.move_on_after(LOOK_S if demand.waiting else math.inf):
+                with trio.move_on_after(
+                    LOOK_S if demand.waiting or self._probe_due() else math.inf
+                ):
                     await demand.changed.wait()
             return self._fetched
         return False
@@ -281,9 +285,11 @@ class OwnBrowser:
     async def _await_update(self, started: tuple[str, object]) -> None:
         """Return between calls, once the browser should be started anew."""
         with trio.move_on_after(LIFETIME_S), suppress(P2pfleetError):  # the next start reports it
-            while await self._program() == started:  # noqa: ASYNC110
+            while await self._program() == started:
+                if self._probe_due() and 0 in self._slots:  # a new browser looks for a GPU anew
+                    break
                 await trio.sleep(UPDATE_S)
-        log.info("restarting the browser, so that its newest version runs")
+        log.info("restarting the browser, for its newest version or to probe the GPU again")
         self._close_tabs()
         while self._busy():  # noqa: ASYNC110
             await trio.sleep(LOOK_S)
@@ -300,39 +306,60 @@ class OwnBrowser:
         if config.in_browser:
             # It may be another browser's or, in a folder that was moved, another system's.
             await trio.to_thread.run_sync(shutil.rmtree, profile, True)
-        secrets = [new_secret() for _ in range(self._count)]
-        self._numbers = {hashed(secret): number for number, secret in enumerate(secrets)}
-        served = TabsConfig(
-            title="this machine",
-            download_bytes=2**30,
-            tabs_max=16 * self._count,
-            own_tabs_max=16 * self._count,
-            own_buffer_bytes=TabsConfig.buffer_bytes,
-        )
-        advice = "Bring the loopback device up."
-        with listen("The browser's server", "127.0.0.1", 0, advice) as socket:
-            page = f"http://127.0.0.1:{socket.getsockname()[1]}/#start"
-            page += "&own" if config.in_browser else ""
-            urls = [
-                f"{page}{'&gpu=off' if number > 0 or not gpu else ''}&code={secret}"
-                for number, secret in enumerate(secrets)
-            ]
-            async with (
-                serve_tabs(self._serve, socket, served),
-                run_chromium(urls, profile, gpu, found[0]),
-            ):
-                self._failure, self._demand.failed = None, False
-                reach = "may reach the GPU's driver" if gpu else "run on the processor"
-                log.info("started a browser (tabs: %d), in whose sandbox jobs %s", len(urls), reach)
-                await self._await_update(found)
+        async with open_tabs(self._count, self._serve, profile, gpu, found[0]):
+            self._failure, self._demand.failed = None, False
+            reach = "may reach the GPU's driver" if gpu else "run on the processor"
+            log.info("started a browser (tabs: %d), in whose sandbox jobs %s", self._count, reach)
+            await self._await_update(found)
 
-    async def _serve(self, tab: Tab) -> None:
-        number = self._numbers.get(hashed(tab.secret))
-        if number is None:
-            raise TabRefused("This server is only for the node's own browser.")
-        gpu = self._config().devices.gpu and number == 0
+    def _probe_due(self) -> bool:
+        """Whether to probe the GPU without a job, to learn whether the node can generate."""
+        return self._demand.tries_gpu and trio.current_time() >= self._probe_at
+
+    async def _check_gpu(self, tab: Tab) -> str:
+        """Probe the GPU and return its name. Raises :class:`Unsuited` if it is refused.
+
+        Each model gets a new device, perhaps from a new driver, so no pass is remembered.
+        """
+        if self.generates or self._probe_due():
+            await self._record(await probe(tab, self._sandbox))
+        if self.probe is None or not self.generates:
+            raise Unsuited(self._demand.gpu_refusal)
+        return self.probe["adapter"]
+
+    async def _record(self, found: ProbeView) -> None:
+        before, self.probe, demand = self.probe, found, self._demand
+        if found["passed"]:
+            self._probe_at, self._reprobe_s, demand.gpu_refusal = math.inf, REPROBE_S, ""
+        else:
+            wait_s = LIFETIME_S if found["verdict"].startswith(WRONG) else self._reprobe_s
+            self._probe_at = trio.current_time() + wait_s
+            self._reprobe_s = min(LIFETIME_S, 4 * wait_s)
+            demand.gpu_refusal = f"the GPU is not used: {found['verdict']}"
+        if before is not None and before["passed"] == found["passed"]:
+            return
+        if found["passed"]:
+            log.info("the GPU (%s) has passed its probe: %s", found["adapter"], found["verdict"])
+            demand.declined.clear()
+        else:
+            log.warning("%s", demand.gpu_refusal)
+        self._tabs.slots.notify()
+        with trio.CancelScope(shield=True):  # it may end the job whose load has led here
+            await self.on_probed()
+
+    async def _serve(self, number: int, tab: Tab) -> None:
+        gpu = self._demand.tries_gpu and number == 0
+        while gpu and self._probe_due():
+            while not tab.ready:
+                await tab.changed()
+            with suppress(ExecutionFault, Unsuited):
+                await self._check_gpu(tab)
         slot = self._slots[number] = TabSlot(
-            tab, self._fair_share, lambda: jobs_bytes(self._config()), tries_gpu=gpu
+            tab,
+            self._fair_share,
+            lambda: jobs_bytes(self._config()),
+            tries_gpu=gpu,
+            probe=partial(self._check_gpu, tab) if gpu else None,
         )
         try:
             await self._tabs.use(slot)

@@ -28,8 +28,8 @@ from p2pfleet.ports.sandbox import Sandbox
 from p2pfleet.ports.tabs import Tab, TabRefused
 from p2pfleet.runtime.crypto.visitor_keys import VisitorKey
 from p2pfleet.runtime.driver import Driver
-from p2pfleet.runtime.executor.tab_admission import retry_waits
-from p2pfleet.runtime.executor.visitors import VisitorRuns
+from p2pfleet.runtime.executor.tabs.tab_admission import retry_waits
+from p2pfleet.runtime.executor.tabs.visitors import VisitorRuns
 from p2pfleet.runtime.replies.public import Tabs
 from p2pfleet.system import channel
 

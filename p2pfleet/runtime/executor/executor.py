@@ -59,9 +59,9 @@ from p2pfleet.runtime.executor.pipeline import JobPipeline
 from p2pfleet.runtime.executor.pipeline.job import OpenedJob, PipelineContext
 from p2pfleet.runtime.executor.pipeline.queue import GONE
 from p2pfleet.runtime.executor.storage_challenges import UNASKED, StorageChallenges
-from p2pfleet.runtime.executor.tab_runner import Outdated, TabRunner
+from p2pfleet.runtime.executor.tabs.tab_runner import Outdated, TabRunner
+from p2pfleet.runtime.executor.tabs.visitors import VisitorRuns
 from p2pfleet.runtime.executor.unit_keys import SecretOf, UnitCiphers, may_read, own_lock
-from p2pfleet.runtime.executor.visitors import VisitorRuns
 from p2pfleet.runtime.executor.worker_pool import KEEP_WARM_S, Loaded, WarmChild, WorkerPool
 from p2pfleet.runtime.power.metering import Metering
 

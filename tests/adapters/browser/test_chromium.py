@@ -148,7 +148,7 @@ async def test_work_moves_on_from_a_tab_that_hangs_freezes_pauses_or_closes(
 
 def erring_after(runs: int) -> dict[str, tuple[str, str]]:
     """Make the GPU's outputs wrong by 0.001, from this run on."""
-    line = "const values = await session.run(Object.fromEntries(feeds));"
+    line = "const values = await (terms.decoder ? decode(tensors) : session.run(feedsOf(tensors)));"
     wrong = f"""if (ort.env.webgpu.adapter || await ort.env.webgpu.device) {{
         self.runs = (self.runs ?? 0) + 1;
         if (self.runs > {runs}) values.y.data[5] += 0.001;

@@ -15,7 +15,7 @@ from p2pfleet.cli.dev.demo_answers import compare
 from p2pfleet.config.devices import DevicesConfig
 from p2pfleet.node.tabs import own_browser
 from p2pfleet.resources import resource_path
-from p2pfleet.runtime.executor import tab_runner
+from p2pfleet.runtime.executor.tabs import tab_runner
 from p2pfleet.ui.fleet import Fleet
 from p2pfleet.ui.server import serving
 from tests.adapters.browser.real_tab import CACHE, ENGINE, shows, start_tab

@@ -13,7 +13,7 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.model.job import PLAIN
 from p2pfleet.core.rules.tabs import UNCHECKED
 from p2pfleet.ports.sandbox import ExecutionFault, ModelSignature
-from p2pfleet.runtime.executor.visitors import VisitorRuns
+from p2pfleet.runtime.executor.tabs.visitors import VisitorRuns
 from tests.core.samples import manifest
 
 JOB, MODEL = bytes(32), b"a model"

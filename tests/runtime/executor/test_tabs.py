@@ -22,10 +22,11 @@ from p2pfleet.core.wire.tensors import Tensor, encode_bundle
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature
 from p2pfleet.ports.tabs import TabWork, Unsuited
 from p2pfleet.ports.traffic import OverBudget, TrafficLimit
-from p2pfleet.runtime.executor import inputs, tab_runner
+from p2pfleet.runtime.executor import inputs
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.pipeline import buffer, calls
-from p2pfleet.runtime.executor.tab_slots import BrowserDemand, TabSlot, TabSlots
+from p2pfleet.runtime.executor.tabs import tab_runner
+from p2pfleet.runtime.executor.tabs.tab_slots import BrowserDemand, TabSlot, TabSlots
 from p2pfleet.runtime.executor.worker_pool import WorkerPool
 from tests.adapters.sandbox.guarded import guarded, until
 from tests.runtime.fake_sandbox import FOREVER, FakeChild, FakeSandbox

@@ -3,7 +3,10 @@ const part = (/** @type {string} */ id) => /** @type {HTMLElement} */ (document.
 const checkbox = (/** @type {string} */ id) => /** @type {HTMLInputElement} */ (part(id));
 const CORES_MAX = 16;
 const { build, download } = document.body.dataset;
-const memory = Math.min(2, (navigator.deviceMemory ?? 2) / 2);
+const loopback = ["127.0.0.1", "[::1]", "localhost"].includes(location.hostname);
+const asked = new URLSearchParams(loopback ? location.hash.slice(1) : "");
+// The node keeps its own browser within the owner's limit.
+const memory = asked.has("own") ? 4 : Math.min(2, (navigator.deviceMemory ?? 2) / 2);
 
 part("memory").textContent = String(memory);
 part("battery-option").hidden = !navigator.getBattery;
@@ -41,8 +44,6 @@ function agreed() {
   return [page, `${page}index.html`].includes(document.referrer.split("?")[0]) && Number(bytes) >= Number(download);
 }
 
-const loopback = ["127.0.0.1", "[::1]", "localhost"].includes(location.hostname);
-const asked = new URLSearchParams(loopback ? location.hash.slice(1) : "");
 const unattended = asked.has("start");
 if (asked.get("gpu") === "off") checkbox("gpu").checked = false;
 if (asked.has("own")) checkbox("battery").checked = false; // the node's policy judges its own machine's battery

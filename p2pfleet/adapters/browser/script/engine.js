@@ -38,18 +38,19 @@ export class Engine {
   }
 
   /**
-   * @param {"load" | "run" | "solve"} name
+   * @param {"weights" | "load" | "run" | "solve"} name
    * @param {object} given
+   * @param {ArrayBuffer[]} [moved] Buffers of `given` that the Worker gets without a copy.
    * @returns {Promise<any>}
    */
-  call(name, given) {
+  call(name, given, moved = []) {
     const result = this.#last.then(
       () =>
         new Promise((resolve, reject) => {
           this.#ending.signal.throwIfAborted();
           this.#reject = reject;
           this.#worker.onmessage = ({ data }) => ("error" in data ? reject(new Error(data.error)) : resolve(data.result));
-          this.#worker.postMessage([name, given]);
+          this.#worker.postMessage([name, given], moved);
         }),
     );
     this.#last = result.catch(() => {});

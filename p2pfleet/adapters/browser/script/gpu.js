@@ -11,8 +11,11 @@ const SLOWER_MAX = 3;
 
 let erred = false;
 
+/** Whether the GPU may be tried on a job. */
+export const mayTry = (/** @type {Load} */ job) => !erred && !!job.tolerances && !!navigator.gpu;
+
 export class Gpu {
-  /** @type {Engine | null} */ #engine = null;
+  /** @type {Engine | null} */ #engine;
   /** @type {"untried" | "trying" | "used" | "dropped"} */ #state = "untried";
   #gap = 1;
   #untilCheck = 0;
@@ -26,8 +29,10 @@ export class Gpu {
    * @param {Load} job
    * @param {Blob} model
    * @param {Engine} cpu It has loaded the model.
+   * @param {Engine | null} engine One that has been given the model's separate weights.
    */
-  constructor(job, model, cpu) {
+  constructor(job, model, cpu, engine) {
+    this.#engine = engine;
     this.#job = job;
     this.#model = model;
     this.#cpu = cpu;
@@ -40,7 +45,7 @@ export class Gpu {
    * @param {number} limit
    */
   async run(inputs, limit) {
-    if (erred || !this.#job.tolerances || !navigator.gpu) return null;
+    if (!mayTry(this.#job)) return null;
     if (!view.checkbox("gpu").checked) {
       if (this.#engine) this.end();
       return null;
@@ -81,7 +86,7 @@ export class Gpu {
     const adapter = await navigator.gpu.requestAdapter();
     if (!adapter || (adapter.info?.isFallbackAdapter && !FORCED)) return this.#drop("the browser offers no real one");
     if (this.#state !== "trying") return;
-    const engine = (this.#engine = new Engine());
+    const engine = (this.#engine ??= new Engine());
     if (!(await engine.load("webgpu", this.#job, this.#model))) return this.#drop("the model cannot be read");
     // The first round compiles shaders and warms up WebAssembly, so only the second's times count.
     for (let round = 0; round < 2; round++) {

@@ -1,11 +1,13 @@
-// One job in this tab: its model, on the processor and perhaps on the GPU.
+// One job in this tab: its model, on the processor and perhaps on the GPU. A decoder is only on the GPU.
+import { join } from "./bundle.js";
 import * as cache from "./cache.js";
 import { Engine } from "./engine.js";
-import { Gpu } from "./gpu.js";
+import { Gpu, mayTry } from "./gpu.js";
 import { cores, useOneCore } from "./view.js";
 
 export class Job {
-  #cpu = new Engine();
+  #engine = new Engine();
+  /** @type {Engine | null} It gets a copy of separate weights, for the trial of the GPU. */ #second = null;
   #threads = cores();
   #ended = false;
   /** @type {Gpu | null} */ #gpu = null;
@@ -13,6 +15,18 @@ export class Job {
   /** @param {Load} terms */
   constructor(terms) {
     this.terms = terms;
+    if (terms.weights && mayTry(terms)) this.#second = new Engine();
+  }
+
+  /**
+   * @param {number} offset
+   * @param {Bytes[]} parts
+   */
+  async addWeights(offset, parts) {
+    const give = (/** @type {Engine} */ engine, piece = join(parts)) => engine.call("weights", { size: this.terms.weights, offset, piece }, [piece.buffer]);
+    await give(this.#engine);
+    if (this.#second) await give(this.#second).catch(() => this.#second?.end());
+    for (const part of parts) part.buffer.transfer(0);
   }
 
   /**
@@ -20,13 +34,14 @@ export class Job {
    * @param {Blob} [sent]
    */
   async load(sent) {
+    if (this.terms.weights && !sent) return false;
     const model = sent ?? (await cache.find(this.terms.model));
-    if (!model || !(await this.#loadOnCpu(model))) {
+    if (!model || !(await this.#loadEngine(model))) {
       if (sent) throw new Error("the model does not have its hash, or the browser has no room for it");
       return false;
     }
     cache.keep(this.terms.model, model, !!sent);
-    this.#gpu = new Gpu(this.terms, model, this.#cpu);
+    this.#gpu = new Gpu(this.terms, model, this.#engine, this.#second);
     return true;
   }
 
@@ -40,34 +55,35 @@ export class Job {
       if (!(await this.load())) throw new Error("the model cannot be read again");
     }
     const fromGpu = await this.#gpu?.run(inputs, limit);
-    return { ...(fromGpu ?? (await this.#cpu.run(inputs, limit))), gpu: !!fromGpu, threads: this.#threads };
+    return { ...(fromGpu ?? (await this.#engine.run(inputs, limit))), gpu: !!fromGpu || this.terms.decoder, threads: this.#threads };
   }
 
   end() {
     this.#ended = true;
+    this.#second?.end();
     this.#gpu?.end();
-    this.#cpu.end();
+    this.#engine.end();
   }
 
   /** An engine's threads are fixed when it starts, so another number needs a new one. */
   #restart() {
     this.#gpu?.end();
-    this.#cpu.end();
-    [this.#cpu, this.#threads] = [new Engine(), cores()];
+    this.#engine.end();
+    [this.#engine, this.#threads] = [new Engine(), cores()];
   }
 
   /**
    * @param {Blob} model
    * @returns {Promise<boolean>}
    */
-  async #loadOnCpu(model) {
+  async #loadEngine(model) {
     try {
-      return await this.#cpu.load("wasm", this.terms, model, this.#threads);
+      return await this.#engine.load(this.terms.decoder ? "webgpu" : "wasm", this.terms, model, this.#threads);
     } catch (error) {
       if (this.#ended || this.#threads === 1) throw error;
       useOneCore();
       this.#restart();
-      return this.#loadOnCpu(model);
+      return this.#loadEngine(model);
     }
   }
 }

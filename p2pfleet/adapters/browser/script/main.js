@@ -1,6 +1,7 @@
 // The tab from Start to Stop: it obeys the node, and says what it is doing.
 import { join } from "./bundle.js";
 import { Connection } from "./connection.js";
+import { describe } from "./device.js";
 import { Engine, download } from "./engine.js";
 import { Job } from "./job.js";
 import { holdLock, keepScreenOn, watchBattery } from "./power.js";
@@ -123,6 +124,17 @@ class Session {
         break;
       case "solve":
         this.#solve(order);
+        break;
+      case "adapter":
+        Promise.resolve(navigator.gpu?.requestAdapter())
+          .catch(() => null)
+          .then((adapter) => this.#connection.send({ type: "adapter", id: order.id, ...describe(adapter) }));
+        break;
+      case "weights":
+        this.#answer(order.id, "Loading the model", async (job) => {
+          await job.addWeights(order.offset, payload);
+          return [{ type: "missing" }];
+        });
         break;
       case "load":
         this.#drop();

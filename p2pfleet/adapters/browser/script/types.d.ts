@@ -10,11 +10,25 @@ interface Load {
   optimization: "all" | "extended";
   outputs: string[];
   tolerances: [number, number][] | null;
+  weights: number;
+  decoder: boolean;
+  gpu_memory: number;
+  adapter: string;
+}
+
+/** One call of the node's decoding loop. The first has only `patches`, and no other has them. */
+interface Script {
+  patches: [offset: number, bytes: number[]][];
+  operations: ["new" | "copy" | "free", ...number[]][];
+  past: [name: string, buffer: number, shape: number[]][];
+  present: Script["past"];
 }
 
 type Order =
   | Load
   | { type: "model"; id: number; sizes: number[] }
+  | { type: "weights"; id: number; sizes: number[]; offset: number }
+  | { type: "adapter"; id: number }
   | { type: "run"; id: number; sizes: number[]; limit: number }
   | { type: "solve"; id: number; prefix: string; point: string; bits: number }
   | { type: "drop"; reason: string }

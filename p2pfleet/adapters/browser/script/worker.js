@@ -1,5 +1,7 @@
 // A Worker that holds one model, or solves a puzzle. Its content policy lets it connect to nothing.
 import { readBundle, writeBundle } from "./bundle.js";
+import { confirm, knownFailure, restrict } from "./device.js";
+import * as kvCache from "./kv_cache.js";
 import { hexDigest } from "./sha256.js";
 
 const CALL_MS = 1000;
@@ -15,7 +17,9 @@ const ARRAYS = {
 
 /** @type {any} */ let ort;
 /** @type {any} */ let session;
-/** @type {string[]} */ let outputNames;
+/** @type {Load} */ let terms;
+/** @type {Bytes | null} A decoder's model, until its first call has patched it. */ let unopened = null;
+/** @type {Bytes | null} Separate weights, until the engine has copied them. */ let weights = null;
 
 /** Let no WebAssembly memory grow beyond `bytes`. The engine has no option for that. */
 function limitMemory(/** @type {number} */ bytes) {
@@ -27,7 +31,61 @@ function limitMemory(/** @type {number} */ bytes) {
   });
 }
 
+/**
+ * @param {Bytes} model
+ * @param {Device} device
+ */
+async function open(model, device) {
+  session = await ort.InferenceSession.create(model, {
+    executionProviders: [device],
+    externalData: weights ? [{ path: "weights", data: weights }] : undefined,
+    graphOptimizationLevel: terms.optimization,
+    logSeverityLevel: 3,
+    extra: {
+      session: { load_model_format: "ONNX" },
+      optimization: { constant_folding_max_output_size_in_bytes: "1048576" },
+    },
+  });
+  weights?.buffer.resize(0);
+  weights = unopened = null;
+}
+
+/** @param {Tensor[]} tensors */
+const feedsOf = (tensors) =>
+  Object.fromEntries(tensors.map(({ name, dtype, shape, data }) => [name, new ort.Tensor(dtype, new ARRAYS[dtype](data.buffer), shape)]));
+
+/** @param {Record<string, any>} values */
+const outputsOf = (values) =>
+  terms.outputs.map((name) => {
+    const { type, dims, data } = values[name];
+    return { name, dtype: type, shape: dims, data: new Uint8Array(data.buffer, data.byteOffset, data.byteLength) };
+  });
+
+/** Carry out one call of the node's decoding loop. */
+async function decode(/** @type {Tensor[]} */ [first, ...inputs]) {
+  /** @type {Script} */
+  const { patches, operations, past, present } = JSON.parse(new TextDecoder().decode(first.data));
+  if (unopened) {
+    for (const [offset, bytes] of patches) unopened.set(bytes, offset);
+    await open(unopened, "webgpu");
+    return null;
+  }
+  kvCache.apply(operations);
+  const feeds = { ...feedsOf(inputs), ...kvCache.tensors(ort.Tensor, past) };
+  return session.run(feeds, { logits: null, ...kvCache.tensors(ort.Tensor, present) });
+}
+
 const CALLS = {
+  /**
+   * Keep a piece of the weights. Only a resizable buffer can exceed 2 GiB and be freed at once.
+   * @param {{size: number, offset: number, piece: Bytes}} given
+   */
+  async weights({ size, offset, piece }) {
+    weights ??= new Uint8Array(new ArrayBuffer(size, { maxByteLength: size }), 0, size);
+    weights.set(piece, offset);
+    piece.buffer.transfer(0);
+  },
+
   /**
    * Return false if the model does not have its hash.
    * @param {{job: Load, model: Blob, script: string, binary: Blob, device: Device, threads: number}} given
@@ -35,20 +93,14 @@ const CALLS = {
   async load({ job, model, script, binary, device, threads }) {
     const bytes = new Uint8Array(await model.arrayBuffer().catch(() => new ArrayBuffer(0)));
     if ((await hexDigest(bytes)) !== job.model) return false;
+    terms = job;
     limitMemory(job.memory);
+    if (device === "webgpu") restrict(job);
     ort = await import(script);
     ort.env.logLevel = "error";
     Object.assign(ort.env.wasm, { numThreads: threads, initTimeout: threads > 1 ? THREADS_START_MS : 0, wasmBinary: await binary.arrayBuffer() });
-    session = await ort.InferenceSession.create(bytes, {
-      executionProviders: [device],
-      graphOptimizationLevel: job.optimization,
-      logSeverityLevel: 3,
-      extra: {
-        session: { load_model_format: "ONNX" },
-        optimization: { constant_folding_max_output_size_in_bytes: "1048576" },
-      },
-    });
-    outputNames = job.outputs;
+    if (job.decoder) unopened = bytes;
+    else await open(bytes, device);
     return true;
   },
 
@@ -61,17 +113,9 @@ const CALLS = {
     const outputs = [], us = [], began = performance.now();
     let now = began, room = limit;
     for (const input of inputs) {
-      const feeds = readBundle(input).map(({ name, dtype, shape, data }) => [
-        name,
-        new ort.Tensor(dtype, new ARRAYS[dtype](data.buffer), shape),
-      ]);
-      const values = await session.run(Object.fromEntries(feeds));
-      const output = writeBundle(
-        outputNames.map((name) => {
-          const { type, dims, data } = values[name];
-          return { name, dtype: type, shape: dims, data: new Uint8Array(data.buffer, data.byteOffset, data.byteLength) };
-        }),
-      );
+      const tensors = readBundle(input);
+      const values = await (terms.decoder ? decode(tensors) : session.run(feedsOf(tensors)));
+      const output = writeBundle(values ? outputsOf(values) : []);
       room -= output.length;
       if (room < 0 && outputs.length) break;
       if (room < 0) throw new Error(`an output has ${output.length} bytes; the limit is ${limit}`);
@@ -81,6 +125,7 @@ const CALLS = {
       us.push(Math.round(1000 * (now - before)));
       if (now - began > CALL_MS) break;
     }
+    await confirm();
     return { outputs, us };
   },
 
@@ -96,6 +141,6 @@ onmessage = async (/** @type {MessageEvent<[keyof typeof CALLS, any]>} */ { data
   } catch (error) {
     const text = error instanceof Error ? error.message : String(error);
     const memory = /bad_alloc|failed to allocate|out of memory|allocation failed|can't create a session\. failed/i.test(text);
-    postMessage({ error: memory ? "the model needs more memory than this tab gives it" : text });
+    postMessage({ error: knownFailure() || (memory ? "the model needs more memory than this tab gives it" : text) });
   }
 };

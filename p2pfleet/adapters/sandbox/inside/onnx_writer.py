@@ -52,7 +52,9 @@ def write_model(
     graph = b"".join(map(node_field, nodes)) + delimited(2, b"probe")
     graph += b"".join(initializer(name, array) for name, array in constants.items())
     graph += b"".join(input_field(name, array) for name, array in inputs.items())
-    graph += b"".join(delimited(12, _value(name, dtype, None)) for name, dtype in outputs.items())
+    graph += b"".join(
+        delimited(12, value_info(name, dtype, None)) for name, dtype in outputs.items()
+    )
     return integer(1, _IR_VERSION) + graph_field(graph) + delimited(8, integer(2, OPSET))
 
 
@@ -68,7 +70,7 @@ def initializer(name: str, array: Array) -> bytes:
 
 def input_field(name: str, array: Array) -> bytes:
     """The field of a graph that declares an input with the type and shape of ``array``."""
-    return delimited(11, _value(name, array.dtype.name, array.shape))
+    return delimited(11, value_info(name, array.dtype.name, array.shape))
 
 
 def node_field(one: Node) -> bytes:
@@ -100,8 +102,10 @@ def _tensor(name: str, array: Array) -> bytes:
     return dims + dtype + delimited(8, name) + delimited(9, array.tobytes())
 
 
-def _value(name: str, dtype: str, shape: tuple[int, ...] | None) -> bytes:
+def value_info(name: str, dtype: str, shape: Sequence[int | None] | None) -> bytes:
+    """The declaration of an input or output; ``None`` leaves an axis or the whole shape free."""
     kind = integer(1, _TYPES[dtype])
     if shape is not None:
-        kind += delimited(2, b"".join(delimited(1, integer(1, dim)) for dim in shape))
+        dims = (b"" if dim is None else integer(1, dim) for dim in shape)
+        kind += delimited(2, b"".join(delimited(1, dim) for dim in dims))
     return delimited(1, name) + delimited(2, delimited(1, kind))

@@ -6,7 +6,9 @@ child knows prompts by their item numbers, so one batch can begin while another 
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from itertools import islice
+from typing import NamedTuple
 
 import trio
 
@@ -18,18 +20,43 @@ from p2pfleet.runtime.executor.pipeline.job import OpenedJob
 from p2pfleet.runtime.executor.pipeline.queue import Step, UnitQueue
 
 
+class GroupControl(NamedTuple):
+    """The decisions that differ between a native child and a GPU.
+
+    Attributes:
+        prompts: The most prompts in progress.
+        contended: Whether others wait for the slot, so that no more units may join.
+        finish: Takes a unit's output, as :meth:`UnitQueue.finish`.
+        rest: Waits after a call that took so many seconds.
+    """
+
+    prompts: int
+    contended: Callable[[], bool]
+    finish: Callable[[Step, int, Execution], Awaitable[None]]
+    rest: Callable[[float], Awaitable[None]] | None = None
+
+
 async def run_group(
-    job: OpenedJob, queue: UnitQueue, step: Step, child: SandboxJob, slots: int, turn: trio.Lock
+    job: OpenedJob,
+    queue: UnitQueue,
+    step: Step,
+    child: SandboxJob,
+    slots: int,
+    turn: trio.Lock,
+    control: GroupControl | None = None,
 ) -> None:
     """Run ``step`` until it is empty. Ready units join until others need the slot.
 
     Whoever holds ``turn`` may execute other prompts in ``child``; the group's cache stays.
     """
-    metering, group = job.context.metering, _Group(job, queue, step)
+    control = control or GroupControl(
+        GROUP_UNITS, lambda: job.context.children.contended, queue.finish
+    )
+    metering, group = job.context.metering, _Group(job, queue, step, control)
     step.executing = True
     group.join(slots)
     while step.units:
-        ended = {}
+        ended, began = {}, trio.current_time()
         if bundles := await group.prompts():
             async with turn:
                 run = metering.began(job.id, next(iter(bundles)))  # the oldest pays for the call
@@ -37,11 +64,14 @@ async def run_group(
                     ended = await child.advance(bundles)
                 finally:
                     metering.ended(run, None)
+        busy_s = trio.current_time() - began
         for item, execution in ended.items():
             if execution is not None:
                 metering.ended(metering.began(job.id, item), 0)
             await group.ended(item, execution)
-        if not queue.suspects and not job.context.children.contended:
+        if control.rest is not None:
+            await control.rest(busy_s)
+        if not queue.suspects and not control.contended():
             group.join(slots)
         queue.advance()
 
@@ -49,17 +79,20 @@ async def run_group(
 class _Group:
     """The prompts of a step's units: by item those that have not ended, by unit the others."""
 
-    def __init__(self, job: OpenedJob, queue: UnitQueue, step: Step) -> None:
+    def __init__(self, job: OpenedJob, queue: UnitQueue, step: Step, control: GroupControl) -> None:
+        self._control = control
         assert job.drafts is not None
         self._job, self._queue, self._step, self._drafts = job, queue, step, job.drafts
         self._open: dict[int, bytes] = {}
         self._ended: dict[int, dict[int, Execution | None]] = {}
 
     def join(self, slots: int) -> None:
-        """Take ready units until the group is full, up to an equal share for each slot."""
+        """Take ready units until the group is full, up to an equal share for each slot or GPU."""
         queue, units, size = self._queue, self._step.units, self._job.options.batch or 1
         prompts = sum([size - len(self._ended.get(unit, ())) for unit in units])
-        most = min(-((prompts - GROUP_UNITS) // size), -(-len(queue.ahead) // slots) - len(units))
+        slots += sum(other.width for other in queue.consumers[1:])
+        share = -(-len(queue.ahead) // max(1, slots))
+        most = min(-((prompts - self._control.prompts) // size), share - len(units))
         if not queue.outputs.full:
             queue.take(self._step, max(0, most), skip=queue.suspects)
 
@@ -79,7 +112,7 @@ class _Group:
                     self._ended[unit] = {}
             except Malformed:
                 self._queue.suspect(self._step, unit)
-        return dict(islice(self._open.items(), GROUP_UNITS))
+        return dict(islice(self._open.items(), self._control.prompts))
 
     async def ended(self, item: int, execution: Execution | None) -> None:
         """Finish the unit with its last prompt, or have it executed alone if one was set aside."""
@@ -94,7 +127,7 @@ class _Group:
         output = encode_batch(outputs) if job.options.batch else outputs[0]
         if len(done) == len(found) and len(output) <= job.manifest.limits.output_bytes:
             cpu_us, wall_ms = sum(one.cpu_us for one in done), sum(one.wall_ms for one in done)
-            await self._queue.finish(self._step, unit, Execution(output, cpu_us, wall_ms))
+            await self._control.finish(self._step, unit, Execution(output, cpu_us, wall_ms))
         elif unit in self._step.units:
             if done:
                 self._drafts.keep(unit, outputs)

@@ -7,16 +7,19 @@ frozen in the middle of a unit, so a pause ends its child.
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
 
 import trio
+from msgspec.structs import replace
 
+from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import Cid, JobId, PeerId
+from p2pfleet.core.rules.tabs import ADDRESS_BYTES, unfit_for_tabs
 from p2pfleet.core.state.volunteer.fair_share import FairShare
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.ports.sandbox import SandboxJob
-from p2pfleet.ports.tabs import Admit, Tab, TabWork
+from p2pfleet.ports.tabs import Admit, Tab, TabWork, Unsuited
 from p2pfleet.ports.traffic import UNLIMITED, TrafficLimit
 from p2pfleet.runtime.executor.slots import Slots
 from p2pfleet.system.cpu_time import DELEGATED
@@ -30,6 +33,8 @@ class TabSlot:
             there; ``None`` on another device.
         traffic: The budget that its transfers count against.
         tries_gpu: For a browser on this machine, whether this tab may use the GPU.
+        probe: Tests that GPU, and returns its name. Raises :class:`Unsuited` if it is refused.
+        spare_bytes: The memory that the other tabs leave beside its next job.
         paired_here: Whether it is a paired tab in the owner's own browser on this machine.
         held_bytes: The most memory that its loaded job may take.
         executed: The units whose output it has supplied; of a batch, each item.
@@ -47,7 +52,9 @@ class TabSlot:
         traffic: TrafficLimit = UNLIMITED,
         tries_gpu: bool = True,
         paired_here: bool = False,
+        probe: Callable[[], Awaitable[str]] | None = None,
     ) -> None:
+        self.probe, self.spare_bytes = probe, 0
         self.tab, self.memory_bytes, self.traffic = tab, memory_bytes, traffic
         self.tries_gpu, self.paired_here = tries_gpu, paired_here
         self.executed = self.held_bytes = 0
@@ -86,13 +93,14 @@ class TabSlot:
         return job in self._warm
 
     def misfit(self, work: TabWork) -> str:
-        """Return why a job is too large for this tab; else an empty text."""
+        """Return why this tab cannot hold a job; else an empty text."""
         most = self.tab.memory_bytes
         model_bytes = work.manifest.model_bytes + work.options.weights_bytes
-        if self.memory_bytes is not None:  # a browser holds two more copies of the model
-            most = max(0, min(most, self.memory_bytes() - 2 * model_bytes))
+        if not self.local and (why := unfit_for_tabs(work.manifest, work.options.needs)):
+            return why
         for what, size, limit in (
-            ("of memory", work.manifest.limits.memory_bytes, most),
+            ("of memory", min(ADDRESS_BYTES, work.manifest.limits.memory_bytes), most),
+            ("of memory", work.footprint, self.memory_bytes() if self.memory_bytes else 2**60),
             ("for its model", model_bytes, self.tab.download_bytes),
         ):
             if size > limit:
@@ -118,6 +126,7 @@ class TabSlot:
         Raises:
             ExecutionFault: As :meth:`Tab.start`.
             OverBudget: The model does not fit into today's traffic.
+            Unsuited: The job generates text, and the GPU is refused.
         """
         if job in self._warm:
             return self._warm[job]
@@ -126,12 +135,33 @@ class TabSlot:
             self.transfer(work.manifest.model_bytes + work.options.weights_bytes)
             self.models.add(work.manifest.model)
         began = trio.current_time()
+        work = await self._reserve(work)
         child = self._warm[job] = self.tab.start(work)
-        self.held_bytes = _footprint(work)
         with self.computing():
             await child.load()
         self.load_s = trio.current_time() - began
         return child
+
+    async def _reserve(self, work: TabWork) -> TabWork:
+        """Reserve a job's memory, and let it use this machine's GPU if that passes its probe.
+
+        Other models than decoders are on the GPU as a second copy, which needs spare memory.
+        """
+        generates, second = work.options.decoding is not None, 0
+        size = work.manifest.model_bytes + work.options.weights_bytes
+        tolerant = isinstance(work.manifest.comparison, Tolerance)
+        if self.probe and tolerant and not generates and self.spare_bytes > 2 * size:
+            second = min(self.spare_bytes, work.footprint)
+        self.held_bytes = work.footprint + second
+        try:
+            if self.probe and (generates or second):
+                return replace(work, gpu_bytes=second, adapter=await self.probe())
+        except BaseException as error:
+            self.held_bytes = 0
+            if generates or not isinstance(error, Unsuited):
+                raise
+        self.held_bytes = work.footprint
+        return replace(work, gpu_bytes=0) if self.local else work
 
     def transfer(self, length: int) -> None:
         """Count bytes that are about to be sent. Raises :class:`OverBudget`."""
@@ -145,10 +175,6 @@ class TabSlot:
             self._warm.pop(owner).kill()
 
 
-def _footprint(work: TabWork) -> int:
-    return work.manifest.limits.memory_bytes + 2 * work.manifest.model_bytes
-
-
 class BrowserDemand:
     """What jobs need of the browser that this machine starts, which runs only for them.
 
@@ -157,6 +183,7 @@ class BrowserDemand:
         standby: Whether it worked when it was stopped, and has not failed or been slow to start
             since. A job may then claim a unit for it, which is how it learns of new work.
         failed: Whether it cannot run.
+        gpu_refusal: Why its GPU is not used, if that has failed the last probe.
         waiting: The jobs that claim nothing for it until it runs.
         declined: Why it is not started for a job.
         asked_at: When a job last had units for it.
@@ -166,6 +193,7 @@ class BrowserDemand:
     def __init__(self, tries_gpu: bool) -> None:
         self.tries_gpu = tries_gpu
         self.standby = self.failed = False
+        self.gpu_refusal = ""
         self.waiting: set[JobId] = set()
         self.declined: dict[JobId, str] = {}
         self.asked_at = -math.inf
@@ -209,23 +237,27 @@ class TabSlots:
 
     def local_most(self, work: TabWork) -> int:
         """Return how many tabs on this machine can hold a job at once."""
-        return len(self.present) if self.budget is None else self.budget() // _footprint(work)
+        return len(self.present) if self.budget is None else self.budget() // work.footprint
 
     def make_room(self, slot: TabSlot, job: JobId, work: TabWork) -> bool:
         """Return whether a tab may load a job now, after unloading other idle jobs for it."""
-        if not slot.local or slot.holds(job):
+        if slot.memory_bytes is None or slot.holds(job):
             return True
         slot.end()
-        return self.shed(
-            _footprint(work), lambda one: one.working_on is None and not one.holds(job)
-        )
+        fits = self.shed(work.footprint, lambda one: one.working_on is None and not one.holds(job))
+        slot.spare_bytes = slot.memory_bytes() - self._taken_bytes() - work.footprint
+        return fits
+
+    def _taken_bytes(self) -> int:
+        native = 0 if self.budget is None else self.native_bytes()
+        return native + sum(one.held_bytes for one in self.present if one.local)
 
     def shed(self, more: int = 0, may: Callable[[TabSlot], bool] = lambda one: True) -> bool:
         """Unload tabs on this machine until ``more`` bytes fit; return whether they do."""
         if self.budget is None:
             return True
         local = [one for one in self.present if one.local]
-        free = self.budget() - self.native_bytes() - more - sum(one.held_bytes for one in local)
+        free = self.budget() - self._taken_bytes() - more
         for one in filter(may, local):
             if free < 0:
                 free += one.held_bytes

@@ -20,19 +20,20 @@ from typing import Final
 import trio
 
 from p2pfleet.core.events import Event, JobUnavailable, SlotsChanged, UnitFaulted, UnitUnavailable
+from p2pfleet.core.model.decoding import GROUP_UNITS
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.model.job import Exact
-from p2pfleet.core.rules.tabs import PRIVATE
-from p2pfleet.core.wire.batches import Item, decode_batch, decode_inputs
+from p2pfleet.core.rules.tabs import NEEDS_GPU, PRIVATE, unfit_for_tabs
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, SandboxJob
 from p2pfleet.ports.tabs import TabWork, Unsuited
 from p2pfleet.ports.traffic import OverBudget
 from p2pfleet.runtime.executor.batches import run_units
-from p2pfleet.runtime.executor.comparison import verdict
 from p2pfleet.runtime.executor.pipeline import JobPipeline
+from p2pfleet.runtime.executor.pipeline.groups import GroupControl, run_group
 from p2pfleet.runtime.executor.pipeline.queue import Step
-from p2pfleet.runtime.executor.tab_admission import PackedModel, admitted
-from p2pfleet.runtime.executor.tab_slots import BrowserDemand, TabSlot, TabSlots
+from p2pfleet.runtime.executor.tabs.tab_admission import ModelGone, PackedModel, admitted
+from p2pfleet.runtime.executor.tabs.tab_check import spot_check
+from p2pfleet.runtime.executor.tabs.tab_slots import BrowserDemand, TabSlot, TabSlots
 
 log = logging.getLogger(__name__)
 
@@ -48,6 +49,9 @@ MOVE_ON_S: Final = 3.0
 SLOW_S: Final = 10.0
 SLOW_TIMES: Final = 20
 FAULTS_MAX: Final = 3
+SHRINK: Final = 8
+"""After a fault, a GPU decodes so many times fewer prompts together, in case it lacked memory."""
+REGROW_UNITS: Final = 64
 CHECK_EVERY: Final = 64
 TRIAL_S: Final = 20.0
 TRIAL_GAP_S: Final = 2.0
@@ -59,10 +63,6 @@ Outdated = Callable[[PeerId | None], str]
 publisher, and ask with ``None``."""
 
 
-class _Declined(Exception):
-    """A tab gets no more units of the job. The message says why."""
-
-
 @dataclass
 class _Use:
     """One tab's part in the job. ``faults`` counts those since its last timely call."""
@@ -72,6 +72,8 @@ class _Use:
     waiting: bool = False
     calls: int = 0
     faults: int = 0
+    prompts: int = GROUP_UNITS
+    since_fault: int = 0
     trial_s: float = 0.0
     unit_s: float = math.inf
     woken: trio.Event = field(default_factory=trio.Event)
@@ -84,6 +86,7 @@ class TabRunner:
         self._job, self._queue, self._native = pipeline.job, pipeline.queue, pipeline.calls
         self._tabs, self._outdated, self._context = tabs, outdated, pipeline.job.context
         self._work: TabWork | None = None
+        self._generates = self._job.options.decoding is not None
         self._uses: dict[TabSlot, _Use] = {}
         self._changed = trio.Event()
         self._ran_here = False  # whether this machine's browser has been ready for the job
@@ -129,7 +132,8 @@ class TabRunner:
                 self._survey(unsuited)
                 self._follow_browser(unsuited)
                 self.advance()
-                slots = self._native.slots + CLAIMS_A_TAB * self.width + self._on_standby()
+                each = 1 if self._generates else CLAIMS_A_TAB  # a slot's claims fill a group
+                slots = self._native.slots + each * self.width + self._on_standby()
                 if told != slots:
                     told = slots
                     await self._context.submit(SlotsChanged(self._job.id, slots))
@@ -167,7 +171,7 @@ class TabRunner:
         if (browser := self._browser) is None:
             return
         job, running = self._job.id, self._usable_here()
-        if why := unsuited or self._exact():
+        if why := unsuited or self._without_gpu():
             browser.declined[job] = why
         elif running:
             self._ran_here = True
@@ -203,7 +207,12 @@ class TabRunner:
         job = self._job
         if job.ciphers is not None:
             return PRIVATE
-        model = PackedModel(self._context.packs, job.manifest)
+        if (browser := self._browser) is None:
+            if why := unfit_for_tabs(job.manifest, job.inputs.needs):
+                return why
+        elif self._generates and not browser.tries_gpu:
+            return NEEDS_GPU
+        model = PackedModel(self._context.packs, job.manifest, job.options)
 
         async def check() -> TabWork:
             async with self._native.room():
@@ -211,14 +220,14 @@ class TabRunner:
 
         try:
             self._work = await admitted(check, trio.lowlevel.checkpoint)
-        except Unsuited as why:
-            return str(why)
+        except Unsuited as error:
+            return str(error)
         return ""
 
     def _candidates(self) -> list[TabSlot]:
-        """Leave out the tabs that would only take a core from a faster native child."""
-        native = self._native.slots > 0
-        return [one for one in self._tabs.present if one.tries_gpu or not native]
+        """Leave out tabs without a GPU if the job generates, or if native children are faster."""
+        needs_gpu = self._native.slots > 0 or self._generates
+        return [one for one in self._tabs.present if one.tries_gpu or not needs_gpu]
 
     def _survey(self, unsuited: str) -> None:
         known, self._uses = self._uses, {}
@@ -226,14 +235,17 @@ class TabRunner:
             self._uses[slot] = known.get(slot) or _Use(slot)
             why = unsuited if self._work is None else slot.misfit(self._work)
             if slot.local:
-                why = why or self._exact()
+                why = why or self._without_gpu()
             if why and slot not in known:
                 self._decline(slot, why)
 
-    def _exact(self) -> str:
-        """Return why this machine's GPU does not help its native slots, if it does not."""
-        exact = isinstance(self._job.manifest.comparison, Exact)
-        return EXACT if exact and self._native.slots else ""
+    def _without_gpu(self) -> str:
+        """Return why this machine's browser is of no use to a job that wants only its GPU."""
+        if not (self._native.slots or self._generates):
+            return ""
+        if isinstance(self._job.manifest.comparison, Exact):
+            return EXACT
+        return self._browser.gpu_refusal if self._browser else ""
 
     def _usable(self) -> list[_Use]:
         return [
@@ -268,8 +280,11 @@ class TabRunner:
                 except ExecutionFault as fault:
                     self._count(use, fault)
                     await trio.sleep(LOOK_S)
-        except (_Declined, OverBudget) as why:
+        except (Unsuited, OverBudget) as why:
             self._decline(use.slot, str(why))
+        except ModelGone as why:
+            await self._context.submit(JobUnavailable(self._job.id, str(why), final=False))
+            await trio.sleep(LOOK_S)
         except Exception:
             self._decline(use.slot, "of an internal error; see the node's log")
             raise
@@ -283,7 +298,7 @@ class TabRunner:
         if use.faults >= FAULTS_MAX:
             slow = fault.kind == "wall"
             why = "the tab is too slow for it" if slow else f"it fails there: {fault.reason[:200]}"
-            raise _Declined(why)
+            raise Unsuited(why)
 
     async def _calls(self, use: _Use) -> None:
         """Run units until there are no more, or until it is another job's turn."""
@@ -295,18 +310,28 @@ class TabRunner:
         if (child := await self._child(use, self._work)) is None:
             return
         until = trio.current_time() + max(TURN_S, TURN_LOADS * slot.load_s)
-        while slot.ready and not (slot.contended and trio.current_time() > until):
+
+        def over() -> bool:
+            return not slot.ready or (slot.contended and trio.current_time() > until)
+
+        while not over():
             if not await self._offered(use):
                 return
             self._check_engine()
+            if self._generates and not self._queue.suspects:
+                await self._group(use, child, over)
+                continue
             busy_s = await self._call(use, child)
             if busy_s and slot.local and self._native.slots:
                 await self._await_gpu(use, busy_s)
-            await trio.sleep(busy_s * (100 / self._context.children.governor.percent - 1))
+            await self._rest(busy_s)
+
+    async def _rest(self, busy_s: float) -> None:
+        await trio.sleep(busy_s * (100 / self._context.children.governor.percent - 1))
 
     def _check_engine(self) -> None:
         if why := self._outdated(self._job.manifest.publisher):
-            raise _Declined(why)
+            raise Unsuited(why)
 
     async def _child(self, use: _Use, work: TabWork) -> SandboxJob | None:
         """Load the model once it fits into the memory; ``None`` if the turn should end first."""
@@ -330,13 +355,13 @@ class TabRunner:
             use.trial_s = 0.0
             return
         if use.trial_s >= TRIAL_S:
-            raise _Declined(NO_GPU)
+            raise Unsuited(NO_GPU)
         use.trial_s += busy_s + TRIAL_GAP_S
         await trio.sleep(TRIAL_GAP_S)
 
     def _core(self, use: _Use) -> AbstractAsyncContextManager[object]:
         """Make a browser on this machine occupy a native slot, unless its GPU does the work."""
-        on_core = use.slot.local and not use.slot.tab.gpu
+        on_core = use.slot.local and not (use.slot.tab.gpu or self._generates)
         return self._native.room() if on_core else nullcontext()
 
     async def _offered(self, use: _Use) -> bool:
@@ -365,13 +390,12 @@ class TabRunner:
                     return 0.0
                 slot.transfer(sum(map(len, inputs.values())))
                 began = trio.current_time()
-                done, slow = await self._watched(use, child, step, inputs)
+                drafted = {unit: job.with_draft(unit, data) for unit, data in inputs.items()}
+                done, slow = await self._watched(use, child, step, drafted)
             busy_s = trio.current_time() - began
             slot.traffic.count(sum(len(one.outputs) for one in done.values()))
             use.unit_s = max(busy_s / len(done), CALL_S / CALL_UNITS)
-            if use.calls.bit_count() <= 1 or use.calls % CHECK_EVERY == 0:
-                await self._check(inputs, done)
-            use.calls += 1
+            await self._check(use, inputs, done)
             for unit, execution in done.items():
                 slot.executed += len(job.options.items_of(unit)) if unit in step.units else 0
                 await queue.finish(step, unit, execution)
@@ -387,6 +411,34 @@ class TabRunner:
         else:
             use.faults = 0
         return busy_s
+
+    async def _group(self, use: _Use, child: SandboxJob, over: Callable[[], bool]) -> None:
+        """Decode ready units together on the GPU. After a fault they return to the queue."""
+        job, queue, step = self._job, self._queue, Step(group=True)
+
+        async def finish(step: Step, unit: int, execution: Execution) -> None:
+            if unit in step.units:
+                await self._check(use, {unit: queue.ahead[unit]}, {unit: execution})
+                use.slot.executed += len(job.options.items_of(unit))
+                use.faults, use.since_fault = 0, use.since_fault + 1
+                if use.since_fault % REGROW_UNITS == 0:
+                    use.prompts = min(GROUP_UNITS, 2 * use.prompts)
+                await queue.finish(step, unit, execution)
+
+        def ends() -> bool:
+            self._check_engine()
+            return over() or use.prompts != control.prompts
+
+        control = GroupControl(use.prompts, ends, finish, self._rest)
+        try:
+            await run_group(job, queue, step, child, 0, trio.Lock(), control)
+        except ExecutionFault as fault:
+            if fault.kind != "killed":
+                log.info("the GPU gives back units of job %s: %s", job.id.hex()[:8], fault.reason)
+                use.prompts, use.since_fault = max(1, use.prompts // SHRINK), 0
+            raise
+        finally:
+            queue.put_back(step)
 
     def _blame(self, step: Step) -> None:
         """Run the units of a failed call one by one. One that fails alone gets no other tab."""
@@ -448,19 +500,9 @@ class TabRunner:
             if run is not None:
                 metering.ended(run, None)
 
-    async def _check(self, inputs: dict[int, bytes], done: dict[int, Execution]) -> None:
-        """Compute one item of a call natively too, unless nothing may run natively."""
-        if not self._native.slots:
-            return
-        options, unit = self._job.options, secrets.choice(list(done))
-        pairs: list[tuple[bytes, Item]] = [(inputs[unit], done[unit].outputs)]
-        if options.batch:
-            bundles = decode_inputs(inputs[unit], len(options.items_of(unit)))
-            pairs = list(zip(bundles, decode_batch(done[unit].outputs), strict=True))
-        bundle, theirs = secrets.choice(pairs)
-        (ours,) = await self._native.run_items(unit, [bundle])
-        if isinstance(ours, str) or isinstance(theirs, str):
-            raise ExecutionFault("unsuited", "it computed an item that fails on this machine")
-        rule = self._job.manifest.comparison
-        if await trio.to_thread.run_sync(verdict, theirs, ours, rule) != "same":
-            raise _Declined("the tab's result differs from this machine's")
+    async def _check(self, use: _Use, inputs: dict[int, bytes], done: dict[int, Execution]) -> None:
+        """Repeat an item of the first calls natively, and later of a few, if anything may."""
+        if self._native.slots and (use.calls.bit_count() <= 1 or use.calls % CHECK_EVERY == 0):
+            unit = secrets.choice(list(done))
+            await spot_check(self._job, self._native, unit, inputs[unit], done[unit].outputs)
+        use.calls += 1
