@@ -26,19 +26,28 @@ ANSWER_S = 5.0
 
 
 @click.command(epilog=exit_codes())
+@click.option("--gpu", is_flag=True, help="Test the GPU even if the node does not use it.")
 @located
-def doctor(output: Output, place: DataDir) -> None:
+def doctor(output: Output, place: DataDir, gpu: bool) -> None:
     """Check that this machine can volunteer, and suggest a fix for each problem.
 
     Works without a running node; with one, it checks that node too. Every project of the machine is
-    checked. The sandbox is tested, and --json lists each of its properties.
+    checked. The sandbox is tested, and --json lists each of its properties. If the node uses the
+    GPU, that is tested and measured too.
 
     Exits with 1 if there is a problem, and with 0 if there are only warnings.
     """
     import trio
 
+    from p2pfleet.cli.doctor import tabs
+
     context, found = _context(place)
     sandbox, more = trio.run(_examine, context, any(one.check == "node" for one in found))
+    if gpu or tabs.uses_gpu(context):
+        from p2pfleet.cli.doctor.gpu import gpu as test_gpu
+
+        with output.while_busy(lambda: "testing the GPU in a browser"):
+            more += trio.run(test_gpu)
     found = [
         msgspec.structs.replace(one, advice=rendered(one.advice, place)) for one in found + more
     ]

@@ -27,6 +27,18 @@ def tabs(context: CheckContext) -> list[Finding]:
     return found and [*found, *_engine(context.config)]
 
 
+def uses_gpu(context: CheckContext) -> bool:
+    """Whether the node is set to use its GPU, also by a flag, and nothing known prevents that."""
+    devices = context.status and context.status.get("devices")
+    if devices and (view := devices["gpu"] or devices["browser"]) and view.get("probe"):
+        return True
+    if context.config is None or not context.config.devices.gpu:
+        return False
+    from p2pfleet.node.tabs.own_browser import browser_obstacle
+
+    return browser_obstacle(context.config) is None
+
+
 def _in_browser(config: NodeConfig | None) -> bool:
     from p2pfleet.node.machine import backend_for
 
@@ -100,4 +112,4 @@ def _gpu(context: CheckContext, running: BrowserView | None) -> list[Finding]:
     assert context.config is not None
     if obstacle := browser_obstacle(context.config):
         return [Finding("GPU", "warning", obstacle.message, obstacle.suggestion)]
-    return [Finding("GPU", "unknown", "a running node tries it on each job, through a browser")]
+    return []

@@ -357,7 +357,7 @@ async def test_tabs_on_this_machine_load_no_more_jobs_than_fit_and_take_turns(pa
 
     class Noting(FakeTab):
         def start(self, work: TabWork) -> FakeChild:
-            loaded.append(1 + sum(bool(slot.held_bytes) for slot in there.tabs.present))
+            loaded.append(sum(bool(slot.held_bytes) for slot in there.tabs.present))
             return super().start(work)
 
     async with rig(packs, only=True, budget=lambda: 2 * one_job) as there:

@@ -18,7 +18,7 @@ from p2pfleet.core.model.ids import Cid, JobId, PeerId
 from p2pfleet.core.rules.tabs import ADDRESS_BYTES, unfit_for_tabs
 from p2pfleet.core.state.volunteer.fair_share import FairShare
 from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.ports.sandbox import SandboxJob
+from p2pfleet.ports.sandbox import ExecutionFault, SandboxJob
 from p2pfleet.ports.tabs import Admit, Tab, TabWork, Unsuited
 from p2pfleet.ports.traffic import UNLIMITED, TrafficLimit
 from p2pfleet.runtime.executor.slots import Slots
@@ -64,6 +64,7 @@ class TabSlot:
         self.load_s = 0.0
         self.closing = False
         self._warm: dict[JobId, SandboxJob] = {}
+        self._loaded: object = None
         self._turns = Slots(1, fair_share, self._warm.keys)
 
     @property
@@ -92,6 +93,11 @@ class TabSlot:
         """Whether it has the job's model loaded."""
         return job in self._warm
 
+    def adopt(self, job: JobId, work: TabWork) -> None:
+        """Hand separate weights on to the next part of a task, since they take long to load."""
+        if self._warm and work.options.weights and self._loaded == _identity(work):
+            self._warm[job] = self._warm.popitem()[1]
+
     def misfit(self, work: TabWork) -> str:
         """Return why this tab cannot hold a job; else an empty text."""
         most = self.tab.memory_bytes
@@ -115,7 +121,7 @@ class TabSlot:
             try:
                 yield
             except BaseException:
-                self.end(job)
+                self.end(job if self._warm else None)
                 raise
             finally:
                 self.working_on = None
@@ -136,7 +142,10 @@ class TabSlot:
             self.models.add(work.manifest.model)
         began = trio.current_time()
         work = await self._reserve(work)
+        if not self.held_bytes:
+            raise ExecutionFault("killed", "its memory was taken back during the probe")
         child = self._warm[job] = self.tab.start(work)
+        self._loaded = _identity(work)
         with self.computing():
             await child.load()
         self.load_s = trio.current_time() - began
@@ -156,11 +165,10 @@ class TabSlot:
         try:
             if self.probe and (generates or second):
                 return replace(work, gpu_bytes=second, adapter=await self.probe())
-        except BaseException as error:
-            self.held_bytes = 0
-            if generates or not isinstance(error, Unsuited):
+        except Unsuited:
+            if generates:
                 raise
-        self.held_bytes = work.footprint
+            self.held_bytes = min(self.held_bytes, work.footprint)
         return replace(work, gpu_bytes=0) if self.local else work
 
     def transfer(self, length: int) -> None:
@@ -169,10 +177,17 @@ class TabSlot:
         self.traffic.count(length)
 
     def end(self, job: JobId | None = None) -> None:
-        """Kill the child of ``job``, or of any job."""
+        """Kill the child of ``job``, or of any job and then also free reserved memory."""
+        if job is None:
+            self.held_bytes = 0
         for owner in [owner for owner in self._warm if job in (None, owner)]:
             self.held_bytes = 0
             self._warm.pop(owner).kill()
+
+
+def _identity(work: TabWork) -> object:
+    terms, options = work.manifest, replace(work.options, batch=0, items=0)
+    return terms.publisher, terms.model, terms.limits, terms.comparison, options
 
 
 class BrowserDemand:
@@ -240,11 +255,19 @@ class TabSlots:
         return len(self.present) if self.budget is None else self.budget() // work.footprint
 
     def make_room(self, slot: TabSlot, job: JobId, work: TabWork) -> bool:
-        """Return whether a tab may load a job now, after unloading other idle jobs for it."""
+        """Return whether a tab may load a job now, after unloading other idle jobs for it.
+
+        A decoder also displaces busy ones. It waits for only one tab, so they would not give way.
+        """
+        slot.adopt(job, work)
         if slot.memory_bytes is None or slot.holds(job):
             return True
         slot.end()
-        fits = self.shed(work.footprint, lambda one: one.working_on is None and not one.holds(job))
+        room = slot.memory_bytes() - self.native_bytes()
+        urgent = work.options.decoding is not None and work.footprint <= room
+        fits = self.shed(
+            work.footprint, lambda one: (urgent or one.working_on is None) and not one.holds(job)
+        )
         slot.spare_bytes = slot.memory_bytes() - self._taken_bytes() - work.footprint
         return fits
 

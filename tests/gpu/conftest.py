@@ -1,0 +1,3 @@
+from tests.weights.conftest import store
+
+__all__ = ["store"]

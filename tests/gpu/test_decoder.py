@@ -1,0 +1,177 @@
+"""The decoding loop with its model on Chromium's software adapter, beside the native one."""
+
+from __future__ import annotations
+
+import re
+from contextlib import asynccontextmanager
+
+import numpy as np
+import pytest
+from msgspec.structs import replace
+
+from p2pfleet.adapters.browser import admission
+from p2pfleet.adapters.models import reading
+from p2pfleet.adapters.sandbox import open_executors
+from p2pfleet.core.model.decoding import Decoding
+from p2pfleet.core.model.ids import cid_of
+from p2pfleet.core.model.job import Limits, RunOptions
+from p2pfleet.core.wire.generation import draft_of, prompt_bundle, with_draft
+from p2pfleet.jobs.submit.generation.decoder import store_decoder
+from p2pfleet.ports.tabs import Unsuited
+from tests.adapters.browser.gateway import StoredBytes, fault_of, gateway, loaded, work_of
+from tests.adapters.browser.real_tab import ENGINE, threaded_browser
+from tests.adapters.sandbox import models
+from tests.adapters.sandbox.guarded import guarded
+from tests.generation import masked, tiny
+from tests.generation.test_groups import PROMPTS, Grouped
+from tests.generation.test_labels import same
+from tests.generation.test_long_texts import PHI, TEXT, phi, write
+from tests.generation.test_loop import CONFIG
+from tests.gpu.support import FAULTY_ATTENTION, VERBOSE, int4
+from tests.weights.models import chain, chained
+
+LIMITS = Limits(2**29, 200_000, 2**20)
+SAMPLED = Decoding(24, masked.ENDS, temperature_ppm=900_000, top_p_ppm=900_000, seed=11)
+PLAIN = [prompt_bundle(PROMPTS[at], length) for at, length in ((1, 2), (0, 5), (4, 4))]
+
+
+class Rig:
+    def __init__(self, tab, admit, blobs, log):
+        self.tab, self.admit, self.blobs, self.log = tab, admit, blobs, log
+
+    async def work(self, model, options, limits=LIMITS):
+        manifest = work_of(models.doubling(), limits=limits).manifest
+        manifest = replace(manifest, model=cid_of(model), model_bytes=len(model))
+        stored = StoredBytes(model, tuple(self.blobs[one.cid] for one in options.weights))
+        return await self.admit(manifest, options, (), stored)
+
+    async def decoders(self, path, limits=LIMITS, **changes):
+        """Return the decoder at ``path`` on the GPU, and a native one."""
+        model, weights, _ = store_decoder(path, self.blobs.keep)
+        model = masked.with_masks(model, masked.encoded(2))
+        work = await self.work(model, RunOptions(decoding=SAMPLED, weights=weights), limits)
+        joined = b"".join(self.blobs[one.cid] for one in weights)
+        return await loaded(self.tab, replace(work, **changes)), Grouped(
+            model, SAMPLED, weights=joined
+        )
+
+
+@asynccontextmanager
+async def rig(blobs, changes=None):
+    async with (
+        open_executors(CONFIG) as executors,
+        gateway(engine_folder=ENGINE) as there,
+        threaded_browser(webgpu=True) as browser,
+    ):
+        page, log = await browser.start_tab(f"{there.url}#gpu=force", changes), []
+        await browser.call(page.on, "console", lambda message: log.append(message.text))
+        yield Rig(await there.tabs.receive(), admission(executors.strangers, own=True), blobs, log)
+
+
+async def together(child, inputs):
+    running, outputs = dict(enumerate(inputs)), {}
+    while running:
+        for number, done in (await child.advance(running)).items():
+            del running[number]
+            outputs[number] = done and done.outputs
+    return [outputs[number] for number in range(len(inputs))]
+
+
+def placements(log):
+    """Return the operators of each execution provider, from the engine's verbose log."""
+    found, provider = {}, None
+    for line in log:
+        if heading := re.search(r"placed on \[(\w+)\]", line):
+            provider = found.setdefault(heading[1], set())
+        elif node := re.search(r"VerifyEachNodeIsAssignedToAnEp\] +(\w+) \(", line):
+            provider.add(node[1])
+    return found
+
+
+@guarded(500)
+async def test_an_int4_model_with_separate_weights_gives_the_native_answers(
+    store, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(reading, "MAX_FOLDED_DECODER_BYTES", 0)
+    async with rig(store, VERBOSE) as there:
+        child, native = await there.decoders(int4(tmp_path))
+        assert len(store) > 1
+        inputs = [
+            *PLAIN,
+            *(prompt_bundle(PROMPTS[1], mask=m) for m in (masked.JSON, masked.CHOSEN)),
+        ]
+        right = draft_of(native([PLAIN[1]])[0])
+        inputs += [with_draft(PLAIN[1], one, SAMPLED.gap_ppm) for one in (right, right[:4] * 5)]
+        assert same(await together(child, inputs), native(inputs))
+        assert there.tab.gpu
+
+        # A processor fails on a token beyond the vocabulary, so the GPU must not answer either.
+        unknown = with_draft(PLAIN[1], np.int32([tiny.VOCABULARY] * 2).tobytes(), 1)
+        assert draft_of((await child.execute(unknown)).outputs) == right
+        assert await together(child, [beyond := prompt_bundle([1, tiny.VOCABULARY], 1)]) == [None]
+        assert (await fault_of(child.execute(beyond))).kind == "unsuited"
+    placed = placements(there.log)
+    print(placed)
+    large = {"MatMulNBits", "MatMul", "GroupQueryAttention", "DequantizeLinear"}
+    assert large <= placed["WebGpuExecutionProvider"]
+    assert not large & placed["CPUExecutionProvider"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["optimum", "window", "longrope-genai", "longrope-optimum"])
+@guarded(500)
+async def test_other_decoders_give_the_native_answers(store, tmp_path, kind):
+    inputs = PLAIN
+    if kind.startswith("longrope"):
+        path = write(tmp_path, phi(kind.partition("-")[2]), config=PHI)
+        inputs = [prompt_bundle(TEXT[:length], 5) for length in (40, 298, 320)]
+    elif kind == "window":
+        path = int4(tmp_path, window={"local_window_size": 42})
+    else:
+        path = write(tmp_path, tiny.decoder(kind))
+    async with rig(store) as there:
+        child, native = await there.decoders(path)
+        assert same(await together(child, inputs), native(inputs))
+
+
+OUT_OF_BOUNDS = {"kv_cache.js": ("to + i * toStride", "to + 2 ** 30")}
+LITTLE_MEMORY = {"device.js": ("limitBuffers(job.gpu_memory)", "limitBuffers(50_000)")}
+
+
+@pytest.mark.parametrize(
+    ("script", "changes", "why"),
+    [
+        (LITTLE_MEMORY, {}, "more memory on the GPU"),
+        pytest.param(None, {"adapter": "another"}, "not the one", marks=pytest.mark.long),
+        pytest.param(OUT_OF_BOUNDS, {}, "the GPU failed", marks=pytest.mark.long),
+    ],
+)
+@guarded(500)
+async def test_a_failure_of_the_device_gives_no_result(store, tmp_path, script, changes, why):
+    async with rig(store, script) as there:
+        fault = await fault_of(there.decoders(int4(tmp_path), **changes))
+        assert fault.kind == "unsuited"
+        assert why in fault.reason
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("script", "cpu_ms", "why"), [(FAULTY_ATTENTION, 200_000, "wrongly"), (None, 1, "too slow")]
+)
+@guarded(500)
+async def test_the_jobs_own_model_is_tried_first(store, tmp_path, script, cpu_ms, why):
+    async with rig(store, script) as there:
+        with pytest.raises(Unsuited, match=why):
+            await there.decoders(int4(tmp_path), replace(LIMITS, cpu_ms=cpu_ms))
+
+
+@guarded(500)
+async def test_any_model_may_have_separate_weights(store, tmp_path):
+    x = np.arange(128, dtype=np.float32)[None]
+    async with rig(store) as there:
+        work = await there.work(*store.model(chain(tmp_path, 3, 128)))
+        for gpu_bytes in (0, 2**28):
+            child = await loaded(there.tab, replace(work, gpu_bytes=gpu_bytes))
+            done = await child.execute(models.bundle(x0=x))
+            assert done.outputs == models.bundle(x3=chained(x, 3))
+            assert there.tab.gpu == bool(gpu_bytes)

@@ -1,0 +1,55 @@
+"""``python -m tests.gpu.volunteer windows|linux|linux-waiting SCRIPT run ...``
+
+With ``windows`` it has no native sandbox, and fails if it starts an unconfined child. It prints a
+line for each call of a group, and for each answer that confirms a draft. With ``linux-waiting``,
+native groups begin only once the GPU has an answer.
+"""
+
+import sys
+from functools import partial
+from pathlib import Path
+
+import trio
+from msgspec.structs import replace
+
+from p2pfleet import system
+from p2pfleet.adapters.browser import site
+from p2pfleet.adapters.inputs import arrays_from_bundle
+from p2pfleet.adapters.sandbox import selector
+from p2pfleet.adapters.sandbox.job import ChildJob
+from p2pfleet.adapters.sandbox.unconfined import UNCONFINED, UnconfinedSandbox
+from p2pfleet.cli.main import main
+from p2pfleet.config import node_file
+from p2pfleet.core.wire.generation import draft_of
+from p2pfleet.node import machine
+from p2pfleet.node.tabs import gpu_probe, own_browser
+
+GPU_HAS_ANSWERED = trio.Event()
+
+
+async def advance(child, inputs, real=ChildJob.advance):
+    if child._terms.cpu_ms == gpu_probe.LIMITS.cpu_ms:
+        return await real(child, inputs)
+    if ROLE == "linux-waiting" and not child.remote:
+        await GPU_HAS_ANSWERED.wait()
+    print("a group advances", flush=True)
+    if ended := await real(child, inputs):
+        GPU_HAS_ANSWERED.set()
+    for number, done in ended.items():
+        draft = arrays_from_bundle(inputs[number], 2**20).get("draft")
+        if done and draft is not None and draft.tobytes() == draft_of(done.outputs):
+            print("a draft is confirmed", flush=True)
+    return ended
+
+
+if __name__ == "__main__":
+    if (ROLE := sys.argv.pop(1)) == "windows":
+        selector.LINUX = replace(selector.LINUX, available=False)
+        selector.BACKENDS = [selector.LINUX, UNCONFINED]
+        system.HAS_NAMESPACES = node_file.HAS_NAMESPACES = machine.HAS_NAMESPACES = False
+        UnconfinedSandbox.start = UnconfinedSandbox.start_in = None
+    site.SCRIPT = Path(sys.argv.pop(1))
+    own_browser.is_root = lambda: False
+    machine.SandboxConfig = partial(machine.SandboxConfig, nice=0, idle=False)
+    ChildJob.advance = advance
+    main()
