@@ -16,6 +16,7 @@ import trio
 
 from p2pfleet.cli.embedded import supervise
 from p2pfleet.config.node_file import load_config
+from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import Digest, cid_of, sha256
 from p2pfleet.core.model.job import Exact, UnitInput, UnitTable
 from p2pfleet.core.wire.codec import encode
@@ -52,7 +53,7 @@ async def prepare_unseen(
         units=len(units),
         total_bytes=offset,
         limits=limits_of(request),
-        comparison=Exact(),
+        comparison=Tolerance() if request.tolerance else Exact(),
         stop=stop_of(request),
         shards=1,
         lease_ms=lease_ms(request),

@@ -110,7 +110,7 @@ def _longrope(g, layout, short_tokens, factors):
         traced = g.op("Transpose", g.op("Expand", traced, g.constant([1, 1, 1])), perm=[0, 2, 1])
         positions = g.op("Cast", g.op("Unsqueeze", "position_ids", g.constant([2])), to=1)
         angles = g.op("Concat", *[g.op("Mul", positions, traced)] * 2, axis=2)
-        return g.op("Cos", angles), g.op("Sin", angles)
+        return g.op("Cos", angles, name="cos"), g.op("Sin", angles, name="sin")
     branches = {}
     for name, length, each in zip(("else", "then"), (short_tokens, POSITIONS), frequencies):  # noqa: B905
         angles, names = np.outer(np.arange(length), each), [f"cos_{name}", f"sin_{name}"]

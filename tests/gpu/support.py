@@ -6,6 +6,7 @@ import contextlib
 import csv
 import shutil
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest.mock import patch
 
@@ -17,7 +18,7 @@ from p2pfleet.jobs.convert import quantiser
 from p2pfleet.node.tabs.gpu_probe import SOFTWARE_VARIABLE
 from tests.adapters.browser.real_tab import CACHE, needs_tabs
 from tests.e2e import small_network as small
-from tests.e2e.local import COMMAND
+from tests.e2e.local import COMMAND, p2pfleet, wait_until
 from tests.generation import tiny
 
 FAULTY_ATTENTION = {"device.js": ("/subgroup/", "/nothing/")}
@@ -55,6 +56,21 @@ def volunteer(net, system="windows", script=SCRIPT, **keys):
 
     with patch.object(small, "_node", node):
         return net.volunteer(**{"slots": 1, **keys})
+
+
+def in_background(net, folder, *command):
+    """Start a task that writes ``out.csv``; return its job, and the future of the command."""
+
+    def jobs():
+        return {one["id"] for one in net.owner.client.call("jobs")}
+
+    command += "--data-dir", net.owner.data_dir, "--wait-for-peers", "--output", "out.csv"
+    before, pool = jobs(), ThreadPoolExecutor(1)
+    done = pool.submit(p2pfleet, *command, cwd=folder, timeout_s=7200, fresh=True)
+    pool.shutdown(wait=False)
+    wait_until("the job is published", lambda: jobs() - before or done.done(), 900)
+    assert jobs() - before, done.result().stderr
+    return (jobs() - before).pop(), done
 
 
 def browser_of(one):

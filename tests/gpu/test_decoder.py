@@ -117,16 +117,19 @@ async def test_an_int4_model_with_separate_weights_gives_the_native_answers(
     assert not large & placed["CPUExecutionProvider"]
 
 
+ATTENTION = {"local_window_size": 42, "rotary_interleaved": 1, "softcap": 2.0, "smooth_softmax": 1}
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("kind", ["optimum", "window", "longrope-genai", "longrope-optimum"])
+@pytest.mark.parametrize("kind", ["optimum", *ATTENTION, "longrope-genai", "longrope-optimum"])
 @guarded(500)
 async def test_other_decoders_give_the_native_answers(store, tmp_path, kind):
     inputs = PLAIN
     if kind.startswith("longrope"):
         path = write(tmp_path, phi(kind.partition("-")[2]), config=PHI)
         inputs = [prompt_bundle(TEXT[:length], 5) for length in (40, 298, 320)]
-    elif kind == "window":
-        path = int4(tmp_path, window={"local_window_size": 42})
+    elif kind in ATTENTION:
+        path = int4(tmp_path, window={kind: ATTENTION[kind]})
     else:
         path = write(tmp_path, tiny.decoder(kind))
     async with rig(store) as there:
@@ -135,6 +138,11 @@ async def test_other_decoders_give_the_native_answers(store, tmp_path, kind):
 
 
 OUT_OF_BOUNDS = {"kv_cache.js": ("to + i * toStride", "to + 2 ** 30")}
+TOO_LARGE = {
+    "device.js": ("limitBuffers(job.gpu_memory)", ""),
+    "kv_cache.js": ("{ size, usage", "{ size: device.limits.maxBufferSize, usage"),
+}
+NO_DEVICE = {"device.js": (".filter(allowed)", '.concat("unknown")')}
 LITTLE_MEMORY = {"device.js": ("limitBuffers(job.gpu_memory)", "limitBuffers(50_000)")}
 
 
@@ -143,6 +151,8 @@ LITTLE_MEMORY = {"device.js": ("limitBuffers(job.gpu_memory)", "limitBuffers(50_
     [
         (LITTLE_MEMORY, {}, "more memory on the GPU"),
         pytest.param(None, {"adapter": "another"}, "not the one", marks=pytest.mark.long),
+        pytest.param(TOO_LARGE, {}, "too little memory", marks=pytest.mark.long),
+        pytest.param(NO_DEVICE, {}, "requestDevice", marks=pytest.mark.long),
         pytest.param(OUT_OF_BOUNDS, {}, "the GPU failed", marks=pytest.mark.long),
     ],
 )
@@ -175,3 +185,14 @@ async def test_any_model_may_have_separate_weights(store, tmp_path):
             done = await child.execute(models.bundle(x0=x))
             assert done.outputs == models.bundle(x3=chained(x, 3))
             assert there.tab.gpu == bool(gpu_bytes)
+
+
+@pytest.mark.long
+@guarded(500)
+async def test_finished_answers_leave_nothing_on_the_gpu(store, tmp_path):
+    """The caches of these answers add up to several times the memory."""
+    script = {"device.js": ("limitBuffers(job.gpu_memory)", "limitBuffers(2 ** 21)")}
+    async with rig(store, script) as there:
+        child, _ = await there.decoders(int4(tmp_path))
+        for token in range(30):
+            assert all(await together(child, [prompt_bundle([*PROMPTS[4], token], 2)] * 2))

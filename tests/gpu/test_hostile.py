@@ -31,7 +31,7 @@ def test_each_is_refused_or_stopped_and_the_node_serves_on(tmp_path):
             return net.submit(tmp_path / "model.onnx", [tmp_path / "feeds"], **terms)
 
         def outcome():
-            skipped = [one for one in node.client.call("work")["skipped"] if one["job"] == job]
+            skipped = [one for one in node.client.call("work")["skipped"] if one["id"] == job]
             log = node.node.log().splitlines()
             told = [line.partition(f"job {job[:8]}: ")[2] for line in log]
             voted = net.owner.client.call("job", job=job)["votes"] and "it runs"

@@ -22,7 +22,7 @@ from tests.e2e.local import document, finished, p2pfleet
 from tests.e2e.small_network import small_network
 from tests.generation import tiny
 from tests.generation.networks import answers, outputs, publish
-from tests.gpu.support import browser_of, rows_of, volunteer
+from tests.gpu.support import browser_of, in_background, rows_of, volunteer
 from tests.gpu.test_nodes import one_checks_the_other
 from tests.sound import recordings
 from tests.weights.models import chain, chained, external
@@ -69,14 +69,13 @@ def converted(name, folder, *options):
 def test_whisper_small_gives_the_native_tokens(net, tmp_path):
     model = converted("openai/whisper-small", tmp_path / "model")
     command = "transcribe", model, recordings.read_sentences()[0], "--language", "en"
-    node = "--data-dir", net.owner.data_dir
     with within_its_memory(volunteer(net, **DEFAULTS)):
-        terms = "--quorum", 1, "--own-cores", 0, "--audit", 1, "--detach"
-        job = document(*command, *node, *terms)["job"]["id"]
+        terms = "--quorum", 1, "--own-cores", 0, "--audit", 1
+        job, done = in_background(net, tmp_path, *command, *terms)
         basis = finished(net.owner.client, job, 3600)["basis"]
     assert (basis["executed"], basis["wrong"], basis["near"]) == (1, 0, 0)
     assert list(net.records().values()) == [(1, 0)]
-    document("job", "results", job, "--output", tmp_path / "out.csv", *node)
+    assert done.result().returncode == 0
     document(*command, "--local", "--anew", "--output", tmp_path / "local.csv")
     found, local = (
         [(row["start"], row["end"], row["text"]) for row in rows_of(tmp_path / name)]
@@ -95,7 +94,7 @@ def test_smollm2_labels_rows_on_the_gpu(net, tmp_path, kind, drafter):
         volunteer(net, "linux", unit_cpu_s=3600),
     )[:: 1 if drafter == "browser" else -1]
     texts = ["The kettle leaks.", "Fine tea!", "It works."]
-    terms = "--cpu-s", 3600, "--lease", 3600  # for the software adapter
+    terms = "--cpu-s", 3600, "--lease-s", 3600  # for the software adapter
     print(one_checks_the_other(net, kind, *nodes, 7200, model=model, texts=texts, terms=terms))
 
 

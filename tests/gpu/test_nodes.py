@@ -16,6 +16,7 @@ from tests.gpu.support import (
     browser_of,
     changed_script,
     gpu_processes,
+    in_background,
     int4,
     rows_of,
     volunteer,
@@ -46,9 +47,8 @@ class Labelling:
         self.command = "generate", model, "in.txt", "--anew", "--no-hint", *{
             "schema": ("--schema", "schema.json"), "choices": ("--choices", "good,bad,so so"),
         }[kind]  # fmt: skip
-        self.node = "--data-dir", net.owner.data_dir
-        terms += "--quorum", quorum, "--own-cores", 0, "--window", 0.2, "--batch", 1, "--detach"
-        self.job = document(*self.command, *self.node, *terms, cwd=self.folder)["job"]["id"]
+        terms += "--quorum", quorum, "--own-cores", 0, "--window", 0.2, "--batch", 1
+        self.job, self.done = in_background(net, self.folder, *self.command, *terms)
 
     def votes(self):
         return self.net.owner.client.call("job", job=self.job)["votes"]
@@ -58,7 +58,7 @@ class Labelling:
         over = finished(self.net.owner.client, self.job, patience_s)
         assert (over["failed"], over["basis"]["wrong"], over["basis"]["near"]) == (0, 0, 0)
         assert not any(against for _, against in self.net.records().values())
-        document("job", "results", self.job, "--output", "out.csv", *self.node, cwd=self.folder)
+        assert self.done.result().returncode == 0
         document(*self.command, "--local", "--output", "local.csv", cwd=self.folder)
         found, local = (rows_of(self.folder / name) for name in ("out.csv", "local.csv"))
         for row, expected in zip(found, local, strict=True):

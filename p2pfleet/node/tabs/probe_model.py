@@ -42,9 +42,10 @@ class ProbeModel:
             gate, up = (self._product(self._norm(x), width, width) for _ in range(2))
             gated = self._op("Mul", self._op("Mul", gate, self._op("Sigmoid", gate)), up)
             x = self._op("Add", x, self._product(gated, width, width))
-        codes = self._constant(self._bytes(width, VOCABULARY).view(np.int8))
+        codes = self._constant(self._bytes(width, VOCABULARY))
         scale = self._constant(np.array(width**-0.5 / 32, np.float32))
-        head = self._op("Neg", self._op("DequantizeLinear", codes, scale))  # or it would be fused
+        head = self._op("DequantizeLinear", codes, scale, self._constant(np.array(128, np.uint8)))
+        head = self._op("Neg", head)  # or it would be fused into a product that rounds
         self._fields.append(
             writer.node_field(writer.Node("MatMul", (self._norm(x), head), ("logits",), {}))
         )

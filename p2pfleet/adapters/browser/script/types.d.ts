@@ -16,9 +16,10 @@ interface Load {
   adapter: string;
 }
 
-/** One call of the node's decoding loop. The first has only `patches`, and no other has them. */
+/** One call of the node's decoding loop. The first has only `patches` and `on_cpu`, and no other has them. */
 interface Script {
   patches: [offset: number, bytes: number[]][];
+  on_cpu: string[];
   operations: ["new" | "copy" | "free", ...number[]][];
   past: [name: string, buffer: number, shape: number[]][];
   present: Script["past"];

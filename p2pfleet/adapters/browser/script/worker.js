@@ -33,11 +33,11 @@ function limitMemory(/** @type {number} */ bytes) {
 
 /**
  * @param {Bytes} model
- * @param {Device} device
+ * @param {{name: Device, forceCpuNodeNames?: string[]}} provider
  */
-async function open(model, device) {
+async function open(model, provider) {
   session = await ort.InferenceSession.create(model, {
-    executionProviders: [device],
+    executionProviders: [provider],
     externalData: weights ? [{ path: "weights", data: weights }] : undefined,
     graphOptimizationLevel: terms.optimization,
     logSeverityLevel: 3,
@@ -64,10 +64,10 @@ const outputsOf = (values) =>
 /** Carry out one call of the node's decoding loop. */
 async function decode(/** @type {Tensor[]} */ [first, ...inputs]) {
   /** @type {Script} */
-  const { patches, operations, past, present } = JSON.parse(new TextDecoder().decode(first.data));
+  const { patches, on_cpu, operations, past, present } = JSON.parse(new TextDecoder().decode(first.data));
   if (unopened) {
     for (const [offset, bytes] of patches) unopened.set(bytes, offset);
-    await open(unopened, "webgpu");
+    await open(unopened, { name: "webgpu", forceCpuNodeNames: on_cpu });
     return null;
   }
   kvCache.apply(operations);
@@ -100,7 +100,7 @@ const CALLS = {
     ort.env.logLevel = "error";
     Object.assign(ort.env.wasm, { numThreads: threads, initTimeout: threads > 1 ? THREADS_START_MS : 0, wasmBinary: await binary.arrayBuffer() });
     if (job.decoder) unopened = bytes;
-    else await open(bytes, device);
+    else await open(bytes, { name: device });
     return true;
   },
 

@@ -13,6 +13,7 @@ from typing import TypeVar
 
 import numpy as np
 
+from ..admission.onnx_graph import Reader
 from ..admission.protobuf import BadMessage, Wire, head
 from ..probe_values import integers
 from ..reading import answer
@@ -65,7 +66,7 @@ def load_remote(
     defaults = {name: _DEFAULTS[name] for name in optional}
     engine = RemoteEngine(call, layout, defaults)
     decoder = Decoder(engine, Graph(metadata, found[2]), terms)
-    engine.open(patches)
+    engine.open(patches, _imprecise_nodes(Wire(model)))
     try:
         _try(engine, terms)
     except (IndexError, ValueError) as error:
@@ -102,6 +103,24 @@ def _patches(wire: Wire) -> tuple[list[str], list[tuple[int, bytes]]]:
             )
         begin = stop
     return optional, patches
+
+
+def _imprecise_nodes(wire: Wire) -> list[str]:
+    """Name the sines and cosines, which stay on the processor.
+
+    WebGPU lets them err by 5e-4, and by any amount beyond pi. Optimum's rotary embeddings use them.
+    """
+    parsed, names = Reader(wire).model(), []
+    graphs = [(parsed.graph, False), *((one.body, True) for one in parsed.functions)]
+    while graphs:
+        graph, renamed = graphs.pop()  # the engine renames the nodes that it inlines
+        for node in graph.nodes:
+            graphs += ((inner, True) for one in node.attributes.values() for inner in one.graphs)
+            if node.op in ("Sin", "Cos"):
+                names.append(name := wire.copy(*node.name).decode(errors="replace"))
+                if renamed or not (name and name.isascii() and name.isprintable()):
+                    raise ModelError("model", f"the GPU would compute its {node.op} imprecisely")
+    return names
 
 
 def _short_texts(wire: Wire, start: int, stop: int, wanted: int) -> dict[str, int]:

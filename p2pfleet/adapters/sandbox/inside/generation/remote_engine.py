@@ -64,9 +64,9 @@ class RemoteEngine:
         self.vocabulary = 1
         self._numbers = itertools.count(1)
 
-    def open(self, patches: Sequence[tuple[int, bytes]]) -> None:
-        """Have the browser load the model, after overwriting its bytes at these offsets."""
-        self._send({"patches": [(at, list(data)) for at, data in patches]}, {})
+    def open(self, patches: Sequence[tuple[int, bytes]], on_cpu: Sequence[str]) -> None:
+        """Load the model with its bytes at these offsets overwritten, and some nodes ``on_cpu``."""
+        self._send({"patches": [(at, list(data)) for at, data in patches], "on_cpu": on_cpu}, {})
 
     def clock_ns(self) -> int:
         return time.perf_counter_ns()
