@@ -117,7 +117,7 @@ async def test_an_int4_model_with_separate_weights_gives_the_native_answers(
     assert not large & placed["CPUExecutionProvider"]
 
 
-ATTENTION = {"local_window_size": 42, "rotary_interleaved": 1, "softcap": 2.0, "smooth_softmax": 1}
+ATTENTION = {"local_window_size": 42, "rotary_interleaved": 1, "smooth_softmax": 1}
 
 
 @pytest.mark.long
@@ -152,7 +152,7 @@ LITTLE_MEMORY = {"device.js": ("limitBuffers(job.gpu_memory)", "limitBuffers(50_
         (LITTLE_MEMORY, {}, "more memory on the GPU"),
         pytest.param(None, {"adapter": "another"}, "not the one", marks=pytest.mark.long),
         pytest.param(TOO_LARGE, {}, "too little memory", marks=pytest.mark.long),
-        pytest.param(NO_DEVICE, {}, "requestDevice", marks=pytest.mark.long),
+        pytest.param(NO_DEVICE, {}, "cannot be opened", marks=pytest.mark.long),
         pytest.param(OUT_OF_BOUNDS, {}, "the GPU failed", marks=pytest.mark.long),
     ],
 )

@@ -137,6 +137,9 @@ async def test_the_loop_of_a_remote_model_has_no_onnxruntime_and_sends_only_what
         (ProbeModel().data, "reached the browser"),
         (phi("optimum"), "reached the browser"),
         (nameless.SerializeToString(), "Cos imprecisely"),
+        (attending(softcap=0.0)(ProbeModel().data), "reached the browser"),
+        (attending(softcap=50.0)(ProbeModel().data), "uses softcap"),
+        (attending(causal=0)(ProbeModel().data), "uses causal"),
         (models.external_data("/etc/passwd"), "one file"),
         (models.doubling(), "not a text decoder"),
     ):

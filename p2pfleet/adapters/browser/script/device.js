@@ -24,7 +24,11 @@ export function restrict(/** @type {Load} */ job) {
   GPUAdapter.prototype.requestDevice = async function (wanted = {}) {
     if (job.adapter && describe(this).name !== job.adapter) failure = "the GPU is not the one that was probed";
     const allowed = (/** @type {string} */ name) => !WITHHELD.test(name) && !(job.decoder && name === "shader-f16");
-    device = await request.call(this, { ...wanted, requiredFeatures: [...(wanted.requiredFeatures ?? [])].filter(allowed) });
+    const requiredFeatures = [...(wanted.requiredFeatures ?? [])].filter(allowed);
+    device = await request.call(this, { ...wanted, requiredFeatures }).catch((error) => {
+      failure ||= `the GPU cannot be opened: ${error.message}`;
+      throw error;
+    });
     device.lost.then(() => (failure ||= "the GPU was lost"));
     limitBuffers(job.gpu_memory);
     watch();
@@ -44,9 +48,6 @@ export async function confirm() {
   }
   if (failure) throw new Error(failure);
 }
-
-/** Return why the device has failed, if that is known. It explains an error better than the engine does. */
-export const knownFailure = () => failure;
 
 function watch() {
   for (const kind of ERRORS) device.pushErrorScope(kind);

@@ -1,6 +1,6 @@
 // A Worker that holds one model, or solves a puzzle. Its content policy lets it connect to nothing.
 import { readBundle, writeBundle } from "./bundle.js";
-import { confirm, knownFailure, restrict } from "./device.js";
+import { confirm, restrict } from "./device.js";
 import * as kvCache from "./kv_cache.js";
 import { hexDigest } from "./sha256.js";
 
@@ -141,6 +141,7 @@ onmessage = async (/** @type {MessageEvent<[keyof typeof CALLS, any]>} */ { data
   } catch (error) {
     const text = error instanceof Error ? error.message : String(error);
     const memory = /bad_alloc|failed to allocate|out of memory|allocation failed|can't create a session\. failed/i.test(text);
-    postMessage({ error: knownFailure() || (memory ? "the model needs more memory than this tab gives it" : text) });
+    const cause = await confirm().catch((failure) => failure.message); // the engine reports only its effects
+    postMessage({ error: cause || (memory ? "the model needs more memory than this tab gives it" : text) });
   }
 };

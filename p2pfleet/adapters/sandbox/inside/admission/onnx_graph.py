@@ -6,6 +6,7 @@ rejected, so the rules see what onnxruntime sees. Unknown fields are rejected to
 
 from __future__ import annotations
 
+import struct
 from dataclasses import dataclass, field
 
 from .onnx_tensor import (
@@ -62,6 +63,7 @@ class Attribute:
     sparse: list[SparseTensor] = field(default_factory=list)
     graphs: list[Graph] = field(default_factory=list)
     known: list[int] | None = None
+    f: float | None = None
 
     def integers(self, wire: Wire, most: int) -> list[int] | None:
         """The list of integers, or ``None`` if there are more than ``most``."""
@@ -315,7 +317,9 @@ class Reader:
                 pass
             elif key in (114, 122):
                 read_type(wire, a, b)
-            elif key not in (21, 106):
+            elif key == 21:
+                (attribute.f,) = struct.unpack("<f", wire.copy(a, b))
+            elif key != 106:
                 raise unknown(key, "an attribute")
         return attribute
 
