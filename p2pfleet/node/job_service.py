@@ -231,7 +231,13 @@ class JobService:
         while True:
             await refresh_offers(self.driver, self.clock)
             network = NetworkCapacity.of(
-                self._node, needs, self.config.meter, self._now(), draft.sharing, draft.weighted
+                self._node,
+                needs,
+                self.config.meter,
+                self._now(),
+                draft.sharing,
+                draft.weighted,
+                draft.most_threads,
             )
             if network.enough or time.monotonic() >= self._started + discovery_s:
                 return network

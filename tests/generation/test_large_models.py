@@ -135,6 +135,8 @@ def test_the_estimate_counts_shared_weights_once(draft, monkeypatch):
         for one in (Sharing(), Sharing(WEIGHTS, 1920 * MIB))
     ]
     assert cores == [2, 8]
+    needs = JobNeeds(manifest)
+    assert figures.NetworkCapacity.of(node, needs, MeterConfig(), 0, most_threads=3).auditors == 6
 
 
 @pytest.mark.parametrize(("quorum", "share_mb"), [(None, 16_384), (2, 8_192)])

@@ -77,10 +77,11 @@ class Meter:
     """Counts the metered runs."""
 
     def __init__(self) -> None:
-        self.runs = 0
+        self.runs = self.threads = 0
 
-    def began(self, job: JobId, unit: int) -> int:
+    def began(self, job: JobId, unit: int, threads: int = 1) -> int:
         self.runs += 1
+        self.threads = max(self.threads, threads)
         return 0
 
     def ended(self, run: int, cpu_us: int | None) -> None:

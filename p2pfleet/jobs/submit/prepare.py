@@ -127,6 +127,7 @@ class PreparedJob(msgspec.Struct, frozen=True):
         layout: Where the user's rows are.
         sharing: What this machine's children for the job would hold once.
         weighted: It has the default rule of tasks.
+        most_threads: The threads that one of those children may have.
     """
 
     manifest: Manifest
@@ -146,6 +147,7 @@ class PreparedJob(msgspec.Struct, frozen=True):
     layout: RowLayout = NO_ROWS
     sharing: Sharing = UNSHARED
     weighted: bool = False
+    most_threads: int = 1
 
     @property
     def options(self) -> RunOptions:
@@ -303,6 +305,7 @@ async def prepare(
         layout,
         await sandbox.sharing(model.data, manifest.limits, options_of(table)),
         request.by_reputation,
+        sandbox.most_threads(model.data, options_of(table)),
     )
 
 

@@ -77,11 +77,11 @@ class Metering:
 
     # ---- input from the executor --------------------------------------------------------------
 
-    def began(self, job: JobId, unit: int) -> int:
+    def began(self, job: JobId, unit: int, threads: int = 1) -> int:
         """Record that a unit starts computing, and return the run's id. Cheap; never raises."""
         if not self._accounts.busy:
             self._changed.set()
-        return self._accounts.began(job, unit, self._now())
+        return self._accounts.began(job, unit, self._now(), threads)
 
     def ended(self, run: int, cpu_us: int | None) -> None:
         """Record the end of a run. ``cpu_us`` is ``None`` if it gave no output."""

@@ -157,6 +157,15 @@ def test_units_that_ran_at_the_same_time_are_billed_by_their_processor_time() ->
     assert not accounts.busy
 
 
+def test_a_running_unit_is_billed_for_each_of_its_threads() -> None:
+    accounts = Accounts()
+    accounts.began(JOB, 7, Millis(9_000), threads=4)
+
+    entries = accounts.settle(interval(5.0, 5.0, joules=50.0), UNKNOWN, PLAIN, NOW)
+
+    assert joules(entries) == {7: 40.0, "node": 10.0}
+
+
 def test_a_unit_that_still_runs_is_billed_for_as_long_as_it_ran_and_pays_the_rest_at_its_end() -> (
     None
 ):

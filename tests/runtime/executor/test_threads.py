@@ -94,7 +94,7 @@ async def test_threads_fill_the_slots_unless_a_job_is_exact(packs, fitting, rule
         assert await opened(there, rule) == slots
         await executed(there, 0)
         await executed(there, 1)
-    assert threads_of(sandbox) == [threads]
+    assert threads_of(sandbox) == [threads] == [there.executor._context.metering.threads]
 
 
 @pytest.mark.parametrize("kind", ["cpu", "memory", "wall"])

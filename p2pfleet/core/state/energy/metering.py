@@ -29,6 +29,7 @@ class _Run(msgspec.Struct):
     job: JobId
     unit: int
     since: Millis
+    threads: int = 1
     counted_us: int = 0
     used_us: int | None = None
     ended_at: Millis | None = None
@@ -53,10 +54,10 @@ class Accounts:
         """Whether :meth:`settle` should be called early."""
         return len(self._ended) >= ENDED_MAX
 
-    def began(self, job: JobId, unit: int, now: Millis) -> int:
+    def began(self, job: JobId, unit: int, now: Millis, threads: int = 1) -> int:
         """Start an execution and return its handle. A withdrawn and restarted unit has two."""
         self._next += 1
-        self._running[self._next] = _Run(job, unit, now)
+        self._running[self._next] = _Run(job, unit, now, threads)
         return self._next
 
     def ended(self, run: int, used_us: int | None, now: Millis) -> None:
@@ -112,7 +113,7 @@ class Accounts:
                 bills.append((run, billed))
             else:
                 until = now if run.ended_at is None else run.ended_at
-                guessed.append((run, max(0, until - run.since) * 1000))
+                guessed.append((run, max(0, until - run.since) * 1000 * run.threads))
         # A frozen sandbox used less than the elapsed time.
         wanted = sum(asked for _, asked in guessed)
         for run, asked in guessed:

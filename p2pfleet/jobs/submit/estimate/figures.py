@@ -30,6 +30,7 @@ from p2pfleet.jobs.submit.estimate.line import Line, Shrinking
 from p2pfleet.jobs.submit.no_volunteer_timeout import cores_text
 from p2pfleet.jobs.submit.sizing import COST_MS
 from p2pfleet.ports.sandbox import Execution
+from p2pfleet.runtime.executor.slots import divide_cores
 from p2pfleet.runtime.replies.jobs import Estimate, Figures, Findings, Forecast, QuorumForecast
 from p2pfleet.runtime.waiting import waiting_view
 from p2pfleet.system import memory_for_own_jobs, usable_cores
@@ -54,7 +55,7 @@ class NetworkCapacity(msgspec.Struct, frozen=True):
     says why the others cannot. ``publishers`` is how many others have open jobs. ``checks`` is the
     median in the publisher's trust snapshot, ``None`` without one. ``cpu_w`` is the power of a busy
     thread, and ``told`` whether this machine's owner configured it. ``auditors`` is how many
-    units this machine runs at once, and ``own_cores`` how many it gives the job. ``older`` of the
+    cores this machine can use, and ``own_cores`` how many it gives the job. ``older`` of the
     volunteers run a release in ``UNCOMPRESSED``. A ``weighted`` job has the default rule of tasks.
     ``hosts`` of the project are connected.
     """
@@ -81,6 +82,7 @@ class NetworkCapacity(msgspec.Struct, frozen=True):
         now: Millis,
         sharing: Sharing = UNSHARED,
         weighted: bool = False,
+        most_threads: int = 1,
     ) -> NetworkCapacity:
         """Return the capacity that the running ``node`` sees for a job with these ``terms``."""
         records = node.membership.records
@@ -97,7 +99,7 @@ class NetworkCapacity(msgspec.Struct, frozen=True):
             cpu_w(meter, os.cpu_count() or 1),
             meter.full_w is not None,
             found,
-            min(usable_cores(), fitting),
+            math.prod(divide_cores(usable_cores(), fitting, most_threads)),
             older=sum(records[peer].software in UNCOMPRESSED for peer in found.peers(*ABLE)),
             weighted=weighted,
             hosts=len(node.connected_hosts()),
@@ -167,7 +169,7 @@ def estimate(
         layout = replace(layout, counts=(round(sum(layout.counts) * scale),))
     replicas = _replicas(manifest, network.checks)
     items, volunteers, line = options.items or manifest.units, len(network.slots), network.line
-    # A model runs on one thread, so its processor time is what a unit takes on an idle machine.
+    # The trial has one thread, so its processor time is what a unit takes on an idle machine.
     unit_s = first.cpu_us / 1e6 if options.batch else max(1, first.cpu_ms) / 1000
     outputs = items * len(first.outputs)
     job = _Job(
@@ -362,7 +364,7 @@ def _reasons(manifest: Manifest, network: NetworkCapacity, short: bool) -> dict[
     own = f"; {cores_text(cores)} here" if cores else ""
     here = (
         f"{some} connected now, {slots} units at once{busy}{own}; includes preparation, "
-        f"transfers, settlement and the audits here, {network.auditors} at once"
+        f"transfers, settlement and the audits here, on {cores_text(network.auditors)}"
     )
     nobody = "no connected volunteer can take it" if connected else "no volunteer is connected now"
     if found.not_for_tabs:

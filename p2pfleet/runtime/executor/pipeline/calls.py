@@ -159,7 +159,7 @@ class NativeCalls:
     async def run_items(self, unit: int, bundles: Sequence[bytes]) -> list[Item]:
         """Run some items of a batch outside the queue, and meter them. Raises ExecutionFault."""
         job, metering, cpu_us = self._job, self._job.context.metering, None
-        run = metering.began(job.id, job.options.items_of(unit).start)
+        run = metering.began(job.id, job.options.items_of(unit).start, self.threads)
         try:
             lend = self.child_for_check
             items, cpu_us = await run_items(bundles, lend, job.manifest.limits, self.slots)
@@ -188,6 +188,7 @@ class NativeCalls:
                 self._calls -= 1
 
     async def _group(self, step: Step, cores: int) -> None:
+        step.threads = self.threads
         async with self.child(cores=cores) as child:
             self._turns[turn := trio.Lock()] = child
             try:
@@ -217,7 +218,8 @@ class NativeCalls:
                 if job.drafts is not None and not job.options.batch:
                     inputs.update({unit: job.with_draft(unit, inputs[unit]) for unit in inputs})
                 if run is None and inputs:
-                    run = metering.began(job.id, job.options.items_of(next(iter(inputs))).start)
+                    item = job.options.items_of(next(iter(inputs))).start
+                    run = metering.began(job.id, item, self.threads)
                 yield child
 
         try:

@@ -59,7 +59,7 @@ async def run_group(
         ended, began = {}, trio.current_time()
         if bundles := await group.prompts():
             async with turn:
-                run = metering.began(job.id, next(iter(bundles)))  # the oldest pays for the call
+                run = metering.began(job.id, next(iter(bundles)), step.threads)  # the oldest pays
                 try:
                     ended = await child.advance(bundles)
                 finally:

@@ -42,6 +42,7 @@ class Step:
     def __init__(self, group: bool = False, executing: bool = False) -> None:
         self.units: dict[int, bool] = {}
         self.group, self.executing = group, executing
+        self.threads = 1  # of its child
         self.scope = trio.CancelScope()
 
 
