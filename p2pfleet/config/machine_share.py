@@ -14,6 +14,8 @@ AGREEMENT_FILE: Final = "agreement.json"
 MAX_SLOTS: Final = 1024
 UNIT_MB: Final = 2048
 """The limit of one unit in a ``node.toml`` that names none."""
+LARGE_UNIT_MB: Final = 5632
+"""Enough for a language model of 3 billion weights at int4, natively or on a GPU."""
 SMALL_UNIT_MB: Final = 512
 """The lowest memory limit that publishers fit to a job."""
 

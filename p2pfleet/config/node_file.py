@@ -26,7 +26,13 @@ from p2pfleet.config.devices import (
     checked_devices,
 )
 from p2pfleet.config.energy import checked_energy
-from p2pfleet.config.machine_share import MAX_SLOTS, UNIT_MB, Megabytes, default_settings
+from p2pfleet.config.machine_share import (
+    LARGE_UNIT_MB,
+    MAX_SLOTS,
+    UNIT_MB,
+    Megabytes,
+    default_settings,
+)
 from p2pfleet.config.network_file import MAX_BOOTSTRAP, NETWORK_FILE, load_network
 from p2pfleet.config.page import PAGE_KEYS, FileName, PageConfig, checked_page
 from p2pfleet.config.sections import keys_of, read_section
@@ -165,7 +171,9 @@ class NodeConfig(_PlainKeys, frozen=True):
         whole = self.memory_mb == self.total_memory_mb and self.memory_mb > UNIT_MB
         if not (whole and self.devices.gpu and self.slots and not self.in_browser):
             return self
-        unit_mb = max(UNIT_MB, self.memory_mb - BROWSER_MB - UNIT_MB)
+        both_mb = self.memory_mb - BROWSER_MB
+        gpu_mb = max(UNIT_MB, min(LARGE_UNIT_MB, both_mb - LARGE_UNIT_MB))
+        unit_mb = max(UNIT_MB, both_mb - gpu_mb)
         return msgspec.structs.replace(self, memory_mb=unit_mb)
 
     @property

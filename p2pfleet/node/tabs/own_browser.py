@@ -341,6 +341,7 @@ class OwnBrowser:
         if found["passed"]:
             log.info("the GPU (%s) has passed its probe: %s", found["adapter"], found["verdict"])
             demand.declined.clear()
+            demand.ask()  # the jobs that were refused so far are opened now
         else:
             log.warning("%s", demand.gpu_refusal)
         self._tabs.slots.notify()

@@ -61,7 +61,10 @@ def test_init_writes_the_share_and_the_agreement_names_it(invoke: Invoke, home: 
     assert "MemoryMax=10240M" in invoke("service", "install", "--user", "--print").stdout
 
 
-@pytest.mark.parametrize(("gib", "expected"), [(16, (5632, 2560)), (8, (2048, 2048))])
+@pytest.mark.parametrize(
+    ("gib", "expected"),
+    [(32, (10240, 6144)), (24, (6144, 6144)), (16, (5632, 2560)), (8, (2048, 2048))],
+)
 def test_a_new_volunteer_can_add_its_gpu(
     invoke: Invoke, home: Path, monkeypatch: pytest.MonkeyPatch, gib: int, expected: tuple[int, int]
 ) -> None:

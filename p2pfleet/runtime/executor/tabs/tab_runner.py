@@ -99,7 +99,16 @@ class TabRunner:
 
     @property
     def width(self) -> int:
-        """The number of tabs that take the job at once."""
+        """The number of tabs that take the job at once.
+
+        A GPU counts while its browser starts, or native groups would leave it no prompts.
+        """
+        browser = self._browser if self._generates else None
+        if browser and not (browser.failed or self._job.id in browser.declined):
+            return 1
+        return self._ready_tabs()
+
+    def _ready_tabs(self) -> int:
         usable = self._usable()
         local = sum(use.slot.local for use in usable)
         most = 0 if self._work is None else self._tabs.local_most(self._work)
@@ -133,7 +142,7 @@ class TabRunner:
                 self._follow_browser(unsuited)
                 self.advance()
                 each = 1 if self._generates else CLAIMS_A_TAB  # a slot's claims fill a group
-                slots = self._native.slots + each * self.width + self._on_standby()
+                slots = self._native.slots + each * self._ready_tabs() + self._on_standby()
                 if told != slots:
                     told = slots
                     await self._context.submit(SlotsChanged(self._job.id, slots))
