@@ -64,11 +64,13 @@ class _Rows:
 class SharedCache(_Rows):
     """For GroupQueryAttention, which writes into one buffer for past and present.
 
-    The operator takes each row's length from the mask, so padding costs no time.
+    The operator takes each row's length from the mask, so padding costs no time. The buffers begin
+    with room for the ``expected`` rows, since growing them keeps all other threads waiting.
     """
 
-    def __init__(self, engine: Engine, tokens: int) -> None:
+    def __init__(self, engine: Engine, tokens: int, expected: int) -> None:
         super().__init__(engine, tokens)
+        self._expected = expected
         self._buffers = [one.empty for one in self._layout.caches]
         self._bound: dict[int, Step] = {}  # by the number of rows; only the last is kept
 
@@ -77,7 +79,7 @@ class SharedCache(_Rows):
         row, (rows, _, width, _) = len(self._lengths), self._buffers[0].shape
         if row == rows or length > width:
             width = self._width(length)
-            rows = max(1, min(2 * row, self._tokens // width))
+            rows = max(1, min(max(2 * row, self._expected), self._tokens // width))
             self._bound = {}
             for at, old in enumerate(self._buffers):
                 _, heads, _, size = old.shape
@@ -153,9 +155,10 @@ class PaddedCache(_Rows):
         return packed
 
 
-def new_cache(engine: Engine, tokens: int) -> GroupCache:
-    """Return the kind of cache that the model can use, with memory for ``tokens`` positions."""
-    return (SharedCache if engine.layout.grouping == SHARED else PaddedCache)(engine, tokens)
+def new_cache(engine: Engine, tokens: int, rows: int) -> GroupCache:
+    """Return a cache for about so many ``rows``, with memory for ``tokens`` positions."""
+    shared = engine.layout.grouping == SHARED
+    return SharedCache(engine, tokens, rows) if shared else PaddedCache(engine, tokens)
 
 
 def fill_gap(values: list[Any], index: int) -> None:

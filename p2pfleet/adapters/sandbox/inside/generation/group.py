@@ -218,4 +218,4 @@ class Group:
 
     def _new_cache(self, length: int) -> GroupCache:
         self._cache_tokens = self._tokens_beside(length)
-        return new_cache(self._engine, self._cache_tokens)
+        return new_cache(self._engine, self._cache_tokens, min(self._most, 1 + len(self._waiting)))

@@ -82,7 +82,7 @@ def _try(engine: RemoteEngine, terms: ChildLimits) -> None:
         return engine.run(layout.outputs, feeds)
 
     def step() -> Array:
-        cache = new_cache(engine, sys.maxsize)
+        cache = new_cache(engine, sys.maxsize, len(places))
         for at in places:
             cache.add(layout.truncated(past, len(text) + at), len(text))
         return cache.step([text[at] for at in places])
