@@ -340,6 +340,7 @@ async def test_only_its_own_browser_reaches_the_server_for_the_gpu(tmp_path, mon
     monkeypatch.setattr(own_browser, "browser_obstacle", lambda config: None)
     monkeypatch.setattr("p2pfleet.node.tabs.own_pages.run_chromium", browser)
     monkeypatch.setattr(own_browser, "current_chromium", lambda traffic: "chromium")
+    monkeypatch.setattr(own_browser, "fetch_engine", dict)
     async with open_node(config(tmp_path, devices=DevicesConfig(gpu=True))) as node:
         node.machine.tabs.slots.browser.ask()
         await until(lambda: urls)

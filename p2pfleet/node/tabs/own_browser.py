@@ -220,8 +220,8 @@ class OwnBrowser:
             raise obstacle
         if not (self._fetched or self._tabs.slots.paused):
             await self._program()
-            if config.in_browser:  # a tab would only retry, and nobody would learn why
-                await trio.to_thread.run_sync(fetch_engine, abandon_on_cancel=True)
+            # A tab would only retry, and nobody would learn why.
+            await trio.to_thread.run_sync(fetch_engine, abandon_on_cancel=True)
             self._fetched = True
 
     async def _program(self) -> tuple[str, object]:
