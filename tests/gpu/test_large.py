@@ -70,7 +70,7 @@ def test_whisper_small_gives_the_native_tokens(net, tmp_path):
     model = converted("openai/whisper-small", tmp_path / "model")
     command = "transcribe", model, recordings.read_sentences()[0], "--language", "en"
     with within_its_memory(volunteer(net, **DEFAULTS)):
-        terms = "--quorum", 1, "--own-cores", 0, "--audit", 1
+        terms = "--quorum", 1, "--own-cores", 0, "--audit", 1, "--lease-s", 600
         job, done = in_background(net, tmp_path, *command, *terms)
         basis = finished(net.owner.client, job, 3600)["basis"]
     assert (basis["executed"], basis["wrong"], basis["near"]) == (1, 0, 0)
@@ -103,7 +103,7 @@ def test_a_model_of_2_3_gb_runs_on_the_processor(net, tmp_path):
     assert (tmp_path / "side.bin").stat().st_size > 2.3e9
     np.save(tmp_path / "x.npy", x)
     with within_its_memory(volunteer(net, **DEFAULTS)):
-        job = net.submit(model, [tmp_path / "x.npy"])
+        job = net.submit(model, [tmp_path / "x.npy"], lease_s=600)
         finished(net.owner.client, job, 900)
     assert (arrays_from_bundle(outputs(net, job, 1)[0], 2**20)["x35"] == chained(x, 35)).all()
 
@@ -133,7 +133,7 @@ def test_a_decoder_of_2_3_gb_generates_on_the_gpu(net, tmp_path):
     model, prompt = with_large_tables(tmp_path), list(range(5, 320, 8))
     assert (tmp_path / "side.bin").stat().st_size > 2.3e9
     with within_its_memory(volunteer(net, gpu=True, **DEFAULTS)):
-        job = publish(net, model, [prompt], Decoding(6), quorum=1, cpu_s=100)
+        job = publish(net, model, [prompt], Decoding(6), quorum=1, cpu_s=100, lease_s=600)
         finished(net.owner.client, job, 900)
     assert list(net.records().values()) == [(1, 0)]
     assert answers(net, job, 1) == [tiny.Plain(model).greedy(prompt, 6)]

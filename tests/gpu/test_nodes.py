@@ -30,6 +30,7 @@ TEXTS = [
     "Nobody here can say what this thing is good for at all.",
 ]
 """Each byte is a token, so each has over 32 after the common beginning."""
+PATIENT = "--cpu-s", 100, "--lease-s", 600
 FIELDS = {"stars": {"enum": [1, 2, 3]}, "again": {"type": "boolean"}}
 SCHEMA = {"type": "object", "properties": FIELDS, "required": [*FIELDS]}
 
@@ -37,7 +38,7 @@ SCHEMA = {"type": "object", "properties": FIELDS, "required": [*FIELDS]}
 class Labelling:
     """One ``generate`` command, which only volunteers compute."""
 
-    def __init__(self, net, kind, model=None, texts=TEXTS, quorum=2, terms=("--cpu-s", 100)):
+    def __init__(self, net, kind, model=None, texts=TEXTS, quorum=2, terms=PATIENT):
         self.net, self.folder = net, net.folder / uuid.uuid4().hex
         self.folder.mkdir()
         if model is None:
