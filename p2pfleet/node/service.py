@@ -205,7 +205,11 @@ class NodeService:
         if not node.slots or node.still or not reason:
             return reason
         browser = machine.browser if self.machine.report.backend.in_browser else None
-        if machine.tabs.lacking:
+        trusts = machine.trusted or machine.config.trusted_publishers
+        all_native = trusts and all(
+            machine.trusts(j.manifest.publisher) for j in node.jobs.values()
+        )
+        if machine.tabs.lacking and not (browser and all_native):
             if browser is None:
                 return "this node computes only in tabs, and none is ready"
             waiting = "strangers' jobs wait for the browser, which is not ready yet"

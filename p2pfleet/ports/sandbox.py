@@ -142,6 +142,8 @@ class Backend(msgspec.Struct, frozen=True, kw_only=True):
         if self.in_browser and GENERATION in needs and GENERATION not in self.accepts:
             return NEEDS_GPU
         kinds = {CLASS if need.startswith(CLASS) else need for need in needs}
+        if kinds & EVERY_NEED - self.accepts == {CLASS}:
+            return "its results depend on the kind of processor, so it is for one numeric class"
         lacking = ", ".join(sorted(map(str.strip, kinds & EVERY_NEED - self.accepts)))
         return lacking and f"it needs {lacking}, which the {self.name} back end does not support"
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Final, Literal, NamedTuple
 
+from p2pfleet.config.devices import BROWSER_MB, TAB_MB
 from p2pfleet.core.rules.tabs import MODEL_MAX_BYTES, WEIGHTS_MAX_BYTES, browser_bytes
 from p2pfleet.runtime.replies.node import Ability, Remedy, Work
 
@@ -50,7 +51,7 @@ def abilities(setup: Setup, download_mb: int = 0, memory_mb: int = 0) -> list[Ab
         if setup.where == "browser":
             found.append(_row("special", "no", f"Skips {_ONE_CLASS}."))
     elif setup.where == "nowhere":
-        found = [_row("all", "no", "Runs no jobs, for lack of a usable sandbox.", *trust)]
+        found = [_row("all", "no", "Runs no jobs: its sandbox or browser cannot be used.", *trust)]
     else:
         small = setup.where == "tabs" and setup.gpu == "off"
         how = "with small models only" if small else "in a browser, which is slower"
@@ -104,7 +105,10 @@ def _beyond_browser(
     whole = browser_bytes(memory, size, 0) if size <= MODEL_MAX_BYTES else 0
     needed_mb = max(whole, browser_bytes(memory, 0, size)) >> 20
     if setup.browser_mb is None:
-        text = f"Needs up to {needed_mb:,} MiB in that browser for the project's largest jobs."
+        text = (
+            f"Needs up to {needed_mb:,} MiB for the project's largest jobs, plus {BROWSER_MB} MiB "
+            f"for the browser and {TAB_MB} MiB for each core."
+        )
         return [_row("largest", "partly", text)]
     text = (
         f"May skip the project's largest jobs: in the browser they need up to {needed_mb:,} MiB, "

@@ -203,7 +203,7 @@ def label_view(labels: Labels) -> LabelView:
 
 def work_view(node: Node, job: Job) -> ForeignJob:
     """Describe another publisher's job, and whether this node works on it or why not."""
-    reason = job.reason
+    reason = job.reason or job.skipped
     if node.slots == 0:
         reason = "this node does not run units"
     return {

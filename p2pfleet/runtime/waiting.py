@@ -23,7 +23,8 @@ _ENTRY_ADVICE = {
 _OTHERS_ADVICE = "Volunteers who have installed p2pfleet compute more jobs than tabs do."
 _GENERATORS = (
     "Volunteers generate text on Linux, and on Windows and macOS once their owners turn on a "
-    "suitable GPU (p2pfleet work gpu on) or trust the project (p2pfleet work trust)."
+    "suitable GPU (p2pfleet work gpu on) or trust the project (p2pfleet work trust). A GPU counts "
+    "only once it has passed a test, which can take a minute after the node's start."
 )
 _TABS_ADVICE = {
     GENERATES: f"Text generation needs an installed p2pfleet. {_GENERATORS}",
@@ -68,12 +69,18 @@ _WORDS: dict[Cause, tuple[str, str]] = {
         "{has} another numeric class than this node",
         "The job's results depend on the processor, so this node can audit only volunteers of its "
         "own class. Publish from a machine like theirs, use a float32 model without {exact}, or "
-        "submit the job with {no_audit}, which prints no error bound.",
+        "submit the job with {no_audit}, which prints no error bound. Volunteers on Windows and "
+        "macOS take no job for one class, and no quantised or exact one unless they trust you.",
     ),
     "browser": (
         "compute{s} only in a browser, which cannot run this job",
         f"{_GENERATORS} A browser runs no unreviewed operators and no job for one numeric class. "
         "It loads separate weights only if a p2pfleet later than 0.4.0 has started it.",
+    ),
+    "skips": (
+        "cannot compute this job",
+        "'p2pfleet work' on a volunteer says why. In a browser, as on Windows and macOS, "
+        "volunteers skip private and exact jobs, and those that exceed their memory or GPU.",
     ),
     "version": (
         "run{s} a p2pfleet that is too old for this job",

@@ -184,7 +184,7 @@ def _warnings(status: Status) -> Iterator[str]:
 
 def _doctor(folder: Path) -> Any:
     """Run the doctor in its own process, so that its imports do not stay in this one."""
-    command = [*PROGRAM, "doctor", "--json", "--data-dir", str(folder)]
+    command = [*PROGRAM, "doctor", "--no-gpu", "--json", "--data-dir", str(folder)]
     try:
         done = subprocess.run(
             command, stdin=subprocess.DEVNULL, capture_output=True, timeout=DOCTOR_TIMEOUT_S,

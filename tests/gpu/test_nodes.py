@@ -7,7 +7,7 @@ import uuid
 
 import pytest
 
-from tests.e2e.local import document, finished, wait_until
+from tests.e2e.local import document, finished, p2pfleet, wait_until
 from tests.e2e.small_network import small_network
 from tests.generation import tiny_model
 from tests.generation.test_jobs import paused
@@ -143,3 +143,15 @@ def test_a_linux_volunteer_generates_on_its_gpu_beside_its_native_slot(tmp_path)
         Labelling(net, "schema", texts=texts, quorum=1).check()
         assert 0 < browser_of(both)["units"] < len(texts)
         assert "skips job" not in both.node.log()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("terms", [("--private",), ("--memory-mb", 1024)])
+def test_a_publisher_learns_that_its_only_volunteer_skips_the_job(tmp_path, terms):
+    with small_network(tmp_path / "net") as net:
+        small = volunteer(net, gpu=True, memory_mb=1152, total_memory_mb=1152)
+        assert wait_until("the probe", lambda: browser_of(small)["probe"], 400)["passed"]
+        (tmp_path / "in.txt").write_text(TEXTS[0])
+        command = "generate", tiny_model.write_model(tmp_path / "tiny"), "in.txt", *terms
+        done = p2pfleet(*command, "--own-cores", 0, "--data-dir", net.owner.data_dir, cwd=tmp_path)
+        assert (done.returncode, "1 cannot compute this job" in done.stderr) == (5, True)

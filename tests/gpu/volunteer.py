@@ -22,7 +22,7 @@ from p2pfleet.cli.main import main
 from p2pfleet.config import node_file
 from p2pfleet.core.wire.generation import draft_of
 from p2pfleet.node import machine
-from p2pfleet.node.tabs import gpu_probe, own_browser
+from p2pfleet.node.tabs import gpu_probe
 
 GPU_HAS_ANSWERED = trio.Event()
 
@@ -49,7 +49,6 @@ if __name__ == "__main__":
         system.HAS_NAMESPACES = node_file.HAS_NAMESPACES = machine.HAS_NAMESPACES = False
         UnconfinedSandbox.start = UnconfinedSandbox.start_in = None
     site.SCRIPT = Path(sys.argv.pop(1))
-    own_browser.is_root = lambda: False
     machine.SandboxConfig = partial(machine.SandboxConfig, nice=0, idle=False)
     ChildJob.advance = advance
     main()

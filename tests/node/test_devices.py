@@ -311,16 +311,14 @@ def test_the_gpus_browser_has_its_memory_out_of_the_total(tmp_path, total_mb, br
 
 
 @pytest.mark.parametrize(
-    ("root", "browser", "text", "why"),
+    ("browser", "text", "why"),
     [
-        (True, "chromium", "", "as root"),
-        (False, None, "", "apt-get install chromium"),
-        (False, "chromium", "total_memory_mb = 2048", "total_memory_mb to 3072"),
-        (False, "chromium", 'roles = ["publisher"]', "not a volunteer"),
+        (None, "", "apt-get install chromium"),
+        ("chromium", "total_memory_mb = 2048", "total_memory_mb to 3072"),
+        ("chromium", 'roles = ["publisher"]', "not a volunteer"),
     ],
 )
-def test_run_gpu_refuses_with_the_remedy(tmp_path, monkeypatch, root, browser, text, why) -> None:
-    monkeypatch.setattr(own_browser, "is_root", lambda: root)
+def test_run_gpu_refuses_with_the_remedy(tmp_path, monkeypatch, browser, text, why) -> None:
     monkeypatch.setattr(own_browser, "find_chromium", lambda: browser)
     monkeypatch.setattr("p2pfleet.cli.node.run.run_node", lambda *args, **how: False)
     loaded(tmp_path, text)

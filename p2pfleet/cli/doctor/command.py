@@ -26,9 +26,9 @@ ANSWER_S = 5.0
 
 
 @click.command(epilog=exit_codes())
-@click.option("--gpu", is_flag=True, help="Test the GPU even if the node does not use it.")
+@click.option("--gpu/--no-gpu", default=None, help="Test the GPU (default: if the node uses it).")
 @located
-def doctor(output: Output, place: DataDir, gpu: bool) -> None:
+def doctor(output: Output, place: DataDir, gpu: bool | None) -> None:
     """Check that this machine can volunteer, and suggest a fix for each problem.
 
     Works without a running node; with one, it checks that node too. Every project of the machine is
@@ -43,7 +43,7 @@ def doctor(output: Output, place: DataDir, gpu: bool) -> None:
 
     context, found = _context(place)
     sandbox, more = trio.run(_examine, context, any(one.check == "node" for one in found))
-    if gpu or tabs.uses_gpu(context):
+    if tabs.uses_gpu(context) if gpu is None else gpu:
         from p2pfleet.cli.doctor.gpu import gpu as test_gpu
 
         with output.while_busy(lambda: "testing the GPU in a browser"):
@@ -237,7 +237,9 @@ def _sandbox(sandbox: SandboxView, context: CheckContext) -> Finding:
 
 def _backend(backend: BackendView, context: CheckContext) -> Finding:
     seen = f"{backend['name']}: {backend['engine']}; confinement: {backend['confinement']}"
-    if backend["skips"]:
+    if backend["name"] == "browser":
+        seen += "; skips some kinds of jobs, which the node's status names"
+    elif backend["skips"]:
         seen += f"; skips jobs that need {', '.join(backend['skips'])}"
     loose = [limit for limit in backend["limits"] if not limit["held"]]
     seen += "".join(f"; {limit['name']}: {limit['detail']}" for limit in loose)
@@ -258,6 +260,8 @@ def _lines(found: Sequence[Finding], context: CheckContext) -> list[str]:
         last = f"{problems} to fix before this machine can volunteer."
     elif not context.volunteers:
         last = "No problems found."
+    elif any((one.check, one.level) == ("browser", "warning") for one in found):
+        last = "This machine computes only for trusted publishers, or in paired tabs."
     else:
         last = "This machine can run untrusted jobs."
     return [*lines, "", last]

@@ -7,8 +7,9 @@ from p2pfleet.cli.node.control import device_text
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.errors import P2pfleetError, suggest
 from p2pfleet.core.rules.consent import version_at_least
-from p2pfleet.node.projects import home_of
+from p2pfleet.node.projects import home_of, project_folders
 from p2pfleet.node.tabs.pairing import devices_file
+from p2pfleet.node.trust import trusted_in
 from p2pfleet.runtime.replies.sandbox import BrowserView, TabsView
 
 _ON_DEMAND = "it runs only while there is work"
@@ -57,12 +58,13 @@ def _engine(config: NodeConfig | None) -> list[Finding]:
 
 
 def _browser(context: CheckContext, running: TabsView | None, paired: bool) -> list[Finding]:
-    """Check the browser for strangers' jobs. A paired tab can stand in for it."""
+    """Check the browser for strangers' jobs. A paired tab or trust can stand in for it."""
     from p2pfleet.node.tabs.own_browser import browser_obstacle, missing_browser
     from p2pfleet.system.browsers import browser_name, find_browser
 
     config = context.config
-    level: Level = "warning" if paired else "problem"
+    trusts = config and (config.trusted_publishers or trusted_in(project_folders(config.data_dir)))
+    level: Level = "warning" if paired or trusts else "problem"
     if running and (view := running["browser"]):
         tabs = f"tabs: {view['tabs']}" if view["tabs"] else _ON_DEMAND
         seen = view["problem"] or f"{device_text(view)}; {tabs}"

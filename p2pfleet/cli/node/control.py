@@ -80,7 +80,7 @@ def status(output: Output, place: DataDir) -> None:
         own = {"GPU": tabs["gpu"], "this machine's browser": tabs["browser"]}
         named = [*own.items(), *((one["name"], one) for one in tabs["paired"])]
         lines += [
-            f"{'device':<10}{name}: {device_text(one)}; {one['units']} units"
+            f"{'device':<10}{name}: {device_text(one).rstrip('.')}; {one['units']} units"
             for name, one in named
             if one
         ]
@@ -153,7 +153,7 @@ def device_text(device: DeviceView | BrowserView) -> str:
 def probe_text(probe: ProbeView | None) -> str:
     """Say what the GPU's last probe found."""
     if probe is None:
-        return "not tested yet"
+        return "not tested yet; the test runs as soon as the node may compute"
     outcome = "passed the test" if probe["passed"] else "did not pass the test"
     return f"{probe['adapter']} {outcome}: {probe['verdict']}".strip()
 

@@ -82,7 +82,7 @@ def warn_of_sandbox(output: Output, config: NodeConfig, how: str, asks: bool) ->
     """
     check = check_sandbox(config)
     if check.problem:
-        jobs = "untrusted jobs" if config.trusted_publishers else "jobs"
+        jobs = "untrusted jobs" if config.trusted_publishers or not HAS_NAMESPACES else "jobs"
         output.note(f"Warning: this machine would run no {jobs}, because {check.problem}")
     if check.browser:
         offer = "The node can run most jobs in a browser's sandbox instead, more slowly."

@@ -139,8 +139,8 @@ DISCLOSURES: tuple[Disclosure, ...] = (
     Disclosure(
         key="limits",
         what=(
-            "on request: your limits for one unit (memory, CPU time, output), and which kinds of "
-            "models and operators your node accepts"
+            "on request: your limits for one unit (memory, CPU time, output), which kinds of "
+            "models and operators your node accepts, and which jobs of that peer it cannot compute"
         ),
         to="connected",
         why="A publisher learns why volunteers skip its job.",

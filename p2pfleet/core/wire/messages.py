@@ -851,6 +851,8 @@ class Skipped(Packed, frozen=True):
 class TabsOffer(Packed, frozen=True, tag="tabs"):
     """A gateway's answer to :class:`OfferWanted`: its ready ``tabs``, the most memory and download
     that one of them allows, and the receiver's jobs that they skip. Since version 1.6.
+
+    With no tabs, ``skipped`` has the jobs that the sender itself cannot compute.
     """
 
     tabs: Annotated[int, Meta(ge=0, le=65_535)]

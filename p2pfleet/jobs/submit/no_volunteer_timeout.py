@@ -50,6 +50,13 @@ def is_summary(job: JobView) -> bool:
     return job["reason"] in (job["waiting"] and job["waiting"]["summary"], upload_summary(job))
 
 
+def _is_skipped(job: JobView) -> bool:
+    """Whether a volunteer has given the job up, and no other that is connected may yet take it."""
+    waiting = job["waiting"]
+    causes = {one["cause"] for one in waiting["causes"]} if waiting and not waiting["able"] else ()
+    return "skips" in causes and "unavailable" not in causes
+
+
 class NoVolunteerTimeout:
     """Fail a job that no volunteer joins within ``timeout_s``; ``None`` waits forever.
 
@@ -62,6 +69,7 @@ class NoVolunteerTimeout:
         self._timeout_s = timeout_s
         self._deadline = None if timeout_s is None else time.monotonic() + timeout_s
         self._sent_bytes, self._sleep = 0, SleepWatch()
+        self._joined = False
 
     def restart(self) -> None:
         """Start the time again, unless it has ended for good."""
@@ -69,7 +77,9 @@ class NoVolunteerTimeout:
             self._deadline = time.monotonic() + (self._timeout_s or 0)
 
     def check(self, job: JobView, advice: str) -> None:
-        """Check the view of an active job. The timeout ends for good once a volunteer has joined.
+        """Check the view of an active job.
+
+        Once a volunteer has joined, the time runs only while those connected skip the job.
 
         Args:
             job: The job's view.
@@ -78,9 +88,13 @@ class NoVolunteerTimeout:
         Raises:
             P2pfleetError: The time is up (NO_PEERS). It counts the connected volunteers by cause.
         """
-        if job["volunteers"] or done_units(job) or job["certified"]:
+        self._joined |= bool(job["volunteers"])
+        if done_units(job) or job["certified"]:
             self._deadline = None
         if self._deadline is None or job.get("own_cores"):
+            return
+        if self._joined and not _is_skipped(job):
+            self.restart()
             return
         sent = upload["sent_bytes"] if (upload := job.get("upload")) else 0
         tabs = (

@@ -36,7 +36,6 @@ from p2pfleet.runtime.executor.tabs.tab_slots import BrowserDemand, TabSlot
 from p2pfleet.runtime.replies.sandbox import BrowserView, ProbeView, TabView
 from p2pfleet.system.browsers import BROWSERS, INSTALL_ADVICE, installation, shell_platform
 from p2pfleet.system.nurseries import background
-from p2pfleet.system.processes import is_root
 
 log = logging.getLogger(__name__)
 
@@ -80,7 +79,8 @@ def browser_obstacle(config: NodeConfig) -> P2pfleetError | None:
         return usage_error(
             f"the browser for strangers' jobs needs {least_mb:,} MiB, and the limit is "
             f"{config.units_memory_mb:,} MiB.",
-            f"Set total_memory_mb to {least_mb + SMALL_UNIT_MB} or more in node.toml.",
+            f"Set total_memory_mb to {least_mb + SMALL_UNIT_MB} or more in node.toml, so that "
+            "usual jobs fit too.",
         )
     return None
 
@@ -101,11 +101,6 @@ def _gpu_obstacle(config: NodeConfig) -> P2pfleetError | None:
         return usage_error(
             "the GPU would get no work, because this node is not a volunteer.",
             'Add "volunteer" to roles in node.toml, and set slots to 1 or more.',
-        )
-    if is_root():
-        return usage_error(
-            "the GPU cannot be used as root, because the browser's sandbox does not work then.",
-            "Run the node as an ordinary user.",
         )
     if missing_browser():
         return usage_error(

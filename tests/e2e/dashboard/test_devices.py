@@ -90,7 +90,6 @@ def test_a_cars_screen_is_paired_computes_stops_on_a_drive_and_is_removed(
 async def test_the_nodes_own_browser_without_a_gpu_computes_only_if_nothing_else_may(
     tmp_path, monkeypatch, caplog, only
 ):
-    monkeypatch.setattr(own_browser, "is_root", lambda: False)  # root's browser then runs as nobody
     monkeypatch.setattr(tab_runner, "TRIAL_S", 0)
     caplog.set_level("INFO")
     settings = {"devices": DevicesConfig(gpu=True, only=only), "slow_s": 0.1}

@@ -14,6 +14,7 @@ from p2pfleet.cli.progress import JobProgress
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import ExitCode, P2pfleetError, for_caller
 from p2pfleet.core.state.publisher.stalls import Stranded
+from p2pfleet.core.wire.messages import Skipped, TabsOffer
 from p2pfleet.jobs.submit.no_volunteer_timeout import NoVolunteerTimeout, alone_text
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.runtime.uploads import with_upload
@@ -157,3 +158,12 @@ def test_neither_a_sleep_nor_a_full_disk_counts_as_waiting(monkeypatch) -> None:
     now_s += 1
     with pytest.raises(P2pfleetError):
         timeout.check(job, "")
+
+
+def test_the_time_runs_again_when_the_volunteer_that_joined_skips_the_job() -> None:
+    (bench, job), timeout = publisher({ALICE: offer()}), NoVolunteerTimeout(0)
+    bench.node.jobs[job].participants.join(ALICE)
+    timeout.check(view(bench, job), "")
+    bench.tell(ev.TabsOfferReceived(ALICE, TabsOffer(0, 0, 0, (Skipped(job, ""),))))
+    with pytest.raises(P2pfleetError, match="1 cannot compute this job"):
+        timeout.check(view(bench, job), "")

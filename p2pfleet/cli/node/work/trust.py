@@ -88,7 +88,7 @@ def gpu(output: Output, place: DataDir, state: str) -> None:
     from p2pfleet.node.settings import gpu_warnings
 
     on = state == "on"
-    if (client := client_of(place)).alive():
+    if running := (client := client_of(place)).alive():
         warnings = CONFIGURE.call_sync(client, gpu=on)["warnings"]
     else:
         config = _config(place.folder)
@@ -102,7 +102,10 @@ def gpu(output: Output, place: DataDir, state: str) -> None:
         warnings = gpu_warnings(on)
     if on:
         confirm_gpu(output, asks=False)
-    output.result({"gpu": on, "warnings": warnings}, [f"the GPU is turned {state}", *warnings])
+    restart = "; a change restarts the node" if running else ""
+    output.result(
+        {"gpu": on, "warnings": warnings}, [f"the GPU is turned {state}{restart}", *warnings]
+    )
 
 
 def _config(folder: Path) -> NodeConfig:
@@ -122,5 +125,5 @@ def _show(output: Output, config: NodeConfig) -> None:
     lines = [f"trusted   {one['peer']}, in {one['folder']}" for one in given]
     lines += [f"trusted   {key}, by trusted_publishers in {NODE_FILE}" for key in configured]
     output.result(
-        {"trusted": given, "configured": configured}, lines or ["no publisher is trusted"]
+        {"trusted": given, "configured": configured}, lines or ["no publisher is trusted now"]
     )

@@ -107,6 +107,7 @@ class Job(msgspec.Struct):
     snapshot: VerifiedSnapshot | None = None
     snapshot_bytes: int = 0
     reason: str = ""
+    skipped: str = ""  # as in ``SlotsChanged``
     outbox: Outbox = msgspec.field(default_factory=Outbox)
     first_seen: Millis = Millis(0)
     volunteer: Volunteer | None = None

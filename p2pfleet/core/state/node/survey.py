@@ -39,6 +39,7 @@ Cause = Literal[
     "all_contrib_ops",
     "numeric_class",
     "browser",
+    "skips",
     "version",
     "sandbox",
     "runtime",
@@ -212,6 +213,10 @@ def _cause(node: NodeState, terms: JobNeeds, peer: PeerId, now: Millis) -> tuple
     if not node.standing.served(peer, terms.manifest.trust.model_class, terms.manifest.issued_ms):
         return "distrusted", 0
     unavailable: Cause = "unavailable" if node.consent.lists(node.me) else "unlisted"
+    at, told = node.membership.tab_offers.get(peer, (now, None))
+    skipped = told.skipped if told and not told.tabs and now - at <= OFFER_LIFE_MS else ()
+    if any(one.job == terms.job for one in skipped):
+        return (offer and _obstacle(terms, offer)) or ("skips", 0)
     if peer in terms.joined:
         return "working" if offer is None or offer.available else unavailable, 0
     if terms.needs and peer in node.membership.older:

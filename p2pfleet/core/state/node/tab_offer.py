@@ -77,6 +77,15 @@ def tabs_offer(node: NodeState, publisher: PeerId, now: Millis) -> TabsOffer:
     )
 
 
+def own_skips(node: NodeState, publisher: PeerId) -> TabsOffer:
+    """Name the jobs of a publisher that this volunteer has found itself unable to compute."""
+    jobs = [job.id for job in node.jobs_of(publisher) if job.skipped]
+    for job, ended in reversed(node.ended.items()):
+        if job in node.book.refused and ended.manifest.publisher == publisher:
+            jobs.append(job)
+    return TabsOffer(0, 0, 0, tuple(Skipped(job, "") for job in jobs[:SKIPPED_MAX]))
+
+
 def _skipped(node: NodeState, job: Job, now: Millis) -> str:
     """Return why none of the ready tabs gets a job."""
     if why := skipped_by_all(node, job, node.agreed_ms(now)):

@@ -126,8 +126,8 @@ class TabRunner:
 
     async def _run(self) -> None:
         """Admit the job once a tab is here or can be started, and then follow the tabs."""
-        tabs, told = self._tabs, self._native.slots
-        only = not told
+        tabs, told = self._tabs, (self._native.slots, "")
+        only = not self._native.slots
         tabs.watchers.append(self._wake)
         try:
             while not (only or self._browser or self._candidates()):
@@ -143,9 +143,10 @@ class TabRunner:
                 self.advance()
                 each = 1 if self._generates else CLAIMS_A_TAB  # a slot's claims fill a group
                 slots = self._native.slots + each * self._ready_tabs() + self._on_standby()
-                if told != slots:
-                    told = slots
-                    await self._context.submit(SlotsChanged(self._job.id, slots))
+                declined = self._browser.declined if self._browser and not slots else {}
+                if told != (state := (slots, declined.get(self._job.id, ""))):
+                    told = state
+                    await self._context.submit(SlotsChanged(self._job.id, *state))
                 await self._woken()
         finally:
             tabs.watchers.remove(self._wake)

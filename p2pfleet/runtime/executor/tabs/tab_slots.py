@@ -104,9 +104,13 @@ class TabSlot:
         model_bytes = work.manifest.model_bytes + work.options.weights_bytes
         if not self.local and (why := unfit_for_tabs(work.manifest, work.options.needs)):
             return why
+        if self.memory_bytes is not None and (lacking := work.footprint - self.memory_bytes()) > 0:
+            return (
+                f"it needs {work.footprint / 2**20:,.0f} MiB of memory in the browser, "
+                f"{math.ceil(lacking / 2**20):,} MiB more than total_memory_mb leaves for that"
+            )
         for what, size, limit in (
             ("of memory", min(ADDRESS_BYTES, work.manifest.limits.memory_bytes), most),
-            ("of memory", work.footprint, self.memory_bytes() if self.memory_bytes else 2**60),
             ("for its model", model_bytes, self.tab.download_bytes),
         ):
             if size > limit:

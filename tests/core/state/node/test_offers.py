@@ -262,3 +262,22 @@ def test_progress_of_another_publishers_job_is_unknown() -> None:
     bench.tell(ev.ManifestReceived(PAULA, signed))
     assert view(bench, signed.job)["done"] is None
     assert view(*publisher({}))["done"] == 0
+
+
+@pytest.mark.parametrize("final", [False, True])
+def test_a_volunteer_that_has_joined_says_that_its_browser_skips_the_job(final) -> None:
+    bench, (theirs, job) = volunteer(), publisher({ALICE: offer()})
+    bench.node.membership.host_aware[PAULA] = True
+    bench.tell(ev.ManifestReceived(PAULA, sign(theirs.node.jobs[job].manifest)))
+    bench.tell(ev.JobOpened(job))
+    assert isinstance(answer(bench), ms.Offer)
+    why = "the GPU is too slow"
+    bench.tell(ev.JobUnavailable(job, why, True) if final else ev.SlotsChanged(job, 0, why))
+    told, _ = only(ef.Send, bench.tell(ev.OfferRequested(PAULA)))
+    assert told.message == ms.TabsOffer(0, 0, 0, (ms.Skipped(job, ""),))
+
+    theirs.node.jobs[job].participants.join(ALICE)
+    theirs.tell(ev.TabsOfferReceived(ALICE, told.message))
+    assert [one["cause"] for one in view(theirs, job)["waiting"]["causes"]] == ["skips"]
+    theirs.wait(OFFER_LIFE_MS + 1)
+    assert [one["cause"] for one in view(theirs, job)["waiting"]["causes"]] == ["working"]

@@ -29,6 +29,7 @@ def on_opened(node: NodeState, event: ev.JobOpened, now: Millis) -> list[Effect]
         node.openings.end(job.manifest.publisher, job_id)
     if job is None or job.volunteer is None:
         return []
+    job.skipped = ""
     fitting = node.slots if event.slots is None else event.slots
     job.volunteer.slots = neighbours.slots_for(job.manifest, fitting)
     effects = job.volunteer.opened_job(job.settlement, now, node.sources(job))
@@ -52,6 +53,7 @@ def on_slots(node: NodeState, event: ev.SlotsChanged, now: Millis) -> list[Effec
     if job is None or job.volunteer is None or not job.volunteer.open:
         return []
     job.volunteer.slots = neighbours.slots_for(job.manifest, event.slots)
+    job.skipped = event.skipped
     return advance(node, job, now)
 
 

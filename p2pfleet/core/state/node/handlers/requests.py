@@ -7,7 +7,7 @@ from p2pfleet.core.effects import Effect, Send
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.state import NodeState
-from p2pfleet.core.state.node.tab_offer import possible_gateways, tabs_offer
+from p2pfleet.core.state.node.tab_offer import own_skips, possible_gateways, tabs_offer
 from p2pfleet.core.wire.messages import AuthorPosition, Offer, OfferWanted, Synced
 
 
@@ -69,6 +69,8 @@ def on_offer_wanted(node: NodeState, event: ev.OfferRequested, now: Millis) -> l
     computes = "volunteer" in node.roles
     if event.peer in node.membership.host_aware and (node.visits or not computes):
         effects.append(Send((event.peer,), tabs_offer(node, event.peer, now)))
+    elif event.peer in node.membership.host_aware and (own := own_skips(node, event.peer)).skipped:
+        effects.append(Send((event.peer,), own))
     if not computes:
         return effects
     working = node.slots > 0 and node.permission.takes_units and not (node.still or node.stopping)
