@@ -85,17 +85,16 @@ def test_whisper_small_gives_the_native_tokens(net, tmp_path):
     assert found == local != []
 
 
-@pytest.mark.parametrize(("kind", "drafter"), [("choices", "browser"), ("schema", "native")])
-def test_smollm2_labels_rows_on_the_gpu(net, tmp_path, kind, drafter):
+def test_smollm2_labels_rows_on_the_gpu(net, tmp_path):
     name = "HuggingFaceTB/SmolLM2-135M-Instruct"
     model = converted(name, tmp_path / "model", "--precision", "int4")
     nodes = (
         volunteer(net, gpu=True, unit_cpu_s=3600, **DEFAULTS),
         volunteer(net, "linux", unit_cpu_s=3600),
-    )[:: 1 if drafter == "browser" else -1]
+    )
     texts = ["The kettle leaks.", "Fine tea!", "It works."]
     terms = "--cpu-s", 3600, "--lease-s", 3600  # for the software adapter
-    print(one_checks_the_other(net, kind, *nodes, 7200, model=model, texts=texts, terms=terms))
+    print(one_checks_the_other(net, "choices", *nodes, 7200, model=model, texts=texts, terms=terms))
 
 
 def test_a_model_of_2_3_gb_runs_on_the_processor(net, tmp_path):

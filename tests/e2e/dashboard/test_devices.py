@@ -15,7 +15,6 @@ from p2pfleet.cli.dev.demo_answers import compare
 from p2pfleet.config.devices import DevicesConfig
 from p2pfleet.node.tabs import own_browser
 from p2pfleet.resources import resource_path
-from p2pfleet.runtime.executor.tabs import tab_runner
 from p2pfleet.ui.fleet import Fleet
 from p2pfleet.ui.server import serving
 from tests.adapters.browser.real_tab import CACHE, ENGINE, shows, start_tab
@@ -90,7 +89,6 @@ def test_a_cars_screen_is_paired_computes_stops_on_a_drive_and_is_removed(
 async def test_the_nodes_own_browser_without_a_gpu_computes_only_if_nothing_else_may(
     tmp_path, monkeypatch, caplog, only
 ):
-    monkeypatch.setattr(tab_runner, "TRIAL_S", 0)
     caplog.set_level("INFO")
     settings = {"devices": DevicesConfig(gpu=True, only=only), "slow_s": 0.1}
     async with two_nodes(tmp_path, **settings) as (publisher, volunteer, _):
@@ -102,6 +100,7 @@ async def test_the_nodes_own_browser_without_a_gpu_computes_only_if_nothing_else
             pytest.skip(view()["problem"])
         browsers = [one for one in psutil.Process().children() if "--headless" in one.cmdline()]
         await completes(publisher, await submit(publisher, tmp_path, batch=1))
-        assert (view()["units"] >= 24, tab_runner.NO_GPU in caplog.text) == (only, not only)
+        assert (view()["units"] >= 24, "skips job" in caplog.text) == (only, not only)
+        assert "software adapter" in view()["probe"]["verdict"]
     assert browsers
     assert all(map(ended, browsers))

@@ -66,9 +66,9 @@ def plug(there, tab, probe=None, memory=2**30):
     return there.add(tab, memory_bytes=lambda: memory, probe=probe or AsyncMock(return_value="G"))
 
 
-async def generate(there, job=JOB):
+async def generate(there, job=JOB, options=OPTIONS):
     there.there.packs.add(WEIGHTS)
-    manifest = batched(there.there.packs, OPTIONS, *INPUTS, comparison=Tolerance())
+    manifest = batched(there.there.packs, options, *INPUTS, comparison=Tolerance())
     there.there.act(OpenJob(job, manifest, ()))
     await until(lambda: any(one.job == job for one in there.of(ev.SlotsChanged, ev.JobUnavailable)))
     await there.order(job=job)
@@ -181,3 +181,16 @@ async def test_a_decoder_displaces_a_busy_tab_whose_memory_it_needs(packs):
         await until(lambda: there.digests() == RIGHT)
         assert busy.started[0].dead
         assert not there.of(ev.UnitFaulted)
+
+
+@guarded()
+async def test_large_weights_that_fail_in_one_tab_are_not_tried_in_every_other(packs):
+    memory = 3 * 2**25  # for one tab at a time
+    async with rig(packs, only=True, budget=lambda: memory) as there:
+        there.tabs.browser, tab = BrowserDemand(tries_gpu=False), FakeTab()
+        tab.load_fault = LOST
+        for _ in range(7):
+            there.add(tab, memory_bytes=lambda: memory, tries_gpu=False)
+        await generate(there, options=RunOptions(weights=OPTIONS.weights))
+        await until(lambda: there.of(ev.SlotsChanged)[-1].skipped)
+        assert len(tab.started) == 3

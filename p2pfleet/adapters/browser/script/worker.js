@@ -42,7 +42,8 @@ async function open(model, provider) {
     graphOptimizationLevel: terms.optimization,
     logSeverityLevel: 3,
     extra: {
-      session: { load_model_format: "ONNX" },
+      // As in a native child, since the job's memory limit allows for no packed copy of separate weights.
+      session: { load_model_format: "ONNX", disable_prepacking: weights && provider.name === "wasm" ? "1" : "0" },
       optimization: { constant_folding_max_output_size_in_bytes: "1048576" },
     },
   });

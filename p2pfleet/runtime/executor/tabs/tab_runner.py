@@ -291,7 +291,8 @@ class TabRunner:
                     self._count(use, fault)
                     await trio.sleep(LOOK_S)
         except (Unsuited, OverBudget) as why:
-            self._decline(use.slot, str(why))
+            for one in self._alike(use):
+                self._decline(one.slot, str(why))
         except ModelGone as why:
             await self._context.submit(JobUnavailable(self._job.id, str(why), final=False))
             await trio.sleep(LOOK_S)
@@ -302,10 +303,15 @@ class TabRunner:
             use.turn = None
             self._changed.set()
 
+    def _alike(self, use: _Use) -> list[_Use]:
+        """Return the tabs that share this one's faults. Separate weights are costly to retry."""
+        shared = use.slot.local and self._job.options.weights
+        return [use, *(u for u in self._uses.values() if shared and u.slot.local and u is not use)]
+
     def _count(self, use: _Use, fault: ExecutionFault) -> None:
         """Count a fault against a tab, unless it only closed, froze or paused."""
         use.faults += fault.kind != "killed"
-        if use.faults >= FAULTS_MAX:
+        if sum(one.faults for one in self._alike(use)) >= FAULTS_MAX:
             slow = fault.kind == "wall"
             why = "the tab is too slow for it" if slow else f"it fails there: {fault.reason[:200]}"
             raise Unsuited(why)
@@ -346,7 +352,7 @@ class TabRunner:
     async def _child(self, use: _Use, work: TabWork) -> SandboxJob | None:
         """Load the model once it fits into the memory; ``None`` if the turn should end first."""
         slot = use.slot
-        while True:
+        while self._job.id not in slot.declined:
             async with self._core(use):
                 if self._tabs.make_room(slot, self._job.id, work):
                     return await slot.child(self._job.id, work)
@@ -354,7 +360,8 @@ class TabRunner:
             # A job that has no tab keeps its turn, so that the others give way to it.
             served = any(one.holds(self._job.id) for one in self._tabs.present)
             if (served and slot.contended) or slot.closing or not self._offers():
-                return None
+                break
+        return None
 
     async def _await_gpu(self, use: _Use, busy_s: float) -> None:
         """Leave the slot mostly to native calls while a browser on this machine tries its GPU.
