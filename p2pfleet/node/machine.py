@@ -52,7 +52,7 @@ from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.executor import Executor
 from p2pfleet.runtime.executor.governor import Governor
-from p2pfleet.runtime.executor.tabs.tab_slots import TabSlots
+from p2pfleet.runtime.executor.tab_slots import TabSlots
 from p2pfleet.runtime.executor.worker_pool import WorkerPool
 from p2pfleet.runtime.power.awake import Activity, keep_awake
 from p2pfleet.runtime.power.controller import PowerController

@@ -34,7 +34,7 @@ from p2pfleet.node.tabs.pairing import (
     Paired,
     devices_file,
 )
-from p2pfleet.runtime.executor.tabs import tab_slots
+from p2pfleet.runtime.executor import tab_slots
 from p2pfleet.system import cpu_time
 from tests.adapters.browser.scripted_tab import ScriptedTab, onnx_compute
 from tests.adapters.sandbox.guarded import guarded, until

@@ -52,7 +52,7 @@ def page(facts: Facts, evidence: str, version: str = __version__, form: int = FO
     body = [
         *_head(facts, form),
         *_charts(facts),
-        *_terms(facts),
+        *_terms(facts, form),
         *_rests_on(facts),
         *_nodes(facts),
         *_disputes(facts),
@@ -243,7 +243,7 @@ def _figure(title: str, drawn: str) -> str:
 # ---- what was asked, and what it rests on --------------------------------------------------------
 
 
-def _terms(facts: Facts) -> Iterator[str]:
+def _terms(facts: Facts, form: int) -> Iterator[str]:
     manifest, parts = facts.manifest, facts.jobs[: len(facts.group.parts)]
     each = (astuple(job.manifest.manifest.limits) for job in facts.jobs)
     limits = Limits(*map(max, zip(*each, strict=True)))
@@ -287,10 +287,9 @@ def _terms(facts: Facts) -> Iterator[str]:
     if energy is not None and energy.volunteers:
         told = (
             f"about {joules(energy.joules)}, as {energy.volunteers:,} of "
-            f"{counted(energy.earned, 'volunteer')} say; {energy.measured:,} of them measured it; "
-            "GPUs are left out"
+            f"{counted(energy.earned, 'volunteer')} say; {energy.measured:,} of them measured it"
         )
-        rows.append(("energy", told))
+        rows.append(("energy", f"{told}; GPUs are left out" if form == FORMAT else told))
     yield "<h2>Job terms</h2>"
     yield '<table class="terms"><tbody>'
     yield from (f'<tr><th scope="row">{name}</th><td>{value}</td></tr>' for name, value in rows)

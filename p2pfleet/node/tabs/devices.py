@@ -24,7 +24,7 @@ from p2pfleet.node.tabs.pairing import DEVICES_MAX, Code, Device, Paired, device
 from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.tabs import Tab, TabRefused
 from p2pfleet.ports.traffic import UNLIMITED, TrafficLimit
-from p2pfleet.runtime.executor.tabs.tab_slots import TabSlot
+from p2pfleet.runtime.executor.tab_slots import TabSlot
 from p2pfleet.runtime.replies.sandbox import DeviceName, PairedView, PairingCode
 from p2pfleet.system import listen
 from p2pfleet.system.routes import main_host

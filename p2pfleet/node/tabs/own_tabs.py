@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from p2pfleet.runtime.executor.tabs.tab_slots import TabSlot, TabSlots
+from p2pfleet.runtime.executor.tab_slots import TabSlot, TabSlots
 from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.replies.sandbox import TabView
 

@@ -30,7 +30,7 @@ from p2pfleet.core.state.volunteer.fair_share import FairShare
 from p2pfleet.ports.sandbox import ExecutionFault, Sandbox, SandboxJob
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.slots import NOBODY, Ramp, Slot, Slots
-from p2pfleet.runtime.executor.tabs.tab_slots import TabSlots
+from p2pfleet.runtime.executor.tab_slots import TabSlots
 
 KEEP_WARM_S: Final = 60.0
 SPARE_UNIT_BYTES, SPARE_SHARE = 2**31, 0.6

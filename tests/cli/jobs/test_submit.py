@@ -98,7 +98,7 @@ class EmbeddedNode:
     def __init__(self, app: FakeApp) -> None:
         self._app = app
         report = SimpleNamespace(backend=SimpleNamespace(in_browser=False))
-        self.machine = SimpleNamespace(restarting=False, projects=list, report=report)
+        self.machine = SimpleNamespace(restarting=False, projects=list, report=report, trusted=())
 
     async def call(self, method: str, **params: Any) -> Any:
         await trio.lowlevel.checkpoint()

@@ -134,7 +134,7 @@ def test_a_system_without_a_browser_is_warned(invoke: Invoke, tmp_path, monkeypa
     done = invoke("join", project(tmp_path), "--agree", "--json")
 
     assert "devices pair" in document(done)["sandbox"]["problem"]
-    assert "would run no jobs" in done.stderr
+    assert "would run no untrusted jobs" in done.stderr
 
 
 @pytest.mark.parametrize("before", ["nothing", "another project", "it was used"])

@@ -417,7 +417,7 @@ class Counting:
 
     def __init__(self, sandbox):
         self.report, self._sandbox, self.full = sandbox.report, sandbox, []
-        self.sharing = sandbox.sharing
+        self.sharing, self.most_threads = sandbox.sharing, sandbox.most_threads
 
     async def load(self, model, limits, options):
         self.full.append(options.full_optimization)

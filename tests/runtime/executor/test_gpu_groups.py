@@ -18,8 +18,8 @@ from p2pfleet.core.rules.tabs import GENERATES, NEEDS_GPU
 from p2pfleet.core.wire.tensors import Tensor, encode_bundle
 from p2pfleet.ports.sandbox import Execution, ExecutionFault
 from p2pfleet.ports.tabs import Unsuited
+from p2pfleet.runtime.executor.tab_slots import BrowserDemand
 from p2pfleet.runtime.executor.tabs import tab_runner
-from p2pfleet.runtime.executor.tabs.tab_slots import BrowserDemand
 from tests.adapters.sandbox.guarded import guarded, until
 from tests.runtime.executor.test_batches import batched
 from tests.runtime.executor.test_tabs import (  # noqa: F401

@@ -25,8 +25,8 @@ from p2pfleet.ports.traffic import OverBudget, TrafficLimit
 from p2pfleet.runtime.executor import inputs
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.pipeline import buffer, calls
+from p2pfleet.runtime.executor.tab_slots import BrowserDemand, TabSlot, TabSlots
 from p2pfleet.runtime.executor.tabs import tab_runner
-from p2pfleet.runtime.executor.tabs.tab_slots import BrowserDemand, TabSlot, TabSlots
 from p2pfleet.runtime.executor.worker_pool import WorkerPool
 from tests.adapters.sandbox.guarded import guarded, until
 from tests.runtime.fake_sandbox import FOREVER, FakeChild, FakeSandbox

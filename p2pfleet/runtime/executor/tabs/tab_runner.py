@@ -31,9 +31,9 @@ from p2pfleet.runtime.executor.batches import run_units
 from p2pfleet.runtime.executor.pipeline import JobPipeline
 from p2pfleet.runtime.executor.pipeline.groups import GroupControl, run_group
 from p2pfleet.runtime.executor.pipeline.queue import Step
+from p2pfleet.runtime.executor.tab_slots import BrowserDemand, TabSlot, TabSlots
 from p2pfleet.runtime.executor.tabs.tab_admission import ModelGone, PackedModel, admitted
 from p2pfleet.runtime.executor.tabs.tab_check import spot_check
-from p2pfleet.runtime.executor.tabs.tab_slots import BrowserDemand, TabSlot, TabSlots
 
 log = logging.getLogger(__name__)
 

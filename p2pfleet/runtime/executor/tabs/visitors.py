@@ -32,9 +32,9 @@ from p2pfleet.runtime.executor.batches import run_units
 from p2pfleet.runtime.executor.output_writer import Finished
 from p2pfleet.runtime.executor.pipeline import JobPipeline
 from p2pfleet.runtime.executor.pipeline.job import PipelineContext
+from p2pfleet.runtime.executor.tab_slots import TabSlot
 from p2pfleet.runtime.executor.tabs.tab_admission import ModelGone, PackedModel, admitted
 from p2pfleet.runtime.executor.tabs.tab_runner import Outdated
-from p2pfleet.runtime.executor.tabs.tab_slots import TabSlot
 
 REQUIREMENT_S: Final = 30.0
 INPUTS_BYTES: Final = 128 * 2**20
