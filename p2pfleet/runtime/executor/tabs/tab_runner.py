@@ -269,7 +269,8 @@ class TabRunner:
 
     def _decline(self, slot: TabSlot, why: str) -> None:
         who = "this machine's browser" if slot.local else "a paired device"
-        log.info("%s skips job %s: %s", who, self._job.id.hex()[:8], why)
+        if not any(one.slot.declined.get(self._job.id) == why for one in self._uses.values()):
+            log.info("%s skips job %s: %s", who, self._job.id.hex()[:8], why)
         slot.declined[self._job.id] = why
         if slot.local and (browser := self._browser):  # withdrawn while another tab takes the job
             browser.declined[self._job.id] = why
@@ -352,16 +353,17 @@ class TabRunner:
     async def _child(self, use: _Use, work: TabWork) -> SandboxJob | None:
         """Load the model once it fits into the memory; ``None`` if the turn should end first."""
         slot = use.slot
-        while self._job.id not in slot.declined:
+        while True:
             async with self._core(use):
+                if self._job.id in slot.declined:
+                    return None
                 if self._tabs.make_room(slot, self._job.id, work):
                     return await slot.child(self._job.id, work)
             await trio.sleep(LOOK_S)
             # A job that has no tab keeps its turn, so that the others give way to it.
             served = any(one.holds(self._job.id) for one in self._tabs.present)
             if (served and slot.contended) or slot.closing or not self._offers():
-                break
-        return None
+                return None
 
     async def _await_gpu(self, use: _Use, busy_s: float) -> None:
         """Leave the slot mostly to native calls while a browser on this machine tries its GPU.
