@@ -65,9 +65,12 @@ export function writeBundle(tensors) {
   return join(parts);
 }
 
+/** Return bytes that `resize(0)` frees without waiting for the garbage collector. They may exceed 2 GiB. */
+export const resizable = (/** @type {number} */ size) => new Uint8Array(new ArrayBuffer(size, { maxByteLength: size }), 0, size);
+
 /** @param {ArrayLike<number>[]} parts */
-export function join(parts) {
-  const whole = new Uint8Array(parts.reduce((size, part) => size + part.length, 0));
+export function join(parts, allocate = (/** @type {number} */ size) => new Uint8Array(size)) {
+  const whole = allocate(parts.reduce((size, part) => size + part.length, 0));
   let at = 0;
   for (const part of parts) {
     whole.set(part, at);

@@ -1,5 +1,5 @@
 // One job in this tab: its model, on the processor and perhaps on the GPU. A decoder is only on the GPU.
-import { join } from "./bundle.js";
+import { join, resizable } from "./bundle.js";
 import * as cache from "./cache.js";
 import { Engine } from "./engine.js";
 import { Gpu, mayTry } from "./gpu.js";
@@ -23,10 +23,9 @@ export class Job {
    * @param {Bytes[]} parts
    */
   async addWeights(offset, parts) {
-    const give = (/** @type {Engine} */ engine, piece = join(parts)) => engine.call("weights", { size: this.terms.weights, offset, piece }, [piece.buffer]);
+    const give = (/** @type {Engine} */ engine, piece = join(parts, resizable)) => engine.call("weights", { size: this.terms.weights, offset, piece }, [piece.buffer]);
     await give(this.#engine);
     if (this.#second) await give(this.#second).catch(() => this.#second?.end());
-    for (const part of parts) part.buffer.transfer(0);
   }
 
   /**

@@ -1,5 +1,5 @@
 // A Worker that holds one model, or solves a puzzle. Its content policy lets it connect to nothing.
-import { readBundle, writeBundle } from "./bundle.js";
+import { readBundle, resizable, writeBundle } from "./bundle.js";
 import { confirm, restrict } from "./device.js";
 import * as kvCache from "./kv_cache.js";
 import { hexDigest } from "./sha256.js";
@@ -78,13 +78,13 @@ async function decode(/** @type {Tensor[]} */ [first, ...inputs]) {
 
 const CALLS = {
   /**
-   * Keep a piece of the weights. Only a resizable buffer can exceed 2 GiB and be freed at once.
+   * Keep a piece of the weights.
    * @param {{size: number, offset: number, piece: Bytes}} given
    */
   async weights({ size, offset, piece }) {
-    weights ??= new Uint8Array(new ArrayBuffer(size, { maxByteLength: size }), 0, size);
+    weights ??= resizable(size);
     weights.set(piece, offset);
-    piece.buffer.transfer(0);
+    piece.buffer.resize(0);
   },
 
   /**
