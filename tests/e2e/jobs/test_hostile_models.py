@@ -57,7 +57,7 @@ class Ground:
         wait_until("its child has ended", unloaded)
         self._others_memory = set(os.listdir("/dev/shm"))  # other tests may remove theirs
         self.before = self.held()
-        self.open_files = int(self.volunteer.status()["open_files"])
+        self.open_files = self._open_files()
 
     def submit(self, entry: Hostile) -> str:
         model = self.folder / f"{entry.family}-{entry.name}.onnx".replace("/", "_")
@@ -116,6 +116,13 @@ class Ground:
         self.volunteer.client.call("pause", for_ms=None)
         self.volunteer.client.call("resume")
 
+    def _open_files(self) -> int:
+        """Count descriptors, apart from the credit database's, which open at its first use."""
+        process = self.volunteer.process
+        lazy = [one.path for one in process.open_files() if "figures.sqlite" in one.path]
+        assert len(lazy) <= 6, "three files, for a writer and a reader"
+        return int(self.volunteer.status()["open_files"]) - len(lazy)
+
     def held(self) -> dict[str, Any]:
         """What the volunteer's processes hold of the machine, but for the packs."""
         data_dir = self.volunteer.node.data_dir
@@ -141,7 +148,7 @@ class Ground:
             time.sleep(0.1)
         assert held == self.before
         status = self.volunteer.status()
-        assert status["open_files"] <= self.open_files + 4
+        assert self._open_files() <= self.open_files + 4
         assert status["limits"]["disk_used_mb"] <= 256
 
 
