@@ -42,7 +42,7 @@ INPUT_MAX_BYTES: Final = 16 * 2**20
 
 PRIVATE: Final = "it is private"
 GENERATES: Final = "it generates text, which tabs do not"
-NEEDS_GPU: Final = "it generates text, which a browser does only on a GPU that has passed a test"
+NEEDS_GPU: Final = "a browser does text generation only on a GPU that has passed a test"
 EXACT_FLOATS: Final = "its floating-point outputs are compared exactly"
 UNCHECKED: Final = "its model could not be checked yet, which is being tried again"
 
