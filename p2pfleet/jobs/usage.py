@@ -1,4 +1,4 @@
-"""Which results of a job are in a task's table, if rows are reused or equal."""
+"""Track which results of a job a task's table uses when rows are reused or duplicated."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What counts against the disk quota: a volunteer's databases and logs do, own jobs do not."""
+"""Apply the disk quota. It covers a volunteer's databases and logs, but not the node's own jobs."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""What exists once in a process, however many projects its nodes serve.
+"""Hold the resources that the nodes of all projects in a process share.
 
-That is the sandbox, the cores and the memory, the owner's tabs, the energy meter and policy, and
+These are the sandbox, the cores and the memory, the owner's tabs, the energy meter and policy, and
 the settings.
 """
 

@@ -1,19 +1,21 @@
-"""What an attack costs honest nodes: CPU seconds a settled unit, against a silent control.
+"""Measure the CPU seconds per settled unit of honest nodes under attack, against a control.
 
     python -m tests.bench.attack [--nodes 4] [--units 24] [--rows 4] [--pairs 2]
                                  [--output FILE.json]
 
-Real processes on loopback: volunteers, a publisher, and three hostile peers
-(``tests/e2e/hostile_peer.py``: a spammer, a forger, a clinger) that attack every one of them. Of
-every pair of runs one is an attack by peers with fresh keys, and one a control in which the same
-processes burn, silently, the CPU that the attackers used. Measured is the CPU time of all processes
-of the honest nodes, their sandboxes included, from the publication of the job, with which the
-attack begins, to the job's end, and their memory; loopback is spared every budget of addresses, so
-what is seen here is what keys alone cost. Most of an attack's cost comes before the bans, once: so
-the factor depends on how long the job is, which ``seconds`` and ``cpu_s`` of each run tell.
-``--rows`` sets how long a unit computes (4: about a tenth of a second, 64: about half a second).
-Exits with 1 unless the medians differ by at most 20 %, every node stayed below 300 MB and banned
-all three attackers, and every unit settled.
+Volunteers, a publisher and three hostile peers run as real processes on loopback. The hostile peers
+(``tests/e2e/hostile_peer.py``: a spammer, a forger and a clinger) attack every honest node. Runs
+come in pairs. One is an attack with fresh keys. The other is a control, in which the same processes
+send nothing but burn as much CPU time as the attackers did.
+
+The benchmark measures the CPU time and memory of the honest nodes, sandboxes included, from the
+job's publication, when the attack begins, to its end. Loopback is exempt from the limits per
+address, so only the limits per key apply. Most of an attack's cost arises once, before the bans.
+The ratio therefore depends on the job's length, which each run reports as ``seconds`` and
+``cpu_s``. ``--rows`` sets a unit's duration: 4 takes about 0.1 s, and 64 about 0.5 s.
+
+The exit status is 1 unless the medians differ by at most 20 %, every node stayed below 300 MB and
+banned all three attackers, and every unit settled.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
-"""What blobs cost on their way: the bulk channel and the libp2p stream beside raw TCP.
+"""Measure blob transfers over the bulk channel and the libp2p stream, against raw TCP.
 
     python tests/bench/bench_bulk.py [--megabytes 256] [--rounds 3] [--folder DIR]
 
-Two processes on loopback: one serves a blob from its packs, this one fetches it into its own,
-verified by hash (and synced to the disk, if ``--folder`` is on one; the default is in memory, so
-that the network is measured). Raw TCP moves as many bytes between the same processes, unhashed.
-Processor time is both processes'.
+A second process serves a blob from its packs on loopback. This process fetches it into its own
+packs and verifies its hash. The packs are in memory by default, so that only the network is
+measured. If ``--folder`` is on a disk, the time includes syncing. Raw TCP moves the same number of
+bytes between the same processes without hashing. CPU time is the sum of both processes.
 """
 
 from __future__ import annotations

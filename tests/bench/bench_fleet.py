@@ -1,11 +1,10 @@
-"""How long 7.2 million parked cars take on paper, and how much memory.
+"""Measure the time and memory needed to simulate 7.2 million parked cars.
 
     python tests/bench/bench_fleet.py [--vehicles 7200000] [--seed 0] [--output FILE.json]
 
-The command itself in a process of its own, as people run it, with its own imports, uncertainty and
-report. Time is told by the clock and by the processor (one thread), memory is the most that the
-process ever held. The limit is what the same machine takes to do nothing but pass over the cars'
-charge, four bytes each, once for every step: what no model of this kind can be faster than.
+The command runs in its own process, so the figures include its imports, uncertainty analysis and
+report. They are wall time, CPU time on one thread, and peak memory. The lower bound for any model
+of this kind is the time of one pass per step over the cars' charge, at four bytes per car.
 """
 
 from __future__ import annotations

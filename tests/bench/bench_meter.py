@@ -1,12 +1,12 @@
-"""What it costs to meter a unit, and what a look at the meter costs.
+"""Measure the CPU time needed to meter a unit and to sample the energy meter.
 
     python tests/bench/bench_meter.py [--rounds 15] [--units 1000] [--json FILE]
 
-A unit costs its two calls while it runs, and its part of a look: its bill and its rows in the
-store, on the disk. A look comes every 5 s while units run, whatever their number, and walks the
-node's processes. The limit of a unit is to put one row into an equal table, in batches of the same
-size; that of a look is to read the processor's times once. Time is that of the processor, so waits
-for the disk are not in it.
+A unit costs two calls while it runs. At the next sample, it also costs its bill and its rows in the
+store on disk. While any units run, the meter takes a sample (a "look") every 5 s by walking the
+node's processes. The lower bound for a unit is inserting one row into an identical table, in
+batches of the same size. The lower bound for a sample is reading the CPU times once. Time spent
+waiting for the disk is not counted.
 """
 
 from __future__ import annotations

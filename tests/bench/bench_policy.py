@@ -1,11 +1,11 @@
-"""What one decision of the energy policy costs, with everything configured.
+"""Measure the CPU time of one decision of a fully configured energy policy.
 
     python tests/bench/bench_policy.py [--rounds 15] [--decisions 500] [--json FILE]
 
-A car with every preference on, a window for every day, a day of prices and of carbon by the half
-hour, and a planned trip; every sensor says something new before each decision. Three situations:
-all is well; power is too dear, so that the tariff is searched; and everything is wrong at once. The
-limit is what it takes to look at each sensor once. Time is that of the processor.
+The machine is a car with every preference enabled, a window for every day, a day of half-hourly
+prices and carbon intensities, and a planned trip. Every sensor has a new reading before each
+decision. There are three cases: no limit applies; power is too expensive, so the tariff is
+searched; and all limits apply at once. The lower bound is the time to read each sensor once.
 """
 
 from __future__ import annotations

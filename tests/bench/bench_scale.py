@@ -1,19 +1,19 @@
-"""What a certified unit costs on each of 8, 16, 24 and 40 real processes.
+"""Measure each node's cost per certified unit in networks of 8, 16, 24 and 40 real processes.
 
     python tests/bench/bench_scale.py [--sizes 8,16,24,40] [--quick] [--output FILE.json]
 
-Real processes on loopback, one job each size, units and shards proportional to the nodes: so what
-one node spends on a unit of a shard should not grow. A unit takes five seconds and hardly any
-processor time (``testnet up --slow``), as if each node had a computer of its own: else the units of
-many nodes would take longer on this machine, and each pay for more of what is said by the clock.
+Each network runs one job on loopback. Units and shards are proportional to the number of nodes, so
+a node's cost per unit of a shard should not grow. A unit takes five seconds and almost no CPU time
+(``testnet up --slow``), as if each node had its own computer. Otherwise units would take longer in
+the larger networks, and each would be charged more of the periodic messages.
 
-What a unit costs is measured from one tenth of the units being settled to seven tenths: without the
-meeting of the nodes, which costs the same for a job of ten units and of a million, and without the
-end, when many have nothing left to do. The whole job is told beside it.
+The measurement runs from 10 % to 70 % of the units being settled. This excludes peer discovery,
+whose cost does not depend on the job's size, and the job's end, when many nodes are idle. The
+figures for the whole job are reported as well.
 
-Messages and bytes are the nodes' own counters (``status``), processor time is that of the node's
-process from /proc; its sandbox children, which do the work itself, are told apart. What the nodes
-spend when nothing is to be done is measured first, and told as well; it is not taken off.
+Messages and bytes come from the nodes' counters (``status``), and the CPU time of each node's
+process comes from /proc. Its sandbox children, which do the actual work, are reported separately.
+The cost of idle nodes is measured first and reported, but not subtracted.
 """
 
 from __future__ import annotations

@@ -1,12 +1,12 @@
-"""What a node costs that has nothing to do: processor time, memory, traffic.
+"""Measure the CPU time, memory and traffic of an idle node.
 
     python tests/bench/idle.py [--nodes 9] [--seconds 20] [--rounds 3] [--paused]
 
-Real processes on loopback, connected with each other, no job on the network; with ``--paused`` they
-have the energy policy of the volunteer's profile, and are told to pause. Processor time and
-memory are the node's process and its children's (the sandbox's fork server), as the kernel counts
-them. Traffic is all that crosses the loopback device, so that of other programs too, by the node. A
-round is a stretch of time; its figure is the median of all nodes.
+The nodes are real processes, connected to each other on loopback, without a job. With ``--paused``,
+they use the energy policy of the volunteer profile and are paused. CPU time and memory are the
+kernel's figures for the node's process and its children (the sandbox's fork server). Traffic is
+everything that crosses the loopback device, including that of other programs, divided by the number
+of nodes. Each round lasts ``--seconds`` and reports the median of all nodes.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""What a job costs its publisher on a home line, when volunteers compute all of it.
+"""Measure a publisher's costs on an emulated home line when volunteers compute the whole job.
 
     python -m tests.bench.line sentences|pictures|copies|prompts|slow|dozen [--quick]
 
-Prints the figures of one run as JSON. The models are light ones, so that two cores can stand for
-many machines. Costs for a row are those of a whole job, after a small one has brought the model.
+The figures of one run are printed as JSON. The models are light, so that two cores can stand in for
+many machines. Costs per row cover a whole job, after a small job has distributed the model.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""What ``bench.py`` measures, a function for each part: each returns its rows.
+"""Define the measurements of ``bench.py``. Each part is a function that returns its rows.
 
-The targets are for four volunteers and a publisher on a machine with two cores. Jobs go through
-the public API and are counted whole.
+The targets assume four volunteers and a publisher on a machine with two cores. Jobs use the public
+API and are measured from start to end.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a researcher would run instead of a job: ``python -m tests.bench.plain_job KIND ...``.
+"""Run a researcher's baseline without p2pfleet: ``python -m tests.bench.plain_job KIND ...``.
 
     embed TEXTS OUTPUT            plain onnxruntime, at its best call size
     fastembed TEXTS OUTPUT        with its defaults, in the environment of ``make peers``

@@ -1,9 +1,9 @@
-"""Where the time goes: a volunteer and the publisher under each load, as py-spy sees them.
+"""Profile a volunteer and the publisher under each load with py-spy.
 
     python tests/bench/profiles.py [--write] [--only LOAD]
 
-``--write`` keeps the page as ``results/profiles.md``. py-spy comes with ``make peers``, and needs
-the right to look into other processes (root, or ``kernel.yama.ptrace_scope=0``).
+``--write`` saves the report as ``results/profiles.md``. ``make peers`` installs py-spy, which needs
+permission to trace other processes (root, or ``kernel.yama.ptrace_scope=0``).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""What a benchmark says: rows of figures, each beside its target, and what may be said of it.
+"""Format a benchmark's figures as rows, and judge each against its target.
 
-Nothing here measures. A row has one figure a round; what is shown is their median and their range.
+This module measures nothing. A row has one figure per round, and shows their median and range.
 """
 
 from __future__ import annotations

@@ -1,16 +1,16 @@
-"""What the sandbox costs: each figure beside its target and beside plain onnxruntime.
+"""Measure the sandbox's overhead against its targets and against plain onnxruntime.
 
     python tests/bench/sandbox.py [--quick] [--normal-priority] [--output FILE.json]
 
-Plain onnxruntime runs in a process of its own with the session options, the scheduling policy and
-the niceness of the sandbox's children; its time is taken inside that process, from the bytes of an
-input bundle to the bytes of an output bundle, which is what a child does as well ("bare": the
-session's run alone). Sandbox and plain onnxruntime take turns, so that whatever else the machine
-does hits both; the figures are medians over the rounds. Exits with 1 when a target is missed.
+Plain onnxruntime runs in its own process, with the session options, scheduling policy and niceness
+of the sandbox's children. It is timed inside that process, from the bytes of an input bundle to the
+bytes of an output bundle, which is the work that a child does. The figure "bare" covers only the
+session's run. The sandbox and plain onnxruntime alternate, so that other load affects both. The
+figures are medians over the rounds. The exit status is 1 if a target is missed.
 
-Children run at the lowest priority. On a busy machine every call then waits for its turn, before
-plain onnxruntime's clock starts and after the sandbox's did: only figures of a quiet machine say
-what the sandbox costs. With --normal-priority neither waits for anybody.
+Measure on a quiet machine. Children run at the lowest priority, so on a busy machine every call
+waits for the CPU. That wait is included in the sandbox's time but not in plain onnxruntime's.
+``--normal-priority`` runs both at normal priority instead.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What is said of figures: medians, verdicts, and a table that hides nothing."""
+"""Test the reporting of benchmark figures: medians, verdicts and a complete table."""
 
 from __future__ import annotations
 

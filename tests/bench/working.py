@@ -1,4 +1,4 @@
-"""What every worker but p2pfleet's does: one call of onnxruntime, as it comes, on one thread."""
+"""Compute an item for the workers of other systems, with one onnxruntime call on one thread."""
 
 from __future__ import annotations
 

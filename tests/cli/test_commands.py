@@ -1,4 +1,4 @@
-"""What holds for every command: help, JSON, exit codes, errors without tracebacks, quick starts."""
+"""Test every command's help, JSON, exit codes, errors without tracebacks, and quick start-up."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What ``doctor`` concludes from a proxy's answers. All of it stays on loopback."""
+"""Test the findings that ``doctor`` draws from a proxy's answers, on loopback only."""
 
 from __future__ import annotations
 

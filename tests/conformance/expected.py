@@ -1,4 +1,4 @@
-"""What the admission rules refuse of models that plain onnxruntime runs, and nothing more.
+"""List exactly the cases that plain onnxruntime runs but the admission rules refuse.
 
 A rule that becomes too strict, or too lax, shows as a difference from this list.
 """

@@ -1,4 +1,4 @@
-"""What plain onnxruntime makes of the cases, in processes that may crash."""
+"""Run the cases with plain onnxruntime, in separate processes because it may crash."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What ``test_torch.py`` runs in the environment that has a torch."""
+"""Define the cases that ``test_torch.py`` runs in an environment with PyTorch."""
 
 from __future__ import annotations
 

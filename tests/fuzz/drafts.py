@@ -1,4 +1,4 @@
-"""What mutations work on: a model and its inputs, and how they find their way in it."""
+"""Represent a model and its inputs for mutation, and select nodes, attributes and tensors in it."""
 
 from __future__ import annotations
 

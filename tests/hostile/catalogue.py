@@ -1,4 +1,4 @@
-"""What one hostile model is, and how it may end."""
+"""Describe a hostile model and its acceptable outcomes."""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
-"""What the masked CPUs compute, and the vectors that were recorded of it.
+"""Run the workloads for CPUs with masked features, and load their recorded outputs.
 
     PYTHONPATH=FOLDER:. python -m tests.masked_cpus.workloads run avx FILE.npz
 
-``recorded/`` holds one such file a level: for each workload the canonical bundle of its outputs
-(uint8), and ``provenance``, JSON that says where the bundles come from. With ``suite`` instead of
-``run`` the file also holds the outputs of the numeric probe suite. Sessions are opened exactly as a
+``recorded/`` holds one such file per feature level. It has each workload's outputs as a canonical
+bundle (uint8), and their origin as JSON under ``provenance``. With ``suite`` instead of ``run``,
+the file also holds the outputs of the numeric probe suite. Sessions are opened exactly as a
 volunteer opens them.
 """
 

@@ -1,4 +1,4 @@
-"""When a node keeps its machine awake."""
+"""Test the conditions under which a node keeps its machine awake."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""When a host asks the authority for a certificate. The authority is a fake, or on loopback."""
+"""Test the timing of a host's certificate requests. The authority is a fake, or on loopback."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which pages a node dials, and which of them may be at a private address."""
+"""Test the choice of pages that a node dials, and the rule for private addresses."""
 
 from __future__ import annotations
 

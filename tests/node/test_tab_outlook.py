@@ -1,4 +1,4 @@
-"""What a visitor's tab says without a unit, and the download that Start agrees to."""
+"""Test the notices of a visitor's idle tab, and the download that pressing Start agrees to."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What an owner says about whose work is done holds at once, and still does after a restart."""
+"""Test that an owner's rules about publishers apply at once and survive a restart."""
 
 from __future__ import annotations
 

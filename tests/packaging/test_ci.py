@@ -1,4 +1,4 @@
-"""What CI runs, and the Makefile on machines that lack something."""
+"""Test the selection and order of tests in CI, and the Makefile on machines that lack a tool."""
 
 from __future__ import annotations
 

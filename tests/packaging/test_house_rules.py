@@ -88,6 +88,21 @@ def test_no_folder_of_the_package_is_crowded() -> None:
     assert {folder: count for folder, count in modules.items() if count > 25} == {}
 
 
+def test_no_module_docstring_begins_with_a_question_word() -> None:
+    """Begin with a verb or with the name of the mechanism."""
+    opening = re.compile(r'(#.*\n|\n)*r?"""\s*(What|How|Whether|Who(m|se)?|Which|Where|When|Why)\b')
+    folders = ("nodes", "p2pfleet", "protocol", "testnet", "tests")
+    found = [
+        path.relative_to(CHECKOUT).as_posix()
+        for folder in folders
+        for path in (CHECKOUT / folder).rglob("*.py")
+        if opening.match(path.read_text("utf-8"))
+    ]
+
+    # The files of earlier releases are frozen.
+    assert [path for path in found if not path.startswith("tests/compat/data/")] == []
+
+
 def test_the_core_may_not_open_print_or_ask_for_the_time(copy: Path) -> None:
     source = (
         '"""Planted."""\n\nimport datetime\n\n\ndef broken() -> None:\n'

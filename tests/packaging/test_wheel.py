@@ -1,4 +1,4 @@
-"""What the wheel carries: the package and its data, and nothing else."""
+"""Test that the wheel contains the package and its data, and nothing else."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What holds for every requirement of a network's owner, and every version."""
+"""Test the properties of a network owner's requirements and of version comparison."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What holds for every message, every log of frames, every set of claims."""
+"""Test the properties of messages, frame logs and sets of claims."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What frames and moves amount to does not depend on the order in which they come."""
+"""Test that the outcome of frames and moves does not depend on their order of arrival."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What enters a row's key and a model's, and which terms and bounds earlier results meet."""
+"""Test the reuse keys of rows and models, and the terms and bounds that reuse requires."""
 
 from itertools import combinations
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""What the runtime's tests share."""
+"""Provide the fixtures that the runtime's tests share."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""When the core is told that the machine's wall clock was set."""
+"""Test the detection of changes to the machine's wall clock."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the driver puts together: news of units into one event, writes into one transaction."""
+"""Test the driver's batching of unit updates into one event, and of writes into one transaction."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What one publisher may announce, and how much one peer may talk."""
+"""Test the rate limits on a publisher's announcements and on a peer's messages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What unlisted publishers signed is not forwarded, handled or recorded."""
+"""Test that messages signed by unlisted publishers are not forwarded, handled or recorded."""
 
 from __future__ import annotations
 

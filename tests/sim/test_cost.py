@@ -1,4 +1,4 @@
-"""What a result costs among honest volunteers with a confidence of 0.99, ringers included."""
+"""Test the executions per unit among honest volunteers at confidence 0.99, ringers included."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which of its addresses a machine gives to others."""
+"""Test the choice and order of the addresses that a machine advertises."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How much 200 views a second of the project page slow a running job.
+"""Measure how much 200 views a second of the project page slow a running job.
 
     python -m tests.ui.page_views [--rounds N] [--seconds S] [--rate R]
 

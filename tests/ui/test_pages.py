@@ -1,4 +1,4 @@
-"""What the dashboard merges from a node's answers: names, warnings and several projects."""
+"""Test the dashboard's merging of a node's answers: names, warnings and several projects."""
 
 from types import SimpleNamespace
 

@@ -1,4 +1,4 @@
-"""How the public page leads to the program: its source, its archive and its command."""
+"""Test the program's source, archive and installation command on the public page."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a server of tabs announces, and its limits."""
+"""Configure a server of tabs: the details that it announces, and its limits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How a generation job decodes (``protocol/generation.md``)."""
+"""Define the decoding settings of a generation job (``protocol/generation.md``)."""
 
 from __future__ import annotations
 

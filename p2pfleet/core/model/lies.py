@@ -1,4 +1,4 @@
-"""What a gateway remembers of an address block whose visitor was caught (``protocol/tabs.md``)."""
+"""Record the wrong answers that a gateway caught from an address block (``protocol/tabs.md``)."""
 
 from __future__ import annotations
 

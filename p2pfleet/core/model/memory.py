@@ -1,4 +1,4 @@
-"""How children that share weights count against a node's memory (``protocol/weights.md``)."""
+"""Account for the memory of sandbox children that share weights (``protocol/weights.md``)."""
 
 from __future__ import annotations
 

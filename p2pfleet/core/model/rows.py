@@ -1,6 +1,6 @@
-"""Where the user's rows are in the items of an own job (``protocol/audits.md``).
+"""Map the user's rows to the items of a job that this node published (``protocol/audits.md``).
 
-Only the publisher knows this. It is not part of any message.
+Only the publisher knows the layout. It is not part of any message.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Which jobs browser tabs can compute, as far as manifest and table tell (``protocol/tabs.md``).
+"""Decide from its manifest and unit table whether tabs can compute a job (``protocol/tabs.md``).
 
-Each function returns a clause that follows "because", or an empty text if it finds no obstacle.
+Each check returns a clause that follows "because", or an empty string if it finds no obstacle.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a client tells its node about a task, and the names of a task's parts."""
+"""Describe a task's parts to the node, and build and parse their names."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""What the endpoints of OpenAI's Batch API share: the envelopes of requests and responses.
+"""Read and write the envelopes that all endpoints of OpenAI's Batch API share.
 
-A request with several inputs or answers has one row for each. Its rows are consecutive and have its
-``custom_id``, and they become one line of the output again.
+A request with several inputs or answers has one row for each. These rows are consecutive and carry
+the request's ``custom_id``. They are merged into one line of the output.
 """
 
 from __future__ import annotations

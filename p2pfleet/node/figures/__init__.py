@@ -1,1 +1,1 @@
-"""What people see of the work: amounts, progress, the page's totals, and names."""
+"""Prepare the work's figures for display: amounts, progress, the page's totals, and names."""

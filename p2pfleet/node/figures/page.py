@@ -1,8 +1,8 @@
-"""What a node may tell everybody about its project's work: the figures of the public page.
+"""Select the figures about a project's work that its public page may show.
 
-They come from the listed publishers' statements, which only public jobs have. A job without one is
-shown if its unit table is here and says that it is public. The node does the selection, so the
-page's process never receives anything of a private job.
+They come from the statements of the listed publishers, which exist only for public jobs. A job
+without a statement is shown if the node has its unit table and the table marks it as public. The
+node makes the selection, so the page's process never receives data about a private job.
 """
 
 from __future__ import annotations

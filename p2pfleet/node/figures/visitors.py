@@ -1,7 +1,7 @@
-"""What each visitor's tab has computed, and how far its job is.
+"""Count the work of each visitor's tab, and report the progress of its job.
 
-A gateway does not know the rows in a unit. It takes the job's average until the task has ended, and
-then the exact share from the publisher's statement.
+A gateway does not know the number of rows in a unit. It uses the job's average until the task has
+ended, and then the exact share from the publisher's statement.
 """
 
 from __future__ import annotations

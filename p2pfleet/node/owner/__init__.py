@@ -1,1 +1,1 @@
-"""What a network's owner does: invite and list members, and count their work for the page."""
+"""Serve a network's owner: invite and list members, and count their work for the page."""

@@ -1,4 +1,4 @@
-"""Where a project's page sends visitors for the program: a repository, or an archive."""
+"""Choose the repository or archive from which a project's page offers the program."""
 
 from __future__ import annotations
 

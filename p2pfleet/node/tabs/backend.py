@@ -1,4 +1,4 @@
-"""What the browser back end states of itself."""
+"""Declare the properties and capabilities of the browser back end."""
 
 from __future__ import annotations
 

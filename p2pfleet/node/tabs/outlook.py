@@ -1,4 +1,4 @@
-"""What a visitor's tab says while it has no unit, and which download its page announces."""
+"""Choose the notice that a visitor's idle tab shows, and the download that its page announces."""
 
 from __future__ import annotations
 

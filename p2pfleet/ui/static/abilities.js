@@ -1,4 +1,4 @@
-// Which work this machine can do, and the two choices that widen it: the GPU and trust.
+// Show the work that this machine can do, and the two choices that widen it: the GPU and trust.
 
 import { h } from "./dom.js";
 import { place } from "./limits.js";

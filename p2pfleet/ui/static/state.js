@@ -1,4 +1,4 @@
-// What the machine does and why, in the node's own words, with a link to the setting behind it.
+// Show the machine's state and its reason as the node words them, with a link to the setting.
 
 import { h } from "./dom.js";
 import { count, duration, sentence } from "./format.js";

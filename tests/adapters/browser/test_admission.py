@@ -1,4 +1,4 @@
-"""Which jobs suit tabs, with the node's real sandbox."""
+"""Test the admission of jobs to tabs, with the node's real sandbox."""
 
 from __future__ import annotations
 

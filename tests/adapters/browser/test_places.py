@@ -1,4 +1,4 @@
-"""Which tab gets a place, and which one it displaces."""
+"""Test the allocation of a gateway's places to tabs, and eviction when it is full."""
 
 from __future__ import annotations
 

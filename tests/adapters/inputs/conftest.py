@@ -1,4 +1,4 @@
-"""What the tests of the inputs adapter share."""
+"""Limit the time of each test of the inputs adapter, and read its tables in this process."""
 
 from __future__ import annotations
 

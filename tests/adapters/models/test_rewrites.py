@@ -1,4 +1,4 @@
-"""What a publisher rewrites in a graph for speed."""
+"""Test the graph rewrites that a publisher applies for speed."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""What every back end does, as far as its ``Backend`` value claims: all real ones, and a toy.
+"""Test every real back end, and a toy one, against the claims of its ``Backend`` value.
 
-A tab may not blame a job (``ports/tabs.py``). Where the others do, it must refuse instead.
+A tab may not blame a job (``ports/tabs.py``). Where other back ends do, it must refuse instead.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a child writes always passes the signature that is read from the model's file."""
+"""Test that a child's outputs always match the signature that is read from the model's file."""
 
 from __future__ import annotations
 

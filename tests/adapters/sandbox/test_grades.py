@@ -1,4 +1,4 @@
-"""What a sandbox shows of itself becomes its grade, also where the machine allows only a part."""
+"""Test the grading of a sandbox by its self-test, including machines that lack some protections."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""What a child has given up before it sees a model, as the kernel tells it; and who dies with whom.
+"""Test that a child drops its privileges before it sees a model, and dies with its parents.
 
-What arbitrary code in a child can no longer do is shown by ``test_escapes``.
+The tests read the kernel's view of the processes. ``test_escapes`` checks the effect on arbitrary
+code in a child.
 """
 
 from __future__ import annotations

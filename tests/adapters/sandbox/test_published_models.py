@@ -1,4 +1,4 @@
-"""What volunteers make of models as they are published: their needs, and remedies for refusals."""
+"""Test the admission of published models: their needs, and the remedies that refusals name."""
 
 from __future__ import annotations
 

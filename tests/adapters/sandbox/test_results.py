@@ -1,4 +1,4 @@
-"""What comes out of the sandbox is what onnxruntime computes, bit for bit."""
+"""Test that the sandbox's results equal those of plain onnxruntime, bit for bit."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who does not get the processor is waited for; who sleeps or spins is not."""
+"""Test that a timeout counts time spent sleeping or spinning, but not time waiting for the CPU."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How much work a unit is: counted by hand, counted by ONNX's own tests, counted in a child."""
+"""Test the count of a unit's operations against known values, on ONNX's tests and in a child."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What units earned, and receipts, come back as they were saved; nothing is counted twice."""
+"""Test that the store restores earnings and receipts as saved, and counts nothing twice."""
 
 from __future__ import annotations
 

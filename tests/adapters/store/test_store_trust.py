@@ -1,4 +1,4 @@
-"""What trust rests on comes back as it was saved: moves, records, proofs, seeds, snapshots."""
+"""Test that the store restores reputation data: moves, records, proofs, seeds and snapshots."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is applied is read again: jobs, frames, ledgers, addresses, incarnations."""
+"""Test that the store reads back jobs, frames, ledgers, addresses and incarnations as written."""
 
 from __future__ import annotations
 

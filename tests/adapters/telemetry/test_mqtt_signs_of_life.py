@@ -1,4 +1,4 @@
-"""What counts as a sign of life: what is kept, what is lost, what comes back; and TLS."""
+"""Test the liveness of MQTT sources: retained messages, last wills, reconnection and TLS."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What holds for all sources: how they are configured, and that what none needs is not imported."""
+"""Test the documented configuration of telemetry sources, and their lazy imports."""
 
 from __future__ import annotations
 

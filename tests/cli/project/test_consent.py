@@ -1,4 +1,4 @@
-"""What joining shows before it asks, and which identity it uses."""
+"""Test the consent screen of ``join``, and its choice of identity."""
 
 import unicodedata
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""When two numbers are the same answer, decided exactly, and what a publisher may ask for."""
+"""Test the exact comparison of numbers within a tolerance, and the tolerances that are allowed."""
 
 from __future__ import annotations
 

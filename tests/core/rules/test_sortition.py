@@ -1,4 +1,4 @@
-"""Who may take a unit and from when on; and commitments, which nobody makes from a digest."""
+"""Test the lottery that makes volunteers eligible for units, their allowances, and commitments."""
 
 from __future__ import annotations
 

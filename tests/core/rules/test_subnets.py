@@ -1,4 +1,4 @@
-"""How many answers to one unit may come from one corner of the Internet."""
+"""Test the limit on answers to one unit from the same subnet."""
 
 from __future__ import annotations
 

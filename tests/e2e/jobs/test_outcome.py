@@ -1,5 +1,4 @@
-"""What a researcher reads of a job that real processes computed, one of them a liar: `job show`,
-and a page that a stranger verifies offline."""
+"""Test ``job show`` and offline verification of a report, with real processes and one liar."""
 
 from __future__ import annotations
 

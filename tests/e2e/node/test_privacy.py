@@ -1,7 +1,7 @@
-"""What real nodes hand to the network while they do a job: none of it tells who their owners are.
+"""Test that the traffic of real nodes during a job does not identify their owners.
 
-Every node writes down what it sends before it is encrypted (``recorded_node.py``), and a neighbour
-hears what is said on the LAN. One node is careless on purpose: what it lets slip has to be found.
+Every node records what it sends before encryption (``recorded_node.py``), and a neighbour listens
+on the LAN. One node leaks data on purpose, and the test must detect that leak.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a repository can be converted to, judged by its configuration alone."""
+"""Test the choice of a conversion from a repository's configuration alone."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who computed a job, where answers differed, and how it went on."""
+"""Test a job's summary: its contributors, their disagreements, and its progress over time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a researcher says that a job is worth, in words and in the manifest."""
+"""Test the parsing of a job's budget, deadline and priority, and their place in the manifest."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a job would take, from its first unit and from who is there."""
+"""Test the estimate of a job's cost from its first unit and the available volunteers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which files people mean."""
+"""Test the expansion of paths, folders and patterns into input files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How many of its cores a publisher gives a new, a resumed and a retried job."""
+"""Test the number of its own cores that a publisher gives a new, a resumed and a retried job."""
 
 from __future__ import annotations
 

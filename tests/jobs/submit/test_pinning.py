@@ -1,4 +1,4 @@
-"""Which jobs go only to volunteers of the publisher's numeric class, and what the user is told."""
+"""Test the pinning of jobs to the publisher's numeric class, and the notes about it."""
 
 import numpy as np
 import pytest

@@ -1,5 +1,4 @@
-"""What a publisher's node does with a job that it published before: go on with it, or retry what
-failed."""
+"""Test resuming a job that the node published before, and retrying its failed units."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Where a long input is cut into jobs, and when it is not."""
+"""Test the splitting of a long input into several jobs, and the cases that keep it whole."""
 
 from __future__ import annotations
 

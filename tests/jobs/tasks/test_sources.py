@@ -1,4 +1,4 @@
-"""Where a task's items come from: tables, folders and Python values."""
+"""Test reading a task's items from tables, folders and Python values."""
 
 from __future__ import annotations
 

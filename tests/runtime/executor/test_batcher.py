@@ -1,4 +1,4 @@
-"""What is asked for one by one is done together: small outputs and inputs, and their checks."""
+"""Test the batching of requests for small outputs and inputs, and of their checks."""
 
 from __future__ import annotations
 

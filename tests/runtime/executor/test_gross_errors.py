@@ -1,4 +1,4 @@
-"""Which differences prove a fault in any numeric class, and which a near tie can explain."""
+"""Test the distinction between faults in any numeric class and differences due to a near tie."""
 
 import numpy as np
 import pytest

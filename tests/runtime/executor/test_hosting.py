@@ -1,4 +1,4 @@
-"""Whom a volunteer asks for a job's blobs while a host is still downloading them."""
+"""Test a volunteer's choice of source for blobs that a host is still downloading."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Where the memory holds too few children for all slots, they get several threads."""
+"""Test that children get several threads if the memory holds too few children to fill all slots."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-// What the tab presents to the node: a pairing code, or what it was told to remember.
+// Manage the tab's credential for the node: a pairing code, or a remembered secret.
 
 const KEY = `p2pfleet secret ${location.pathname}`;
 const fragment = () => new URLSearchParams(location.hash.slice(1));

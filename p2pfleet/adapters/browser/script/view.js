@@ -1,4 +1,4 @@
-// What the page shows. Texts from the node are only ever set as text.
+// Render the page. Texts from the node are only ever set as text.
 
 export const part = (/** @type {string} */ id) => /** @type {HTMLElement} */ (document.getElementById(id));
 export const checkbox = (/** @type {string} */ id) => /** @type {HTMLInputElement} */ (part(id));

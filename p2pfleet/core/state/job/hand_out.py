@@ -1,4 +1,4 @@
-"""Which visitor gets which unit of a job (``protocol/tabs.md``).
+"""Assign the units of a job to visitors (``protocol/tabs.md``).
 
 Address blocks take turns, and a unit goes to one visitor of a block while anybody else can vote on
 it. A visitor on probation computes without a claim, so that no unit waits for it.

@@ -1,4 +1,4 @@
-"""Whether a peer other than a gateway's own visitors can still vote on a unit.
+"""Track whether a peer other than a gateway's own visitors can still vote on a unit.
 
 A connected volunteer may be paused or may have refused the job, so only its frames show that it
 works.

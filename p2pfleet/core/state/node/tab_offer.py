@@ -1,4 +1,4 @@
-"""Why a gateway's tabs skip a job, and its offer to a publisher (``protocol/offers.md``).
+"""Build a gateway's offer, with the reasons why its tabs skip a job (``protocol/offers.md``).
 
 The reasons are shown to visitors and publishers, so none quotes ``Job.reason`` or a pause's cause.
 """

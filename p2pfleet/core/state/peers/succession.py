@@ -1,4 +1,4 @@
-"""Which key owns a project, and which description is in force (``protocol/succession.md``).
+"""Determine a project's current owner key and description (``protocol/succession.md``).
 
 A chain of key changes leads from the network's first owner to the key that signs now. The owner's
 key can only extend a chain. The recovery key starts a new one, which outranks every extension.

@@ -1,4 +1,4 @@
-"""How each volunteer's answers compared with the publisher's own executions in one job."""
+"""Record how each volunteer's answers in a job compared with the publisher's own executions."""
 
 from __future__ import annotations
 

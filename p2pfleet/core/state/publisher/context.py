@@ -1,4 +1,4 @@
-"""What the parts of the publisher's judge need to know of the node and its peers."""
+"""Give the parts of the publisher's judge their view of the node and its peers."""
 
 from __future__ import annotations
 

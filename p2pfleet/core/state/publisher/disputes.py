@@ -1,6 +1,6 @@
-"""Which units the publisher executes outside the sample (``protocol/audits.md``).
+"""Choose the units that the publisher executes outside the audit sample (``protocol/audits.md``).
 
-The error bound does not depend on these executions. They decide what votes cannot, and expose
+The error bound does not depend on these executions. They settle units that votes cannot, and expose
 liars sooner than the sample would.
 """
 

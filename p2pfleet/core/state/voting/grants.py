@@ -1,9 +1,9 @@
-"""Which units each author may answer: those that it claimed, within its allowance.
+"""Grant each author the right to answer the units that it claimed, within its allowance.
 
-A lease (``leases``) depends on when a claim arrives. A grant must not: nodes that hear the same
-frames late or out of order have to count the same votes. So the limit here follows only from the
-author's own commitments, is twice the allowance that an honest author keeps to, and is applied
-again whenever an earlier frame arrives.
+A lease (``leases``) depends on when a claim arrives. A grant must not, because nodes that receive
+the same frames late or out of order have to count the same votes. The limit on grants therefore
+depends only on the author's own commitments. It is twice the allowance that an honest author keeps
+to, and is applied again whenever an earlier frame arrives.
 """
 
 from __future__ import annotations

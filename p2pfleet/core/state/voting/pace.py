@@ -1,4 +1,4 @@
-"""How fast a peer works, judged by when its claims and commitments arrive here."""
+"""Estimate a peer's speed from the arrival times of its claims and commitments."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the reader found in a recording besides its samples."""
+"""Collect the remarks and gaps that the reader finds in a recording."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the parts of a pipeline share: the job, and the executor's services."""
+"""Hold the state that the parts of a pipeline share: the job and the executor's services."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""When a node searches for a router, and router behaviour that miniupnpd lacks. Sends nothing."""
+"""Test router discovery, and router behaviour that miniupnpd lacks. No packet is sent."""
 
 from __future__ import annotations
 

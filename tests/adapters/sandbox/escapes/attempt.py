@@ -1,4 +1,4 @@
-"""What an escape attempt is, and the register of them all."""
+"""Define and register attempts to escape from the sandbox."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What an attempt works with: raw system calls, and what a well-informed attacker knows."""
+"""Provide escape attempts with raw system calls and a well-informed attacker's knowledge."""
 
 from __future__ import annotations
 

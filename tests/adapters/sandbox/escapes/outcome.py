@@ -1,4 +1,4 @@
-"""How an attempt ended, as one line of a report."""
+"""Represent the outcome of an escape attempt as one line of a report."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What stands in the place of the child's model: one that has been taken over by its author."""
+"""Simulate a compromised sandbox child by running Python code in place of its model."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What lies about for an attacker to find, and whether it is still there afterwards."""
+"""Set up the targets of escape attempts, and check afterwards that they are intact."""
 
 from __future__ import annotations
 

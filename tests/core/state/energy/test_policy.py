@@ -1,5 +1,8 @@
-"""When a machine computes: each limit, its reason and its way out; what is unknown; against
-flapping; departures, the owner's week, caps, sun, prices; a person's word."""
+"""Test the energy policy's decisions to compute or pause.
+
+The tests cover each limit with its reason and remedy, missing readings, hysteresis, departures,
+weekly schedules, caps, solar power, prices and the owner's overrides.
+"""
 
 from __future__ import annotations
 

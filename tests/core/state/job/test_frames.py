@@ -1,4 +1,4 @@
-"""Which frames of a job are here, and what is missing elsewhere."""
+"""Test a job's frame log, and its detection of frames that peers are missing."""
 
 from __future__ import annotations
 

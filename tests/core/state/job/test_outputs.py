@@ -1,4 +1,4 @@
-"""Who may have an output: who answered the unit itself, and its publisher, until it is final."""
+"""Test that only a unit's voters and its publisher may fetch its output until it is final."""
 
 from __future__ import annotations
 

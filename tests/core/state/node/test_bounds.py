@@ -1,4 +1,4 @@
-"""What a stranger can make a node keep: the bounds of the core that have no other test."""
+"""Test those limits on the state kept for strangers that no other test of the core covers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whose work a node runs: its grade, its owner's trust, and what its network asks for."""
+"""Test consent to work by sandbox grade, the owner's trust and the network's requirements."""
 
 from __future__ import annotations
 

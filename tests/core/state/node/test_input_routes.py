@@ -1,4 +1,4 @@
-"""Whom a volunteer asks for inputs, for whom it downloads, and who stays with the publisher."""
+"""Test the routing of inputs among volunteers, and who stays connected to the publisher."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whose jobs are opened when: nobody makes a node ask for blobs without end that are nowhere."""
+"""Test the queue of jobs to open, which limits requests for blobs that no peer has."""
 
 from __future__ import annotations
 

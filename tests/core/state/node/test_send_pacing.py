@@ -1,4 +1,4 @@
-"""How often frames leave: at once for who has little to say, in fuller frames for who says much."""
+"""Test the pacing of frames: rare entries are sent at once, and frequent ones in batches."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What comes from others, wrong or late or too often: refused in one place, and leaving nothing."""
+"""Test that invalid, late or too frequent messages are refused and leave no state behind."""
 
 from __future__ import annotations
 

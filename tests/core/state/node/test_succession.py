@@ -1,4 +1,4 @@
-"""What a node does when its project's key changes. The rule itself has vectors."""
+"""Test a node's response to a change of its project's key. Vectors cover the rule itself."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whose signature suffices in a task, how it is tested, and what follows when a key is caught."""
+"""Test trusted voters in a task: earning trust, being audited, and being caught."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What a job took: told once it is over, to its publisher alone, and only by who earned with it."""
+"""Test that a volunteer with credit in a job reports its spending to the publisher at the end."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a job is worth to its publisher: a budget, a deadline, and a priority among its own jobs."""
+"""Test a job's budget, its deadline, and its priority among the jobs of its publisher."""
 
 from __future__ import annotations
 

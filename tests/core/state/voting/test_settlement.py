@@ -1,4 +1,4 @@
-"""What the frames of a job amount to: which unit is open, certified, contested, failed, settled."""
+"""Test the unit states that follow from frames: open, certified, contested, failed and settled."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a schema lets the model write, and what the caller then gets."""
+"""Test the answers that a schema allows, and the values that the caller receives."""
 
 from __future__ import annotations
 
