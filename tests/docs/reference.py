@@ -3,8 +3,6 @@
 The output is the same on every machine. Signatures and docstrings come from the source text, since
 ``inspect`` renders them differently in each Python version, and help texts bypass click's
 formatter, which depends on the terminal's width.
-
-An option or argument is explained where it first appears. Later ones with the same text link there.
 """
 
 from __future__ import annotations
@@ -82,28 +80,6 @@ def _anchor(title: str) -> str:
     return re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-")
 
 
-class Explained:
-    """Remembers under which heading of a page each entry was first explained."""
-
-    def __init__(self) -> None:
-        self._homes: dict[Entry, str] = {}
-
-    def bullets(self, title: str, entries: list[Entry]) -> str:
-        """List the new ``entries`` in full, and the others by name with a link to their text."""
-        new, known = [], dict[str, list[str]]()
-        for entry in entries:
-            home = self._homes.setdefault(entry, title)
-            if home == title:
-                new.append(entry)
-            else:
-                known.setdefault(home, []).append(f"`{entry[0].split()[0]}`")
-        links = [
-            f"- {', '.join(names)}: see [{home.removeprefix('p2pfleet ')}](#{_anchor(home)})."
-            for home, names in known.items()
-        ]
-        return "\n".join(filter(None, [_bullets(new), *links]))
-
-
 # ---- the Python API ------------------------------------------------------------------------------
 
 
@@ -148,37 +124,18 @@ def _signature(name: str, node: Function, *, method: bool) -> str:
 
 
 def _entry(
-    heading: str,
-    code: list[str],
-    nodes: list[Function | ast.ClassDef],
-    types: dict[str, str],
-    explained: Explained,
+    heading: str, code: list[str], nodes: list[Function | ast.ClassDef], types: dict[str, str]
 ) -> Iterator[str]:
     """Yield a heading, the ``code`` and the docstrings, whose lists get the ``types``."""
 
     def lists(entries: list[Entry]) -> str:
         typed = [(n, f" (`{types[n]}`){text}" if n in types else text) for n, text in entries]
-        if heading == "### Terms":
-            return _terms(typed, types)
-        return explained.bullets(heading.lstrip("# "), typed)
+        return _bullets(typed)
 
     yield heading
     if code:
         yield textwrap.indent("\n".join(code), "    ")
     yield from (markdown(text, lists) for node in nodes if (text := ast.get_docstring(node)))
-
-
-def _terms(entries: list[Entry], types: dict[str, str]) -> str:
-    """List the terms. Those that ``submit`` explains in the same words are only named."""
-    submit = cli.get_command(click.Context(cli), "submit")
-    assert submit is not None
-    flags = {word: "--" + word.replace("_", "-") for word in TERMS}
-    helps = {one.opts[0]: one.help for one in submit.params if isinstance(one, click.Option)}
-    same = [word for word, x in TERMS.items() if helps.get(flags[word]) == x.help.format_map(flags)]
-    return _bullets(entry for entry in entries if entry[0] not in same) + (
-        f"\n- {', '.join(f'`{word}` (`{types[word]}`)' for word in same)}: see the options of "
-        "[submit](cli.md#p2pfleet-submit), which have `-` for `_`."
-    )
 
 
 def _source(value: Any) -> Function | ast.ClassDef:
@@ -215,7 +172,7 @@ def _mirrored(name: str, methods: dict[str, Function]) -> list[str]:
     ]
 
 
-def _class(name: str, node: ast.ClassDef, explained: Explained) -> Iterator[str]:
+def _class(name: str, node: ast.ClassDef) -> Iterator[str]:
     methods = _methods(node)
     init = [methods["__init__"]] if "__init__" in methods else []
     bases = ", ".join(one for one in map(ast.unparse, node.bases) if one != TaskMethods.__name__)
@@ -229,27 +186,27 @@ def _class(name: str, node: ast.ClassDef, explained: Explained) -> Iterator[str]
                 types[field] = ast.unparse(item.annotation) + default
             else:
                 code.append(ast.unparse(item))
-    yield from _entry(f"### {name}", code, [node, *init], types, explained)
+    yield from _entry(f"### {name}", code, [node, *init], types)
     if mirrored := _mirrored(name, methods):
         links = ", ".join(f"[{one}](#{_anchor(BLOCKING[name] + one)})" for one in mirrored)
         yield f"These methods are like those of `{BLOCKING[name]}`, but async: {links}."
     for member, method in methods.items():
         if not member.startswith("_") and member not in mirrored:
             code = [_signature(member, method, method=True)]
-            yield from _entry(f"#### {name}.{member}", code, [method], _types(method), explained)
+            yield from _entry(f"#### {name}.{member}", code, [method], _types(method))
 
 
-def _public(name: str, value: Any, explained: Explained) -> Iterator[str]:
+def _public(name: str, value: Any) -> Iterator[str]:
     if not (inspect.isclass(value) or inspect.isfunction(value)):
         yield from (f"### {name}", f"An instance of `{type(value).__name__}`.")
     elif not value.__module__.startswith("p2pfleet."):
         home = value.__module__.partition("._")[0]
         yield from (f"### {name}", f"The standard library's `{home}.{value.__name__}`.")
     elif isinstance(node := _source(value), ast.ClassDef):
-        yield from _class(name, node, explained)
+        yield from _class(name, node)
     else:
         code = [_signature(name, node, method=False)]
-        yield from _entry(f"### {name}", code, [node], _types(node), explained)
+        yield from _entry(f"### {name}", code, [node], _types(node))
 
 
 def api_page() -> str:
@@ -269,11 +226,10 @@ def api_page() -> str:
         "[Publishing jobs](publishing.md) has examples.",
         f"| import from | names |\n|---|---|\n{index}",
     ]
-    explained = Explained()
     for title, (module, names) in modules.items():
         parts.append(f"## {title}")
         for name in names:
-            parts += _public(name, getattr(module, name), explained)
+            parts += _public(name, getattr(module, name))
     return "\n\n".join(parts) + "\n"
 
 
@@ -334,11 +290,6 @@ def cli_page() -> str:
     ]
     parts += ["Every command takes these, unless it is named here."]
     parts += [_bullets((flag, text + others) for (flag, text), others in common.items())]
-    parts += [
-        "`embed`, `classify`, `rerank`, `generate` and `transcribe` also take the job options of "
-        "[submit](#p2pfleet-submit), such as `--deadline`; `--help-all` lists them."
-    ]
-    explained = Explained()
     for context in commands:
         command, path = context.command, context.command_path
         parts.append(("## " if context.parent is root else "### ") + path)
@@ -347,7 +298,12 @@ def cli_page() -> str:
             parts.append(f"    {path} {' '.join(arguments)}")
         parts.append(markdown((command.help or "").partition("\f")[0]))
         if own := [option for option in _options(context) if option not in common]:
-            parts.append(explained.bullets(path, own))
+            parts.append(_bullets(own))
+        if any("--help-all" in one.opts for one in command.params):
+            parts.append(
+                "This command also takes the options of [submit](#p2pfleet-submit) that concern "
+                "the job, such as `--deadline` and `--max-wrong`. `--help-all` lists them."
+            )
     return "\n\n".join(parts) + "\n"
 
 

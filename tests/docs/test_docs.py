@@ -13,7 +13,7 @@ import pytest
 from p2pfleet import api
 from p2pfleet.cli.main import cli
 from p2pfleet.core.wire.names import PROTOCOL_MINOR, PROTOCOL_VERSION
-from tests.docs.reference import DOCS, PAGES, Explained, contexts, markdown
+from tests.docs.reference import DOCS, PAGES, contexts, markdown
 
 ROOT = DOCS.parent
 PROTOCOL = ROOT / "protocol"
@@ -94,20 +94,12 @@ def test_docstring_sections_become_lists() -> None:
     )
 
 
-def test_a_repeated_entry_links_to_its_text_and_a_different_one_does_not() -> None:
-    explained = Explained()
-    explained.bullets("p2pfleet job show", [("--a N", ": One."), ("--b", ": Two.")])
-    assert explained.bullets("p2pfleet run", [("--a N", ": One."), ("--b", ": Other.")]) == (
-        "- `--b`: Other.\n- `--a`: see [job show](#p2pfleet-job-show)."
-    )
-
-
 def sections(page: str) -> dict[str, str]:
     _, *parts = re.split(r"(?m)^#+ (.+)$", page)
     return dict(zip(parts[::2], parts[1::2], strict=True))
 
 
-def test_the_reference_gives_each_command_exactly_its_options() -> None:
+def test_the_reference_explains_exactly_its_options_under_each_command() -> None:
     found = sections(PAGES["cli.md"]())
     common = dict(re.findall(r"(?m)^- `(--[\w-]+)(.*)", found["Common options"]))
     _, *commands = contexts(click.Context(cli, info_name="p2pfleet"))
@@ -115,8 +107,8 @@ def test_the_reference_gives_each_command_exactly_its_options() -> None:
         options = (one for one in context.command.params if isinstance(one, click.Option))
         if flags := {one.opts[0] for one in options if not one.hidden}:
             name = context.command_path.removeprefix("p2pfleet ")
-            bullets = re.findall(r"(?m)^- (.+?`):", found[context.command_path])
-            listed = set(re.findall(r"`(--[\w-]+)", " ".join(bullets)))
+            section = found[context.command_path]
+            listed = set(re.findall(r"(?m)^- `(--[\w-]+)[^`]*`: (?!see )\S", section))
             assert listed | {x for x, text in common.items() if f"`{name}`" not in text} == flags
 
 
@@ -125,7 +117,7 @@ def test_the_reference_explains_every_term_and_every_argument_of_the_client() ->
     assert [word for word in api.Terms.__annotations__ if f"`{word}` (" not in found["Terms"]] == []
     for name, method in inspect.getmembers(api.Client, inspect.isroutine):
         if not name.startswith("_"):
-            listed = re.findall(r"(?:^- |, )`\**(\w+)`", found[f"Client.{name}"], re.MULTILINE)
+            listed = re.findall(r"(?m)^- `\**(\w+)`", found[f"Client.{name}"])
             assert set(inspect.signature(method).parameters) - {"self"} <= set(listed), name
 
 
