@@ -165,6 +165,27 @@ def runs(process: psutil.Process) -> bool:
 
 
 @contextlib.contextmanager
+def sandboxes_stopped(*clients: ControlClient) -> Iterator[None]:
+    """Keep volunteers from computing. Unlike paused ones, they still claim units and keep blobs.
+
+    A node replaces a fork server that leaves an order unanswered for ten seconds.
+    """
+    nodes = [psutil.Process(one.call("ping")["pid"]) for one in clients if one.alive()]
+    sandboxes = [child for node in nodes for child in node.children(recursive=True)]
+
+    def send(number: signal.Signals) -> None:
+        for process in sandboxes:
+            with contextlib.suppress(psutil.NoSuchProcess):  # the child of an earlier job
+                process.send_signal(number)
+
+    send(signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        send(signal.SIGCONT)
+
+
+@contextlib.contextmanager
 def running_testnet(
     directory: Path, nodes: int, liars: int = 0, fresh: bool = False, trust: Sequence[Path] = ()
 ) -> Iterator[Testnet]:

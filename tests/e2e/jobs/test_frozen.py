@@ -15,7 +15,7 @@ from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Claim, Commit, Failure, Release, Sealed
 from p2pfleet.core.wire.verified import VerifiedFrame
 from p2pfleet.runtime.crypto.signing import open_sealed
-from tests.e2e.local import affine_model, finished, inputs, wait_until
+from tests.e2e.local import affine_model, finished, inputs, sandboxes_stopped, wait_until
 from tests.e2e.small_network import small_network
 
 pytestmark = pytest.mark.e2e
@@ -67,9 +67,16 @@ def test_units_of_a_frozen_volunteer_are_taken_over_within_seconds_and_it_comes_
         frozen, other = network.volunteer(), network.volunteer()
         model = affine_model(tmp_path / "model.onnx", layers=60, width=512)
         files = inputs(tmp_path / "in", UNITS, rows=64, width=512)
-        job = network.submit(model, files, lease_s=LEASE_S)
-        wait_until("it computes", frozen.computing)
-        frozen.process.send_signal(signal.SIGSTOP)
+        # Volunteers forget a job's frames when it is over; the publisher keeps them.
+        kept = network.owner.data_dir
+        # The job takes under a second, so nobody may compute before the volunteer is frozen.
+        other.client.call("pause")
+        with sandboxes_stopped(frozen.client, other.client):
+            job = network.submit(model, files, lease_s=LEASE_S)
+            wait_until("it holds units", lambda: claims(kept, job, frozen.peer)[1])
+            other.client.call("resume")
+            wait_until("its neighbour holds others", lambda: claims(kept, job, other.peer)[1])
+            frozen.process.send_signal(signal.SIGSTOP)
         began = time.monotonic()
         try:
             wait_until(
@@ -77,10 +84,8 @@ def test_units_of_a_frozen_volunteer_are_taken_over_within_seconds_and_it_comes_
                 lambda: frozen.peer not in [row["peer"] for row in other.client.call("peers")],
             )
             latency(time.monotonic() - began, NOTICED_S)
-            # Volunteers forget a job's frames when it is over; the publisher keeps them.
-            kept = network.owner.data_dir
             _, left = claims(kept, job, frozen.peer)
-            assert left, "it stands still in the middle of a unit"
+            assert left, "it stands still with unfinished units"
             wait_until(
                 "its neighbour has what it left behind",
                 lambda: left <= claims(kept, job, other.peer)[0],

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import shutil
-import signal
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,7 +11,6 @@ from typing import Any
 
 import numpy as np
 import onnxruntime
-import psutil
 import pytest
 
 from tests.adapters.sandbox.models import doubling
@@ -24,6 +21,7 @@ from tests.e2e.local import (
     inputs,
     p2pfleet,
     running_testnet,
+    sandboxes_stopped,
     wait_until,
 )
 
@@ -47,29 +45,11 @@ def work(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-@contextlib.contextmanager
-def sandboxes_stopped(net: Testnet) -> Iterator[None]:
-    """Volunteers keep blobs meanwhile, which paused ones would not, but compute nothing."""
-    clients = [net.client(number) for number in range(VOLUNTEERS)]
-    nodes = [psutil.Process(one.call("ping")["pid"]) for one in clients if one.alive()]
-    sandboxes = [child for node in nodes for child in node.children(recursive=True)]
-
-    def send(number: signal.Signals) -> None:
-        for process in sandboxes:
-            with contextlib.suppress(psutil.NoSuchProcess):  # the child of an earlier job
-                process.send_signal(number)
-
-    send(signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        send(signal.SIGCONT)
-
-
 def detached(net: Testnet, work: Path, data: Path, name: str) -> str:
     """Publish with a process that is gone when this returns; the job's id."""
     began = time.monotonic()
-    with sandboxes_stopped(net):  # else the job may be over before its publisher has left
+    # Otherwise the job may be over before its publisher has left.
+    with sandboxes_stopped(*map(net.client, range(VOLUNTEERS))):
         found = document(
             "submit", work / "model.onnx", work / "in", "--name", name, "--network", net.network,
             "--data-dir", data, "--detach",
@@ -88,7 +68,7 @@ def test_a_publisher_that_detaches_has_its_large_packs_copied_at_once(
 ) -> None:
     (tmp_path / "model.onnx").write_bytes(doubling(shape=["rows", 4_096]))
     np.save(tmp_path / "x.npy", np.random.default_rng(0).random((200, 4_096), np.float32))
-    with sandboxes_stopped(net):
+    with sandboxes_stopped(*map(net.client, range(VOLUNTEERS))):
         found = document(
             "submit", tmp_path / "model.onnx", tmp_path / "x.npy", "--split", "0:1",
             "--batch", "50", "--network", net.network, "--data-dir", tmp_path / "data", "--detach",
