@@ -223,7 +223,7 @@ def api_page() -> str:
     parts = [
         "# Python API",
         NOTICE,
-        "[Publishing jobs](publishing.md) has examples.",
+        "[Using p2pfleet from Python](python.md) has examples.",
         f"| import from | names |\n|---|---|\n{index}",
     ]
     for title, (module, names) in modules.items():

@@ -129,7 +129,7 @@ def test_the_index_links_every_page() -> None:
 
 def test_the_scikit_learn_example_is_the_script_that_the_release_test_runs() -> None:
     script = (ROOT / "nodes" / "publisher" / "scikit_learn.py").read_text("utf-8")
-    assert f"```python\n{script}```" in (DOCS / "publishing.md").read_text("utf-8")
+    assert f"```python\n{script}```" in (DOCS / "python.md").read_text("utf-8")
 
 
 def test_every_relative_link_has_a_target() -> None:
@@ -174,8 +174,6 @@ def test_the_documents_name_the_protocol_version_that_the_code_speaks() -> None:
     assert re.findall(r"This is version (\d+\.\d+)", readme + transport) == [version, version]
     assert f"**major** {PROTOCOL_VERSION}, **minor** {PROTOCOL_MINOR}." in transport
     assert re.findall(r"(?m)^\| (\d+\.\d+) \|", transport)[-1] == version, "the table of additions"
-    formats = re.search(
-        r"\| wire protocol((?: \| [\d.]+)+(?:; current: [\d.]+)?)", prose(DOCS / "compatibility.md")
-    )
+    formats = re.search(r"\| wire protocol((?: \| [\d.]+)+)", prose(DOCS / "compatibility.md"))
     assert formats
     assert formats[1].split()[-1] == version

@@ -45,7 +45,7 @@ pytestmark = pytest.mark.e2e
 F32 = np.float32
 DOUBLE = models.doubling()
 PEER = "12D3KooWDpJ7As7BWAwRMfu1VU2WCqNjvq387JEYKDBj4kx6nXTN"
-README = Path(__file__).parents[2] / "README.md"
+GUIDE = Path(__file__).parents[2] / "docs" / "python.md"
 PICK = models.model(
     [helper.make_node("Gather", ["table", "x"], ["y"])],
     [("x", TensorProto.INT64, ["n"])],
@@ -259,13 +259,13 @@ def test_a_script_that_forgets_to_close_ends_in_order() -> None:
     assert not Path(folder).exists()
 
 
-# ---- the README ----------------------------------------------------------------------------------
+# ---- the manual ----------------------------------------------------------------------------------
 
 
-def test_the_code_in_the_readme_works(tmp_path: Path) -> None:
-    blocks = re.findall(r"^```python\n(.*?)^```$", README.read_text(), re.DOTALL | re.MULTILINE)
-    # The scikit-learn example is in docs/publishing.md; the release test runs it.
-    assert not any("sklearn" in block for block in blocks)
+def test_the_code_in_the_python_guide_works(tmp_path: Path) -> None:
+    blocks = re.findall(r"^```python\n(.*?)^```$", GUIDE.read_text(), re.DOTALL | re.MULTILINE)
+    # The release test runs the scikit-learn example.
+    blocks = [block for block in blocks if "sklearn" not in block]
     assert blocks
     for number, block in enumerate(blocks):
         script = tmp_path / f"{number}.py"

@@ -1,8 +1,8 @@
 """Run the command blocks of the README and of docs/networks.md, on hosts in network namespaces.
 
 The commands are read from the pages. The tests fill in placeholders, put tiny models in the place
-of published ones, and give consent with ``--agree``. ``tests/e2e/test_api.py`` runs the README's
-Python, and ``tests/e2e/test_hosted_job.py`` the two commands that start a project with a host.
+of published ones, and give consent with ``--agree``. ``tests/e2e/test_api.py`` runs the Python
+guide, and ``tests/e2e/test_hosted_job.py`` the two commands that start a project with a host.
 """
 
 from __future__ import annotations
@@ -117,7 +117,7 @@ def machine(tmp_path, monkeypatch):
 
 def test_every_block_of_both_pages_has_a_test_here():
     assert {title: len(some) for title, some in (blocks(README) | blocks(NETWORKS)).items()} == {
-        "Install and try it": 1, "Publish a job": 2, "Start a project": 2,
+        "Install and try it": 1, "Publish a job": 1, "Start a project": 1,
         "Volunteer a machine": 1, "A first network": 2, "A first job": 1,
         "Closed networks": 1, "Open networks": 1, "A network on one machine": 1,
     }  # fmt: skip
@@ -137,9 +137,7 @@ def test_the_demos_of_the_readme(machine):
 
 
 def test_the_tasks_of_the_readme(machine):
-    tasks, (install,) = blocks(README)["Publish a job"]
-    # Not run, since it downloads. In a clone, uv reads the override from pyproject.toml.
-    assert install[:3] == ["uv", "pip", "install"]
+    (tasks,) = blocks(README)["Publish a job"]
     Path("papers.csv").write_text("title,abstract\nOne,red cat\nTwo,blue dog\n")
     Path("prompts.jsonl").write_text('{"prompt": "Hello"}\n')
     Path("photos").mkdir()
@@ -170,7 +168,7 @@ def test_a_project_from_nothing_to_verified_results_with_and_without_its_page(
     mobile = machine("mobile", machine.internet.router("carrier", "symmetric"))
     web = machine.internet.host("web")
     Path("about.md").write_text("We index **papers** by their abstracts.\n")
-    made, owner = type_in(lab, page["Start a project"][1])
+    made, owner = type_in(lab, *page["Start a project"])
     link = re.search(r"p2pfleet join (\S+)", made)[1]
     wait_until("the node serves the page", lambda: "Paper search" in fetched(cable, link))
     (export,) = re.findall(r"`(p2pfleet project export .+?)`", README.read_text())
