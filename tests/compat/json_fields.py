@@ -165,6 +165,17 @@ class Session:
         finally:
             self("testnet down --dir net")
 
+    def short_of_budget(self, line: str) -> str:
+        """Run a job that its budget must cut short, and return its id.
+
+        One volunteer is paused meanwhile, because two can overdraw a budget with short units.
+        """
+        second = ControlClient(Path("net/node-1"))
+        second.call("pause")
+        job = self(line)["job"]
+        second.call("resume")
+        return job["id"]
+
     def _lacks(self, line: str, output: str) -> bool:
         lacks = bool(re.search("(?i)no such (command|option)", output))
         if lacks:
@@ -248,9 +259,8 @@ def publishing(run: Session) -> None:
     ):
         run(line)
     run.names["open"] = run("submit affine.onnx rows.npz --quorum 3")["job"]["id"]
-    run.names["short"] = run("submit affine.onnx rows.npz --split 0:2 --budget 2 --wait")["job"][
-        "id"
-    ]
+    line = "submit affine.onnx rows.npz --split 0:2 --budget 2 --wait"
+    run.names["short"] = run.short_of_budget(line)
     run("job show {short}")
     run("job retry {short}")
 
@@ -341,8 +351,8 @@ def tasks(run: Session) -> None:
         run("transcribe whisper talks --subtitles srt --output said.jsonl")
         run("generate decoder texts.csv --column text --choices yes,no --output chosen.jsonl")
         run.names["parts"] = run("classify colours photos --output parts.jsonl")["job"]["id"]
-        short = run("embed embedder texts.csv --column text --budget 4 --output short.jsonl")
-        run.names["retried"] = short["job"]["id"]
+        line = "embed embedder texts.csv --column text --budget 4 --output short.jsonl"
+        run.names["retried"] = run.short_of_budget(line)
         run("job retry {retried} --output retried.jsonl")
         for name in ("parts", "retried"):
             run(f"job show {{{name}}}")
