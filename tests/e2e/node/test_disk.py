@@ -12,7 +12,14 @@ from pathlib import Path
 import pytest
 
 from p2pfleet.adapters.control.client import ControlClient
-from tests.e2e.local import NodeProcess, affine_model, finished, inputs, wait_until
+from tests.e2e.local import (
+    NodeProcess,
+    affine_model,
+    finished,
+    inputs,
+    sandboxes_stopped,
+    wait_until,
+)
 from tests.e2e.small_network import LOOPBACK, small_network
 
 pytestmark = pytest.mark.e2e
@@ -114,10 +121,14 @@ def test_a_full_disk_pauses_the_node_with_the_reason_and_it_resumes_by_itself(
             assert all(against == 0 for _, against in network.records().values())
             assert "Traceback" not in node.log()
 
-            # The same in the middle of the work.
-            job = network.submit(model, inputs(tmp_path / "more", 40, rows=32, width=256))
-            wait_until("it works", lambda: network.owner.client.call("job", job=job)["votes"] >= 2)
-            with node.filled():
+            # The same in the middle of the work. Another model has to wait for a new child.
+            model = affine_model(tmp_path / "other.onnx", layers=31, width=256)
+            files = inputs(tmp_path / "more", 40, rows=32, width=256)
+            with contextlib.ExitStack() as full:
+                with sandboxes_stopped(node.client):
+                    job, ask = network.submit(model, files), network.owner.client.call
+                    wait_until("it holds units", lambda: ask("job", job=job)["running"])
+                    full.enter_context(node.filled())
                 wait_until("it is paused again", paused)
             assert finished(network.owner.client, job)["settled"] == 40
         finally:

@@ -48,19 +48,25 @@ def long_unit(folder: Path, layers: int = 300) -> tuple[Path, list[Path]]:
     return model, [bundle]
 
 
-def who_computes(net: SmallNetwork) -> tuple[Volunteer, psutil.Process]:
-    """The volunteer that computes, once only one does: claims that met have been sorted out."""
-    alone: list[tuple[Volunteer, psutil.Process]] = []
+def begin(
+    net: SmallNetwork, unit: tuple[Path, list[Path]], **terms: int
+) -> tuple[str, Volunteer, psutil.Process]:
+    """Publish a unit and return its job, the first volunteer and the child that computes it.
 
-    def settled() -> bool:
-        busy = [(one, child) for one in net.volunteers if (child := one.computing(0.3))]
-        still = [one for one in net.volunteers if one.computing(0.01)]
-        if len(busy) == 1 and len(still) == 1:
-            alone[:] = busy
-        return len(alone) == 1
+    The other volunteers stay paused, since two can claim a unit at once.
+    """
+    first = net.volunteers[0]
 
-    wait_until("one volunteer computes", settled, PATIENCE_S)
-    return alone[0]
+    def unloaded() -> bool:
+        first.client.call("pause")  # ends the children that are kept warm
+        first.client.call("resume")
+        return not first.children()
+
+    for other in net.volunteers[1:]:
+        other.client.call("pause")
+    wait_until("no child of an earlier job is left", unloaded, PATIENCE_S)
+    job = net.submit(*unit, **terms)
+    return job, first, wait_until("it computes", lambda: first.computing(0.3), PATIENCE_S)
 
 
 def is_gone(process: psutil.Process) -> bool:
@@ -90,8 +96,7 @@ def test_children_have_the_lowest_priority_there_is(tmp_path: Path) -> None:
 def test_the_volunteers_of_other_tests_compute_at_normal_priority(
     net: SmallNetwork, tmp_path: Path
 ) -> None:
-    job = net.submit(*long_unit(tmp_path))
-    _, child = who_computes(net)
+    job, _, child = begin(net, long_unit(tmp_path))
     priority = child.nice(), os.sched_getscheduler(child.pid)
     net.owner.client.call("cancel", job=job)
 
@@ -115,8 +120,7 @@ def test_a_pause_freezes_within_a_second_and_others_finish_the_unit(
 ) -> None:
     lease_s = 5
     before = net.records()
-    job = net.submit(*long_unit(tmp_path), lease_s=lease_s)
-    paused, child = who_computes(net)
+    job, paused, child = begin(net, long_unit(tmp_path), lease_s=lease_s)
 
     # Not by the command: on a busy machine, the unit can end while that starts.
     began = time.monotonic()
@@ -125,6 +129,7 @@ def test_a_pause_freezes_within_a_second_and_others_finish_the_unit(
     wait_until("it is frozen", lambda: state_letter(child) == "T")
     latency(time.monotonic() - answered, 1)
     print(f"frozen {time.monotonic() - began:.3f} s after the request")
+    net.volunteers[1].client.call("resume")
 
     used = cpu_s(child)
     asleep = time.monotonic()
@@ -150,8 +155,7 @@ def test_a_pause_freezes_within_a_second_and_others_finish_the_unit(
 
 
 def test_a_resumed_child_goes_on_where_it_stood(net: SmallNetwork, tmp_path: Path) -> None:
-    job = net.submit(*long_unit(tmp_path), lease_s=30)
-    paused, child = who_computes(net)
+    job, paused, child = begin(net, long_unit(tmp_path), lease_s=30)
     executed = paused.status()["executed"]
     paused.client.call("pause")
     wait_until("it is frozen", lambda: state_letter(child) == "T")
@@ -223,8 +227,7 @@ def test_a_small_share_of_the_processor_is_kept(net: SmallNetwork, tmp_path: Pat
     with small_network(tmp_path / "net", checked=False) as slow_net:
         slow = slow_net.volunteer(cpu_percent=20)
         assert slow.status()["limits"]["cpu_percent"] == 20
-        job = slow_net.submit(*long_unit(tmp_path, layers=400))
-        _, child = who_computes(slow_net)
+        job, _, child = begin(slow_net, long_unit(tmp_path, layers=400))
         began, used = time.monotonic(), run_s(child)
         time.sleep(3)
         share = (run_s(child) - used) / (time.monotonic() - began)

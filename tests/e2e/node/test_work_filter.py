@@ -22,7 +22,9 @@ def test_a_job_completes_on_others_when_a_volunteer_denies_its_publisher(tmp_pat
     (data,) = inputs(tmp_path / "in", 1, rows=256 * 120, width=256)
     (few,) = inputs(tmp_path / "few", 1, rows=12, width=256)
     with small_network(tmp_path / "net") as net:
-        stays, leaves = net.volunteer(), net.volunteer()
+        # At full speed, either could finish the job before the publisher is denied.
+        stays, leaves = net.volunteer(), net.volunteer(cpu_percent=3)
+        stays.client.call("pause")
         owner = net.owner.client.call("status")["peer"]
         folder = leaves.node.data_dir
         terms = {"purpose": "tells numbers apart", "subject": "mathematics", "licence": "MIT"}
@@ -35,10 +37,12 @@ def test_a_job_completes_on_others_when_a_volunteer_denies_its_publisher(tmp_pat
         assert [(one["works"], one["claimed"], one["reason"]) for one in found["jobs"]] == [
             (False, 0, "its publisher is denied here")
         ]
+        leaves.client.call("configure", cpu_percent=100)
         # A child that was between two units stays for a minute, frozen.
         wait_until("nothing runs any more", lambda: not leaves.computing(0), 5)
         executed = leaves.status()["executed"]
         assert 0 < executed < 120
+        stays.client.call("resume")
         over = finished(net.owner.client, job)
         assert (over["state"], over["settled"]) == ("completed", 120)
         assert leaves.status()["executed"] == executed
