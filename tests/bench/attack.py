@@ -52,7 +52,7 @@ MOST_RATIO = 1.2
 MOST_MB = 300.0
 SUBMIT_S = 600.0
 BANS_S = 30.0
-"""How long a short job's end is waited beyond for the last ban."""
+"""Seconds to wait for the last ban after a short job has ended."""
 
 
 class Honest:

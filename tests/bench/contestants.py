@@ -34,7 +34,7 @@ from tests.bench.working import Arrays, Item, compute
 
 CORES, WORKERS = 2, 4
 IN_FLIGHT_UNITS, IN_FLIGHT_BYTES = 256, 2**24
-"""What NATS is given at a time: it disconnects who does not keep up."""
+"""Limits on the work in flight through NATS, which disconnects slow consumers."""
 
 Values = list[tuple[str, Item]]
 

@@ -10,7 +10,7 @@ import re
 from p2pfleet.core.model.energy import KINDS
 
 Conversion = tuple[float, float]
-"""What a value is multiplied with, and what is then added."""
+"""A scale factor, and an offset that is added afterwards."""
 
 _SAME: Conversion = (1.0, 0.0)
 

@@ -30,13 +30,13 @@ from p2pfleet.system.files import opened
 _log = logging.getLogger(__name__)
 
 FOLDER = "heard"
-"""Where a node keeps its days, in its data folder."""
+"""The subfolder of the data folder that holds the daily recordings."""
 KEEP_DAYS = 7
 MAX_BYTES = 50_000_000
 FLUSH_S = 60.0
 """Seldom, for this goes on for ever, perhaps on a memory card."""
 TOGETHER_MS = 1000
-"""What is heard within a second is one line, unless a sensor changes its mind."""
+"""Readings within this time share one line, unless a sensor's value changes."""
 MAX_WAITING = 4096
 _DAY_MS = 86_400_000
 _TARIFF_AHEAD_MS = 2 * _DAY_MS

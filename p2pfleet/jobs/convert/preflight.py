@@ -22,7 +22,7 @@ from p2pfleet.system import usable_memory
 
 LARGE_BYTES: Final = 10**9
 USUAL_MACHINE_MB: Final = 15_600
-"""What the system leaves of 16 GB."""
+"""The usable memory of a machine with 16 GB."""
 
 
 @dataclass(frozen=True)

@@ -38,7 +38,7 @@ _CAPABILITIES = {
     "SYS_NICE": 23, "SYS_TIME": 25, "MKNOD": 27, "SYSLOG": 34, "PERFMON": 38, "BPF": 39,
 }  # fmt: skip
 _EXEMPT = {"335", "336"} if platform.machine() == "x86_64" else set()
-"""Which recent kernels let pass every filter (uretprobe, uprobe): useless but for their probes."""
+"""Recent kernels exempt uretprobe and uprobe from every filter. Only probes can use them."""
 
 _SECONDS = 290
 _TESTS = Path(__file__).parents[1]

@@ -56,7 +56,7 @@ _RENEW_S = 120.0
 _REROUTES_AT_ONCE = 8
 _GRACE_S = 2.0
 _RELAY_ADDRESS_CHARS = 74
-"""What two peer ids and the circuit leave of the longest address."""
+"""The longest address, less the length of two peer ids and the circuit."""
 
 
 class Circuits:

@@ -178,4 +178,4 @@ SECOND_LOCK: Final = (
     Attempt("writing a file", "second lock", lambda: os.open("/dev/null", os.O_WRONLY)),
     Attempt("running a program", "second lock", _execs),
 )
-"""What the locks behind the filter must block by themselves."""
+"""The attempts that the protections behind the seccomp filter must block by themselves."""

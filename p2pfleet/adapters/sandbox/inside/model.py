@@ -51,7 +51,7 @@ _NO_OPERATOR = re.compile(
 )
 
 _QUOTED_CHARS = 600
-"""How much of onnxruntime's own message leaves room for a remedy."""
+"""The longest quote from onnxruntime's message. It leaves room for a remedy."""
 
 
 def session_options(full_optimization: bool = False, threads: int = 1) -> ort.SessionOptions:

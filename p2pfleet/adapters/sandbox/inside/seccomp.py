@@ -103,7 +103,7 @@ FAILING: Final[dict[int, tuple[str, ...]]] = {
     errno.ENOENT: ("getcwd",),
     errno.EPERM: ("prctl", "ioctl", "fcntl", "lseek"),
 }  # fmt: skip
-"""What libraries try and can do without, by the error that it gets."""
+"""System calls that libraries try but do not need, with the error that they get."""
 
 
 def failure(number: int) -> int:

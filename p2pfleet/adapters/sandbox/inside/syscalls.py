@@ -29,7 +29,7 @@ X86_64: Final[dict[str, int]] = {
     "name_to_handle_at": 303, "open_by_handle_at": 304, "recvmsg": 47, "sendmsg": 46,
     "timer_create": 222, "personality": 135, "sethostname": 170,
 }  # fmt: skip
-"""What x86-64 calls them; the x32 numbers (with bit 30) are not among them."""
+"""The system call numbers of x86-64, without the x32 numbers (which have bit 30 set)."""
 
 AARCH64: Final[dict[str, int]] = {
     "read": 63, "write": 64, "mmap": 222, "mprotect": 226, "munmap": 215, "mremap": 216,
@@ -49,7 +49,7 @@ AARCH64: Final[dict[str, int]] = {
     "capset": 91, "setuid": 146, "dup": 23, "getdents64": 61, "mkdirat": 34, "recvmsg": 212,
     "sendmsg": 211, "timer_create": 107, "personality": 92, "sethostname": 161,
 }  # fmt: skip
-"""What 64-bit ARM calls them: the generic table, without the oldest calls."""
+"""The system call numbers of 64-bit ARM: the generic table, without the oldest calls."""
 
 
 class Machine(NamedTuple):

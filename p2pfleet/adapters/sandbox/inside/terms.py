@@ -32,10 +32,10 @@ OFFER, TAKEN, REFUSED = b"\xc1", b"\x01", b"\x00"
 """What precedes a block for the image (no MessagePack value begins so), and the node's answers."""
 
 EXIT_MEMORY = 86
-"""How a child ends that has no memory left even to say so."""
+"""The exit code of a child that has too little memory left to report its fault."""
 
 EXIT_UNLOCKED = 87
-"""How a child ends that could not be locked down; it has not touched its model."""
+"""The exit code of a child that could not be locked down; it has not touched its model."""
 
 OWN_FD = 3
 """The first descriptor a child does not have: 0 is its channel, 1 and 2 are /dev/null."""

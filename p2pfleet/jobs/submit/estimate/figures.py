@@ -43,7 +43,7 @@ J_A_KWH = 3_600_000
 SETTLED_A_SECOND = 30
 """So many units a second one publisher settles at most, roughly (``protocol/shards.md``)."""
 MODEL_COPIES, INPUT_COPIES = 1.1, 1.1
-"""What leaves the publisher when volunteers fetch from each other."""
+"""The copies that the publisher uploads when volunteers fetch from each other."""
 UNCOMPRESSED = ("p2pfleet/0.1.0", "p2pfleet/0.3.0.dev0")
 """The releases whose volunteers each fetch their inputs from the publisher, at full size."""
 

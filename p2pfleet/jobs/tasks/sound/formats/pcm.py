@@ -20,7 +20,7 @@ from p2pfleet.jobs.tasks.sources import BadItem
 MAGIC = re.compile(rb"(?s)(RIF[FX]|RF64)....WAVE|riff\.\x91|FORM|\.snd")
 
 _UNKNOWN_SIZES = (0x7EFF0000, 0x80010000), (0xFFFF0000, 2**32 + 64), (2**62, 2**64)
-"""What programs that write to a pipe put into a header."""
+"""Ranges of the placeholder sizes that programs put into a header when they write to a pipe."""
 _WIDTHS = {
     "PCM_S8": 1, "PCM_U8": 1, "ULAW": 1, "ALAW": 1, "PCM_16": 2, "PCM_24": 3, "PCM_32": 4,
     "FLOAT": 4, "DOUBLE": 8,
