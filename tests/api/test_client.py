@@ -27,29 +27,10 @@ from p2pfleet.api.terms import Terms
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.jobs.submit.submission import SubmitRequest
 from tests.adapters.sandbox import models
-from tests.api.lone_computer import LoneComputer, lone_link
+from tests.api.lone_computer import LoneComputer
 
 F32 = np.float32
 DOUBLE = models.doubling()
-
-
-@pytest.fixture(scope="module")
-def computers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[LoneComputer]]:
-    """Those that clients have opened, the last one last."""
-    found: list[LoneComputer] = []
-    home = tmp_path_factory.mktemp("home")
-    link = lone_link(home, found.append)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("P2PFLEET_DATA_DIR", str(home))
-        patch.setattr("p2pfleet.api.trio_client.open_link", link)
-        yield found
-
-
-@pytest.fixture(scope="module")
-def client(computers: list[LoneComputer]) -> Iterator[Client]:
-    """One for all tests that do not end it; the first of the computers is its own."""
-    with Client() as opened:
-        yield opened.start()
 
 
 @pytest.fixture

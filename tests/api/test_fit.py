@@ -13,27 +13,10 @@ from onnx import helper
 from p2pfleet import Adam, Client, Job, P2pfleetError, Round, UnitFailed, fit_here
 from p2pfleet.api.fit import Volunteers
 from tests.adapters.sandbox import models
-from tests.api.lone_computer import LoneComputer, lone_link
+from tests.api.lone_computer import LoneComputer
 from tests.training.steps import CONSTANTS, INPUTS, LEAST_SQUARES, NODES, OUTPUTS, line, zeros
 
 PLAN: dict[str, Any] = {"optimizer": Adam(0.1), "units": 3, "units_a_round": 2}
-
-
-@pytest.fixture(scope="module")
-def computers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[LoneComputer]]:
-    """Those that clients have opened."""
-    found: list[LoneComputer] = []
-    home = tmp_path_factory.mktemp("home")
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("P2PFLEET_DATA_DIR", str(home))
-        patch.setattr("p2pfleet.api.trio_client.open_link", lone_link(home, found.append))
-        yield found
-
-
-@pytest.fixture(scope="module")
-def client(computers: list[LoneComputer]) -> Iterator[Client]:
-    with Client() as opened:
-        yield opened.start()
 
 
 def test_volunteers_learn_what_one_process_learns(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +13,7 @@ from PIL import Image
 
 from p2pfleet import Client, Job, JobWarning, P2pfleetError, open_client
 from p2pfleet.adapters.models import ModelSource
-from tests.api.lone_computer import LoneComputer, lone_link
+from tests.api.lone_computer import LoneComputer
 from tests.jobs.tasks.tiny import (
     pair_logits,
     pair_model,
@@ -29,22 +28,6 @@ TEXTS = ["red", "cat dog blue", "green cat", "dog"]
 VECTORS = np.stack([unit(tokens_of(text).mean(0)) for text in TEXTS])
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* has no modules.json")
-
-
-@pytest.fixture(scope="module")
-def computers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[LoneComputer]]:
-    found: list[LoneComputer] = []
-    home = tmp_path_factory.mktemp("home")
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("P2PFLEET_DATA_DIR", str(home))
-        patch.setattr("p2pfleet.api.trio_client.open_link", lone_link(home, found.append))
-        yield found
-
-
-@pytest.fixture(scope="module")
-def client(computers: list[LoneComputer]) -> Iterator[Client]:
-    with Client() as opened:
-        yield opened.start()
 
 
 @pytest.fixture

@@ -21,7 +21,6 @@ BYTES: dict[str, np.ndarray[Any, Any]] = {
     "x": np.full((4, 8), 255, np.uint8),
     "w": np.full((8, 4), 127, np.int8),
 }
-WEIGHTS = {"w": BYTES["w"]}
 _KINDS = {np.dtype(np.uint8): UINT8, np.dtype(np.int8): INT8, np.dtype(np.float32): FLOAT}
 _NUMBERS: dict[str, Any] = {
     "s": np.float32(0.01), "t": np.float32(0.5), "zu": np.uint8(128), "zs": np.int8(0),

@@ -21,7 +21,6 @@ HASH = st.binary(min_size=32, max_size=32)
 U32 = st.integers(0, 2**32)
 UNITS = st.integers(0, 999_999)
 ATTEMPTS = st.integers(0, 255)
-COMMITTED = st.builds(ms.CommitItem, UNITS, ATTEMPTS, HASH)
 REFS = st.builds(ms.VoteRef, HASH, st.integers(0, 1023), st.integers(0, 255))
 ASCENDING = st.sets(HASH, max_size=5).map(lambda found: tuple(sorted(found)))
 ENTRIES = st.one_of(

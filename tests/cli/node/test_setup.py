@@ -18,8 +18,6 @@ from p2pfleet.core.model.puzzle import fits
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import NETWORK
 
-ORCHARD = NetworkFile(NetworkParameters("orchard"))
-
 
 @pytest.mark.parametrize("profile", ["vehicle", "volunteer", "publisher", "bootstrap"])
 def test_init_makes_a_folder_that_config_check_accepts(

@@ -21,7 +21,7 @@ from p2pfleet.core.model.metering import (
 from p2pfleet.core.rules.energy import metering as rules
 from p2pfleet.core.state.energy.metering import ENDED_MAX, Accounts, circumstances
 
-JOB, OTHER = JobId(b"\1" * 32), JobId(b"\2" * 32)
+JOB = JobId(b"\1" * 32)
 PLAIN = MeterConfig()
 NOW = Millis(10_000)
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +29,7 @@ from p2pfleet.jobs.submit.prepare import NodeServices, PreparedJob, PublisherCon
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature
 from tests.adapters.sandbox import models
+from tests.adapters.sandbox.guarded import guarded
 from tests.adapters.sandbox.models import arrays, bundle
 from tests.e2e.local import document, p2pfleet, publisher
 
@@ -38,20 +37,6 @@ from tests.e2e.local import document, p2pfleet, publisher
 CONFIG = SandboxConfig(idle=False, nice=0)
 LIMITS = Limits(memory_bytes=2**28, cpu_ms=10_000, output_bytes=2**20)
 F32 = np.float32
-
-
-def guarded(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    """Make a plain test of an async one; it fails after a minute."""
-
-    @functools.wraps(test)
-    def run(**fixtures: Any) -> None:
-        async def main() -> None:
-            with trio.fail_after(60):
-                await test(**fixtures)
-
-        trio.run(main)
-
-    return run
 
 
 class Child:
@@ -187,7 +172,7 @@ def test_the_step_of_half_precision_allows_a_hundred_times_itself() -> None:
 ONE = bundle(x=np.ones(3, F32))
 
 
-@guarded
+@guarded(60)
 async def test_a_unit_that_differs_from_itself_is_not_deterministic() -> None:
     child = Child(bundle(y=F32([1]), z=F32([1])), bundle(y=F32([1]), z=F32([1.0000001])))
     found = await examine(child, ONE)
@@ -196,21 +181,21 @@ async def test_a_unit_that_differs_from_itself_is_not_deterministic() -> None:
     assert child.asked == [ONE, ONE]
 
 
-@guarded
+@guarded(60)
 async def test_a_unit_that_fails_only_when_moved_is_ill_conditioned() -> None:
     found = await examine(Child(ONE, ONE, "model"), ONE)
     assert found.verdict == "ill-conditioned"
     assert "it is model" in found.sentence
 
 
-@guarded
+@guarded(60)
 async def test_a_unit_that_cannot_be_run_says_so_and_a_slow_machine_proves_nothing() -> None:
     for answers in (["cpu"], [ONE, "crash"], [ONE, ONE, "wall"], [ONE, ONE, "killed"]):
         with pytest.raises(ExecutionFault):
             await examine(Child(*answers), ONE)
 
 
-@guarded
+@guarded(60)
 async def test_a_long_unit_is_run_once() -> None:
     found = await examine(Child(ONE, wall_ms=LONG_UNIT_MS + 1), ONE)
     assert found.verdict == "too long"
@@ -283,7 +268,7 @@ JOBS: dict[str, tuple[bytes, dict[str, Any], str]] = {
 }  # fmt: skip
 
 
-@guarded
+@guarded(60)
 async def test_real_units_are_told_apart() -> None:
     found: dict[str, Conditioning] = {}
     async with open_sandbox(CONFIG) as sandbox:
@@ -324,7 +309,7 @@ async def prepared(folder: Path, model: bytes, given: dict[str, Any], **terms: A
 CHAOS = JOBS["forty steps of chaos"]
 
 
-@guarded
+@guarded(60)
 async def test_an_ill_conditioned_job_is_published_with_a_warning(tmp_path: Path) -> None:
     draft = await prepared(tmp_path, *CHAOS[:2])
     (warning,) = draft.warnings
@@ -334,7 +319,7 @@ async def test_an_ill_conditioned_job_is_published_with_a_warning(tmp_path: Path
     assert draft.manifest.units == 1
 
 
-@guarded
+@guarded(60)
 async def test_strict_refuses_it_and_says_what_to_do(tmp_path: Path) -> None:
     with pytest.raises(P2pfleetError) as caught:
         await prepared(tmp_path, *CHAOS[:2], strict=True, tolerance=False)
@@ -352,7 +337,7 @@ async def test_strict_refuses_it_and_says_what_to_do(tmp_path: Path) -> None:
     assert draft.warnings == draft.notes == ()
 
 
-@guarded
+@guarded(60)
 async def test_a_tolerance_is_no_advice_where_it_is_set_or_sets_nothing(tmp_path: Path) -> None:
     for job, terms in ((CHAOS, {"tolerance": True}), (JOBS["a winner among equals"], {})):
         draft = await prepared(tmp_path, *job[:2], **terms)
@@ -360,7 +345,7 @@ async def test_a_tolerance_is_no_advice_where_it_is_set_or_sets_nothing(tmp_path
         assert "--tolerance" not in warning
 
 
-@guarded
+@guarded(60)
 async def test_an_untested_unit_is_mentioned_only_with_strict(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -376,7 +361,7 @@ async def test_an_untested_unit_is_mentioned_only_with_strict(
     assert "--split" in caught.value.advice
 
 
-@guarded
+@guarded(60)
 async def test_a_model_that_volunteers_would_refuse_is_refused_by_node_and_rule(
     tmp_path: Path,
 ) -> None:
@@ -396,7 +381,7 @@ async def test_a_model_that_volunteers_would_refuse_is_refused_by_node_and_rule(
     assert "Volunteers would refuse it" in caught.value.advice
 
 
-@guarded
+@guarded(60)
 async def test_a_first_unit_that_cannot_be_run_is_heard_of_at_once(tmp_path: Path) -> None:
     endless = (models.counting_loop(2**37), {"x": np.ones(1, F32)})
     with pytest.raises(P2pfleetError) as caught:

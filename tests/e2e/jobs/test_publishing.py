@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import functools
 import json
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from functools import partialmethod
 from pathlib import Path
 from types import SimpleNamespace
@@ -58,24 +57,11 @@ from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature, Sa
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.executor.inputs import packs_known
 from tests.adapters.sandbox import models
+from tests.adapters.sandbox.guarded import guarded
 from tests.adapters.sandbox.models import bundle
 
 CONFIG = SandboxConfig(idle=False, nice=0)
 F32 = np.float32
-
-
-def guarded(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    """Make a plain test of an async one; it fails after a minute."""
-
-    @functools.wraps(test)
-    def run(**fixtures: Any) -> None:
-        async def main() -> None:
-            with trio.fail_after(60):
-                await test(**fixtures)
-
-        trio.run(main)
-
-    return run
 
 
 def request(**terms: Any) -> SubmitRequest:
@@ -302,7 +288,7 @@ class Workbench:
         return await compute(self.bench, self.packs, self.table, count, patience_ms, self.packs.add)
 
 
-@guarded
+@guarded(60)
 async def test_ringers_are_drawn_anew_from_all_units_and_hidden_by_a_hash(tmp_path: Path) -> None:
     bench = Workbench(tmp_path, 40)
     one, two = await bench.compute(12), await bench.compute(12)
@@ -324,7 +310,7 @@ async def test_ringers_are_drawn_anew_from_all_units_and_hidden_by_a_hash(tmp_pa
     assert Ringers().hash is None
 
 
-@guarded
+@guarded(60)
 async def test_ringers_stop_when_their_time_is_up(tmp_path: Path) -> None:
     bench = Workbench(tmp_path, 40, wall_ms=1_000)
     found = await bench.compute(40, patience_ms=5_000)
@@ -334,7 +320,7 @@ async def test_ringers_stop_when_their_time_is_up(tmp_path: Path) -> None:
     assert len((await bench.compute(40)).ringers) == 40
 
 
-@guarded
+@guarded(60)
 async def test_a_unit_that_cannot_be_run_is_left_out_and_the_child_replaced(tmp_path: Path) -> None:
     bench = Workbench(tmp_path, 6, u2="memory", u4="output")
     found = await bench.compute(6)
@@ -348,7 +334,7 @@ async def test_a_unit_that_cannot_be_run_is_left_out_and_the_child_replaced(tmp_
     assert len(bench.children) == 3
 
 
-@guarded
+@guarded(60)
 async def test_a_sandbox_that_is_closed_ends_it(tmp_path: Path) -> None:
     bench = Workbench(tmp_path, 6)
 
@@ -362,7 +348,7 @@ async def test_a_sandbox_that_is_closed_ends_it(tmp_path: Path) -> None:
         await bench.compute(3)
 
 
-@guarded
+@guarded(60)
 async def test_a_pack_that_cannot_be_read_back_ends_it(tmp_path: Path) -> None:
     for name, size in (("changed", 21), ("cut", 5)):
         bench = Workbench(tmp_path / name, 6)
@@ -411,7 +397,7 @@ async def prepared(
 ROWS = np.random.default_rng(4).standard_normal((60, 16)).astype(F32)
 
 
-@guarded
+@guarded(60)
 async def test_a_job_stored_while_exact_was_the_default_is_resumed(tmp_path: Path) -> None:
     job = (models.matmul(16), {"x": ROWS[:2]})
     exact = await prepared(tmp_path / "exact", *job, tolerance=False)
@@ -424,7 +410,7 @@ async def test_a_job_stored_while_exact_was_the_default_is_resumed(tmp_path: Pat
         await prepared(tmp_path / "again", *job, unfinished={old.fingerprint: b"old"})
 
 
-@guarded
+@guarded(60)
 async def test_a_job_whose_model_had_no_trailer_is_resumed(tmp_path: Path) -> None:
     model, given = models.matmul(16), {"x": ROWS[:2]}
     old = await prepared(tmp_path / "old", model, given)
@@ -433,7 +419,7 @@ async def test_a_job_whose_model_had_no_trailer_is_resumed(tmp_path: Path) -> No
         await prepared(tmp_path / "again", model, given, unfinished={old.fingerprint: b"old"})
 
 
-@guarded
+@guarded(60)
 async def test_a_confident_job_says_all_that_it_asks_for(tmp_path: Path) -> None:
     draft = await prepared(
         tmp_path, models.matmul(16), {"x": ROWS}, confidence=0.999, tolerance=True, crowd=9,
@@ -466,7 +452,7 @@ async def test_a_confident_job_says_all_that_it_asks_for(tmp_path: Path) -> None
     json.dumps(draft.terms())
 
 
-@guarded
+@guarded(60)
 async def test_a_quorum_job_has_audits_but_no_ringers(tmp_path: Path) -> None:
     draft = await prepared(tmp_path, models.matmul(16), {"x": ROWS}, crowd=0, snapshot=bytes(32))
     trust = draft.manifest.trust
@@ -486,7 +472,7 @@ async def test_a_quorum_job_has_audits_but_no_ringers(tmp_path: Path) -> None:
     assert len(everything) == 60
 
 
-@guarded
+@guarded(60)
 async def test_units_get_the_size_that_takes_as_long_as_is_wanted(tmp_path: Path) -> None:
     draft = await prepared(
         tmp_path, models.matmul(16), {"x": ROWS}, unit_seconds=30.0, budget=1, priority="high"
@@ -499,7 +485,7 @@ async def test_units_get_the_size_that_takes_as_long_as_is_wanted(tmp_path: Path
     assert draft.first is not None
 
 
-@guarded
+@guarded(60)
 async def test_of_a_private_job_nothing_is_written_down_but_what_its_keys_open(
     tmp_path: Path,
 ) -> None:
@@ -537,7 +523,7 @@ async def test_of_a_private_job_nothing_is_written_down_but_what_its_keys_open(
         ({"private": True, "volunteers": (peer_text(PeerId(bytes(32))),)}, "names only 1"),
     ],
 )
-@guarded
+@guarded(60)
 async def test_a_private_job_that_could_not_be_run_is_refused_before_the_model_is_read(
     tmp_path: Path, terms: dict[str, Any], why: str
 ) -> None:
@@ -545,7 +531,7 @@ async def test_a_private_job_that_could_not_be_run_is_refused_before_the_model_i
         await prepared(tmp_path, b"no model", {"x": ROWS}, **terms)
 
 
-@guarded
+@guarded(60)
 async def test_a_job_that_strangers_cannot_decide_is_warned_of(tmp_path: Path) -> None:
     few = {"confidence": 0.999, "replicas_max": 3, "tolerance": True}
     job = (models.matmul(16), {"x": ROWS[:2]})
@@ -559,7 +545,7 @@ async def test_a_job_that_strangers_cannot_decide_is_warned_of(tmp_path: Path) -
     assert draft.warnings == (), "who has records may well decide it"
 
 
-@guarded
+@guarded(60)
 async def test_a_unit_that_fails_here_is_warned_of(tmp_path: Path) -> None:
     picky = models.model(
         [helper.make_node("Gather", ["w", "x"], ["y"])],
@@ -576,7 +562,7 @@ async def test_a_unit_that_fails_here_is_warned_of(tmp_path: Path) -> None:
         await prepared(tmp_path, *job, ringers=4, strict=True)
 
 
-@guarded
+@guarded(60)
 async def test_long_units_have_no_ringers_unless_they_are_asked_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -590,7 +576,7 @@ async def test_long_units_have_no_ringers_unless_they_are_asked_for(
     assert len(draft.ringers) == 2
 
 
-@guarded
+@guarded(60)
 async def test_a_class_without_a_name_is_refused_before_the_model_is_read(tmp_path: Path) -> None:
     with pytest.raises(P2pfleetError, match="not a valid model class"):
         await prepared(tmp_path, b"no model", {"x": ROWS}, model_class="")
@@ -631,7 +617,7 @@ class FakeDriver:
     carry_out = submit
 
 
-@guarded
+@guarded(60)
 async def test_ringers_are_noted_before_the_job_is_published_and_told_to_the_core_after(
     tmp_path: Path,
 ) -> None:

@@ -71,10 +71,6 @@ def unfitting_identity(path: Path) -> PeerId:
         path.unlink()
 
 
-def any_identity(path: Path, *_: object) -> bytes:
-    return load_or_create_identity(path)
-
-
 def request() -> SubmitRequest:
     return SubmitRequest(
         model=str(DIGITS / "digits.onnx"),

@@ -14,6 +14,7 @@ import numpy as np
 import psutil
 import pytest
 
+from tests.adapters.sandbox.guarded import ended
 from tests.e2e.jobs.test_hostile_models import bundle_of
 from tests.e2e.local import (
     affine_model,
@@ -67,13 +68,6 @@ def begin(
     wait_until("no child of an earlier job is left", unloaded, PATIENCE_S)
     job = net.submit(*unit, **terms)
     return job, first, wait_until("it computes", lambda: first.computing(0.3), PATIENCE_S)
-
-
-def is_gone(process: psutil.Process) -> bool:
-    try:
-        return bool(process.status() == psutil.STATUS_ZOMBIE)
-    except psutil.NoSuchProcess:
-        return True
 
 
 def state_letter(process: psutil.Process) -> str:
@@ -134,14 +128,14 @@ def test_a_pause_freezes_within_a_second_and_others_finish_the_unit(
     used = cpu_s(child)
     asleep = time.monotonic()
     while time.monotonic() - asleep < 1:
-        if is_gone(child):
+        if ended(child):
             break
         assert state_letter(child) == "T"
         assert cpu_s(child) == used
         time.sleep(0.05)
 
     # It renewed its claim for the last time before the pause.
-    wait_until("it is killed", lambda: is_gone(child))
+    wait_until("it is killed", lambda: ended(child))
     gone = time.monotonic() - began
     latency(gone, lease_s + 3)
     print(f"killed {gone:.1f} s after the pause, lease {lease_s} s")
@@ -163,7 +157,7 @@ def test_a_resumed_child_goes_on_where_it_stood(net: SmallNetwork, tmp_path: Pat
     time.sleep(0.5)
     assert cpu_s(child) == used
     document("resume", "--data-dir", paused.node.data_dir)
-    wait_until("it computes again", lambda: is_gone(child) or cpu_s(child) > used)
+    wait_until("it computes again", lambda: ended(child) or cpu_s(child) > used)
     assert finished(net.owner.client, job)["settled"] == 1
     assert paused.status()["executed"] == executed + 1
 
@@ -234,4 +228,4 @@ def test_a_small_share_of_the_processor_is_kept(net: SmallNetwork, tmp_path: Pat
         print(f"share {share:.3f}")
         assert 0.02 < share < 0.26
         slow_net.owner.client.call("cancel", job=job)
-        wait_until("the child is gone", lambda: is_gone(child))
+        wait_until("the child is gone", lambda: ended(child))
