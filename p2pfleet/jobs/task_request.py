@@ -87,6 +87,7 @@ def start_task(
     Blocks. For ``progress`` and the errors, see :func:`prepare_task`.
     """
     # The store needs a POSIX system, and this module must import on any.
+    from p2pfleet.adapters.store.blob_files import link_equal
     from p2pfleet.jobs.results.unfinished import EarlierTasks
 
     task.check(source.items, source.sheet, source.header)
@@ -101,8 +102,8 @@ def start_task(
         converter.note("the estimate counts all rows, although an earlier run may have some")
     parts = Preparation(request, source.items, folder, progress, source.state.changes)
 
-    def plan(name: str, model: Path, rows: TaskInput, mark: str) -> Reuse:
-        name, parts.model = request.name or name, ModelKey(model)
+    def plan(name: str, model: ModelKey, rows: TaskInput, mark: str) -> Reuse:
+        name, parts.model = request.name or name, model
         parts.origin = replace(origin, model=parts.model.digest, mark=mark)
         again = parts.passes > 1
         if (
@@ -131,7 +132,7 @@ def start_task(
                 header=source.header, limit=source.limit, state=source.state,
                 sample=dry_run and not _counts_all_rows(request),
                 cuts=Cuts(may_cut, ready) if in_parts(request, detached) and not dry_run else None,
-                plan=None if dry_run else plan,
+                plan=None if dry_run else plan, link=partial(link_equal, data_dir / "packs"),
             )  # fmt: skip
 
     parts.start(build)

@@ -11,7 +11,7 @@ from __future__ import annotations
 from p2pfleet.adapters.models.layout import ModelSource, NotOnnx, Repository
 from p2pfleet.adapters.models.reading import model_files, read_model, read_parts
 from p2pfleet.adapters.models.resolving import hub_spec, open_repository, resolve_model
-from p2pfleet.adapters.models.weights import store_model, with_weights_range, write_weights
+from p2pfleet.adapters.models.weights import store_model, write_weights
 
 __all__ = [
     "ModelSource",
@@ -24,6 +24,5 @@ __all__ = [
     "read_parts",
     "resolve_model",
     "store_model",
-    "with_weights_range",
     "write_weights",
 ]

@@ -24,8 +24,8 @@ GRAPH_NODE, GRAPH_INITIALIZER, GRAPH_INPUT, GRAPH_OUTPUT, GRAPH_VALUE_INFO = 1, 
 NODE_INPUT, NODE_OUTPUT, NODE_OP, NODE_ATTRIBUTE = 1, 2, 4, 5
 ATTRIBUTE_INT, ATTRIBUTE_INTS, ATTRIBUTE_STRINGS, ATTRIBUTE_TYPE = 3, 8, 9, 20
 TYPE_INT, TYPE_INTS = 2, 7
-NAME, TENSOR_DIMS, TENSOR_NAME = 1, 1, 8
-_IR_VERSION, _ATTRIBUTE_TENSOR, _DATA_TYPE, _RAW_DATA = 1, 5, 2, 9
+NAME, TENSOR_DIMS, TENSOR_NAME, RAW_DATA = 1, 1, 8, 9
+_IR_VERSION, _ATTRIBUTE_TENSOR, _DATA_TYPE = 1, 5, 2
 _DTYPES = {1: "<f4", 7: "<i8"}
 _SHAPE_PATH = (2, 1, 2)  # ValueInfoProto.type, TypeProto.tensor_type, Tensor.shape
 
@@ -102,7 +102,7 @@ class GraphEditor:
         if tensor is None and (node := self.producer(name)) is not None and node.op == "Constant":
             attributes = node.field.each(NODE_ATTRIBUTE)
             tensor = next((t for one in attributes for t in one.each(_ATTRIBUTE_TENSOR)), None)
-        if tensor is None or (raw := next(tensor.each(_RAW_DATA), None)) is None:
+        if tensor is None or (raw := next(tensor.each(RAW_DATA), None)) is None:
             return None
         try:
             dtype = _DTYPES[next(tensor.integers(_DATA_TYPE), 0)]

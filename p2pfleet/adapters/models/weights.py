@@ -12,12 +12,11 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from p2pfleet.adapters.models import reading
-from p2pfleet.adapters.models.editor import GRAPH_INITIALIZER, Edit, GraphEditor, metadata
-from p2pfleet.adapters.models.protobuf import BadMessage, FileRange
+from p2pfleet.adapters.models.editor import Edit, metadata
+from p2pfleet.adapters.models.protobuf import FileRange
 from p2pfleet.adapters.models.side_files import LOCATION, Weights
 from p2pfleet.core.model.ids import Cid, Digest, cid_sha256
 from p2pfleet.core.model.job import MAX_WEIGHT_BLOB_BYTES, WeightBlob
-from p2pfleet.core.wire.weights_range import MIN_WEIGHTS_BYTES, trailer
 
 
 def store_model(
@@ -41,23 +40,6 @@ def store_model(
         digest = hashlib.sha256(b"".join(blob.sha256 for blob in blobs)).hexdigest()
         model += metadata("p2pfleet.weights", digest)
     return model, blobs, notes
-
-
-def with_weights_range(model: bytes, initializers: int) -> bytes:
-    """Append the trailer that names the model's first ``initializers`` as its weights.
-
-    A volunteer that has them from another model then downloads only the rest. They must be
-    adjacent, as onnx writes them. A model with few weights is returned as it is.
-    """
-    try:
-        tensors = GraphEditor(model).each(GRAPH_INITIALIZER)[:initializers]
-    except BadMessage:  # the sandbox explains it
-        return model
-    start, stop = (tensors[0].head, tensors[-1].stop) if tensors else (0, 0)
-    if stop - start < MIN_WEIGHTS_BYTES:
-        return model
-    digest = hashlib.sha256(memoryview(model)[start:stop]).digest()
-    return model + trailer(digest, start, stop - start)
 
 
 def write_weights(weights: Weights, folder: Path) -> None:

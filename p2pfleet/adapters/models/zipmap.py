@@ -11,6 +11,7 @@ from itertools import islice
 from p2pfleet.adapters.models.editor import (
     ATTRIBUTE_INTS,
     ATTRIBUTE_STRINGS,
+    GRAPH_NODE,
     GRAPH_OUTPUT,
     GRAPH_VALUE_INFO,
     NAME,
@@ -39,7 +40,8 @@ _SHOWN_CLASSES = 100
 
 def without_zipmap(editor: GraphEditor) -> tuple[str, ...]:
     """Rewrite the model, and return notes that list the classes; none if nothing changed."""
-    if not editor.model.contains(_ZIPMAP) and not editor.model.contains(text(NAME, _TEXT_LABELS)):
+    markers = _ZIPMAP, text(NAME, _TEXT_LABELS)
+    if not any(node.contains(one) for node in editor.each(GRAPH_NODE) for one in markers):
         return ()
     return tuple(_Rewrite(editor).notes)
 

@@ -11,7 +11,7 @@ import itertools
 import logging
 import os
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import BinaryIO
@@ -139,6 +139,30 @@ class BlobFiles:
                 return cid_from_sha256(hash_file(file.fileno())) == cid
         except FileNotFoundError:
             return False
+
+
+def link_equal(
+    root: Path, sha256: bytes, content: Iterable[bytes | memoryview], path: Path
+) -> bool:
+    """Make ``path`` a hard link to the blob below ``root`` that has this hash and ``content``.
+
+    Every byte is compared. A node may be using the store meanwhile; the link outlasts an eviction.
+
+    Returns:
+        Whether the link was made. It is not if the blob is missing or damaged, or if the file
+        system has no hard links.
+    """
+    blob = _path_of(root / "blobs", cid_from_sha256(sha256))
+    with suppress(OSError), open_to_read(blob) as file:
+        chunks = (
+            bytes(one[at : at + _READ_BYTES])
+            for one in content
+            for at in range(0, len(one), _READ_BYTES)
+        )
+        if all(file.read(len(chunk)) == chunk for chunk in chunks) and not file.read(1):
+            path.hardlink_to(blob)
+            return True
+    return False
 
 
 @lru_cache(maxsize=256)

@@ -13,6 +13,7 @@ from p2pfleet.adapters.inputs import Array, bundle_from_arrays
 from p2pfleet.adapters.inputs.bundle_file import SUFFIX, BundleWriter
 from p2pfleet.adapters.inputs.row_index import Reference, RowIndexWriter
 from p2pfleet.adapters.models import ModelSource, read_parts, write_weights
+from p2pfleet.adapters.models.skeleton import Buffers, sha256_of
 from p2pfleet.core.errors import option, usage_error
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import MAX_UNITS
@@ -22,7 +23,7 @@ from p2pfleet.jobs.group import ExpectedRows
 from p2pfleet.jobs.submit import legacy
 from p2pfleet.jobs.submit.request import MAX_NAME_CHARS
 from p2pfleet.jobs.tasks.medium import TEXTS, Medium
-from p2pfleet.jobs.tasks.row_keys import Reuse, RowPlaces, input_keys
+from p2pfleet.jobs.tasks.row_keys import ModelKey, Reuse, RowPlaces, input_keys
 from p2pfleet.jobs.tasks.sources import BadItem, Choose, Chunk
 from p2pfleet.jobs.tasks.task_input import Size, TaskInput
 
@@ -38,8 +39,11 @@ WINDOW_BYTES = 64 * 2**20
 SAME_INPUT = "same-input"
 """Stands for the first word of a ``resume_mark`` that an earlier task on this input has left."""
 
-PlanReuse = Callable[[str, Path, TaskInput, str], Reuse]
+PlanReuse = Callable[[str, ModelKey, TaskInput, str], Reuse]
 """Decides what is reused, given the task's name, finished model, input and ``resume_mark``."""
+
+LinkStored = Callable[[bytes, Buffers, Path], bool]
+"""Links a stored file with this SHA-256 and these bytes to the path, and tells if there was one."""
 
 RowLocation = tuple[int, int] | Reference | BadItem
 """A row's unit and its position in that unit, or why the row is not sent."""
@@ -178,6 +182,7 @@ class JobBuilder:
         unfinished: Collection[str] = (),
         cuts: Cuts | None = None,
         plan: PlanReuse | None = None,
+        link: LinkStored | None = None,
     ) -> None:
         self.model = model
         self.about: dict[str, Any] = {"limit": rows.limit} if rows.limit else {}
@@ -188,7 +193,7 @@ class JobBuilder:
         self.masks = b""
         self.count = self._failed = self._units = 0
         self._input, self._folder, self.progress = rows, folder, progress
-        self._onnx = model.onnx
+        self._onnx, self._sha256, self._link = model.onnx, b"", link
         self.unfinished, self._word = unfinished, "item"
         self._first_fault = ""
         self._faulty: set[int] = set()
@@ -325,7 +330,8 @@ class JobBuilder:
         """Begin a window of rows with this summed ``length``; see :meth:`RowPlaces.begin`."""
         if keys and self._plan is not None:
             mark = self.about.get("resume_mark", "")
-            self.places.reuse = self._plan(self._title, self._onnx, self._input, mark)
+            model = ModelKey(self._onnx, self._sha256)
+            self.places.reuse = self._plan(self._title, model, self._input, mark)
             self._plan = None
         self._part_length += length
         return self.places.begin(keys)
@@ -431,9 +437,14 @@ class JobBuilder:
                 break
         else:
             encoder.narrow(graph)
-        self._onnx = self._folder / "model.onnx"
+        self._onnx, model = self._folder / "model.onnx", graph.release()
+        digest = sha256_of(model)
+        self._sha256 = b"" if self._weights else digest
         with os_errors_explained(self._onnx):
-            self._onnx.write_bytes(graph.release())
+            self._onnx.unlink(missing_ok=True)  # never write through a link into the store
+            if self._link is None or not self._link(digest, model, self._onnx):
+                with self._onnx.open("xb") as file:
+                    file.writelines(model)
             write_weights(self._weights, self._folder)
 
     def _name(self, word: str, group: Sequence[int]) -> str:

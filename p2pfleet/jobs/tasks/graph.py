@@ -12,7 +12,8 @@ import onnx
 from google.protobuf.message import DecodeError
 from onnx import TensorProto, helper, numpy_helper
 
-from p2pfleet.adapters.models import with_weights_range
+from p2pfleet.adapters.models.protobuf import BadMessage
+from p2pfleet.adapters.models.skeleton import Buffers, Skeleton
 from p2pfleet.core.errors import usage_error
 from p2pfleet.jobs.tasks.medium import PICTURES, SOUNDS, TEXTS, Medium
 from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
@@ -62,8 +63,9 @@ class Graph:
 
     def __init__(self, data: bytes, name: str) -> None:
         export = "Export the model to ONNX again."
+        self._skeleton = Skeleton(data)
         try:
-            self._model = onnx.load_from_string(data)
+            self._model = onnx.load_from_string(self._skeleton.data)
         except DecodeError as error:
             raise usage_error(f"{name} is not an ONNX model.", export) from error
         self._graph = self._model.graph
@@ -238,11 +240,17 @@ class Graph:
         specs = tuple(TensorSpec(one.name, one.dtype.name, one.shape) for one in inputs)
         self.signature = ModelSignature(specs, ())
 
-    def release(self) -> bytes:
-        """Return the ONNX file, and free the graph with its weights."""
+    def release(self) -> Buffers:
+        """Return the ONNX file, and free the graph."""
         data: bytes = self._model.SerializeToString(deterministic=True)
-        del self._model, self._graph
-        return with_weights_range(data, self._published_tensors)
+        try:
+            return self._skeleton.fill(data, self._published_tensors)
+        except BadMessage as error:
+            raise usage_error(
+                f"{self.name} cannot be used: {error}.", "Use a smaller graph."
+            ) from error
+        finally:
+            del self._model, self._graph, self._skeleton
 
     def _declared_inputs(self) -> list[Any]:
         constants = {tensor.name for tensor in self._graph.initializer}

@@ -61,14 +61,17 @@ def input_keys(
 
 
 class ModelKey:
-    """The ``digest`` of the model at ``path``, of its weights and of ``RULES``."""
+    """The ``digest`` of the model at ``path``, of its weights and of ``RULES``.
 
-    def __init__(self, path: Path) -> None:
-        self._files = model_files(path)
+    A model without side files is not read if the ``sha256`` of its file is given.
+    """
+
+    def __init__(self, path: Path, sha256: bytes = b"") -> None:
+        self._files = [path] if sha256 else model_files(path)
         self._state, found = self._stat(), hashlib.sha256(b"%d " % RULES)
         for file in self._files:
             with os_errors_explained(file), file.open("rb") as stream:
-                found.update(hashlib.file_digest(stream, "sha256").digest())
+                found.update(sha256 or hashlib.file_digest(stream, "sha256").digest())
         self.digest = found.hexdigest()
 
     def _stat(self) -> list[tuple[int, int, int]]:

@@ -12,7 +12,7 @@ from typing import Any, ClassVar, Protocol, TypeVar
 from p2pfleet.adapters.inputs.row_index import TaskResults
 from p2pfleet.adapters.models import ModelSource, resolve_model
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.jobs.tasks.builder import Cuts, JobBuilder, PlanReuse, PreparedTask
+from p2pfleet.jobs.tasks.builder import Cuts, JobBuilder, LinkStored, PlanReuse, PreparedTask
 from p2pfleet.jobs.tasks.input_state import InputState
 from p2pfleet.jobs.tasks.task_input import TaskInput
 
@@ -85,6 +85,7 @@ def prepare_task(
     limit: int | None = None,
     state: InputState | None = None,
     plan: PlanReuse | None = None,
+    link: LinkStored | None = None,
 ) -> PreparedTask:
     """Write the model, units and row index of a task. Equal arguments give equal files.
 
@@ -104,6 +105,7 @@ def prepare_task(
         limit: Prepare only so many rows, files or recordings from the start.
         state: Keeps the input as it is, and records what was read.
         plan: Without it, every row gets a place in a unit.
+        link: Without it, the model is written even if an earlier task has stored it.
 
     Returns:
         The files to publish as an ordinary job.
@@ -114,5 +116,5 @@ def prepare_task(
     """
     found = model if isinstance(model, ModelSource) else resolve_model(model)
     rows = TaskInput(source, sheet, header, sample, limit=limit, state=state or InputState())
-    builder = JobBuilder(found, rows, folder, progress, unfinished, cuts, plan)
+    builder = JobBuilder(found, rows, folder, progress, unfinished, cuts, plan, link)
     return builder.build(task.kind, task.prepare)
