@@ -47,3 +47,12 @@ def test_the_testnet_fork_server_loads_the_network_without_the_http_clients() ->
         [sys.executable, "-c", FORK_SERVER], capture_output=True, text=True, check=False
     )
     assert done.returncode == 0, done.stderr
+
+
+def test_a_node_does_not_import_libp2p_before_it_opens_the_network() -> None:
+    """An earlier import would bring the HTTP clients with it."""
+    script = (
+        "import sys, p2pfleet.node.app, p2pfleet.api.client, p2pfleet.jobs.task_request\n"
+        "print(sorted({'libp2p', 'httpx', 'requests'} & set(sys.modules)))"
+    )
+    assert subprocess.check_output([sys.executable, "-c", script], text=True).strip() == "[]"

@@ -7,8 +7,6 @@ import time
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from p2pfleet.adapters.network.bulk.compression import wire_bytes
-from p2pfleet.adapters.network.bulk.compression_policy import FAST_BYTES_PER_S
 from p2pfleet.core.model.ids import Cid
 from p2pfleet.jobs.submit.prepare import PreparedJob
 from p2pfleet.ports.bulk import BlobReader
@@ -72,6 +70,9 @@ class Shrinking(NamedTuple):
     @classmethod
     def of(cls, job: PreparedJob, packs: BlobReader, line: Line) -> Shrinking:
         """Compress samples of a prepared job's blobs as a transfer would. Blocks."""
+        # These modules import libp2p, which only open_network loads without its HTTP clients.
+        from p2pfleet.adapters.network.bulk.compression_policy import FAST_BYTES_PER_S
+
         if line.upload_mbit * 125_000 > FAST_BYTES_PER_S:
             return cls()
         assert job.table is not None
@@ -83,6 +84,8 @@ class Shrinking(NamedTuple):
 
 def _kept_share(ranges: Sequence[tuple[Cid, int, int]], packs: BlobReader) -> float:
     """Sample evenly over the bytes of ``ranges``."""
+    from p2pfleet.adapters.network.bulk.compression import wire_bytes
+
     step = max(1, sum(length for _, _, length in ranges) // SAMPLES)
     chosen, at = [], step // 2
     for cid, offset, length in ranges:
