@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import nullcontext
+from itertools import accumulate, pairwise
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -31,6 +32,9 @@ from p2pfleet.runtime.crypto.private_jobs import JobCipher, encrypted_length
 
 AHEAD_BYTES: Final = 64 * 2**20
 AHEAD_ITEMS: Final = 2**17
+_BLOCK_BYTES: Final = 4 * 2**20
+"""Items that are read ahead are joined to blocks of this size, which malloc returns to the system.
+It would keep the memory of many small items for as long as the node runs."""
 
 Named = Generator[tuple[str, bytes], None, None]
 
@@ -167,19 +171,29 @@ class Items:
         self.total_bytes = self.largest_bytes = 0
         self._source = source
         self._unread = self._read(most_bytes, private)
-        self._ahead: deque[bytes] = deque()
+        self._ahead: deque[tuple[bytes, list[int]]] = deque()
+        self._has_more = False
 
     def read_ahead(self) -> None:
         """Read the first items into memory."""
+        block, size = list[bytes](), 0
         for bundle in self._unread:
-            self._ahead.append(bundle)
-            if self.total_bytes >= AHEAD_BYTES or len(self._ahead) >= AHEAD_ITEMS:
-                return
+            if max(size, len(bundle)) >= _BLOCK_BYTES:  # a large item stays alone, and uncopied
+                self._hold(block)
+                block, size = [], 0
+            block.append(bundle)
+            size += len(bundle)
+            if self.total_bytes >= AHEAD_BYTES or len(self.names) >= AHEAD_ITEMS:
+                self._has_more = True
+                break
+        self._hold(block)
+
+    def _hold(self, block: list[bytes]) -> None:
+        self._ahead.append((b"".join(block), list(map(len, block))))
 
     def times_more(self, request: SubmitRequest) -> int:
         """Estimate the ratio of all items to those read so far, from the size of the files."""
-        unread = self.total_bytes >= AHEAD_BYTES or len(self._ahead) >= AHEAD_ITEMS
-        if not unread or not request.inputs or request.units or request.columns:
+        if not self._has_more or not request.inputs or request.units or request.columns:
             return 1
         size = sum(path.stat().st_size for path in input_files(map(Path, request.inputs)))
         return max(1, size // self.total_bytes)
@@ -187,7 +201,7 @@ class Items:
     def __iter__(self) -> Iterator[bytes]:
         """Yield every input, once."""
         while self._ahead:
-            yield self._ahead.popleft()
+            yield from _cut(*self._ahead.popleft())
         yield from self._unread
 
     def close(self) -> None:
@@ -210,6 +224,10 @@ class Items:
             raise usage_error(
                 "There are no inputs, so there is nothing to compute.", "Name at least one file."
             )
+
+
+def _cut(block: bytes, lengths: list[int]) -> Iterator[bytes]:
+    return (block[start:stop] for start, stop in pairwise(accumulate(lengths, initial=0)))
 
 
 def pack_items(items: Iterable[bytes], size: int, keep: Keep, lock: JobCipher | None) -> UnitTable:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from typing import TypeVar
 
 import trio
 
@@ -26,6 +27,8 @@ from p2pfleet.runtime.executor.rows import cut_rows
 from p2pfleet.runtime.executor.signature import Signature, check_answer
 
 log = logging.getLogger(__name__)
+
+_T = TypeVar("_T")
 
 MALFORMED = "malformed"
 ON_EVERY_MACHINE = ("model:", "input:", "output:")
@@ -195,8 +198,10 @@ class _Check:
 
     async def _execute(self, doubted: list[int]) -> None:
         checker, layout = self._checker, self._effect.layout
-        claimed = await trio.to_thread.run_sync(self._claimed)
-        bundles = await self._inputs()
+        # Checks wait for a child, so each keeps only the items that it may execute.
+        wanted = range(self._count) if layout.counts else {*doubted, *self._effect.items}
+        claimed = await trio.to_thread.run_sync(lambda: _chosen(self._claimed(), wanted))
+        bundles = _chosen(await self._inputs(), wanted)
 
         async def compare(group: Sequence[int]) -> None:
             inputs = [bundles[n] for n in group]
@@ -231,7 +236,9 @@ class _Check:
         if whole:
             await compare(whole)
 
-    async def _check_rows(self, claimed: Sequence[Item], bundles: Sequence[bytes]) -> list[int]:
+    async def _check_rows(
+        self, claimed: Mapping[int, Item], bundles: Mapping[int, bytes]
+    ) -> list[int]:
         """Execute the drawn rows alone, where that is possible; return the items that remain.
 
         A row may differ only because it ran alone. So its item remains, and decides.
@@ -246,7 +253,7 @@ class _Check:
         return whole
 
     def _cut(
-        self, claimed: Sequence[Item], bundles: Sequence[bytes]
+        self, claimed: Mapping[int, Item], bundles: Mapping[int, bytes]
     ) -> tuple[dict[int, tuple[bytes, bytes]], list[int]]:
         """Return the input and output of each item's drawn rows, and the items that stay whole."""
         layout, drawn = self._effect.layout, set(self._effect.items)
@@ -259,6 +266,10 @@ class _Check:
             if rows and n not in parts:
                 whole.append(n)
         return parts, whole
+
+
+def _chosen(items: Sequence[_T], numbers: Iterable[int]) -> dict[int, _T]:
+    return {n: items[n] for n in numbers}
 
 
 async def judge_tie(effect: Compare, pipeline: JobPipeline, packs: Packs, bulk: Bulk) -> str:

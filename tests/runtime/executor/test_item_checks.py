@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import msgspec
 import numpy as np
 import pytest
@@ -11,12 +13,14 @@ from p2pfleet.core.events import Compared, ItemsChecked
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import cid_of, sha256
 from p2pfleet.core.model.job import Exact, RunOptions
-from p2pfleet.core.wire.batches import encode_batch
+from p2pfleet.core.wire.batches import decode_batch, encode_batch
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.tables import decode_table, with_options
 from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
+from p2pfleet.runtime.executor import item_checks
 from p2pfleet.runtime.executor.comparison import batch_verdict
+from p2pfleet.runtime.executor.pipeline import calls
 from tests.adapters.sandbox.guarded import guarded
 from tests.adapters.sandbox.models import bundle
 from tests.runtime.workbench import JOB, ME, bench, job_of, ref_to
@@ -142,3 +146,28 @@ async def test_compare_reads_the_outputs_of_a_batched_job_as_batches(packs, open
         packs.add(theirs)
         there.act(Compare(JOB, 0, ref_to(theirs), sha256(output()), (), batched=not opened))
         assert (await there.next(Compared)).verdict == "same"
+
+
+@guarded()
+async def test_a_check_that_waits_for_a_child_holds_only_its_drawn_items(packs, monkeypatch):
+    alive, held = Counter(), []
+
+    class Tracked(bytes):
+        def __del__(self):
+            alive["items"] -= 1
+
+    def decode(data, count):
+        alive["items"] += count
+        return list(map(Tracked, decode_batch(data, count)))
+
+    async def run(bundles, *_):
+        held.append(alive["items"])
+        return list(bundles), 0
+
+    monkeypatch.setattr(item_checks, "decode_batch", decode)
+    monkeypatch.setattr(item_checks, "decode_inputs", decode)
+    monkeypatch.setattr(calls, "run_items", run)
+    async with bench(packs) as there:
+        await there.open(batched_job(packs))
+        assert (await check(there, output(), (2,)))[0] == "same"
+    assert held == [2], "one input and one output"
