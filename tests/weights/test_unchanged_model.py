@@ -104,7 +104,8 @@ def test_a_local_task_writes_its_model_only_if_the_stored_one_differs(
         return links[-1] == 1
 
     def negate(file: Path) -> None:
-        assert TABLE.tobytes() in (data := file.read_bytes())
+        data = file.read_bytes()
+        assert TABLE.tobytes() in data
         file.write_bytes(data.replace(TABLE.tobytes(), (-TABLE).tobytes()))
 
     def refuse(*_: object) -> None:
