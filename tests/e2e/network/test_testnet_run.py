@@ -24,6 +24,7 @@ DIGITS = resource_path("testnet", "jobs", "digits")
 SMALL = f"""
 nodes = 3
 liars = 2
+slow_s = 1  # or the honest node could finish before a liar has begun
 
 [job]
 model = "{DIGITS / "digits.onnx"}"
