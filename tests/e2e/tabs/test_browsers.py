@@ -147,7 +147,8 @@ def test_tabs_embed_with_minilm(project, tmp_path, mixed, capsys):
 @pytest.mark.timeout(900)
 def test_a_tab_embeds_on_webgpu(project, tmp_path, capsys):
     with tabs(project, [None], "/tab/#gpu=force", webgpu=True) as (page,):
-        used = embed(project, tmp_path, 12, "--quorum", "1")
+        # The software adapter takes seconds of processor time for each text.
+        used = embed(project, tmp_path, 4, "--quorum", "1")
         device = page.inner_text("#device")
     with capsys.disabled():
         print(f"\n{used:.3f} of the tolerance on {device}")
