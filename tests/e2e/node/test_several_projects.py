@@ -5,8 +5,11 @@ from __future__ import annotations
 import contextlib
 import time
 
+import numpy as np
+import onnx
 import psutil
 import pytest
+from onnx import helper, numpy_helper
 
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
@@ -17,6 +20,7 @@ from tests.e2e.small_network import LOOPBACK, Volunteer, cpu_s, small_network
 pytestmark = pytest.mark.e2e
 
 WINDOW_S = 120.0
+UNITS = 6000
 MACHINE_FILES = {
     "VERSION", "energy.json", "heard", "left", "lock", "node.toml", "projects", "timeline.json",
     "traffic.json",
@@ -117,29 +121,46 @@ def test_two_projects_have_one_set_of_limits_and_are_left_one_by_one(tmp_path):
         assert not list(home.rglob("packs"))
 
 
+def costly_model(path, layers):
+    """Write a model that computes each row 96 times, so that it runs long but loads quickly.
+
+    A project's turn grows with its rival's load time, and a measurement must span many turns.
+    """
+    model = onnx.load(affine_model(path, layers, width=256))
+    graph = model.graph
+    graph.initializer.append(numpy_helper.from_array(np.ones((96, 1, 1), np.float32), "ones"))
+    graph.node[0].input[0] = "copies"
+    graph.node.insert(0, helper.make_node("Add", ["x", "ones"], ["copies"]))
+    last = graph.node.pop().input
+    graph.node.append(helper.make_node("ReduceMax", last, ["y"], axes=[0], keepdims=0))
+    onnx.save(model, path)
+    return path
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(("slots", "total_mb", "most"), [(1, 2048, 1), (2, 2048, 2), (2, 512, 1)])
 def test_shares_of_three_to_one_hold_within_the_cores_and_the_memory(
     tmp_path, capsys, slots, total_mb, most
 ):
-    quick = affine_model(tmp_path / "quick.onnx", layers=200, width=256)
-    slow = affine_model(tmp_path / "slow.onnx", layers=1200, width=256)
-    (data,) = inputs(tmp_path / "in", 1, rows=64 * 6000, width=256)
+    quick = costly_model(tmp_path / "quick.onnx", layers=100)
+    slow = costly_model(tmp_path / "slow.onnx", layers=600)
+    (data,) = inputs(tmp_path / "in", 1, rows=4 * UNITS, width=256)
     settings = f"slots = {slots}\nmemory_mb = {total_mb}\ntotal_memory_mb = {total_mb}\n"
     with two_projects(tmp_path, settings) as (birds, stars, volunteer):
         document("project", "share", "birds", "3", "--data-dir", volunteer.node.data_dir)
         volunteer.client.call("pause")
-        birds.submit(quick, [data], split="0:64", memory_mb=512)
-        stars.submit(slow, [data], split="0:64", memory_mb=512)
+        birds.submit(quick, [data], split="0:4", memory_mb=512)
+        stars.submit(slow, [data], split="0:4", memory_mb=512)
         volunteer.client.call("resume")
 
         def counts():
             return [(one["used_s"], one["executed"]) for one in volunteer.status()["projects"]]
 
-        wait_until("it works for both", lambda: all(used > 1 for used, _ in counts()))
+        wait_until("it works for both", lambda: all(used > 1 and done for used, done in counts()))
         before, first, last, resident_mb = counts(), {}, {}, 0.0
         began = time.monotonic()
-        while time.monotonic() < began + WINDOW_S:
+        # Shares hold only while both have work, and a fast machine could finish the quick job.
+        while time.monotonic() < began + WINDOW_S and counts()[0][1] < 0.9 * UNITS:
             now_mb = 0.0
             for child in volunteer.children():
                 with contextlib.suppress(psutil.NoSuchProcess):
