@@ -71,12 +71,14 @@ def _coverage(file: CheckedFile) -> list[tuple[str, str]]:
 def _grounds(file: CheckedFile) -> list[tuple[str, str]]:
     """Say what rests on the volunteers' certificates, and what on the publisher's signature."""
     job = file.job.with_retries()
-    own = ", or the publisher's own execution" if job.audited else ""
-    by = f"{counted(job.voters, 'volunteer')}; each needed {plain_rule(job.rule)}{own}"
+    by = counted(job.voters, "volunteer") + (" and the publisher" if job.audited else "")
     if job.audited == job.certified and not job.voters:
         by = "the publisher alone: nobody voted"
     held = f"hashes of the raw outputs of the job, by {by}"
     facts = [("certified", held if job.certified else "no output of the job")]
+    if job.certified and job.voters:
+        own = "the publisher's own execution, or " if job.audited else ""
+        facts.append(("asked for", own + plain_rule(job.rule)))
     facts.append(
         (
             "on trust",

@@ -316,7 +316,9 @@ def test_the_text_says_what_is_not_covered(verify, invoke):
     assert "(id, text, note)" in facts["not checked"]
     assert "may have changed" in facts["not checked"]
     assert "embedding, error" in facts["checked"]
-    assert "volunteers" in facts["certified"]
+    assert facts["certified"].endswith(("volunteers", "volunteers and the publisher"))
+    assert "volunteers" in facts["asked for"]
+    assert ("the publisher" in facts["certified"]) == facts["asked for"].startswith("the publisher")
     assert "only the publisher's signature" in facts["on trust"]
 
 
