@@ -80,7 +80,7 @@ def _uses(default: int) -> Callable[[Any], Any]:
     "--port", type=click.IntRange(1, 65535),
     help=f"The TCP port that other machines dial (default: the first free one from {FIRST_PORT}).",
 )  # fmt: skip
-@click.option("--no-upnp", is_flag=True, help="Do not ask the router to forward the port.")
+@click.option("--no-upnp", is_flag=True, help="Do not ask the router to forward ports.")
 @_uses(10)
 @_hours
 @_target

@@ -358,7 +358,8 @@ def tell_address(output: Output, config: NodeConfig, upnp: bool = False) -> None
     known = _file(config.data_dir).load()
     if not known.told and not config.network.parameters.testnet:
         output.note(IP_NOTE)
-        if upnp := upnp and config.upnp is not False:
+        upnp = upnp and config.upnp is not False
+        if upnp and config.upnp == "auto":  # a command that sets it to true has its own note
             output.note(UPNP_NOTE)
         _save(config.data_dir, msgspec.structs.replace(known, told=True, upnp=upnp))
 

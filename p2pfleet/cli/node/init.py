@@ -122,12 +122,12 @@ def finish_setup(output: Output, folder: Path, profile: str, agree: bool) -> San
 
 
 def note_upnp(output: Output, settings: dict[str, Any]) -> None:
-    """Say if the new ``settings`` make the node open a port on the router."""
+    """Say if the new ``settings`` make the node open ports on the router."""
     if settings.get("upnp"):
         output.note(
             "While it runs, the node asks the router to forward port "
-            f"{settings['listen'][0].rpartition('/')[2]} (UPnP); set 'upnp = false' in node.toml "
-            "to prevent that."
+            f"{settings['listen'][0].rpartition('/')[2]} and a second port for transfers (UPnP); "
+            "set 'upnp = false' in node.toml to prevent that."
         )
 
 

@@ -85,7 +85,7 @@ node_options = stacked(
         help=f"The page's TCP port (default: the first free one from {DEFAULT_PAGE_PORT}).",
     ),
     click.option(
-        "--no-upnp", is_flag=True, help="Do not ask the router to forward the node's port."
+        "--no-upnp", is_flag=True, help="Do not ask the router to forward ports."
     ),
     click.option(
         "--profile", type=click.Choice(PROFILES), default="publisher", show_default=True,

@@ -22,9 +22,10 @@ def note_unreachable(output: Output, folder: Path, project: Project) -> None:
         again = f"p2pfleet project update{folder_option(folder)}"
         output.note(
             "Warning: the project has no public IPv4 address or name, so volunteers outside its "
-            "LAN cannot reach it, wherever its page is. Give it a small server with a name: "
-            f"{again} --server NAME   Or forward the node's port on the router: {again} --host NAME"
+            "LAN cannot reach it, wherever its page is."
         )
+        output.note(f"  Give it a small server with a name: {again} --server NAME")
+        output.note(f"  Or forward the node's port on the router, and run: {again} --host NAME")
 
 
 def note_reach(output: Output, folder: Path, project: Project) -> None:

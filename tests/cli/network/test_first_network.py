@@ -76,6 +76,11 @@ def admit(owner: Path, folder: Path) -> None:
         )
 
 
+def test_a_publisher_is_told_once_that_two_ports_are_forwarded(invoke: Invoke) -> None:
+    said = invoke("network", "new", "lab", "--profile", "publisher").stderr
+    assert (said.count("(UPnP)"), "a second port" in said) == (1, True)
+
+
 def test_a_new_network_is_ready_to_run_and_its_invitation_leads_to_it(
     done: Run, home: Path, tmp_path: Path, searches: list[str]
 ) -> None:

@@ -335,6 +335,7 @@ def test_a_project_that_nobody_can_reach_says_so(invoke):
     join = ("join", "site/project.json", "--profile", "publisher", "--data-dir", "ana")
     told.append(invoke(*join))
     assert ["--server NAME" in one.stderr and not one.exit_code for one in told] == [True] * 3
+    assert "--server NAME\n" in told[0].stderr, "a command to copy ends its line"
     document(invoke(*UPDATE, "--server", NAME))
     assert "Warning" not in invoke("project", "export", "site").stderr + invoke(*join).stderr
 
