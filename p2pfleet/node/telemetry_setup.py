@@ -92,6 +92,16 @@ def _read(
     return read_section(placed, kind, key, mistakes)
 
 
+def _told_elsewhere(config: NodeConfig) -> frozenset[str]:
+    """Return the sensors of all sources but this machine."""
+    others = (one for one in config.sources if not isinstance(one, MachineSource))
+    return frozenset().union(*map(tells, others))
+
+
+def _machine(source: MachineSource, config: NodeConfig) -> MachineTelemetry:
+    return MachineTelemetry(source, own_cpu_s, elsewhere=_told_elsewhere(config))
+
+
 class OpenSources:
     """The configured sources, ready to run, and the policy's clock.
 
@@ -122,7 +132,7 @@ class OpenSources:
                 case HomeAssistantSource():
                     self.telemetry.append(HomeAssistantTelemetry(source))
                 case MachineSource():
-                    self.telemetry.append(MachineTelemetry(source, own_cpu_s))
+                    self.telemetry.append(_machine(source, config))
                 case _:
                     self.telemetry.append(TariffTelemetry(source, self._wants_tariff))
         self.follow(config.energy)
@@ -136,7 +146,7 @@ class OpenSources:
         added: list[Telemetry] = []
         if needed & MACHINE_SENSORS and not running & {Replay, MachineTelemetry}:
             machine = MachineSource(charge=not _has_car(self._config))
-            added.append(MachineTelemetry(machine, own_cpu_s))
+            added.append(_machine(machine, self._config))
         solar = preferences.power_source in ("solar", "solar-or-cheap")
         if (needed & OWN_SENSORS or solar) and OwnUse not in running:
             added.append(OwnUse(self._metering, self._moved_bytes, self.rate))
@@ -247,10 +257,9 @@ def unheard(config: NodeConfig) -> list[str]:
 
 def unreadable(config: NodeConfig) -> list[tuple[str, str]]:
     """Return the fault and the remedy for each limit whose sensor this machine cannot read now."""
-    others = [one for one in config.sources if not isinstance(one, MachineSource)]
-    if any(isinstance(source, ReplaySource) for source in others):
+    if any(isinstance(source, ReplaySource) for source in config.sources):
         return []
-    machine = MachineTelemetry(MachineSource(), own_cpu_s)
+    machine = _machine(MachineSource(), config)
     silent = {name for name, value in machine.look().items() if value is None}
     return [
         (
@@ -259,14 +268,13 @@ def unreadable(config: NodeConfig) -> list[tuple[str, str]]:
             f"Switch the limit off in node.toml, or add a [[telemetry]] source for {names[0]}.",
         )
         for preference, names in lacking(config.energy)
-        if set(names) <= silent.difference(*map(tells, others))
+        if set(names) <= silent
     ]
 
 
 def heat_warning(config: NodeConfig) -> list[str]:
     """Say what a heat limit does on a machine without a sensor for it; nothing if it has one."""
-    told = (tells(one) for one in config.sources if not isinstance(one, MachineSource))
-    if config.energy.max_cpu_celsius is None or any("cpu_celsius" in one for one in told):
+    if config.energy.max_cpu_celsius is None or "cpu_celsius" in _told_elsewhere(config):
         return []
     if any(isinstance(one, ReplaySource) for one in config.sources) or cpu_heat() is not None:
         return []
@@ -283,8 +291,7 @@ def reportable(config: NodeConfig) -> frozenset[str]:
     if any(isinstance(source, ReplaySource) for source in config.sources):
         return frozenset()
     own = OWN_SENSORS | tells(MachineSource(charge=not _has_car(config)))
-    others = (tells(one) for one in config.sources if not isinstance(one, MachineSource))
-    return (own - absent_sensors()).union(*others)
+    return (own - absent_sensors()) | _told_elsewhere(config)
 
 
 def source_name(source: Any) -> str:

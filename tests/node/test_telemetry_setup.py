@@ -172,3 +172,20 @@ def test_the_switch_in_the_house_pauses_and_resumes_and_its_name_is_kept(
     first = trio.run(_house, tmp_path, broker.port, metering)["root"]
     again = trio.run(_house, tmp_path, broker.port, metering)["root"]
     assert first == again
+
+
+@pytest.mark.parametrize("machine", ["", '[[telemetry]]\nkind = "machine"\n'])
+@pytest.mark.parametrize("sensor", ["cpu_celsius", "cabin_celsius"])
+def test_a_machine_without_a_sensor_leaves_it_to_the_source_that_has_it(
+    folder, metering, monkeypatch, machine, sensor
+):
+    monkeypatch.setattr("p2pfleet.adapters.telemetry.machine.cpu_heat", lambda *_: None)
+    text = (
+        f'[energy]\nmax_cpu_celsius = 85\n{machine}[[telemetry]]\nkind = "mqtt"\n'
+        f'profile = "custom"\n[[telemetry.map]]\ntopic = "heat"\nsensor = "{sensor}"\n'
+    )
+    sources = opened(configured(folder, text), metering).telemetry
+    (own,) = (one for one in sources if isinstance(one, MachineTelemetry))
+    missing = sensor != "cpu_celsius"
+    assert ("cpu_celsius" in own.look()) == missing
+    assert ("CPU temperature" in own.state.trouble) == missing

@@ -57,7 +57,8 @@ class SystemPaths(msgspec.Struct, frozen=True, kw_only=True):
 class MachineTelemetry:
     """This machine, as a :class:`Telemetry`.
 
-    ``own_cpu_s`` tells the processor time of this node, its children included.
+    ``own_cpu_s`` tells the processor time of this node, its children included. Other sources report
+    the sensors in ``elsewhere``, so a missing reading of those is neither passed on nor a trouble.
     """
 
     def __init__(
@@ -65,8 +66,9 @@ class MachineTelemetry:
         source: MachineSource,
         own_cpu_s: Callable[[], float],
         places: SystemPaths | None = None,
+        elsewhere: frozenset[str] = frozenset(),
     ) -> None:
-        self._source = source
+        self._source, self._elsewhere = source, elsewhere
         self._places = places or SystemPaths()
         self._idle = IdleTime(self._places.dev, self._places.run, self._places.loginctl)
         self._load = OthersLoad(own_cpu_s)
@@ -93,27 +95,28 @@ class MachineTelemetry:
 
     def look(self) -> Said:
         """Read every sensor once. This blocks, because a battery's files are slow."""
-        unknown: list[str] = []
+        unknown: dict[str, str] = {}
         said = self._battery()
         heat = cpu_heat(self._places.sys)
         said["cpu_celsius"] = None if heat is None else heat.celsius
         if heat is None:
-            unknown.append("No sensor reports the CPU temperature to this node.")
+            unknown["cpu_celsius"] = "No sensor reports the CPU temperature to this node."
         elif heat.critical_celsius is not None:
             said["cpu_critical_celsius"] = heat.critical_celsius
         others = self._load.look_pct()
         if others is not None:
             said["others_cpu_pct"] = others
-        said["idle_s"], why = (
+        said["idle_s"], unknown["idle_s"] = (
             self._idle.look_s(time.time()) if readings.KERNEL_FILES else readings.idle_s()
         )
-        unknown += [why] if why else []
         said |= self._network(unknown)
-        self._trouble = " ".join(unknown)
-        self._advice = (
-            "Limits that need it keep the node paused; switch those off." if unknown else ""
+        self._trouble = " ".join(
+            why for name, why in unknown.items() if why and name not in self._elsewhere
         )
-        return said
+        self._advice = (
+            "Limits that need it keep the node paused; switch those off." if self._trouble else ""
+        )
+        return {k: v for k, v in said.items() if v is not None or k not in self._elsewhere}
 
     def _battery(self) -> Said:
         supply = power_supplies.read(self._places.sys / "class" / "power_supply")
@@ -127,15 +130,15 @@ class MachineTelemetry:
             }
         return said
 
-    def _network(self, unknown: list[str]) -> Said:
+    def _network(self, unknown: dict[str, str]) -> Said:
         found = self._from_kernel_files() if readings.KERNEL_FILES else self._from_system()
         if found is None:
-            unknown.append("There is no default route to a network.")
+            unknown["is_on_wifi"] = "There is no default route to a network."
             return {"is_on_wifi": None, "is_metered": None}
         if found.kind == "unknown":
-            unknown.append("The connection is a tunnel or of an unknown type.")
+            unknown["is_on_wifi"] = "The connection is a tunnel or of an unknown type."
         if found.metered is None:
-            unknown.append("It is not known whether the network is metered.")
+            unknown["is_metered"] = "It is not known whether the network is metered."
         is_on_wifi = None if found.kind == "unknown" else found.kind != "mobile"
         return {"is_on_wifi": is_on_wifi, "is_metered": found.metered}
 
