@@ -12,9 +12,11 @@ from p2pfleet.cli.output import Output, duration
 from p2pfleet.jobs.results.row_text import ROW, RowCount, counted, expected_units
 from p2pfleet.jobs.results.throughput import Throughput
 from p2pfleet.jobs.submit.no_volunteer_timeout import (
+    NO_HOST,
     done_units,
     is_over,
     is_summary,
+    lacks_host,
     upload_summary,
     works_alone,
 )
@@ -95,10 +97,14 @@ class JobProgress:
             self._line = line
             self._line_at = now + LINE_EVERY_S
 
+    def _left_s(self, job: JobView, done: int, total: int, now: float) -> float | None:
+        left = self._pace.update(done, total, now)
+        return None if job.get("disk_trouble") else left
+
     def _row_facts(self, job: JobView, done: int, total: int, now: float) -> str:
         # The time before the first result goes into loading the model, so it is left out.
         reused = job.get("reused", 0)
-        left = self._pace.update(done - reused, total - reused, now) if done > reused else None
+        left = self._left_s(job, done - reused, total - reused, now) if done > reused else None
         if reused and job.get("preparing"):  # the later rows may have results too
             left = None
         if self._rows is not None and self._rows.more:  # the end is not in sight
@@ -124,7 +130,7 @@ class JobProgress:
         running, volunteers = job["running"], job["volunteers"]
         if is_over(job) and not volunteers:
             here = "no volunteer took part"
-        left = self._pace.update(done, units, now)
+        left = self._left_s(job, done, units, now)
         audits = ", plus checks" if job["certified"] else ""
         return _joined(
             job,
@@ -133,7 +139,7 @@ class JobProgress:
             f"{job['failed']} failed" if job["failed"] else "",
             f"{running} executions running" if running or not (blocked or here) else "",
             here,
-            blocked or (f"{volunteers} volunteers" if volunteers or not here else ""),
+            blocked or (counted(volunteers, "volunteer") if volunteers or not here else ""),
             self.rate,
             f"about {duration(left)} left{audits}" if left is not None and done < units else "",
             "checking" if done == units and job["auditing"] else "",
@@ -143,7 +149,9 @@ class JobProgress:
 def _blocked(job: JobView) -> str:
     """Say why too few volunteers can take the job. Those that are about to join do not count."""
     found = job["waiting"]
-    if not found or found["able"] >= found["needed"] or works_alone(job):
+    if works_alone(job):
+        return NO_HOST if lacks_host(job) else ""
+    if not found or found["able"] >= found["needed"]:
         return ""
     return f"{'too few volunteers' if _here(job) else 'waiting'} ({found['summary']})"
 

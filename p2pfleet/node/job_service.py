@@ -349,6 +349,8 @@ class JobService:
                 upload = self.uploads.view(job, size, hosted)
                 if self._host_lacks(job, view):
                     upload["summary"] = NOT_HOSTED
+                elif view["custody"] and view["custody"].get("hosted"):
+                    upload["summary"] = ""
                 view = with_upload(view, upload)
                 if works_alone(view) and is_summary(view):
                     view["reason"] = alone_text(view, self._project_link(job))

@@ -131,6 +131,8 @@ def _paced(job: JobView, watch: _Watch | None) -> PacedJob:
     rate = (units - done) / left_s if left_s else None
     if not job.get("prepared", True):  # the later parts take time too
         left_s = (whole - done) / rate if rate and whole > units else None
+    if job.get("disk_trouble"):
+        left_s = None
     return {**job, "expected": whole, "done": done, "rate": rate, "left_s": left_s}
 
 

@@ -9,9 +9,13 @@ import subprocess
 import sys
 from types import SimpleNamespace
 
+import pytest
+
 from p2pfleet.cli import progress
 from p2pfleet.cli.output import Output
 from p2pfleet.cli.progress import JobProgress
+from p2pfleet.jobs.submit.no_volunteer_timeout import alone_text
+from p2pfleet.system.clocks import SleepWatch
 from tests.cli.fake_node import job
 
 SHOW = """
@@ -126,3 +130,30 @@ def test_a_note_gets_an_unbroken_line_above_the_bar(monkeypatch, capsys) -> None
         progress.update(job())
         output.note(text)
     assert f"\x1b[2K{text}\n" in capsys.readouterr().err
+
+
+def computed(*counts, **more):
+    return [{"rows": {"total": 1_000, "computed": n, "settled": 0}, **more} for n in counts]
+
+
+def test_no_time_left_is_promised_while_the_disk_is_full(monkeypatch, capsys):
+    states = computed(100, 200) + computed(300, disk_trouble="full")
+    assert ["left" in line for line in lines_of(monkeypatch, capsys, *states)] == [0, 1, 0]
+
+
+def test_the_time_left_is_estimated_anew_after_a_sleep(monkeypatch, capsys):
+    slept = iter([False, True, False])
+    monkeypatch.setattr(SleepWatch, "slept", lambda _: next(slept))
+    _, woken, later = lines_of(monkeypatch, capsys, *computed(100, 890, 900))
+    assert "left" not in woken
+    assert later.endswith("about 1 min 40 s left")
+
+
+@pytest.mark.parametrize(("hosts", "connected"), [(0, 0), (1, 0), (2, 1)])
+def test_a_publisher_that_works_alone_names_a_missing_host(monkeypatch, capsys, hosts, connected):
+    custody = {"hosts": hosts, "hosts_connected": connected}
+    waiting = {"connected": 0, "able": 0, "needed": 1, "summary": "nobody"}
+    (state,) = computed(1, own_cores=2, volunteers=0, waiting=waiting, custody=custody)
+    (line,) = lines_of(monkeypatch, capsys, state)
+    assert ("host is not connected" in line) == (hosts == 1)
+    assert ("can join at" in alone_text(job(**state), "https://example.org")) == (hosts != 1)

@@ -7,7 +7,7 @@ import time
 from p2pfleet.cli.output import CommandFailed, Output, duration
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.jobs.results.throughput import Throughput
-from p2pfleet.jobs.submit.no_volunteer_timeout import is_over, upload_summary
+from p2pfleet.jobs.submit.no_volunteer_timeout import NO_HOST, is_over, upload_summary
 from p2pfleet.runtime.replies.jobs import CustodyView, DelegateView, JobView
 from p2pfleet.system.clocks import SleepWatch
 
@@ -119,7 +119,7 @@ class CustodyWait:
         volunteers, copies = job["volunteers"], custody["copies"]
         waited = duration(self._timeout_s or 0)
         if custody.get("hosts"):
-            cause = "the project's host is not connected"
+            cause = NO_HOST
             if custody.get("hosts_connected"):
                 cause = (
                     "the project's host has not stored the whole job; 'p2pfleet status' there says "

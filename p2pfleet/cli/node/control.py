@@ -33,6 +33,7 @@ def client_of(place: DataDir) -> ControlClient:
 def status(output: Output, place: DataDir) -> None:
     """Show what the running node is doing, or why it is idle."""
     from p2pfleet.core.model.network import plain_name
+    from p2pfleet.jobs.results.row_text import counted
     from p2pfleet.node.owner.recovery_file import left_behind
     from p2pfleet.node.project.document import key_change_text
 
@@ -60,7 +61,7 @@ def status(output: Output, place: DataDir) -> None:
         "peers": found["peers"],
         "jobs": jobs,
         "works on": works_on_text(found["works_on"]),
-        "executed": f"{found['executed']} units since the start",
+        "executed": f"{counted(found['executed'], 'unit')} since the start",
         "sandbox": sandbox_text(found["sandbox"]),
         "limits": limits_text(found["limits"]),
         "up": duration(found["uptime_s"]),
@@ -80,7 +81,7 @@ def status(output: Output, place: DataDir) -> None:
         own = {"GPU": tabs["gpu"], "this machine's browser": tabs["browser"]}
         named = [*own.items(), *((one["name"], one) for one in tabs["paired"])]
         lines += [
-            f"{'device':<10}{name}: {device_text(one).rstrip('.')}; {one['units']} units"
+            f"{'device':<10}{name}: {device_text(one).rstrip('.')}; {counted(one['units'], 'unit')}"
             for name, one in named
             if one
         ]
@@ -93,7 +94,7 @@ def status(output: Output, place: DataDir) -> None:
         if len(helped) > 1:
             lines.append(
                 f"{'project':<10}{use['name']}: share {use['share']}, {use['peers']} peers, "
-                f"{use['executed']} units since the start"
+                f"{counted(use['executed'], 'unit')} since the start"
             )
         if able := use.get("abilities"):
             lines += ability_lines(able, Path(use["folder"]))
@@ -131,7 +132,7 @@ def works_on_text(jobs: list[WorkedJob]) -> str:
     """Name the first three jobs being computed, as their publishers describe them."""
     named = [
         f"{job['name']} ({job['subject']}{': ' if job['purpose'] else ''}{job['purpose']})"
-        + (f", at {job['progress']['text']}" if "progress" in job else "")
+        + (f", {job['progress']['text']} done" if "progress" in job else "")
         for job in jobs[:3]
     ]
     more = len(jobs) - len(named)

@@ -4,18 +4,23 @@ from __future__ import annotations
 
 from collections import deque
 
+from p2pfleet.system.clocks import SleepWatch
+
 RATE_OVER_S = 60.0
 RATE_FROM_S = 3.0
 
 
 class Throughput:
-    """Estimates the time left from the units done in the last minute."""
+    """Estimates the time left from the units done in the last minute, or since a sleep."""
 
     def __init__(self) -> None:
         self._seen: deque[tuple[float, int]] = deque()
+        self._sleep = SleepWatch()
 
     def update(self, done: int, units: int, now_s: float) -> float | None:
         """Return the seconds left, or ``None`` while there is no estimate."""
+        if self._sleep.slept():
+            self._seen.clear()
         self._seen.append((now_s, done))
         while len(self._seen) > 2 and self._seen[1][0] < now_s - RATE_OVER_S:
             self._seen.popleft()

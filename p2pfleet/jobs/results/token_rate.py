@@ -12,6 +12,10 @@ from p2pfleet.jobs.results.answers import AnswerStream
 from p2pfleet.jobs.results.outcomes import CHANGES
 from p2pfleet.ports.control import Link
 from p2pfleet.runtime.replies.jobs import JOB
+from p2pfleet.system.clocks import SleepWatch
+
+CATCH_UP_S = 60.0
+"""The answers that arrive this soon after a sleep were mostly computed during it."""
 
 
 class TokenRate:
@@ -22,9 +26,10 @@ class TokenRate:
         self._open: dict[str, tuple[AnswerStream, dict[int, int]]] = {}  # tokens by item
         self._tokens: dict[str, int] = {}
         self._start = None if resumed else (0, trio.current_time())
+        self._sleep, self._caught_up_s = SleepWatch(), trio.current_time()
 
     async def text(self) -> str:
-        """Return the mean rate since the first call, without the answers of an earlier run."""
+        """Return the mean rate since the first call or the last sleep, without earlier answers."""
         with suppress(P2pfleetError):  # whoever waits for the job reports it
             view = await JOB.call(self._link, job=self._job)
             own = [one["job"] for one in view.get("parts", ()) if not one.get("reused")]
@@ -33,6 +38,10 @@ class TokenRate:
                 while more:
                     more = await self._count(part)
             tokens = sum(self._tokens.values())
+            if self._sleep.slept():
+                self._caught_up_s = trio.current_time() + CATCH_UP_S
+            if trio.current_time() < self._caught_up_s:
+                self._start = None
             before, began = self._start = self._start or (tokens, trio.current_time())
             if tokens > before:
                 return f"{(tokens - before) / (trio.current_time() - began):,.1f} tokens/s"

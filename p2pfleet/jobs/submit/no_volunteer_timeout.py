@@ -10,6 +10,7 @@ from p2pfleet.system.clocks import SleepWatch
 
 VOLUNTEER_TIMEOUT_S = 30.0
 ALONE = "no volunteer is connected, so this machine computes the job"
+NO_HOST = "the project's host is not connected"
 
 
 def is_over(job: JobView) -> bool:
@@ -32,15 +33,23 @@ def works_alone(job: JobView) -> bool:
     return bool(job.get("own_cores") and job["waiting"] and not job["waiting"]["connected"])
 
 
+def lacks_host(job: JobView) -> bool:
+    """Whether the project has hosts, and the publisher of this open job reaches none."""
+    custody = job.get("custody")
+    return bool(custody and custody.get("hosts") and not custody.get("hosts_connected"))
+
+
 def cores_text(cores: int) -> str:
     """Write a number of cores, in the singular or the plural."""
     return "1 core" if cores == 1 else f"{cores} cores"
 
 
 def alone_text(job: JobView, link: str | None) -> str:
-    """Say that the publisher :func:`works_alone`, and give the project's link if there is one."""
-    invitation = f"; volunteers can join at {link}" if link else ""
-    return f"{ALONE} on {cores_text(job['own_cores'])}{invitation}"
+    """Say that the publisher :func:`works_alone`, and give the project's link if it can work."""
+    more = f"; volunteers can join at {link}" if link else ""
+    if lacks_host(job):
+        more = f"; {NO_HOST}, and this machine keeps trying to reach it"
+    return f"{ALONE} on {cores_text(job['own_cores'])}{more}"
 
 
 def is_summary(job: JobView) -> bool:

@@ -158,7 +158,7 @@ class Outputs:
                 work = partial(self._compare, candidate, effect.own, cipher, judge)
                 return await trio.to_thread.run_sync(work, limiter=self.readers)
             except (BlobNotFound, P2pfleetError, KeyError) as error:
-                log.info("output %s is not compared: %s", ref.sha256.hex()[:16], error)
+                log.debug("output %s is not compared: %s", ref.sha256.hex()[:16], error)
                 return UNAVAILABLE
 
     def _compare(

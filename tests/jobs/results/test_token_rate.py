@@ -1,15 +1,20 @@
 """The rate of tokens covers all parts, and only what this run has computed."""
 
+import pytest
 import trio
 import trio.testing
 
-from p2pfleet.jobs.results.token_rate import TokenRate
+from p2pfleet.jobs.results.token_rate import CATCH_UP_S, TokenRate
+from p2pfleet.system.clocks import SleepWatch
 from tests.jobs.results.served import Served
 
 FIRST, SECOND = "ab" * 32, "cd" * 32
 
 
-def test_a_resumed_job_counts_only_its_new_tokens(tmp_path):
+@pytest.mark.parametrize("slept", [False, True])
+def test_a_resumed_or_woken_job_counts_only_its_new_tokens(tmp_path, monkeypatch, slept):
+    sleeps = iter([slept])
+    monkeypatch.setattr(SleepWatch, "slept", lambda _: next(sleeps, False))
     node = Served(tmp_path)
     node.add(FIRST, [{"tokens": [1] * 50}] * 5)
 
@@ -20,7 +25,10 @@ def test_a_resumed_job_counts_only_its_new_tokens(tmp_path):
             return view if method == "job" else node.call(method, **params)
 
     async def rates():
-        rate = TokenRate(Link(), FIRST, resumed=True)
+        rate = TokenRate(Link(), FIRST, resumed=not slept)
+        if slept:
+            assert not await rate.text()
+            clock.jump(CATCH_UP_S - 1)
         before = await rate.text()
         node.add(SECOND, [{"tokens": [1] * 4}] * 5)
         clock.jump(10)
