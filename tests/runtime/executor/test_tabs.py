@@ -12,7 +12,7 @@ import trio.testing
 
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core import events as ev
-from p2pfleet.core.effects import Execute, OpenJob, SetPaused, ShutJob
+from p2pfleet.core.effects import Execute, OpenJob, SetPaused, ShutJob, Withdraw
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import JobId, sha256
 from p2pfleet.core.model.job import RunOptions
@@ -401,3 +401,26 @@ async def test_a_tab_gets_nothing_if_the_network_requires_a_newer_engine(packs) 
         slot = await run_with(there, tab := FakeTab())
         await there.completes()
         assert (slot.declined, tab.started) == ({JOB: "too old"}, [])
+
+
+@pytest.mark.parametrize("kill", [False, True])
+@guarded()
+async def test_a_unit_that_loses_its_claim_in_a_tab_is_answered_unless_it_is_stopped(
+    packs, monkeypatch, kill
+) -> None:
+    run_units = tab_runner.run_units
+
+    async def overtaken(*given, **named):
+        there.there.act(Withdraw(JOB, (0,), kill=kill))
+        return await run_units(*given, **named)
+
+    monkeypatch.setattr(tab_runner, "run_units", overtaken)
+    async with rig(packs, only=True) as there:
+        there.add(tab := FakeTab())
+        await there.open(comparison=Tolerance())
+        await until(lambda: len(there.slots()) == 2)
+        await there.order(1)
+        await until(lambda: tab.started)
+        there.there.act(Execute(JOB, 1, ()))
+        await until(lambda: 1 in there.digests())
+        assert (0 in there.digests()) != kill

@@ -109,7 +109,7 @@ class UnitSelector(msgspec.Struct):
 
         Units that are assigned to this volunteer come before those of others. Of each kind, units
         that others have begun come first, so that they reach their quorum. Last come those on
-        which this volunteer's vote would not count yet.
+        which this volunteer's vote would not count yet, or would make another's work needless.
         """
         picked: Picks = {}
         if room <= 0:
@@ -125,13 +125,17 @@ class UnitSelector(msgspec.Struct):
             self.eligible_by = by
         theirs: Picks = {}
         futile: Picks = {}
+        # A slow newcomer that trusted volunteers always overtake could never earn trust.
+        suffices = settlement.suffices(self.me)
         begun = [number for number in settlement.begun if free(number) and number in self.places]
         for number in sorted(begun, key=self.places.__getitem__):
             if len(picked) >= room:
                 return picked
             if self._wants(settlement, number, context) and not context.other_class(number):
                 rivals = self._rivals(settlement, assignments, number, context)
-                if self._is_futile(settlement, number, context):
+                if self._is_futile(settlement, number, context) or (
+                    suffices and settlement.leases.claimants(number, now)
+                ):
                     futile[number] = rivals
                     continue
                 unit = settlement.units.get(number)

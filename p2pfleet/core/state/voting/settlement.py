@@ -246,6 +246,10 @@ class Settlement(msgspec.Struct):
         """Return a peer's checks in the trust snapshot; 0 for a newcomer."""
         return self.weights.get(peer, 0)
 
+    def suffices(self, peer: PeerId) -> bool:
+        """Whether a peer's record lets its vote certify a unit alone."""
+        return self.trusting and rule.holds(self.manifest.stop, (self.checks(peer),), (), True)
+
     @property
     def soft(self) -> bool:
         """Whether answers are compared within a tolerance, which allows endorsements."""

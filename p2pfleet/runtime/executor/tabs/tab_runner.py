@@ -399,7 +399,7 @@ class TabRunner:
     async def _call(self, use: _Use, child: SandboxJob) -> float:
         """Run some ready units in a tab, and return the seconds for which it computed."""
         job, queue, slot, blamed = self._job, self._queue, use.slot, False
-        step = Step(group=True, executing=True)
+        step = Step(executing=True)
         try:
             async with self._core(use):
                 most = 1 if job.options.batch or queue.suspects else int(CALL_S / use.unit_s)

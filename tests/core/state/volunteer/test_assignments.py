@@ -177,14 +177,27 @@ def test_the_wait_for_a_first_answer_doubles_while_none_comes_and_recovers():
     ("checks", "units", "joins"), [(0, 40, False), (1, 40, True), (0, 3, True)]
 )
 def test_a_third_newcomer_joins_a_unit_only_if_it_has_no_other_work(checks, units, joins):
+    assert joins_claimants((FIRST, SECOND), checks, units) == joins
+
+
+def joins_claimants(newcomers, checks, units):
     bench, job = working(units=units, stop=TASK_STOP)
     records = {THIRD: 10} | ({bench.node.me: checks} if checks else {})
     bench.tell(ev.SnapshotReceived(PAULA, snapshot(records)))
     bench.wait(15_000)
     held = list(bench.volunteer().held)
     unit = next(n for n in reversed(bench.volunteer().selector.order) if n not in held)
-    bench.hear(*(Voter(who, job.job).says(ms.Claim((unit,))) for who in (FIRST, SECOND)))
+    bench.hear(*(Voter(who, job.job).says(ms.Claim((unit,))) for who in newcomers))
     for number in held:
         bench.tell(ev.UnitExecuted(job.job, number, GOOD, 100, 10_000))
     bench.wait(1_000)
-    assert (unit in bench.volunteer().held) == joins
+    return unit in bench.volunteer().held
+
+
+@pytest.mark.parametrize(
+    ("checks", "units", "joins"), [(20, 40, False), (1, 40, True), (20, 3, True)]
+)
+def test_a_trusted_volunteer_overtakes_a_newcomer_only_if_it_has_no_other_work(
+    checks, units, joins
+):
+    assert joins_claimants((FIRST,), checks, units) == joins
