@@ -25,6 +25,7 @@ from p2pfleet.jobs.results.error_bound import ErrorBound, JobPart, error_bound_o
 from p2pfleet.jobs.results.failures import failure_text, name_of
 from p2pfleet.jobs.results.folder import check_results_folder, destination
 from p2pfleet.jobs.results.outcomes import ANSWERS, ANSWERS_MAX, CHANGES, FOLLOW, Answer, Changes
+from p2pfleet.jobs.results.row_text import counted
 from p2pfleet.jobs.results.single_file import JobResults, ThreadLink
 from p2pfleet.jobs.submit.no_volunteer_timeout import NoVolunteerTimeout, is_over
 from p2pfleet.node.own_publishers import remember_publisher
@@ -106,7 +107,7 @@ class Progress:
         text = f"{self.settled} of {self.units} units done"
         for count, name in ((self.certified, "awaiting checks"), (self.failed, "failed")):
             text += f", {count} {name}" if count else ""
-        return f"{text}, {self.volunteers} volunteers ({self.state})"
+        return f"{text}, {counted(self.volunteers, 'volunteer')} ({self.state})"
 
 
 @dataclass(frozen=True, slots=True)

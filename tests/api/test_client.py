@@ -239,7 +239,7 @@ def test_a_job_streams_its_results(client: Client) -> None:
     assert job.wait().over
     assert job.progress().settled == 3
     assert job.terms["quorum"] == 2
-    assert str(job.progress()) == "3 of 3 units done, 1 volunteers (completed)"
+    assert str(job.progress()) == "3 of 3 units done, 1 volunteer (completed)"
 
 
 def test_an_estimate_publishes_nothing(client: Client, computer: LoneComputer) -> None:

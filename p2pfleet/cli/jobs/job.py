@@ -28,7 +28,7 @@ from p2pfleet.cli.options import located, parse_job_text
 from p2pfleet.cli.output import CommandFailed, Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.results.folder import FORMATS
-from p2pfleet.jobs.results.row_text import expected_units
+from p2pfleet.jobs.results.row_text import RowCount, expected_units
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S, is_over
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.control import Link
@@ -69,17 +69,29 @@ def list_jobs(output: Output, place: DataDir, own: bool, refresh: bool) -> None:
         )
         for one in fold_retries(found)
     ]  # fmt: skip
-    headings = ("job", "name", "subject", "state", "own", "done", "failed", "volunteers", "since")
+    headings = (
+        "job",
+        "name",
+        "subject",
+        "state",
+        "own",
+        "done",
+        "failed units",
+        "volunteers",
+        "since",
+    )
     output.result(found, table(headings, rows) if rows else ["no jobs"])
 
 
 def _restored(job: JobView) -> bool:
     """Return whether the job ended before the node started, which loses its live counters."""
-    return is_over(job) and not (job["seconds"] or job["volunteers"])
+    return is_over(job) and not job["seconds"]
 
 
 def _done_text(job: JobView) -> str:
-    """Format the units that need no more work; "-" if this node cannot know their number."""
+    """Format the rows that have a result, or else the units; "-" if this node cannot know."""
+    if (rows := RowCount()).update(job):
+        return f"{rows.done:,} of {rows.size}{' so far' if rows.more else ''}"
     done, units = job["done"], expected_units(job)
     mark = "~" if units > job["units"] else "" if job.get("prepared", True) else ">"
     return f"{'-' if done is None else done}/{mark}{units}"

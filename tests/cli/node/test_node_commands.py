@@ -181,13 +181,19 @@ def test_counts_that_this_node_cannot_know_are_not_shown_as_zero(
     invoke: Invoke, node: FakeNode
 ) -> None:
     other = job(state="completed", own=False, units=36, counted=False, done=36)
-    restored = job(state="completed", units=36, open=36, done=36, volunteers=0, seconds=0.0)
+    restored = job(state="completed", units=36, open=36, done=36, volunteers=1, seconds=0.0)
     node.answers["jobs"] = lambda _: [other, {**other, "state": "active", "done": None}, restored]
     node.answers["job"] = lambda _: other
     rows = [line.split()[5:8] for line in invoke("job", "list").stdout.splitlines()[1:]]
     assert rows == [["36/36", "-", "3"], ["-/36", "-", "3"], ["36/36", "0", "-"]]
     watched = invoke("job", "watch", JOB)
     assert (watched.exit_code, watched.stdout) == (0, "36 units (completed)\n")
+
+
+def test_the_list_counts_the_rows_of_a_task(invoke: Invoke, node: FakeNode) -> None:
+    rows = {"total": 1_009, "computed": 600, "settled": 0}
+    node.answers["jobs"] = lambda _: [job(units=484, rows=rows)]
+    assert "600 of 1,009 rows" in invoke("job", "list").stdout
 
 
 def test_watching_a_job_with_failed_units_says_which_and_why(
