@@ -4,7 +4,7 @@
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help setup fetch install uninstall demo test test-rest test-all test-windows durations lint format long soak sim conformance fuzz bench bench-latency profile peers bench-sandbox bench-attack lock check-wheels release clean
+.PHONY: help setup fetch install uninstall demo test test-rest test-all test-windows durations lint format long soak rehearsal sim conformance fuzz bench bench-latency profile peers bench-sandbox bench-attack lock check-wheels release clean
 
 VENV := .venv
 BIN := $(VENV)/bin
@@ -36,6 +36,7 @@ help:
 	@echo 'make format        apply the fixes and the format of ruff'
 	@echo 'make long          the tests that are too slow for CI (ARGS=tests/sim: one folder)'
 	@echo 'make soak          8 nodes under load for half an hour'
+	@echo 'make rehearsal     a whole project with real models and mishaps; needs root (SEED=0)'
 	@echo 'make sim           all simulator scenarios, twice (SEEDS=20)'
 	@echo 'make conformance   the ONNX operator tests, through the sandbox'
 	@echo 'make fuzz          mutated models, through the sandbox (SEED=0 SECONDS=60)'
@@ -172,6 +173,10 @@ long: fetch
 soak: $(VENV)/.stamp
 	$(BIN)/python -m pytest --group soak -m soak $(ARGS)
 
+# In a mount namespace of its own, so that the machines' disks vanish with it.
+rehearsal: fetch
+	unshare --mount $(BIN)/python -m tests.rehearsal --seed $(SEED) $(ARGS)
+
 # ---- the simulator -----------------------------------------------------------------------------
 
 # Twice, under different orders of Python's sets, side by side: the traces must not differ in a
@@ -291,5 +296,5 @@ clean:
 	rm -rf $(VENV) dist build .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache \
 	    .cache/interop-* .cache/debian .cache/peers .cache/hivemind .cache/turbo-seti .cache/torch .cache/p2pfleet \
 	    .cache/aarch64 .cache/wheels .cache/bench .cache/generation .cache/embedders .cache/wine \
-	    .cache/python .cache/python3.14
+	    .cache/python .cache/python3.14 .cache/rehearsal
 	find $(wildcard p2pfleet tests testnet protocol) -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -54,6 +54,14 @@ exec {command} "$@"
 """
 
 
+def write_program(folder: Path, python: str, command: list[str], bits: int) -> None:
+    """Write ``folder/p2pfleet``, which runs ``command`` and gives projects a puzzle of ``bits``."""
+    folder.mkdir(parents=True, exist_ok=True)
+    text = _PROGRAM.format(python=shlex.quote(python), bits=bits, command=shlex.join(command))
+    (folder / "p2pfleet").write_text(text)
+    (folder / "p2pfleet").chmod(0o755)
+
+
 class Printed(NamedTuple):
     """What ``--server`` prints for the server."""
 
@@ -168,15 +176,11 @@ class HostedInternet:
         self.folder, self.internet, self.stack = folder, internet, stack
         self.names: dict[str, str] = {}
         self.roots = folder / "roots.pem"
-        (folder / "bin").mkdir(parents=True)
+        write_program(folder / "bin", sys.executable, COMMAND, bits)
         (folder / "resolv.conf").write_text("nameserver 127.0.0.1\noptions attempts:1\n")
-        program = folder / "bin" / "p2pfleet"
-        python = shlex.quote(sys.executable)
-        program.write_text(_PROGRAM.format(python=python, bits=bits, command=shlex.join(COMMAND)))
-        program.chmod(0o755)
         kept = {k: v for k, v in os.environ.items() if not k.lower().endswith("_proxy")}
         self.environment = kept | {
-            "PATH": f"{program.parent}:{os.environ['PATH']}",
+            "PATH": f"{folder / 'bin'}:{os.environ['PATH']}",
             "SSL_CERT_FILE": str(self.roots),
             "PEBBLE_VA_NOSLEEP": "1",
             "PEBBLE_WFE_NONCEREJECT": "0",

@@ -1,0 +1,133 @@
+"""Check the tables, the page, the volunteers and the logs at the end of a rehearsal."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from dataclasses import replace
+
+import numpy as np
+import pandas as pd
+
+from p2pfleet.core.model.amounts import amounts_text
+from tests.rehearsal.computer import say
+from tests.rehearsal.project import Project, Task
+from tests.rehearsal.story import TRIAL_ROWS
+
+HONEST = ("desktop", "car", "browser", "veteran")
+TOLERANCE = {
+    "embedding": 1e-4,
+    "probability_yes": 0.004,
+    "probability_no": 0.004,
+    "choices_share": 0.004,
+}
+"""Processors round differently, and the summary of the labels allows for near ties."""
+
+
+def read(path) -> dict[str, list[dict]]:
+    """Return a table's rows by their first column. A recording has a row for each segment."""
+    parquet = path.suffix == ".parquet"
+    table = pd.read_parquet(path) if parquet else pd.read_csv(path, dtype=str, na_filter=False)
+    found = {}
+    for row in table.fillna("").to_dict("records"):
+        found.setdefault(row[table.columns[0]], []).append(row)
+    return found
+
+
+def agree(ours: list[dict], theirs: list[dict]) -> bool:
+    def same(name, one, other) -> bool:
+        if name in TOLERANCE and len(one) and len(other):
+            return (
+                np.abs(np.asarray(one, float) - np.asarray(other, float)).max() <= TOLERANCE[name]
+            )
+        return np.array_equal(one, other)
+
+    return len(ours) == len(theirs) and all(
+        same(name, one[name], other[name])
+        for one, other in zip(ours, theirs, strict=True)
+        for name in other
+    )
+
+
+def tables_agree_with_local_runs(project: Project, tasks: list[Task]) -> None:
+    home = project.laptop.home
+    for task in tasks:
+        project.run(replace(task, output=f"local-{task.output}", options="--local"))
+        ours, local = read(home / task.output), read(home / f"local-{task.output}")
+        assert list(ours) == list(local), f"{task.output} has other rows"
+        if "reviews.csv" in task.line:
+            inputs = [
+                {name: row[name] for name in project.table.rows[0]} for (row,) in ours.values()
+            ]
+            assert inputs == project.table.rows, f"{task.output} is not the table as it is now"
+        else:
+            assert len(ours) == len(list(project.recordings.path.iterdir()))
+        failed = [key for key, rows in ours.items() if any(row["error"] for row in rows)]
+        assert len(failed) == 1, f"only the unusable input may lack a result, not {failed}"
+        wrong = [key for key in ours if not agree(ours[key], local[key])]
+        bound = float(["0", *re.findall(r"under ([\d.]+) %", task.printed)][-1])
+        say(f"  {len(wrong)} of {len(ours)} differ; the printed bound is {bound:g} %")
+        assert 100 * len(wrong) <= bound * len(ours), wrong
+        # The bound would allow some lies, but those of a caught volunteer are computed again.
+        assert not (wrong and task.line.startswith("embed")), wrong
+
+
+def verify_accepts_the_tables(project: Project, tasks: list[Task]) -> None:
+    for task in tasks:
+        project.laptop.fleet("verify", task.output)
+        assert project.laptop.ask("verify", task.output)["voters"], f"no votes in {task.output}"
+
+
+def receipts(project: Project, name: str) -> Counter:
+    """Add up the receipts that a volunteer holds, by the kind of work."""
+    found = Counter()
+    for publisher in project.volunteers[name].ask("credit")["publishers"]:
+        for job in publisher["jobs"]:
+            found[job["did"]["kind"]] += job["did"]["amount"]
+    return found
+
+
+def the_page_agrees_with_the_receipts(project: Project, _: list[Task]) -> None:
+    page = project.tab.context.new_page()
+    page.goto(project.link)
+    for name, one in (("page", page), ("tab", project.tab)):
+        one.screenshot(path=project.net.folder / f"{name}.png", full_page=True)
+    rows = (
+        re.split(r"[\t\n]+", row.strip())
+        for row in page.locator(".leaders tbody tr").all_inner_texts()
+    )
+    shown = {name: amounts for _, name, *amounts in rows}
+    held = {name: amounts_text(receipts(project, name)) for name in (*HONEST, "liar")}
+    say(f"  {shown}")
+    assert shown == {name: some for name, some in held.items() if some}, f"the receipts: {held}"
+    totals, table = page.inner_text("#totals"), project.table
+    for kind in ("prompts", "texts"):  # no row counts twice, however often she repeats a command
+        done = int(re.search(rf"([\d,]+) {kind}", totals)[1].replace(",", ""))
+        most = len(table.saved) + TRIAL_ROWS * (kind == "prompts")
+        assert len(table.rows) - 1 <= done <= most, f"{done} {kind} for {len(table.rows)} rows"
+
+
+def honest_volunteers_contributed_unharmed(project: Project, _: list[Task]) -> None:
+    project.laptop.fleet("project", "volunteers")
+    for name in HONEST:
+        record = project.record_of(name)
+        assert (record["contradicted"], record["banned"]) == (0, False), record
+        assert receipts(project, name).total(), f"{name} has no receipt"
+        project.volunteers[name].fleet("credit")
+    for name in ("visitor", "cheap-pills"):
+        assert not project.record_of(name).get("contradicted"), name
+    for one in (project.host, *project.volunteers.values()):
+        assert not one.ask("peers", "--banned"), f"{one.name} has banned a peer"
+
+
+def no_log_has_a_traceback(project: Project, _: list[Task]) -> None:
+    for one in (project.laptop, project.host, *project.volunteers.values()):
+        assert one.node is None or one.node.poll() is None, f"the node of {one.name} has ended"
+        for file in (*one.home.glob("log"), one.home / "transcript", *one.folder.rglob("*.log")):
+            assert not re.search(r"Traceback|Internal error", file.read_text()), file
+
+
+CHECKS = (
+    verify_accepts_the_tables, tables_agree_with_local_runs, the_page_agrees_with_the_receipts,
+    honest_volunteers_contributed_unharmed, no_log_has_a_traceback,
+)  # fmt: skip

@@ -1,0 +1,121 @@
+"""The events that interrupt a running task."""
+
+from __future__ import annotations
+
+import signal
+import time
+from contextlib import suppress
+
+import psutil
+
+from tests.e2e.hosted import stop
+from tests.e2e.small_network import cpu_s
+from tests.rehearsal.computer import say, signal_tree, until
+from tests.rehearsal.project import Project
+
+WEEKEND_H = 62
+
+
+def the_laptop_sleeps_for_a_weekend(project: Project) -> None:
+    signal_tree(project.command, signal.SIGSTOP)
+    with project.laptop.offline():
+        time.sleep(20)  # until its peers have noticed the silence
+        for one in project.volunteers.values():
+            until(f"{one.name} has done what is published", lambda o=one: not o.is_computing())
+        project.advance_clocks(WEEKEND_H)
+        time.sleep(15)
+        project.look_around()
+    signal_tree(project.command, signal.SIGCONT)
+
+
+def she_edits_the_table(project: Project) -> None:
+    project.table.edit()
+    project.command.send_signal(signal.SIGINT)
+    project.finish(interrupted=True)
+    project.begin(project.task)
+
+
+def the_host_restarts(project: Project) -> None:
+    signal_tree(project.host.node, signal.SIGKILL)
+    project.host.node.wait()
+    time.sleep(20)
+    project.look_around()
+    project.host.run()
+    for one in project.volunteers.values():
+        until(f"{one.name} is connected again", lambda o=one: o.ask("status")["peers"])
+
+
+def the_car_drives_off(project: Project) -> None:
+    car = project.volunteers["car"]
+
+    def used_s() -> dict[int, float]:
+        found = {}
+        for child in psutil.Process(car.node.pid).children(recursive=True):
+            with suppress(psutil.NoSuchProcess):
+                found[child.pid] = cpu_s(child)
+        return found
+
+    project.computes("car")
+    project.day.advance("07:30")
+    assert not project.day.state["is_in_park"]
+    until(
+        "the car says that it drives", lambda: car.ask("status")["energy"]["code"] == "driving", 30
+    )
+    car.fleet("status")
+    before, units = used_s(), car.executed()
+    project.computes("desktop")  # so there was work that the car could have taken
+    with car.offline():
+        time.sleep(20)
+        spent_s = sum(now - before.get(pid, 0) for pid, now in used_s().items())
+        say(f"  while driving: {car.executed() - units} units, {spent_s:.2f} s in sandboxes")
+        assert (car.executed(), spent_s < 0.1) == (units, True), "the car computed while driving"
+        project.day.advance("20:30")
+
+
+def a_disk_fills(project: Project) -> None:
+    one = (project.laptop, project.host, project.volunteers["desktop"])[project.seed % 3]
+    say(f"  that of {one.name}")
+
+    def shown() -> str:
+        return project.terminal() if one is project.laptop else one.fleet("status").stdout
+
+    with one.full_disk():
+        until(f"{one.name} names the full disk", lambda: "full" in shown(), 120)
+        time.sleep(15)
+        project.look_around()
+
+
+def she_bans_a_spammer(project: Project) -> None:
+    spammer = project.join("cheap-pills")
+    spammer.run()
+    project.computes("cheap-pills")
+    project.laptop.fleet("project", "volunteers")
+    project.laptop.fleet("project", "ban", "cheap-pills", "--reason", "advertising")
+    project.work_until("it learns of its ban", lambda: "banned" in spammer.fleet("status").stdout)
+
+
+def the_veteran_upgrades(project: Project) -> None:
+    veteran = project.volunteers["veteran"]
+    project.work_until("the veteran has computed", veteran.executed)
+    assert veteran.ask("status")["version"].startswith("0.4.0")
+    peer = veteran.peer
+    stop(veteran.node)
+    veteran.use(project.programs)
+    veteran.fleet("config", "check")
+    veteran.run()
+    assert veteran.peer == peer
+    project.computes("veteran")
+
+
+def the_trusted_volunteer_lies(project: Project) -> None:
+    project.work_until("the liar is trusted", lambda: project.standing("liar") == "trusted")
+    (project.volunteers["liar"].home / "lies").touch()
+    project.work_until("the liar is caught", lambda: project.record_of("liar")["contradicted"])
+
+
+AT_ANY_TIME = (
+    the_laptop_sleeps_for_a_weekend, she_edits_the_table, the_host_restarts, the_car_drives_off,
+    a_disk_fills, she_bans_a_spammer,
+)  # fmt: skip
+WHILE_EMBEDDING = (the_veteran_upgrades, the_trusted_volunteer_lies)
+"""Release 0.4.0 cannot compute the labels, and the liar falsifies only vectors."""

@@ -1,0 +1,111 @@
+"""Prepare the installations, the models and the researcher's data, outside the namespaces."""
+
+from __future__ import annotations
+
+import csv
+import random
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import soundfile
+
+from tests.archives import extract
+from tests.compat.conftest import RELEASES
+from tests.generation.test_labelled_reviews import reviews
+from tests.sound import recordings
+
+ROOT = Path(__file__).parents[2]
+CACHE = ROOT / ".cache" / "rehearsal"
+MODELS = {
+    "HuggingFaceTB/SmolLM2-135M-Instruct": ("--precision", "int8"),
+    "sentence-transformers/all-MiniLM-L6-v2": (),
+    "openai/whisper-tiny": (),
+}
+
+
+def install(source: Path, prefix: Path) -> Path:
+    """Install a checkout as the README says, and return the folder of its programs."""
+    command = [sys.executable, source / "install.py", "--prefix", prefix, "--keep-path"]
+    subprocess.run(command, check=True)
+    return prefix / "lib" / "p2pfleet" / "bin"
+
+
+def released(version: str) -> Path:
+    """Install a release from the git history once, and return the folder of its programs."""
+    command = CACHE / version / "bin" / "p2pfleet"
+    if not command.exists():
+        with tempfile.TemporaryDirectory() as source:
+            archive = subprocess.check_output(["git", "archive", RELEASES[version]], cwd=ROOT)
+            extract(archive, Path(source))
+            install(Path(source), CACHE / version)
+    return command.resolve().parent
+
+
+def models(programs: Path) -> list[Path]:
+    """Download and convert the models once, since the namespaces reach no hub."""
+    folders = [CACHE / "models" / Path(name).name for name in MODELS]
+    for (name, options), folder in zip(MODELS.items(), folders, strict=True):
+        if not folder.exists():
+            folder.parent.mkdir(parents=True, exist_ok=True)
+            command = [programs / "p2pfleet", "convert", f"hf:{name}", folder, "--yes", *options]
+            subprocess.run(command, check=True)
+    return folders
+
+
+class Table:
+    """Film reviews, put together from real sentences and saved as a spreadsheet saves them.
+
+    ``saved`` has every version of every row that the file has ever held.
+    """
+
+    def __init__(self, path: Path, seed: int) -> None:
+        self.path, self._random, self._made = path, random.Random(seed), 0
+        self.saved: set[tuple[str, ...]] = set()
+        self.rows = [self._row() for _ in range(40)]
+        self.rows[25] |= {"headline": "", "text": ""}
+        self.rows[26] |= {"headline": 'Très "bien",\nnon? 良い {text}'}
+        self.rows[27] = self.rows[3] | {"id": self.rows[27]["id"]}
+
+    def _row(self) -> dict[str, str]:
+        self._made += 1
+        sentences = self._random.sample(reviews(), 8)
+        headline = " ".join(sentences[0].split()[:10] + sentences[1].split()[:3])
+        return {"id": f"{self._made:05}", "headline": headline, "text": " ".join(sentences)}
+
+    def add(self, count: int) -> None:
+        self.rows += [self._row() for _ in range(count)]
+        self.saved |= {tuple(row.values()) for row in self.rows}
+        with self.path.open("w", encoding="utf-8-sig", newline="") as file:
+            writer = csv.DictWriter(file, list(self.rows[0]))
+            writer.writeheader()
+            writer.writerows(self.rows)
+
+    def edit(self) -> None:
+        """Delete ten rows, correct ten, sort all, and add twenty."""
+        del self.rows[30:40]
+        for row in self.rows[5:15]:
+            row |= {"headline": f"not {row['headline']}", "text": f"Corrected: {row['text']}"}
+        self.rows.sort(key=lambda row: row["text"][::-1])
+        self.add(20)
+
+
+class Recordings:
+    """A folder of real speech in three formats, with one file that is no recording."""
+
+    SECONDS = 9
+
+    def __init__(self, path: Path) -> None:
+        self.path, self._made = path, 0
+        self._speech, _ = soundfile.read(recordings.long_recording()[0])
+        path.mkdir()
+        (path / "broken.wav").write_bytes(b"This is no sound.")
+
+    def add(self, count: int) -> None:
+        for number in range(self._made, self._made + count):
+            start = 2 * number * recordings.RATE
+            sound = self._speech[start : start + self.SECONDS * recordings.RATE]
+            name = f"call {number:03}.{('wav', 'flac', 'mp3')[number % 3]}"
+            soundfile.write(self.path / name, sound, recordings.RATE)
+        self._made += count

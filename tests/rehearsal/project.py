@@ -1,0 +1,156 @@
+"""The machines of the rehearsed project, and the researcher's commands."""
+
+from __future__ import annotations
+
+import shlex
+import subprocess
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from p2pfleet.testnet.netns import LinkConditions
+from tests.e2e.hosted import NAME, HostedInternet, Machine
+from tests.e2e.test_hosted_job import browser_of
+from tests.rehearsal import materials
+from tests.rehearsal.car import Day
+from tests.rehearsal.computer import Computer, say, until
+
+LAPTOP_LINE = LinkConditions(latency_ms=15, bandwidth_mbit=20)
+HOME_LINE = LinkConditions(latency_ms=15, bandwidth_mbit=100)
+
+
+@dataclass
+class Task:
+    """A command of the researcher. ``grow`` adds to its input; ``printed`` is its last output."""
+
+    line: str
+    output: str
+    grow: Callable[[], None] | None = None
+    options: str = ""
+    printed: str = ""
+
+
+class Project:
+    """A laptop, a host and ``volunteers`` by name. ``command`` is the laptop's running task."""
+
+    def __init__(self, net: HostedInternet, programs: Path, seed: int) -> None:
+        self.net, self.programs, self.seed = net, programs, seed
+        (net.folder / "clock").write_bytes(bytes(8))
+        self.laptop = self._at_home("laptop", programs, LAPTOP_LINE)
+        self.host = Computer(net, net.internet.host(NAME), programs)
+        net.point(NAME, self.host)
+        self.volunteers: dict[str, Computer] = {}
+        self.table = materials.Table(self.laptop.home / "reviews.csv", seed)
+        self.recordings = materials.Recordings(self.laptop.home / "calls")
+        for model in materials.models(programs):
+            (self.laptop.home / model.name).symlink_to(model)
+        self.task = self.command = None
+
+    def _at_home(self, name: str, programs: Path, line=HOME_LINE) -> Computer:
+        router = self.net.internet.router(f"{name}-router", "symmetric")
+        return Computer(self.net, self.net.internet.host(name, line, behind=router), programs)
+
+    def found(self) -> None:
+        say("she starts the project and its host")
+        printed, self.link = self.net.new_project(self.laptop)
+        self.net.set_up(self.host, printed)
+        self.host.run()
+        until("the page answers", self.laptop.certificate)
+
+    def join(self, name: str, *options: str, programs: Path | None = None) -> Computer:
+        say(f"{name} joins")
+        one = self.volunteers[name] = self._at_home(name, programs or self.programs)
+        one.fleet("join", self.link, "--agree", "--name", name, *options)
+        # Here, the load and the heat of other programs are those of the other machines.
+        if name != "car":
+            one.configure('based_on = "home"', 'based_on = "none"')
+            one.configure("max_cpu_celsius = 85", "max_cpu_celsius = false")
+        return one
+
+    def recruit(self) -> None:
+        self.join("desktop")
+        self.day = Day(self.join("car", "--profile", "vehicle"), self.net.stack)
+        self.join("browser", "--browser")
+        self.join("veteran", programs=materials.released("0.4.0"))
+        self.join("liar").use(self.programs, Path(__file__).with_name("liar.py"))
+        for one in self.volunteers.values():
+            one.run()
+        say("a visitor opens the page")
+        router = self.net.internet.router("visitor-router", "symmetric")
+        host = self.net.internet.host("visitor", HOME_LINE, behind=router)
+        self.tab = browser_of(self.net, Machine(self.net, host))
+        self.tab.goto(self.link)
+        self.tab.click("#start")
+
+    def begin(self, task: Task) -> None:
+        """Start a task's command on the laptop."""
+        self.task, laptop = task, self.laptop
+        self._line = f"p2pfleet {task.line} --output {task.output} {task.options}"
+        say(self._line)
+        with (laptop.home / "terminal").open("w") as terminal:
+            self.command = subprocess.Popen(
+                laptop.command(*shlex.split(self._line)), env=laptop.environment, cwd=laptop.home,
+                stdin=subprocess.DEVNULL, stdout=terminal, stderr=terminal,
+            )  # fmt: skip
+
+    def terminal(self) -> str:
+        return (self.laptop.home / "terminal").read_text()
+
+    def finish(self, interrupted: bool = False) -> None:
+        """Wait for the running task."""
+        code = self.command.wait(1200)
+        self.task.printed = self.terminal()
+        self.laptop.record(self._line, f"{self.task.printed}[exit code {code}]\n")
+        assert code == 0 or (interrupted and code == 130), self.task.printed
+
+    def run(self, task: Task) -> None:
+        self.begin(task)
+        self.finish()
+
+    def work_until(self, what: str, holds):
+        """Wait while a task runs. If it ends too early, she gets more data and repeats it."""
+
+        def while_working():
+            if self.command.poll() is not None:
+                self.finish()
+                self.task.grow()
+                self.begin(self.task)
+                return None
+            return holds()
+
+        return until(what, while_working, 900)
+
+    def record_of(self, name: str) -> dict:
+        """Return the laptop's counts of a volunteer's results; empty if it has none."""
+        known = self.laptop.ask("project", "volunteers")
+        if name == "visitor":
+            return next(iter(known["blocks"]), {})
+        peer = self.volunteers[name].peer
+        return next((one for one in known["volunteers"] if one["peer"] == peer), {})
+
+    def standing(self, name: str) -> str:
+        """Return a volunteer's status, such as "trusted"; empty while the laptop has no node."""
+        found, peer = self.laptop.ask("reputation", check=False), self.volunteers[name].peer
+        return "".join(
+            one["status"] for one in found if "error" not in found and one["peer"] == peer
+        )
+
+    def computes(self, *names: str) -> None:
+        """Wait until each of these volunteers has computed another unit."""
+        before = {name: self.volunteers[name].executed() for name in names}
+        for name in names:
+            self.work_until(
+                f"{name} computes", lambda n=name: self.volunteers[n].executed() > before[n]
+            )
+
+    def advance_clocks(self, hours: int) -> None:
+        """Set every machine's clock to ``hours`` after the real time."""
+        with (self.net.folder / "clock").open("r+b") as file:
+            file.write((hours * 3600 * 10**9).to_bytes(8, sys.byteorder))
+
+    def look_around(self) -> None:
+        """Record what each user would see now."""
+        for one in (self.host, *self.volunteers.values()):
+            one.fleet("status", check=False)
+        self.host.record("the visitor's tab", self.tab.inner_text("body"))
