@@ -62,7 +62,11 @@ def tables_agree_with_local_runs(project: Project, tasks: list[Task]) -> None:
             assert inputs == project.table.rows, f"{task.output} is not the table as it is now"
         else:
             assert len(ours) == len(list(project.recordings.path.iterdir()))
-        failed = [key for key, rows in ours.items() if any(row["error"] for row in rows)]
+        failed = [
+            key
+            for key, rows in ours.items()
+            if any(row["error"] and not row.get("flag") for row in rows)
+        ]
         assert len(failed) == 1, f"only the unusable input may lack a result, not {failed}"
         wrong = [key for key in ours if not agree(ours[key], local[key])]
         bound = float(["0", *re.findall(r"under ([\d.]+) %", task.printed)][-1])
@@ -108,7 +112,9 @@ def the_page_agrees_with_the_receipts(project: Project, _: list[Task]) -> None:
 
 
 def honest_volunteers_contributed_unharmed(project: Project, _: list[Task]) -> None:
+    project.laptop.run()
     project.laptop.fleet("project", "volunteers")
+    project.laptop.fleet("job", "list")
     for name in HONEST:
         record = project.record_of(name)
         assert (record["contradicted"], record["banned"]) == (0, False), record

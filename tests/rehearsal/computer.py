@@ -123,16 +123,20 @@ class Computer(Machine):
         self.host.renumber()
         self._net.internet.heal()
 
-    @contextmanager
-    def full_disk(self):
-        used = f"size={shutil.disk_usage(self._disk).used + 2**26}"
-        subprocess.run(["mount", "-o", f"remount,{used}", self._disk], check=True)
-        with suppress(OSError), (self._disk / "holiday.mp4").open("wb", buffering=0) as file:
-            while file.write(bytes(2**20)):
+    def fill_disk(self) -> None:
+        """Take all free space, also what the node has made since the last call."""
+        if not (file := self._disk / "holiday.mp4").exists():
+            self._resize(f"size={shutil.disk_usage(self._disk).used + 2**26}")
+        with suppress(OSError), file.open("ab", buffering=0) as film:
+            while film.write(bytes(2**20)):
                 pass
-        yield
+
+    def free_disk(self) -> None:
         (self._disk / "holiday.mp4").unlink()
-        subprocess.run(["mount", "-o", f"remount,{DISK}", self._disk], check=True)
+        self._resize(DISK)
+
+    def _resize(self, size: str) -> None:
+        subprocess.run(["mount", "-o", f"remount,{size}", self._disk], check=True)
 
 
 def signal_tree(process: subprocess.Popen, number: int) -> None:

@@ -76,13 +76,15 @@ def a_disk_fills(project: Project) -> None:
     one = (project.laptop, project.host, project.volunteers["desktop"])[project.seed % 3]
     say(f"  that of {one.name}")
 
-    def shown() -> str:
-        return project.terminal() if one is project.laptop else one.fleet("status").stdout
+    def named() -> bool:
+        one.fill_disk()
+        shown = project.terminal() if one is project.laptop else one.fleet("status").stdout
+        return "is full" in shown
 
-    with one.full_disk():
-        until(f"{one.name} names the full disk", lambda: "full" in shown(), 120)
-        time.sleep(15)
-        project.look_around()
+    project.work_until(f"{one.name} names the full disk", named, 180)
+    time.sleep(15)
+    project.look_around()
+    one.free_disk()
 
 
 def she_bans_a_spammer(project: Project) -> None:
@@ -110,7 +112,7 @@ def the_veteran_upgrades(project: Project) -> None:
 def the_trusted_volunteer_lies(project: Project) -> None:
     project.work_until("the liar is trusted", lambda: project.standing("liar") == "trusted")
     (project.volunteers["liar"].home / "lies").touch()
-    project.work_until("the liar is caught", lambda: project.record_of("liar")["contradicted"])
+    project.work_until("the liar is caught", lambda: project.record_of("liar").get("contradicted"))
 
 
 AT_ANY_TIME = (

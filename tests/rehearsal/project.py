@@ -108,7 +108,7 @@ class Project:
         self.begin(task)
         self.finish()
 
-    def work_until(self, what: str, holds):
+    def work_until(self, what: str, holds, patience_s: float = 600):
         """Wait while a task runs. If it ends too early, she gets more data and repeats it."""
 
         def while_working():
@@ -119,7 +119,7 @@ class Project:
                 return None
             return holds()
 
-        return until(what, while_working, 900)
+        return until(what, while_working, patience_s)
 
     def record_of(self, name: str) -> dict:
         """Return the laptop's counts of a volunteer's results; empty if it has none."""

@@ -28,7 +28,7 @@ def live(project: Project) -> list[Task]:
     project.recruit()
     table, recordings = project.table, project.recordings
     table.add(760)
-    recordings.add(40)
+    recordings.add(60)
     label = Task(
         LABEL + "'{headline}. Is this review positive?'", "labels.csv", lambda: table.add(200)
     )
