@@ -429,6 +429,11 @@ def idle_reason(node: Node) -> str:
     active = [job for job in node.jobs.values() if job.volunteer is not None]
     if any(node.me in job.participants.banned for job in active):
         return "a publisher has banned this node from its jobs; ask the project's contact why"
+    if any(node.me in job.settlement.excluded for job in active):
+        return (
+            "a publisher has excluded this node from a job, usually for results that differed from "
+            "its own; if that recurs, test this machine's memory, and undo any overclocking"
+        )
     if all(job.reason and not job.joined for job in active):
         reasons = [job.reason for job in node.jobs.values() if job.reason and not job.own]
         if reasons:

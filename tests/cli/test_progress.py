@@ -157,3 +157,9 @@ def test_a_publisher_that_works_alone_names_a_missing_host(monkeypatch, capsys, 
     (line,) = lines_of(monkeypatch, capsys, state)
     assert ("host is not connected" in line) == (hosts == 1)
     assert ("can join at" in alone_text(job(**state), "https://example.org")) == (hosts != 1)
+
+
+def test_a_time_left_that_has_passed_without_progress_is_withdrawn(monkeypatch, capsys):
+    lines = lines_of(monkeypatch, capsys, *computed(100, 900, 900, 900))
+    assert "left" in lines[1]
+    assert "left" not in lines[-1]

@@ -13,6 +13,7 @@ import soxr
 
 from p2pfleet.jobs.tasks.sound.findings import Findings
 from p2pfleet.jobs.tasks.sound.reader import read_sound
+from p2pfleet.jobs.tasks.sound.recordings import Recording, listen_warnings
 from p2pfleet.jobs.tasks.sources import BadItem
 from tests.sound.test_reader import needs_ffmpeg
 from tests.sound.tiny import wav
@@ -205,3 +206,8 @@ def test_flipped_bits_make_no_decoder_print(encoded, read):
     data = np.frombuffer(encoded("a.mp3"), np.uint8).copy()
     data[5_000::1_013] ^= 0xFF
     read("a.mp3", data.tobytes())
+
+
+def test_nobody_is_asked_to_listen_to_a_file_without_sound():
+    found = [Recording(0, "a.wav", length, 0, 0, 0, 0, 0, 0, "why") for length in (0.0, None, 9.0)]
+    assert [line.split()[0] for line in listen_warnings(found)] == ["check", "check", "listen"]

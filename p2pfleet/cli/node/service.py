@@ -59,7 +59,7 @@ def install(
 
     On Linux it is a systemd unit. A user unit also enables lingering, so that the node runs without
     a login. A system unit is hardened and runs as the folder's owner, or for /var/lib/p2pfleet
-    under an account of its own. Run the command again after changing slots, memory_mb or
+    under an account of its own. Run the command again after changing gpu, slots, memory_mb or
     total_memory_mb.
     """
     from p2pfleet.node.telemetry_setup import read_sources

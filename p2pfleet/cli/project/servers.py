@@ -114,8 +114,8 @@ def note_change(
     if project.link != known.link:
         old = "while this node runs and can be reached" if was_own else "until that server stops"
         output.note(
-            f"The link is now {project.link}; hand that out. The old one works {old}. Members "
-            "follow once they hear of the change."
+            f"The link is now {project.link}; hand it out once its page answers. The old one works "
+            f"{old}. Members follow once they hear of the change."
         )
     elif new and new.server.page != project.description.page:
         output.note(

@@ -8,6 +8,8 @@ from p2pfleet.system.clocks import SleepWatch
 
 RATE_OVER_S = 60.0
 RATE_FROM_S = 3.0
+STALLED_S = 10.0
+"""An estimate is withheld once nothing has been done for this long, and for longer than it."""
 
 
 class Throughput:
@@ -28,4 +30,6 @@ class Throughput:
         span_s = now_s - first_s
         if span_s < RATE_FROM_S or done <= first:
             return None
-        return (units - done) * span_s / (done - first)
+        left_s = (units - done) * span_s / (done - first)
+        reached_s = next(at_s for at_s, count in self._seen if count == done)
+        return None if now_s - reached_s > max(STALLED_S, left_s) else left_s

@@ -268,7 +268,11 @@ def test_every_way_out_agrees(task, way_in, home, monkeypatch):
 
     failed, (bound,) = len({row[0] for row in rows if row[-1]}), bounds
     assert saved["rows"] == {"total": ROWS, "failed": failed}
-    *_, last = (text for one in warned if not (text := str(one.message)).startswith("listen to"))
+    *_, last = (
+        text
+        for one in warned
+        if not (text := str(one.message)).startswith(("listen to", "check '"))
+    )
     assert f"{failed} of {ROWS} rows have no result" in in_rows(last)
     pages = ["pages/id.html", "pages/folder.html"]
     for text in map(

@@ -125,7 +125,10 @@ def listen_warnings(found: Sequence[Recording]) -> list[str]:
     """Name the recordings in which the most may be missing."""
     doubtful = [one for one in found if one.listen]
     doubtful.sort(key=lambda one: -(one.flagged_s + (one.other_sound_s or 0) + one.damaged_s))
-    lines = [f"listen to {one.file!r}: {one.listen}" for one in doubtful[:NAMED]]
+    lines = [
+        f"{'listen to' if one.length_s or one.speech_s else 'check'} {one.file!r}: {one.listen}"
+        for one in doubtful[:NAMED]
+    ]
     if len(doubtful) > NAMED:
         lines.append(f"the list of recordings marks {len(doubtful) - NAMED:,} more under 'listen'")
     if any((one.other_sound_s or 0) >= OTHER_S for one in doubtful):

@@ -10,7 +10,7 @@ from p2pfleet.core.errors import Reject
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.wire.messages import Banned, Claim, Excluded, Wanted
 from p2pfleet.runtime.views import idle_reason
-from tests.core.bench import Bench, executed_units, only, publishing, working
+from tests.core.bench import Bench, execute, executed_units, only, publishing, working
 from tests.core.samples import ALICE, BOB, CAROL, GOOD, MALLORY, PAULA, Poll
 from tests.core.state.publisher.test_judge import caught
 
@@ -108,3 +108,11 @@ def test_only_a_jobs_publisher_bans() -> None:
     (report,) = only(ef.Report, bench.tell(ev.BannedReceived(BOB, job.job, (ALICE,))))
     assert (report.peer, type(report.verdict)) == (BOB, Reject)
     assert not bench.settlement().excluded
+
+
+def test_an_excluded_volunteer_says_why_it_is_idle() -> None:
+    bench, job = working()
+    bench.tell(ev.ExcludedReceived(PAULA, job.job, (ALICE,)))
+    for unit in list(bench.volunteer().held):
+        execute(bench, job, unit)
+    assert "has excluded this node" in idle_reason(bench.node)
