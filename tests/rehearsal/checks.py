@@ -105,6 +105,7 @@ def the_page_agrees_with_the_receipts(project: Project, _: list[Task]) -> None:
     say(f"  {shown}")
     assert shown == {name: some for name, some in held.items() if some}, f"the receipts: {held}"
     totals, table = page.inner_text("#totals"), project.table
+    assert re.search(rf"Machines online\s+{len(held)}\b", totals), totals
     for kind in ("prompts", "texts"):  # no row counts twice, however often she repeats a command
         done = int(re.search(rf"([\d,]+) {kind}", totals)[1].replace(",", ""))
         most = len(table.saved) + TRIAL_ROWS * (kind == "prompts")

@@ -131,6 +131,8 @@ class Project:
 
     def standing(self, name: str) -> str:
         """Return a volunteer's status, such as "trusted"; empty while the laptop has no node."""
+        if " computed, " not in self.terminal():  # the command would start a node of its own
+            return ""
         found, peer = self.laptop.ask("reputation", check=False), self.volunteers[name].peer
         return "".join(
             one["status"] for one in found if "error" not in found and one["peer"] == peer
