@@ -156,6 +156,12 @@ def test_a_proven_volunteer_signs_alone_until_it_is_caught(fleet):
     assert verified(second["job"]["id"])["basis"]["rows"]["settled"] == 96
     assert command("verify", "first.parquet")["one_signature"] == single
 
+    page = fleet.publisher.client.call("public", publishers=[job["publisher"]])
+    # The withdrawn results no longer count; those of the removed job at quorum 2 still do.
+    assert page["work"]["amounts"] == {"texts": 96 + single}
+    fleet.publisher.stop()  # the summary recommends this command, and ends the node that it ran
+    assert "on probation" in [one["status"] for one in command("reputation")]
+
 
 @pytest.mark.parametrize("batch", [1, 3])
 def test_rows_are_repeated_for_each_key_that_is_caught(fleet, batch):

@@ -272,11 +272,19 @@ def reputation(output: Output, place: DataDir, peer: str | None) -> None:
     'agreed' counts results that enough volunteers agreed on or that this node confirmed itself;
     'contradicted' counts those that this node proved wrong. In a task, the signature of a trusted
     peer suffices; a newcomer, or a caught peer on probation, needs a second one. With PEER, every
-    event that changed its reputation is listed with its unit.
+    event that changed its reputation is listed with its unit. Once you have published a job, this
+    needs no running node.
     """
+    from p2pfleet.cli.jobs.session import with_job_node
+    from p2pfleet.runtime.job_note import SUBMITTED
+
     if peer is not None:
         check_peer(peer)
-    found = REPUTATION.call_sync(client_of(place), peer=peer)
+    client = client_of(place)
+    if (place.folder / SUBMITTED).is_dir() and not client.alive():
+        found = with_job_node(output, place, lambda link: REPUTATION.call(link, peer=peer))
+    else:
+        found = REPUTATION.call_sync(client, peer=peer)
     rows = [
         (one["peer"], one["agreed"], one["contradicted"], one["score"], one.get("status", ""))
         for one in found

@@ -44,9 +44,13 @@ def volunteers(output: Output, folder: Path) -> None:
     _check_publisher(folder)
     running, found = _listing(folder)
     if not running:
-        output.note("No node is running here, so only the volunteers with a name are listed.")
+        output.note(
+            "No node is running here, so only the volunteers with a name are listed. For their "
+            f"results, see: p2pfleet reputation{folder_option(folder)}"
+        )
     people = [
-        (one["peer"], one["name"], one["connected"], *_record(one)) for one in found["volunteers"]
+        (one["peer"], one["name"], one["connected"] if running else None, *_record(one))
+        for one in found["volunteers"]
     ]
     blocks = [(one["block"], one["tabs"], *_record(one)) for one in found["blocks"]]
     lines = table(("volunteer", "name", "connected", "agreed", "wrong", "banned"), people)

@@ -91,8 +91,9 @@ class PublicFigures:
         chosen = [job for job in jobs if not job.completed][:ACTIVE_MAX]
         chosen += [job for job in jobs if job.completed][:COMPLETED_MAX]
         counts = node.me in publishers or node.me in statement_readers(node)
+        banned = node.bans.volunteers if node.bans else ()
         return {
-            "online": len(set(node.membership.candidates()).difference(node.consent.hosts)),
+            "online": len(set(node.membership.candidates()).difference(node.consent.hosts, banned)),
             "jobs": tuple(chosen),
             "work": await self._work(frozenset(publishers)) if counts else None,
             "visitors": visitors,

@@ -14,7 +14,7 @@ from typing import Final
 import trio
 from msgspec.structs import replace
 
-from p2pfleet.adapters.store.figures import FigureStore
+from p2pfleet.adapters.store.figures import AMOUNTS_KEPT, FigureStore
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import JobId, PeerId
 from p2pfleet.core.state.job.job import Ended, Job
@@ -84,6 +84,7 @@ class WorkReporter:
         self._last: dict[JobId, TaskCount] = {}
         self._quiet: dict[JobId, tuple[object, float, float]] = {}
         self._readers: dict[PeerId, _Reader] = {}
+        self._caught: set[tuple[PeerId, object]] | None = None
 
     @property
     def busy(self) -> bool:
@@ -103,6 +104,7 @@ class WorkReporter:
         async with self._counting:
             if not self._loaded:
                 await trio.to_thread.run_sync(self._load)
+            await self._reopen_withdrawn()
             node, now = self._node, trio.current_time()
             known: list[Job | Ended] = [*node.jobs.values(), *node.ended.values()]
             jobs = [one.id for one in known if one.own and one.manifest.publisher == node.me]
@@ -118,6 +120,18 @@ class WorkReporter:
                 due = self._failed.get(task, -math.inf if ended else self._due.get(task, now))
                 if at_once or (due <= now and not self._is_quiet(task, members)):
                     await self._try(task, members)
+
+    async def _reopen_withdrawn(self) -> None:
+        """Count the ended tasks of a newly caught peer again, since they may have lost results."""
+        standing = self._node.standing
+        caught: set[tuple[PeerId, object]] = {*standing.caught.items(), *standing.proved.items()}
+        for peer, _ in () if self._caught is None else caught - self._caught:
+            theirs = await trio.to_thread.run_sync(self._figures.amounts, peer, AMOUNTS_KEPT)
+            if marks := {one.job: (one.task, False) for one in theirs if one.job in self._counted}:
+                await trio.to_thread.run_sync(self._figures.mark_counted, marks)
+                self._counted |= marks
+                self._due |= {task: -math.inf for task, _ in marks.values()}
+        self._caught = caught
 
     def _is_quiet(self, task: JobId, members: list[JobId]) -> bool:
         """Whether to skip a task whose units are as before. It is counted ever more rarely."""
