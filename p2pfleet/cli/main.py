@@ -84,7 +84,7 @@ _GROUPS = {
         "jobs.verify:verify": (
             "Check RESULTS against the evidence that their publisher signed, offline."
         ),
-        "node.control:reputation": (
+        "project.reputation:reputation": (
             "Show each peer's reputation from this node's own jobs, or the history of PEER."
         ),
     },
