@@ -24,10 +24,11 @@ from p2pfleet.jobs.parts.records import TaskRecords
 from p2pfleet.jobs.submit.rows.layout import indexed_rows
 from p2pfleet.jobs.task_record import Part, Record
 from p2pfleet.node.figures.counting import TaskCounter
-from p2pfleet.node.figures.page import progress_of
+from p2pfleet.node.figures.page import PublicFigures, progress_of
 from p2pfleet.node.figures.visitors import VisitorFigures
 from p2pfleet.ports.network import Received
 from p2pfleet.runtime.activity import MEASURING, machine_state
+from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.crypto.signing import Signer
 from p2pfleet.runtime.inbound import interpret
 from p2pfleet.runtime.job_note import JobNote
@@ -244,3 +245,12 @@ def test_the_first_measurement_of_the_cpu_is_no_fault(sensor, uptime_s, measurin
     state = machine_state(decision, [("a", decision.sentence)], uptime_s)
     expected = (MEASURING, "") if measuring else ("paused: no data", "a_limit")
     assert (state["sentence"], state["setting"]) == expected
+
+
+def test_a_banned_volunteer_does_not_count_as_online(store):
+    bench = Bench(PAULA)
+    bench.meet(ALICE, BOB)
+    page = PublicFigures(bench.node, store, None, None, None, None, SystemClock())
+    assert trio.run(page.view, ())["online"] == 2
+    bench.tell(ev.BansChanged((BOB,)))
+    assert trio.run(page.view, ())["online"] == 1
