@@ -99,7 +99,7 @@ class JobProgress:
 
     def _left_s(self, job: JobView, done: int, total: int, now: float) -> float | None:
         left = self._pace.update(done, total, now)
-        return None if job.get("disk_trouble") else left
+        return None if job.get("disk_trouble") or (_blocked(job) and not _here(job)) else left
 
     def _row_facts(self, job: JobView, done: int, total: int, now: float) -> str:
         # The time before the first result goes into loading the model, so it is left out.

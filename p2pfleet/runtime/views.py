@@ -18,7 +18,7 @@ from p2pfleet.core.rules.spending import energy_uj
 from p2pfleet.core.rules.terms import TASK_STOP, trusted_checks
 from p2pfleet.core.state.job.job import Ended, Job
 from p2pfleet.core.state.node.node import Node
-from p2pfleet.core.state.node.survey import job_survey
+from p2pfleet.core.state.node.survey import job_survey, tab_offers
 from p2pfleet.core.state.peers.reputation import ReputationTable
 from p2pfleet.core.state.publisher.stalls import STRANDED_MS
 from p2pfleet.core.wire.names import PROTOCOL_VERSION
@@ -67,8 +67,6 @@ def job_view(node: Node, job: Job, now: Millis, custody: CustodyView) -> JobView
     not_for_tabs = "" if job.visitors is None else job.visitors.refusal
     if found is not None and found.tabs:  # the summary names them
         not_for_tabs = found.not_for_tabs
-    elif waiting is not None and job.settlement.gateways:
-        reason += f"; browser tabs that have taken part: {len(job.settlement.gateways):,}"
     elif waiting is not None and not_for_tabs:
         reason += f"; browser tabs skip the job, because {not_for_tabs}"
     ended = job.ended("active", None, now)
@@ -77,6 +75,7 @@ def job_view(node: Node, job: Job, now: Millis, custody: CustodyView) -> JobView
         **cast("JobView", ended_view(ended)),
         "rows": _rows_view(ended.audits.rows, waiting_rows),
         "running": job.settlement.running(now),
+        "volunteers": job.volunteers - _departed_tabs(node, job, now),
         "auditing": _auditing(job),
         "reason": job.reason or _stranded_reason(job) or reason,
         "waiting": waiting,
@@ -88,6 +87,19 @@ def job_view(node: Node, job: Job, now: Millis, custody: CustodyView) -> JobView
         "batch": None,
         "upload": None,
     }
+
+
+def _departed_tabs(node: Node, job: Job, now: Millis) -> int:
+    """Count the visitors of an own job that neither hold a claim nor are still on offer."""
+    seen, leases = job.settlement.gateways, job.settlement.leases
+    if not (job.own and seen):
+        return 0
+    claiming = sum(
+        any(peer in leases.claimants(unit, now) for unit in leases.holding.get(peer, ()))
+        for peer in seen
+    )
+    offered = sum(offer.tabs for _, offer in tab_offers(node, now))
+    return max(0, len(seen) - max(claiming, offered))
 
 
 def stalled_view(job: JobView, trouble: str) -> JobView:

@@ -12,6 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from p2pfleet.cli import progress
+from p2pfleet.cli.jobs.row_summary import row_summary
 from p2pfleet.cli.output import Output
 from p2pfleet.cli.progress import JobProgress
 from p2pfleet.jobs.submit.no_volunteer_timeout import alone_text
@@ -163,3 +164,16 @@ def test_a_time_left_that_has_passed_without_progress_is_withdrawn(monkeypatch, 
     lines = lines_of(monkeypatch, capsys, *computed(100, 900, 900, 900))
     assert "left" in lines[1]
     assert "left" not in lines[-1]
+
+
+def test_no_time_left_is_promised_while_nobody_computes(monkeypatch, capsys):
+    waiting = {"connected": 0, "able": 0, "needed": 1, "summary": "nobody"}
+    states = computed(100, 200) + computed(200, waiting=waiting)
+    assert ["left" in line for line in lines_of(monkeypatch, capsys, *states)] == [0, 1, 0]
+
+
+@pytest.mark.parametrize(("share", "advised"), [(0.49, True), (0.035, False), (0.0, False)])
+def test_the_summary_says_how_to_narrow_a_wide_bound(share, advised):
+    basis = {"sentence": "checked", "wrong_share_max": share}
+    lines = row_summary(job(**computed(1_000)[0], settled=10, basis=basis))
+    assert any("--max-wrong" in line for line in lines) == advised

@@ -8,6 +8,7 @@ from p2pfleet.runtime.replies.jobs import JobView, with_retries
 
 REASONS_SHOWN = 3
 UNUSED_FACTOR = 1.1
+WIDE_BOUND = 0.2
 
 
 def row_summary(job: JobView, saved: Saved | None = None, noun: str = ROW) -> list[str]:
@@ -42,6 +43,11 @@ def row_summary(job: JobView, saved: Saved | None = None, noun: str = ROW) -> li
             lines.append(
                 f"the checks also count earlier {noun}s that are not in this table, which widens "
                 "the bound; --max-wrong asks for a narrower one"
+            )
+        elif WIDE_BOUND < (job["basis"]["wrong_share_max"] or 0) < 1:
+            lines.append(
+                "the bound counts only the checks that were drawn at random; --max-wrong 5% asks "
+                "for a narrower one"
             )
     if single := job.get("one_signature"):
         lines.append(f"votes: {one_signature_text(single, noun)} (--quorum 2 asks for two)")

@@ -156,3 +156,15 @@ def test_a_banned_volunteer_is_not_said_to_have_given_wrong_results():
     bench.tell(ev.BansChanged((BOB,)))
     assert causes(bench, job) == {"banned": 1}
     assert "wrong" not in view(bench, job)["reason"]
+
+
+def test_tabs_that_have_left_do_not_count_as_volunteers_of_an_open_job():
+    bench, job = laptop()
+    settlement, tabs = bench.node.jobs[job].settlement, [bytes([n]) * 32 for n in range(5)]
+    nodes = view(bench, job)["volunteers"]
+    settlement.gateways.update(dict.fromkeys(tabs, HOST))
+    assert view(bench, job)["volunteers"] == nodes
+    settlement.leases.claim(tabs[0], [0], bench.now, False)
+    assert view(bench, job)["volunteers"] == nodes + 1
+    offered(bench, tabs=2)
+    assert view(bench, job)["volunteers"] == nodes + 2
