@@ -449,7 +449,8 @@ def idle_reason(node: Node) -> str:
     if all(job.reason and not job.joined for job in active):
         reasons = [job.reason for job in node.jobs.values() if job.reason and not job.own]
         if reasons:
-            return f"this node can take none of the {len(reasons)} jobs: {reasons[0]}"
+            jobs = f"any of the {len(reasons)} jobs" if len(reasons) > 1 else "the open job"
+            return f"this node cannot take {jobs} now: {reasons[0]}"
         last = next((job for job in reversed(node.ended.values()) if not job.own), None)
         if last is not None and last.state == "refused":
             return f"the last job, {last.id.hex()[:8]}, was skipped: {last.reason}"

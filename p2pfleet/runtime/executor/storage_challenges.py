@@ -42,7 +42,8 @@ class StorageChallenges:
         async with self._slots:
             verdict = await self._ask(effect)
         if verdict != GOOD:
-            log.info("%s keeps %s: %s", effect.peer.hex()[:8], effect.digest.hex()[:16], verdict)
+            peer, blob = effect.peer.hex()[:8], effect.digest.hex()[:16]
+            log.info("peer %s did not prove that it stores the file %s (%s)", peer, blob, verdict)
         return [ChallengeAnswered(effect.job, effect.digest, effect.peer, verdict)]
 
     async def _ask(self, effect: Challenge) -> str:

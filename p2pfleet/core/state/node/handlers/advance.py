@@ -18,7 +18,7 @@ from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.wire.messages import Closure, Snapshot
 
 SNAPSHOT_EVERY_MS = 2_000
-ENOUGH_VOLUNTEERS = "its publisher has enough volunteers for it"
+ENOUGH_VOLUNTEERS = "volunteers that are connected to its publisher go first"
 
 
 def advance(node: NodeState, job: Job, now: Millis) -> list[Effect]:
