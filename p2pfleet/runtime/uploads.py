@@ -161,6 +161,8 @@ class UploadMeter(TrafficLimit):
     def view(self, job: JobId, model_bytes: int, hosted_bytes: int = 0) -> UploadView:
         """Describe the upload of an open own job's model, and of ``hosted_bytes`` of inputs."""
         model, active = self._models.get(job) or _Model(), self.is_active(job)
+        if model.sent >= model_bytes + hosted_bytes:  # a pause is then most likely the end
+            active = active and any(job in one.jobs for one in self._open)
         sent, size = f"{model.reported / 1e6:,.1f} MB", f"{model_bytes / 1e6:,.1f} MB"
         summary = f"sending the model to volunteers ({sent} sent; a copy has {size})"
         if hosted_bytes:

@@ -79,6 +79,9 @@ def test_only_bytes_of_the_model_that_really_move_are_progress(tmp_path: Path) -
             raise OSError
         with meter.reserve(3 * MB, MODEL):
             meter.sending(MB)  # compressed
+            assert meter.view(JOB, 2 * MB)["summary"], "a further copy is under way"
+        assert meter.view(JOB, 9 * MB)["summary"], "between two pieces"
+        assert not meter.view(JOB, 5 * MB)["summary"], "all is sent"
         await trio.sleep(QUIET_MS / 1000)
         assert meter.view(JOB, 0) == {"model_bytes": 0, "sent_bytes": 5 * MB, "summary": ""}
 
