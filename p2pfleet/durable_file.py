@@ -97,7 +97,7 @@ def remedy_for(error: OSError, path: Path, choice: str = "folder") -> str:
     """
     another = f"choose another {choice}"
     if error.errno in _FULL:
-        return f"Free some space there, or {another}, and start again."
+        return f"Free some space there, or {another}."
     if error.errno == errno.EROFS:
         return f"Mount it for writing (in a container: a volume without ':ro'), or {another}."
     if error.errno == errno.ENOLCK:

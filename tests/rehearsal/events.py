@@ -79,7 +79,7 @@ def a_disk_fills(project: Project) -> None:
     def named() -> bool:
         one.fill_disk()
         shown = project.terminal() if one is project.laptop else one.fleet("status").stdout
-        return "is full" in shown
+        return "the disk that holds" in shown
 
     project.work_until(f"{one.name} names the full disk", named, 180)
     time.sleep(15)

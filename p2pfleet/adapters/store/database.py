@@ -327,7 +327,7 @@ def _explain(error: sqlite3.Error, path: Path, kind: DatabaseKind) -> P2pfleetEr
     if code == sqlite3.SQLITE_FULL:
         return DiskTrouble(
             f"the disk that holds {path} is full, so nothing more can be saved.",
-            f"Free some space there, or choose another {option('data_dir')}, and start again.",
+            f"Free some space there, or choose another {option('data_dir')}.",
             FREE_SPACE,
         )
     if code in _REFUSED:
