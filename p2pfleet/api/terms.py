@@ -55,8 +55,8 @@ class Terms(TypedDict, total=False):
         priority: Priority among your own jobs. It does not affect other publishers' jobs. One of
             low, normal, high. Default: ``'normal'``.
         deadline: Stop computing at this time and fail unfinished units: 6h, or 2027-03-01T18:00.
-        budget: Allow at most this many unit executions in the whole job; the remaining units then
-            fail.
+        budget: Stop after this many unit executions in the whole job; the remaining units then
+            fail. Volunteers that start units at the same time can exceed it.
         strict: Treat the trial run's warnings as errors, such as sensitivity to rounding. A command
             also refuses input with warnings, such as a doubtful header.
         private: Encrypt inputs and outputs (not the model) so that only a unit's volunteers can

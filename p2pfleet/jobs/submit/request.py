@@ -225,7 +225,8 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
         metavar="WHEN",
     )] = None
     budget: Annotated[int | None, Term(
-        "Allow at most this many unit executions in the whole job; the remaining units then fail.",
+        "Stop after this many unit executions in the whole job; the remaining units then fail. "
+        "Volunteers that start units at the same time can exceed it.",
         1, job.BUDGET_MAX, "N",
     )] = None
     strict: Annotated[bool, Term(
