@@ -121,8 +121,11 @@ def honest_volunteers_contributed_unharmed(project: Project, _: list[Task]) -> N
         assert (record["contradicted"], record["banned"]) == (0, False), record
         assert receipts(project, name).total(), f"{name} has no receipt"
         project.volunteers[name].fleet("credit")
-    for name in ("visitor", "cheap-pills"):
-        assert not project.record_of(name).get("contradicted"), name
+    records = project.laptop.ask("reputation")  # these include the visitor's key
+    penalised = [one["peer"] for one in records if one["contradicted"] or one["fault"]]
+    assert penalised == [project.volunteers["liar"].peer]
+    nodes = {one.peer for one in project.volunteers.values()}
+    assert any(one["agreed"] for one in records if one["peer"] not in nodes), "the visitor has none"
     for one in (project.host, *project.volunteers.values()):
         assert not one.ask("peers", "--banned"), f"{one.name} has banned a peer"
 

@@ -38,7 +38,8 @@ if TYPE_CHECKING:
 def volunteers(output: Output, folder: Path) -> None:
     """List the project's volunteers, and the address blocks of its page's visitors.
 
-    'agreed' and 'wrong' count their checked results in this node's jobs. While the node is not
+    'agreed' and 'wrong' count their checked results in this node's jobs. For a block they cover
+    only the tabs that this node has seen computing since its start. While the node is not
     running, only the volunteers with a name are known.
     """
     _check_publisher(folder)

@@ -63,7 +63,7 @@ def test_a_volunteer_stands_by_and_says_why_until_it_meets_the_publisher(plan):
     bench, job, opens = heard_of(planned(plan), BOB)
     assert not opens
     assert not only(ef.OpenJob, bench.meet(peer("another volunteer")) + bench.wait(10_000))
-    assert "enough volunteers" in job.reason
+    assert "connected to its publisher go first" in job.reason
     assert only(ef.OpenJob, bench.meet(PAULA))
     assert not job.reason
 
