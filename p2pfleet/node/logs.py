@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import logging
+import sys
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from logging.handlers import RotatingFileHandler
 from pathlib import Path
+from typing import TextIO
 
 from p2pfleet.core.errors import P2pfleetError, option
 from p2pfleet.node.data_dir import make_folder
@@ -32,9 +34,34 @@ class _CleanFormatter(logging.Formatter):
         return clean(super().format(record), keep="\n")
 
 
+class _Lossy(logging.Handler):
+    """Drops the lines that cannot be written, as on a full disk, without a traceback for each."""
+
+    def handleError(self, record: logging.LogRecord) -> None:
+        if not isinstance(sys.exception(), OSError):
+            super().handleError(record)
+
+    def close(self) -> None:
+        with suppress(OSError):
+            super().close()
+
+
+class _StandardError(_Lossy, logging.StreamHandler[TextIO]):
+    pass
+
+
+class LogFile(_Lossy, RotatingFileHandler):
+    """A log of at most ``FILE_BYTES``, beside its predecessor."""
+
+    def __init__(self, path: Path) -> None:
+        RotatingFileHandler.__init__(
+            self, path, "a", FILE_BYTES, backupCount=1, encoding="utf-8", errors="backslashreplace"
+        )
+
+
 def log_to_stderr(level: str) -> None:
     """Log to standard error at a configuration's ``level``, for a node in the foreground."""
-    _log_to(logging.StreamHandler(), level)
+    _log_to(_StandardError(), level)
 
 
 def log_to_file(path: Path, level: str) -> None:
@@ -93,9 +120,7 @@ def logged_aside(path: Path, level: str) -> Iterator[None]:
 def _file_handler(path: Path) -> logging.Handler:
     make_folder(path.parent)
     try:
-        return RotatingFileHandler(
-            path, maxBytes=FILE_BYTES, backupCount=1, encoding="utf-8", errors="backslashreplace"
-        )
+        return LogFile(path)
     except OSError as error:
         raise P2pfleetError(
             f"{path} cannot be written: {error.strerror or error}.",

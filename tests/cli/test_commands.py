@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 import resource
@@ -15,7 +16,7 @@ import pytest
 from p2pfleet.cli.main import cli
 from p2pfleet.cli.output import duration, table
 from p2pfleet.core.errors import ExitCode
-from p2pfleet.node.logs import clean
+from p2pfleet.node.logs import clean, logged_aside
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import JOB, FakeNode
 
@@ -251,3 +252,11 @@ def test_a_reader_that_leaves_early_causes_no_noise(tmp_path: Path) -> None:
     os.close(writer)
     assert done.returncode == ExitCode.FAILED
     assert done.stderr == ""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /dev/full")
+def test_a_log_on_a_full_disk_prints_no_traceback(tmp_path, capsys):
+    (tmp_path / "node.log").symlink_to("/dev/full")
+    with logged_aside(tmp_path / "node.log", "info"):
+        logging.getLogger("p2pfleet").warning("the disk is full")
+    assert not capsys.readouterr().err

@@ -18,19 +18,18 @@ import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
-from logging.handlers import RotatingFileHandler
 from pathlib import Path
 from typing import Final
 
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.node.logs import LogFile
 from p2pfleet.system import files, processes
 from p2pfleet.system.login import NO_WINDOW
 
 TARGET: Final = "data-folder.txt"
 LOG: Final = "service.log"
 POLL_S, RESTART_S, STOP_S = 0.5, 10.0, 30.0
-_LOG_BYTES = 8 * 2**20
 _FINAL = (ExitCode.OK, ExitCode.USAGE, ExitCode.DAMAGED)
 """The node was stopped, or would fail in the same way again."""
 
@@ -124,9 +123,7 @@ def main(home: Path) -> None:
             return
         if (folder := target(home)) is None:
             return
-        log.addHandler(
-            RotatingFileHandler(home / LOG, maxBytes=_LOG_BYTES, backupCount=1, encoding="utf-8")
-        )
+        log.addHandler(LogFile(home / LOG))
         log.setLevel(logging.INFO)
         log.info("%s starting the node in %s", time.strftime("%Y-%m-%d %H:%M:%S"), folder)
         # Unlike pythonw.exe, python.exe gets a hidden console, which the node's children inherit.
