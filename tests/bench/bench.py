@@ -80,10 +80,11 @@ def main() -> int:
             f"\n{table(more)}\n{found['seconds']:.0f} s, {found['stolen']:.1%} stolen", flush=True
         )
         rows += more
-        parts.append(found)
-    if kept:
-        keep({"machine": machine, "parts": parts}, RESULTS)
-        RESULTS.with_suffix(".svg").write_text(picture(newest_rows(RESULTS, PARTS)[0]), "utf-8")
+        # After each part, since all of them take hours. One that failed keeps its earlier figures.
+        if kept and any(row.rounds for row in more):
+            parts.append(found)
+            keep({"machine": machine, "parts": parts}, RESULTS)
+            RESULTS.with_suffix(".svg").write_text(picture(newest_rows(RESULTS, PARTS)[0]), "utf-8")
     bad = [row for row in rows if not row.holds]
     verdicts = Counter(row.verdict for row in rows if row.target)
     print("\nTargets:", ", ".join(f"{count} {verdict}" for verdict, count in verdicts.items()))

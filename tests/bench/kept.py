@@ -1,4 +1,4 @@
-"""Results that are kept: one file, the newest first."""
+"""Store the latest result of each part in one file, the newest first."""
 
 from __future__ import annotations
 
@@ -9,8 +9,6 @@ from typing import Any
 
 from rows import Row, row_of, table
 
-KEPT = 20
-
 
 def read(file: Path) -> list[dict[str, Any]]:
     results: list[dict[str, Any]] = json.loads(file.read_text("utf-8")) if file.exists() else []
@@ -18,8 +16,13 @@ def read(file: Path) -> list[dict[str, Any]]:
 
 
 def keep(result: dict[str, Any], file: Path) -> None:
-    """Put a result before the earlier ones."""
-    file.write_text(json.dumps([result, *read(file)][:KEPT], indent=1) + "\n", "utf-8")
+    """Add a result, which replaces the earlier results of its parts."""
+    results, seen = [], set()
+    for one in (result, *read(file)):
+        if parts := [part for part in one["parts"] if part["part"] not in seen]:
+            results.append(one | {"parts": parts})
+            seen.update(part["part"] for part in parts)
+    file.write_text(json.dumps(results, indent=1) + "\n", "utf-8")
 
 
 def newest(file: Path, parts: Iterable[str]) -> str:

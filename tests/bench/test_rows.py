@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from kept import KEPT, keep, newest, read
+from kept import keep, newest, read
 from rows import (
     WALL_NOISE,
     Row,
@@ -140,8 +140,10 @@ def test_what_is_kept_begins_with_the_newest_and_each_part_is_shown_once(tmp_pat
     assert "idle: Monday" in shown
 
 
-def test_old_results_are_forgotten(tmp_path: Path) -> None:
-    for day in range(KEPT + 2):
-        keep(result(str(day), tiny=1.0), tmp_path / "bench.json")
+def test_a_part_stays_until_it_is_measured_again(tmp_path: Path) -> None:
+    file = tmp_path / "bench.json"
+    keep(result("Monday", tiny=1.0, idle=2.0), file)
+    for day in range(30):
+        keep(result(str(day), tiny=3.0), file)
 
-    assert len(read(tmp_path / "bench.json")) == KEPT
+    assert read(file) == [result("29", tiny=3.0), result("Monday", idle=2.0)]
