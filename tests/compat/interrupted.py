@@ -16,6 +16,7 @@ import re
 import signal
 import sys
 import tarfile
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -71,18 +72,23 @@ def environment(folder: Path) -> dict[str, str]:
 def computed_units(limit: float = math.inf) -> Iterator[list[int]]:
     """List the units that nodes in this process compute; no command reports a publisher's count.
 
-    At ``limit`` the process gets Ctrl-C. Later results are dropped, so that the job stays
-    unfinished however fast the machine is.
+    Results beyond ``limit`` are dropped, and the process gets Ctrl-C once a unit has settled. So
+    the job is partly done, whatever the machine's speed.
     """
     computed: list[int] = []
     handle = units._executed
+
+    def press_ctrl_c(job: Any) -> None:
+        while not job.settlement.count("settled"):
+            time.sleep(0.01)
+        os.kill(os.getpid(), signal.SIGINT)
 
     def count(node: Any, job: Any, event: Any, now: int) -> None:
         if len(computed) < limit:
             computed.extend(job.options.items_of(event.unit))
             handle(node, job, event, now)
             if len(computed) >= limit:
-                os.kill(os.getpid(), signal.SIGINT)
+                threading.Thread(target=press_ctrl_c, args=[job], daemon=True).start()
 
     with patch.object(units, "_executed", count):
         yield computed
