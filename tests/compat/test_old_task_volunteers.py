@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.long]
 @pytest.mark.filterwarnings("ignore:m has no modules.json")
 @pytest.mark.parametrize("old", RELEASES, indirect=True)
 def test_a_released_volunteer_embeds_beside_a_current_one(old, tmp_path):
-    texts = ["red", "green cat", "blue dog dog", "cat"] * 4
+    texts = TEXTS[:16]  # equal texts would be computed once
     with small.small_network(tmp_path / "net") as net:
         released, _ = released_volunteer(net, old), net.volunteer()
         wait_until("all are connected", lambda: len(net.owner.client.call("peers")) == 2)

@@ -350,5 +350,5 @@ def test_the_demo_is_shown_live_until_ctrl_c(page):
         page.goto("about:blank")
         wait_until(
             "the project page shows the job",
-            lambda: "36 of 36" in httpx.get(found["page"], trust_env=False).text,
+            lambda: "Results for 36 items" in httpx.get(found["page"], trust_env=False).text,
         )
