@@ -119,7 +119,7 @@ class JobProgress:
             job,
             _here(job),
             _blocked(job) or present,
-            self.rate,
+            self.rate if _here(job) or not _blocked(job) else "",
             "some have failed" if job["failed"] and not job.get("withdrawn") else "",
             f"about {duration(max(1, left))} left" if left is not None and done < total else "",
             "checking the results" if done == total else "",
@@ -140,7 +140,7 @@ class JobProgress:
             f"{running} executions running" if running or not (blocked or here) else "",
             here,
             blocked or (counted(volunteers, "volunteer") if volunteers or not here else ""),
-            self.rate,
+            self.rate if here or not blocked else "",
             f"about {duration(left)} left{audits}" if left is not None and done < units else "",
             "checking" if done == units and job["auditing"] else "",
         )

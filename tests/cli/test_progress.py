@@ -177,3 +177,13 @@ def test_the_summary_says_how_to_narrow_a_wide_bound(share, advised):
     basis = {"sentence": "checked", "wrong_share_max": share}
     lines = row_summary(job(**computed(1_000)[0], settled=10, basis=basis))
     assert any("--max-wrong" in line for line in lines) == advised
+
+
+@pytest.mark.parametrize("noun", ["row", None])
+@pytest.mark.parametrize("able", [0, 1])
+def test_no_rate_is_shown_while_nobody_computes(capsys, noun, able):
+    waiting = {"connected": able, "able": able, "needed": 1, "summary": "nobody"}
+    with JobProgress(Output(as_json=True, debug=False), noun) as shown:
+        shown.rate = "0.9 tokens/s"
+        shown.update(job(**computed(200, waiting=waiting)[0]))
+    assert ("tokens/s" in capsys.readouterr().err) == bool(able)

@@ -139,7 +139,7 @@ def dashboard(folder: Path | None) -> None:
         try:
             network.up(5, 1, interruptions, while_we_live=True, slow_s=1.0)
             publisher = start_owner(network, interruptions)
-            submit(network, publisher, "digits", 20)
+            submit(network, publisher, "Barometer readings", 20)
             evening_ms = T0 + 23 * 60 * MINUTE + 20 * MINUTE
             wait_until("evening", lambda: network.ask(0, "timeline")["now_ms"] > evening_ms, 600)
             network.ask(0, "stop")
@@ -148,7 +148,7 @@ def dashboard(folder: Path | None) -> None:
             replay(network.folder(0), "23:35", "24:00", 1)
             network.restart(0, interruptions)
             document(*embedding(network.folder(publisher), "Baltic, 1850 to 1859", 8_000))
-            job = submit(network, publisher, "digits", 2)
+            job = submit(network, publisher, "Thermometer readings", 2)
             wait_until("it computes", lambda: (network.ask(0, "status") or {}).get("works_on"), 300)
             pages = {
                 "machine": "page=machine&node=0",

@@ -13,11 +13,12 @@ import pytest
 from p2pfleet import Client
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.tasks.text.encoder import TextEncoder
+from tests.compat.interrupted import computed_units
 from tests.e2e.jobs.test_parts import paused
 from tests.e2e.jobs.test_ways_out import poison
 from tests.e2e.local import publisher, running_testnet
 from tests.jobs.tasks import tiny
-from tests.reuse.commands import command
+from tests.reuse.commands import command, invoke
 from tests.reuse.test_ordinary_week import once_computed
 
 pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore:model has no modules")]
@@ -167,6 +168,42 @@ def test_an_abandoned_job_is_continued_stopped_or_named(net, node):
     assert embed(TEXTS[24:0:-1])["reused"] == 24
     assert_right(vectors(), TEXTS[24:0:-1])
     command("verify", "out.parquet")
+
+
+def test_deleted_rows_that_are_published_are_counted_and_can_be_skipped(net):
+    with paused(net):
+        first = interrupted(TEXTS[:40])["job"]["id"]
+        assert "still computes" not in interrupted(TEXTS[:45])["said"]
+        said = interrupted(TEXTS[12:45])["said"]
+        assert "still computes 12 rows" in said
+        assert f"job cancel {first[:12]}" in said
+        command("job", "cancel", first)
+    embed(TEXTS[12:45])
+    assert_right(vectors(), TEXTS[12:45])
+    assert embed(TEXTS[:45])["reused"] == 33
+
+
+@pytest.mark.parametrize("rest", [TEXTS[:70], TEXTS[:70] + TEXTS[200:230]], ids=["cut", "changed"])
+def test_a_local_task_does_not_compute_the_rows_that_left_its_input(rest, monkeypatch):
+    monkeypatch.delenv("P2PFLEET_DATA_DIR")
+    with computed_units(limit=0):
+        first = interrupted(TEXTS[:100], "--local")["job"]["id"]
+        assert interrupted(TEXTS[1:100], "--local")["job"]["id"] == first
+        assert f"stopped the unfinished job {first[:12]}" in interrupted(rest, "--local")["said"]
+    embed(rest, "--local")
+    assert_right(vectors(), rest)
+    assert embed(TEXTS[:100], "--local")["reused"] == 70
+
+
+def test_the_rows_so_far_count_those_that_await_their_checks(net, monkeypatch):
+    with paused(net):
+        job = interrupted(TEXTS[:40])["job"]["id"]
+        rows = {"rows": {"total": 40, "computed": 17, "settled": 0}}
+        monkeypatch.setattr("p2pfleet.cli.jobs.row_summary.with_retries", lambda job: job | rows)
+        said = invoke("job", "results", job, "--so-far", "--output", "some.csv").output
+        command("job", "cancel", job)
+    assert "until their checks end: 17 rows" in said
+    assert Path("some.csv").read_text().count("no checked result yet") == 40
 
 
 def test_results_that_await_their_checks_survive_a_restart_and_a_cancel(net, node, monkeypatch):

@@ -243,14 +243,14 @@ def results(
     complete = over and succeeded(saved.job)
     if not over:
         output.note("The job is still active: ask again later for the remaining results.")
-    by_row = row_summary(saved.job, saved)
+    brief = so_far and not over  # the task's own command says what it is waiting for
+    by_row = row_summary(saved.job, saved, brief=brief)
     for line in missing_lines(saved) if output.as_json or not by_row else ():
         output.note(line)
     lines = by_row or outcome(saved.job)
     if not by_row:
         lines += [f"retried as {one['id'][:12]}: {outcome(one)[0]}" for one in saved.retries]
-    if so_far and not over:  # the task's own command says what it is waiting for
-        lines = lines[:1]
+        lines = lines[:1] if brief else lines
     document = {
         "output": str(saved.path), "complete": complete, "job": saved.job,
         "retries": saved.retries, "basis": with_retries(saved.job)["basis"], **file_fields(saved),

@@ -190,7 +190,10 @@ class _Publication:
         if asked.detach or not asked.plain:
             output.early(made.job)
         if made.resumed:
-            output.note("resuming the job that was started earlier (--anew: a new one)")
+            output.note(
+                "resuming the job that was started earlier, with all its results so far "
+                "(--anew: a new one)"
+            )
         self._findings(answer)
         self._check_disk()
         found = None
@@ -284,8 +287,8 @@ class _Publication:
         asked, made = self.asked, self.made
         fetch = f"Then get its results: {made.fetch_command(asked)}"
         watch = command(asked.place, "job", "watch", made.job[:12])
-        advice = f"The job continues on the node: {watch}" + (f"   {fetch}" if asked.to else "")
-        advice += f"   {asked.again}" if asked.task else ""
+        advice = f"The job continues on the node: {watch}" + (f"\n{fetch}" if asked.to else "")
+        advice += f"\n{asked.again}" if asked.task else ""
         message, code = "interrupted.", ExitCode.INTERRUPTED
         if isinstance(caught, P2pfleetError):
             message, code = caught.message, caught.code
@@ -355,7 +358,7 @@ def finish(output: Output, found: JobView, asked: Submission, made: Outcome) -> 
     if asked.task is not None and not succeeded(whole):
         output.note(asked.again)
     elif asked.task is not None and saved is not None and saved.rows and saved.rows[1]:
-        output.note(f"Once their input is corrected, {asked.again.lower()}")
+        output.note(f"Once you have corrected the rows with an error, {asked.again.lower()}")
     if (whole["failed"] or whole["state"] == "expired") and not asked.local:
         again = () if asked.suggested is None else ("--output", asked.suggested)
         retry = command(place, "job", "retry", (made.first or found["id"])[:12], *again)

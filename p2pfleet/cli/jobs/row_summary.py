@@ -11,11 +11,13 @@ UNUSED_FACTOR = 1.1
 WIDE_BOUND = 0.2
 
 
-def row_summary(job: JobView, saved: Saved | None = None, noun: str = ROW) -> list[str]:
+def row_summary(
+    job: JobView, saved: Saved | None = None, noun: str = ROW, *, brief: bool = False
+) -> list[str]:
     """Say how many rows have a result, how far they can be trusted, and why others have none.
 
     Returns nothing for a job that counts no rows. ``saved`` are its results, and ``noun`` is what a
-    row is called.
+    row is called. A ``brief`` summary has only the counts.
     """
     job = with_retries(job)
     rows, count = job["rows"], RowCount(noun)
@@ -33,6 +35,8 @@ def row_summary(job: JobView, saved: Saved | None = None, noun: str = ROW) -> li
         lines[0] += f", {count.total - done:,} without a result{why}"
     if job["state"] == "active" and saved and (waiting := rows["computed"] - rows["settled"]):
         lines.append(f"computed, but left out until their checks end: {counted(waiting, noun)}")
+    if brief:
+        return lines
     if reused := job.get("reused"):
         lines.append(f"reused: {counted(reused, noun)} of earlier runs (--anew reuses none)")
     if job["settled"] and job["basis"]:
@@ -42,12 +46,12 @@ def row_summary(job: JobView, saved: Saved | None = None, noun: str = ROW) -> li
         if job["basis"]["wrong_share_max"] != 0 and _has_unused_rows(job):
             lines.append(
                 f"the checks also count earlier {noun}s that are not in this table, which widens "
-                "the bound; --max-wrong asks for a narrower one"
+                "the bound; --max-wrong narrows it, but may compute all rows again"
             )
         elif WIDE_BOUND < (job["basis"]["wrong_share_max"] or 0) < 1:
             lines.append(
-                "the bound counts only the checks that were drawn at random; --max-wrong 5% asks "
-                "for a narrower one"
+                "the bound counts only the checks that were drawn at random; --max-wrong 5% "
+                "narrows it, but computes the rows again"
             )
     if single := job.get("one_signature"):
         lines.append(f"votes: {one_signature_text(single, noun)} (--quorum 2 asks for two)")

@@ -44,7 +44,7 @@ def withdraw_name(output: Output, home: Path, folder: Path) -> Withdrawal:
         return Withdrawal([], [])
     lines = []
     if cleared := [page for page in pages if page not in left.pages]:
-        lines.append(f"your name is off {' and '.join(cleared)}")
+        lines.append(f"within a minute, your name is off {' and '.join(cleared)}")
         if any(page not in (host.page for host in project.hosts) for page in cleared):
             lines[-1] += "; if that page is a static copy, from its next export on"
     if left.pages:
@@ -52,8 +52,8 @@ def withdraw_name(output: Output, home: Path, folder: Path) -> Withdrawal:
         lines.append(remedy(project.description, me))
     elif left.peers:
         lines.append(
-            f"machines of the project that were offline keep it in their own lists: "
-            f"{len(left.peers)}"
+            f"it stays in the records of {len(left.peers)} of the project's machines, which could "
+            "not be reached"
         )
     return Withdrawal(left.pages, lines)
 

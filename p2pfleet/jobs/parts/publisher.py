@@ -24,6 +24,7 @@ from p2pfleet.jobs.group import first_job
 from p2pfleet.jobs.parts.groups import JobGroups
 from p2pfleet.jobs.parts.messages import PartInfo, part_name
 from p2pfleet.jobs.parts.records import restarted, with_segment
+from p2pfleet.jobs.results.items import LETTERS
 from p2pfleet.jobs.results.outcomes import Outcomes
 from p2pfleet.jobs.results.row_text import counted
 from p2pfleet.jobs.reuse.index import Entry, dependence_of
@@ -35,7 +36,7 @@ from p2pfleet.jobs.submit.rows.staging import StagedRows
 from p2pfleet.jobs.submit.submission import told
 from p2pfleet.jobs.submit.submitter import Submitter, told_of
 from p2pfleet.jobs.task_record import VERSION, Origin, Part, Record, Segment, is_locked
-from p2pfleet.jobs.usage import Found
+from p2pfleet.jobs.usage import Found, unpacked
 from p2pfleet.runtime import job_note
 from p2pfleet.runtime.job_note import JobNote
 from p2pfleet.runtime.replies.jobs import SubmitReply, TermsView, with_retries
@@ -44,6 +45,9 @@ KEPT_INPUT_BYTES: Final = 128 * 2**20
 """The inputs of a larger part are deleted once all its items have settled."""
 SPARE_DISK_BYTES: Final = 16 * 2**30
 """Twice what the open parts of a task can need."""
+SAME_SHARE, SAME_SHARE_LOCAL = 0.5, 0.95
+"""A task is continued if this share of its rows is still in the input. It then computes the others
+too. Replacing it instead loses the results that only volunteers have, but a local task has none."""
 
 
 @dataclass(kw_only=True)
@@ -116,6 +120,8 @@ class TaskPublisher:
         """
         wanted = terms_hash(request), origin.model, origin.limit
         best, most = None, 0
+        is_local = request.resume_completed and request.own_cores
+        least = SAME_SHARE_LOCAL if is_local else SAME_SHARE
         for record in self._records.values():
             before = record.origin
             if (record.terms, before.model, before.limit) != wanted or not record.is_resumable():
@@ -126,7 +132,7 @@ class TaskPublisher:
             whole = record.expected.rows if record.expected and not record.prepared else 0
             likely = min(record.rows, len(entries) * record.rows / max(1, whole, record.rows))
             same = before.paths == origin.paths or before.output == origin.output != ""
-            edited = same and 2 * shared >= likely and 2 * origin.size >= before.size
+            edited = same and shared >= least * likely and origin.size >= least * before.size
             copied = record.prepared and shared == len(entries) == record.rows
             if (edited or copied) and shared >= max(1, most):
                 best, most = record, shared
@@ -194,10 +200,31 @@ class TaskPublisher:
                 reply["notes"] += await self._stop_replaced(place.origin) + self._others()
                 if not resumed and not drafts:
                     reply["terms"] = await self._terms_of(record.parts[0].id, request)
-            for part in record.parts if place.last else ():
-                if not part.uses and part.id in self.active():  # its rows have left the input
-                    await self.groups.cancel_job(part.id)
+            if place.last:
+                reply["notes"] += await self._drop_unused(record)
             return reply
+
+    async def _drop_unused(self, record: Record) -> list[str]:
+        """Cancel the parts whose rows have all left the input, and count such rows in the others.
+
+        Volunteers compute a whole part, since no message withdraws single units.
+        """
+        rows = 0
+        for part in (one for one in record.parts if one.id in self.active()):
+            if not part.uses:
+                await self.groups.cancel_job(part.id)
+            elif not (part.whole or part.reused):
+                await self.outcomes.refresh(part.id)
+                states = self.outcomes.current_letters(part.id).decode()
+                used = unpacked(part.uses, part.items)[:, 1].tolist()
+                items = zip(states, self.outcomes.signed(part.id).rows, used, strict=False)
+                rows += sum(size - uses for state, size, uses in items if state == LETTERS["open"])
+        note = (
+            f"the job still computes {counted(rows, 'row')} that you deleted or changed after "
+            "publishing. To prevent that, cancel it and run the task again, which reuses the "
+            f"checked rows: p2pfleet job cancel {record.task[:12]}{self.folder_option}"
+        )
+        return [note] if rows else []
 
     def _continued(self, task: str, place: PartInfo) -> Record:
         record = next((one for one in self._records.values() if one.task == task), None)

@@ -64,6 +64,7 @@ def counted(count: int, noun: str) -> str:
 def plain_bound(sentence: str, noun: str = ROW) -> str:
     """Reword the sentence of an error bound for ``noun``, and without the gap in logits."""
     sentence = _TOKEN_GAP.sub("where two tokens are almost tied, either counts as right", sentence)
+    sentence = re.sub(r"of these ([\d,]+) results", r"of the table's \1 results", sentence)
     return re.sub(rf"\b{ROW}(?=s?\b)", noun, sentence)
 
 

@@ -415,7 +415,9 @@ class JobResults:
     def _error(self, item: int) -> str:
         reason = self._rejected.get(item, self._reasons.get(item))
         if reason is None:
-            return f"unit {item} is not finished: the job is {self.views[-1]['state']}"
+            state = self.views[-1]["state"]
+            why = "it has no checked result yet" if state == "active" else f"the job is {state}"
+            return f"unit {item} is not finished: {why}"
         return failure_text(item, self._name(item), reason)
 
     def _name(self, item: int) -> str:
