@@ -43,6 +43,7 @@ class Peers:
         self.asked: list[bytes] = []
         self.sources: list[PeerId] = []
         self.together: list[int] = []
+        self.swarmed: list[bytes] = []
         self.was_asked = trio.Event()
         self.failure: Exception | None = None
         self.on_fetch: Callable[[], None] = lambda: None
@@ -53,6 +54,7 @@ class Peers:
         digest = partial.ref.sha256
         self.sources += sources
         self.asked.append(digest)
+        self.swarmed += [digest] if swarm else []
         self.was_asked.set()
         self.on_fetch()
         if digest in self.silent:

@@ -353,12 +353,12 @@ class Executor:
         opening = (
             Opening(effect.job, manifest, self._openings) if self._openings and not own else None
         )
-        fetch = self.fetch if opening is None else opening.fetch
+        fetch = partial(self.fetch if opening is None else opening.fetch, swarm=not own)
         hosting = self._is_host and not own
         try:
             if not own:
                 await self._check_room(effect.job, (table, model), 0)
-            await fetch(effect.job, table, effect.sources, swarm=not own)
+            await fetch(effect.job, table, effect.sources)
             raw = await trio.to_thread.run_sync(self._packs.read, manifest.table)
             units = await trio.to_thread.run_sync(checked_table, raw, manifest)
             needs, exact = needs_of(units), isinstance(manifest.comparison, Exact)
@@ -377,9 +377,7 @@ class Executor:
             if opening is not None:
                 opening.expect(weights)
             await fetch_model(effect.job, model, effect.sources, self._packs, self._bulk, fetch)
-            await fetch_weights(
-                weights, partial(fetch, effect.job, sources=effect.sources, swarm=not own)
-            )
+            await fetch_weights(weights, partial(fetch, effect.job, sources=effect.sources))
             # The core relies on the declared lengths, and no download checked those of cached
             # blobs.
             for ref in (model, table, *weights):

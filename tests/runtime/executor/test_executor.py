@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from contextlib import closing
 from types import SimpleNamespace
 from typing import Any
 
@@ -31,7 +32,7 @@ from p2pfleet.runtime.executor import output_writer
 from p2pfleet.runtime.executor.input_search import InputSharing
 from tests.adapters.sandbox.guarded import guarded, until
 from tests.runtime.fake_sandbox import FOREVER
-from tests.runtime.workbench import JOB, ME, bench, job_of, ref_to
+from tests.runtime.workbench import JOB, ME, MODEL, PUBLISHER, Peers, bench, job_of, ref_to
 
 INPUT = b"an input"
 OWN_JOB = JobId(b"\x08" * 32)
@@ -90,6 +91,18 @@ async def test_a_job_that_misstates_the_length_of_a_stored_model_is_refused(
     async with bench(packs) as there:
         there.act(OpenJob(JOB, job_of(packs, INPUT, model_bytes=1), ()))
         assert (await there.next(JobUnavailable)).final
+
+
+@guarded()
+async def test_the_model_and_the_table_also_come_from_peers_that_connect_later(packs, tmp_path):
+    with closing(FilePacks(tmp_path / "publisher", 10**9, 0)) as theirs:
+        manifest = job_of(theirs, INPUT)
+        peers = Peers((theirs.read(manifest.table), MODEL))
+    async with bench(packs, peers=peers) as there:
+        there.act(OpenJob(JOB, manifest, (PUBLISHER,)))
+        await there.next(InputsKnown)
+        await there.next(JobOpened)
+    assert peers.swarmed == list(peers.shelf)
 
 
 # ---- jobs of one's own -------------------------------------------------------------------------
