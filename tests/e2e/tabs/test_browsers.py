@@ -84,7 +84,7 @@ def embed(project, folder, count, *options) -> float:
     texts = [" ".join(rng.choice(words, rng.integers(8, 40))) for _ in range(count)]
     (folder / "texts.csv").write_text("\n".join(["text", *texts]))
     where, file = ("--data-dir", node.data_dir), folder / "vectors.parquet"
-    source = (f"hf:{MINILM}", folder / "texts.csv", "--column", "text")
+    source = (f"hf:{MINILM}", folder / "texts.csv", "--column", "text", "--anew")
     done = subprocess.run(
         [*local.COMMAND, "embed", *source, "--output", file, *where, *options],
         capture_output=True, text=True, timeout=900, check=False,
