@@ -76,6 +76,13 @@ def tables_agree_with_local_runs(project: Project, tasks: list[Task]) -> None:
         assert not (wrong and task.line.startswith("embed")), wrong
 
 
+def the_liars_rows_were_computed_again(project: Project, _: list[Task]) -> None:
+    """The tables rarely show this: an audit usually catches the liar before a lie is accepted."""
+    printed = (project.laptop.home / "transcript").read_text()
+    again = r"wrong results; computing them again|reused: their volunteers were caught"
+    assert re.search(again, printed), "the rows that only the liar had signed were kept"
+
+
 def verify_accepts_the_tables(project: Project, tasks: list[Task]) -> None:
     for task in tasks:
         project.laptop.fleet("verify", task.output)
@@ -138,6 +145,7 @@ def no_log_has_a_traceback(project: Project, _: list[Task]) -> None:
 
 
 CHECKS = (
-    verify_accepts_the_tables, tables_agree_with_local_runs, the_page_agrees_with_the_receipts,
-    honest_volunteers_contributed_unharmed, no_log_has_a_traceback,
+    the_liars_rows_were_computed_again, verify_accepts_the_tables, tables_agree_with_local_runs,
+    the_page_agrees_with_the_receipts, honest_volunteers_contributed_unharmed,
+    no_log_has_a_traceback,
 )  # fmt: skip

@@ -14,6 +14,8 @@ from tests.rehearsal.computer import say, signal_tree, until
 from tests.rehearsal.project import Project
 
 WEEKEND_H = 62
+TRUSTED_UNITS = 30
+"""Of so many results of a trusted volunteer, some have no second vote and no audit."""
 
 
 def the_laptop_sleeps_for_a_weekend(project: Project) -> None:
@@ -111,6 +113,8 @@ def the_veteran_upgrades(project: Project) -> None:
 
 def the_trusted_volunteer_lies(project: Project) -> None:
     project.work_until("the liar is trusted", lambda: project.standing("liar") == "trusted")
+    enough = project.record_of("liar")["agreed"] + TRUSTED_UNITS
+    project.work_until("rows rest on it", lambda: project.record_of("liar")["agreed"] >= enough)
     (project.volunteers["liar"].home / "lies").touch()
     project.work_until("the liar is caught", lambda: project.record_of("liar").get("contradicted"))
 
