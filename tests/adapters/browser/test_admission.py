@@ -83,3 +83,31 @@ async def test_the_check_needs_neither_onnxruntime_nor_memory_for_the_model() ->
             assert await sandbox.inspect(stored, LIMITS) == expected
             fault = await fault_of(sandbox.inspect(StoredBytes(models.external_data("x")), LIMITS))
             assert fault.kind == "model"
+
+
+def with_outputs(names, shape=(1,)):
+    nodes = [helper.make_node("Relu", ["x"], [name]) for name in dict.fromkeys(names)]
+    outputs = [(name, TensorProto.FLOAT, shape) for name in names]
+    return models.model(nodes, [("x", TensorProto.FLOAT, [1])], outputs)
+
+
+@pytest.mark.parametrize(
+    "model",
+    [
+        pytest.param(with_outputs([f"y{n}" for n in range(1025)]), id="many outputs"),
+        pytest.param(with_outputs([f"{n:0250}" for n in range(1000)]), id="many long names"),
+        pytest.param(with_outputs(["y" * 257]), id="long name"),
+        pytest.param(with_outputs([""]), id="empty name"),
+        pytest.param(with_outputs(["y", "y"]), id="same name"),
+        pytest.param(with_outputs(["yyy"]).replace(b"yyy", b"y\xffy"), id="not UTF-8"),
+        pytest.param(with_outputs(["y"], [1] * 33), id="many axes"),
+        pytest.param(with_outputs(["y"], [2**40]), id="long axis"),
+    ],
+)
+@guarded()
+async def test_a_signature_beyond_the_limits_is_refused_for_good(model) -> None:
+    """Any other kind of fault would make the node repeat the check without end."""
+    config = SandboxConfig(idle=False, nice=0)
+    async with open_executors(config) as executors:
+        for sandbox in (executors.strangers, ModelReader(config, executors.strangers.report)):
+            assert (await fault_of(sandbox.inspect(StoredBytes(model), LIMITS))).kind == "model"

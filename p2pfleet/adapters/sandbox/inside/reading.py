@@ -18,7 +18,8 @@ from .admission.cycles import acyclic
 from .admission.onnx_graph import Reader, Value
 from .admission.onnx_tensor import DTYPE_NAMES
 from .admission.protobuf import Buffer, Wire
-from .terms import EXIT_MEMORY, HEAD_BYTES, MAX_REASON_CHARS, ChildLimits
+from .bundle import MAX_NAME_CHARS, MAX_RANK, MAX_TENSORS
+from .terms import EXIT_MEMORY, HEAD_BYTES, MAX_MESSAGE_BYTES, MAX_REASON_CHARS, ChildLimits
 
 
 def main() -> None:
@@ -57,7 +58,24 @@ def answer(model: Buffer, terms: ChildLimits) -> list[Any]:
     if any(value.kind is None for value in (*inputs, *graph.outputs)):
         return _fault("it does not declare the types of all its inputs and outputs")
     needs = needs_of(admitted, max(len(inputs), len(graph.outputs)))
-    return ["ready", 0, _specs(inputs), _specs(graph.outputs), needs, admitted.quantised]
+    taken, given = _specs(inputs), _specs(graph.outputs)
+    if why := _beyond_limits("inputs", taken) or _beyond_limits("outputs", given):
+        return _fault(why)
+    reply = ["ready", 0, taken, given, needs, admitted.quantised]
+    if len(msgpack.packb(reply)) > MAX_MESSAGE_BYTES:
+        return _fault("the names of its inputs and outputs are too long")
+    return reply
+
+
+def _beyond_limits(role: str, specs: list[Any]) -> str:
+    """Say why a reply cannot list these tensors. The node would take such a reply for a crash."""
+    if len(specs) > MAX_TENSORS:
+        return f"it has {len(specs)} {role}, at most {MAX_TENSORS} are allowed"
+    if len({name for name, _, _ in specs if 1 <= len(name) <= MAX_NAME_CHARS}) < len(specs):
+        return f"its {role} must have different names of 1 to {MAX_NAME_CHARS} characters"
+    if any(len(shape) > MAX_RANK for _, _, shape in specs):
+        return f"its {role} may have at most {MAX_RANK} axes"
+    return ""
 
 
 def _specs(values: list[Value]) -> list[Any]:
