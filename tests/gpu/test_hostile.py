@@ -27,7 +27,8 @@ def test_each_is_refused_or_stopped_and_the_node_serves_on(tmp_path):
         def submit(name, model, feeds, **terms):
             (tmp_path / "model.onnx").write_bytes(model)
             (tmp_path / "feeds").write_bytes(bundle_of(feeds))
-            terms = TERMS | {"name": name[:60], "tolerance": True} | terms
+            # The claim must outlast a tab's time for loading, or the publisher ends the job first.
+            terms = TERMS | {"name": name[:60], "tolerance": True, "lease_s": 300} | terms
             return net.submit(tmp_path / "model.onnx", [tmp_path / "feeds"], **terms)
 
         def outcome():
