@@ -83,7 +83,7 @@ def generate(net, prompts, precision, **options):
     with Client(net.folder / "network.toml", net.owner.data_dir, quorum=2, own_cores=0) as client:
         return client.generate(
             f"hf:{MODEL}", prompts, precision=precision, install_converter=True, hint=False,
-            **options,
+            resume=False, **options,
         )  # fmt: skip
 
 
