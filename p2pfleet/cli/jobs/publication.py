@@ -191,7 +191,7 @@ class _Publication:
             output.early(made.job)
         if made.resumed:
             output.note(
-                "resuming the job that was started earlier, with all its results so far "
+                "resuming the job that was started earlier, with its results so far "
                 "(--anew: a new one)"
             )
         self._findings(answer)
