@@ -195,6 +195,21 @@ def test_a_local_task_does_not_compute_the_rows_that_left_its_input(rest, monkey
     assert embed(TEXTS[:100], "--local")["reused"] == 70
 
 
+def test_a_replaced_local_task_keeps_its_finished_rows(monkeypatch):
+    monkeypatch.delenv("P2PFLEET_DATA_DIR")
+    monkeypatch.setattr(TextEncoder, "rows_per_unit", lambda *_: 1)
+    options = "--local", "--batch", 2
+    with computed_units(limit=30):
+        embed(TEXTS[:100], *options, code=ExitCode.INTERRUPTED)
+    rows = pq.read_table("out-partial.parquet").to_pylist()
+    unfinished = [row["text"] for row in rows if row["error"]]
+    rest = [text for text in TEXTS[:100] if text not in unfinished[:30]]
+    with computed_units(limit=0):
+        assert "stopped the unfinished job" in interrupted(rest, *options)["said"]
+    assert embed(rest, *options)["reused"] >= 100 - len(unfinished) > 0
+    assert_right(vectors(), rest)
+
+
 def test_the_rows_so_far_count_those_that_await_their_checks(net, monkeypatch):
     with paused(net):
         job = interrupted(TEXTS[:40])["job"]["id"]
