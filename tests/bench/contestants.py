@@ -17,7 +17,6 @@ import json
 import multiprocessing
 import os
 import pickle
-import socket
 import subprocess
 import sys
 import time
@@ -31,6 +30,7 @@ import numpy as np
 
 from tests import debian
 from tests.bench.working import Arrays, Item, compute
+from tests.ports import free_port
 
 CORES, WORKERS = 2, 4
 IN_FLIGHT_UNITS, IN_FLIGHT_BYTES = 256, 2**24
@@ -202,8 +202,7 @@ class Nats:
     """A broker. The halves are queue groups: each message goes to one worker of each."""
 
     def __init__(self) -> None:
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            port = probe.getsockname()[1]
+        port = free_port()
         self._url = f"nats://127.0.0.1:{port}"
         debian.fetch("nats-server")
         server, environment = debian.find("nats-server")

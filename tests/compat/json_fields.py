@@ -16,7 +16,6 @@ import json
 import os
 import re
 import shlex
-import socket
 import subprocess
 import sys
 import tempfile
@@ -39,6 +38,7 @@ from tests.adapters.browser.scripted_tab import ScriptedTab, onnx_compute
 from tests.e2e.local import affine_model, wait_until
 from tests.generation.tiny_model import write_model
 from tests.jobs.tasks.tiny import pair_model, picture_model, text_model
+from tests.ports import free_port
 from tests.sound.tiny import bursts, wav, whisper
 
 PASSPHRASE = "a passphrase for tests"
@@ -97,11 +97,6 @@ def stay_on_loopback(folder: str | Path, port: int = 0) -> None:
     file = Path(folder) / "node.toml"
     text = re.sub(r"(?m)^(listen|mdns|upnp|page_listen) =.*$", "", file.read_text())
     file.write_text(LOOPBACK.format(port) + text.replace('based_on = "home"', 'based_on = "none"'))
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return probe.getsockname()[1]
 
 
 def connect_device(folder: str | Path, secret: str) -> str:

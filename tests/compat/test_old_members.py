@@ -18,10 +18,10 @@ from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.node.project import read_project, sign_project
 from p2pfleet.runtime.crypto.signing import Signer
 from tests.compat.conftest import RELEASES, with_version
-from tests.compat.json_fields import free_port
 from tests.compat.released import Release
 from tests.compat.test_old_nodes import run
 from tests.e2e.local import COMMAND, affine_model, document, finished, inputs, node, wait_until
+from tests.ports import free_port
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 

@@ -19,9 +19,10 @@ from p2pfleet.config.network_file import save_network
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from tests.compat.conftest import RELEASES
-from tests.compat.json_fields import connect_device, free_port
+from tests.compat.json_fields import connect_device
 from tests.compat.released import Release, command, folder_of, machine_paths, restricted
 from tests.e2e import local
+from tests.ports import free_port
 from tests.training.test_fit import learn
 
 

@@ -12,8 +12,8 @@ from pathlib import Path
 import numpy as np
 import onnxruntime
 
-from tests.compat.json_fields import free_port
 from tests.e2e.local import COMMAND, NodeProcess, document, p2pfleet, wait_until
+from tests.ports import free_port
 
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
 

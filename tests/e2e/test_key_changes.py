@@ -20,7 +20,7 @@ from p2pfleet.node.project import sign_project
 from tests.compat.released import command
 from tests.e2e import local
 from tests.e2e.local import NodeProcess, wait_until
-from tests.e2e.test_project_page import free_port
+from tests.ports import free_port
 
 pytestmark = pytest.mark.e2e
 

@@ -22,8 +22,8 @@ from p2pfleet.node.owner.records import folder_key
 from p2pfleet.node.project import sign_project
 from tests.e2e import local
 from tests.e2e.local import wait_until
-from tests.e2e.test_project_page import free_port
 from tests.jobs.tasks.tiny import WORDS, picture_model, text_model
+from tests.ports import free_port
 from tests.sound.tiny import bursts, wav, whisper
 
 pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore::p2pfleet.JobWarning")]

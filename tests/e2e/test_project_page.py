@@ -5,7 +5,6 @@ from __future__ import annotations
 import io
 import os
 import re
-import socket
 import subprocess
 from pathlib import Path
 from types import SimpleNamespace
@@ -25,6 +24,7 @@ from p2pfleet.testnet.project import make_project
 from tests import debian
 from tests.e2e import local
 from tests.e2e.local import PATIENCE_S, wait_until
+from tests.ports import free_port
 from tests.ui.browser import MISSING, chromium, find_chromium
 from tests.ui.test_public import self_signed
 
@@ -34,11 +34,6 @@ expect.set_options(timeout=PATIENCE_S * 1000)
 MARKUP = "<img src=x onerror=alert(1)>"
 GUIDE = Path(__file__).parents[2] / "docs" / "project-page.md"
 PUBLISHER = 'roles = ["publisher"]\nlisten = ["/ip4/127.0.0.1/tcp/0"]\npage_listen = "127.0.0.1"\n'
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return probe.getsockname()[1]
 
 
 def page_processes(node: local.NodeProcess) -> list[psutil.Process]:

@@ -32,6 +32,7 @@ from p2pfleet.testnet.cluster import LocalNetwork
 from p2pfleet.testnet.project import make_project
 from tests.e2e import local
 from tests.e2e.small_network import cpu_s
+from tests.ports import free_port
 
 TARGET = 0.10
 ADDRESSES = 5000
@@ -167,8 +168,7 @@ def main() -> int:
     parser.add_argument("--rate", type=float, default=200)
     options = parser.parse_args()
     interruptions, volunteers = Interruptions(), max(2, usable_cores())
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(scratch)
         network = LocalNetwork(folder / "network", lambda _: None)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import socket
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -16,6 +15,7 @@ from p2pfleet.ui.fleet import Fleet
 from p2pfleet.ui.server import serving
 from tests import debian
 from tests.e2e.local import wait_until
+from tests.ports import free_port
 
 MANUAL = Path(__file__).parents[2] / "docs" / "dashboard.md"
 HOST = "home.test"  # the tests' browser resolves it to 127.0.0.1
@@ -29,8 +29,7 @@ TEMPORARY = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
 @contextmanager
 def https_proxy(folder: Path, fleet: Fleet) -> Iterator[str]:
     """Serve ``fleet`` through nginx while the block runs, and yield the printed address."""
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    port = free_port()
     with serving(fleet, public_url=f"https://{HOST}:{port}/fleet/") as served:
         (server,) = re.findall(r"```nginx\n(.*?)```", MANUAL.read_text(), re.DOTALL)
         changes = {

@@ -23,6 +23,7 @@ from p2pfleet.ui.public.render import render
 from tests.adapters.sandbox import models
 from tests.adapters.sandbox.guarded import guarded, until
 from tests.cli import fake_node
+from tests.ports import free_port
 from tests.ui.proxy import nginx_from
 from tests.ui.test_public import describe, self_signed
 
@@ -136,8 +137,7 @@ def test_a_forwarded_connection_lasts_until_its_tab_stops_reading(tmp_path, monk
 @pytest.mark.long
 @guarded(300)
 async def test_one_press_of_start_behind_nginx_as_the_manual_configures_it(tmp_path: Path) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    port = free_port()
     url = f"https://home.test:{port}/papers"
     describe(tmp_path, page=url)
     figures = {"online": 0, "jobs": [], "work": None}

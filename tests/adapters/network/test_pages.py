@@ -48,7 +48,7 @@ from tests.adapters.network.harness import (
     trio_test,
     until,
 )
-from tests.e2e.test_project_page import free_port
+from tests.ports import free_port
 from tests.ui.proxy import nginx_from
 from tests.ui.test_public import describe, self_signed
 

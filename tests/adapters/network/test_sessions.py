@@ -29,6 +29,7 @@ from tests.adapters.network.harness import (
     trio_test,
     until,
 )
+from tests.ports import free_port
 
 
 def test_importing_the_package_does_not_import_libp2p() -> None:
@@ -221,9 +222,7 @@ async def test_a_full_node_reports_no_more_than_its_limit() -> None:
 async def test_a_node_does_not_dial_itself() -> None:
     async with node(1) as probe:
         peer = probe.addresses[0].rpartition("/")[2]
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
+    port = free_port()
     config = msgspec.structs.replace(QUICK, listen=(f"/ip4/127.0.0.1/tcp/{port}",))
     async with node(1, (f"/ip4/127.0.0.1/tcp/{port}/p2p/{peer}",), config=config) as a:
         await trio.sleep(0.8)

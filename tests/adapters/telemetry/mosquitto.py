@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 
 from tests import debian
+from tests.ports import free_port
 
 PATIENCE_S = 60.0
 
@@ -17,13 +18,6 @@ PATIENCE_S = 60.0
 def find() -> tuple[str, dict[str, str]]:
     """The program, and what its environment needs. Raises NoProgram."""
     return debian.find("mosquitto")
-
-
-def free_port() -> int:
-    """A port of 127.0.0.1 that nobody listens to."""
-    with socket.socket() as one:
-        one.bind(("127.0.0.1", 0))
-        return int(one.getsockname()[1])
 
 
 class Mosquitto:

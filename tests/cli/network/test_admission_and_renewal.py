@@ -32,6 +32,7 @@ from p2pfleet.runtime.restore import restored_roster
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import serving
 from tests.cli.network.test_first_network import Run, done, searches  # noqa: F401
+from tests.ports import free_port
 
 # ruff: noqa: F811
 
@@ -63,7 +64,7 @@ def checked(folder: str) -> Finding:
 def test_new_without_consent_is_repeated_with_the_same_network_and_the_new_options(
     invoke: Invoke, done: Run, home: Path
 ) -> None:
-    first = done("new", "lab", "--port", 47411)
+    first = done("new", "lab", "--port", free_port())
     network, file = load_network(home / "network.toml"), home / "node.toml"
     file.write_text("timeout_multiplier = 3\n" + file.read_text())
     assert done("new", "lab", "--agree", "--no-upnp")["addresses"] == first["addresses"]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import socket
 from types import SimpleNamespace
 from unittest.mock import patch
 
@@ -23,6 +22,7 @@ from tests.e2e.dashboard.conftest import MARKUP, press
 from tests.e2e.dashboard.test_desktop import check_layout, visit
 from tests.e2e.local import document, wait_until
 from tests.e2e.tabs.gateway import GATEWAY, scripted_tabs, submit_digits, wrong_digits
+from tests.ports import free_port
 from tests.ui.browser import MISSING, find_chromium
 
 pytestmark = [
@@ -35,8 +35,7 @@ pytestmark = [
 @pytest.fixture(scope="module")
 def project(tmp_path_factory):
     """An owner that serves visitors, and the volunteers ``MARKUP`` (0) and Bodhi (1)."""
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    port = free_port()
     network = LocalNetwork(tmp_path_factory.mktemp("bans") / "net", lambda _: None)
     url, interruptions = f"http://127.0.0.1:{port}", Interruptions()
     home = make_project(network, [MARKUP, "Bodhi"], name="Birds", page=url)

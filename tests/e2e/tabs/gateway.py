@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import socket
 import threading
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -21,6 +20,7 @@ from p2pfleet.testnet.project import make_project
 from tests.adapters.browser.real_tab import CACHE
 from tests.adapters.browser.scripted_tab import ScriptedTab
 from tests.e2e import local
+from tests.ports import free_port
 
 DIGITS = Path(__file__).parents[3] / "testnet" / "jobs" / "digits"
 GATEWAY = """\
@@ -35,8 +35,7 @@ visitors = true
 @contextmanager
 def project(folder: Path, volunteers: int = 1):
     """The ``gateway``, a ``colleague`` who publishes too, and native volunteers that are paused."""
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    port = free_port()
     network, interruptions = LocalNetwork(folder / "net", lambda _: None), Interruptions()
     homes = folder / "colleague", network.folder(volunteers)
     for home in homes:
