@@ -235,8 +235,11 @@ def _traffic_text(config: NodeConfig) -> str:
 
 def may_start(config: NodeConfig) -> bool:
     """Whether the node can start without asking for consent."""
-    if config.network.parameters.testnet or not config.slots:
-        return True
+    return config.network.parameters.testnet or not config.slots or has_agreed(config)
+
+
+def has_agreed(config: NodeConfig) -> bool:
+    """Whether the owner consents: by the stored answer, or without one by ``node.toml``."""
     known = _file(config.data_dir).load()
     if known.version == 0:
         return config.agreed
@@ -339,11 +342,16 @@ def offer_agreement(output: Output, folder: Path, agree: bool) -> SandboxField:
     return check_sandbox(config).view() if needed else None
 
 
+def upnp_told(config: NodeConfig) -> bool:
+    """Whether the owner has seen the notice about UPnP."""
+    return _file(config.data_dir).load().upnp
+
+
 def with_upnp_consent(output: Output, config: NodeConfig) -> NodeConfig:
     """Return ``config`` with UPnP allowed by default if the owner was told about it."""
     if config.upnp != "auto" or config.network.parameters.testnet:
         return config
-    if _file(config.data_dir).load().upnp:
+    if upnp_told(config):
         return msgspec.structs.replace(config, upnp_told=True)
     output.note(
         "UPnP is off, because this folder was set up without a notice about it. To have your "

@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 import msgspec
 
+from p2pfleet.cli.node.agreement import has_agreed, upnp_told
 from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.energy import energy_document
@@ -37,6 +38,7 @@ def check(output: Output, place: DataDir, profile: str | None) -> None:
     warnings = unheard(found)
     document = config_document(found)
     document["sources"] = [source_name(source) for source in found.sources]
+    document |= {"agreed": has_agreed(found), "upnp_told": upnp_told(found)}
     name = found.network.parameters.name
     flat = {
         **document,

@@ -214,3 +214,15 @@ def test_init_asks_on_a_terminal_and_run_does_not_ask_again_after_a_yes(
     assert invoke("run").exit_code == (0 if agrees else ExitCode.FAILED)
     assert len(asked) == (1 if agrees else 2)
     assert len(started) == int(agrees)
+
+
+@pytest.mark.parametrize(("key", "command"), [(False, ["accept", "--yes"]), (True, ["withdraw"])])
+def test_config_check_shows_the_consent_that_is_in_effect(invoke, earnest, key, command):
+    def shown():
+        config = document(invoke("config", "check", "--json"))["config"]
+        return config["agreed"], config["upnp_told"]
+
+    (earnest / "node.toml").write_text(f"agreed = {str(key).lower()}\n{NO_LIMITS}")
+    assert shown() == (key, False)
+    assert invoke("agreement", *command).exit_code == 0
+    assert shown() == (not key, not key)
