@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 import time
 from contextlib import suppress
@@ -90,12 +91,20 @@ def a_disk_fills(project: Project) -> None:
 
 
 def she_bans_a_spammer(project: Project) -> None:
+    def counts_everyone() -> bool:
+        with project.tab.context.new_page() as page:
+            page.goto(project.link)
+            online = re.search(r"Machines online\s+(\d+)", page.inner_text("#totals"))
+        return int(online[1]) == len(project.volunteers)
+
     spammer = project.join("cheap-pills")
     spammer.run()
     project.computes("cheap-pills")
+    project.work_until("the host's page counts it", counts_everyone)
     project.laptop.fleet("project", "volunteers")
     project.laptop.fleet("project", "ban", "cheap-pills", "--reason", "advertising")
     project.work_until("it learns of its ban", lambda: "banned" in spammer.fleet("status").stdout)
+    project.work_until("the host applies the ban", lambda: not counts_everyone(), 120)
 
 
 def the_veteran_upgrades(project: Project) -> None:
@@ -112,9 +121,12 @@ def the_veteran_upgrades(project: Project) -> None:
 
 
 def the_trusted_volunteer_lies(project: Project) -> None:
+    def agreed() -> int:  # unknown while the laptop has no node
+        return project.record_of("liar").get("agreed") or 0
+
     project.work_until("the liar is trusted", lambda: project.standing("liar") == "trusted")
-    enough = project.record_of("liar")["agreed"] + TRUSTED_UNITS
-    project.work_until("rows rest on it", lambda: project.record_of("liar")["agreed"] >= enough)
+    enough = project.work_until("its results are counted", agreed) + TRUSTED_UNITS
+    project.work_until("rows rest on it", lambda: agreed() >= enough)
     (project.volunteers["liar"].home / "lies").touch()
     project.work_until("the liar is caught", lambda: project.record_of("liar").get("contradicted"))
 
