@@ -517,7 +517,7 @@ class JobService:
             await self.executor.fetch(UNIT_RUN, ref, sources)
 
         async def decided(number: int) -> tuple[str, Digest | None]:
-            await self.driver.durable()
+            await self.driver.durable_or_raise()
             return await trio.to_thread.run_sync(decided_unit, self.store, job, number)
 
         async with self._unit_runs:
@@ -545,6 +545,7 @@ class JobService:
                 "Only its publisher can cancel a job.",
                 f"Use the publisher's {option('data_dir')}.",
             )
+        await self.driver.durable_or_raise()
         await self._groups.cancel(job)
 
     @rpc
@@ -570,7 +571,7 @@ class JobService:
         for job in found:
             self._groups.check_ended(job)
         parts = [part for job in found for part in self._groups.own_parts(job)]
-        await self.driver.durable()
+        await self.driver.durable_or_raise()
         unsaved = self._records.folded(
             await trio.to_thread.run_sync(self.finished.unfetched, parts)
         )

@@ -83,6 +83,7 @@ class Ping(msgspec.Struct, frozen=True):
     peer: str
     pid: int
     version: str
+    disk_trouble: str = ""
 
 
 @dataclass(kw_only=True)
@@ -108,8 +109,9 @@ class NodeService:
 
     @rpc
     async def ping(self) -> Ping:
-        """Identify the node, its process and its release."""
-        return Ping(peer_text(self.driver.node.me), os.getpid(), __version__)
+        """Identify the node, its process and its release, and say if its disk takes no writes."""
+        driver = self.driver
+        return Ping(peer_text(driver.node.me), os.getpid(), __version__, driver.disk_trouble)
 
     @rpc
     async def status(self) -> Status:
@@ -320,7 +322,7 @@ class NodeService:
     @rpc
     async def reputation_history(self) -> list[RecordView]:
         """List all reputations, each with its score over time."""
-        await self.driver.durable()
+        await self.driver.durable_unless_stalled()
         return await trio.to_thread.run_sync(history_view, self.store, await self.reputation())
 
     @rpc
@@ -329,7 +331,7 @@ class NodeService:
     ) -> CreditView:
         """Sum the receipts of ``publishers``, or of all; or write them to the file ``export``."""
         chosen = [_peer(each) for each in publishers]
-        await self.driver.durable()
+        await self.driver.durable_unless_stalled()
         if export is not None:
             count = await trio.to_thread.run_sync(export_receipts, self.store, Path(export), chosen)
             return {"exported": count}

@@ -186,6 +186,11 @@ class Driver:
                 await self.durable()
         return not waiting.cancelled_caught
 
+    async def durable_or_raise(self, advice: str = "Then try again.") -> None:
+        """Like :meth:`durable`, but raise :class:`P2pfleetError` once the store takes no writes."""
+        if not await self.durable_unless_stalled():
+            raise P2pfleetError(f"{self.disk_trouble}.", advice)
+
     @property
     def disk_trouble(self) -> str:
         """Why the disk takes no writes, with the remedy; empty if it does."""

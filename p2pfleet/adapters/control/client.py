@@ -25,6 +25,8 @@ from p2pfleet.system.console import quote
 CALL_S = 600.0
 SILENCE_S = 2.0
 PING_S = 20.0
+DISK_WAIT_S = 10.0
+"""How long an owner's command waits for a node whose disk takes no writes. Jobs wait longer."""
 STABLE_METHODS = (
     "bans",
     "choose",
@@ -48,6 +50,7 @@ STABLE_METHODS = (
 )
 """Methods that mean the same in every release, so an owner can control a node before upgrading it.
 Their replies may gain fields. Any other method is sent only to a node of this release."""
+_OWNERS_METHODS = (*STABLE_METHODS, "configure", "project_ban", "project_unban", "share")
 RESTART = (
     "Restart the node with this installation: stop 'p2pfleet run' and start it again, or restart "
     "its service."
@@ -127,7 +130,7 @@ class ControlClient:
         request = {"method": method, "params": params, "keywords": uses_keywords()}
         connection.sendall(msgspec.json.encode(request) + b"\n")
         try:
-            line = self._read_line(connection)
+            line = self._read_line(connection, DISK_WAIT_S if method in _OWNERS_METHODS else CALL_S)
         except ConnectionError:
             line = b""
         if method == "stop" and not line:
@@ -160,20 +163,25 @@ class ControlClient:
             ExitCode.NO_NODE,
         )
 
-    def _read_line(self, connection: socket.socket) -> bytes:
+    def _read_line(self, connection: socket.socket, disk_wait_s: float) -> bytes:
         parts = bytearray()
-        deadline = awake_s() + self._timeout_s
+        began, trouble = awake_s(), ""
         if self._detect_freeze:
             connection.settimeout(SILENCE_S)
         while not parts.endswith(b"\n"):
             try:
                 data = connection.recv(65536)
             except TimeoutError:
-                if not self._detect_freeze or awake_s() > deadline or self._suspended():
+                waited_s = awake_s() - began
+                if trouble and waited_s > disk_wait_s:
+                    advice = "The request may still take effect once there is room."
+                    raise P2pfleetError(f"{trouble}.", advice) from None
+                if not self._detect_freeze or waited_s > self._timeout_s or self._suspended():
                     raise
                 # A node that is working on a long request still answers a second one.
                 try:
-                    ControlClient(self._data_dir, PING_S).call("ping")
+                    ping: Any = ControlClient(self._data_dir, PING_S).call("ping")
+                    trouble = ping.get("disk_trouble", "")
                 except P2pfleetError as error:
                     if isinstance(error, NoAnswer):  # any other error: it is stopping, not frozen
                         raise

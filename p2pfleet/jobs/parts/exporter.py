@@ -13,7 +13,6 @@ import trio
 
 from p2pfleet.adapters.store import FilePacks, SqliteStore
 from p2pfleet.config.node_file import NodeConfig
-from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import JobId, cid_sha256, sha256
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.wire.messages import Manifest
@@ -137,8 +136,7 @@ class ResultsExporter:
 
     async def scan(self, job: JobId) -> JobView:
         """Screen an own job's settled outputs; return its view, which counts malformed items."""
-        if not await self.driver.durable_unless_stalled():
-            raise P2pfleetError(f"{self.driver.disk_trouble}.", "Then save the results again.")
+        await self.driver.durable_or_raise("Then save the results again.")
         for member in self.groups.group(job).members:
             await self._published(member.id)
         await self.groups.refresh(job, everything=True)

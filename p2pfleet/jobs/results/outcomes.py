@@ -37,6 +37,7 @@ from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.unit_keys import SecretOf, own_lock
 from p2pfleet.runtime.replies.jobs import JobView
+from p2pfleet.runtime.views import stalled_view
 
 ANSWERS_MAX = 1_000
 WAIT_MAX_S = 30.0
@@ -269,7 +270,8 @@ class Outcomes:
         """Return the units that changed since ``cursor``, and the units ``again``.
 
         Waits up to ``wait_s`` for a change or the end of the job. A cursor that is ``None``, or
-        from before a restart, starts from the beginning.
+        from before a restart, starts from the beginning. While the store takes no writes, the view
+        says so and no unit is returned; without ``wait_s``, :class:`P2pfleetError` is raised.
         """
         log = await self._log(job)
         start = cursor[1] if cursor is not None and cursor[0] == log.name else 0
@@ -278,11 +280,12 @@ class Outcomes:
         end = min(len(log.units), start + ANSWERS_MAX)
         more, batching = end < len(log.units), self.batching(job)
         # A program may act on a result, and the power may fail.
-        if not await self._driver.durable_unless_stalled():
-            if wait_s and view["state"] == "active":  # the view names the disk's trouble
-                await trio.sleep(min(wait_s, WAIT_MAX_S))
-                return Changes(view, batching, cursor=(log.name, start))
-            await self._driver.durable()
+        if not (log.loaded and await self._driver.durable_unless_stalled()):
+            if not wait_s:
+                await self._driver.durable_or_raise()
+            view = stalled_view(view, self._driver.disk_trouble)
+            await trio.sleep(min(max(0.0, wait_s), WAIT_MAX_S))
+            return Changes(view, batching, cursor=(log.name, start), more=True)
         units, manifest = {*log.units[start:end], *again}, self._manifest_of(job)
         outputs = self._items.outputs(job, manifest)
 
@@ -308,8 +311,7 @@ class Outcomes:
                 del self._logs[one]
         log = self._logs.setdefault(job, _ChangeLog())
         async with log.loading:
-            if not log.loaded:
-                await self._driver.durable()
+            if not log.loaded and await self._driver.durable_unless_stalled():
                 rows = await trio.to_thread.run_sync(self._store.units, job)
                 log.units[:0] = array("I", (unit for unit, _, _ in rows))
                 log.loaded = True
@@ -326,6 +328,7 @@ class Outcomes:
 
     async def follow(self, job: JobId) -> Followed:
         """Return the view of an own job, its ``batching``, and the ``letters`` of its items."""
+        await self._driver.durable_or_raise()
         view, batching = await self.own_view(job), self.batching(job)
         return {"job": view, "batching": batching, "letters": await self.letters(job)}
 
@@ -344,7 +347,7 @@ class Outcomes:
 
     async def answers(self, job: JobId, units: Sequence[int]) -> list[Answer]:
         """Return the answers of these units, with their certificates."""
-        await self._driver.durable()
+        await self._driver.durable_or_raise()
         manifest = self._manifest_of(job)
         wanted = [unit for unit in units if 0 <= unit < manifest.units]
         found = await trio.to_thread.run_sync(self._answers, job, manifest, wanted, True)

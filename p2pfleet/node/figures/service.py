@@ -91,6 +91,10 @@ class FiguresService:
         """Bring the statements on own jobs up to date, before those are removed."""
         await self._logged(self.reporter.update(at_once=True, only=tuple(jobs)))
 
+    async def _recount(self) -> None:
+        if not self.driver.disk_trouble:  # counting would wait for the disk
+            await self._logged(self.reporter.update())
+
     def _awaited(self, reader: PeerId) -> bool:
         members, known = self._node.membership, self._node.consent.description
         if members.here(reader):
@@ -173,7 +177,7 @@ class FiguresService:
 
     async def amounts(self) -> dict[JobId, JobAmount]:
         """Return what this node did in other publishers' jobs, and its volunteers in its own."""
-        await self._logged(self.reporter.update())
+        await self._recount()
         return await trio.to_thread.run_sync(self.store.job_amounts)
 
     @rpc
@@ -183,7 +187,7 @@ class FiguresService:
         for text in publishers:
             with suppress(Malformed):
                 chosen.add(parse_peer(text))
-        await self._logged(self.reporter.update())
+        await self._recount()
         return await self.page.view(chosen, self.visitors())
 
     @rpc

@@ -4,25 +4,31 @@ from __future__ import annotations
 
 import errno
 import itertools
+import threading
 import warnings
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 import pytest
+import trio
 
-from p2pfleet import Client, JobWarning
+from p2pfleet import Client, Job, JobWarning, P2pfleetError
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.adapters.store import FilePacks, SqliteStore
 from p2pfleet.adapters.store.pack_index import PackIndex
 from p2pfleet.durable_file import explain_os_error
+from p2pfleet.jobs.results.token_rate import TokenRate
 from p2pfleet.node import app
 from p2pfleet.node.disk_use import open_packs
 from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.executor.output_writer import OutputWriter
 from tests.e2e.jobs.test_parts import SCORES, picture, small_parts  # noqa: F401
-from tests.e2e.local import p2pfleet
+from tests.e2e.local import affine_model, p2pfleet, wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore:the image processor")]
 
@@ -90,6 +96,56 @@ def test_a_full_disk_is_named_until_there_is_room(
         classify(client, 8)
     (text,) = told()
     assert "free 200 MB" in text
+
+
+def test_no_request_waits_silently_while_the_store_takes_no_writes(client, monkeypatch):
+    full, apply = threading.Event(), SqliteStore.apply
+
+    def write(*given):
+        if full.is_set():
+            raise explain_os_error(OSError(errno.ENOSPC, "no room"), Path("data"))
+        apply(*given)
+
+    def cancel_other():
+        with suppress(P2pfleetError):  # another write may have stalled the store first
+            other.cancel()
+
+    async def call(method, **params):
+        return ask(method, **params)
+
+    async def rate():
+        return await TokenRate(SimpleNamespace(call=call), job.id, resumed=False).text()
+
+    monkeypatch.setattr(SqliteStore, "apply", write)
+    for name in ("SILENCE_S", "DISK_WAIT_S"):
+        monkeypatch.setattr(f"p2pfleet.adapters.control.client.{name}", 0.1)
+    ask = ControlClient(Path("data"), timeout_s=30).call
+    model, item = affine_model(Path("m.onnx")), {"x": np.ones((1, 16), np.float32)}
+    with client:
+        classify(client, 2)
+        (ended,) = (one["id"] for one in ask("jobs"))
+        job, other = (client.publish(Job(model, [item] * count)) for count in (1, 2))
+        stalled = threading.Thread(target=cancel_other)
+        full.set()
+        stalled.start()
+        try:
+            wait_until("the store stalls", lambda: ask("job", job=job.id).get("disk_trouble"))
+            assert trio.run(rate) == ""  # the progress line of `generate` waits for this
+            for one in (job.id, ended):
+                found = ask("changes", job=one, wait_s=0.01)
+                assert (found["answers"], "is full" in found["job"]["reason"]) == ([], True)
+            assert not ask("credit")["publishers"]
+            assert not ask("reputation_history")
+            remove = partial(ask, "remove", jobs=[ended])
+            pause = partial(ControlClient(Path("data")).call, "pause")
+            for request in (job.cancel, lambda: job.certificates, remove, pause):
+                with pytest.raises(P2pfleetError, match="is full"):
+                    request()
+        finally:
+            full.clear()
+            stalled.join()
+        wait_until("there is room", lambda: not ask("job", job=job.id).get("disk_trouble"))
+        assert [one["state"] for one in ask("changes", job=ended)["answers"]] == ["settled"]
 
 
 def test_results_beyond_the_quota_are_reused_again_and_again(client: Client, monkeypatch) -> None:
