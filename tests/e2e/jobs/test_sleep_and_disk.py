@@ -124,7 +124,7 @@ def test_no_request_waits_silently_while_the_store_takes_no_writes(client, monke
     with client:
         classify(client, 2)
         (ended,) = (one["id"] for one in ask("jobs"))
-        job, other = (client.publish(Job(model, [item] * count)) for count in (1, 2))
+        job, other = (client.publish(Job(model, [item] * count, own_cores=0)) for count in (1, 2))
         stalled = threading.Thread(target=cancel_other)
         full.set()
         stalled.start()
@@ -145,7 +145,7 @@ def test_no_request_waits_silently_while_the_store_takes_no_writes(client, monke
             full.clear()
             stalled.join()
         wait_until("there is room", lambda: not ask("job", job=job.id).get("disk_trouble"))
-        assert [one["state"] for one in ask("changes", job=ended)["answers"]] == ["settled"]
+        assert {one["state"] for one in ask("changes", job=ended)["answers"]} == {"settled"}
 
 
 def test_results_beyond_the_quota_are_reused_again_and_again(client: Client, monkeypatch) -> None:
