@@ -40,7 +40,7 @@ help:
 	@echo 'make sim           all simulator scenarios, twice (SEEDS=20)'
 	@echo 'make conformance   the ONNX operator tests, through the sandbox'
 	@echo 'make fuzz          mutated models, through the sandbox (SEED=0 SECONDS=60)'
-	@echo 'make bench         benchmarks; an hour and a half (ARGS="--only tiny,idle")'
+	@echo 'make bench         benchmarks; over three hours (ARGS="--only tiny,idle")'
 	@echo 'make bench-latency the tests with limits on real time; needs a quiet machine'
 	@echo 'make bench-sandbox sandbox overhead'
 	@echo 'make bench-attack  the cost of hostile peers to honest nodes'
