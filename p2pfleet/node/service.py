@@ -331,10 +331,11 @@ class NodeService:
     ) -> CreditView:
         """Sum the receipts of ``publishers``, or of all; or write them to the file ``export``."""
         chosen = [_peer(each) for each in publishers]
-        await self.driver.durable_unless_stalled()
         if export is not None:
+            await self.driver.durable_or_raise()  # the file must have every receipt
             count = await trio.to_thread.run_sync(export_receipts, self.store, Path(export), chosen)
             return {"exported": count}
+        await self.driver.durable_unless_stalled()
         amounts, me = await self.figures.amounts(), self.driver.node.me
         return await trio.to_thread.run_sync(credit_view, self.store, me, chosen, amounts)
 

@@ -137,8 +137,9 @@ def test_no_request_waits_silently_while_the_store_takes_no_writes(client, monke
             assert not ask("credit")["publishers"]
             assert not ask("reputation_history")
             remove = partial(ask, "remove", jobs=[ended])
+            export = partial(ask, "credit", export="receipts")
             pause = partial(ControlClient(Path("data")).call, "pause")
-            for request in (job.cancel, lambda: job.certificates, remove, pause):
+            for request in (job.cancel, lambda: job.certificates, remove, export, pause):
                 with pytest.raises(P2pfleetError, match="is full"):
                     request()
         finally:

@@ -21,7 +21,7 @@ BENCH = Path(__file__).parents[2] / "bench"
         pytest.param(30, 8, "steady_load_soak", marks=pytest.mark.soak),
     ],
 )
-def test_nodes_under_continuous_jobs_lose_nothing_and_stay_as_they_are(
+def test_nodes_under_continuous_jobs_settle_every_unit_correctly(
     minutes: int, nodes: int, name: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     output = BENCH / "results" / f"{name}.json"
