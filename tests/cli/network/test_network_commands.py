@@ -210,7 +210,8 @@ def test_nobody_but_the_owner_asks_for_anything(
         ('onnxruntime = "1.30"', 'onnxruntime = "1.31"'),
         (r"sequence = [0-9]+", f"sequence = {2**53 - 1}"),
         (r"issued_ms = [0-9]+", "issued_ms = 0"),
-        ('signature = "..', 'signature = "00'),
+        # Half of it: a random signature may begin with any single byte.
+        ('signature = ".{64}', f'signature = "{"0" * 64}'),
         ('name = "lab"', 'name = "lob"'),
         ("testnet = false", "testnet = true"),
         (r'owner = "[^"]+"', f'owner = "{PEER}"'),
