@@ -16,15 +16,17 @@ FOLDER = Path(
     os.environ.get("P2PFLEET_TEST_EXPORTS") or Path(__file__).parents[2] / ".cache" / "generation"
 )
 TORCH = "torch==2.13.0"
+AMX_CONFIG = Path(__file__).with_name("amx_config.h")
 ENVIRONMENTS = {
     "env": (TORCH, "optimum-onnx==0.1.0", "onnxruntime"),
     # The builder needs a newer transformers than optimum, so it gets a layer on top.
     "genai": (TORCH, "onnxruntime-genai==0.18.0", "onnx-ir", "transformers>=5"),
     # Only for the benchmark. It is compiled for this processor, which takes about ten minutes.
     "llama": (
-        "llama-cpp-python==0.3.38", "gguf", "--no-binary=llama-cpp-python",
+        "llama-cpp-python==0.3.38", "gguf", "--no-binary=llama-cpp-python", "--no-cache-dir",
         "--config-settings=cmake.define.LLAVA_BUILD=OFF",
         "--config-settings=cmake.define.GGML_OPENMP=OFF",
+        f'--config-settings=cmake.define.CMAKE_CXX_FLAGS=-include "{AMX_CONFIG}"',
     ),
 }  # fmt: skip
 BUILDER = ("genai", "python", "-m", "onnxruntime_genai.models.builder", "-m", MODEL, "-e", "cpu")
