@@ -14,7 +14,7 @@ from p2pfleet.core.model.network import NetworkTerms
 PREFIX = b"p2pfleet-puzzle-1:"
 # The default difficulty for a new network; protocol/identity.md gives its cost.
 DEFAULT_BITS = 18
-DEFAULT_TIME = "about half a minute, at times several minutes"
+DEFAULT_TIME = "about ten seconds, at times a minute or more"
 
 
 def work(network: NetworkId, peer: PeerId) -> int:
