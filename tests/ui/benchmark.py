@@ -3,8 +3,9 @@
     python -m tests.ui.benchmark [--units N] [--seconds S]
 
 Two volunteers work at full speed for S seconds. They are then slowed down, so that the job's views
-keep changing while the publisher's own load is small and steady. Its processor time is measured
-for S seconds without and with the job's page open, in turns. Exits with 1 if a target is missed.
+keep changing. Once the publisher's own load is small, its processor time is measured for S seconds
+without and with the job's page open, in turns. Exits with 1 if a target is missed, or if the load
+without the page varies too much for a comparison.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from tests.ui.browser import chromium
 
 LOAD_TARGET_S, COST_TARGET = 1.0, 0.02
 ROUNDS = 2
+QUIET_SHARE, QUIET_TIMEOUT_S = 0.1, 600
 DRAWN_MS = "() => document.querySelector('.cell') && performance.now()"
 
 
@@ -37,6 +39,15 @@ def core_share(process: psutil.Process, seconds: float) -> float:
     before = cpu_s(process)
     time.sleep(seconds)
     return (cpu_s(process) - before) / seconds
+
+
+def wait_until_quiet(node: psutil.Process) -> float:
+    """Wait until the node uses little processor time, and return the seconds that this took."""
+    began = time.monotonic()
+    while core_share(node, 10) > QUIET_SHARE:
+        if time.monotonic() > began + QUIET_TIMEOUT_S:
+            raise SystemExit(f"The publisher is still busy after {QUIET_TIMEOUT_S} s.")
+    return time.monotonic() - began
 
 
 def measure(url: str, node: psutil.Process, seconds: float, picture: Path | None) -> dict:
@@ -88,16 +99,19 @@ def main() -> int:
             for number in (0, 1):
                 network._commands[number] += ["--slow", "0.5"]
                 network.restart(number, interruptions)
+            node = psutil.Process(publisher.call("ping")["pid"])
             time.sleep(options.seconds)
+            waited_s = options.seconds + wait_until_quiet(node)
             before = publisher.call("job", job=job)["done"]
             with serving(Fleet(None, network)) as served:
-                node = psutil.Process(publisher.call("ping")["pid"])
                 url = f"{served.url}#page=job&job={job}"
                 found = measure(url, node, options.seconds, options.picture)
             found["units_done"] = [before, publisher.call("job", job=job)["done"]]
         finally:
             network.down(interruptions)
-    print(json.dumps(found, indent=1))
+    print(json.dumps(found | {"waited_s": waited_s}, indent=1))
+    if np.ptp(found["core_share_closed"]) > COST_TARGET:
+        raise SystemExit("The publisher's own load varied too much. Run the benchmark again.")
     return int(max(found["load_s"]) > LOAD_TARGET_S or found["core_share_of_page"] > COST_TARGET)
 
 
