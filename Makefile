@@ -120,8 +120,7 @@ format: $(VENV)/.stamp
 # only computes), WAITING (it often waits for processes and timers) and whatever no list names.
 QUICK := $(addprefix tests/,e2e/test_main_job.py api cli config core docs jobs node runtime \
     spec system testnet training adapters/inputs adapters/meter adapters/store adapters/telemetry)
-SIMULATED := $(addprefix tests/,sim conformance properties core/test_chaos.py core/test_cluster.py \
-    sound/test_damage.py)
+SIMULATED := $(addprefix tests/,sim conformance properties core/test_chaos.py core/test_cluster.py)
 WAITING := $(addprefix tests/,e2e reuse windows adapters/network interop adapters/store/test_store_crash.py \
     cli/dev/test_testnet.py cli/jobs/test_interrupt_prompt.py node/test_in_browser.py \
     node/test_browser_on_demand.py cli/node/test_containers.py)
@@ -149,7 +148,7 @@ test-rest: $(VENV)/.stamp
 	{ nice -n 19 $(PYTEST) --group simulated -n 2 --dist worksteal $(SIMULATED) $(ARGS) \
 	    || [ $$? -eq 5 ]; } >build/simulated.log 2>&1 & simulated=$$!; \
 	$(BIN)/python -m tests.fetch && \
-	$(call group,waiting -n 4 $(BY_FILE) $(WAITING) --ignore=tests/e2e/test_main_job.py); \
+	$(call group,waiting -n 3 $(BY_FILE) $(WAITING) --ignore=tests/e2e/test_main_job.py); \
 	tests=$$?; wait $$simulated; simulated=$$?; cat build/simulated.log; \
 	[ $$simulated -eq 0 ] && [ $$tests -eq 0 ]
 	$(call group,rest -n 3 $(BY_FILE) $(call ignoring,$(QUICK) $(SIMULATED) $(WAITING)))
