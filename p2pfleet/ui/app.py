@@ -37,7 +37,7 @@ NODE_METHODS: Final = (
     "device_remove", "project_ban", "project_unban", "trust", "untrust",
 )  # fmt: skip
 CHANGED_BY_ACTIONS: Final = (
-    "status", "jobs", "settings", "work", "timeline", "members", "invitations", "names",
+    "status", "job", "jobs", "settings", "work", "timeline", "members", "invitations", "names",
     "volunteers",
 )  # fmt: skip
 Parsed = TypeVar("Parsed")

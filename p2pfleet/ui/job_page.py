@@ -80,13 +80,18 @@ class JobPages:
             return [_paced(job, watches.get(job["id"])) for job in reversed(jobs)]
 
     def job(self, reader: NodeReader, job_id: str, start: int, end: int | None) -> dict[str, Any]:
-        """Return one job, with a map of its units from ``start`` to before ``end``."""
-        job = next((one for one in self.jobs(reader) if one["id"].startswith(job_id)), None)
-        if job is None:  # the list has only the jobs that ended last
-            older = reader.entry(JOB, 60, job=job_id)
-            if older.value is None:
-                return {"job": None, "problem": str(older.error)}
-            job = _paced(with_retries(older.value), None)
+        """Return one job, with a map of its units from ``start`` to before ``end``.
+
+        The id of a retry gives the whole job, as the list shows it.
+        """
+        job = next((one for one in self.jobs(reader) if _has_id(one, job_id)), None)
+        if job is None:  # the list has no parts, and only the jobs that ended last
+            unlisted = reader.entry(JOB, 60, job=job_id)
+            if unlisted.value and with_retries(unlisted.value)["state"] == "active":
+                unlisted = reader.entry(JOB, LARGE_LIVE_S, job=job_id)
+            if unlisted.value is None:
+                return {"job": None, "problem": str(unlisted.error)}
+            job = _paced(with_retries(unlisted.value), None)
         active = job["state"] == "active"
         version = job["state"], job["votes"], job["certified"], job["settled"], job["failed"]
 
@@ -116,6 +121,10 @@ class JobPages:
             "samples": samples[:: len(samples) // 200 + 1] + samples[-1:],
             "reputation": reputation,
         }
+
+
+def _has_id(job: JobView, prefix: str) -> bool:
+    return any(one.startswith(prefix) for one in (job["id"], *job.get("retries", ())))
 
 
 def _paced(job: JobView, watch: _Watch | None) -> PacedJob:

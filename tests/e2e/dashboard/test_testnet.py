@@ -259,6 +259,12 @@ def test_a_job_is_cancelled_and_retried_from_the_page(fleet, page):
         press(page, "Cancel job")
         expect(headline(page)).to_have_text("small: cancelled.")
         assert fleet.publisher.client.call("job", job=job)["state"] == "cancelled"
+        press(page, "Retry missing units")
+        page.wait_for_url(lambda url: job not in url)
+        press(page, "Cancel job")
+        (retry,) = fleet.publisher.client.call("job", job=job)["retries"]
+        assert local.finished(fleet.publisher.client, retry)["state"] == "cancelled"
+        expect(headline(page)).to_have_text("small: cancelled.")
 
     press(page, "Retry missing units")
     expect(headline(page)).to_contain_text(": done.")
