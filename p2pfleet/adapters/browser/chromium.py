@@ -31,6 +31,7 @@ log = logging.getLogger(__name__)
 START_S, RESTART_S, STOP_S = 60.0, 30.0, 3.0
 _FEATURES_OFF: Final = (
     "MediaRouter",
+    "WebUIOmniboxPopup", "WebUIOmniboxAimPopup",  # a renderer process for the unseen address bar
     # Edge would sign in with the user's Windows account, and register itself on macOS.
     "msImplicitSignin", "msForceBrowserSignIn", "msEdgeUpdateLaunchServicesPreferredVersion",
 )  # fmt: skip
