@@ -120,7 +120,8 @@ format: $(VENV)/.stamp
 # only computes), WAITING (it often waits for processes and timers) and whatever no list names.
 QUICK := $(addprefix tests/,e2e/test_main_job.py api cli config core docs jobs node runtime \
     spec system testnet training adapters/inputs adapters/meter adapters/store adapters/telemetry)
-SIMULATED := $(addprefix tests/,sim conformance properties core/test_chaos.py core/test_cluster.py)
+SIMULATED := $(addprefix tests/,sim conformance properties core/test_chaos.py core/test_cluster.py \
+    sound/test_damage.py packaging/test_systems.py)
 WAITING := $(addprefix tests/,e2e reuse windows adapters/network interop adapters/store/test_store_crash.py \
     cli/dev/test_testnet.py cli/jobs/test_interrupt_prompt.py node/test_in_browser.py \
     node/test_browser_on_demand.py cli/node/test_containers.py)
