@@ -159,7 +159,9 @@ async def test_a_rejected_announcement_is_not_forwarded_and_counts_against_its_s
         await b.announce(b"bad 1")
         await b.announce(b"good")
         assert (await next_of(a, Announced)).data == b"good"
-        assert judged == [b"crash", b"bad 1", b"good"]
+        # libp2p replays recent messages to a new peer, which skips only those that it accepted.
+        assert judged.count(b"good") == 1
+        assert list(dict.fromkeys(judged)) == [b"crash", b"bad 1", b"good"]
         for number in range(2, 4):
             await b.announce(b"bad %d" % number)
         assert (await next_of(a, Disconnected)).peer == b.peer
