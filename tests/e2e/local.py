@@ -229,6 +229,11 @@ def publisher(data_dir: Path, network: Path) -> contextlib.AbstractContextManage
     )  # fmt: skip
 
 
+def own_jobs(client: ControlClient) -> list[dict[str, Any]]:
+    """List a node's own jobs. In a shared network, it may also hear of those of earlier tests."""
+    return [job for job in client.call("jobs") if job["own"]]
+
+
 def finished(client: ControlClient, job: str, patience_s: float = PATIENCE_S) -> dict[str, Any]:
     """The job once it is over."""
 

@@ -21,7 +21,7 @@ from p2pfleet.node.owner.names import names_file
 from p2pfleet.node.owner.records import folder_key
 from p2pfleet.node.project import sign_project
 from tests.e2e import local
-from tests.e2e.local import wait_until
+from tests.e2e.local import own_jobs, wait_until
 from tests.jobs.tasks.tiny import WORDS, picture_model, text_model
 from tests.ports import free_port
 from tests.sound.tiny import bursts, wav, whisper
@@ -132,7 +132,7 @@ def test_parts_are_one_job_and_a_new_host_gets_removed_ones(project, monkeypatch
     laptop.start()
     with Client(data_dir=laptop.data_dir) as client:
         client.classify(picture_model(folder / "pictures"), rows, quorum=2)
-    jobs = [job for job in laptop.client.call("jobs") if job["own"]]
+    jobs = own_jobs(laptop.client)
     assert any(len(job.get("parts", ())) > 1 for job in jobs)
     laptop.client.call("remove", jobs=[job["id"] for job in jobs], unfetched=True)
     laptop.stop()

@@ -241,7 +241,7 @@ def test_two_classes_and_a_tab_complete_a_job_and_a_liar_is_caught(tmp_path, old
                 assert meanwhile(honest, process.wait, 600) == 0
             finally:
                 process.kill()
-        (job,) = (one for one in node.client.call("jobs") if one["own"])
+        (job,) = local.own_jobs(node.client)
         assert items(honest)
         assert Network(node, []).voters(job) >= classes.keys()
         caught = {row["peer"] for row in node.client.call("reputation") if row["contradicted"]}

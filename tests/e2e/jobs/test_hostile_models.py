@@ -18,7 +18,7 @@ import psutil
 import pytest
 
 from p2pfleet.core.wire.tensors import Tensor, encode_bundle
-from tests.e2e.local import NodeProcess, affine_model, p2pfleet, publisher, wait_until
+from tests.e2e.local import NodeProcess, affine_model, own_jobs, p2pfleet, publisher, wait_until
 from tests.e2e.small_network import SmallNetwork, Volunteer, small_network
 from tests.hostile import FAMILIES, HARMLESS_SAMPLES, HOSTILE, LIMITS, RUNS, Hostile, from_folder
 
@@ -250,7 +250,7 @@ def test_the_publisher_hears_at_submit_what_is_wrong_with_its_model(
     assert done.returncode in (1, 2)
     assert "Traceback" not in done.stdout + done.stderr + honest_publisher.log()
     assert done.stderr.startswith("error: ")
-    assert honest_publisher.client.call("jobs") == []
+    assert own_jobs(honest_publisher.client) == []
     if family == "external data":  # refused while side files are read, before the sandbox
         assert "outside the model's folder" in done.stderr
         return

@@ -22,7 +22,7 @@ from p2pfleet.core.wire.tables import decode_table
 from p2pfleet.jobs.parts import publisher
 from p2pfleet.jobs.results.reader import read_manifest
 from p2pfleet.jobs.tasks.pictures import encoder as pictures
-from tests.e2e.local import Testnet, node, p2pfleet, running_testnet, wait_until
+from tests.e2e.local import Testnet, node, own_jobs, p2pfleet, running_testnet, wait_until
 from tests.jobs.tasks.tiny import STEPS, picture_model, softmax
 
 pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore:the image processor")]
@@ -110,7 +110,7 @@ def test_the_first_result_does_not_wait_for_the_last_row(
 
     expected = [*SCORES[:70], np.nan, *SCORES[71:90]]
     np.testing.assert_allclose([one.score or np.nan for one in found], expected, atol=1e-5)
-    (job,) = running.call("jobs")
+    (job,) = own_jobs(running)
     assert (job["name"], job["state"], len(job["parts"])) == ("classify model", "completed", 3)
     assert job["rows"] == {"total": 89, "computed": 89, "settled": 89}
     assert (bounds[0].rows, bounds[0].wrong_share_max) == (89, job["basis"]["wrong_share_max"])
@@ -132,7 +132,7 @@ def test_the_first_result_does_not_wait_for_the_last_row(
 
     assert "only a part" in str(command("job", "remove", parts_of(job)[1], code=2))
     assert command("job", "remove", job["id"])["removed"] == [job["id"]]
-    assert not running.call("jobs")
+    assert not own_jobs(running)
     assert not list(Path("data/submitted").iterdir())
 
 
@@ -189,9 +189,8 @@ def test_a_changed_input_adds_a_part_and_cancel_and_retry_cover_all_parts(
     assert again["rows"] == {"total": 40, "failed": 0}
     np.testing.assert_allclose(scores("all.csv"), [SCORES[row] for row in order], atol=1e-5)
     assert command("verify", "all.csv")["basis"] == again["basis"]
-    (listed,) = (
-        line for line in p2pfleet("job", "list", *HERE).stdout.splitlines() if "completed" in line
-    )
+    lines = p2pfleet("job", "list", "--own", *HERE).stdout.splitlines()
+    (listed,) = (line for line in lines if "completed" in line)
     assert listed.startswith(jobs[1][0][:12]), "the retry is shown as the job that it completes"
     assert command("job", "watch", jobs[1][0])["with_retries"]["rows"]["settled"] == 40
     assert set(running.call("follow", job=jobs[1][0], retries=True)["letters"]) == {"s"}
@@ -200,7 +199,7 @@ def test_a_changed_input_adds_a_part_and_cancel_and_retry_cover_all_parts(
 
 
 def tasks(running: ControlClient) -> list[Any]:
-    return [job for job in running.call("jobs") if "parts" in job]
+    return [job for job in own_jobs(running) if "parts" in job]
 
 
 @contextmanager
@@ -280,5 +279,5 @@ def test_an_unfinished_job_with_all_rows_is_resumed_whole(
             with pytest.raises(ZeroDivisionError):
                 client.classify("model", "photos")
         assert len(client.classify("model", "photos")) == 40
-    (job,) = running.call("jobs")
+    (job,) = own_jobs(running)
     assert (job["state"], "parts" in job) == ("completed", False)

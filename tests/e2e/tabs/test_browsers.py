@@ -90,7 +90,7 @@ def embed(project, folder, count, *options) -> float:
         capture_output=True, text=True, timeout=900, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr
-    job = node.client.call("jobs")[-1]["id"]
+    job = local.own_jobs(node.client)[-1]["id"]
     local.document("job", "results", job, "--output", folder / "results", *where)
     local.document("verify", folder / "results", "--publisher", node.client.call("ping")["peer"])
 

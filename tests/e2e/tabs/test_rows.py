@@ -67,7 +67,7 @@ def test_honest_tabs_get_the_bound_of_as_many_single_items(birds, tmp_path):
     assert bound.executed < bound.units / 4, "the tabs computed it"
     assert "of 2,100 rows re-executed here, none wrong" in bound.sentence
 
-    (job,) = (one for one in birds.gateway.client.call("jobs") if one["own"])
+    (job,) = local.own_jobs(birds.gateway.client)
     assert job["rows"] == {"total": 2_100, "computed": 2_100, "settled": 2_100}
     assert job["basis"]["settled"] == job["units"] < 100
     folder, node = tmp_path / "results", birds.gateway
