@@ -271,6 +271,8 @@ class JobItems:
         self._outputs: dict[JobId, JobOutputs] = {}
         self._early: dict[JobId, dict[int, UnitRow]] = {}
         self._letters: dict[JobId, bytearray] = {}  # of plain units; 0 where the store must tell
+        self._used: set[JobId] = set()  # since the last eviction
+        self._evict_above = JOBS_KEPT
 
     def batching(self, job: JobId, manifest: Manifest) -> Batching | None:
         """Return how a job is batched, or ``None`` if its unit table is not here."""
@@ -285,6 +287,7 @@ class JobItems:
                 return None
             except Malformed:  # volunteers refuse such a job
                 self._batchings[job] = Batching(manifest.units)
+        self._used.add(job)
         return self._batchings[job]
 
     def outputs(self, job: JobId, manifest: Manifest) -> JobOutputs | None:
@@ -342,14 +345,23 @@ class JobItems:
             letters[unit] = ord(LETTERS["failed"])
         return bytes(letters)
 
-    def trim(self, known: Callable[[JobId], bool]) -> None:
-        """Forget the jobs that are not ``known``, once there are many."""
-        if len(self._batchings) > JOBS_KEPT:
-            for job in [job for job in self._batchings if not known(job)]:
+    def trim(self, is_open: Callable[[JobId], bool]) -> None:
+        """Evict the ended jobs that went unused while ``JOBS_KEPT`` others were loaded.
+
+        A job stays if its failed items are known only here, since its outputs may be gone.
+        """
+        if len(self._batchings) <= self._evict_above:
+            return
+        for job in self._batchings.keys() - self._used:
+            unsaved = job in self._ledgers and not self._ledgers[job].saved
+            if not (is_open(job) or unsaved or self.malformed(job)):
                 self.forget(job)
+        self._used.clear()
+        self._evict_above = len(self._batchings) + JOBS_KEPT
 
     def forget(self, job: JobId) -> None:
         """Drop what is in memory of a job."""
+        self._used.discard(job)
         self._generated.pop(job, None)
         self._letters.pop(job, None)
         for kept in (self._batchings, self._token_gaps, self._outputs, self._ledgers, self._early):

@@ -142,7 +142,7 @@ class Outcomes:
 
     def view(self, job: JobId) -> JobView:
         """Describe a job in items. It reads the outputs that ``refresh`` has not read yet."""
-        self._items.trim(self._driver.node.book.knows)
+        self._items.trim(self._driver.node.jobs.__contains__)
         view = self._items.view(job, self._manifest_of(job), self._core_view(job))
         names = self._names_of(job) if view["failures"] else ()
         for failure in view["failures"]:

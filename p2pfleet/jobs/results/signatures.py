@@ -52,7 +52,7 @@ class Signatures:
 
     def __init__(self, driver: Driver, store: Store, notes: Path) -> None:
         self._driver, self._store, self._notes = driver, store, notes
-        self._jobs: dict[JobId, Signed] = {}
+        self._jobs: dict[JobId, Signed | None] = {}  # None for a job that is no task
 
     def of(self, job: JobId, manifest: Manifest) -> Signed:
         """Return what the last :meth:`update` has found, or else what the store has now."""
@@ -86,9 +86,9 @@ class Signatures:
 
     def _entry(self, job: JobId, manifest: Manifest) -> Signed:
         if job not in self._jobs and manifest.publisher == self._driver.node.me:
-            note, signed = JobNote.read(self._notes, job.hex()), Signed()
+            note, signed = JobNote.read(self._notes, job.hex()), None
             if note.layout is not None and note.layout.rest.task:
-                signed.rows = note.layout.layout().counts
+                signed = Signed(note.layout.layout().counts)
                 given = note.request.get("confidence")
                 signed.weighted = isinstance(manifest.stop, Confidence) and not given
             self._jobs[job] = signed
