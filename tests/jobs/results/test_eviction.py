@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -54,3 +55,15 @@ def test_old_jobs_are_evicted_unless_their_failures_would_be_lost(tmp_path, monk
         assert failures == "saved" or old in cached()
         view = ask("job", job=old)
         assert (view["failed"], view["settled"]) == (1, len(outputs) - 1)
+
+
+def test_an_ended_job_stays_while_it_is_used(tmp_path, monkeypatch):
+    monkeypatch.setattr(items, "JOBS_KEPT", 3)
+    monkeypatch.setattr(items.JobItems, "_options", lambda *_: (PLAIN, []))
+    jobs, manifest = items.JobItems(None, None, None, tmp_path), SimpleNamespace(units=1)
+    used, unused = (jobs.batching(job, manifest) for job in (b"used", b"unused"))
+    for number in range(20):
+        jobs.batching(bytes([number]), manifest)
+        jobs.trim(is_open=lambda _: False)
+        assert jobs.batching(b"used", manifest) is used
+    assert jobs.batching(b"unused", manifest) is not unused
