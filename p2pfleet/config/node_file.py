@@ -79,6 +79,7 @@ SectionReader = Callable[[Sections, Path, Mistakes], tuple[Any, ...]]
 class _PlainKeys(msgspec.Struct, frozen=True, kw_only=True):
     """The keys whose values ``NodeConfig`` takes as they are. A field here is all a key needs."""
 
+    offline: bool = False
     announce: Annotated[tuple[str, ...], Meta(max_length=MAX_ANNOUNCED)] = ()
     bulk_port: Annotated[int, Meta(ge=0, le=65535)] = 0
     mdns: bool = True
@@ -278,6 +279,8 @@ def load_config(
     elif asked == 0 and "volunteer" in chosen:
         mistakes.add("slots", "a volunteer needs at least 1; to run nothing, remove the role")
 
+    if values.get("offline") and (values.get("visitors") or "bootstrap" in chosen):
+        mistakes.add("offline", "a gateway or a bootstrap node needs the network; remove this line")
     if values.get("visitors") and found is not None and found.parameters.closed:
         mistakes.add("visitors", "a closed network admits no visitors; pair the devices instead")
 

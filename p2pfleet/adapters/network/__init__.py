@@ -13,6 +13,7 @@ from typing import Protocol
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.lazy_imports import (
     AUTOTLS_IMPORTS,
+    before_import,
     postponed,
     replace_missing_libraries,
 )
@@ -31,13 +32,19 @@ from p2pfleet.ports.network import (
 )
 from p2pfleet.ports.traffic import UNLIMITED, TrafficLimit
 
-with postponed(*AUTOTLS_IMPORTS):
-    from p2pfleet.adapters.network.names import defer_library_resolver
-
 __all__ = ["NetworkConfig", "OpenNetwork", "open_network"]
 
-defer_library_resolver()
-replace_missing_libraries()
+
+def _prepare_libraries() -> None:
+    with postponed(*AUTOTLS_IMPORTS):
+        from p2pfleet.adapters.network.names import defer_library_resolver
+
+    defer_library_resolver()
+    replace_missing_libraries()
+
+
+# The preparation imports multiaddr and dnspython, which an offline node does not need.
+before_import("libp2p", _prepare_libraries)
 
 
 class OpenNetwork(Network, Protocol):

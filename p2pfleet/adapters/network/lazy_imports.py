@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from importlib import import_module
 from importlib.machinery import ModuleSpec
@@ -30,6 +30,20 @@ def replace_missing_libraries() -> None:
 class _Unavailable:
     def __init__(self, *arguments: object) -> None:
         raise ValueError("secp256k1 keys and libp2p's UPnP need packages that are not installed")
+
+
+def before_import(name: str, prepare: Callable[[], None]) -> None:
+    """Call ``prepare`` when any module first imports ``name``, or now if one already has."""
+
+    class Finder:
+        def find_spec(self, fullname: str, path: object, target: object = None) -> None:
+            if fullname == name:
+                prepare()
+
+    if name in sys.modules:
+        prepare()
+    else:
+        sys.meta_path.insert(0, Finder())
 
 
 @contextmanager

@@ -53,7 +53,7 @@ DISK_MB = 2**20
 """No quota in effect: kept folders have their own limit, and nodes notice a full disk."""
 EXPIRES_H = 14 * 24.0
 """The lifetime for ``submit``, and for tasks up to 0.4.0. Only an equal one resumes their jobs."""
-ALONE = 'listen = ["/ip4/127.0.0.1/tcp/0"]\nupnp = false\nrelay = "off"\nheard_days = 0\n'
+ALONE = "offline = true\nheard_days = 0\n"
 """The further settings of a publisher without volunteers."""
 _NOT_THE_JOB = (
     "to",

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
 from p2pfleet.adapters.browser.engine import VERSION as TAB_ENGINE
 from p2pfleet.adapters.network import NetworkConfig, OpenNetwork, open_network
+from p2pfleet.adapters.network.offline import OfflineNetwork
 from p2pfleet.adapters.sandbox.declared_outputs import declared_outputs
 from p2pfleet.adapters.sandbox.quantisation import is_quantised
 from p2pfleet.adapters.store import BanFile, FilePacks, JsonFile, SqliteStore
@@ -216,6 +217,8 @@ def _open_network(
     traffic: TrafficLimit,
 ) -> AbstractAsyncContextManager[OpenNetwork]:
     config, terms = folder.config, folder.config.network.terms
+    if config.offline:
+        return nullcontext(OfflineNetwork())
     network_config = NetworkConfig(
         listen=config.listen,
         announce=config.announce,

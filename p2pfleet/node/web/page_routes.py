@@ -6,7 +6,6 @@ from contextlib import suppress
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from p2pfleet.adapters.network.addresses import at_home
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.node.project import Project, pins, read_project
@@ -19,6 +18,8 @@ def page_routes(folder: Path, project: Project, me: PeerId | None) -> tuple[Page
     A page may be at a private address only if the user named its server: by joining there, by
     accepting an invitation to a closed project, or by signing the description.
     """
+    from p2pfleet.adapters.network.addresses import at_home  # imports multiaddr
+
     about = project.description
     pages = dict(project.hosts)
     if about.page not in pages.values():

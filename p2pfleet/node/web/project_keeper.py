@@ -12,7 +12,6 @@ from urllib.parse import urlsplit
 import trio
 
 from p2pfleet import __version__
-from p2pfleet.adapters.network.addresses import at_home
 from p2pfleet.config.addresses import check_bootstrap, on_loopback
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import effects as ef
@@ -201,6 +200,8 @@ def moved(
     host = urlsplit(known.page).hostname or ""
     was = f"/ip4/{host}"
     if host in hosts and host.replace(".", "").isdigit() and host not in map(_host, here):
+        from p2pfleet.adapters.network.addresses import at_home  # imports multiaddr
+
         like = [one for one in usable if one.startswith("/ip4/") and at_home(one) == at_home(was)]
         if like and known.page.startswith("http://"):  # a certificate names the old address
             changes["page"] = known.page.replace(host, _host(like[0]), 1)
@@ -212,4 +213,6 @@ def _host(address: str) -> str:
 
 
 def _public(address: str) -> bool:
+    from p2pfleet.adapters.network.addresses import at_home  # imports multiaddr
+
     return not (check_bootstrap(address) or address.startswith("/ip6/") or at_home(address))

@@ -70,6 +70,8 @@ class Shrinking(NamedTuple):
     @classmethod
     def of(cls, job: PreparedJob, packs: BlobReader, line: Line) -> Shrinking:
         """Compress samples of a prepared job's blobs as a transfer would. Blocks."""
+        if line.source == "none":
+            return cls()
         # These modules import libp2p, which only open_network loads without its HTTP clients.
         from p2pfleet.adapters.network.bulk.compression_policy import FAST_BYTES_PER_S
 
