@@ -104,7 +104,16 @@ def _log_in() -> str:
 
 def _answer(error: BaseException) -> errors.HfHubHTTPError | None:
     """Find the hub's answer. The client wraps most in an error about the connection."""
-    return next((one for one in causes(error) if isinstance(one, errors.HfHubHTTPError)), None)
+    for one in causes(error):
+        # Before version 1, a miss in the cache is an HTTP error without a response, and the
+        # last of several attempts ends with a plain error of requests.
+        if (response := getattr(one, "response", None)) is None:
+            continue
+        if isinstance(one, errors.HfHubHTTPError):
+            return one
+        if response.status_code >= 400:
+            return errors.HfHubHTTPError(str(one), response=response)
+    return None
 
 
 def _said(answer: errors.HfHubHTTPError) -> str:
