@@ -80,6 +80,11 @@ class Background(Generic[Resource]):
                 self._thread.start()
                 _with_interpreter(self)
 
+    @property
+    def is_started(self) -> bool:
+        """Whether :meth:`start` was called."""
+        return self._thread is not None
+
     def resource(self) -> Resource:
         """What was opened; waits for it. Raises what went wrong with it."""
         self.start()

@@ -20,7 +20,7 @@ from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self, Unpack
+from typing import TYPE_CHECKING, Any, Self, Unpack, cast
 
 import numpy as np
 import trio
@@ -31,7 +31,7 @@ from p2pfleet.api.errors import checked_terms, fresh
 from p2pfleet.api.files import Arrays, Model, named
 from p2pfleet.api.fit import TrainStep, Volunteers, step_of
 from p2pfleet.api.job import Progress, TrioJob, UnitResult, warn_caller
-from p2pfleet.api.local import local_client
+from p2pfleet.api.local import local_client, offline_client
 from p2pfleet.api.pending import MapCall, MapFutures, PendingUnit
 from p2pfleet.api.task_methods import (
     Items,
@@ -53,6 +53,7 @@ from p2pfleet.training import ADAM, Fitted, Optimizer, Plan, Round, fit
 if TYPE_CHECKING:
     import pyarrow as pa
 
+LOCAL_NODES = 4
 AHEAD, AHEAD_MAX = 4_096, 32_768
 AHEAD_BYTES = 128 * 2**20
 
@@ -88,16 +89,18 @@ class Client(TaskMethods):
         self._begin(partial(opened, patience_s=patience_s), terms)
 
     @classmethod
-    def local(cls, nodes: int = 4, *, liars: int = 0, **terms: Unpack[Terms]) -> Self:
-        """Create a client with its own test network, one process per volunteer.
+    def local(cls, nodes: int | None = None, *, liars: int = 0, **terms: Unpack[Terms]) -> Self:
+        """Create a client that computes on this machine alone.
 
-        The network starts in the background and stops with the client or the interpreter. Without
-        ``liars``, the rows of tasks and their inputs stay on disk, and later clients reuse them;
-        ``p2pfleet kept`` lists and deletes them.
+        Tasks run as with ``--local``, and the model stays loaded between calls. Without ``liars``,
+        their rows and inputs stay on disk for reuse; ``p2pfleet kept`` lists and deletes them.
+        Other calls, and tasks with a term such as ``quorum``, start a test network of four
+        volunteers, which stops with the client or the interpreter.
 
         Args:
-            nodes: Number of volunteers. With one, the default quorum is 1. A job whose quorum is
-                above this number gets a warning, unless it has ``own_cores``.
+            nodes: Start so many volunteers at once, and give them the tasks too. With one, the
+                default quorum is 1. A job whose quorum is above this number gets a warning, unless
+                it has ``own_cores``.
             liars: How many of them return wrong results.
             **terms: Default :class:`Terms` for every job.
 
@@ -105,8 +108,11 @@ class Client(TaskMethods):
             The client. Errors in starting the network are raised on first use.
         """
         client = cls.__new__(cls)
-        client._begin(partial(local_client, nodes, liars), terms)
-        client._background.start()
+        client._begin(partial(local_client, LOCAL_NODES if nodes is None else nodes, liars), terms)
+        if nodes is None and not liars:
+            client._offline = client._own(offline_client)
+        else:
+            client._background.start()
         return client
 
     def _begin(
@@ -116,12 +122,18 @@ class Client(TaskMethods):
     ) -> None:
         with _in_python():
             self._terms = checked_terms(terms)
-        self._background = Background(opened, "p2pfleet-client")
-        # Somebody who runs a cell of a notebook again forgets the client of the first time.
-        self._forgotten = weakref.finalize(self, self._background.stop, 0.0)
-        self._forgotten.atexit = False
+        self._background = self._own(opened)
+        self._offline: Background[TrioClient] | None = None
         self._owner: Client | None = None
         self._owed: set[PendingUnit] = set()
+
+    def _own(
+        self, opened: Callable[[], AbstractAsyncContextManager[TrioClient]]
+    ) -> Background[TrioClient]:
+        background = Background(opened, "p2pfleet-client")
+        # Somebody who runs a cell of a notebook again forgets the client of the first time.
+        weakref.finalize(self, background.stop, 0.0).atexit = False
+        return background
 
     def start(self) -> Self:
         """Start the node now instead of on first use, which takes a few seconds.
@@ -133,7 +145,7 @@ class Client(TaskMethods):
             P2pfleetError: The node cannot start, or the client is closed.
         """
         with _in_python():
-            self._background.resource()
+            (self._offline or self._background).resource()
         return self
 
     def close(self) -> None:
@@ -142,6 +154,8 @@ class Client(TaskMethods):
         Jobs from ``publish`` stay on disk and continue when a node next runs in the data folder.
         """
         self._background.stop()
+        if self._offline is not None:
+            self._offline.stop()
 
     def __enter__(self) -> Self:
         return self
@@ -328,15 +342,21 @@ class Client(TaskMethods):
         # Two calls, so that warnings come from the caller's thread, the first ones before the wait.
         with _in_python():
             asked = TaskCall(task, items, given, self._terms)
-            client, call = self._background.resource(), self._background.call
-            job, rows, concerns = call(client._publish_task, asked)
+            node = self._offline if self._offline and not asked.tries_voting else self._background
+            client = node.resource()
+            rows = node.call(client._publish_task, asked)
             try:
-                warn_caller(concerns)
-                bound, concerns = call(client._collect, asked, job, rows)
+                warn_caller(rows.new_warnings())
+                bound = node.call(client._collect, asked, rows)
+            except BaseException:
+                if node is self._offline:  # or it would keep all cores busy
+                    with suppress(P2pfleetError):
+                        node.call(rows.job.cancel)
+                raise
             finally:
                 rows.close()
-            asked.report(bound, concerns + asked.source.state.changes())
-            return read(rows.batches)
+            asked.report(bound, rows.new_warnings())
+            return cast("Result", rows.result(read))
 
     # ---- training ----------------------------------------------------------------------------
 
@@ -404,7 +424,10 @@ class Client(TaskMethods):
     def status(self) -> dict[str, Any]:
         """Return the node's status as a dictionary, like ``p2pfleet status --json``."""
         with _in_python():
-            return self._background.call(self._background.resource().status)
+            node = self._background
+            if self._offline and self._offline.is_started and not node.is_started:
+                node = self._offline
+            return node.call(node.resource().status)
 
 
 class PublishedJob:

@@ -157,7 +157,7 @@ class TrioJob:
     ) -> None:
         self.id: str = answer["job"]
         self.warnings: tuple[str, ...] = tuple(answer["warnings"])
-        self.notes: tuple[str, ...] = tuple(answer["notes"])
+        self.notes: tuple[str, ...] = tuple(map(str, answer["notes"]))
         self.terms: Mapping[str, Any] = answer["terms"]
         self._resumed = answer["resumed"]
         self._link = link

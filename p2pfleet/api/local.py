@@ -1,6 +1,6 @@
-"""A client with its own test network of local processes, which stop when it closes.
+"""The clients of ``Client.local``: an offline publisher, or one with local volunteers.
 
-Without liars, its publisher works in a kept folder, where the tasks stay. The volunteers are new
+Without liars, the publisher works in a kept folder, where the tasks stay. The volunteers are new
 each time, so they know no earlier job.
 """
 
@@ -32,6 +32,7 @@ from p2pfleet.runtime.job_note import SUBMITTED
 from p2pfleet.testnet.cluster import MAX_NODES, LocalNetwork
 from p2pfleet.testnet.kept import KeptFolder, Purpose, kept_folder, key_of
 from p2pfleet.testnet.kept_jobs import cancel_others, remove_job, trim
+from p2pfleet.testnet.local_nodes import set_up_alone
 from p2pfleet.testnet.temporary import temporary_network
 
 log = logging.getLogger(__name__)
@@ -43,6 +44,17 @@ TIDY_S = CLOSE_TIMEOUT_S / 2
 
 _closing: dict[KeptFolder, bool] = {}
 """For each folder that this process uses, whether its client is closing."""
+
+
+@asynccontextmanager
+async def offline_client() -> AsyncIterator[TrioClient]:
+    """Yield a client that computes tasks as ``--local`` does. Raises :class:`P2pfleetError`."""
+    await _await_handover()
+    with _kept(key_of(TITLE, "offline"), Interruptions()) as kept, _naming_folder(kept):
+        set_up_alone(LocalNetwork(kept.path, log.info))
+        async with open_client(None, kept.publisher) as client, _keeping_tasks(client, kept):
+            client._volunteers = 0
+            yield client
 
 
 @asynccontextmanager
@@ -69,20 +81,28 @@ async def local_client(nodes: int, liars: int) -> AsyncIterator[TrioClient]:
         while_we_live=True, foreground=True, only_for=[DataDir(home, None)],
     )  # fmt: skip
     try:
-        await trio.to_thread.run_sync(up)
-        async with (
-            open_client(network.network_file, home) as client,
-            nullcontext() if kept is None else _keeping_tasks(client, kept),
-        ):
-            client._volunteers = nodes
-            yield client
-    except P2pfleetError as error:
-        if kept is not None and kept.record.jobs and error.code == ExitCode.DAMAGED:
-            error.suggestion += f" Earlier rows are kept in {kept.whereabouts()}"
-        raise
+        with nullcontext() if kept is None else _naming_folder(kept):
+            await trio.to_thread.run_sync(up)
+            async with (
+                open_client(network.network_file, home) as client,
+                nullcontext() if kept is None else _keeping_tasks(client, kept),
+            ):
+                client._volunteers, client._has_liars = nodes, bool(liars)
+                yield client
     finally:
         with trio.CancelScope(shield=True):
             await trio.to_thread.run_sync(held.close)
+
+
+@contextmanager
+def _naming_folder(kept: KeptFolder) -> Iterator[None]:
+    """Say how to delete the folder if it is damaged."""
+    try:
+        yield
+    except P2pfleetError as error:
+        if kept.record.jobs and error.code == ExitCode.DAMAGED:
+            error.suggestion += f" Earlier rows are kept in {kept.whereabouts()}"
+        raise
 
 
 async def _await_handover() -> None:
@@ -95,15 +115,21 @@ async def _await_handover() -> None:
 
 
 @contextmanager
-def _kept_network(interruptions: Interruptions) -> Iterator[tuple[KeptFolder, LocalNetwork]]:
-    """Yield a kept folder, and a network for its publisher that is not started yet."""
+def _kept(key: str, interruptions: Interruptions) -> Iterator[KeptFolder]:
     program = key_of(os.path.abspath(sys.argv[0]) if sys.argv else "")
     with (
         ExitStack() as last,
-        kept_folder(Purpose(key_of(TITLE), program, title=TITLE), interruptions) as kept,
+        kept_folder(Purpose(key, program, title=TITLE), interruptions) as kept,
     ):
         _closing[kept] = False
         last.callback(_closing.pop, kept)
+        yield kept
+
+
+@contextmanager
+def _kept_network(interruptions: Interruptions) -> Iterator[tuple[KeptFolder, LocalNetwork]]:
+    """Yield a kept folder, and a network for its publisher that is not started yet."""
+    with _kept(key_of(TITLE), interruptions) as kept:
         network = LocalNetwork(kept.path / "network", log.info)
 
         def clear() -> None:
@@ -131,11 +157,12 @@ async def _keeping_tasks(client: TrioClient, kept: KeptFolder) -> AsyncIterator[
         source = items if isinstance(items, str | os.PathLike) else length_hint(items)
         inputs = key_of(asked.source.model, source, asked.source.limit)
         kept.purpose = replace(kept.purpose, inputs=inputs)
+        is_new = not kept.record.jobs
         with suppress(P2pfleetError):  # a full disk must not withhold the results
             kept.keep(job, saved)
-        if saved and asked.status.shown:
+        if is_new and asked.status.shown:
             asked.status.note(f"rows kept for reuse in {kept.whereabouts()}")
-        elif not saved and kept.displaced:
+        if not saved and kept.displaced and asked.tries_voting:
             asked.status.note("another client is using the kept rows, so they are not reused")
 
     client._keep = lambda *facts: trio.to_thread.run_sync(keep, *facts, limiter=one_at_a_time)

@@ -11,7 +11,7 @@ from pathlib import Path
 import trio
 
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.jobs.results.folder import ARRAY_FORMATS, FORMATS, evidence_path
+from p2pfleet.jobs.output_names import ARRAY_FORMATS, FORMATS, evidence_path
 from p2pfleet.jobs.results.single_file import JobResults, ThreadLink
 from p2pfleet.jobs.tasks import task_results
 from p2pfleet.node.data_dir import folder_option

@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 import os
 from collections.abc import (
-    Awaitable,
     Callable,
     Collection,
     Coroutine,
@@ -14,17 +13,18 @@ from collections.abc import (
     Sequence,
 )
 from functools import wraps
+from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, Unpack, cast
+from typing import Any, Concatenate, Literal, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.api.completions import Completion, completions
 from p2pfleet.api.errors import checked_terms
 from p2pfleet.api.job import warn_caller
+from p2pfleet.api.status import Status
 from p2pfleet.api.tasks import (
     Batches,
     Classification,
-    Status,
     Transcript,
     classifications,
     embeddings,
@@ -32,10 +32,12 @@ from p2pfleet.api.tasks import (
     segments,
 )
 from p2pfleet.api.terms import Terms
+from p2pfleet.core.errors import usage_error
 from p2pfleet.jobs.convert.precision import Precision
+from p2pfleet.jobs.results.destination import task_destination
 from p2pfleet.jobs.results.error_bound import ErrorBound
 from p2pfleet.jobs.results.folder import check_writable
-from p2pfleet.jobs.submit.keywords import merged
+from p2pfleet.jobs.submit.keywords import merged, request_from
 from p2pfleet.jobs.task_request import TaskSource
 from p2pfleet.jobs.tasks import Task
 from p2pfleet.jobs.tasks.classify import Classify
@@ -43,6 +45,7 @@ from p2pfleet.jobs.tasks.embed import Embed
 from p2pfleet.jobs.tasks.generate import Generate
 from p2pfleet.jobs.tasks.rerank import Rerank
 from p2pfleet.jobs.tasks.transcribe import Transcribe
+from p2pfleet.testnet.local_nodes import wants_volunteers
 
 
 class Table(Protocol):
@@ -54,12 +57,30 @@ class Table(Protocol):
 Items = str | os.PathLike[str] | Table | Iterable[object]
 Arguments = ParamSpec("Arguments")
 Result = TypeVar("Result")
+Usual = TypeVar("Usual", covariant=True)  # noqa: PLC0105
+Frame = TypeVar("Frame", covariant=True)  # noqa: PLC0105
 Reader = Callable[[Batches], Result]
+
+
+class TaskMethod(Protocol[Arguments, Usual, Frame]):
+    """Tells type checkers that ``as_frame=True`` changes the result."""
+
+    @overload
+    def __call__(self, *args: Any, as_frame: Literal[True], **options: Any) -> Frame: ...
+    @overload
+    def __call__(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Usual: ...
+
+
+def _task_method(
+    method: Callable[Concatenate[Any, Arguments], Result],
+) -> TaskMethod[Arguments, Result, Any]:
+    return cast("TaskMethod[Arguments, Result, Any]", method)
 
 
 class TaskMethods:
     """A method's body must only return what ``_run_task`` does: in trio, that is a coroutine."""
 
+    @_task_method
     def embed(
         self,
         model: str | os.PathLike[str],
@@ -81,14 +102,16 @@ class TaskMethods:
         sheet: str | None = None,
         header: int | str | None = None,
         limit: int | None = None,
+        output: str | os.PathLike[str] | None = None,
+        as_frame: bool = False,
         install_converter: bool = False,
         progress: bool | None = None,
         on_bound: Callable[[ErrorBound], object] | None = None,
         **terms: Unpack[Terms],
     ) -> Array:
-        """Compute one embedding per text or picture on the volunteer network.
+        """Compute one embedding per text or picture.
 
-        After an interruption, the same call continues the same job.
+        After an interruption, the same call computes only the missing rows.
 
         Args:
             model: An ONNX file, a model folder, or ``"hf:org/name"``.
@@ -111,6 +134,8 @@ class TaskMethods:
             sheet: The sheet of an Excel workbook.
             header: A table's header line from 1, ``"1-2"`` or ``"none"``.
             limit: Compute only so many rows or files from the start, to try the task.
+            output: Also write the command's table to this file, with its evidence.
+            as_frame: Return that table as a pandas DataFrame with the input's index.
             install_converter: Agree to install the converter, to convert or check the model.
             progress: Show progress on standard error. The default does in terminals and notebooks.
             on_bound: Called once with the results' :class:`ErrorBound`, before they are returned.
@@ -130,6 +155,7 @@ class TaskMethods:
         """
         return self._run_task(Embed, texts, locals(), lambda rows: embeddings(rows, chunk))
 
+    @_task_method
     def classify(
         self,
         model: str | os.PathLike[str],
@@ -153,14 +179,16 @@ class TaskMethods:
         sheet: str | None = None,
         header: int | str | None = None,
         limit: int | None = None,
+        output: str | os.PathLike[str] | None = None,
+        as_frame: bool = False,
         install_converter: bool = False,
         progress: bool | None = None,
         on_bound: Callable[[ErrorBound], object] | None = None,
         **terms: Unpack[Terms],
     ) -> list[Classification]:
-        """Find the most probable labels of each text or picture on the volunteer network.
+        """Find the most probable labels of each text or picture.
 
-        After an interruption, the same call continues the same job.
+        After an interruption, the same call computes only the missing rows.
 
         Args:
             model: An ONNX file, a model folder, or ``"hf:org/name"``.
@@ -187,6 +215,8 @@ class TaskMethods:
             sheet: The sheet of an Excel workbook.
             header: A table's header line from 1, ``"1-2"`` or ``"none"``.
             limit: Compute only so many rows or files from the start, to try the task.
+            output: Also write the command's table to this file, with its evidence.
+            as_frame: Return that table as a pandas DataFrame with the input's index.
             install_converter: Agree to install the converter, to convert or check the model.
             progress: Show progress on standard error. The default does in terminals and notebooks.
             on_bound: Called once with the results' :class:`ErrorBound`, before they are returned.
@@ -204,6 +234,7 @@ class TaskMethods:
         """
         return self._run_task(Classify, items, locals(), lambda rows: classifications(rows, chunk))
 
+    @_task_method
     def transcribe(
         self,
         model: str | os.PathLike[str],
@@ -221,14 +252,16 @@ class TaskMethods:
         sheet: str | None = None,
         header: int | str | None = None,
         limit: int | None = None,
+        output: str | os.PathLike[str] | None = None,
+        as_frame: bool = False,
         install_converter: bool = False,
         progress: bool | None = None,
         on_bound: Callable[[ErrorBound], object] | None = None,
         **terms: Unpack[Terms],
     ) -> Transcript:
-        """Write down the speech in each recording with Whisper, on the volunteer network.
+        """Write down the speech in each recording with Whisper.
 
-        After an interruption, the same call continues the same job.
+        After an interruption, the same call computes only the missing rows.
 
         Args:
             model: A model folder, or ``"hf:org/name"``.
@@ -247,6 +280,8 @@ class TaskMethods:
             sheet: The sheet of an Excel workbook.
             header: A table's header line from 1, ``"1-2"`` or ``"none"``.
             limit: Compute only so many rows or files from the start, to try the task.
+            output: Also write the command's table to this file, with its evidence.
+            as_frame: Return that table as a pandas DataFrame with the input's index.
             install_converter: Agree to install the converter, to convert the model.
             progress: Show progress on standard error. The default does in terminals and notebooks.
             on_bound: Called once with the results' :class:`ErrorBound`, before they are returned.
@@ -266,6 +301,7 @@ class TaskMethods:
             Transcribe, recordings, locals(), lambda rows: segments(rows, subtitles, subtitles_dir)
         )
 
+    @_task_method
     def rerank(
         self,
         model: str | os.PathLike[str],
@@ -278,14 +314,16 @@ class TaskMethods:
         sheet: str | None = None,
         header: int | str | None = None,
         limit: int | None = None,
+        output: str | os.PathLike[str] | None = None,
+        as_frame: bool = False,
         install_converter: bool = False,
         progress: bool | None = None,
         on_bound: Callable[[ErrorBound], object] | None = None,
         **terms: Unpack[Terms],
     ) -> Array:
-        """Score each pair of a query and a passage with a cross-encoder on the volunteer network.
+        """Score each pair of a query and a passage with a cross-encoder.
 
-        After an interruption, the same call continues the same job.
+        After an interruption, the same call computes only the missing rows.
 
         Args:
             model: An ONNX file, a model folder, or ``"hf:org/name"``.
@@ -297,6 +335,8 @@ class TaskMethods:
             sheet: The sheet of an Excel workbook.
             header: A table's header line from 1, ``"1-2"`` or ``"none"``.
             limit: Compute only so many rows or files from the start, to try the task.
+            output: Also write the command's table to this file, with its evidence.
+            as_frame: Return that table as a pandas DataFrame with the input's index.
             install_converter: Agree to install the converter, to convert or check the model.
             progress: Show progress on standard error. The default does in terminals and notebooks.
             on_bound: Called once with the results' :class:`ErrorBound`, before they are returned.
@@ -314,6 +354,7 @@ class TaskMethods:
         """
         return self._run_task(Rerank, pairs, locals(), lambda rows: numbers(rows, "score"))
 
+    @_task_method
     def generate(
         self,
         model: str | os.PathLike[str],
@@ -337,14 +378,16 @@ class TaskMethods:
         sheet: str | None = None,
         header: int | str | None = None,
         limit: int | None = None,
+        output: str | os.PathLike[str] | None = None,
+        as_frame: bool = False,
         install_converter: bool = False,
         progress: bool | None = None,
         on_bound: Callable[[ErrorBound], object] | None = None,
         **terms: Unpack[Terms],
     ) -> list[Completion]:
-        """Answer each prompt with a language model on the volunteer network.
+        """Answer each prompt with a language model.
 
-        After an interruption, the same call continues the same job.
+        After an interruption, the same call computes only the missing rows.
 
         Args:
             model: A decoder with a key-value cache and its tokenizer: an ONNX file, a model folder,
@@ -373,6 +416,8 @@ class TaskMethods:
             sheet: The sheet of an Excel workbook.
             header: A table's header line from 1, ``"1-2"`` or ``"none"``.
             limit: Compute only so many rows or files from the start, to try the task.
+            output: Also write the command's table to this file, with its evidence.
+            as_frame: Return that table as a pandas DataFrame with the input's index.
             install_converter: Agree to install the converter, to convert or check the model.
             progress: Show progress on standard error. The default does in terminals and notebooks.
             on_bound: Called once with the results' :class:`ErrorBound`, before they are returned.
@@ -412,8 +457,22 @@ class TaskCall:
         )  # fmt: skip
         if given.get("subtitles"):
             check_writable(Path(given["subtitles_dir"]), folder=True)
+        self.output: tuple[Path, str | None] | None = None
+        if given["output"] is not None:
+            layout = given["sheet"], given["header"], given["limit"]
+            to = task_destination(Path(given["output"]), items, given, *layout)
+            self.output = to.path, to.form
+        self.as_frame = bool(given["as_frame"])
+        if self.as_frame and find_spec("pandas") is None:
+            raise usage_error("as_frame=True needs pandas.", "Install it, or pass output= instead.")
         self.terms = merged(usual, checked_terms(given["terms"]))
         self.status, self._on_bound = Status(given["progress"]), given["on_bound"]
+
+    @property
+    def tries_voting(self) -> bool:
+        """Whether a term means nothing without volunteers."""
+        request = request_from(self.terms)
+        return wants_volunteers(request) or bool(request.volunteers or request.key_delegate)
 
     def report(self, bound: ErrorBound, concerns: Iterable[str]) -> None:
         """Give the caller the finished job's warnings and bound."""
@@ -423,12 +482,12 @@ class TaskCall:
 
 
 def asynchronous(
-    method: Callable[Concatenate[TaskMethods, Arguments], Result],
-) -> Callable[Concatenate[Any, Arguments], Coroutine[Any, Any, Result]]:
+    method: TaskMethod[Arguments, Result, Any],
+) -> TaskMethod[Arguments, Coroutine[Any, Any, Result], Coroutine[Any, Any, Any]]:
     """Return ``method`` for a class whose ``_run_task`` is async."""
 
     @wraps(method)
-    async def run(self: Any, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
-        return await cast("Awaitable[Result]", method(self, *args, **kwargs))
+    async def run(*args: Any, **kwargs: Any) -> Any:
+        return await cast("Any", method)(*args, **kwargs)
 
-    return run
+    return cast("TaskMethod[Arguments, Any, Any]", run)

@@ -1,64 +1,29 @@
-"""Collect the results of a task in input order."""
+"""Turn the joined rows of a task into the values that its method returns."""
 
 from __future__ import annotations
 
-import logging
 import os
-import sys
-import time
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, suppress
-from dataclasses import dataclass, replace
-from functools import partial
-from itertools import repeat
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-import trio
 
 from p2pfleet.adapters.inputs import Array
-from p2pfleet.adapters.inputs.row_index import ROW_ERROR, taken
+from p2pfleet.adapters.inputs.row_index import ROW_ERROR
 from p2pfleet.adapters.outputs.output_guard import OutputGuard
-from p2pfleet.adapters.outputs.result_rows import FILE, NONE, Rows
-from p2pfleet.api.errors import UnitFailed
-from p2pfleet.api.job import Progress, TrioJob, warn_caller
-from p2pfleet.api.so_far import tell_so_far
-from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.jobs.disk_need import disk_needs, disk_warnings
-from p2pfleet.jobs.parts.completion import complete
-from p2pfleet.jobs.parts.preparation import Preparation
-from p2pfleet.jobs.results.error_bound import ErrorBound, JobPart, error_bound_of
-from p2pfleet.jobs.results.row_text import (
-    ROW,
-    RowCount,
-    counted,
-    is_plain,
-    missed_bound,
-    one_signature_text,
-    plain_bound,
-)
-from p2pfleet.jobs.results.single_file import JobResults, ThreadLink
-from p2pfleet.jobs.results.token_rate import TokenRate
-from p2pfleet.jobs.submit.expiry import outlast_expiry
-from p2pfleet.jobs.tasks import PreparedTask
-from p2pfleet.jobs.tasks.openai_batch import CUSTOM_ID, PROMPT_TOKENS
+from p2pfleet.adapters.outputs.result_rows import FILE, Rows
+from p2pfleet.api.job import warn_caller
 from p2pfleet.jobs.tasks.sound import windows
 from p2pfleet.jobs.tasks.sound.recordings import (
-    SECONDS,
     Recording,
     listen_warnings,
     recordings,
 )
 from p2pfleet.jobs.tasks.text.chunking import DOCUMENT, END, START
 from p2pfleet.jobs.tasks.transcribe.subtitles import write_subtitles
-from p2pfleet.node.data_dir import folder_option
-from p2pfleet.runtime.replies.jobs import JOB, SubmitReply, TermsView, with_retries
-from p2pfleet.system.nurseries import background
 
-log = logging.getLogger(__name__)
-
-STATUS_EVERY_S = 1.0
 _SPAN = (DOCUMENT, START, END)
 _PLACE = (windows.RECORDING, windows.NAME, windows.START, windows.END)
 
@@ -135,170 +100,6 @@ class Transcript(list[Segment]):
     recordings: Sequence[Recording] = ()
 
 
-class Status:
-    """One line of progress on standard error. ``None`` shows it in terminals and notebooks.
-
-    Attributes:
-        noun: What the line calls a row.
-    """
-
-    def __init__(self, shown: bool | None) -> None:
-        if shown is None:
-            shown = "ipykernel" in sys.modules or bool(sys.stderr and sys.stderr.isatty())
-        self.shown, self.noun = shown, ROW
-        self._width = 0
-        self._next = 0.0
-
-    def update(self, text: str, *, now: bool = False) -> None:
-        """Replace the line, at most once a second unless ``now``."""
-        if self.shown and (now or time.monotonic() >= self._next):
-            self._next = time.monotonic() + STATUS_EVERY_S
-            _write(f"\r{text.ljust(self._width)}")
-            self._width = len(text)
-
-    def clear(self) -> None:
-        """Erase the line."""
-        if self._width:
-            _write("\r" + " " * self._width + "\r")
-            self._width = 0
-
-    def note(self, text: str, *, plain: bool = True) -> None:
-        """Log ``text``. If progress is shown, print a ``plain`` text on a line of its own."""
-        log.info("%s", text)
-        if self.shown and plain:
-            self.clear()
-            _write(f"note: {text}\n")
-
-
-def _write(text: str) -> None:
-    sys.stderr.write(text)
-    sys.stderr.flush()
-
-
-class TaskRows:
-    """A task's results, one for each row of its input.
-
-    Args:
-        parts: The task's preparation.
-        data_dir: The node's data folder.
-        scratch: Holds the preparation and its folder. It is closed when ``collect`` ends.
-
-    Attributes:
-        batches: The joined rows, once ``collect`` has ended.
-    """
-
-    def __init__(self, parts: Preparation, data_dir: Path, scratch: ExitStack) -> None:
-        self._parts, self._data_dir, self._scratch = parts, data_dir, scratch
-        self.batches: list[Rows] = []
-
-    def close(self) -> None:
-        """Stop preparing, and delete the task's files. Blocks."""
-        self._scratch.close()
-
-    def disk_warnings(self, terms: TermsView) -> list[str]:
-        """Warn if the task, whose first part has these ``terms``, may not fit the disk."""
-        first, folder = self._parts.first, self._data_dir
-        needs = disk_needs(terms, folder, folder, None, first, not first.last)
-        return disk_warnings(needs, "data_dir")
-
-    async def collect(self, job: TrioJob, status: Status) -> tuple[ErrorBound, list[str]]:
-        """Publish the other parts of ``job``, wait for all, and take in their results.
-
-        Returns:
-            The bound of the job and its retries, as the commands state it; and the warnings of
-            those parts, with one more if some rows that were sent have no result.
-
-        Raises:
-            UnitFailed: No row has a result.
-            P2pfleetError: No volunteer joined in time, or not all rows were published.
-        """
-        concerns: list[str] = []
-        first = self._parts.first
-
-        def published(part: PreparedTask, reply: SubmitReply) -> None:
-            concerns.extend(reply["warnings"])
-            for text in reply["notes"]:
-                status.note(text, plain=is_plain(text))
-
-        request = self._parts.request
-        ended = partial(outlast_expiry, job._link, request, job._retries_ended, status.note)
-        async with background() as nursery:
-            if status.shown:
-                nursery.start_soon(
-                    tell_so_far, job._link, self._data_dir, job.id, None, status.note
-                )
-                nursery.start_soon(_show_progress, job, status, first.decoding is not None)
-            try:
-                await complete(job._link, self._parts, job.id, ended, published, status.note)
-            finally:
-                status.clear()
-        if not (first.last or self._parts.submitted):
-            raise P2pfleetError(
-                f"the job {job.id[:12]} was cancelled before all its rows were published.",
-                f"For the results so far: p2pfleet job results {job.id[:12]} --output FILE"
-                + folder_option(self._data_dir),
-            )
-        results = JobResults(ThreadLink(job._link), self._data_dir, job.id, log.info)
-        self.batches = await trio.to_thread.run_sync(_read, results)
-        bound = error_bound_of([JobPart.of(with_retries(results.views[0]))])
-        concerns += self._missing(job, results) + results.warnings
-        concerns += missed_bound(with_retries(results.views[0]), request.max_wrong)
-        status.note(plain_bound(bound.sentence, status.noun))
-        if single := results.views[0].get("one_signature"):
-            status.note(one_signature_text(single, status.noun))
-        for one in (job.id, *results.views[0].get("retries", ())):
-            await job._link.call("fetched", job=one)
-        return bound, concerns
-
-    def _missing(self, job: TrioJob, results: JobResults) -> list[str]:
-        """Return a warning if a row that was sent has no result. Unreadable rows had theirs."""
-        rows = (
-            row
-            for one in self.batches
-            for row in zip(one.items.tolist(), one.errors, _flags(one), strict=False)
-        )
-        lost = (
-            (at, error)
-            for at, (item, error, flag) in enumerate(rows)
-            if error and item != NONE and not flag
-        )
-        index, error = next(lost, (0, ""))
-        if not error or results.counts.rows is None:
-            return []
-        (total, missing), reason = results.counts.rows, error.rstrip(".")
-        advice = f"While its data folder exists, see: p2pfleet job show {job.id[:12]}"
-        advice += folder_option(self._data_dir)
-        if not results.counts.items:
-            raise UnitFailed(f"no row has a result: {reason}.", advice)
-        if (whole := with_retries(results.views[0]))["settled"] < whole["units"]:
-            anew = "" if self._parts.request.resume else " without resume=False"
-            advice = f"The same call{anew} computes only the missing ones. {advice}"
-        return [
-            f"{missing:,} of {total:,} {results.noun}s have no result; the first of them that was "
-            f"sent has the index {index}: {reason}. {advice}"
-        ]
-
-
-def _flags(rows: Rows) -> Iterable[object]:
-    """Return the flags of a transcript's segments, which have warnings of their own."""
-    return rows.values["flag"] if SECONDS in rows.values else repeat(None)
-
-
-def _read(results: JobResults) -> list[Rows]:
-    """Read all rows, without what only files need. An input's column can hold whole pictures."""
-    wanted, batches = {*_SPAN, PROMPT_TOKENS}, []
-    if (results.about() or {}).get("batch_file"):
-        wanted.add(CUSTOM_ID)
-    for rows in results.batches():
-        trio.from_thread.check_cancelled()
-        files = {FILE} if rows.files[0] is None else set()  # not a table's column
-        names = rows.inputs.keys() & (wanted | files)
-        # A copy, because the columns of a batch share one buffer.
-        inputs = {name: taken(rows.inputs[name], np.arange(len(rows.items))) for name in names}
-        batches.append(replace(rows, inputs=inputs, results={}))
-    return batches
-
-
 def cells(batches: Batches, *names: str) -> Iterator[tuple[Any, ...]]:
     """Yield each row's values in these columns of the results."""
     for rows in batches:
@@ -323,6 +124,13 @@ def numbers(batches: Batches, name: str) -> Array:
 
 def _is_sound(batches: Batches) -> bool:
     return not batches or windows.RECORDING in batches[0].values
+
+
+def documents(batches: Batches, chunk: bool) -> list[int] | None:
+    """Return the input row of each result, if an input row can have several."""
+    if _is_sound(batches):
+        return [one for (one,) in cells(batches, windows.RECORDING)]
+    return list(input_cells(batches, DOCUMENT)) if chunk else None
 
 
 def segments(batches: Batches, subtitles: str | None, folder: str | os.PathLike[str]) -> Transcript:
@@ -376,20 +184,3 @@ def classifications(batches: Batches, chunk: bool = False) -> list[Classificatio
         Classification(() if error else best, () if error else shares, error, *place)
         for best, shares, (error,), place in rows
     ]
-
-
-async def _show_progress(job: TrioJob, status: Status, counts_tokens: bool) -> None:
-    tokens, rows = TokenRate(job._link, job.id, job._resumed), RowCount(status.noun)
-    while True:
-        with suppress(P2pfleetError):  # whoever waits for the results reports it
-            view = with_retries(await JOB.call(job._link, job=job.id))
-            progress = Progress.of(view)
-            count = str(progress)
-            if rows.update(view):
-                computed = rows.done == rows.total and not rows.more
-                checks = ", checking the results" if computed and not progress.over else ""
-                count = f"{rows}, {counted(progress.volunteers, 'volunteer')}{checks}"
-            rate = await tokens.text() if counts_tokens else ""
-            line = f"{count}{rate and ', '}{rate}{progress.reason and ': '}{progress.reason}"
-            status.update(line, now=True)
-        await trio.sleep(STATUS_EVERY_S)

@@ -36,6 +36,7 @@ from p2pfleet.adapters.inputs import Array
 from p2pfleet.adapters.inputs.bundle_file import SUFFIX, lent, write_bundles
 from p2pfleet.adapters.inputs.bundles import BundleEncoder
 from p2pfleet.adapters.inputs.tables import is_table, write_table_input
+from p2pfleet.adapters.outputs.output_guard import claimed
 from p2pfleet.api.batching import SubmitBatcher
 from p2pfleet.api.errors import checked_terms, fresh
 from p2pfleet.api.files import Arrays, Files, Model, named, write_arrays
@@ -51,14 +52,16 @@ from p2pfleet.api.task_methods import (
     TaskMethods,
     asynchronous,
 )
-from p2pfleet.api.tasks import TaskRows
+from p2pfleet.api.task_rows import TaskRows
 from p2pfleet.api.terms import Terms
 from p2pfleet.core.errors import P2pfleetError, for_caller, usage_error
+from p2pfleet.core.model.notes import Note
 from p2pfleet.jobs.convert import Converter
 from p2pfleet.jobs.convert.preflight import Preflight
+from p2pfleet.jobs.parts.preparation import Preparation
 from p2pfleet.jobs.results.error_bound import ErrorBound
-from p2pfleet.jobs.results.row_text import counted, is_plain
-from p2pfleet.jobs.submit.input_files import input_files
+from p2pfleet.jobs.results.row_text import counted
+from p2pfleet.jobs.submit.input_files import input_files, input_paths
 from p2pfleet.jobs.submit.keywords import check_complete, merged, request_from, with_files
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from p2pfleet.jobs.submit.request import Series, SubmitRequest
@@ -77,6 +80,8 @@ from p2pfleet.runtime.replies.jobs import (
 )
 from p2pfleet.runtime.replies.sandbox import SIGNATURE
 from p2pfleet.system.sleep import staying_awake
+from p2pfleet.testnet.kept import row_folders
+from p2pfleet.testnet.local_nodes import local_terms
 
 _PATHS = (str, os.PathLike)
 _LIMITS = ("memory_mb", "cpu_s", "output_mb")
@@ -179,6 +184,7 @@ class TrioClient:
         self._known: dict[Any, KnownModel] = {}
         self._keep: Callable[[TaskCall, str, bool], Awaitable[None]] | None = None
         self._volunteers: int | None = None  # of a local network, which cannot grow
+        self._has_liars = False
 
     # ---- single units ------------------------------------------------------------------------
 
@@ -267,7 +273,8 @@ class TrioClient:
 
     async def estimate(self, job: Job, terms: Mapping[str, Any] | None = None) -> dict[str, Any]:
         """Return the figures of :meth:`Client.estimate`. Arguments and errors: ``publish``."""
-        return dict(await self._ask(ESTIMATE, job, terms))
+        found = await self._ask(ESTIMATE, job, terms)
+        return {**found, "notes": [*map(str, found["notes"])]}
 
     # ---- tasks -------------------------------------------------------------------------------
 
@@ -281,29 +288,26 @@ class TrioClient:
         self, task: type[Task], items: Items, given: Mapping[str, Any], read: Reader[Result]
     ) -> Result:
         asked = TaskCall(task, items, given, self._terms)
-        job, rows, concerns = await self._publish_task(asked)
+        rows = await self._publish_task(asked)
         try:
-            warn_caller(concerns)
-            bound, concerns = await self._collect(asked, job, rows)
+            warn_caller(rows.new_warnings())
+            bound = await self._collect(asked, rows)
         finally:
             await _closed(rows.close)
-        concerns += await trio.to_thread.run_sync(asked.source.state.changes)
-        asked.report(bound, concerns)
-        return await trio.to_thread.run_sync(read, rows.batches)
+        asked.report(bound, rows.new_warnings())
+        return cast("Result", await trio.to_thread.run_sync(rows.result, read))
 
-    async def _collect(
-        self, asked: TaskCall, job: TrioJob, rows: TaskRows
-    ) -> tuple[ErrorBound, list[str]]:
+    async def _collect(self, asked: TaskCall, rows: TaskRows) -> ErrorBound:
         """Collect a task's rows. A local client records before and after whether it has them."""
         if self._keep is not None:
-            await self._keep(asked, job.id, False)
-        found = await rows.collect(job, asked.status)
+            await self._keep(asked, rows.job.id, False)
+        bound = await rows.collect()
         if self._keep is not None:
-            await self._keep(asked, job.id, True)
-        return found
+            await self._keep(asked, rows.job.id, True)
+        return bound
 
-    async def _publish_task(self, asked: TaskCall) -> tuple[TrioJob, TaskRows, list[str]]:
-        """Publish a task; return its job, its empty rows and its warnings. Used by ``Client``.
+    async def _publish_task(self, asked: TaskCall) -> TaskRows:
+        """Publish a task, and return its empty rows. Used by ``Client``.
 
         Of a long input, only the first part is published yet. The caller must close the rows.
         """
@@ -328,6 +332,8 @@ class TrioClient:
 
         agreed = source.install_converter
         request, early = self._request({"resume": True, **terms}, weighted=True), list[str]()
+        local, alone = self._volunteers is not None, self._volunteers == 0
+        request = local_terms(request) if alone else request
 
         def ask(params: dict[str, Any]) -> Capacity:
             return trio.from_thread.run(partial(CAPACITY.call, self._link, **params))
@@ -337,34 +343,37 @@ class TrioClient:
             for text in (*notes, *concerns):
                 status.note(text)
 
-        announce = Preflight(request, ask, tell, patient=self._timeout_s is None)
+        announce = Preflight(request, None if alone else ask, tell, patient=self._timeout_s is None)
         converter = Converter(
             lambda _: agreed, step, status.shown, agreed, status.note, announce=announce,
             warn=lambda text: tell([text], ()),
         )  # fmt: skip
         scratch, data_dir = ExitStack(), self._files.data_dir
+
+        def start() -> Preparation:
+            to = asked.output[0] if asked.output else None
+            scratch.enter_context(claimed(to, input_paths(source.items) if to else ()))
+            tries_voting = local and (self._has_liars or asked.tries_voting)
+            parts = start_task(
+                task, source, request, data_dir, scratch.enter_context(self._files.folder()),
+                converter, progress, output=to,
+                folders=() if tries_voting else row_folders(data_dir, local),
+            )  # fmt: skip
+            scratch.callback(parts.close)
+            return parts
+
         try:
             with self._plain(), staying_awake():
-                parts = await trio.to_thread.run_sync(
-                    start_task, task, source, request, data_dir,
-                    scratch.enter_context(self._files.folder()), converter, progress,
-                )  # fmt: skip
-                scratch.callback(parts.close)
-                rows = TaskRows(parts, data_dir, scratch)
+                parts = await trio.to_thread.run_sync(start)
                 parts.when_ready(ready)
                 answer = await parts.submit(self._link)
+                answer["warnings"][:0] = early
+                return TaskRows(asked, parts, answer, self._job(answer), scratch, alone)
         except BaseException:
             await _closed(scratch.close)
             raise
         finally:
             status.clear()
-        job, task_files = self._job(answer), parts.first
-        for text in task_files.notes:
-            status.note(text)
-        for text in job.notes:
-            status.note(text, plain=is_plain(text))
-        early += rows.disk_warnings(answer["terms"])
-        return job, rows, [*early, *task_files.assumptions, *task_files.warnings, *job.warnings]
 
     # ---- requests ----------------------------------------------------------------------------
 
@@ -411,7 +420,7 @@ class TrioClient:
         notes: dict[str, None] = {}
         bundles = _bundles(units, signature, notes.setdefault)
         answer = await self._ask_units(method, request, path, bundles)
-        answer["notes"][:0] = notes
+        answer["notes"][:0] = map(Note, notes)
         return answer
 
     async def _ask_units(

@@ -171,6 +171,11 @@ def option(name: str, value: object = None) -> str:
     return flag if value is None or value is True else f"{flag} {shlex.quote(str(value))}"
 
 
+def anew_option() -> str:
+    """Name the option that switches reuse off."""
+    return "resume=False" if uses_keywords() else "--anew"
+
+
 def uses_keywords() -> bool:
     """Return whether the current caller is a Python program rather than the command line."""
     return _KEYWORDS.get()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Sized
+from collections.abc import Callable, Iterator, Sequence, Sized
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -18,16 +18,19 @@ from p2pfleet.core.errors import option, usage_error
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.jobs.convert import Converter, find_model
+from p2pfleet.jobs.parts.earlier_rows import EarlierRows
 from p2pfleet.jobs.parts.preparation import Preparation
+from p2pfleet.jobs.reuse.history import Run, hashed
 from p2pfleet.jobs.submit.input_files import check_exists
 from p2pfleet.jobs.submit.request import SubmitRequest
-from p2pfleet.jobs.task_options import check_count
+from p2pfleet.jobs.task_options import TaskOptions, check_count
 from p2pfleet.jobs.task_record import Origin
 from p2pfleet.jobs.tasks import PreparedTask, Task, prepare_task
 from p2pfleet.jobs.tasks.builder import Cuts, job_title
 from p2pfleet.jobs.tasks.input_state import InputState, copied
 from p2pfleet.jobs.tasks.row_keys import ModelKey, Reuse
 from p2pfleet.jobs.tasks.task_input import TaskInput
+from p2pfleet.jobs.usage import RowFolder
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,19 +80,21 @@ def start_task(
     detached: bool = False,
     dry_run: bool = False,
     output: Path | None = None,
+    folders: Sequence[RowFolder] = (),
 ) -> Preparation:
     """Find the model, and write the task's files into ``folder`` until a first job is ready.
 
     That job is the first part of a long input (see :func:`in_parts`), or a sample for a
     ``dry_run``. If earlier results may exist, the node must be asked first: see ``Preparation``.
-    An unfinished task for the same ``output`` is replaced.
+    An unfinished task for the same ``output`` is replaced. Rows are also reused from ``folders``.
 
     Blocks. For ``progress`` and the errors, see :func:`prepare_task`.
     """
     # The store needs a POSIX system, and this module must import on any.
     from p2pfleet.adapters.store.blob_files import link_equal
-    from p2pfleet.jobs.results.unfinished import EarlierTasks
+    from p2pfleet.jobs.results.unfinished import EarlierTasks, nearest_mark
 
+    source.state.output = output
     task.check(source.items, source.sheet, source.header)
     found = find_model(source.model, task, converter, source.precision)
     earlier, origin = EarlierTasks(data_dir), _origin(source, output)
@@ -100,12 +105,18 @@ def start_task(
     unfinished = earlier.first_unit_names() | marks
     if dry_run and request.resume and earlier.has_input(origin.paths):
         converter.note("the estimate counts all rows, although an earlier run may have some")
-    parts = Preparation(request, source.items, folder, progress, source.state.changes)
+    declared = task.declared() if isinstance(task, TaskOptions) else ()
+    options = {name: getattr(task, name) for name in declared} | {"precision": source.precision}
+    run = Run(task.kind, os.fsencode(data_dir), hashed(options))
+    reusable = EarlierRows(run, folders if request.resume else (), output)
+    parts = Preparation(request, source.items, folder, progress, source.state.changes, reusable)
+    dates = partial(nearest_mark, [data_dir, *(one.path for one in folders)], origin.paths)
 
     def plan(name: str, model: ModelKey, rows: TaskInput, mark: str) -> Reuse:
         name, parts.model = request.name or name, model
         parts.origin = replace(origin, model=parts.model.digest, mark=mark)
-        again = parts.passes > 1
+        again, asked = parts.passes > 1, replace(parts.request, name=name)
+        elsewhere = reusable.begin(asked, model.digest, folder, parts.ask)
         if (
             not again
             and request.resume
@@ -113,10 +124,10 @@ def start_task(
         ):
             return Reuse()
         once = request.max_wrong is None  # one wrong result could otherwise spoil many rows
-        if not again and not (request.resume and earlier.has_model(parts.model.digest)):
+        if not (again or elsewhere or (request.resume and earlier.has_model(model.digest))):
             return Reuse(once)
         least = 0 if once or rows.size is None else rows.size.items
-        return Reuse(once, partial(parts.find, name, least))
+        return Reuse(once, partial(reusable.find, least))
 
     def may_cut(name: str, units: int) -> bool:
         """Keep the input whole if it may have been published so, which only that would resume."""
@@ -133,6 +144,7 @@ def start_task(
                 sample=dry_run and not _counts_all_rows(request),
                 cuts=Cuts(may_cut, ready) if in_parts(request, detached) and not dry_run else None,
                 plan=None if dry_run else plan, link=partial(link_equal, data_dir / "packs"),
+                marks=dates if request.resume and not dry_run else None,
             )  # fmt: skip
 
     parts.start(build)

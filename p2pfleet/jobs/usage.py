@@ -5,6 +5,7 @@ from __future__ import annotations
 import struct
 import zlib
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
 
 import msgspec
@@ -24,16 +25,28 @@ KEY_BYTES: Final = 16
 KEY_ENTRY: Final = struct.Struct(f"<{KEY_BYTES}sIi")
 """A key, and the item and offset of its row, as a client hands them to its node."""
 WHOLE_UNIT: Final = -1
-"""The offset of a key that covers all rows of an item."""
+"""The offset of a key that covers all rows of an item. A key that leaves out an answer's token
+limit has this offset minus that limit."""
 
 
 class Found(NamedTuple):
-    """Where an earlier ``job`` has a row's result, or will have it if it is not ``settled``."""
+    """Where an earlier ``job`` has a row's result, or will have it if it is not ``settled``.
+
+    If the key leaves out the token limit, the answer has ended by itself after ``tokens``.
+    """
 
     job: str
     item: int
     offset: int
     settled: bool
+    tokens: int = 0
+
+
+class RowFolder(NamedTuple):
+    """A data folder that may have rows. If it ``is_local``, this machine has computed them all."""
+
+    path: Path
+    is_local: bool
 
 
 def packed(uses: Uses) -> bytes:

@@ -11,12 +11,14 @@ from __future__ import annotations
 import secrets
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing
+from functools import partial
 from typing import Any
 
 import trio
 
 from p2pfleet import __version__
 from p2pfleet.adapters.control.server import serve_control
+from p2pfleet.adapters.models.cache import ModelFolders, caching_models
 from p2pfleet.adapters.store import FilePacks, SqliteStore, load_or_create_identity, lock_data_dir
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
@@ -34,6 +36,7 @@ from p2pfleet.node.machine import Machine, ProjectNode, open_machine
 from p2pfleet.node.projects import project_configs
 from p2pfleet.node.renewal import finish_renewal
 from p2pfleet.node.rpc import rpc_methods
+from p2pfleet.node.scratch import scratch_folder
 from p2pfleet.node.service import NodeService
 from p2pfleet.node.web.page_watch import PageWatch
 from p2pfleet.node.web.project_keeper import ProjectKeeper
@@ -98,6 +101,9 @@ async def open_node(
     lift_open_files_limit()
     async with AsyncExitStack() as stack:
         folders = [await stack.enter_async_context(_open_folder(one)) for one in configs]
+        if config.offline:
+            scratch = partial(scratch_folder, config.data_dir)
+            stack.enter_context(caching_models(ModelFolders(config.data_dir, scratch)))
         packs = [one.packs for one in folders]
         machine = await stack.enter_async_context(
             open_machine(config, SystemClock(), folders[0].store, packs, liar)

@@ -43,6 +43,7 @@ from p2pfleet.jobs.results.summary import Account, account_at
 from p2pfleet.jobs.results.writer import (
     RowCounts,
 )
+from p2pfleet.jobs.reuse.copy_job import CopiedRows, CopyWriter
 from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate, with_offers
 from p2pfleet.jobs.submit.estimate.figures import MODEL_COPIES
 from p2pfleet.jobs.submit.estimate.line import Line, Shrinking
@@ -67,7 +68,7 @@ from p2pfleet.runtime.crypto.signing import Signer, stored_manifest
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.executor import Executor
 from p2pfleet.runtime.executor.unit_run import UNIT_RUN, decided_unit
-from p2pfleet.runtime.job_note import SUBMITTED
+from p2pfleet.runtime.job_note import SUBMITTED, is_copy
 from p2pfleet.runtime.offers import refresh_offers
 from p2pfleet.runtime.replies.jobs import (
     Capacity,
@@ -131,10 +132,14 @@ class JobService:
             self._is_stored, self._manifest,
             lambda job: self.driver.carry_out(ev.CancelRequested(job)),
         )  # fmt: skip
+        copies = CopyWriter(
+            store=self.store, packs=self.packs, signer=self.signer, network=self.config.network.id,
+            clock=self.clock, notes=notes,
+        )  # fmt: skip
         self._tasks = TaskPublisher(
             groups=self._groups, submitter=self.submitter, outcomes=self.outcomes, packs=self.packs,
             manifest_of=self._own_manifest, folder_option=folder_option(self.config.data_dir),
-            active=lambda: [job.id for job in self._node.jobs.values() if job.own],
+            active=lambda: [job.id for job in self._node.jobs.values() if job.own], copies=copies,
         )  # fmt: skip
         self._exporter = ResultsExporter(
             config=self.config, driver=self.driver, store=self.store, packs=self.packs,
@@ -167,10 +172,15 @@ class JobService:
     @rpc
     async def find_rows(
         self, request: SubmitRequest, origin: Origin, preparer: str, keys: bytes, rows: int
-    ) -> list[Found | None]:
+    ) -> list[Found | str]:
         """See :meth:`TaskPublisher.find`. ``keys`` has one after another."""
         each = [keys[at : at + KEY_BYTES] for at in range(0, len(keys), KEY_BYTES)]
         return await self._tasks.find(request, origin, preparer, each, rows)
+
+    @rpc
+    async def store_rows(self, origin: Origin, preparer: str, rows: CopiedRows) -> str:
+        """See :meth:`TaskPublisher.store_copies`."""
+        return (await self._tasks.store_copies(origin, preparer, rows)).hex()
 
     @rpc
     async def retry(self, job: JobId, changes: dict[str, Any]) -> SubmitReply:
@@ -353,7 +363,7 @@ class JobService:
                     upload["summary"] = ""
                 view = with_upload(view, upload)
                 if works_alone(view) and is_summary(view):
-                    view["reason"] = alone_text(view, self._project_link(job))
+                    view["reason"], view["alone"] = alone_text(view, self._project_link(job)), True
             if trouble := self.driver.disk_trouble:
                 view = stalled_view(view, trouble)
         else:
@@ -510,6 +520,11 @@ class JobService:
         part, unit = self._groups.group(job).locate(unit)
         job = part.id
         known = self._node.jobs.get(job) or self._ended(job)
+        if is_copy(known.manifest):
+            raise usage_error(
+                "This unit's result was copied from another data folder, without its input.",
+                "To compute it again, run the task with --anew.",
+            )
         publisher = known.manifest.publisher
         sources = sorted(self._node.membership.present(), key=lambda peer: peer != publisher)
 

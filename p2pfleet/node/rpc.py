@@ -20,6 +20,7 @@ import msgspec
 from p2pfleet.adapters.control.server import Method
 from p2pfleet.core.errors import DiskTrouble, usage_error
 from p2pfleet.core.model.ids import JobId
+from p2pfleet.core.model.notes import Note
 from p2pfleet.durable_file import explain_os_error
 
 Handler = Callable[..., Awaitable[Any]]
@@ -82,6 +83,8 @@ def _checked(handler: Handler, find_job: Callable[[str], JobId], data_dir: Path)
             if isinstance(explained, DiskTrouble):
                 raise explained from error
             raise
-        return {} if types["return"] is NoneType else msgspec.to_builtins(reply, str_keys=True)
+        if types["return"] is NoneType:
+            return {}
+        return msgspec.to_builtins(reply, str_keys=True, enc_hook=Note.as_json)
 
     return method

@@ -48,7 +48,10 @@ class ControlMethod(Generic[Reply]):
     def decode(self, reply: object) -> Reply:
         """Check a JSON-compatible reply against its type. Unknown fields are dropped."""
         try:
-            return cast("Reply", msgspec.convert(reply, self.reply_type, str_keys=True))
+            found = msgspec.convert(
+                reply, self.reply_type, str_keys=True, dec_hook=lambda kind, value: kind.of(value)
+            )
+            return cast("Reply", found)
         except msgspec.ValidationError as error:
             raise P2pfleetError(
                 f"The node's reply to {self.name!r} cannot be read: {error}.",

@@ -9,6 +9,7 @@ from typing import BinaryIO, Protocol, TypedDict
 import msgspec
 
 from p2pfleet.core.model.capability import Capability
+from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.core.model.memory import UNSHARED, Sharing
 from p2pfleet.core.model.needs import CLASS, EVERY_NEED, GENERATION, accepted_needs
@@ -204,6 +205,13 @@ class SandboxJob(Protocol):
         dead. Cancelling kills the child.
         """
         ...
+
+    async def set_decoding(self, decoding: Decoding) -> None:
+        """Give further units this token limit, end tokens and sampling. Raises as :meth:`count`.
+
+        Only a back end for the node's own models needs it.
+        """
+        raise ExecutionFault("crash", "this back end cannot change the decoding of a loaded model")
 
     async def execute(self, inputs: bytes) -> Execution:
         """Run one unit: a canonical bundle in, a canonical bundle out.

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import re
-
 from msgspec.structs import asdict, replace
 
 from p2pfleet.core.model.audit import AuditTally
+from p2pfleet.core.model.bound_words import ROW_WORD, sentence_of
 from p2pfleet.core.model.job import FixedQuorum, StopRule
 from p2pfleet.core.rules import error_bound
 from p2pfleet.core.rules.audit import block_units
@@ -37,7 +36,8 @@ def basis_view(
     block = min(block, (items or manifest.units) if rows is None else rows.total)
     share = error_bound.wrong_share_max(counted, block, results)
     unchecked = error_bound.unaudited(counted, results)
-    noun = "unit" if rows is None else "row"
+    noun = "unit" if rows is None else ROW_WORD
+    template = _template(manifest.stop, counted, results, share, token_gap, noun)
     return {
         "settled": settled,
         "executed": tally.executed,
@@ -59,11 +59,12 @@ def basis_view(
         "confidence": None if share is None else CONFIDENCE,
         "token_gap": token_gap,
         "rows": None if rows is None else {**asdict(rows), "unaudited": unchecked},
-        "sentence": _sentence(manifest.stop, counted, results, share, token_gap, noun),
+        "sentence": sentence_of(template, token_gap),
+        "template": template,
     }
 
 
-def _sentence(
+def _template(
     stop: StopRule,
     tally: AuditTally,
     settled: int,
@@ -92,18 +93,13 @@ def _sentence(
 def executed_text(tally: AuditTally, settled: int, nouns: str) -> str:
     """Say who computed the ``settled`` results, and what the publisher's audits found."""
     if not tally.own:
-        return f"{tally.executed:,} of {settled:,} {nouns} re-executed here{findings_text(tally)}"
-    text = f"{tally.own:,} of {settled:,} {nouns} computed here"
+        return f"{tally.executed:,} of {settled:,} {nouns} re-executed $here{findings_text(tally)}"
+    text = f"{tally.own:,} of {settled:,} {nouns} computed $here"
     audits = replace(tally, executed=tally.executed - tally.own)
     if tally.own < settled:
         text += f" and {settled - tally.own:,} by volunteers"
-        text += f"; {audits.executed:,} of theirs re-executed here"
+        text += f"; {audits.executed:,} of theirs re-executed $here"
     return text + findings_text(audits)
-
-
-def for_others(sentence: str) -> str:
-    """Reword the sentence of a basis for a reader who may not be its publisher."""
-    return re.sub("(computed|re-executed) here", r"\1 by the publisher", sentence)
 
 
 def findings_text(tally: AuditTally) -> str:
@@ -114,7 +110,7 @@ def findings_text(tally: AuditTally) -> str:
         least = "at least " if tally.checked or tally.wrong > tally.executed else ""
         text += f", {least}{tally.wrong:,} wrong and replaced"
     elif tally.executed and not tally.near:
-        text += ", none wrong"
+        text += "$none_wrong"
     if tally.near:
         text += f", {tally.near:,} beyond the tolerance but accepted"
     if tally.skipped:
@@ -152,10 +148,7 @@ def caveats_text(tally: AuditTally, token_gap: float, noun: str) -> str:
             "from other processor types"
         )
     if token_gap:
-        text += (
-            f"; an answer counts as right if each token is within a gap of {token_gap:g} logits "
-            "of the best"
-        )
+        text += "; $gap"
     return text
 
 

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from p2pfleet.core.model.rows import StoredLayout
 from p2pfleet.durable_file import replace_file
+
+if TYPE_CHECKING:
+    from p2pfleet.core.wire.messages import Manifest
 
 SUBMITTED: Final = "submitted"
 """The subfolder of a data folder that holds the notes."""
@@ -77,6 +80,11 @@ class JobNote(msgspec.Struct, frozen=True):
     def save(self, notes: Path, job: str) -> None:
         """Write it durably."""
         replace_file(note_path(notes, job), msgspec.json.encode(self))
+
+
+def is_copy(manifest: Manifest) -> bool:
+    """Whether a job only holds results from another data folder. No peer may hear of it."""
+    return manifest.expires_ms == manifest.issued_ms
 
 
 def note_path(notes: Path, job: str) -> Path:

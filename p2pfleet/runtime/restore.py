@@ -44,7 +44,7 @@ from p2pfleet.ports.store import Store, StoredJob
 from p2pfleet.runtime.crypto.membership import opened_pages
 from p2pfleet.runtime.crypto.requirements import opened_requirement
 from p2pfleet.runtime.crypto.signing import open_sealed
-from p2pfleet.runtime.job_note import JobNote
+from p2pfleet.runtime.job_note import JobNote, is_copy
 
 log = logging.getLogger(__name__)
 
@@ -75,7 +75,9 @@ async def restore(
     jobs: dict[JobId, ev.JobRestored] = {}
     for stored in await trio.to_thread.run_sync(store.jobs):
         job = await trio.to_thread.run_sync(_job, store, stored)
-        if job is not None and job.manifest.manifest.network == network.id:
+        if job is None or (job.own and is_copy(job.manifest.manifest)):
+            continue
+        if job.manifest.manifest.network == network.id:
             await submit(job)
             if job.state == "active":
                 jobs[stored.job] = job

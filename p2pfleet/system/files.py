@@ -10,7 +10,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, Final
@@ -54,6 +54,13 @@ def opened(path: Path, flags: int) -> Iterator[int]:
         yield descriptor
     finally:
         os.close(descriptor)
+
+
+def change_time_ns(descriptor: int) -> int:
+    """Return when an open file or its attributes last changed. A copy does not preserve that."""
+    if sys.platform == "win32":
+        return windows.change_time_ns(descriptor)
+    return os.fstat(descriptor).st_ctime_ns
 
 
 def open_to_read(path: Path) -> BinaryIO:
@@ -161,6 +168,12 @@ def try_lock(descriptor: int) -> None:
         windows.try_lock(descriptor)
     else:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def after_fork(action: Callable[[], None]) -> None:
+    """Run ``action`` in each forked child, which would otherwise share this process's locks."""
+    if sys.platform != "win32":
+        os.register_at_fork(after_in_child=action)
 
 
 @contextmanager

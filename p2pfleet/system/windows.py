@@ -72,6 +72,15 @@ def _owner_only(folder: bool) -> Any:
     return attributes
 
 
+def change_time_ns(descriptor: int) -> int:
+    """Return a file's change time, since 1970. Python's ``st_ctime`` is its creation time."""
+    basic_info = (ctypes.c_int64 * 5)()  # four times, in 100 ns since 1601, and the attributes
+    handle, size = ctypes.c_void_p(msvcrt.get_osfhandle(descriptor)), ctypes.sizeof(basic_info)
+    if not ctypes.windll.kernel32.GetFileInformationByHandleEx(handle, 0, basic_info, size):
+        return time.time_ns()  # it may have changed at any time
+    return int(basic_info[3] or basic_info[2]) * 100 - 11_644_473_600 * 10**9
+
+
 def open_file(path: Path, flags: int) -> int:
     """As ``os.open``, but others may rename or delete the open file."""
     access = 0 if flags & os.O_WRONLY else win32file.GENERIC_READ

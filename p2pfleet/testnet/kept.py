@@ -19,9 +19,12 @@ from pathlib import Path
 import msgspec
 
 from p2pfleet.adapters.control.client import ControlClient, NoAnswer
+from p2pfleet.config.node_file import default_data_dir
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.durable_file import make_folder, os_errors_explained, replace_file
+from p2pfleet.jobs.usage import RowFolder
+from p2pfleet.node.projects import project_folders
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.system.files import cache_folder, is_own, locked, user_id
 
@@ -242,6 +245,25 @@ def homes() -> list[Path]:
     if given := os.environ.get(HOME_VARIABLE):
         return [Path(given).expanduser().absolute()]
     return [cache_folder() / "local", Path(tempfile.gettempdir(), f"p2pfleet-local-{user_id()}")]
+
+
+def row_folders(data_dir: Path, local: bool) -> list[RowFolder]:
+    """Return the other folders in which a task in ``data_dir`` looks for rows, newest first.
+
+    Those are the kept ones, and for a ``local`` task the projects of the default data folder too.
+    """
+    kept, projects = list[KeptFolder](), list[Path]()
+    for home in homes():
+        with suppress(OSError):
+            paths = sorted(home.iterdir()) if is_own(home) else ()
+            kept += (KeptFolder(path) for path in paths if _NAME.fullmatch(path.name))
+    if local:
+        with suppress(OSError, P2pfleetError):
+            home = default_data_dir()
+            projects = [*project_folders(home), *sorted(home.glob("networks/*"))]
+    found = [RowFolder(one.publisher, True) for one in sorted(kept, key=lambda one: -one.used_s)]
+    found += (RowFolder(path, False) for path in dict.fromkeys(projects))
+    return [one for one in found if one.path != data_dir]
 
 
 @contextmanager

@@ -505,6 +505,28 @@ def local(setting: Setting) -> list[Row]:
     return [Row(what, ratios(ours, release), Target(0.5, False, WALL_NOISE), peers=beside)]
 
 
+def notebook(setting: Setting) -> list[Row]:
+    """``Client.local()``, beside the command, sentence-transformers and release 0.5.0."""
+    count = setting.sized(500, 20)
+    (found,) = _measured(replace(setting, rounds=1), "local_client", setting.rounds, count)
+
+    def row(what: str, ours: str, other: str, target: Target) -> Row:
+        what = f"Client.local(), {what} over that of {other}"
+        if other not in found:
+            return Row(what, (), target, note="run 'make peers'")
+        beside = tuple(Series(f"{name}, s", tuple(found[name])) for name in (ours, other))
+        return Row(what, ratios(found[ours], found[other]), target, peers=beside)
+
+    whole = partial(row, f"{count} sentences: processor time", "Client.local()")
+    further = partial(row, "a further call: wall time", "now")
+    return [
+        whole("embed --local", Target(1.15, False, CPU_NOISE)),
+        whole("sentence-transformers", Target(1, False, CPU_NOISE)),
+        further("0.5.0", Target(0.2, False, WALL_NOISE)),
+        further("0.5.0 with own cores", Target(0.2, False, WALL_NOISE)),
+    ]
+
+
 # ---- all of them ---------------------------------------------------------------------------------
 
 PARTS: dict[str, Callable[[Setting], list[Row]]] = {
@@ -529,4 +551,5 @@ PARTS: dict[str, Callable[[Setting], list[Row]]] = {
     "commands": commands,
     "start": start,
     "local": local,
+    "notebook": notebook,
 }

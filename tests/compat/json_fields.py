@@ -3,9 +3,9 @@
     PYTHONPATH=RELEASE_CHECKOUT python -P tests/compat/json_fields.py fields.json GROUP...
 
 The groups ``quick`` and ``tasks`` use two volunteers on loopback, ``project`` an owner and a
-member, and ``slow`` has the commands that start networks or simulations of their own. A command
-line that the release lacks is reported and left out. ``convert`` is not run, since it installs
-PyTorch.
+member, ``host`` an owner and a host, and ``slow`` has the commands that start networks or
+simulations of their own. A command line that the release lacks is reported and left out.
+``convert`` is not run, since it installs PyTorch.
 ``test_json_fields.py`` runs this program on today's code and looks for each field of the release.
 """
 
@@ -128,8 +128,8 @@ class Session:
         self.names: dict[str, str] = {}
         """Values for the placeholders, such as ``{job}``, in command lines."""
 
-    def __call__(self, line: str, *, fails: bool = False) -> Any:
-        result = CliRunner().invoke(cli, self._words(line), catch_exceptions=False)
+    def __call__(self, line: str, *, fails: bool = False, typed: str | None = None) -> Any:
+        result = CliRunner().invoke(cli, self._words(line), typed, catch_exceptions=False)
         if self._lacks(line, result.output):
             return {}
         document = json.loads(result.stdout)
@@ -190,6 +190,7 @@ def session() -> Iterator[Session]:
     """Work in a temporary folder that has the inputs, with ``data`` as the default data folder."""
     with tempfile.TemporaryDirectory() as work, contextlib.chdir(work):
         os.environ["P2PFLEET_DATA_DIR"] = f"{work}/data"
+        os.environ["P2PFLEET_LOCAL_DIR"] = f"{work}/kept"
         os.environ["XDG_CACHE_HOME"] = str(CACHE)  # it has the engine for tabs
         write_inputs()
         yield Session()
@@ -339,9 +340,29 @@ def project(run: Session) -> None:
     run("project recover {link} --recovery-file {recovery} --host 127.0.0.1 --no-upnp --agree")
 
 
+def host(run: Session) -> None:
+    """Add a host to a project, and leave a task with it."""
+    new_project(run)
+    run.names |= {name: str(free_port()) for name in ("page", "port", "bulk")}
+    made = run("project update --server http://127.0.0.1:{page} --server-port {port}")
+    run.names["token"] = made["server"]["command"].partition(" project host ")[2]
+    line = "project host {token} --no-service --no-visitors --bulk-port {bulk} --data-dir host"
+    run(line, typed=made["server"]["key"] + "\n")
+    stay_on_loopback("host", int(run.names["port"]))
+    with run.running("run --data-dir host"):
+        run("embed embedder texts.csv --column text --detach")
+        run("status --data-dir host")
+        run("project show")
+    run("join data/project.json --agree --no-start --data-dir member")
+    run("work gpu off --data-dir member")
+
+
 def tasks(run: Session) -> None:
     """Run a transcription, labelling, ``--local``, a task in parts and a task with a retry."""
     run("embed embedder texts.csv --column text --local --output local.jsonl")
+    run("embed embedder texts.csv --column text --local --limit 2 --output reused.jsonl")
+    for line in ("verify reused.jsonl", "kept list", "kept remove --all --yes"):
+        run(line)
     with run.testnet(), run.running("run"):
         run("transcribe whisper talks --subtitles srt --output said.jsonl")
         run("generate decoder texts.csv --column text --choices yes,no --output chosen.jsonl")
@@ -371,6 +392,6 @@ if __name__ == "__main__":
     file, found = Path(sys.argv[1]).absolute(), {}
     for group in sys.argv[2:]:
         with session() as run:
-            {"quick": quick, "slow": slow, "project": project, "tasks": tasks}[group](run)
+            {one.__name__: one for one in (quick, slow, project, host, tasks)}[group](run)
         found[group] = run.found
     file.write_text(json.dumps(found, indent=0) + "\n")

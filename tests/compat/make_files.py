@@ -1,11 +1,11 @@
 """Write the files of a release that every later version must open.
 
-    PYTHONPATH=RELEASE_CHECKOUT python tests/compat/make_files.py tests/compat/data/0.4.0
+    PYTHONPATH=RELEASE_CHECKOUT python tests/compat/make_files.py tests/compat/data/0.5.0
 
 It starts a few nodes on loopback. All keys are made for this purpose and protect nothing. The
 files of 0.1.0 were written by this script as commit 14400b0 has it, those of 0.2.0 as 645a7a3 has
-it, and those of 0.3.0 as 150d2d1 has it. Never replace the files of an existing release: add a
-folder for each new one.
+it, those of 0.3.0 as 150d2d1 has it, and those of 0.4.0 as bfcd60c has it. Never replace the files
+of an existing release: add a folder for each new one.
 """
 
 from __future__ import annotations
@@ -54,6 +54,7 @@ JOBS = {
     "rerank": "rerank ranker pairs.csv --query query --passage text",
     "choices": "generate decoder texts.csv --column text --choices yes,no",
     "transcribe": "transcribe whisper talks",
+    "reused": "embed embedder more.csv --column text",
 }
 """The jobs of the open network. The third text is empty, which `generate` reports as an error."""
 
@@ -75,6 +76,7 @@ def written(run: Session, name: str, job: str) -> dict[str, Any]:
 
 def open_network(run: Session) -> dict[str, Any]:
     """Fill ``data`` with the finished ``JOBS``, and with one whose quorum is out of reach."""
+    Path("more.csv").write_text("text\nblue cat\nred cat\nblue cat\ncat\n")  # equal and known rows
     with run.testnet():
         with run.running("run") as node:
             jobs = {name: finished_job(run, name, line) for name, line in JOBS.items()}
@@ -99,15 +101,16 @@ def job_groups(run: Session) -> dict[str, Any]:
 
         client.call("cancel", job=wait_until("all parts are published", prepared)[0]["id"])
 
-    with run.running("run"), patch.multiple("p2pfleet.jobs.tasks.pictures", **small_parts):
+    with run.running("run"), patch.multiple("p2pfleet.jobs.tasks.pictures.encoder", **small_parts):
         whole = run(f"{classify} --output parts.csv")["job"]
         assert len(whole["parts"]) > 1
         jobs = {"parts": whole["id"]}
-        jobs["retried"] = run(f"{JOBS['embed']} --budget 4 --output short.csv")["job"]["id"]
+        short = run(f"{JOBS['embed']} --quorum 2 --budget 4 --output short.csv")
+        jobs["retried"] = short["job"]["id"]
         run(f"job retry {jobs['retried']} --wait")
         with ThreadPoolExecutor(1) as pool:
             pool.submit(cancel_once_prepared)
-            both = run(f"{classify} --quorum 3 --name both --output both.csv")["job"]["id"]
+            both = run(f"{classify} --anew --quorum 3 --name both --output both.csv")["job"]["id"]
         run(f"job retry {both} --own-cores 1 --wait")
         jobs["retried-parts"] = both
         groups = {name: written(run, name, job) for name, job in jobs.items()}

@@ -48,7 +48,11 @@ def test_a_renamed_or_retyped_field_is_missing_and_one_in_an_empty_list_is_unsee
 @pytest.mark.e2e
 @pytest.mark.parametrize(
     "group",
-    ["quick", "project", *(pytest.param(x, marks=pytest.mark.long) for x in ("tasks", "slow"))],
+    [
+        "quick",
+        "project",
+        *(pytest.param(x, marks=pytest.mark.long) for x in ("host", "tasks", "slow")),
+    ],
 )
 def test_no_released_field_is_missing(group: str, tmp_path: Path) -> None:
     path = os.pathsep.join([str(HERE.parents[1]), os.environ["PYTHONPATH"]])
@@ -57,7 +61,7 @@ def test_no_released_field_is_missing(group: str, tmp_path: Path) -> None:
     today = json.loads((tmp_path / "fields.json").read_text())[group]
     files = {file: json.loads(file.read_text()) for file in HERE.glob("data/*/fields.json")}
     groups = {file: found[group] for file, found in files.items() if group in found}
-    assert len(groups) >= {"tasks": 1, "project": 2}.get(group, 4)
+    assert len(groups) >= {"host": 1, "tasks": 2, "project": 3}.get(group, 5)
     for file, released in sorted(groups.items()):
         found = {line: compare(fields, today[line]) for line, fields in released.items()}
         assert {line: missing for line, (missing, _) in found.items() if missing} == {}, file

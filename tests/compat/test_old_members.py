@@ -87,7 +87,7 @@ def test_a_project_spreads_and_an_older_volunteer_keeps_working(old: Path, tmp_p
         assert owner.client.call("names") == named
 
 
-@with_version("0.3.0", "0.4.0")
+@with_version("0.3.0", "0.4.0", "0.5.0")
 def test_a_member_follows_and_computes_for_an_owner_of_an_older_release(
     old: Path, version: str, tmp_path: Path
 ) -> None:

@@ -84,7 +84,7 @@ def test_an_older_publisher_uses_a_volunteer_that_computes_in_its_browser(
         assert client.call("status")["devices"]["browser"]["units"] > 0
 
 
-@with_version("0.3.0", "0.4.0")
+@with_version("0.3.0", "0.4.0", "0.5.0")
 @pytest.mark.parametrize("released", ["gateway", "colleague"])
 def test_visitors_compute_for_a_publisher_of_another_release(
     old: Path, version: str, released: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

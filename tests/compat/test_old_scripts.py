@@ -14,7 +14,7 @@ import pytest
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 CHECKOUT = Path(__file__).parents[2]
-WITH_SCRIPTS = pytest.mark.parametrize("old", ["0.1.0", "0.3.0", "0.4.0"], indirect=True)
+WITH_SCRIPTS = pytest.mark.parametrize("old", ["0.1.0", "0.3.0", "0.4.0", "0.5.0"], indirect=True)
 
 
 def python(folder: Path, *arguments: object) -> str:

@@ -163,7 +163,7 @@ def test_a_release_skips_a_job_with_masks(net: small.SmallNetwork, old: Path) ->
     assert owner.call("bans") == released.client.call("bans") == []
 
 
-@pytest.mark.parametrize("old", ["0.4.0"], indirect=True)
+@pytest.mark.parametrize("old", ["0.4.0", "0.5.0"], indirect=True)
 def test_a_release_agrees_with_a_current_volunteer_on_masks_and_batches_of_prompts(
     net: small.SmallNetwork, old: Path
 ) -> None:

@@ -27,14 +27,17 @@ from p2pfleet.jobs.results.reader import read_manifest
 from tests.compat.released import Release, command, folder_of, restricted, text_of
 
 RELEASE = Release("0.2.0")
-RELEASES = {"0.2.0": RELEASE, "0.3.0": Release("0.3.0"), "0.4.0": Release("0.4.0")}
-EACH_JOB = pytest.mark.parametrize(
-    ("version", "name"), [(key, job) for key, one in RELEASES.items() for job in one.facts["jobs"]]
-)
-GROUPS = RELEASES["0.4.0"].facts["groups"]
+RELEASES = {name: Release(name) for name in ("0.2.0", "0.3.0", "0.4.0", "0.5.0")}
+JOBS = {key: one.facts["jobs"] for key, one in RELEASES.items()}
+GROUPS = {key: one.facts["groups"] for key, one in RELEASES.items() if "groups" in one.facts}
 """Tasks of several jobs: in parts, with a retry, and with both."""
-WITH_EVIDENCE = RELEASES["0.4.0"].facts["jobs"] | GROUPS
+WITH_EVIDENCE = {key: JOBS[key] | groups for key, groups in GROUPS.items()}
 FILES = ("rows.jsonl", "rows.csv", "rows.npz", "rows.parquet")
+
+
+def each_of(jobs: dict[str, dict[str, Any]]) -> pytest.MarkDecorator:
+    pairs = [(version, name) for version, names in jobs.items() for name in names]
+    return pytest.mark.parametrize(("version", "name"), pairs)
 
 
 @pytest.fixture(autouse=True)
@@ -82,7 +85,7 @@ def content(file: Path) -> Any:
     return file.read_text("utf-8")
 
 
-@EACH_JOB
+@each_of(JOBS)
 def test_the_folder_and_the_report_verify(version: str, name: str, unpacked: Path) -> None:
     job, old = RELEASES[version].facts["jobs"][name], unpacked / version / "written" / name
     without_page = (version, name) == ("0.2.0", "closed")  # that release could not write it
@@ -91,7 +94,7 @@ def test_the_folder_and_the_report_verify(version: str, name: str, unpacked: Pat
         assert (found["settled"], found["failed"]) == (job["show"]["units"], 0)
 
 
-@EACH_JOB
+@each_of(JOBS)
 def test_a_stored_job_gives_the_same_results(
     version: str, name: str, node: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -113,15 +116,16 @@ def test_a_stored_job_gives_the_same_results(
         assert content(folder / file) == content(old / file), file
     report, released = (json.loads(content(each / "report.json")) for each in (folder, old))
     del released["job"]  # as in `job show`, and counters that a restart resets
+    released.get("parts", {}).pop("reports", None)  # hashes of reports with such counters
     assert restricted(report, released) == released
 
 
-@pytest.mark.parametrize("name", WITH_EVIDENCE)
+@each_of(WITH_EVIDENCE)
 def test_the_evidence_verifies_its_file_but_not_a_changed_one(
-    name: str, unpacked: Path, tmp_path: Path
+    version: str, name: str, unpacked: Path, tmp_path: Path
 ) -> None:
-    old = unpacked / "0.4.0" / "written" / name
-    signer = ("--publisher", WITH_EVIDENCE[name]["publisher"])
+    old = unpacked / version / "written" / name
+    signer = ("--publisher", WITH_EVIDENCE[version][name]["publisher"])
     for file in FILES:
         assert command("verify", old / file, *signer)["verified"], file
 
@@ -134,25 +138,25 @@ def test_the_evidence_verifies_its_file_but_not_a_changed_one(
     assert (result.exit_code, json.loads(result.stdout)["verified"]) == (1, False)
 
 
-@pytest.mark.parametrize("name", GROUPS)
+@each_of(GROUPS)
 def test_the_results_of_parts_and_retries_verify_with_as_many_units(
-    name: str, unpacked: Path
+    version: str, name: str, unpacked: Path
 ) -> None:
-    old, group = unpacked / "0.4.0" / "written" / name, GROUPS[name]
+    old, group = unpacked / version / "written" / name, GROUPS[version][name]
     for form, released in group["verify"].items():
         found = command("verify", old / form, "--publisher", group["publisher"])
         assert (found["verified"], found["job"]) == (True, released["job"]), form
         assert found["settled"] >= released["settled"], form
 
 
-@pytest.mark.parametrize("name", GROUPS)
+@each_of(GROUPS)
 def test_stored_parts_and_retries_give_the_same_results(
-    name: str, node: Any, tmp_path: Path
+    version: str, name: str, node: Any, tmp_path: Path
 ) -> None:
-    home = node("0.4.0", "groups")
+    home = node(version, "groups")
     old, place = home.parent / "written" / name, ("--data-dir", home)
     for file in (*FILES, "results"):
-        command("job", "results", GROUPS[name]["id"], "--output", tmp_path / file, *place)
+        command("job", "results", GROUPS[version][name]["id"], "--output", tmp_path / file, *place)
         assert command("verify", tmp_path / file, *place)["verified"], file
     for file in FILES:
         assert content(tmp_path / file) == content(old / file), file

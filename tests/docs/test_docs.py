@@ -132,6 +132,14 @@ def test_the_scikit_learn_example_is_the_script_that_the_release_test_runs() -> 
     assert f"```python\n{script}```" in (DOCS / "python.md").read_text("utf-8")
 
 
+@pytest.mark.parametrize(("page", "path"), [("hosts.md", "voices"), ("project-page.md", "papers")])
+def test_the_nginx_recipe_is_the_one_that_a_host_prints(page: str, path: str) -> None:
+    from p2pfleet.cli.project.host import proxy_text
+
+    printed = proxy_text(f"https://example.org/{path}", 8742)
+    assert " ".join(printed.split()) in " ".join((ROOT / "docs" / page).read_text().split())
+
+
 def test_every_relative_link_has_a_target() -> None:
     assert [f"{page.relative_to(ROOT)}: {x}" for page in FILES for x in broken_links(page)] == []
 

@@ -19,7 +19,7 @@ from huggingface_hub import snapshot_download
 from playwright.sync_api import Page, expect, sync_playwright
 
 from tests.adapters.browser.real_tab import CACHE, needs_tabs
-from tests.compat.conftest import old  # noqa: F401 - a fixture
+from tests.compat.conftest import old, with_version  # noqa: F401 - a fixture
 from tests.e2e.hosted import AUTHORITY, HostedInternet, Machine, hosted_internet, wants_pebble
 from tests.e2e.hosted_locally import assert_right
 from tests.e2e.local import COMMAND, affine_model, document, inputs, wait_until
@@ -146,8 +146,8 @@ def test_two_nodes_and_a_tab_embed_a_laptops_table_and_the_page_counts_it(tmp_pa
     )
 
 
-@pytest.mark.parametrize("old", ["0.4.0"], indirect=True)
-def test_a_volunteer_of_an_older_release_joins_and_computes(tmp_path, old):  # noqa: F811
+@with_version("0.4.0", "0.5.0")
+def test_a_volunteer_of_an_older_release_joins_and_computes(tmp_path, old, version):  # noqa: F811
     model, files = (
         affine_model(tmp_path / "m.onnx", width=256),
         inputs(tmp_path / "in", 32, 64, 256),
@@ -157,7 +157,7 @@ def test_a_volunteer_of_an_older_release_joins_and_computes(tmp_path, old):  # n
         terms = ("--batch", "1", "--shards", "2", "--detach", "--json")
         job = json.loads(laptop.fleet("submit", model, *files, *terms).stdout)["job"]["id"]
         released = volunteer(net, "ana", link, program=("env", f"PYTHONPATH={old}", *COMMAND))
-        assert released.client.call("status")["version"].startswith("0.4.0")
+        assert released.client.call("status")["version"].startswith(version)
         current = volunteer(net, "ben", link)
         for one in (released, current):
             wait_until(

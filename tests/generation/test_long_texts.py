@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from p2pfleet.adapters.models import ModelSource
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.wire.generation import prompt_bundle, with_draft
-from p2pfleet.jobs.submit import prepare
+from p2pfleet.jobs.submit import job_model
 from p2pfleet.jobs.submit.fingerprint import SameJob
 from p2pfleet.jobs.submit.generation.decoder import store_decoder
 from p2pfleet.jobs.submit.generation.long_texts import repaired, usable_context
@@ -187,7 +187,7 @@ def test_a_releases_job_is_resumed_unless_its_answers_are_wrong(
 ):  # fmt: skip
     request, submitter = request_for(publisher, length), publisher.submitter
     with monkeypatch.context() as patch:
-        patch.setattr(prepare, "repaired", lambda model, _: (model, None))
+        patch.setattr(job_model, "repaired", lambda model, _: (model, None))
         fingerprint = publisher.run(submitter.draft, request).fingerprint
     unfinished = {bytes(32): JobNote(fingerprint=fingerprint, request={"name": request.name})}
 

@@ -1,11 +1,19 @@
 """Run commands in this process, so that they see a test's patches."""
 
+import csv
 import json
 from contextvars import Context
+from itertools import product
+from pathlib import Path
 
+import numpy as np
+import pyarrow.parquet as pq
 from click.testing import CliRunner
 
 from p2pfleet.cli.main import cli
+from tests.jobs.tasks import tiny
+
+TEXTS = [" ".join(words) for words in product(tiny.WORDS[5:9], repeat=5)]
 
 
 def invoke(*arguments):
@@ -18,3 +26,24 @@ def command(*arguments, code=0):
     assert done.exit_code == code, done.output
     found = json.loads(done.stdout)
     return found | {"said": done.stderr} if isinstance(found, dict) else found
+
+
+def embed(texts, *options, output="out.parquet", code=0):
+    with Path("in.csv").open("w", newline="") as file:
+        csv.writer(file).writerows([("id", "text"), *enumerate(texts)])
+    options = "--column", "text", "--output", output, *options
+    return command("embed", "model", "in.csv", *options, code=code)
+
+
+def vectors(file="out.parquet"):
+    return pq.read_table(file)["embedding"].to_pylist()
+
+
+def assert_right(found, texts):
+    expected = [tiny.unit(tiny.tokens_of(text).mean(0)) for text in texts]
+    np.testing.assert_allclose(found, expected, atol=1e-5)
+
+
+def causes(done):
+    """Return why a command says that it did not reuse rows."""
+    return [note["cause"] for note in done["notes"] if note["kind"] == "not_reused"]

@@ -27,12 +27,12 @@ from tests.jobs.tasks import tiny
 from tests.sound import tiny as sound
 
 
-def keys(task, model, items):
-    """Return the model's key with that of each row that is computed."""
+def keys(task, model, items, limited=False):
+    """Return the model's key with that of each row that is computed, or only its ``limited``."""
     folder = Path(mkdtemp(dir=model.parent))
     made = prepare_task(task, model, items, folder, plan=lambda *_: Reuse(once=True))
     digest, entries = ModelKey(made.model).digest, KEY_ENTRY.iter_unpack(made.keys.read_bytes())
-    return {(digest, key) for key, _, offset in entries if offset != WHOLE_UNIT}
+    return {(digest, key) for key, _, at in entries if at >= 0 or (at < WHOLE_UNIT and not limited)}
 
 
 def assert_all_differ(task, model, items, *options):
@@ -71,12 +71,16 @@ def test_options_that_change_a_transcript_change_the_key(tmp_path):
 def test_options_that_change_an_answer_change_the_key(tmp_path):
     model, warm = tiny_model.write_model(tmp_path / "model"), {"temperature": 0.5}
     assert_all_differ(
-        Generate, model, ["Hi", "Ho"], {"max_tokens": 3}, {"system": "Be brief"}, {"raw": True},
+        Generate, model, ["Hi", "Ho"], {"system": "Be brief"}, {"raw": True},
         {"stop": ["a"]}, {"n": 2}, warm, {"temperature": 0.6}, warm | {"top_p": 0.5},
         warm | {"seed": 1}, *({"choices": ["a", one], "hint": False} for one in "bc"),
     )  # fmt: skip
-    assert len(keys(Generate(**warm), model, ["Hi"] * 3)) == 3, "samples are drawn for each row"
+    assert len(keys(Generate(**warm), model, ["Hi"] * 3, limited=True)) == 3, (
+        "samples are drawn for each row"
+    )
     before = keys(Generate(), model, ["Hi"])
+    shorter = keys(Generate(max_tokens=3), model, ["Hi"])
+    assert before - shorter == keys(Generate(), model, ["Hi"], limited=True) < before
     tiny_model.write_model(model, ends=(tiny_model.END, 5))
     assert before.isdisjoint(keys(Generate(), model, ["Hi"]))
 

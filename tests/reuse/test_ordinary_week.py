@@ -1,7 +1,8 @@
 """Whatever has happened, the same command gives the right table and computes only what is missing.
 
 A seed draws changes of the input, the options and the model, and mishaps that end a run early.
-Two honest volunteers and a liar compute. ``WEEK_SEEDS=200`` runs that many seeds.
+Two honest volunteers and a liar compute, and so do ``--local`` and ``Client.local()``.
+``WEEK_SEEDS=200`` runs that many seeds.
 
 The expected rows come from numpy or plain onnxruntime. What was computed is read from the store
 and from the texts in the row indexes, without any key.
@@ -14,8 +15,10 @@ import random
 import sqlite3
 import time
 from contextlib import closing, contextmanager
+from datetime import UTC, datetime
 from pathlib import Path
 from threading import Timer
+from unittest.mock import patch
 
 import onnx
 import psutil
@@ -23,6 +26,7 @@ import pyarrow.parquet as pq
 import pytest
 from onnx import numpy_helper
 
+from p2pfleet import Client
 from p2pfleet.adapters.inputs.row_index import read_row_index
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.tasks.medium import TEXTS
@@ -34,18 +38,26 @@ from tests.generation.tiny import decoder
 from tests.jobs.tasks import tiny
 from tests.reuse.commands import command, invoke
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore::p2pfleet.JobWarning")]
 
 SEEDS, STEPS, WINDOW = int(os.environ.get("WEEK_SEEDS", "4")), 3, 16
 SETTLED = (
     "SELECT jobs.job, unit FROM units JOIN jobs ON number = units.job WHERE units.state = 'settled'"
 )
 WORDS = tiny.WORDS[5:10]
+CONTENT = "{{ message['content'] }}"
+LIMITS = 4, 8, 12
+ENDS = (*range(3, 250, 17), tiny_model.END)
+"""So many that some answers end within the limits."""
 
 
 class Embed:
     name, column = "embed", "embedding"
     options = ((), ("--no-normalize",), ("--prefix", "é "))
+    keywords = {}, {"normalize": False}, {"prefix": "é "}
+
+    def equal_options(self, text, option):
+        return {option}
 
     def write_model(self, version):
         model = onnx.load(tiny.text_model(Path("model")) / "model.onnx")
@@ -59,23 +71,35 @@ class Embed:
 
 class Generate:
     name, column = "generate", "answer"
-    options = tuple(("--max-tokens", count) for count in (2, 3, 4))
+    options = tuple(("--max-tokens", count) for count in LIMITS)
+    keywords = tuple({"max_tokens": count} for count in LIMITS)
+
+    def tokens(self, text, option):
+        return tiny_model.expected(Path("model"), f"01 {text}", LIMITS[option], ENDS)
+
+    def equal_options(self, text, option):
+        """Return the options that give the same answer as ``option``."""
+        return {one for one in range(3) if self.tokens(text, one) == self.tokens(text, option)}
 
     def write_model(self, version):
-        tiny_model.write_model(Path("model"))
+        dated = tiny_model.TEMPLATE.replace(CONTENT, "{{ strftime_now('%m') }} " + CONTENT)
+        tiny_model.write_model(Path("model"), dated, ENDS)
         Path("model/model.onnx").write_bytes(decoder(vocabulary=tiny_model.END + 1, seed=version))
 
     def expected(self, text, version, option):
-        return tiny_model.tokenizer().decode(tiny_model.expected(Path("model"), text, 2 + option))
+        tokens = [one for one in self.tokens(text, option) if one not in ENDS]
+        return tiny_model.tokenizer().decode(tokens)
 
 
 class Week:
     def __init__(self, seed, node):
         self.random, self.node = random.Random(seed), node
-        self.task = Generate() if seed % 4 == 3 else Embed()
+        self.task = Generate() if seed % 2 else Embed()
         self.version = self.option = 0
         self.rows = [self.text() for _ in range(self.random.randint(8, 40))]
         self.jobs = {}  # what each item of each job computes
+        self.local = set()  # what was computed outside the project
+        self.begun, self.file = set(), "in.csv"
         self.task.write_model(0)
         self.save()
 
@@ -83,7 +107,7 @@ class Week:
         return " ".join(self.random.choices(WORDS, k=self.random.randint(2, 6)))
 
     def save(self):
-        with Path("in.csv").open("w", newline="") as file:
+        with Path(self.file).open("w", newline="") as file:
             csv.writer(file).writerows([("id", "text"), *enumerate(self.rows)])
 
     def change(self, kind):
@@ -104,6 +128,9 @@ class Week:
                 rows[at] = ""
             case "option":
                 self.option = (self.option + draw.randint(1, 2)) % 3
+            case "new export":
+                self.file = f"new-{self.file}"
+                rows.insert(0, self.text())
             case "model":
                 self.version = 1 - self.version
                 self.task.write_model(self.version)
@@ -155,14 +182,45 @@ class Week:
                 self.run("--expires-h", self.random.uniform(0.5, 2) / 3600)
             case "detach":
                 self.run("--detach")
+            case "local" | "notebook":
+                self.run_here(kind)
+
+    def run_here(self, kind):
+        """Compute the first half of the rows without the project."""
+        task, count = self.task, len(self.rows) // 2
+        with self.calendar():
+            if kind == "local":
+                options = "--limit", count, "--output", "here.parquet", *task.options[self.option]
+                command(task.name, "model", self.file, "--column", "text", "--local", *options)
+            else:
+                with Client.local() as client:
+                    method, keywords = getattr(client, task.name), task.keywords[self.option]
+                    method("model", self.rows[:count], output="here.parquet", **keywords)
+        assert pq.read_table("here.parquet")[task.column].to_pylist() == [
+            task.expected(text, self.version, self.option) if text else None
+            for text in self.rows[:count]
+        ]
+        self.local |= {row for text in self.rows[:count] if text for row in self.answered(text)}
+
+    def answered(self, text):
+        """Return the rows that a result for ``text`` answers."""
+        return {(self.version, one, text) for one in self.task.equal_options(text, self.option)}
+
+    @contextmanager
+    def calendar(self):
+        """A model's first run is in January, and its others in June."""
+        now = datetime(2027, 6 if self.version in self.begun else 1, 15, tzinfo=UTC)
+        with patch("p2pfleet.jobs.tasks.generate.chat_template.datetime", now=lambda: now):
+            yield
+        self.begun.add(self.version)
 
     def run(self, *more, midway=None):
         """Run the command, and check that it publishes no row that had a settled result."""
         settled, known = self.settled(), set(self.jobs)
         output = () if "--detach" in more else ("--output", "drive/out.parquet")
         options = "--column", "text", "--own-cores", 0, *self.task.options[self.option]
-        with once_computed(self.random.random(), midway):
-            done = invoke(self.task.name, "model", "in.csv", *options, *output, *more)
+        with once_computed(self.random.random(), midway), self.calendar():
+            done = invoke(self.task.name, "model", self.file, *options, *output, *more)
         print(done.output)
         assert "Internal error" not in done.output
         if self.node.client.alive():
@@ -170,8 +228,10 @@ class Week:
             # index. Removing nothing waits for that part.
             self.node.client.call("remove", jobs=[])
         for index in Path("data/submitted").glob("*.rows.arrow"):
-            self.jobs.setdefault(index.name[:64], list(self.computed(index)))
+            if index.name[:64] not in self.jobs:
+                self.jobs[index.name[:64]] = list(self.computed(index))
         sent = [row for job in self.jobs.keys() - known for _, row in self.jobs[job]]
+        sent = [row for row in sent if row[1] == self.option]
         assert not settled.intersection(sent), "settled rows were computed again"
         assert len(sent) == len(set(sent)), "equal rows were computed twice"
         return done
@@ -181,12 +241,12 @@ class Week:
             texts = rows.columns["text"].to_pylist()
             for item, text in zip(rows.units.to_pylist(), texts, strict=True):
                 if item is not None:
-                    yield item, (self.version, self.option, text)
+                    yield from ((item, row) for row in self.answered(text))
 
     def settled(self):
         with closing(sqlite3.connect("file:data/node.sqlite?mode=ro", uri=True)) as store:
             units = set(store.execute(SETTLED))
-        found = set()
+        found = set(self.local)
         for job, rows in self.jobs.items():
             if layout := JobNote.read(Path("data/submitted"), job).layout:
                 name, batch = bytes.fromhex(job), layout.batch or 1
@@ -199,9 +259,12 @@ class Week:
             (at, text, task.expected(text, self.version, self.option) if text else None)
             for at, text in enumerate(texts)
         ], "the table is not that of a fresh run"
-        assert {(self.version, self.option, text) for text in texts if text} <= self.settled()
+        needed = {(self.version, self.option, text) for text in texts if text}
+        assert needed <= self.settled()
         checked = command("verify", "drive/out.parquet")
-        assert checked["voters"], "one trusted volunteer can decide all rows"
+        assert checked["voters"] or self.local.issuperset(needed), (
+            "one trusted volunteer can decide all rows"
+        )
         assert checked["basis"] == command("job", "show", checked["job"])["basis"]
 
 
@@ -215,8 +278,8 @@ def once_computed(share, act):
         if waiting and (reached or job["state"] == "expired"):
             waiting.pop()()
 
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("p2pfleet.cli.progress.JobProgress.update", update)
+    with pytest.MonkeyPatch.context() as patches:
+        patches.setattr("p2pfleet.cli.progress.JobProgress.update", update)
         yield
     assert not waiting
 
@@ -243,9 +306,10 @@ def node(net, tmp_path, monkeypatch):
 
 
 CHANGES = "append", "correct", "delete", "shuffle", "repeat", "unreadable", "option", "model"
+CHANGES += "option", "new export"
 MISHAPS = (
     "interrupt", "interrupt", "kill", "kill", "sort midway", "unwritable", "limit", "failures",
-    "expire", "detach", "sleep", "full disk", "none",
+    "expire", "detach", "sleep", "full disk", "none", "local", "local", "notebook", "notebook",
 )  # fmt: skip
 
 
@@ -273,8 +337,8 @@ def test_a_key_without_the_token_limit_is_noticed(node, monkeypatch):
     from p2pfleet.jobs.tasks.generate import units
 
     def without_limit(text, key_of=units.key_of):
-        tokens, (_, *settings), noise = json.loads(text)
-        return key_of(json.dumps([tokens, settings, noise]).encode())
+        tokens, (limit, *settings), noise = json.loads(text)
+        return key_of(json.dumps([tokens, limit is None, settings, noise]).encode())
 
     monkeypatch.setattr(units, "key_of", without_limit)
     week = Week(3, node)

@@ -1,8 +1,6 @@
 """Tasks that reuse rows: their bound, their ways out, and what they must not reuse."""
 
-import csv
 from contextlib import ExitStack
-from itertools import product
 from pathlib import Path
 
 import numpy as np
@@ -18,12 +16,10 @@ from tests.e2e.jobs.test_parts import paused
 from tests.e2e.jobs.test_ways_out import poison
 from tests.e2e.local import publisher, running_testnet
 from tests.jobs.tasks import tiny
-from tests.reuse.commands import command, invoke
+from tests.reuse.commands import TEXTS, assert_right, causes, command, embed, invoke, vectors
 from tests.reuse.test_ordinary_week import once_computed
 
 pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore:model has no modules")]
-
-TEXTS = [" ".join(words) for words in product(tiny.WORDS[5:9], repeat=5)]
 
 
 @pytest.fixture(scope="module")
@@ -39,22 +35,6 @@ def node(net, tmp_path, monkeypatch):
     tiny.text_model(Path("model"))
     with publisher(tmp_path / "data", net.network) as running:
         yield running
-
-
-def embed(texts, *options, output="out.parquet", code=0):
-    with Path("in.csv").open("w", newline="") as file:
-        csv.writer(file).writerows([("id", "text"), *enumerate(texts)])
-    options = "--column", "text", "--output", output, *options
-    return command("embed", "model", "in.csv", *options, code=code)
-
-
-def vectors(file="out.parquet"):
-    return pq.read_table(file)["embedding"].to_pylist()
-
-
-def assert_right(found, texts):
-    expected = [tiny.unit(tiny.tokens_of(text).mean(0)) for text in texts]
-    np.testing.assert_allclose(found, expected, atol=1e-5)
 
 
 def interrupted(*arguments, **options):
@@ -233,3 +213,38 @@ def test_results_that_await_their_checks_survive_a_restart_and_a_cancel(net, nod
             job = embed(TEXTS, "--batch", 2, code=ExitCode.NO_NODE)["job"]["id"]
         node.start()
         assert command("job", "cancel", job)["rows"]["settled"] > 50
+
+
+def test_a_project_takes_only_its_rows_from_a_local_run_and_tells_no_peer(node, net):
+    embed(TEXTS[:80], "--local", "--name", "secret", "--purpose", "secret")
+    texts = TEXTS[120:0:-3]
+    done = embed(texts, output="folder")
+    assert done["reused"] == 26
+    (copy,) = (part["job"] for part in done["job"]["parts"] if part["reused"])
+    checked = command("verify", "folder")
+    assert (checked["basis"]["rows"]["own"], checked["voters"] > 0) == (26, True)
+    assert sum(len(np.load(one)["embedding"]) for one in Path("folder/outputs").iterdir()) == 40
+    assert b"secret" not in b"".join(one.read_bytes() for one in Path("data").glob("node.sqlite*"))
+
+    command("kept", "remove", "--all")
+    node.kill()
+    node.start()
+    again = embed(texts + TEXTS[:1])
+    assert again["reused"] == 40
+    assert_right(vectors(), texts + TEXTS[:1])
+    command("job", "report", again["job"]["id"], "--html", "report.html")
+    assert command("verify", "report.html")["basis"] == again["basis"]
+    for peer in net.network.parent.glob("node-*/*.sqlite*"):
+        assert bytes.fromhex(copy) not in peer.read_bytes()
+
+    command("job", "remove", done["job"]["id"], again["job"]["id"])
+    assert not list(Path("data/submitted").iterdir())
+
+
+def test_a_local_run_takes_what_this_machine_computed_for_a_project(net):
+    embed(TEXTS[:10], "--audit", 0, "--quorum", 2)
+    with paused(net):
+        embed(TEXTS[10:30], "--own-cores", 1)
+    done = embed(TEXTS[:30], "--local")
+    assert (done["reused"], causes(done)) == (20, ["in_project"])
+    assert_right(vectors(), TEXTS[:30])

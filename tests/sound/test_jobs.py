@@ -13,10 +13,10 @@ import pysubs2
 import pytest
 
 from p2pfleet import Client
+from p2pfleet.adapters.inputs.evidence import stated_of
 from p2pfleet.adapters.outputs.output_guard import sha256_of
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.jobs.convert import Converter, find_model
-from p2pfleet.jobs.results.file_evidence import signed_sha256
 from p2pfleet.jobs.tasks import prepare_task
 from p2pfleet.jobs.tasks.classify import Classify
 from p2pfleet.jobs.tasks.transcribe import Transcribe
@@ -265,7 +265,7 @@ def test_a_repeated_command_keeps_edits_and_a_limit_keeps_the_full_results(tmp_p
     assert local.document(*command, "--limit", "1")["limit"] == 1
     assert {row["file"] for row in table(tmp_path / "t.table.csv")} == {"0.wav"}
     assert {row["file"] for row in table(tmp_path / "t.table.kept-1.csv")} == {"0.wav", "1.wav"}
-    assert signed_sha256(tmp_path / "t.table.csv.evidence") == sha256_of(tmp_path / "t.table.csv")
+    assert stated_of(tmp_path / "t.table.csv").sha256 == sha256_of(tmp_path / "t.table.csv")
     assert edited.read_text() == "mine"
     for name in ("t", "t.kept-1", "t.table.kept-1.csv"):
         local.document("verify", tmp_path / name)

@@ -19,6 +19,7 @@ from p2pfleet.jobs.convert import Converter, whisper_graph
 from p2pfleet.jobs.convert.proof import Mismatch, _same_tokens
 from p2pfleet.jobs.results.unfinished import EarlierTasks
 from p2pfleet.jobs.submit.fitting_bench import DEFAULT_NODE, FittingBench
+from p2pfleet.jobs.submit.job_model import JobModel
 from p2pfleet.jobs.submit.limits import Usage, fitted
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.tasks import prepare_task
@@ -270,7 +271,7 @@ def test_the_earlier_conversion_is_used_only_to_resume_its_job(
 def test_the_time_limit_allows_for_windows_that_take_many_passes(model):
     request, limits = SubmitRequest("m", (), "job"), []
     for name in ("vad.onnx", "model.onnx"):
-        bench = FittingBench((model / name).read_bytes(), request, None, DEFAULT_NODE)
+        bench = FittingBench(JobModel((model / name).read_bytes()), request, None, DEFAULT_NODE)
         limits += (
             fitted(request, bench.usage | Usage(cpu_ms=ms)).cpu_s for ms in (15_000, 600_000)
         )

@@ -151,10 +151,11 @@ def ask_registry(url: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def ask_hub(url: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    from huggingface_hub import close_session, constants
+    from huggingface_hub import constants, utils
 
     from p2pfleet.adapters.models import hub
 
+    close_session = getattr(utils, "close_session", None) or utils.reset_sessions  # before 1.0
     monkeypatch.setattr("p2pfleet.system.owns_process", True)
     monkeypatch.setattr(constants, "ENDPOINT", url)
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)

@@ -7,6 +7,10 @@ tables may differ in their columns. The first three columns of a stream are the 
 position in that unit and its error; the input's columns follow. The schema's metadata holds the
 table's name and the task. If it says ``references``, three more columns precede the input's: the
 ``source``, ``unit`` and ``repeat`` of each :class:`Reference`. Such a row's first column is empty.
+
+Any other metadata, of the schema or of a field, is the input's (see ``column_metadata``). It is
+optional: releases up to 0.5.0 neither write nor read it. The task ``true`` stands for that of the
+stream before, since it may hold a tokenizer; those releases take the task from the first stream.
 """
 
 from __future__ import annotations
@@ -182,7 +186,7 @@ class RowIndexWriter:
     def __init__(self, path: Path, task: Mapping[str, Any] | None = None) -> None:
         self.path = path
         self.count = 0
-        self._task = task
+        self._task, self._written_task = task, ""
         self._part = path.with_name(f".{path.name}.{secrets.token_hex(8)}.part")
         self._file: IO[bytes] | None = None
         self._stream: pa.ipc.RecordBatchStreamWriter | None = None
@@ -257,20 +261,24 @@ class RowIndexWriter:
                 pa.array([one is not None and one.repeat for one in references]),
             )
         fields = [pa.field(f"p2pfleet.{at}", one.type) for at, one in enumerate(own)]
-        about = json.dumps(
-            {"source": printable(source), "task": self._task, "references": bool(references)}
-        )
-        schema = pa.schema([*fields, *columns.schema], {_KEY: about})
+        schema = pa.schema([*fields, *columns.schema])
         with self._writing():
             if self._file is None:
                 flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
                 self._file = os.fdopen(open_file(self._part, flags), "wb")
             if self._stream is None or self._table != (source, schema):
                 self._end_table()
-                self._stream = pa.ipc.new_stream(self._file, schema)
+                about = {_KEY: self._about(source, bool(references))}
+                described = schema.with_metadata((columns.schema.metadata or {}) | about)
+                self._stream = pa.ipc.new_stream(self._file, described)
                 self._table = source, schema
             self._stream.write_batch(pa.record_batch([*own, *columns.columns], schema=schema))
         self.count += count
+
+    def _about(self, source: str, references: bool) -> str:
+        before, self._written_task = self._written_task, json.dumps(self._task)
+        task = True if self._task and before == self._written_task else self._task
+        return json.dumps({"source": printable(source), "task": task, "references": references})
 
     def _end_table(self) -> None:
         if self._stream is not None:
@@ -328,20 +336,24 @@ def read_row_index(path: Path) -> Iterator[IndexedRows]:
     require("pyarrow", "joining results to the rows of a table")
     import pyarrow as pa
 
+    task = None
     try:
         with pa.OSFile(os.fsencode(path)) as file:
             while file.tell() < file.size():
                 stream = pa.ipc.open_stream(file)
                 about = json.loads((stream.schema.metadata or {})[_KEY])
+                task = task if about["task"] is True else about["task"]
                 own = _OWN_COLUMNS * (2 if about.get("references") else 1)
+                theirs = {key: one for key, one in stream.schema.metadata.items() if key != _KEY}
                 for batch in stream:
                     columns = batch.select(range(own, batch.num_columns))
+                    columns = columns.replace_schema_metadata(theirs)
                     units, offsets, errors, *more = batch.columns[:own]
                     data = pa.nulls(len(units))
-                    if about["task"] and ROW_DATA in columns.schema.names:
+                    if task and ROW_DATA in columns.schema.names:
                         data, columns = columns[ROW_DATA], columns.drop_columns(ROW_DATA)
                     yield IndexedRows(
-                        about["source"], about["task"], units, offsets, errors, columns, data, more
+                        about["source"], task, units, offsets, errors, columns, data, more
                     )
     except (OSError, ValueError, KeyError) as error:
         raise P2pfleetError(

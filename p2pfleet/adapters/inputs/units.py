@@ -24,6 +24,7 @@ import msgspec
 from p2pfleet.adapters.inputs.bundle_file import SUFFIX, read_bundles
 from p2pfleet.adapters.inputs.bundles import Array, BundleEncoder, bundle_from_arrays
 from p2pfleet.adapters.inputs.casting import ignore
+from p2pfleet.adapters.inputs.evidence import stated_of
 from p2pfleet.adapters.inputs.file_state import FileState, file_state, unchanged
 from p2pfleet.adapters.inputs.files import MAX_INPUT_BYTES, holds_table, open_input_file
 from p2pfleet.adapters.inputs.reading import StoredArray, in_memory, naming, read_rows
@@ -114,6 +115,12 @@ def units_from_files(
                 check_no_table(sheet, header, str(path))
                 yield from _array_units(path, signature, split, max_bytes, note)
 
+    paths = list(paths)
+    if 0 < len(results := [one for one in paths if stated_of(one).sha256]) < len(paths):
+        warn(
+            f"{printable(str(results[0]))} holds results of p2pfleet, but is read as an input. "
+            "If that is wrong, move it away."
+        )
     # All states come first: a row may be moved from a file that was read to one that was not.
     for path, state in [(path, file_state(path)) for path in paths]:
         stem = "" if path.suffix == SUFFIX else printable(path.stem)

@@ -4,30 +4,29 @@ from __future__ import annotations
 
 import json
 import re
-import sys
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from typing import Any, NamedTuple
 from urllib.parse import quote, unquote
 
-from huggingface_hub import constants, errors, get_hf_file_metadata, hf_hub_download, hf_hub_url
+from huggingface_hub import constants, errors, get_hf_file_metadata, hf_hub_url
 from huggingface_hub.utils import (
     build_hf_headers,
     hf_raise_for_status,
     http_backoff,
     validate_repo_id,
 )
-from huggingface_hub.utils.tqdm import tqdm
 
 from p2pfleet import system
+from p2pfleet.adapters.models.cache import cached, side_files_of
+from p2pfleet.adapters.models.hub_client import download_file, use_our_roots
 from p2pfleet.adapters.models.hub_errors import InvalidListing, outage, refusal
 from p2pfleet.adapters.models.layout import ModelSource, choose_file, listed, onnx_files
-from p2pfleet.adapters.models.reading import check_size, check_weights, read_file
-from p2pfleet.adapters.models.side_files import is_inside, side_file_names
+from p2pfleet.adapters.models.reading import check_size, check_weights
+from p2pfleet.adapters.models.side_files import is_inside
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.durable_file import replace_file
-from p2pfleet.system.tls import client_context
 
 _SPEC = re.compile(
     r"hf:/*(?:models/)?([^/@]+(?:/[^/@]+)?)"
@@ -58,11 +57,6 @@ class _Reference(NamedTuple):
     file: str
 
 
-class _NoProgress(tqdm):  # type: ignore[misc]
-    def __init__(self, *args: Any, **options: Any) -> None:
-        super().__init__(*args, **options | {"disable": True})
-
-
 class HubRepository:
     """One commit of a model on the hub: a :class:`Repository` that downloads what is asked for.
 
@@ -75,14 +69,20 @@ class HubRepository:
         self._reference, self._progress = reference, progress
         self._outage: Exception | None = None
         if system.owns_process:
-            _use_our_roots()
+            use_our_roots()
         name = quote(f"{reference.repository}@{reference.revision}", safe="")
         record = Path(constants.HF_ASSETS_CACHE, "p2pfleet", f"{name}.json")
-        try:
+
+        def ask() -> Any:
             listing = _listing(reference)
             with suppress(OSError, P2pfleetError):  # the cache may be read-only
                 record.parent.mkdir(parents=True, exist_ok=True)
                 replace_file(record, json.dumps(listing).encode())
+            return listing
+
+        try:
+            # A branch is looked up once, so all calls of a local client use the same commit.
+            listing = cached("listing", (constants.ENDPOINT, record), ask, room=64)
         except Exception as error:  # the client also raises the errors of its HTTP library
             self._outage = error
             if refused := refusal(reference.repository, reference.revision, error):
@@ -106,12 +106,12 @@ class HubRepository:
     def fetch(self, file: str) -> Path:
         """Return ``file`` in the cache, downloading it if necessary."""
         try:
-            path = hf_hub_download(
+            path = download_file(
                 self._id,
                 file,
                 revision=self._commit,
                 local_files_only=self._outage is not None,
-                tqdm_class=None if self._progress else _NoProgress,
+                progress=self._progress,
             )
         except Exception as error:  # the client also raises its HTTP and Xet libraries' errors
             cause = self._outage or error
@@ -162,22 +162,6 @@ def open_repository(spec: str, *, progress: bool) -> HubRepository:
     if reference.file:
         raise usage_error(f"{spec} names a file.", f"Name the model as {reference.spec}")
     return HubRepository(reference, progress)
-
-
-def _use_our_roots() -> None:
-    """Replace the hub's default client, for the whole process, with one that has our roots."""
-    _http: Any = sys.modules.get("huggingface_hub.utils._http")
-    in_use = getattr(_http, "_GLOBAL_CLIENT_FACTORY", None)
-    if in_use is None or in_use is not getattr(_http, "default_client_factory", None):
-        return
-
-    def client() -> Any:
-        with _http.default_client_factory() as usual:  # of httpx or httpx2, by version
-            kept = ("event_hooks", "follow_redirects", "timeout")
-            options = {name: getattr(usual, name) for name in kept}
-        return type(usual)(verify=client_context(), **options)
-
-    _http.set_client_factory(client)
 
 
 def _parse(spec: str) -> _Reference:
@@ -239,7 +223,7 @@ def _choose(reference: _Reference, repository: HubRepository) -> str:
 
 def _side_files(onnx: Path, chosen: str) -> list[str]:
     folder = PurePosixPath(chosen).parent
-    return [str(folder / name) for name in side_file_names(read_file(onnx)) if is_inside(name)]
+    return [str(folder / name) for name in side_files_of(onnx)]
 
 
 def _companions(files: Collection[str], chosen: str) -> list[str]:

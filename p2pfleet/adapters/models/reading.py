@@ -15,6 +15,7 @@ from p2pfleet.adapters.models.tied_embeddings import gather_before_transpose
 from p2pfleet.adapters.models.zipmap import without_zipmap
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.model.job import MAX_WEIGHT_BLOB_BYTES, MAX_WEIGHT_BLOBS
+from p2pfleet.core.model.notes import PACKING, Note
 
 MAX_MODEL_BYTES = 2 * 2**30
 """The limit of a protobuf message."""
@@ -99,7 +100,7 @@ def read_parts(
         return _join(path, pieces), weights, notes
     how = f"({size / 2**20:,.0f} MiB) travel beside the model and count in its memory limit"
     note = f"the weights in {', '.join(names[:_SHOWN_FILES])}{more} {how}"
-    return _join(path, pieces), weights, (note, *notes)
+    return _join(path, pieces), weights, (Note(note, PACKING), *notes)
 
 
 def read_file(path: Path) -> bytes:

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import hashlib
 import secrets
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import cast
 
 from p2pfleet.adapters.models.editor import GRAPH_INITIALIZER, RAW_DATA, GraphEditor
 from p2pfleet.adapters.models.protobuf import BadMessage, Field, Piece, nested, size_of
+from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.wire.weights_range import MIN_WEIGHTS_BYTES, trailer
 
 _MIN_TENSOR_BYTES = 2**14
@@ -23,23 +24,30 @@ Buffers = list[bytes | memoryview]
 class Skeleton:
     """A model whose large initialisers have a placeholder instead of their raw data.
 
+    :meth:`fill` frees those tensors. A further call gets the model again from ``reread``.
+
     Attributes:
         data: That model. A malformed one keeps its bytes.
     """
 
-    def __init__(self, model: bytes) -> None:
-        self._aside: dict[bytes, memoryview] = {}
+    def __init__(self, model: bytes, reread: Callable[[], bytes]) -> None:
+        self._reread, self._mark = reread, secrets.token_bytes(16)
+        self._aside: dict[bytes, memoryview] | None
+        self.data, self._aside = self._split(model)
+
+    def _split(self, model: bytes) -> tuple[bytes, dict[bytes, memoryview]]:
+        aside: dict[bytes, memoryview] = {}
         try:
             editor = GraphEditor(model)
             for tensor in editor.each(GRAPH_INITIALIZER):
                 raw = list(tensor.each(RAW_DATA))
                 if len(raw) == 1 and len(content := _content(raw[0])) >= _MIN_TENSOR_BYTES:
-                    placeholder = secrets.token_bytes(16)
-                    self._aside[placeholder] = content
+                    placeholder = b"%b%d" % (self._mark, len(aside))
+                    aside[placeholder] = content
                     editor.changes[tensor.head] = _with_content(tensor, raw[0], placeholder)
-            self.data = b"".join(_buffers(editor.pieces())) if self._aside else model
+            return b"".join(_buffers(editor.pieces())) if aside else model, aside
         except BadMessage:
-            self.data, self._aside = model, {}
+            return model, {}
 
     def fill(self, edited: bytes, initializers: int) -> Buffers:
         """Put the tensors back into the first ``initializers`` of the ``edited`` skeleton.
@@ -50,20 +58,26 @@ class Skeleton:
 
         Raises:
             BadMessage: The edited skeleton has too many fields.
+            P2pfleetError: The model had to be read again, and has another graph now.
         """
+        aside, self._aside = self._aside, None
+        if aside is None:
+            data, aside = self._split(self._reread())
+            if data != self.data:
+                raise P2pfleetError("the model has changed while it was read.", "Try again.")
         try:
             editor = GraphEditor(edited)
         except BadMessage:
-            if self._aside:
+            if aside:
                 raise
             return [edited]  # the sandbox explains it
         tensors, weights = editor.each(GRAPH_INITIALIZER)[:initializers], list[Piece]()
         for tensor in tensors:
-            for raw in tensor.each(RAW_DATA) if self._aside else ():
-                if content := self._aside.get(bytes(_content(raw))):
+            for raw in tensor.each(RAW_DATA) if aside else ():
+                if content := aside.get(bytes(_content(raw))):
                     editor.changes[tensor.head] = _with_content(tensor, raw, content)
             weights += editor.changes.get(tensor.head, [tensor.whole()])
-        assert len(editor.changes) == len(self._aside)
+        assert len(editor.changes) == len(aside)
         model, length = _buffers(editor.pieces()), sum(map(size_of, weights))
         if length >= MIN_WEIGHTS_BYTES:
             stop = sum(map(len, model)) - (len(edited) - tensors[-1].stop)

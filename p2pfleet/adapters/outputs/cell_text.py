@@ -9,9 +9,9 @@ import msgspec
 import pyarrow as pa
 import pyarrow.compute as pc
 
-_FORMULA = r"^(?:[\t\r]|\s*[=+\-@])"
-# Also with a decimal comma, and the single dash that stands for a missing number.
-_NUMBER = r"^ *(?:-|[+-](?:\d[\d.,]*|[.,]\d+)(?:[eE][+-]?\d+)?%?) *$"
+from p2pfleet.adapters.inputs.apostrophes import guarded
+from p2pfleet.adapters.outputs.periods import is_period, period_text
+
 _NOT_FINITE = {"nan": '"NaN"', "inf": '"Infinity"', "-inf": '"-Infinity"'}
 _STRING_OR_NOT_FINITE = re.compile(r'"(?:[^"\\]|\\.)*+"|(NaN|-?Infinity)')
 _ENCODER = msgspec.json.Encoder(enc_hook=str)
@@ -84,18 +84,15 @@ def json_objects(names: list[str], columns: list[pa.Array]) -> pa.Array:
 def spreadsheet_text(array: pa.Array) -> pa.Array:
     """Return :func:`plain_text`, with an apostrophe before text that would run as a formula."""
     text = plain_text(array)
-    if _is_number(array.type) or pa.types.is_nested(array.type):
-        return text
-    formula = pc.and_not(
-        pc.match_substring_regex(text, _FORMULA), pc.match_substring_regex(text, _NUMBER)
-    )
-    return pc.if_else(formula, pc.binary_join_element_wise("'", text, ""), text)
+    return text if _is_number(array.type) or pa.types.is_nested(array.type) else guarded(text)
 
 
 def _decoded(array: pa.Array) -> pa.Array:
     """Remove dictionary encoding, and extension types that have no text of their own."""
     if pa.types.is_dictionary(array.type):
         array = array.dictionary_decode()
+    if is_period(array.type):
+        return period_text(array)
     if isinstance(array, pa.ExtensionArray) and not isinstance(
         array.type, pa.JsonType | pa.UuidType
     ):

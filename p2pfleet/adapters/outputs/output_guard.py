@@ -1,25 +1,27 @@
 """Replace earlier outputs without losing what the user has made of them.
 
 The cache folder has a small record of each path that was written. Whatever does not match its
-record is renamed instead of replaced, so a lost record costs at most a needless copy.
+record is renamed instead of replaced, so a lost record costs at most a needless copy. Beside a
+record lie the lock of its path, the names of its inputs, and which run wrote it.
 """
 
 from __future__ import annotations
 
 import hashlib
 import itertools
+import json
 import os
 import unicodedata
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
 
-from p2pfleet.core.errors import option
+from p2pfleet.core.errors import option, usage_error
 from p2pfleet.durable_file import make_folder, replacing
-from p2pfleet.system.files import cache_folder, replace
+from p2pfleet.system.files import after_fork, cache_folder, open_file, replace, try_lock
 
 NOTES_MAX = 5
 _REASONS = {
@@ -78,7 +80,7 @@ class OutputGuard:
         """Record what was just written to ``path``."""
         self._written.add(path)
         with suppress(OSError):
-            make_folder((record := _record_path(path)).parent)
+            make_folder((record := record_path(path)).parent)
             record.write_bytes(msgspec.json.encode(_Record(digest, self._limit)))
 
     def tell(self, kept: Kept) -> None:
@@ -133,7 +135,7 @@ class OutputGuard:
         self.make_room(path)
         path.unlink(missing_ok=True)
         with suppress(OSError):
-            _record_path(path).unlink()
+            record_path(path).unlink()
 
     @contextmanager
     def filling(self, folder: Path, suffix: str) -> Iterator[None]:
@@ -150,6 +152,72 @@ class OutputGuard:
                     self.remove(path)
         finally:
             self._folder = None
+
+
+_locks: set[int] = set()
+
+
+def _close_locks() -> None:
+    while _locks:
+        os.close(_locks.pop())
+
+
+after_fork(_close_locks)
+
+
+@contextmanager
+def claimed(path: Path | None, inputs: Iterable[Path] = ()) -> Iterator[None]:
+    """Be the only writer of ``path`` during the block, and record its ``inputs`` if it is written.
+
+    The lock ends with the process. If the cache folder has no locks, the block runs without one.
+
+    Raises:
+        P2pfleetError: Another command or call has claimed it.
+    """
+    if path is None:
+        yield
+        return
+    record, lock = record_path(path.resolve() if os.path.isdir(path) else path), -1
+    names = sorted(set(map(os.path.realpath, inputs)) - {os.path.realpath(path)})
+    before = _modified(path)
+    try:
+        try:
+            make_folder(record.parent)
+            _locks.add(lock := open_file(record.with_suffix(".lock"), os.O_RDWR | os.O_CREAT))
+            try_lock(lock)
+        except BlockingIOError:
+            raise usage_error(
+                f"another command or call is writing {path}.",
+                f"Wait until it ends, or choose another {option('output')}.",
+            ) from None
+        except OSError:
+            pass
+        yield
+        if names and _modified(path) != before:
+            with suppress(OSError):
+                record.with_suffix(".inputs").write_text(json.dumps(names), "ascii")
+    finally:
+        if lock in _locks:
+            _locks.remove(lock)
+            os.close(lock)
+
+
+def recorded_inputs(path: Path) -> list[str]:
+    """Return the real paths of the inputs that ``path`` was made from, if they are known."""
+    with suppress(OSError, ValueError, TypeError):
+        return list(map(str, json.loads(record_path(path).with_suffix(".inputs").read_bytes())))
+    return []
+
+
+def has_record(path: Path) -> bool:
+    """Whether p2pfleet has written to ``path``."""
+    return _recorded(path) is not None
+
+
+def _modified(path: Path) -> tuple[int, int] | None:
+    with suppress(OSError):
+        return path.stat().st_ino, path.stat().st_mtime_ns
+    return None
 
 
 def kept_path(path: Path, suffix: str = "") -> Path:
@@ -170,13 +238,14 @@ def _spelling(path: Path) -> str:
     return unicodedata.normalize("NFC", str(path)).casefold()
 
 
-def _record_path(path: Path) -> Path:
+def record_path(path: Path) -> Path:
+    """Return where the record of an output is. Other facts about it have a suffix."""
     name = os.fsencode(os.path.normcase(path.parent.resolve() / path.name))
     return cache_folder() / "written" / hashlib.sha256(name).hexdigest()[:32]
 
 
 def _recorded(path: Path) -> _Record | None:
     try:
-        return msgspec.json.decode(_record_path(path).read_bytes(), type=_Record)
+        return msgspec.json.decode(record_path(path).read_bytes(), type=_Record)
     except (OSError, msgspec.MsgspecError):
         return None

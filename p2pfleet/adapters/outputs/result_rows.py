@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
+from p2pfleet.adapters.inputs.carried import OF_SEVERAL
 from p2pfleet.adapters.inputs.reading import Refused
 from p2pfleet.adapters.inputs.row_index import (
     IndexedRows,
@@ -23,6 +24,7 @@ from p2pfleet.adapters.inputs.row_index import (
     printable,
     read_row_index,
 )
+from p2pfleet.adapters.outputs.input_columns import InputColumn, agreed
 from p2pfleet.adapters.outputs.output_spool import Cells, Integers, Mask, SpooledOutput
 
 if TYPE_CHECKING:
@@ -111,14 +113,6 @@ class ResultColumn:
     optional: bool = False
 
 
-@dataclass(slots=True)
-class InputColumn:
-    """A column of the input tables: its types in them, and how many rows have a value."""
-
-    types: list[pa.DataType] = field(default_factory=list)
-    values: int = 0
-
-
 @dataclass(frozen=True, slots=True)
 class Rows:
     """A batch of rows. ``numbers`` count the rows of all input tables, from 0.
@@ -176,6 +170,7 @@ class Join(ABC):
 
     Attributes:
         inputs: The input's columns that are carried over.
+        metadata: The metadata of their schema, as far as all tables agree.
         results: The columns of results.
         whole: The outputs that are stored whole in the first row of their item.
         by_input_row: Each row of an input table is exactly one row of the results.
@@ -198,6 +193,7 @@ class Join(ABC):
         self.outputs, self.job, self.note = outputs, job, note
         self.results: dict[str, ResultColumn] = {}
         self.inputs: dict[str, InputColumn] = {}
+        self.metadata: dict[bytes, bytes] = {}
         self.unusable: dict[int, str] = {}
         self._finished = next(iter(outputs.values())).items if outputs else np.zeros(0, np.int64)
         self.items = max(job.items, int(self._finished.max(initial=NONE)) + 1)
@@ -217,7 +213,7 @@ class Join(ABC):
         self._loose = np.flatnonzero(self._input_rows[:NONE] == 0)
         self.whole: set[str] = set()
         self.by_input_row = bool(self._sources)
-        self.named = len(self._sources) > 1
+        self.named = len(self._sources) > 1 or OF_SEVERAL in self.metadata
         self.count = int(self.sent.sum()) + self._unsent
         self.gaps = bool(self._unsent or not self.done[:NONE][wanted].all())
 
@@ -249,15 +245,14 @@ class Join(ABC):
         np.add.at(self.sent, items[sent], 1)
         self._unsent += int((~sent).sum())
         if self._sources[-1:] != [batch.source]:
+            self.metadata = agreed(self.metadata if self._sources else None, batch.columns.schema)
             self._sources.append(batch.source)
             self._first_items.append(NONE)
         if self._first_items[-1] == NONE and sent.any():
             self._first_items[-1] = int(items[sent].min())
-        for name, array in by_name(batch.columns).items():
-            column = self.inputs.setdefault(name, InputColumn())
-            column.values += len(array) - array.null_count
-            if array.type not in column.types:
-                column.types.append(array.type)
+        columns = zip(by_name(batch.columns).items(), batch.columns.schema, strict=True)
+        for (name, array), described in columns:
+            self.inputs.setdefault(name, InputColumn()).add(array, described)
 
     def _reject(self, reasons: Mapping[int, str]) -> None:
         """Treat these finished items as failed."""
@@ -311,12 +306,14 @@ def places_of(batch: IndexedRows) -> tuple[Integers, Integers]:
 
 def by_name(batch: pa.RecordBatch) -> dict[str, pa.Array]:
     """Return the columns by name, numbering a name that repeats."""
+    from p2pfleet.adapters.outputs.periods import with_periods
+
     names = batch.schema.names
     columns: dict[str, pa.Array] = {}
-    for name, array in zip(names, batch.columns, strict=True):
+    for name, array, described in zip(names, batch.columns, batch.schema, strict=True):
         free, number = name, 1
         while free in columns or (number > 1 and free in names):
             number += 1
             free = f"{name}_{number}"
-        columns[free] = array
+        columns[free] = with_periods(array, described)
     return columns

@@ -14,6 +14,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from p2pfleet.adapters.inputs.carried import bytes_of_rows
+from p2pfleet.adapters.inputs.column_metadata import collected
 from p2pfleet.adapters.inputs.row_index import ROW_DATA
 from p2pfleet.adapters.outputs.cell_text import json_objects, plain_text, spreadsheet_text
 from p2pfleet.adapters.outputs.output_spool import Cells
@@ -22,7 +24,6 @@ from p2pfleet.adapters.outputs.result_rows import (
     FILE,
     NONE,
     UNIT,
-    InputColumn,
     Join,
     Names,
     ResultColumn,
@@ -44,11 +45,17 @@ class _Table:
         self._inputs = names.of_inputs(join.inputs)
         unit = {} if self._unit is None else {self._unit: pa.int64()}
         file = {} if self._file is None else {self._file: pa.string()}
-        inputs = {self._inputs[name]: common_type(one) for name, one in join.inputs.items()}
+        rows, _ = join.row_counts() or (0, 0)
+        inputs = {self._inputs[name]: one for name, one in join.inputs.items()}
         results = {name: _type(one, join.gaps) for name, one in join.results.items()}
         # Without input columns the order is that of release 0.1.0, with the new columns last.
         types = file | inputs | results | unit if inputs else unit | results | file
-        self.schema = pa.schema({**types, self._error: pa.string()})
+        fields = [
+            one.described(name, rows) if name in inputs else pa.field(name, one)
+            for name, one in {**types, self._error: pa.string()}.items()
+        ]
+        gaps = {name for name, one in inputs.items() if one.values < rows}
+        self.schema = collected(fields, join.metadata if inputs else {}, gaps)
 
     def columns(self) -> Iterator[list[pa.Array]]:
         """Read batches of columns. The input's columns have the type of their own table."""
@@ -87,7 +94,7 @@ def write_parquet(stream: IO[bytes], join: Join) -> None:
         size = 0
         for batch in table.batches():
             group.append(batch)
-            size += batch.nbytes
+            size += bytes_of_rows(batch)
             if size >= _GROUP_BYTES or len(group) >= _GROUP_BATCHES:
                 writer.write_table(pa.Table.from_batches(group))
                 group, size = [], 0
@@ -143,23 +150,13 @@ def _delimited(table: _Table, delimiter: str) -> Iterator[str]:
 # ---- types -----------------------------------------------------------------------------------
 
 
-def common_type(column: InputColumn) -> pa.DataType:
-    """Return the type of an input column: text if tables disagree or Parquet cannot store it."""
-    types = [kind for kind in column.types if not pa.types.is_null(kind)] or [pa.null()]
-    if len(types) > 1:
-        return pa.string()
-    try:
-        pq.ParquetWriter(pa.BufferOutputStream(), pa.schema({"column": types[0]})).close()
-    except pa.ArrowException:
-        return pa.string()
-    return types[0]
-
-
 def converted(array: pa.Array, kind: pa.DataType) -> pa.Array:
-    """Convert a column to its :func:`common_type`."""
+    """Convert a column to the type that it has in the results."""
     if array.type == kind:
         return array
-    return pa.nulls(len(array), kind) if pa.types.is_null(array.type) else plain_text(array)
+    if array.null_count == len(array):
+        return pa.nulls(len(array), kind)
+    return array.cast(kind) if pa.types.is_dictionary(kind) else plain_text(array)
 
 
 def _type(column: ResultColumn, gaps: bool) -> pa.DataType:

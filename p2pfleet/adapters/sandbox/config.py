@@ -106,9 +106,9 @@ class SandboxConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             idle=self.idle,
             contrib_ops=self.contrib_ops,
             full_optimization=options.full_optimization,
-            decoding=None if options.decoding is None else _loop_terms(options.decoding),
+            decoding=None if options.decoding is None else loop_terms(options.decoding),
             weights_bytes=weights,
-            prepack=_prepacks(options),
+            prepack=prepacks(options),
         )
 
     def inspection_terms(self, limits: Limits, offset: int, model: StoredModel) -> ChildLimits:
@@ -146,13 +146,14 @@ def own_packed_bytes(model: bytes, options: RunOptions) -> int:
     if not (size := options.weights_bytes):
         return 0
     try:
-        admitted = admit(model, contrib_ops=True, weights_bytes=size, prepack=_prepacks(options))
+        admitted = admit(model, contrib_ops=True, weights_bytes=size, prepack=prepacks(options))
     except Refusal:  # the sandbox explains it
         return 0
     return admitted.packed_bytes
 
 
-def _prepacks(options: RunOptions) -> bool:
+def prepacks(options: RunOptions) -> bool:
+    """Whether a child makes a packed copy of separate weights."""
     checked = options.decoding is not None and options.decoding.gap_ppm > 0
     return checked and options.weights_bytes <= PREPACKED_MAX_BYTES
 
@@ -161,6 +162,7 @@ def _load_factor(weights_bytes: int) -> int:
     return 1 + weights_bytes // 2**28
 
 
-def _loop_terms(decoding: Decoding) -> tuple[int, tuple[int, ...], float, float, int]:
+def loop_terms(decoding: Decoding) -> tuple[int, tuple[int, ...], float, float, int]:
+    """Return a decoding as a child is told it."""
     temperature, top_p = decoding.temperature_ppm / 10**6, decoding.top_p_ppm / 10**6
     return decoding.max_tokens, decoding.end_tokens, temperature, top_p, decoding.seed

@@ -12,7 +12,7 @@ from typing import Any, Protocol, TypeVar
 import msgspec
 import trio
 
-from p2pfleet.adapters.sandbox.config import SandboxConfig
+from p2pfleet.adapters.sandbox.config import SandboxConfig, loop_terms
 from p2pfleet.adapters.sandbox.inside.terms import (
     CALL_UNITS_MAX,
     EXIT_MEMORY,
@@ -32,6 +32,7 @@ from p2pfleet.adapters.sandbox.replies import (
     parse_reply,
     shapes_of,
 )
+from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.ports.sandbox import (
     Execution,
     ExecutionFault,
@@ -126,6 +127,11 @@ class ChildJob(SandboxJob):
         assert not self._ran, "the child no longer has the model"
         shapes = shapes_of(inputs)
         return (await self._use(self._ask(Counted, self._load_ms, shapes, "count")))[0].work
+
+    async def set_decoding(self, decoding: Decoding) -> None:
+        """Change how further units are decoded; see the port."""
+        self._group = {}
+        await self._use(self._ask(Ready, self._unit_ms, loop_terms(decoding), "decoding"))
 
     async def execute_some(self, inputs: Sequence[bytes]) -> list[Execution]:
         """Run the first units; see the port. Those share a call that fit into its message."""

@@ -25,6 +25,7 @@ from p2pfleet.adapters.sandbox.interpreter import INSTALL_ADVICE
 from p2pfleet.adapters.sandbox.job import ChildJob
 from p2pfleet.adapters.sandbox.weights import Blobs, LocateBlob, ReadBlob, SharedWeights
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.model.ids import sha256
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.core.model.memory import UNSHARED, Family, Sharing
 from p2pfleet.core.model.needs import EVERY_NEED
@@ -103,6 +104,7 @@ class SandboxPool(Sandbox):
         self._server: ForkServer | None = None
         self._starting = trio.Lock()
         self._surveying = trio.Lock()
+        self._last_survey: dict[Hashable, tuple[int, bool]] = {}
         self._starts: deque[float] = deque(maxlen=_STARTS)
         self._jobs: set[ChildJob] = set()
         self._closed = False
@@ -153,13 +155,7 @@ class SandboxPool(Sandbox):
         try:
             terms = self._config.terms(limits, len(model), options)
             room = terms.memory_bytes - _LEAST_OWN_BYTES
-            async with self._surveying:
-                terms = terms._replace(survey=True, memory_bytes=_SURVEY_BYTES)
-                job, child = await self._start(None, model, terms, ())
-                try:
-                    packed_bytes, visible = await job.survey(), child.held_bytes() is not None
-                finally:
-                    job.kill()
+            packed_bytes, visible = await self._survey(model, terms)
         except ExecutionFault:
             return UNSHARED
         # p2pfleet's systemd unit hides children from the node, and limits the memory of all.
@@ -167,6 +163,19 @@ class SandboxPool(Sandbox):
             return UNSHARED
         once = 0 < packed_bytes <= room and await self._weights.has_files(options.weights)
         return Sharing(options.weights_bytes, packed_bytes // BLOCK * BLOCK if once else 0)
+
+    async def _survey(self, model: bytes, terms: ChildLimits) -> tuple[int, bool]:
+        """Return the size of the packed weights, and whether the node sees a child's memory."""
+        key = await trio.to_thread.run_sync(sha256, model), terms.weights_bytes, terms.prepack
+        async with self._surveying:
+            if key not in self._last_survey:
+                terms = terms._replace(survey=True, memory_bytes=_SURVEY_BYTES)
+                job, child = await self._start(None, model, terms, ())
+                try:
+                    self._last_survey = {key: (await job.survey(), child.held_bytes() is not None)}
+                finally:
+                    job.kill()
+            return self._last_survey[key]
 
     async def inspect(self, model: StoredModel, limits: Limits) -> ModelSignature:
         """Have a locked-down child map the model's file and admit it; see the port."""

@@ -165,6 +165,11 @@ def link_equal(
     return False
 
 
+def blob_path(root: Path, cid: Cid) -> Path:
+    """Return where the store at ``root`` has the blob ``cid``, if it has it."""
+    return _path_of(root / "blobs", cid)
+
+
 @lru_cache(maxsize=256)
 def _path_of(blobs: Path, cid: Cid) -> Path:
     digits = cid_sha256(cid).hex()

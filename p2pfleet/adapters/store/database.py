@@ -107,6 +107,13 @@ class Database:
             reader.execute("PRAGMA query_only = 1")
         return cls(path, kind, writer, reader)
 
+    @classmethod
+    def for_reading(cls, path: Path, kind: DatabaseKind) -> Database:
+        """Open another node's database in this thread, without checking or changing it."""
+        with _explained(path, kind):
+            connection = read_only(path)
+        return cls(path, kind, connection, connection)
+
     @contextmanager
     def transaction(self) -> Iterator[sqlite3.Connection]:
         """One transaction: durable when the block has ended, undone when it raises.
@@ -173,7 +180,7 @@ def check_database(path: Path, kind: DatabaseKind) -> None:
 def read_only(path: Path) -> sqlite3.Connection:
     """Connect to a database that a node may be using, without changing or migrating it."""
     # Unless it is immutable, even a reader leaves a log and its index beside the file.
-    mode = "mode=ro" if os.path.exists(log_path(path)) else "immutable=1"
+    mode = "mode=ro" if os.path.exists(log_path(path)) else "mode=ro&immutable=1"
     # SQLite takes no host in a URI, so a network share's name becomes part of the path.
     uri = re.sub(r"^file://(?=[^/])", "file:////", path.absolute().as_uri())
     return sqlite3.connect(f"{uri}?{mode}", uri=True)

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import click
 
+from p2pfleet.adapters.outputs.output_guard import claimed
 from p2pfleet.cli.hints import command
 from p2pfleet.cli.jobs import reattach
 from p2pfleet.cli.jobs.custody import custody_text, date_text
-from p2pfleet.cli.jobs.destination import FORMAT_NAMES, checked_destination
 from p2pfleet.cli.jobs.remove import remove
 from p2pfleet.cli.jobs.report import report
 from p2pfleet.cli.jobs.retry import retry
@@ -27,7 +27,8 @@ from p2pfleet.cli.jobs.waiting import outcome, succeeded, wait_for_job
 from p2pfleet.cli.options import located, parse_job_text
 from p2pfleet.cli.output import CommandFailed, Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.jobs.results.folder import FORMATS
+from p2pfleet.jobs.output_names import FORMAT_NAMES, FORMATS
+from p2pfleet.jobs.results.destination import checked_destination
 from p2pfleet.jobs.results.row_text import RowCount, expected_units
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S, is_over
 from p2pfleet.node.data_dir import DataDir
@@ -238,7 +239,8 @@ def results(
             raise
 
     advice = "The data folder keeps what was collected. Run the command again for the rest."
-    saved = with_job_node(output, place, body, advice)
+    with claimed(target.path):
+        saved = with_job_node(output, place, body, advice)
     over = is_over(with_retries(saved.job))
     complete = over and succeeded(saved.job)
     if not over:

@@ -7,7 +7,6 @@ they reuse rows. The folder of ``submit`` is kept only until its results are sav
 
 from __future__ import annotations
 
-import math
 import os
 import shutil
 from collections.abc import Callable, Iterator
@@ -31,30 +30,27 @@ from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.config.toml_file import write_file
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import sha256
+from p2pfleet.core.model.notes import OTHER_JOB, STOPPED_JOB, Note
 from p2pfleet.jobs.submit import legacy
-from p2pfleet.jobs.submit.request import VOLUNTEER_MEMORY_MB, SubmitRequest
-from p2pfleet.jobs.submit.submission import LEAST_LIMITS
+from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.node.data_dir import DataDir, make_folder
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.ports.control import Link
 from p2pfleet.runtime.replies.jobs import JobView, SubmitReply, with_retries
-from p2pfleet.system import usable_cores, usable_memory
 from p2pfleet.system.signals import KILL
 from p2pfleet.testnet.cluster import LocalNetwork
 from p2pfleet.testnet.kept import UNSAVED_DAYS, KeptFolder, Purpose, kept_folder, key_of
 from p2pfleet.testnet.kept_jobs import cancel_others, is_finished, trim
+from p2pfleet.testnet.local_nodes import (
+    local_terms,
+    node_limits,
+    set_up_alone,
+    size_here,
+    wants_volunteers,
+)
 
-MAX_VOLUNTEERS = 4
-SLOTS_A_VOLUNTEER = 8
-"""Up to this, more cores become more slots: every further node costs time and memory."""
-CONFIDENCE_VOLUNTEERS = 6
-"""With ``--confidence``, unknown volunteers need several votes for each unit."""
-DISK_MB = 2**20
-"""No quota in effect: kept folders have their own limit, and nodes notice a full disk."""
 EXPIRES_H = 14 * 24.0
 """The lifetime for ``submit``, and for tasks up to 0.4.0. Only an equal one resumes their jobs."""
-ALONE = "offline = true\nheard_days = 0\n"
-"""The further settings of a publisher without volunteers."""
 _NOT_THE_JOB = (
     "to",
     "anew",
@@ -70,28 +66,6 @@ _NOT_THE_JOB = (
 )
 
 
-def wants_volunteers(request: SubmitRequest) -> bool:
-    """Return whether a request has an option that means nothing without volunteers."""
-    asked = (request.quorum, request.confidence, request.replicas_max, request.shards)
-    return any(asked) or bool(request.ringers) or request.own_cores == 0
-
-
-def network_size(request: SubmitRequest, cores: int, memory_mb: int) -> tuple[int, int]:
-    """Return the number of nodes that compute a job, and the slots of each.
-
-    Without volunteers, that is the publisher. It gets the cores that the smallest job could use,
-    and its worker pool leaves out those for which the fitted memory does not suffice. Volunteers
-    have no pool in common, so each slot of theirs counts as the largest usual unit.
-    """
-    if not wants_volunteers(request):
-        fit = memory_mb // (request.memory_mb or int(LEAST_LIMITS["memory_mb"]))
-        return 1, max(1, min(request.own_cores or cores, cores, fit))
-    votes = CONFIDENCE_VOLUNTEERS if request.confidence else request.least_votes
-    fit = memory_mb // (request.memory_mb or VOLUNTEER_MEMORY_MB)
-    volunteers = max(votes, min(math.ceil(min(cores, fit) / SLOTS_A_VOLUNTEER), MAX_VOLUNTEERS))
-    return volunteers, max(1, min(math.ceil(cores / volunteers), fit // volunteers))
-
-
 @dataclass(frozen=True)
 class LocalRun:
     """The network of one command.
@@ -100,30 +74,29 @@ class LocalRun:
         place: The publisher's data folder.
         folder: The folder of all nodes.
         wait: Waits until the nodes are connected.
-        own_cores: How many cores the publisher gives the job.
+        alone: There are no volunteers.
         is_task: Later commands can reuse the rows.
     """
 
     place: DataDir
     folder: KeptFolder
     wait: Callable[[Output], None]
-    own_cores: int
+    alone: bool
     is_task: bool
 
     def terms(self, request: SubmitRequest) -> SubmitRequest:
         """Adapt a request to this network."""
         fixed = not self.is_task or self.folder.is_of_release
         hours = request.expires_h or (EXPIRES_H if fixed else None)
-        # Without volunteers nobody votes, and the rule would only make the batches smaller.
-        request = replace(request, weighted=request.weighted and wants_volunteers(request))
-        return replace(request, own_cores=self.own_cores, expires_h=hours, resume_completed=True)
+        return replace(local_terms(request), expires_h=hours)
 
     def publish(
         self, output: Output, asked: Submission, made: Outcome, start: Start, resume: bool
     ) -> JobView:
         """Run the job, or resume that of the interrupted command, and record what is kept."""
-        if self.folder.displaced and self.is_task and resume:
+        if self.folder.displaced and self.is_task and resume and not self.alone:
             output.note("another command is using this model's kept rows, so they are not reused")
+        is_new = not self.folder.record.jobs
         try:
             found = publish(output, asked, made, partial(self._start, output, start, resume))
         except BaseException as error:
@@ -149,16 +122,16 @@ class LocalRun:
                 self.folder.keep(made.job, saved=ended)
                 if self.folder.make_room() is not None:
                     with_job_node(output, self.place, partial(trim, self.folder))
+            if is_new or asked.verbose:
+                output.note(f"rows kept for reuse in {self.folder.whereabouts()}")
         elif succeeded(found) or not found["settled"]:
             self.folder.release()
         return found
 
     def tell_kept(self, output: Output, asked: Submission, made: Outcome) -> None:
-        """Say what stays on disk. Call it once the nodes have ended."""
-        if self.is_task:
-            output.note(f"rows kept for reuse in {self.folder.whereabouts()}")
-        elif self.folder.is_interrupted:
-            if self.own_cores and asked.to:
+        """Say what an unfinished ``submit`` leaves on disk. Call it once the nodes have ended."""
+        if not self.is_task and self.folder.is_interrupted:
+            if self.alone and asked.to:
                 retry = command(
                     self.place, "job", "retry", made.job[:12], "--output", asked.to.path
                 )
@@ -175,10 +148,11 @@ class LocalRun:
         was_used = bool(self.folder.record.jobs)
         self.folder.keep(answer["job"])
         for other in await cancel_others(link, answer["job"]) if was_used else ():
-            # The node has said that it goes on.
-            answer["notes"] = [one for one in answer["notes"] if f"cancel {other[:12]}" not in one]
+            stale = OTHER_JOB, {"job": other}  # the node has said that it goes on
+            answer["notes"] = [one for one in answer["notes"] if (one.kind, one.fields) != stale]
             if self.is_task:
-                output.note(f"note: stopped the unfinished job {other[:12]}; its checked rows stay")
+                text = f"stopped the unfinished job {other[:12]}; its checked rows stay"
+                answer["notes"].append(Note(text, STOPPED_JOB, job=other))
         return answer
 
 
@@ -191,29 +165,23 @@ def local_run(
     The nodes of an interrupted command are started again with their data. Errors in the block say
     how to resume a job, and suggest no command that needs the network.
     """
-    memory_mb = usable_memory().total // 2**20
-    nodes, slots = network_size(request, usable_cores(), memory_mb)
-    # The user owns these nodes, so they accept any job that the machine can hold. Groups of
-    # prompts grow with the memory that they get, so the nodes divide it.
-    unit_mb = min(2**20, max(memory_mb // nodes, VOLUNTEER_MEMORY_MB, request.memory_mb or 0))
-    limits = f"memory_mb = {unit_mb}\nunit_cpu_s = 86400\ndisk_mb = {DISK_MB}\nmdns = false\n"
-    limits += f"total_memory_mb = {unit_mb}\n"
     with kept_folder(_purpose(request, is_task), interruptions) as folder:
         try:
             network = LocalNetwork(folder.path, lambda _: None)
             network.down(interruptions)  # the nodes of a killed command may still be ending
             place = DataDir(network.folder(0), None)
             if wants_volunteers(request):
+                nodes, slots = size_here(request)
+                limits = node_limits(nodes, request.memory_mb)
                 with _running(network, interruptions, nodes, slots, limits) as wait:
-                    yield LocalRun(place, folder, wait, request.own_cores or 0, is_task)
+                    yield LocalRun(place, folder, wait, False, is_task)
                 if is_task and folder.is_latest_saved:  # the publisher has all results
                     for volunteer in set(folder.path.glob("node-*")) - {folder.publisher}:
                         shutil.rmtree(volunteer, ignore_errors=True)
                     folder.forget_volunteers()
             else:
-                network.set_up_alone()
-                write_file(place.folder / NODE_FILE, limits + ALONE)
-                yield LocalRun(place, folder, lambda _: None, slots, is_task)
+                set_up_alone(network, request.memory_mb)
+                yield LocalRun(place, folder, lambda _: None, True, is_task)
         except (P2pfleetError, KeyboardInterrupt) as caught:
             stop = P2pfleetError("interrupted.", code=ExitCode.INTERRUPTED)
             error = caught if isinstance(caught, P2pfleetError) else stop

@@ -9,13 +9,13 @@ from contextlib import suppress
 from pathlib import Path
 from urllib.parse import quote, unquote_to_bytes
 
-from p2pfleet.cli.jobs.destination import Destination, unused_path
 from p2pfleet.cli.jobs.publication import Outcome, Submission
 from p2pfleet.cli.jobs.saving import Saved, saved_lines
 from p2pfleet.cli.jobs.session import with_job_node
 from p2pfleet.cli.jobs.waiting import succeeded
 from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.jobs.results.destination import Destination, unused_path
 from p2pfleet.jobs.results.row_text import ROW, RowCount, counted
 from p2pfleet.ports.control import Link
 from p2pfleet.runtime.replies.jobs import JOB, with_retries
@@ -68,7 +68,7 @@ def rescue_results(
             if not job.get("prepared", True) and not (asked.noun and "unpublished" in job):
                 total = f"the first {total}"
             output.note(f"saved the {done:,} of {total} that were computed")
-            for line in saved_lines(saved, None):
+            for line in saved_lines(saved, None, asked.shows_checks):
                 output.note(line)
 
 

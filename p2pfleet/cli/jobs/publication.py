@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 
 from p2pfleet.cli.hints import command
 from p2pfleet.cli.jobs.custody import CUSTODY_TIMEOUT_S, CustodyWait, date_text
-from p2pfleet.cli.jobs.destination import Destination
 from p2pfleet.cli.jobs.interrupt_prompt import InterruptPrompt
 from p2pfleet.cli.jobs.row_summary import row_summary
 from p2pfleet.cli.jobs.saving import (
@@ -25,10 +24,12 @@ from p2pfleet.cli.jobs.session import Stopped, with_embedded_node, with_running_
 from p2pfleet.cli.jobs.waiting import outcome, poll, succeeded, wait_for_job
 from p2pfleet.cli.output import CommandFailed, Output
 from p2pfleet.core.errors import Advice, ExitCode, P2pfleetError
+from p2pfleet.core.model.notes import PACKING, REUSED, VOTING, Note
 from p2pfleet.jobs.disk_need import disk_needs, disk_warnings
-from p2pfleet.jobs.results.folder import ARRAY_FORMATS, check_results_folder
-from p2pfleet.jobs.results.row_text import ROW, counted, is_plain, missed_bound
-from p2pfleet.jobs.submit.expiry import outlast_expiry
+from p2pfleet.jobs.output_names import ARRAY_FORMATS
+from p2pfleet.jobs.results.destination import Destination
+from p2pfleet.jobs.results.folder import check_results_folder
+from p2pfleet.jobs.results.row_text import ROW, counted
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.own_publishers import remember_publisher
@@ -43,6 +44,7 @@ from p2pfleet.runtime.replies.jobs import (
 )
 
 if TYPE_CHECKING:
+    from p2pfleet.api.task_run import Rate, Wait
     from p2pfleet.jobs.parts.preparation import Preparation
 
 
@@ -58,6 +60,7 @@ class Submission:
         wait: Wait for the end of the job. An embedded node always does, unless it detaches.
         detach: Let volunteers take over from this publisher.
         local: The data folder and the network end with the command.
+        alone: That network has no volunteers.
         task: A task, whose later parts are published while the command waits.
         verbose: For a task, also print the job's id and technical notes, and count units.
     """
@@ -69,6 +72,7 @@ class Submission:
     wait: bool = False
     detach: bool = False
     local: bool = False
+    alone: bool = False
     task: Preparation | None = None
     verbose: bool = False
 
@@ -76,6 +80,11 @@ class Submission:
     def plain(self) -> bool:
         """Whether to leave out the technical details."""
         return self.task is not None and not self.verbose
+
+    @property
+    def shows_checks(self) -> bool:
+        """Whether to speak of votes, audits and evidence."""
+        return self.verbose or not self.alone
 
     @property
     def noun(self) -> str | None:
@@ -109,6 +118,7 @@ class Outcome:
     job: str = ""
     first: str = ""
     warnings: list[str] = field(default_factory=list)
+    notes: list[Note] = field(default_factory=list)
     terms: TermsView = field(default_factory=TermsView)
     resumed: bool = False
     detached: bool = False
@@ -116,11 +126,12 @@ class Outcome:
     unfinished: set[Path] = field(default_factory=set)
 
     def tell(self, output: Output, warnings: Iterable[str], notes: Iterable[str]) -> None:
-        """Print findings, and keep the warnings for the JSON document."""
+        """Print findings, and keep them for the JSON document."""
         for text in warnings:
             self.warnings.append(text)
             output.note(f"warning: {text}")
         for text in notes:
+            self.notes.append(Note.of(text))
             output.note(f"note: {text}")
 
     async def save(self, link: Link, output: Output, asked: Submission, to: Destination) -> Saved:
@@ -135,7 +146,10 @@ class Outcome:
                 error.suggestion += f"   The results are kept: {results_command(asked.place, job)}"
             raise
         self.unfinished.discard(to.path.absolute())
-        if asked.local and "evidence" in saved.beside:  # verify does not know its data folder
+        if asked.task is not None and saved.rows is not None and to is asked.to:
+            asked.task.earlier.remember(job, saved.rows[0] - saved.rows[1])
+        if asked.alone or (asked.local and "evidence" in saved.beside):
+            # verify does not know its data folder.
             remember_publisher(saved.job["publisher"])
         return saved
 
@@ -194,11 +208,11 @@ class _Publication:
                 "resuming the job that was started earlier, with its results so far "
                 "(--anew: a new one)"
             )
-        self._findings(answer)
+        self.tell(answer["warnings"], answer["notes"])
         self._check_disk()
         found = None
         if not asked.detach and (asked.wait or self.embedded):
-            found = await self._wait(link)
+            found = await self._wait(link, answer)
         if found is None and (asked.detach or self.embedded):
             found = await self._detach(link)
         found = found or await JOB.call(link, job=made.job)
@@ -214,33 +228,40 @@ class _Publication:
         read = f": {counted(task.read, 'row')} read" if task else ""
         return f"checking the model and the inputs{read}"
 
-    async def _wait(self, link: Link) -> JobView | None:
-        """Publish the later parts and wait for all. Returns ``None`` if the user detaches."""
-        from p2pfleet.api.so_far import tell_so_far
-        from p2pfleet.jobs.parts.completion import complete
-        from p2pfleet.jobs.results.token_rate import TokenRate
-        from p2pfleet.system.nurseries import background
+    def tell(self, warnings: Iterable[str], notes: Iterable[Note]) -> None:
+        asked = self.asked
+        self.made.tell(self.output, warnings, ())
+        for note in notes:
+            summed_up = note.kind == REUSED and note.fields["whole"] and not asked.detach
+            technical = asked.plain and (note.kind == PACKING or summed_up)
+            if not technical and (asked.shows_checks or note.kind != VOTING):
+                self.made.tell(self.output, (), [note])
+            else:
+                self.made.notes.append(note)
 
-        asked, job, task = self.asked, self.made.job, self.asked.task
-        tokens = TokenRate(link, job, self.made.resumed)
-        ended = partial(
-            wait_for_job, link, job, self.output, asked.timeout_s, self._kept(), noun=asked.noun,
-            rate=tokens.text if task and task.first.decoding else None, local=asked.local,
+    def hint(self, text: str) -> None:
+        self.output.note(text)
+
+    async def ended(self, link: Link, rate: Rate | None = None) -> JobView:
+        asked = self.asked
+        return await wait_for_job(
+            link, self.made.job, self.output, asked.timeout_s, self._kept(), noun=asked.noun,
+            rate=rate, local=asked.local,
         )  # fmt: skip
-        if task is not None:
-            ended = partial(outlast_expiry, link, task.request, ended, self.output.note)
-        wait: Callable[[], Awaitable[JobView | None]] = ended
-        if not asked.local:  # otherwise there is nobody to detach to
-            wait = partial(self.prompt.wait, ended, partial(link.call, "cancel", job=job))
-        if task is None:
+
+    async def attend(self, link: Link, wait: Wait) -> JobView | None:
+        if self.asked.local:  # there is nobody to detach to
             return await wait()
-        async with background() as nursery:
-            to = asked.to.path if asked.to else None
-            nursery.start_soon(tell_so_far, link, asked.place.folder, job, to, self.output.note)
-            found = await complete(
-                link, task, job, wait, lambda _, answer: self._findings(answer),
-                lambda text: self.output.note(f"note: {text}"),
-            )  # fmt: skip
+        return await self.prompt.wait(wait, partial(link.call, "cancel", job=self.made.job))
+
+    async def _wait(self, link: Link, answer: SubmitReply) -> JobView | None:
+        """Publish the later parts and wait for all. Returns ``None`` if the user detaches."""
+        asked, job = self.asked, self.made.job
+        if asked.task is None:
+            return await self.attend(link, partial(self.ended, link))
+        from p2pfleet.api.task_run import run_task
+
+        found = await run_task(link, asked.task, answer, asked.place.folder, self)
         if found is None and not (await JOB.call(link, job=job)).get("prepared", True):
             raise P2pfleetError(
                 "interrupted before all rows were published.", asked.again, ExitCode.INTERRUPTED
@@ -267,10 +288,6 @@ class _Publication:
         needs = disk_needs(self.made.terms, asked.place.folder, to, form, first, asked.is_preparing)
         movable = ("output",) if asked.local else ("output", "data_dir")
         self.made.tell(self.output, disk_warnings(needs, *movable), ())
-
-    def _findings(self, answer: SubmitReply) -> None:
-        notes = (note for note in answer["notes"] if not self.asked.plain or is_plain(note))
-        self.made.tell(self.output, answer["warnings"], notes)
 
     def _kept(self) -> str:
         """Say what happens to the job if this command ends."""
@@ -313,12 +330,11 @@ def finish(output: Output, found: JobView, asked: Submission, made: Outcome) -> 
     """Print the job's state and the next step, and return the command's exit code."""
     saved, place = made.saved, asked.place
     whole = with_retries(found if saved is None else saved.job)
-    if asked.task is not None and is_over(whole):
-        made.tell(output, missed_bound(whole, asked.task.request.max_wrong), ())
     document = {
         "job": found,
         "output": None if saved is None else str(saved.path),
         "warnings": made.warnings + (saved.warnings if saved else []),
+        "notes": [note.as_json() for note in made.notes],
         "terms": made.terms,
         "resumed": made.resumed,
         **({"reused": found.get("reused", 0)} if asked.task else {}),
@@ -342,16 +358,16 @@ def finish(output: Output, found: JobView, asked: Submission, made: Outcome) -> 
         )
         return ExitCode.OK
     if noun is not None:
-        lines = row_summary(whole, saved, noun)
+        lines = row_summary(whole, saved, noun, checks=asked.shows_checks)
     else:
-        lines = [] if output.as_json else outcome(whole)
+        lines = [] if output.as_json else outcome(whole, asked.shows_checks)
         lines += [] if saved is None else missing_lines(saved)
     if precision := output.fields.get("precision"):
         lines.append(f"precision: {precision}")
     for line in lines:
         output.note(line)
     if saved is not None:
-        for line in saved_lines(saved, None if asked.local else place):
+        for line in saved_lines(saved, None if asked.local else place, asked.shows_checks):
             output.note(line)
     elif found["settled"] and not asked.local:
         output.note(f"get the results: {made.fetch_command(asked)}")

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from p2pfleet.cli.jobs.destination import FORMAT_NAMES, checked_destination
+from p2pfleet.adapters.outputs.output_guard import claimed
 from p2pfleet.cli.jobs.publication import Outcome, Submission, finish, publish
 from p2pfleet.cli.jobs.saving import check_for_job
 from p2pfleet.cli.jobs.session import check_used
@@ -15,6 +15,8 @@ from p2pfleet.cli.jobs.terms import term_option
 from p2pfleet.cli.options import located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.core.errors import ExitCode
+from p2pfleet.jobs.output_names import FORMAT_NAMES
+from p2pfleet.jobs.results.destination import checked_destination
 from p2pfleet.jobs.submit.keywords import request_from
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from p2pfleet.node.data_dir import DataDir
@@ -81,4 +83,5 @@ def retry(
             await check_for_job(link, place.folder, made.first, target)
         return await RETRY.call(link, job=job_id, changes=changes)
 
-    return finish(output, publish(output, asked, made, start), asked, made)
+    with claimed(target.path if target else None):
+        return finish(output, publish(output, asked, made, start), asked, made)

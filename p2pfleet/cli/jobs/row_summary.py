@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from p2pfleet.cli.jobs.saving import Saved
-from p2pfleet.jobs.results.row_text import ROW, RowCount, counted, one_signature_text, plain_bound
+from p2pfleet.core.model.bound_words import worded
+from p2pfleet.jobs.results.row_text import ROW, RowCount, counted, one_signature_text
 from p2pfleet.runtime.replies.jobs import JobView, with_retries
 
 REASONS_SHOWN = 3
@@ -12,12 +13,17 @@ WIDE_BOUND = 0.2
 
 
 def row_summary(
-    job: JobView, saved: Saved | None = None, noun: str = ROW, *, brief: bool = False
+    job: JobView,
+    saved: Saved | None = None,
+    noun: str = ROW,
+    *,
+    brief: bool = False,
+    checks: bool = True,
 ) -> list[str]:
     """Say how many rows have a result, how far they can be trusted, and why others have none.
 
     Returns nothing for a job that counts no rows. ``saved`` are its results, and ``noun`` is what a
-    row is called. A ``brief`` summary has only the counts.
+    row is called. A ``brief`` summary has only the counts, and one without ``checks`` no bound.
     """
     job = with_retries(job)
     rows, count = job["rows"], RowCount(noun)
@@ -39,10 +45,8 @@ def row_summary(
         return lines
     if reused := job.get("reused"):
         lines.append(f"reused: {counted(reused, noun)} of earlier runs (--anew reuses none)")
-    if job["settled"] and job["basis"]:
-        checks = plain_bound(job["basis"]["sentence"], noun)
-        # That count leaves out the wrong answers that were never certified.
-        lines.append(f"checks: {checks.replace(', none wrong', '') if 'caught' in job else checks}")
+    if checks and job["settled"] and job["basis"]:
+        lines.append(f"checks: {worded(job['basis'], noun, caught='caught' in job)}")
         if job["basis"]["wrong_share_max"] != 0 and _has_unused_rows(job):
             lines.append(
                 f"the checks also count earlier {noun}s that are not in this table, which widens "

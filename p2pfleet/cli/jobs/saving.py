@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Any
 
 from p2pfleet.cli.hints import command
-from p2pfleet.cli.jobs.destination import Destination
 from p2pfleet.cli.jobs.waiting import verify_command
 from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.jobs.results.destination import Destination
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.scratch import scratch_folder
@@ -108,17 +108,20 @@ def missing_lines(saved: Saved) -> list[str]:
     return []
 
 
-def saved_lines(saved: Saved, place: DataDir | None) -> list[str]:
-    """Say where the results are and how to check them. ``place`` is ``None`` if it is deleted."""
+def saved_lines(saved: Saved, place: DataDir | None, checks: bool = True) -> list[str]:
+    """Say where the results are, and with ``checks`` how to verify a file.
+
+    ``place`` is ``None`` if it is deleted.
+    """
     lines, evidence = [f"results: {saved.path}"], saved.beside.get("evidence")
     if not saved.job.get("prepared", True):
         lines.append("they end with the last published row, so verify calls them incomplete")
     elif saved.units is None:
-        publisher = saved.job["publisher"] if place is None else None
+        publisher = saved.job["publisher"] if place is None and checks else None
         lines.append(f"check them: {verify_command(saved.path, place, publisher)}")
-    elif evidence is not None and "table" in saved.beside:
+    elif checks and evidence is not None and "table" in saved.beside:
         lines.append(f"check their table: {verify_command(saved.beside['table'], place)}")
-    elif evidence is not None:
+    elif checks and evidence is not None:
         lines[-1] += f" (keep {evidence.name} with it)"
         lines.append(f"check them: {verify_command(saved.path, place)}")
     elif place is not None:

@@ -14,13 +14,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2pfleet.adapters.control.socket_path import SOCKET_NAME
+from p2pfleet.adapters.outputs.output_guard import claimed
 from p2pfleet.cli.jobs.convert import converter, yes_option
-from p2pfleet.cli.jobs.destination import (
-    FORMAT_NAMES,
-    Destination,
-    checked_destination,
-    unused_path,
-)
 from p2pfleet.cli.jobs.estimate import ask_capacity, show_estimate
 from p2pfleet.cli.jobs.publication import Outcome, Submission, finish, publish
 from p2pfleet.cli.jobs.terms import (
@@ -36,11 +31,18 @@ from p2pfleet.cli.output import Output
 from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.core.errors import usage_error
+from p2pfleet.jobs.output_names import FORMAT_NAMES
+from p2pfleet.jobs.own_outputs import OwnOutputs
+from p2pfleet.jobs.results.destination import (
+    Destination,
+    checked_destination,
+    unused_path,
+)
 from p2pfleet.jobs.results.folder import clear_staging
 from p2pfleet.jobs.submit.input_files import input_files, watched
 from p2pfleet.jobs.submit.keywords import check_complete, request_from, with_files
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
-from p2pfleet.jobs.submit.request import TERMS, SubmitRequest
+from p2pfleet.jobs.submit.request import TERMS, SubmitRequest, refused_by_strict
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.runtime.replies.jobs import SUBMIT
@@ -65,6 +67,7 @@ class JobSource:
         default_output: Where results go if they must be saved and ``--output`` is missing.
         always_saves: Wait and save the results even without ``--output`` or ``--local``.
         afterwards: Called when the wait is over. Returns warnings, such as on a changed input.
+        inputs: The files, folders and patterns that the command reads.
     """
 
     prepare: Callable[[ExitStack, Path, SubmitRequest, Converter], SubmitRequest | Preparation]
@@ -72,6 +75,7 @@ class JobSource:
     default_output: Path
     always_saves: bool = False
     afterwards: Callable[[], list[str]] = list
+    inputs: tuple[Path, ...] = ()
 
 
 @click.command(cls=PublishingCommand, epilog=EXIT_CODES)
@@ -140,11 +144,21 @@ def submit(
         from p2pfleet.jobs.convert import find_model
 
         found = find_model(model, None, convert)
-        return with_files(request, found.onnx, inputs, found.name)
+        return with_files(request, found.onnx, inputs if files == everything else files, found.name)
 
     default = unused_path(f"{Path(model).name.removesuffix('.onnx')}-results")
-    destination = partial(checked_destination, reads=input_files(inputs))
-    source = JobSource(prepare, destination, default, afterwards=watched(inputs))
+    own = OwnOutputs(inputs, (options["to"] or default).expanduser())
+    files = input_files(given := own.given(), own.without)
+    # The node lists a folder itself if it can, because very many names do not fit into a request.
+    everything, inputs = input_files(given), tuple(given)
+    if options["strict"] and own.warnings:
+        raise refused_by_strict(own.warnings)
+    for word, texts in ("note", own.notes), ("warning", own.warnings):
+        for text in texts:
+            output.note(f"{word}: {text}")
+    reads = [*files, *filter(Path.is_file, own.skipped)]
+    destination = partial(checked_destination, reads=reads)
+    source = JobSource(prepare, destination, default, afterwards=watched(files), inputs=inputs)
     return launch(output, place, source, **options)
 
 
@@ -188,6 +202,7 @@ def launch(
     suggested = source.default_output if source.always_saves else None
     made, interruptions = Outcome(), Interruptions()
     with interruptions.raised(), staying_awake(output.note), ExitStack() as held:
+        held.enter_context(claimed(target.path if target and not dry_run else None, source.inputs))
         if saves and to is None and not dry_run:
             output.note(f"the results will be written to {source.default_output}")
         run = None
@@ -219,7 +234,7 @@ def launch(
         asked = Submission(
             place=place, to=target, suggested=to or suggested, detach=detach, local=local,
             timeout_s=None if wait_for_peers else timeout_s, task=task, verbose=verbose,
-            wait=wait or wait_for_peers or target is not None,
+            wait=wait or wait_for_peers or target is not None, alone=run is not None and run.alone,
         )  # fmt: skip
         if run is None:
             found = publish(output, asked, made, start)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+from p2pfleet.core.model.bound_words import worded
 from p2pfleet.core.model.ids import peer_text
-from p2pfleet.jobs.results.row_text import counted, one_signature_text, plain_bound, plain_rule
-from p2pfleet.runtime.basis import for_others
+from p2pfleet.jobs.results.row_text import counted, one_signature_text
 
 if TYPE_CHECKING:
     from p2pfleet.jobs.results.verify_file import CheckedFile
@@ -78,7 +78,7 @@ def _grounds(file: CheckedFile) -> list[tuple[str, str]]:
     facts = [("certified", held if job.certified else "no output of the job")]
     if job.certified and job.voters:
         own = "the publisher's own execution, or " if job.audited else ""
-        facts.append(("asked for", own + plain_rule(job.rule)))
+        facts.append(("asked for", own + job.plain_rule))
     facts.append(
         (
             "on trust",
@@ -91,5 +91,5 @@ def _grounds(file: CheckedFile) -> list[tuple[str, str]]:
     if job.one_signature:
         facts.append(("votes", one_signature_text(job.one_signature)))
     if job.basis is not None and job.settled:
-        facts.append(("error bound", for_others(plain_bound(job.basis["sentence"]))))
+        facts.append(("error bound", worded(job.basis, "row", own=False)))
     return facts

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2pfleet.cli.hints import command
-from p2pfleet.cli.jobs.destination import unused_path
 from p2pfleet.cli.jobs.saving import results_command
 from p2pfleet.cli.jobs.verified_file import file_document, file_lines
 from p2pfleet.cli.node.control import check_peer
@@ -18,12 +17,13 @@ from p2pfleet.cli.options import data_dir_option, with_output
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.node_file import NODE_FILE, default_data_dir, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
+from p2pfleet.core.model.bound_words import worded
 from p2pfleet.core.model.ids import PeerId, peer_text
-from p2pfleet.jobs.results.folder import EVIDENCE_SUFFIX, evidence_path, format_of
-from p2pfleet.jobs.results.row_text import counted, one_signature_text, plain_rule
+from p2pfleet.jobs.output_names import EVIDENCE_SUFFIX, evidence_path, format_of
+from p2pfleet.jobs.results.destination import unused_path
+from p2pfleet.jobs.results.row_text import counted, one_signature_text
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.own_publishers import is_remembered
-from p2pfleet.runtime.basis import for_others
 
 if TYPE_CHECKING:
     from p2pfleet.jobs.report.build import CheckedPage
@@ -277,7 +277,7 @@ def _lines(
         f"job         {found.job}",
         f"publisher   {peer_text(found.publisher)}" + (f" ({root})" if root else ""),
         f"signature   {'valid' if found.signed else 'missing or invalid'} (format {found.format})",
-        f"asked for   {plain_rule(found.rule)}",
+        f"asked for   {found.plain_rule}",
         f"units       {found.units}: {found.certified} certified, {found.settled} of them settled,"
         f" {found.failed} failed, {found.open} open",
         f"outputs     {found.outputs if page is None or page.outputs else 'not included'}, "
@@ -289,7 +289,7 @@ def _lines(
         lines.append(f"votes       {one_signature_text(found.one_signature)}")
     if found.basis is not None:
         source = " (signed by the publisher)" if found.signed else ""
-        lines.append(f"basis       {for_others(found.basis['sentence'])}{source}")
+        lines.append(f"basis       {worded(found.basis, own=False)}{source}")
     if found.ringers is not None:
         told = f"{found.ringers} revealed" if found.ringers else "hidden: the job had not ended"
         lines.append(f"test units  {told}")

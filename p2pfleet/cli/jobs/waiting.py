@@ -12,7 +12,7 @@ from p2pfleet.cli.progress import JobProgress
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.results.failures import failure_text
 from p2pfleet.jobs.results.row_text import ROW
-from p2pfleet.jobs.submit.no_volunteer_timeout import ALONE, NoVolunteerTimeout, is_over
+from p2pfleet.jobs.submit.no_volunteer_timeout import NoVolunteerTimeout, is_over, says_alone
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.control import ControlMethod, Link, Reply
 from p2pfleet.runtime.replies.jobs import JOB, JobView, with_retries
@@ -62,7 +62,7 @@ async def wait_for_job(
             state = with_retries(view)
             if rate is not None:
                 progress.rate = await rate()
-            if not told and state["reason"].startswith(ALONE):
+            if not told and says_alone(state):
                 output.note(state["reason"])
                 told = True
             progress.update(state)
@@ -78,8 +78,8 @@ async def wait_for_job(
             await trio.sleep(POLL_S / 5 if polls < EARLY_POLLS else POLL_S)
 
 
-def outcome(job: JobView) -> list[str]:
-    """Describe a job's outcome, with its retries."""
+def outcome(job: JobView, checks: bool = True) -> list[str]:
+    """Describe a job's outcome, with its retries, and perhaps its ``checks``."""
     job = with_retries(job)
     units = job["units"]
     if not job["counted"]:  # another publisher's job: this node saw only some votes
@@ -91,7 +91,7 @@ def outcome(job: JobView) -> list[str]:
         }
         counts = "".join(f", {count} {word}" for word, count in others.items() if count)
         lines = [f"{job['settled']} of {units} units done{counts} ({job['state']})"]
-    if job["basis"] and job["settled"]:
+    if checks and job["basis"] and job["settled"]:
         lines.append(f"basis: {job['basis']['sentence']}")
     if job["reason"]:
         lines.append(f"reason: {job['reason']}")

@@ -14,20 +14,17 @@ import click
 import msgspec
 
 from p2pfleet.cli.jobs.convert import yes_option
-from p2pfleet.cli.jobs.destination import (
-    FORMAT_NAMES,
-    Destination,
-    check_beside,
-    check_one_recording,
-    checked_destination,
-    unused_path,
-)
 from p2pfleet.cli.jobs.submit import JobSource, launch
 from p2pfleet.cli.jobs.terms import EXIT_CODES, PublishingCommand, job_options, table_options
 from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output
 from p2pfleet.core.model.job import WINDOW_MAX_MS, WINDOW_MIN_MS
-from p2pfleet.jobs.results.folder import SUBTITLES
+from p2pfleet.jobs.output_names import FORMAT_NAMES
+from p2pfleet.jobs.results.destination import (
+    Destination,
+    task_destination,
+    unused_path,
+)
 from p2pfleet.jobs.results.row_text import counted
 from p2pfleet.jobs.submit.input_files import check_exists
 from p2pfleet.jobs.submit.request import SubmitRequest, refused_by_strict
@@ -145,10 +142,7 @@ def _run(
 
     def destination(to: Path) -> Destination:
         nonlocal target
-        target = checked_destination(to, inputs, transcript="subtitles" in own)
-        check_beside(target, inputs, bool(own.get("subtitles")), "subtitles" in own)
-        if target.form in SUBTITLES and limit != 1:
-            check_one_recording(target, items, own["column"], sheet, header)
+        target = task_destination(to, items, own, sheet, header, limit)
         return target
 
     def prepare(
@@ -157,6 +151,8 @@ def _run(
         # Imported only now, so that the nodes of --local start meanwhile.
         from p2pfleet.jobs.task_request import TaskSource, start_task
         from p2pfleet.jobs.tasks import task_class
+        from p2pfleet.testnet.kept import row_folders
+        from p2pfleet.testnet.local_nodes import wants_volunteers
 
         task = task_class(kind)(**own)
         make_folder(data_dir)
@@ -170,11 +166,13 @@ def _run(
         output.note(f"loading the model {model}")
         source = TaskSource(model, items, sheet, options["yes"], precision, header, limit)
         states.append(source.state)
+        tries_voting = options["local"] and wants_volunteers(request)
+        folders = () if tries_voting else row_folders(data_dir, options["local"])
         with output.while_busy(lambda: f"preparing: {counted(read, 'row')} read" if read else ""):
             parts = start_task(
                 task, source, request, data_dir, folder,
                 converter, count, options["detach"], options["dry_run"],
-                target.path if target else None,
+                target.path if target else None, folders,
             )  # fmt: skip
         held.callback(parts.close)
 
@@ -192,5 +190,7 @@ def _run(
 
     stem = inputs[0].absolute().stem if len(inputs) == 1 else ""
     unused = unused_path(f"{stem}-{default.stem}", default.suffix)
-    source = JobSource(prepare, destination, unused, always_saves=True, afterwards=afterwards)
+    source = JobSource(
+        prepare, destination, unused, always_saves=True, afterwards=afterwards, inputs=inputs
+    )
     return launch(output, place, source, **options)

@@ -9,6 +9,7 @@ import os
 import shutil
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -20,6 +21,7 @@ from p2pfleet.adapters.models import (
     open_repository,
     resolve_model,
 )
+from p2pfleet.adapters.models.cache import cached, file_sha256, onnx_paths
 from p2pfleet.adapters.models.layout import SAFETENSORS
 from p2pfleet.adapters.models.reading import check_weights
 from p2pfleet.core.errors import P2pfleetError, option, usage_error
@@ -187,11 +189,12 @@ def convert(
 def quantise(model: ModelSource, precision: str, converter: Converter) -> ModelSource:
     """Return an ONNX decoder with its weights in ``precision``, from the cache if possible."""
     need("models")
-    from p2pfleet.jobs.convert.onnx_decoder import OnnxDecoder
+    from p2pfleet.jobs.convert.onnx_decoder import SETTINGS, OnnxDecoder
 
     if _record(model).get("precision") == precision:
         return model
-    decoder = OnnxDecoder(model)
+    files = chain(onnx_paths(model.onnx), map(model.file, SETTINGS))
+    decoder = cached("ONNX decoder", model, partial(OnnxDecoder, model), files)
     if precision == "float32":
         return model
     converter.status(f"reading {model.name} ({decoder.size / 1e6:,.0f} MB)")
@@ -201,7 +204,8 @@ def quantise(model: ModelSource, precision: str, converter: Converter) -> ModelS
     def write(work: Path) -> dict[str, object]:
         # The original's weights are copied to measure the loss.
         _check_disk(model.name, (decoder.size + converted_bytes({}, decoder.size, precision)) // 2)
-        loss = decoder.write(precision, work / "target", converter.status)
+        # Writing changes a decoder, so the cached one is not used.
+        loss = OnnxDecoder(model).write(precision, work / "target", converter.status)
         return {"precision": precision, "rounding": ROUNDING, "loss": loss, "distances": {}}
 
     _make(folder, converter, {"source": revision, "kind": LANGUAGE_MODEL}, write)
@@ -344,6 +348,5 @@ def _digest(files: Iterable[tuple[str, Path]]) -> str:
     """Identify a model by the names and the content of its files."""
     digest = hashlib.sha256()
     for file, path in files:
-        with os_errors_explained(path), path.open("rb") as opened:
-            digest.update(file.encode() + hashlib.file_digest(opened, "sha256").digest())
+        digest.update(file.encode() + file_sha256(path))
     return f"sha256:{digest.hexdigest()}"

@@ -16,7 +16,8 @@ from p2pfleet.runtime.job_note import JobText
 from p2pfleet.runtime.replies.jobs import SubmitReply
 
 SUBMIT_PART = ControlMethod[SubmitReply]("submit_part")
-FIND_ROWS = ControlMethod[list[Found | None]]("find_rows")
+FIND_ROWS = ControlMethod[list[Found | str]]("find_rows")
+STORE_ROWS = ControlMethod[str]("store_rows")
 
 
 class PartInfo(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import contextvars
+import dataclasses
 import os
 import queue
 import threading
-from collections.abc import Awaitable, Callable, Sequence, Sized
-from contextlib import ExitStack, suppress
+from collections.abc import Awaitable, Callable, Sized
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
@@ -18,17 +19,17 @@ from msgspec.structs import replace
 
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import sha256
+from p2pfleet.core.model.notes import Note
 from p2pfleet.core.rules.terms import OPEN_PARTS
-from p2pfleet.jobs.parts.messages import FIND_ROWS, SUBMIT_PART, PartInfo
-from p2pfleet.jobs.results.row_text import counted
+from p2pfleet.jobs.parts.earlier_rows import EarlierRows
+from p2pfleet.jobs.parts.messages import SUBMIT_PART, PartInfo
 from p2pfleet.jobs.submit.keywords import with_files
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.task_record import Origin
 from p2pfleet.jobs.tasks import PreparedTask
 from p2pfleet.jobs.tasks.row_keys import ModelKey
-from p2pfleet.jobs.usage import Found
-from p2pfleet.ports.control import Link
+from p2pfleet.ports.control import ControlMethod, Link
 from p2pfleet.runtime.replies.jobs import JOB, SubmitReply
 from p2pfleet.system.files import locked
 from p2pfleet.system.nurseries import ungrouped
@@ -38,7 +39,6 @@ Build = Callable[[Callable[[int], None], Callable[[PreparedTask], None]], Prepar
 """Prepares a task. Reports the rows read, hands over each part but the last, and returns that."""
 
 POLL_S: Final = 0.1
-KEYS_A_CALL: Final = 16_384
 ROOM_POLL_S: Final = 0.5
 HEAD_START_S: Final = 2.0
 """How long preparing waits for the first result. It slows down a node in the same process."""
@@ -70,6 +70,7 @@ class Preparation:
         folder: Where ``build`` writes.
         progress: Called with the rows read until the first part is ready. It may raise.
         changes: Says how the input differs from what was read.
+        earlier: Finds the rows that need no computing.
 
     Attributes:
         first: The first part, once it is ready; see :meth:`when_ready`.
@@ -86,7 +87,9 @@ class Preparation:
         folder: Path,
         progress: Callable[[int], None],
         changes: Callable[[], list[str]],
+        earlier: EarlierRows,
     ) -> None:
+        self.earlier = earlier
         self.request, self.source, self._preparer = request, _signature(source), folder / "lock"
         self._ready = queue.SimpleQueue[PreparedTask | BaseException | None]()
         self._taken, self._stopping = threading.Semaphore(0), False
@@ -103,7 +106,7 @@ class Preparation:
     def start(self, build: Build) -> None:
         """Run ``build`` in a thread, and raise what it raises.
 
-        Blocks until the first part is ready, or until the thread needs the node for :meth:`find`.
+        Blocks until the first part is ready, or until the thread needs the node for :meth:`ask`.
         """
         self._preparer.mkdir()
         self._held.enter_context(locked(self._preparer))
@@ -159,24 +162,17 @@ class Preparation:
             for waiting in self._waiting:
                 waiting(first)
 
-    def find(self, name: str, rows: int, keys: Sequence[bytes]) -> list[Found | None]:
-        """In the thread, ask the node for earlier results of the task ``name`` of ``rows``."""
+    def ask(self, method: ControlMethod[T], **params: object) -> T:
+        """In the thread, call a method of the node about earlier results."""
         if self._node is None:
             self._ready.put(None)
             self._taken.acquire()
-        found: list[Found | None] = []
-        for start in range(0, len(keys), KEYS_A_CALL):
-            if self._stopping or self._node is None:
-                raise _Stopped
-            params = {
-                "request": replace(self.request, name=name), "origin": self.origin, "rows": rows,
-                "preparer": str(self._preparer.absolute()),
-                "keys": b"".join(keys[start : start + KEYS_A_CALL]),
-            }  # fmt: skip
-            link, token = self._node
-            ask = partial(FIND_ROWS.call, link, **msgspec.to_builtins(params))
-            found += trio.from_thread.run(ask, trio_token=token)
-        return found
+        if self._stopping or self._node is None:
+            raise _Stopped
+        params |= {"origin": self.origin, "preparer": str(self._preparer.absolute())}
+        link, token = self._node
+        call = partial(method.call, link, **msgspec.to_builtins(params))
+        return trio.from_thread.run(call, trio_token=token)
 
     def close(self) -> None:
         """Stop preparing. Unless the last part was submitted, the task counts as interrupted."""
@@ -192,13 +188,18 @@ class Preparation:
             if self._stopping:
                 raise _Stopped
 
+        def stored(part: PreparedTask) -> PreparedTask:
+            return dataclasses.replace(part, sources=self.earlier.sources(part))
+
         def hand_over(part: PreparedTask) -> None:
-            self._ready.put(part)
+            self._ready.put(stored(part))
             self._taken.acquire()
             count(self.read)
 
         try:
-            self._ready.put(build(count, hand_over))
+            with closing(self.earlier):
+                last = stored(build(count, hand_over))
+            self._ready.put(last)
         except BaseException as error:
             self._ready.put(error)
 
@@ -237,7 +238,9 @@ class Preparation:
         request = with_task(self.request, part).params()
         reply = await SUBMIT_PART.call(link, request=request, place=msgspec.to_builtins(place))
         self.submitted = part.last
-        reply["notes"] += _savings(part) if not again and (part.last or not number) else ()
+        if not again and (part.last or not number):
+            explain = self.request.resume and not number and not reply["resumed"]
+            reply["notes"] += self.earlier.notes(part, explain)
         # The first row index stays for the estimate of the disk space.
         for file in filter(None, (part.inputs, part.keys, part.rows if number else None)):
             with suppress(OSError):  # the node has its own copy
@@ -288,7 +291,7 @@ class Preparation:
                 part, number = ready, number + 1
                 reply = await self._submit(link, part, number, task)
                 reply["warnings"] = self._new(*part.assumptions, *part.warnings, *reply["warnings"])
-                reply["notes"] = self._new(*part.notes, *reply["notes"])
+                reply["notes"] = [*map(Note.of, self._new(*part.notes, *reply["notes"]))]
                 published(part, reply)
         except P2pfleetError as error:
             if is_over(await JOB.call(link, job=task)):
@@ -303,16 +306,6 @@ class Preparation:
         new = [text for text in texts if text not in self._told]
         self._told.update(new)
         return new
-
-
-def _savings(part: PreparedTask) -> list[str]:
-    """Say how many of the rows up to the end of ``part`` are not computed."""
-    rows, notes = ("" if part.last else "the first ") + counted(part.count, part.noun), []
-    if part.reused:
-        notes.append(f"reusing the checked results of {part.reused:,} of {rows} from earlier runs")
-    if part.last and (equal := sum((times - 1) * count for times, count in part.repeats)):
-        notes.append(f"equal {part.noun}s share one result, which saves {equal:,} of {rows}")
-    return notes
 
 
 async def _has_room(link: Link, task: str) -> bool:

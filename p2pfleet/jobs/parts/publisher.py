@@ -17,6 +17,7 @@ from p2pfleet.adapters.inputs.row_index import row_index_path
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import JobId, cid_from_sha256
+from p2pfleet.core.model.notes import OTHER_JOB, STOPPED_JOB, Note
 from p2pfleet.core.model.rows import NO_ROWS, RowLayout
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.tables import decode_table
@@ -27,6 +28,7 @@ from p2pfleet.jobs.parts.records import restarted, with_segment
 from p2pfleet.jobs.results.items import LETTERS
 from p2pfleet.jobs.results.outcomes import Outcomes
 from p2pfleet.jobs.results.row_text import counted
+from p2pfleet.jobs.reuse.copy_job import CopiedRows, CopyWriter
 from p2pfleet.jobs.reuse.index import Entry, dependence_of
 from p2pfleet.jobs.reuse.lookup import Lookup
 from p2pfleet.jobs.reuse.terms import terms_hash
@@ -64,6 +66,7 @@ class TaskPublisher:
     submitter: Submitter
     outcomes: Outcomes
     packs: FilePacks
+    copies: CopyWriter
     manifest_of: Callable[[JobId], Manifest | None]
     active: Callable[[], list[JobId]]
     folder_option: str
@@ -77,7 +80,7 @@ class TaskPublisher:
 
     async def find(
         self, request: SubmitRequest, origin: Origin, preparer: str, keys: list[bytes], rows: int
-    ) -> list[Found | None]:
+    ) -> list[Found | str]:
         """Find the results of ``keys``. A client's first keys decide which task it continues."""
         index = self.groups.index
         if preparer not in self._lookups:
@@ -100,6 +103,28 @@ class TaskPublisher:
                 # Now, or a row could settle there after this client has found it missing.
                 lookup.remarks += await self._stop_replaced(origin)
         return await self._lookups[preparer].find(entries)
+
+    async def store_copies(self, origin: Origin, preparer: str, rows: CopiedRows) -> JobId:
+        """Store results from other folders as a job, which stays as long as some task needs it."""
+        if (lookup := self._lookups.get(preparer)) is None:
+            raise P2pfleetError("The node was restarted meanwhile.", "Run the task again.")
+        job = await trio.to_thread.run_sync(self.copies.draft, rows, lookup.request, lookup.holder)
+        parts = (Part(job.id.hex(), len(job.counts), run=1),)
+        record = Record(
+            "", "", parts, version=VERSION, task=job.id.hex(), origin=Origin(origin.model),
+            removed=True,
+        )  # fmt: skip
+
+        def commit() -> None:
+            lookup.pin(job.outputs)
+            record.save(self._notes)  # first, or a crash would leave a job that nothing deletes
+            self.copies.commit(job)
+            self.groups.index.add(job.id, origin.model, rows.dependence, Path(rows.keys))
+
+        async with self.groups.changing:
+            await trio.to_thread.run_sync(commit)
+            await self._records.keep(record)
+        return job.id
 
     async def release(self) -> None:
         """Release the outputs that were pinned for clients that have gone."""
@@ -138,7 +163,7 @@ class TaskPublisher:
                 best, most = record, shared
         return best
 
-    async def _stop_replaced(self, origin: Origin) -> list[str]:
+    async def _stop_replaced(self, origin: Origin) -> list[Note]:
         """Cancel the abandoned tasks for the same output, and say so."""
         remarks = []
         for task, record in list(self._records.items()):
@@ -150,22 +175,24 @@ class TaskPublisher:
             await self.groups.stop(task)
             await self.groups.refresh(task)
             rows = with_retries(self.groups.view(task))["rows"]
-            remarks.append(
+            text = (
                 f"stopped the unfinished job {record.task[:12]}, which had the same output; it "
                 f"keeps {counted(rows['settled'] if rows else 0, 'finished row')} for reuse"
             )
+            remarks.append(Note(text, STOPPED_JOB, job=record.task))
         return remarks
 
-    def _others(self) -> list[str]:
+    def _others(self) -> list[Note]:
         """Name the jobs that this node computes too, although no task's client waits for them."""
         remarks = []
         firsts = (first_job(self._notes.parent, job.hex()) for job in self.active())
         for job in self._records.folded(JobId(bytes.fromhex(one)) for one in firsts):
             if job not in self._records or not self._records[job].is_held():
-                remarks.append(
+                text = (
                     f"the unfinished job {job.hex()[:12]} ({self.groups.view(job)['name']}) goes "
                     f"on too; to stop it: p2pfleet job cancel {job.hex()[:12]}{self.folder_option}"
                 )
+                remarks.append(Note(text, OTHER_JOB, job=job.hex()))
         return remarks
 
     # ---- publishing --------------------------------------------------------------------------
@@ -190,7 +217,7 @@ class TaskPublisher:
             reply: SubmitReply = {"job": named, "resumed": resumed, **told_of(drafts)}
             if lookup is not None:
                 await trio.to_thread.run_sync(lookup.pin_for, record.id)
-                reply["notes"] += lookup.remarks + (lookup.refusals() if place.last else [])
+                reply["notes"] += lookup.remarks
                 lookup.remarks.clear()
                 if place.last:
                     await trio.to_thread.run_sync(self._lookups.pop(place.preparer).close)
@@ -204,7 +231,7 @@ class TaskPublisher:
                 reply["notes"] += await self._drop_unused(record)
             return reply
 
-    async def _drop_unused(self, record: Record) -> list[str]:
+    async def _drop_unused(self, record: Record) -> list[Note]:
         """Cancel the parts whose rows have all left the input, and count such rows in the others.
 
         Volunteers compute a whole part, since no message withdraws single units.
@@ -224,7 +251,7 @@ class TaskPublisher:
             "publishing. To prevent that, cancel it and run the task again, which reuses the "
             f"checked rows: p2pfleet job cancel {record.task[:12]}{self.folder_option}"
         )
-        return [note] if rows else []
+        return [Note(note)] if rows else []
 
     def _continued(self, task: str, place: PartInfo) -> Record:
         record = next((one for one in self._records.values() if one.task == task), None)

@@ -32,6 +32,7 @@ INTERRUPTED: Final = "interrupted"
 
 _SUMS: Final = ("units", "open", "certified", "settled", "contested", "failed", "running", "votes")
 _RETRY_SUMS: Final = ("settled", "votes", "seconds")
+_RETRY_ACTIVE: Final = ("expires_ms", "disk_trouble", "own_cores", "alone")
 _RETRY_LAST: Final = (
     "state", "reason", "waiting", "open", "certified", "contested", "failed", "running", "auditing",
 )  # fmt: skip
@@ -86,6 +87,7 @@ def task_view(
         reason = f"only the first {record.rows:,} rows of the input were published"
         then = "computes the missing rows" if record.cancelled or record.closed else "continues it"
         reason += f"; the command that published the job {then}"
+        lead = {**lead, "alone": False} if "alone" in lead else lead
     parts: list[PartView] = [
         {"job": part.job, "units": len(part.items), "state": view["state"]}
         for part, view in zip(group.parts, views, strict=True)
@@ -137,7 +139,7 @@ def retried_view(view: JobView, retries: Sequence[Member], again: Sequence[JobVi
     joint: Any = {
         **{name: sum(one[name] for one in views) for name in _RETRY_SUMS},
         **{name: last[name] for name in _RETRY_LAST},
-        **{one: last[one] for one in ("expires_ms", "disk_trouble", "own_cores") if one in last},
+        **{one: last[one] for one in _RETRY_ACTIVE if one in last},
         "volunteers": max(one["volunteers"] for one in views),
         "failures": _failures(retries[-1:], [last]),
         "basis": joint_basis([one["basis"] for one in views]),

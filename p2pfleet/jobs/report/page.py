@@ -13,6 +13,7 @@ from typing import Final
 from msgspec.structs import astuple
 
 from p2pfleet import __version__
+from p2pfleet.core.model.bound_words import worded
 from p2pfleet.core.model.ids import cid_sha256, parse_peer, peer_text
 from p2pfleet.core.model.job import Confidence, Limits
 from p2pfleet.core.rules.certificate import passed
@@ -26,7 +27,6 @@ from p2pfleet.jobs.report.style import STYLE
 from p2pfleet.jobs.results.row_text import counted, one_signature_text
 from p2pfleet.jobs.results.verify import Examined
 from p2pfleet.jobs.results.writer import PARTS, REPORT, UnitLine
-from p2pfleet.runtime.basis import for_others
 
 GENERATOR: Final = '<meta name="generator" content="p2pfleet '
 FORMAT_TAG: Final = '<meta name="p2pfleet-format" content="'
@@ -157,7 +157,7 @@ def _basis(facts: Facts, form: int) -> Iterator[str]:
     source = "Basis, as signed by the publisher" if found.signed else "Basis"
     sentence = found.basis["sentence"]
     if _own(facts):
-        sentence = for_others(sentence)
+        sentence = worded(found.basis, own=False)
     elif form == format_2.FORMAT:
         sentence = format_2.sentence(facts.manifest.stop, found.basis)
     yield f"<p><strong>{source}:</strong> {shown(sentence)}.</p>"

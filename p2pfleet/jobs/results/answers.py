@@ -154,10 +154,10 @@ def read_items(answer: Answer, batching: Batching, expected: Expected = ()) -> l
         cipher = UnitCipher(bytes.fromhex(answer.key), bytes.fromhex(answer.salt), answer.unit)
     items = screened(opened_items(data, cipher, batching, answer.unit), expected)
     reader = BundleReader()
-    return [item if isinstance(item, str) else _arrays(item, reader) for item in items]
+    return [item if isinstance(item, str) else arrays_of(item, reader) for item in items]
 
 
-def _arrays(bundle: bytes, reader: BundleReader) -> dict[str, Array]:
+def arrays_of(bundle: bytes, reader: BundleReader) -> dict[str, Array]:
     """Copy a bundle's arrays. ``reader`` parses a layout once for all items that share it."""
     return {
         name: np.ndarray(shape, _DTYPES[dtype], bundle, start).copy()

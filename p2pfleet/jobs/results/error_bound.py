@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from msgspec.structs import asdict, replace
 
 from p2pfleet.core.model.audit import COUNTS, AuditTally, SamplingHistory
+from p2pfleet.core.model.bound_words import ROW_WORD, sentence_of
 from p2pfleet.core.rules.error_bound import CONFIDENCE, escaped_limit
 from p2pfleet.jobs.results.basis import tally_of
 from p2pfleet.jobs.usage import most_rows
@@ -100,6 +101,13 @@ def error_bound_of(parts: Sequence[JobPart], noun: str = "unit") -> ErrorBound:
         parts: Each of another job, in the order in which the jobs were sampled.
         noun: What the sentence calls an item, unless it counts rows.
     """
+    return _bound(parts, noun)[0]
+
+
+def _bound(
+    parts: Sequence[JobPart], noun: str = "unit", jobs: bool = True
+) -> tuple[ErrorBound, str]:
+    """Return the bound and the template of its sentence, which may count the ``jobs``."""
     by_row = [found for part in parts if (found := part.in_rows()) is not None]
     has_rows = bool(parts) and len(by_row) == len(parts)
     counted = by_row if has_rows else parts
@@ -108,13 +116,13 @@ def error_bound_of(parts: Sequence[JobPart], noun: str = "unit") -> ErrorBound:
     whole = first and not first["rows"] and results == counted[0].settled == first["settled"]
     share = first["wrong_share_max"] if first and whole else _share(counted, results)
     if first and whole and (has_rows or noun == "unit"):
-        sentence = first["sentence"]
+        template = first["template"]
     else:
-        sentence = _sentence(counted, results, share, "row" if has_rows else noun)
+        template = _template(counted, results, share, ROW_WORD if has_rows else noun, jobs)
     if share is not None and share >= 1:
         share = None
     tally = _pooled(parts)
-    return ErrorBound(
+    bound = ErrorBound(
         wrong_share_max=share,
         confidence=None if share is None else CONFIDENCE,
         units=sum(part.settled + part.unsettled for part in parts),
@@ -122,10 +130,15 @@ def error_bound_of(parts: Sequence[JobPart], noun: str = "unit") -> ErrorBound:
         jobs=len(parts),
         executed=tally.executed,
         wrong=tally.wrong,
-        sentence=sentence,
+        sentence=sentence_of(template, _token_gap(parts)),
         rows=results if has_rows else None,
         own=tally.own,
     )
+    return bound, template
+
+
+def _token_gap(parts: Sequence[JobPart]) -> float:
+    return max((part.basis["token_gap"] for part in parts if part.basis), default=0.0)
 
 
 def joint_basis(bases: Sequence[BasisView | None]) -> BasisView | None:
@@ -135,11 +148,12 @@ def joint_basis(bases: Sequence[BasisView | None]) -> BasisView | None:
     if len(used) < 2:
         return next(iter(used or known), None)
     rows = [one["rows"] for one in used]
-    bound = error_bound_of(
+    bound, template = _bound(
         [
             JobPart(one, one["settled"], 0, (counts["settled"], 0) if counts else None)
             for one, counts in zip(used, rows, strict=True)
-        ]
+        ],
+        jobs=False,  # the user has one
     )
     blocks = (one["block"] for one in used if one["covered"])
     history = _history([tally_of(one) for one in used])
@@ -153,7 +167,8 @@ def joint_basis(bases: Sequence[BasisView | None]) -> BasisView | None:
         "confidence": bound.confidence,
         "token_gap": max(one["token_gap"] for one in used),
         "rows": _sums(rows) if all(rows) else None,
-        "sentence": bound.sentence.replace(f" in {len(used):,} jobs", ""),  # the user has one
+        "sentence": bound.sentence,
+        "template": template,
     }
     return cast("BasisView", joint)
 
@@ -178,25 +193,25 @@ def used_basis(
     joint = joint_basis([part.basis for part in parts] or [jobs[0][0]])
     if joint is None:
         return None
-    bound, rows = error_bound_of(parts), sum(int(uses[:, 0].sum()) for _, uses in jobs)
-    share, sentence = bound.wrong_share_max, bound.sentence
+    (bound, text), rows = _bound(parts), sum(int(uses[:, 0].sum()) for _, uses in jobs)
+    share = bound.wrong_share_max
     if bound.rows is not None:
         counted = [part.in_rows() or part for part in parts]
         tally = _pooled(counted)
+        total = f"{rows:,} {ROW_WORD}s"
         if share and rows > bound.rows:
             share = _rounded(min(rows, most_rows(most_wrong(counted), repeats)), rows)
             worst = f"under {100 * share:g} %" if share < 1 else "any share"
-            sentence += f"; equal rows share a result, so that is {worst} of all {rows:,} rows"
+            text += f"; equal {ROW_WORD}s share a result, so that is {worst} of all {total}"
             share = share if share < 1 else None
         elif share == 0 and tally.own == tally.executed:
-            sentence = (
-                f"{rows:,} of {rows:,} rows computed here: every result is the publisher's own"
-            ) + caveats_text(tally, joint["token_gap"], "row")
+            text = f"{rows:,} of {total} computed $here: every result is the publisher's own"
+            text += caveats_text(tally, joint["token_gap"], ROW_WORD)
     in_rows = joint["rows"] and {**joint["rows"], "settled": rows, "items": bound.units}
     return {
         **joint, "settled": bound.units, "unaudited": bound.unchecked, "rows": in_rows,
         "wrong_share_max": share, "confidence": None if share is None else CONFIDENCE,
-        "sentence": sentence,
+        "sentence": sentence_of(text, joint["token_gap"]), "template": text,
     }  # fmt: skip
 
 
@@ -247,21 +262,22 @@ def most_wrong(parts: Sequence[JobPart]) -> int:
     return min(escaped_limit(tally, max(blocks, default=1)), tally.covered) + unchecked
 
 
-def _sentence(parts: Sequence[JobPart], results: int, share: float | None, noun: str) -> str:
+def _template(
+    parts: Sequence[JobPart], results: int, share: float | None, noun: str, count_jobs: bool
+) -> str:
     if not results:
         return "no result is settled yet"
     bases, tally = [part.basis for part in parts if part.basis is not None], _pooled(parts)
     settled, jobs = sum(basis["settled"] for basis in bases), len(parts)
-    counted = f"{noun}s in {jobs:,} jobs" if jobs > 1 else f"{noun}s"
+    counted = f"{noun}s in {jobs:,} jobs" if jobs > 1 and count_jobs else f"{noun}s"
     text = executed_text(tally, settled, counted) + ": "
     if not bases:
         text = "no audit is recorded, so nothing bounds the error"
     elif share == 0:
         text += "every result is the publisher's own or was checked against it"
     elif share is None or share >= 1:
-        text += f"too few to bound the error of these {results:,} results"
+        text += f"too few to bound the error of $these {results:,} results"
     else:
-        text += f"of these {results:,} results, " if results != settled or tally.own else ""
+        text += f"of $these {results:,} results, " if results != settled or tally.own else ""
         text += bound_text(share, sum(part.unchecked for part in parts), noun)
-    token_gap = max((basis["token_gap"] for basis in bases), default=0.0)
-    return text + caveats_text(tally, token_gap, noun)
+    return text + caveats_text(tally, _token_gap(parts), noun)

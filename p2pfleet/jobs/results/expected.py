@@ -13,10 +13,11 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from p2pfleet.adapters.models.cache import cached
 from p2pfleet.adapters.sandbox.declared_outputs import declared_outputs, free_input_axes
 from p2pfleet.adapters.sandbox.inside.bundle import BadBundle, BundleReader
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.core.model.ids import Digest
+from p2pfleet.core.model.ids import Cid, Digest
 from p2pfleet.core.wire.batches import Item
 from p2pfleet.jobs.results.screening import Expected, fits
 from p2pfleet.ports.sandbox import TensorSpec
@@ -37,6 +38,7 @@ class ExpectedOutputs:
         read_model: Returns the ONNX file.
         settled: Returns the settled units in the store, with their digests.
         read_items: Returns the items of such a unit.
+        model: The file's hash, under which its outputs are cached.
     """
 
     def __init__(
@@ -44,8 +46,9 @@ class ExpectedOutputs:
         read_model: Callable[[], bytes],
         settled: Callable[[], Settled],
         read_items: Callable[[int, Digest], list[Item]],
+        model: Cid | None = None,
     ) -> None:
-        self._read_model = read_model
+        self._read_model, self._key = read_model, model or object()
         self._settled = settled
         self._read_items = read_items
         self._lock = threading.Lock()
@@ -62,7 +65,9 @@ class ExpectedOutputs:
             if self._declared is None:
                 self._declared = ()
                 with suppress(KeyError, P2pfleetError):  # a recalled job may lack its model
-                    self._declared = _credible(self._read_model())
+                    self._declared = cached(
+                        "outputs", self._key, lambda: _credible(self._read_model())
+                    )
             wanted = not self._declared or any(spec.shape for spec in self._declared)
             if wanted and len(self._sampled) < SAMPLE_UNITS and (known := list(known)):
                 self._sample(known)

@@ -12,7 +12,7 @@ import re
 import zipfile
 import zlib
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from itertools import chain
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -24,7 +24,6 @@ from p2pfleet.adapters.outputs.row_digests import TAG_BYTES, Columns, FileDigest
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.durable_file import replacing
-from p2pfleet.jobs.results.folder import MAX_REPORT_BYTES
 from p2pfleet.jobs.results.reader import Problems, lines, read_report
 from p2pfleet.jobs.results.writer import (
     BATCH_HASHED,
@@ -81,13 +80,6 @@ def write_evidence(path: Path, folder: Path, tags: bytes) -> None:
     with replacing(path) as part, zipfile.ZipFile(part, "x") as archive:
         for name, data in chain(evidence_files(folder), [(TAGS, tags)]):
             add_member(archive, name, data)
-
-
-def signed_sha256(path: Path) -> str:
-    """Return the hash that the evidence at ``path`` states for its file, if any. Not verified."""
-    with suppress(Exception), zipfile.ZipFile(path) as archive, archive.open(REPORT) as report:
-        return str(msgspec.json.decode(report.read(MAX_REPORT_BYTES))["file"]["sha256"])
-    return ""
 
 
 def evidence_files(folder: Path, prefix: str = "") -> Iterator[tuple[str, bytes]]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import secrets
 import shutil
@@ -11,11 +10,16 @@ from pathlib import Path
 
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.extras import require
+from p2pfleet.jobs.output_names import (
+    ARRAY_FORMATS,
+    FORMAT_NAMES,
+    FORMATS,
+    SUBTITLES,
+    evidence_path,
+    format_of,
+    job_name,
+)
 
-ARRAY_FORMATS = ("npz", "safetensors")
-FORMATS = (*ARRAY_FORMATS, "parquet", "csv", "tsv", "jsonl")
-FORMAT_NAMES = f"{', '.join(f'.{form}' for form in FORMATS[:-1])} or .{FORMATS[-1]}"
-SUBTITLES = ("srt", "vtt")
 OTHER_FORMATS = (
     "7z", "arrow", "ass", "avro", "bin", "bz2", "dat", "db", "doc", "docx", "dta", "duckdb",
     "evidence", "feather", "gz", "h5", "hdf", "hdf5", "htm", "html", "ipc", "jpeg", "jpg", "json",
@@ -25,44 +29,8 @@ OTHER_FORMATS = (
     "xlsm", "xlsx", "xml", "xz", "yaml", "yml", "zarr", "zip", "zst",
 )  # fmt: skip
 """Suffixes of formats that are not written. Such a name surely does not mean a results folder."""
-MAX_REPORT_BYTES = 256 * 2**20
-EVIDENCE_SUFFIX = ".evidence"
 STAGING = ".p2pfleet-new-"
 """Starts the name of the folder inside a results folder where new results are written first."""
-
-
-def format_of(path: Path) -> str | None:
-    """Return the format of results that a file's name implies, if any."""
-    suffix = path.suffix.lower().removeprefix(".")
-    suffix = "jsonl" if suffix == "ndjson" else suffix
-    return suffix if suffix in FORMATS else None
-
-
-def evidence_path(file: Path) -> Path:
-    """Return where the evidence of a results file is saved."""
-    return file.with_name(file.name + EVIDENCE_SUFFIX)
-
-
-def table_path(output: Path, form: str) -> Path:
-    """Return where a task's table is saved if ``output`` is a results folder or subtitles.
-
-    It is not inside the folder, which is signed and can be shared without the input's columns.
-    """
-    return _beside(output, f".table.{form}")
-
-
-def subtitles_path(output: Path, form: str | None) -> Path:
-    """Return the folder for the subtitles that accompany ``output``, which has that format."""
-    return _beside(output if form is None else output.with_suffix(""), "-subtitles")
-
-
-def recordings_path(output: Path, form: str | None) -> Path:
-    """Return where the list of a transcript's recordings is saved."""
-    return _beside(output if form is None else output.with_suffix(""), "-recordings.csv")
-
-
-def _beside(path: Path, ending: str) -> Path:
-    return Path(f"{path.resolve() if path.name in ('', '..') else path}{ending}")
 
 
 def destination(
@@ -163,15 +131,6 @@ def check_results_folder(folder: Path, job: str | None = None, create: bool = Tr
             "Choose a new or empty folder for --output, or one with earlier results.",
         )
     return folder
-
-
-def job_name(folder: Path) -> str | None:
-    """Return the name of the job whose results are in ``folder``; ``None`` if it has none."""
-    report = folder / "report.json"
-    with suppress(OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError):
-        if (folder / "certificates.jsonl").exists() and report.stat().st_size <= MAX_REPORT_BYTES:
-            return str(json.loads(report.read_bytes())["job"].get("name"))
-    return None
 
 
 def clear_staging(folder: Path) -> None:

@@ -13,7 +13,8 @@ from pathlib import Path
 
 from p2pfleet.adapters.outputs.output_guard import Kept, OutputGuard, kept_path
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.jobs.results.folder import STAGING, clear_staging, job_name
+from p2pfleet.jobs.output_names import job_name
+from p2pfleet.jobs.results.folder import STAGING, clear_staging
 from p2pfleet.jobs.results.reader import read_report
 from p2pfleet.jobs.results.writer import OWN_NAMES, REPORT, RETRY
 from p2pfleet.system.files import replace, sync_folder

@@ -220,7 +220,7 @@ class JobOutputs:
         self._lock = cache(partial(own_lock, packs, manifest, secret_of))
         self._generated = generated
         model = partial(packs.read, manifest.model)
-        self._expected = ExpectedOutputs(model, self._settled, self._opened)
+        self._expected = ExpectedOutputs(model, self._settled, self._opened, manifest.model)
 
     def expected(self, known: Settled | None = None) -> Expected:
         """Return the outputs that items must have; see :meth:`ExpectedOutputs.get`."""

@@ -31,8 +31,8 @@ from p2pfleet.core.wire.verified import (
     VerifiedManifest,
     VerifiedSnapshot,
 )
+from p2pfleet.jobs.output_names import MAX_REPORT_BYTES
 from p2pfleet.jobs.results.batches import Batching
-from p2pfleet.jobs.results.folder import MAX_REPORT_BYTES
 from p2pfleet.jobs.results.writer import (
     BATCH_FORMAT,
     BATCH_HASHED,

@@ -2,16 +2,10 @@
 
 from __future__ import annotations
 
-import re
-
 from p2pfleet.core.errors import option
 from p2pfleet.runtime.replies.jobs import JobView, UnpublishedView
 
 ROW = "row"
-
-_TECHNICAL = re.compile(r"^the (?:4-bit )?weights |^batches have | can run batches")
-"""Notes on how a job is packed. Any other note may ask something of the user, so it is shown."""
-_TOKEN_GAP = re.compile(r"an answer counts as right if each token is within [^;]*")
 
 
 class RowCount:
@@ -61,22 +55,9 @@ def counted(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'s' if count != 1 else ''}"
 
 
-def plain_bound(sentence: str, noun: str = ROW) -> str:
-    """Reword the sentence of an error bound for ``noun``, and without the gap in logits."""
-    sentence = _TOKEN_GAP.sub("where two tokens are almost tied, either counts as right", sentence)
-    sentence = re.sub(r"of these ([\d,]+) results", r"of the table's \1 results", sentence)
-    return re.sub(rf"\b{ROW}(?=s?\b)", noun, sentence)
-
-
 def one_signature_text(rows: int, noun: str = ROW) -> str:
     """Say how many rows have one vote, in a unit that the publisher did not execute."""
     return f"{counted(rows, noun)} rest{'s' if rows == 1 else ''} on one volunteer's signature"
-
-
-def plain_rule(rule: str) -> str:
-    """Reword the default stop rule of tasks, which signed reports state as a confidence."""
-    stated = "99 % sure of an answer, if 5 % of the volunteers are faulty"
-    return re.sub(rf"(?<![\d.]){stated}", "two volunteers that agree, or a trusted one", rule)
 
 
 def missed_bound(job: JobView, max_wrong: float | None) -> list[str]:
@@ -88,8 +69,3 @@ def missed_bound(job: JobView, max_wrong: float | None) -> list[str]:
         f"with the reused rows, the error bound does not meet {option('max_wrong', max_wrong)}. "
         "Compute all rows again with --anew (in Python, resume=False)."
     ]
-
-
-def is_plain(note: str) -> bool:
-    """Return whether a node's note is about more than the files and batches that a task made."""
-    return not _TECHNICAL.search(note)

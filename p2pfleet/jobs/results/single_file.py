@@ -14,6 +14,7 @@ import numpy as np
 import trio
 
 from p2pfleet.adapters.inputs import Array
+from p2pfleet.adapters.inputs.evidence import stated_of
 from p2pfleet.adapters.inputs.row_index import read_row_index, row_index_path
 from p2pfleet.adapters.outputs.joined import Written, joined_table, joining, write_joined
 from p2pfleet.adapters.outputs.output_guard import OutputGuard, sha256_of
@@ -21,19 +22,21 @@ from p2pfleet.adapters.outputs.result_rows import IndexedPart, JobInputs, Join, 
 from p2pfleet.adapters.outputs.row_digests import Columns, FileDigests, digest_file
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.jobs.group import JobGroup, Member, read_retries, unit_names
-from p2pfleet.jobs.results.answers import AnswerStream, Value
-from p2pfleet.jobs.results.failures import failure_text, name_of
-from p2pfleet.jobs.results.file_evidence import SignedFile, signed_sha256, write_evidence
-from p2pfleet.jobs.results.folder import (
+from p2pfleet.jobs.output_names import (
     FORMATS,
     SUBTITLES,
-    check_results_folder,
-    check_writable,
-    destination,
     evidence_path,
     recordings_path,
     subtitles_path,
     table_path,
+)
+from p2pfleet.jobs.results.answers import AnswerStream, Value
+from p2pfleet.jobs.results.failures import failure_text, name_of
+from p2pfleet.jobs.results.file_evidence import SignedFile, write_evidence
+from p2pfleet.jobs.results.folder import (
+    check_results_folder,
+    check_writable,
+    destination,
     unsupported_format,
 )
 from p2pfleet.jobs.results.folder_swap import carry_removed_retry, swapping
@@ -216,7 +219,7 @@ class JobResults:
             except P2pfleetError as error:
                 faults.append(error.message.replace(str(file), str(path)))
             digest = hashed[0][1].sha256 if hashed else sha256_of(file)
-            copy = self.guard.make_room(path, digest, signed_sha256(evidence))
+            copy = self.guard.make_room(path, digest, stated_of(path).sha256)
             with suppress(OSError):  # it is of the file that is about to be replaced
                 if copy:
                     evidence.rename(evidence_path(copy))

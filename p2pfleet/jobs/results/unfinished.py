@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -13,6 +14,22 @@ from p2pfleet.jobs.group import unit_names
 from p2pfleet.jobs.task_record import Origin, stored_records
 from p2pfleet.jobs.tasks.builder import SAME_INPUT
 from p2pfleet.runtime.job_note import SUBMITTED, JobNote
+
+
+def nearest_mark(folders: Sequence[Path], paths: str, model: str, key: str) -> str:
+    """Return the latest value of a ``resume_mark`` of the tasks of ``model`` in ``folders``.
+
+    Tasks with the input ``paths`` or the mark's ``key`` go first, then those of the first folder.
+    """
+    found = [(False, False, "")]
+    for folder in folders:
+        with suppress(OSError):
+            for origin in (one.origin for one in stored_records(folder / SUBMITTED)):
+                word, _, value = origin.mark.partition(" ")
+                if value and origin.model == model:
+                    same = word == key or origin.paths == paths != ""
+                    found.append((same, folder == folders[0], value))
+    return max(found)[2]
 
 
 class EarlierTasks:

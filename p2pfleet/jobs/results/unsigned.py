@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
-from p2pfleet.jobs.results.folder import FORMATS
+from p2pfleet.jobs.output_names import FORMATS
 from p2pfleet.jobs.results.writer import MALFORMED_FOLDER, RETRY
 
 _DATA = {

@@ -21,6 +21,7 @@ from p2pfleet.core.errors import Malformed, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import Digest, FrameHash, PeerId, sha256
 from p2pfleet.core.model.job import Exact, FixedQuorum
 from p2pfleet.core.rules.certificate import check_certificate, passed
+from p2pfleet.core.rules.terms import TASK_CONFIDENCE, TASK_FAULTY
 from p2pfleet.core.wire.batches import Item
 from p2pfleet.core.wire.messages import Certificate, Endorse, Manifest, OpenRingers, Ringer
 from p2pfleet.core.wire.tensors import digest_of
@@ -133,6 +134,7 @@ class Verification(msgspec.Struct, frozen=True):
     prepared: bool = True
     one_signature: int | None = None
     unretried: int = 0
+    plain_rule: str = ""
 
     def with_retries(self) -> Verification:
         """Return the counts of the job and its retries together."""
@@ -264,8 +266,12 @@ def _by_rows(
         any(WITHDRAWN in one.report.fields for one in jobs),
     )
     if usage is not None:
-        rules = (one.verification.rule for one in jobs if one.verification.units)
-        found = replace(found, rule=", or ".join(dict.fromkeys(rules)))
+        used = [one.verification for one in jobs if one.verification.units]
+        found = replace(
+            found,
+            rule=", or ".join(dict.fromkeys(one.rule for one in used)),
+            plain_rule=", or ".join(dict.fromkeys(one.plain_rule for one in used)),
+        )
         uses = usage.uses([len(part.items) for part in group.parts])
     elif counted or withdrawn:
         uses = each_once([rows for one in parts for rows in one.rows or [1] * one.batching.items])
@@ -294,8 +300,11 @@ def _summed(each: Sequence[Verification]) -> Verification:
     return replace(each[0], **sums, ringers=sum(ringers) if ringers else None, snapshots=snapshots)
 
 
-def rule_in_words(manifest: Manifest) -> str:
-    """Describe the job's stop rule. Reports include this text, so released formats depend on it."""
+def rule_in_words(manifest: Manifest, plain: bool = False) -> str:
+    """Describe the job's stop rule. Reports include this text, so released formats depend on it.
+
+    The ``plain`` form gives the default rule of tasks in votes, and not as a confidence.
+    """
     compared = (
         "equal byte for byte"
         if isinstance(manifest.comparison, Exact)
@@ -305,6 +314,9 @@ def rule_in_words(manifest: Manifest) -> str:
     if isinstance(stop, FixedQuorum):
         voters = "1 volunteer" if stop.quorum == 1 else f"{stop.quorum} volunteers"
         return f"{voters} with one answer, {compared}"
+    usual = round((1 - TASK_CONFIDENCE) * 1e9), round(TASK_FAULTY * 1e6)
+    if plain and (stop.error_ppb, stop.faulty_ppm) == usual:
+        return f"two volunteers that agree, or a trusted one; answers {compared}"
     theta = 100 * (1 - stop.error_ppb / 1e9)
     return (
         f"{theta:.10g} % sure of an answer, if {stop.faulty_ppm / 1e4:.10g} % of the volunteers "
@@ -453,6 +465,7 @@ class _Examiner:
             ringers=ringers,
             problems=tuple(problems.found),
             rule=rule_in_words(manifest),
+            plain_rule=rule_in_words(manifest, plain=True),
             audited=counts["audited"],
             single=counts["single"],
             newcomers=counts["newcomers"],

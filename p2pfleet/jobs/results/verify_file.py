@@ -24,8 +24,8 @@ from p2pfleet.core.model.ids import sha256
 from p2pfleet.core.wire.tensors import ITEM_BYTES
 from p2pfleet.core.wire.verified import VerifiedSnapshot
 from p2pfleet.durable_file import os_errors_explained
+from p2pfleet.jobs.output_names import FORMATS, format_of
 from p2pfleet.jobs.results.file_evidence import FORMAT, TAGS, SignedFile, unpacked
-from p2pfleet.jobs.results.folder import FORMATS, format_of
 from p2pfleet.jobs.results.reader import newer_format, read_report
 from p2pfleet.jobs.results.verify import Verification, examine
 

@@ -44,12 +44,17 @@ _KIND: Final = DatabaseKind(
 
 
 class Entry(NamedTuple):
-    """The row at ``offset`` of a job's ``item`` has a key, or else the ``WHOLE_UNIT``."""
+    """The row at ``offset`` of a job's ``item`` has a key, or else what ``usage`` describes."""
 
     job: JobId
     item: int
     offset: int
     dependence: int
+
+    def needs_unit(self, whole_units: bool) -> bool:
+        """Whether it is one row whose result may depend on the other rows of its item."""
+        untested = whole_units and self.dependence == UNTESTED
+        return self.offset >= 0 and (untested or self.dependence == DEPENDENT)
 
 
 def dependence_of(layout: RowLayout, generates: bool) -> int:
@@ -62,8 +67,8 @@ def dependence_of(layout: RowLayout, generates: bool) -> int:
 class KeyIndex(LazyDatabase):
     """The index in ``data_dir``, which is opened at its first use. Methods block."""
 
-    def __init__(self, data_dir: Path) -> None:
-        super().__init__(data_dir / FILE, _KIND)
+    def __init__(self, data_dir: Path, read_only: bool = False) -> None:
+        super().__init__(data_dir / FILE, _KIND, read_only)
 
     def add(self, job: JobId, model: str, dependence: int, keys: Path) -> None:
         """Add a job with the entries of the file ``keys``, unless it is there."""
@@ -121,10 +126,14 @@ class KeyIndex(LazyDatabase):
                 found.setdefault(key, []).append(Entry(*entry))
         return found
 
+    def dependences(self, model: str) -> set[int]:
+        """Return what the trials of the jobs of ``model`` have shown; nothing without any."""
+        query = "SELECT DISTINCT dependence FROM jobs WHERE model = ?"
+        return {one for (one,) in self._database.rows(query, (model,))}
+
     def is_dependent(self, model: str) -> bool:
         """Whether the rows of ``model`` were tested, and never found to be independent."""
-        query = "SELECT DISTINCT dependence FROM jobs WHERE model = ? AND dependence != ?"
-        return self._database.rows(query, (model, UNTESTED)) == [(DEPENDENT,)]
+        return self.dependences(model) - {UNTESTED} == {DEPENDENT}
 
     def remove(self, jobs: Sequence[JobId]) -> None:
         """Delete the entries of ``jobs``."""

@@ -3,42 +3,34 @@
 from __future__ import annotations
 
 import secrets
-from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
 
 import msgspec
 import trio
 
 from p2pfleet.adapters.store import FilePacks
-from p2pfleet.core.errors import P2pfleetError, option
+from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import Cid, Digest, JobId, cid_from_sha256
 from p2pfleet.core.model.job import Confidence
+from p2pfleet.core.model.notes import Note
 from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.jobs.results.batches import Batching
 from p2pfleet.jobs.results.error_bound import JobPart, most_wrong
 from p2pfleet.jobs.results.outcomes import Answer, Outcomes
-from p2pfleet.jobs.results.row_text import counted
-from p2pfleet.jobs.results.screening import Expected, fits
+from p2pfleet.jobs.results.screening import Expected
 from p2pfleet.jobs.results.signatures import VOID
-from p2pfleet.jobs.reuse.index import DEPENDENT, UNTESTED, Entry
-from p2pfleet.jobs.reuse.terms import votes_needed, weaker_term
+from p2pfleet.jobs.reuse.index import Entry
+from p2pfleet.jobs.reuse.terms import votes_needed, weaker_own_term, weaker_term
+from p2pfleet.jobs.reuse.usable import CAUGHT, GONE, IN_UNITS, SINGLE, Usable, usable
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.usage import WHOLE_UNIT, Found
-from p2pfleet.runtime.job_note import JobNote
-
-if TYPE_CHECKING:
-    from p2pfleet.adapters.inputs import Array
+from p2pfleet.runtime.job_note import JobNote, is_copy
 
 _UNKNOWN, _PENDING, _SETTLED, _UNUSABLE = range(4)
-_GONE: Final = "their results were deleted to make room, or are damaged"
-_CAUGHT: Final = "their volunteers were caught giving wrong results"
-_SINGLE: Final = "they rest on one signature, and this task asks for two"
-_IN_UNITS: Final = "with this model a row's result may depend on the other rows of its unit"
 
 
 @dataclass
@@ -47,7 +39,7 @@ class _Job:
 
     Attributes:
         states: The state of each item.
-        faulty: The rows of settled items whose output is NaN or infinite, as item and offset.
+        outputs: The settled items that are answers, or have faulty rows.
         votes: How many a unit needs that was not executed here.
         refused: Why some settled units cannot be used.
     """
@@ -57,7 +49,8 @@ class _Job:
     expected: Expected
     states: bytearray
     votes: int
-    faulty: set[tuple[int, int]] = field(default_factory=set)
+    end_tokens: Collection[int]
+    outputs: dict[int, Usable] = field(default_factory=dict)
     refused: dict[int, str] = field(default_factory=dict)
 
 
@@ -83,43 +76,38 @@ class Lookup:
     whole_units: bool
     task: JobId | None = None
     continued: Collection[JobId] = ()
-    remarks: list[str] = field(default_factory=list)
+    remarks: list[Note] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        self._holder, self._pinned = secrets.token_bytes(16), list[Cid]()
+        self.holder, self._pinned = secrets.token_bytes(16), list[Cid]()
         self._jobs: dict[JobId, _Job | str] = {}
         self._bounded: list[JobPart] = []
-        self._refused = Counter[str]()
 
-    async def find(self, entries: Sequence[Sequence[Entry]]) -> list[Found | None]:
-        """Choose among the ``entries`` of each key: the continued task's first, then the newest."""
+    async def find(self, entries: Sequence[Sequence[Entry]]) -> list[Found | str]:
+        """Choose among the ``entries`` of each key: the continued task's first, then the newest.
+
+        A key without a usable result gets the cause that the user should hear, if there is one.
+        """
         waiting = {
             at: sorted(some, key=lambda one: one.job not in self.continued)[::-1]
             for at, some in enumerate(entries)
             if some
         }
-        found: list[Found | None] = [None] * len(entries)
-        reasons: dict[int, str] = {}
+        found: list[Found | str] = [""] * len(entries)
         while waiting:
             tried = {at: some.pop() for at, some in waiting.items()}
             await self._inspect(tried.values())
             for at, entry in tried.items():
-                if isinstance(verdict := self._judge(entry), Found):
+                verdict = self._judge(entry)
+                if isinstance(verdict, Found) or (verdict and entry.offset >= 0):
                     found[at] = verdict
-                elif verdict and entry.offset != WHOLE_UNIT:
-                    reasons[at] = verdict
-            waiting = {at: some for at, some in waiting.items() if some and found[at] is None}
-        self._refused.update(why for at, why in reasons.items() if found[at] is None)
+                if isinstance(verdict, Found) or not waiting[at]:
+                    del waiting[at]
         return found
 
-    def refusals(self) -> list[str]:
-        """Say why rows that earlier jobs had are computed again."""
-        return [
-            f"only unchanged units are reused: {why}"
-            if why == _IN_UNITS
-            else f"{counted(rows, 'row')} of earlier jobs cannot be reused: {why}"
-            for why, rows in self._refused.items()
-        ]
+    def pin(self, outputs: Sequence[Cid]) -> None:
+        """Keep ``outputs`` for the client's task. Blocks."""
+        self._pinned += self.packs.pin_present(self.holder, outputs)
 
     def pin_for(self, task: JobId) -> None:
         """Keep the outputs that were offered so far until ``task`` is fetched. Blocks."""
@@ -129,19 +117,21 @@ class Lookup:
 
     def close(self) -> None:
         """Release the other pins. Blocks."""
-        self.packs.unpin(self._holder)
+        self.packs.unpin(self.holder)
 
     def _judge(self, entry: Entry) -> Found | str:
         """Return a usable result, or else the reason that the user should hear, if any."""
         job, item = self._jobs[entry.job], entry.item
         if isinstance(job, str):
             return job
-        if job.states[item] == _UNUSABLE or (item, entry.offset) in job.faulty:
+        output, settled = job.outputs.get(item, Usable()), job.states[item] == _SETTLED
+        if job.states[item] == _UNUSABLE or not output.answers(entry.offset):
             return job.refused.get(job.batching.unit_of(item), "")
-        dependent = DEPENDENT, *((UNTESTED,) if self.whole_units else ())
-        if entry.offset != WHOLE_UNIT and entry.dependence in dependent:
-            return _IN_UNITS
-        return Found(entry.job.hex(), item, entry.offset, job.states[item] == _SETTLED)
+        if entry.needs_unit(self.whole_units):
+            return IN_UNITS
+        if entry.offset < WHOLE_UNIT:
+            return Found(entry.job.hex(), item, 0, True, output.tokens) if settled else ""
+        return Found(entry.job.hex(), item, entry.offset, settled)
 
     async def _inspect(self, entries: Collection[Entry]) -> None:
         """Find out the states of the items of ``entries``."""
@@ -167,18 +157,21 @@ class Lookup:
         if manifest is None or note.layout is None:
             return ""
         layout, votes = note.layout.layout(), 1
+        weighted = isinstance(manifest.stop, Confidence)
+        earlier = msgspec.convert({**note.request, "weighted": weighted}, SubmitRequest)
         if job not in self.continued:
             if not self.request.resume:  # it reads its input again, and wants only its own rows
                 return ""
-            weighted = isinstance(manifest.stop, Confidence)
-            earlier = msgspec.convert({**note.request, "weighted": weighted}, SubmitRequest)
             votes = votes_needed(earlier, self.request)
             rows = sum(layout.counts) or 1
             term = weaker_term(earlier, rows, manifest.trust.audit_ppm, self.request)
+            if is_copy(manifest):
+                term = weaker_own_term(earlier, self.request)
             if term := term or await self._exceeds_bound(job):
-                return f"their terms do not meet this task's {option(term)}"
+                return term
+        ends = earlier.decoding.end_tokens if earlier.decoding else ()
         batching, expected = self.outcomes.batching(job), await self.outcomes.expected(job)
-        return _Job(batching, layout, expected, bytearray(batching.items), votes)
+        return _Job(batching, layout, expected, bytearray(batching.items), votes, ends)
 
     async def _exceeds_bound(self, job: JobId) -> str:
         """Check ``max_wrong`` as if all wrong results of ``job`` were among the reused ones."""
@@ -195,42 +188,27 @@ class Lookup:
 
         settled = (one for one in answers if one.state == "settled")
         cids = {one.unit: cid_from_sha256(Digest(bytes.fromhex(one.digest))) for one in settled}
-        self._pinned += self.packs.pin_present(self._holder, [*cids.values()])
+        self.pin([*cids.values()])
         for answer in answers:
             span, values = job.batching.span(answer.unit), None
             is_open = goes_on and answer.state not in ("settled", "failed")
             job.states[span.start : span.stop] = [_PENDING if is_open else _UNUSABLE] * len(span)
             if answer.reason == VOID:
-                job.refused[answer.unit] = _CAUGHT
+                job.refused[answer.unit] = CAUGHT
             if answer.state != "settled" or (proof := answer.certificate) is None:
                 continue
             if proof.audit is None and len(proof.votes or ()) < job.votes:
-                job.refused[answer.unit] = _SINGLE
+                job.refused[answer.unit] = SINGLE
                 continue
             if (values := read_items(answer, job.batching, job.expected)) is None:
-                job.refused[answer.unit] = _GONE
+                job.refused[answer.unit] = GONE
                 # Reading deletes a damaged blob, which would otherwise stand for the new output.
                 with suppress(KeyError, P2pfleetError):
                     self.packs.read(cids[answer.unit])
             for item, value in zip(span, values or (), strict=False):
-                if not isinstance(value, str):
-                    _check(job, item, value)
-
-
-def _check(job: _Job, item: int, outputs: Mapping[str, Array]) -> None:
-    """Accept a settled item, except for the rows that a table would show as errors."""
-    import numpy as np
-
-    layout = job.layout
-    if layout.vocabulary:
-        tokens = outputs["tokens"]
-        if not tokens.size or tokens.min() < 0 or tokens.max() >= layout.vocabulary:
-            return
-    for name, shape in layout.outputs:
-        output = outputs[name]
-        if not fits(output.shape, (layout.lengths[item], *shape[1:])):
-            return
-        finite = np.isfinite(output).reshape(layout.lengths[item], -1).all(axis=1)
-        if rows := np.flatnonzero(~finite).tolist():
-            job.faulty.update((item, offset) for offset in (WHOLE_UNIT, *rows))
-    job.states[item] = _SETTLED
+                if isinstance(value, str):
+                    continue
+                if (output := usable(job.layout, item, value, job.end_tokens)) is not None:
+                    job.states[item] = _SETTLED
+                    if output != Usable():
+                        job.outputs[item] = output

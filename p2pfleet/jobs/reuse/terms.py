@@ -53,6 +53,16 @@ def weaker_term(earlier: SubmitRequest, rows: int, audit_ppm: int, asked: Submit
     return next((name for name, holds in met.items() if not holds), "")
 
 
+def weaker_own_term(earlier: SubmitRequest, asked: SubmitRequest) -> str:
+    """Like :func:`weaker_term`, for results of this machine, which need no votes or audits."""
+    met = {
+        "exact": earlier.exact or not asked.exact,
+        "strict": earlier.strict or not asked.strict,
+        "private": not (earlier.private or asked.private),
+    }
+    return next((name for name, holds in met.items() if not holds), "")
+
+
 def votes_needed(earlier: SubmitRequest, asked: SubmitRequest) -> int:
     """Return the votes that each reused result must have, unless the publisher executed it."""
     return QUORUM if earlier.by_reputation and asked.quorum == QUORUM else 1

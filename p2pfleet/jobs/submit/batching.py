@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from p2pfleet.core.errors import option
 from p2pfleet.core.model.job import FixedQuorum, StopRule
+from p2pfleet.core.model.notes import PACKING, Note
 from p2pfleet.core.rules import terms
 from p2pfleet.core.rules.credibility import replicas_missing
 from p2pfleet.core.rules.shards import CROWD
@@ -70,7 +71,7 @@ def batch_size(request: SubmitRequest, load: Load, audience: Audience) -> tuple[
         asked = min(request.batch, load.items)
         size = max(1, min(asked, _fitting(request, load)))
         note = f"batches have {size:,} units instead of {asked:,}, to stay within the size limits"
-        return size, note if size < asked else ""
+        return size, Note(note, PACKING) if size < asked else ""
     small = load.items < SMALL_JOB and load.input_bytes < MAX_BATCH_BYTES
     if small or request.unit_seconds is not None:
         return 1, ""
@@ -84,7 +85,7 @@ def batch_size(request: SubmitRequest, load: Load, audience: Audience) -> tuple[
         note = f"{left_out}; {option('batch', 1)} includes them"
         return size, note if size > 1 and audience.older else ""
     note = "too few connected volunteers can run batches, so each unit is scheduled on its own"
-    return 1, f"{note}, which is slow; ask them to upgrade" if large else ""
+    return 1, Note(f"{note}, which is slow; ask them to upgrade", PACKING) if large else ""
 
 
 def timed(request: SubmitRequest, size: int, item_us: int) -> SubmitRequest:

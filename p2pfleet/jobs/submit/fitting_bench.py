@@ -9,15 +9,14 @@ one that does not end.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final, Protocol, TypeVar
 
 import msgspec
 import trio
 
-from p2pfleet.adapters.sandbox.config import own_memory, own_packed_bytes
+from p2pfleet.adapters.sandbox.config import own_memory
 from p2pfleet.core.errors import option
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
-from p2pfleet.core.rules.comparison import TIED_CHOICES
 from p2pfleet.jobs.submit.limits import BY_FAULT, CPU, MEMORY, MIB, OUTPUT, Resource, Usage
 from p2pfleet.jobs.submit.request import VOLUNTEER_CPU_S, VOLUNTEER_MEMORY_MB, SubmitRequest
 from p2pfleet.jobs.submit.ringers import Bench
@@ -46,6 +45,16 @@ def spare_memory() -> int:
     return max(round(LEAST_LIMITS["memory_mb"]), spare_mb) * MIB
 
 
+class BenchModel(Protocol):
+    """What a trial needs of a ``JobModel``."""
+
+    size: int
+    decodes: bool
+
+    def read(self) -> bytes: ...
+    def packed_bytes(self, options: RunOptions) -> int: ...
+
+
 class FittingBench(Bench):
     """The publisher's child, with limits that grow as far as its units need.
 
@@ -62,7 +71,7 @@ class FittingBench(Bench):
 
     def __init__(
         self,
-        model: bytes,
+        model: BenchModel,
         request: SubmitRequest,
         sandbox: Sandbox,
         most: Limits,
@@ -79,21 +88,21 @@ class FittingBench(Bench):
         self._running: Limits | None = None
         self._warm: WarmChild | None = None
         self._released = False
+        self._earlier_bytes: int | None = None  # what other jobs added to a borrowed child's peak
         self.limits = limits_of(request)
-        weights_bytes = options.weights_bytes + own_packed_bytes(model, options)
-        decodes = TIED_CHOICES.encode() in model
+        weights_bytes = options.weights_bytes + model.packed_bytes(options)
         self.usage = Usage(
-            weights_bytes=weights_bytes, cpu_factor=DECODING_FACTOR if decodes else 1
+            weights_bytes=weights_bytes, cpu_factor=DECODING_FACTOR if model.decodes else 1
         )
         self.exceeded: list[Resource] = []
         if not OUTPUT.given(request) and request.unit_seconds is not None:
             self._raise(OUTPUT)
         if not CPU.given(request) and request.unit_seconds is not None:
             self.allow_time(round(request.unit_seconds * CPU.margin * 1000))
-        if decodes or options.decoding is not None:
+        if model.decodes or options.decoding is not None:
             self.allow_time(CPU.usual * CPU.scale)
         # Units of a target duration should not be cut short by a limit that nobody asked for.
-        large = LOAD_FACTOR * len(model) + weights_bytes > self.limits.memory_bytes
+        large = LOAD_FACTOR * model.size + weights_bytes > self.limits.memory_bytes
         if not MEMORY.given(request) and (large or request.unit_seconds is not None):
             self._raise(MEMORY)
 
@@ -116,20 +125,28 @@ class FittingBench(Bench):
             other.kill()
         self.child = await self._loaded()
 
+    def borrow(self, warm: WarmChild, earlier: Usage) -> None:
+        """Instead of starting, go on in a pool's child from the usage of an ``earlier`` trial."""
+        self.child, self.limits, self._running = warm.child, warm.limits, warm.limits
+        full = warm.options.full_optimization
+        self.options = msgspec.structs.replace(self.options, full_optimization=full)
+        self.usage |= Usage(earlier.memory_bytes, 0, earlier.output_bytes)
+        self._earlier_bytes = (warm.child.peak_memory() or 0) - earlier.memory_bytes
+
     def release(self) -> WarmChild | None:
         """Give up the child if it is alive. The caller must kill it; the bench is used no more."""
         self._released = self.child.peak_memory() is not None
         return self._warm if self._released else None
 
     def kill(self) -> None:
-        """End the child, unless it was released; idempotent."""
-        if not self._released:
+        """End the child, unless it was released or borrowed; idempotent."""
+        if not self._released and self._earlier_bytes is None:
             super().kill()
 
     def _loaded_with(self) -> tuple[object, ...]:
         request = self._request
         given = request.memory_mb, request.output_mb, request.unit_seconds
-        return given, self.limits.cpu_ms, self.options, self._model
+        return given, self.limits.cpu_ms, self.options, self._model.read()
 
     def allow_time(self, cpu_ms: int) -> None:
         """Give the following units this much CPU time, unless the request limits it."""
@@ -137,7 +154,12 @@ class FittingBench(Bench):
             self.limits = msgspec.structs.replace(self.limits, cpu_ms=cpu_ms)
 
     async def count(self, inputs: bytes) -> int:
-        """Count the operations of a unit before any is run. Raises :class:`ExecutionFault`."""
+        """Count the operations of a unit before any is run. Raises :class:`ExecutionFault`.
+
+        A borrowed child no longer has the graph. The count is then 0, which stands for unknown.
+        """
+        if self._earlier_bytes is not None:
+            return 0
         work = await self.attempt(lambda child: child.count(inputs))
         self.child.peak_memory()
         return work
@@ -179,6 +201,7 @@ class FittingBench(Bench):
         """Add a unit that the current child has just run to ``usage``."""
         allowed = min(self.limits.memory_bytes, self._most.memory_bytes)
         peak = self.child.peak_memory()
+        peak = peak and peak - (self._earlier_bytes or 0)
         # Without a measurement the fitted limit becomes the one under which the unit ran.
         memory = int(allowed / MEMORY.margin) if peak is None else min(peak, allowed)
         self.usage |= Usage(memory, execution.cpu_ms, len(execution.outputs))
@@ -210,10 +233,11 @@ class FittingBench(Bench):
         return problem, f"Make smaller units with {option('split', 'AXIS:SIZE')}, or {remedy}."
 
     async def _loaded(self) -> SandboxJob:
+        model, self._earlier_bytes = await trio.to_thread.run_sync(self._model.read), None
         while True:
             began = trio.current_time()
             try:
-                child = await self._sandbox.load(self._model, self.limits, self.options)
+                child = await self._sandbox.load(model, self.limits, self.options)
             except ExecutionFault as fault:
                 if fault.kind != "memory" or not self._raise(MEMORY):
                     raise

@@ -22,20 +22,36 @@ WORKBOOK_SUFFIXES = (".xlsx", ".xlsm")
 _DIGITS = re.compile(r"([0-9]+)")
 
 
-def input_files(given: Iterable[Path]) -> list[Path]:
+Select = Callable[[list[Path]], list[Path]]
+
+
+def input_files(given: Iterable[Path], select: Select = list) -> list[Path]:
     """List the input files in the order given.
 
     Args:
         given: Files, folders and patterns such as ``scans/**/*.npy``. The files of a folder or a
             pattern are sorted naturally: ``scan9`` before ``scan10``.
+        select: Returns those files of a folder or a pattern that are inputs.
 
     Raises:
         P2pfleetError: An input is missing, empty or not a regular file.
     """
-    files = [file for path in given for file in _meant(path)]
+    files = [file for path in given for file in _meant(path, select)]
     for file in files:
         check_file(file, "the input")
     return files
+
+
+def input_paths(source: object) -> list[Path]:
+    """Return the files, folders and patterns that a task's input names; none for texts."""
+    if isinstance(source, str | os.PathLike):
+        source = [Path(source)]
+    if isinstance(source, list | tuple) and all(
+        isinstance(one, os.PathLike) or (isinstance(one, str) and os.path.isfile(one))
+        for one in source
+    ):
+        return [Path(os.path.expanduser(one)) for one in source]
+    return []
 
 
 def watched(given: Sequence[Path]) -> Callable[[], list[str]]:
@@ -88,11 +104,19 @@ def check_file(path: Path, what: str) -> None:
         raise usage_error(f"{what} {path} is empty.", "Create it again.")
 
 
-def _meant(path: Path) -> list[Path]:
+def _meant(path: Path, select: Select = list) -> list[Path]:
     if path.is_dir():
-        found = [file for file in path.iterdir() if file.suffix.lower() in INPUT_SUFFIXES]
+        tables = *TABLE_SUFFIXES, *WORKBOOK_SUFFIXES
+        files = select(
+            [
+                one
+                for one in path.iterdir()
+                if one.suffix.lower() in INPUT_SUFFIXES or _is_table(one, tables)
+            ]
+        )
+        found = [file for file in files if file.suffix.lower() in INPUT_SUFFIXES]
         for suffixes in (TABLE_SUFFIXES, WORKBOOK_SUFFIXES):
-            found = found or [file for file in path.iterdir() if _is_table(file, suffixes)]
+            found = found or [file for file in files if _is_table(file, suffixes)]
         if not found:
             raise usage_error(
                 f"the folder {path} holds no {', '.join(INPUT_SUFFIXES[:-1])} or "
@@ -104,7 +128,7 @@ def _meant(path: Path) -> list[Path]:
     if not glob.has_magic(str(path)) or os.path.lexists(path):
         return [path]
     matching = map(Path, glob.iglob(str(path), recursive=True))
-    found = [file for file in matching if not file.is_dir()]
+    found = select([file for file in matching if not file.is_dir()])
     if not found:
         raise usage_error(f"no file matches {str(path)!r}.", "Check the pattern and its folder.")
     return sorted(found, key=_natural)

@@ -9,7 +9,6 @@ from p2pfleet.runtime.replies.jobs import TABS, JobView
 from p2pfleet.system.clocks import SleepWatch
 
 VOLUNTEER_TIMEOUT_S = 30.0
-ALONE = "no volunteer is connected, so this machine computes the job"
 NO_HOST = "the project's host is not connected"
 
 
@@ -49,12 +48,18 @@ def alone_text(job: JobView, link: str | None) -> str:
     more = f"; volunteers can join at {link}" if link else ""
     if lacks_host(job):
         more = f"; {NO_HOST}, and this machine keeps trying to reach it"
-    return f"{ALONE} on {cores_text(job['own_cores'])}{more}"
+    cores = cores_text(job["own_cores"])
+    return f"no volunteer is connected, so this machine computes the job on {cores}{more}"
+
+
+def says_alone(job: JobView) -> bool:
+    """Whether the job's reason is the :func:`alone_text`."""
+    return job.get("alone", False) and works_alone(job)
 
 
 def is_summary(job: JobView) -> bool:
     """Whether the job's reason only describes its volunteers or its upload."""
-    if job["reason"].startswith(ALONE):
+    if says_alone(job):
         return True
     return job["reason"] in (job["waiting"] and job["waiting"]["summary"], upload_summary(job))
 

@@ -23,7 +23,6 @@ import trio
 from msgspec.structs import replace
 
 from p2pfleet.adapters.models import store_model
-from p2pfleet.adapters.sandbox.quantisation import is_quantised
 from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.core.model.ids import Cid, Digest, JobId, NetworkId, PeerId, cid_of
 from p2pfleet.core.model.job import (
@@ -36,11 +35,11 @@ from p2pfleet.core.model.job import (
     StopRule,
     Trust,
     UnitTable,
-    WeightBlob,
 )
 from p2pfleet.core.model.labels import Labels
 from p2pfleet.core.model.memory import UNSHARED, Sharing
 from p2pfleet.core.model.needs import WEIGHTS
+from p2pfleet.core.model.notes import VOTING, Note
 from p2pfleet.core.model.rows import NO_ROWS, RowLayout
 from p2pfleet.core.rules.comparison import FLOATS
 from p2pfleet.core.rules.tabs import unfit_outputs, unfit_table
@@ -51,19 +50,16 @@ from p2pfleet.core.wire.messages import Manifest, Ringer
 from p2pfleet.core.wire.names import MAX_TABLE_BYTES
 from p2pfleet.core.wire.tables import options_of, with_needs, with_options
 from p2pfleet.core.wire.tensors import decode_bundle
-from p2pfleet.core.wire.weights_range import without_trailer
-from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.jobs.submit import legacy
 from p2pfleet.jobs.submit.batching import FULL_OPTIMIZATION_GAIN, Audience, batch_size, timed
 from p2pfleet.jobs.submit.effort import effort_of, too_little
 from p2pfleet.jobs.submit.fingerprint import SameJob
 from p2pfleet.jobs.submit.fitting_bench import DEFAULT_NODE, FittingBench, SpareBench
 from p2pfleet.jobs.submit.generation import trial as generation
-from p2pfleet.jobs.submit.generation.decoder import FEW_LOGITS_ENTRY, store_decoder, with_few_logits
-from p2pfleet.jobs.submit.generation.long_texts import needs_of, repaired
-from p2pfleet.jobs.submit.generation.packing import with_masks
+from p2pfleet.jobs.submit.generation.long_texts import needs_of
 from p2pfleet.jobs.submit.generation.timing import TRIAL_TOKENS
 from p2pfleet.jobs.submit.items import InputFiles, Items, Sample, Samples, pack_items, stored_items
+from p2pfleet.jobs.submit.job_model import JobModel, Pin, keep_blob, read_job_model
 from p2pfleet.jobs.submit.keywords import check_complete
 from p2pfleet.jobs.submit.limits import MEMORY, OUTPUT, fitted, trial_cpu_ms
 from p2pfleet.jobs.submit.packing import Keep, parted
@@ -89,6 +85,7 @@ from p2pfleet.jobs.submit.submission import (
     window_ms,
 )
 from p2pfleet.jobs.submit.trial import Trial, cannot_load, split_axis, unconfined, warning
+from p2pfleet.jobs.submit.warm_trials import WarmTrials, with_trial_time
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature, Sandbox
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
@@ -180,9 +177,6 @@ class PreparedJob(msgspec.Struct, frozen=True):
         }
 
 
-Pin = Callable[[list[Cid]], None]
-
-
 class NodeServices(NamedTuple):
     """The parts of a node that preparing a job uses."""
 
@@ -194,6 +188,8 @@ class NodeServices(NamedTuple):
     """May hold a child that has already loaded the model."""
     adopt: Callable[[Manifest, UnitTable, bytes, WarmChild], None] | None = None
     """Takes over the trial's child, so that audits need not load the model again."""
+    warm: WarmTrials | None = None
+    """Only an offline node has it."""
 
 
 class PublisherContext(NamedTuple):
@@ -264,7 +260,7 @@ async def prepare(
         leading = 1 if stored is None else RETRY_SAMPLES
         packed = await _try_and_pack(job, request, loaded, source, audience, leading, cleanup)
         if isinstance(packed.samples, generation.Prompts):
-            packed.samples.needs += needs_of(model.data, packed.samples.longest_text)
+            packed.samples.needs += needs_of(model.short_tokens, packed.samples.longest_text)
         trial, size, names = packed.trial, packed.size, packed.names
         short = too_little(job.effort, job.stop, len(names), audience.own_cores)
         warnings += _warning(request, short)
@@ -276,8 +272,14 @@ async def prepare(
             await trial.check_rows(loaded.quantised)
         deadline_ms = job.effort.deadline_ms
         left_ms = None if deadline_ms is None else deadline_ms - publisher.wall_ms
-        request = fitted(timed(request, size, trial.slowest_us), bench.usage, left_ms)
-        notes += [*packed.notes, *plan.notes, *files.notes]
+        asked, request = (
+            request,
+            fitted(timed(request, size, trial.slowest_us), bench.usage, left_ms),
+        )
+        if services.warm is not None:
+            services.warm.record(bench, cid, asked, trial)
+            request = with_trial_time(request, bench) if asked.cpu_s is None else request
+        notes += [*packed.notes, *_on_voting(*plan.notes), *files.notes]
         if size == 1 and request.decoding is None:
             notes += small_units(request, len(names), packed.first.cpu_ms)
         ringers = await trial.ringers(request, packs, table, names, job.keep, job.lock)
@@ -285,14 +287,14 @@ async def prepare(
         manifest = _manifest(job, request, loaded, packed, plan, layout, ringers.hash)
         check_bounds(manifest)
         if services.adopt is not None and (warm := bench.release()) is not None:
-            services.adopt(manifest, table, model.data, warm)
+            services.adopt(manifest, table, model.in_memory, warm)
     weights = (blob.cid for blob in model.weights)
     return PreparedJob(
         manifest,
         (cid, manifest.table, *weights, *table.packs, *ringers.blobs),
         names,
         (*unconfined(sandbox.report), *warnings, *files.warnings, *trial.warnings),
-        (*notes, *audit_notes(request, layout, len(names)), *trial.notes),
+        (*notes, *_on_voting(*audit_notes(request, layout, len(names)), *trial.notes)),
         ringers.ringers,
         ringers.secret if ringers.ringers else b"",
         table,
@@ -303,9 +305,9 @@ async def prepare(
         plan.needs,
         request.max_wrong,
         layout,
-        await sandbox.sharing(model.data, manifest.limits, options_of(table)),
+        await sandbox.sharing(model.in_memory, manifest.limits, options_of(table)),
         request.by_reputation,
-        sandbox.most_threads(model.data, options_of(table)),
+        sandbox.most_threads(model.in_memory, options_of(table)),
     )
 
 
@@ -329,7 +331,7 @@ def _manifest(
         publisher=publisher.peer,
         name=request.name,
         model=loaded.cid,
-        model_bytes=len(loaded.model.data),
+        model_bytes=loaded.model.size,
         table=cid_of(plan.encoded),
         table_bytes=len(plan.encoded),
         units=len(units),
@@ -367,6 +369,7 @@ class _Job(NamedTuple):
     salt: bytes
     lock: JobCipher | None
     node: NodeServices
+    pin: Pin
     keep: Keep
 
     @classmethod
@@ -377,25 +380,18 @@ class _Job(NamedTuple):
         salt = secrets.token_bytes(16)
         lock = JobCipher(node.secret_of(salt), salt) if request.private else None
         stop, chosen = stop_of(request), chosen_of(request)
-        keep = partial(_keep, node.packs, pin=pin)
-        return cls(publisher, effort, stop, chosen, salt, lock, node, keep)
-
-
-class _Model(NamedTuple):
-    data: bytes
-    weights: tuple[WeightBlob, ...]
-    notes: tuple[str, ...] = ()
-    unrepaired: tuple[Cid, int] | None = None
-    """The decoder that releases up to 0.3.0 published, and the longest text that it gets right."""
+        keep = partial(keep_blob, node.packs, pin=pin)
+        return cls(publisher, effort, stop, chosen, salt, lock, node, pin, keep)
 
 
 class _Loaded(NamedTuple):
     bench: FittingBench
-    model: _Model
+    model: JobModel
     cid: Cid
     needs: tuple[str, ...]
     quantised: bool
     own_class: bytes
+    findings: generation.Findings | None
 
 
 class _Packed(NamedTuple):
@@ -427,41 +423,30 @@ class _Plan(NamedTuple):
     lifetime_ms: int
 
 
+def _on_voting(*notes: str) -> list[Note]:
+    return [Note(text, VOTING) for text in notes]
+
+
 def _warning(request: SubmitRequest, problem: str) -> tuple[str, ...]:
     return (warning(problem, "", request.strict),) if problem else ()
 
 
-async def _read_model(job: _Job, request: SubmitRequest, stored: StoredUnits | None) -> _Model:
+async def _read_model(job: _Job, request: SubmitRequest, stored: StoredUnits | None) -> JobModel:
     if stored is None:
-        drafts = generation.drafts(request)
-        store = partial(store_decoder, repair=False) if drafts else store_model
         separate = WEIGHTS in job.node.sandbox.report.accepts(None)
-        read = partial(store, Path(request.model), job.keep, separate=separate)
-        model = _Model(*await trio.to_thread.run_sync(read))
-        if request.decoding is not None:
-            data, length = await trio.to_thread.run_sync(repaired, model.data, Path(request.model))
-            if length is not None:
-                before = await trio.to_thread.run_sync(cid_of, model.data)
-                model = model._replace(data=data, unrepaired=(before, length))
-        if request.masks is not None:
-            with os_errors_explained(Path(request.masks)):
-                masks = await trio.Path(request.masks).read_text("ascii", "replace")
-            model = model._replace(
-                data=await trio.to_thread.run_sync(with_masks, model.data, masks)
-            )
-        elif drafts:
-            model = model._replace(data=with_few_logits(model.data, model.weights))
+        read = partial(read_job_model, drafts=generation.drafts(request), separate=separate)
+        model = await trio.to_thread.run_sync(read, request, job.node.packs, job.pin)
     else:
         data = await trio.to_thread.run_sync(job.node.packs.read, stored.retried.manifest.model)
-        model = _Model(data, options_of(stored.tables[0]).weights)
-    _check_model_size(model.data, model.weights, request)
+        model = JobModel(data, options_of(stored.tables[0]).weights)
+    _check_model_size(model, request)
     return model
 
 
 async def _load(
     job: _Job,
     request: SubmitRequest,
-    model: _Model,
+    model: JobModel,
     audience: Audience,
     stored: StoredUnits | None,
     cleanup: ExitStack,
@@ -473,16 +458,18 @@ async def _load(
     if request.decoding is not None:  # the trial's child ignores end tokens
         decoding = replace(request.decoding, max_tokens=TRIAL_TOKENS, end_tokens=())
         options = RunOptions(decoding=decoding, weights=model.weights)
-    bench = FittingBench(model.data, request, job.node.sandbox, job.publisher.unit_limits, options)
+    bench = FittingBench(model, request, job.node.sandbox, job.publisher.unit_limits, options)
     bench.allow_time(trial_cpu_ms(options.weights_bytes))
     if stored is not None:
         bench.allow_time(max(RETRY_CPU_MS, stored.retried.manifest.limits.cpu_ms))
-    storing = cleanup.enter_context(ThreadPoolExecutor(1)).submit(job.keep, model.data)
+    packs, warm = job.node.packs, job.node.warm
+    storing = cleanup.enter_context(ThreadPoolExecutor(1)).submit(model.store, packs, job.pin)
     try:
-        await bench.start(job.node.spare)
+        earlier = None if warm is None else await warm.resume(bench, model, request, cleanup)
+        if earlier is None:
+            await bench.start(job.node.spare)
         cleanup.callback(bench.kill)
-        # Only an admitted model can be examined.
-        quantised = await trio.to_thread.run_sync(is_quantised, model.data)
+        quantised = await trio.to_thread.run_sync(lambda: model.quantised)
         floats = any(spec.dtype in FLOATS for spec in bench.child.signature.outputs)
         # Full optimisation changes the last digits by processor: it needs a tolerance.
         if bench.options.full_optimization and (quantised or not floats):
@@ -494,7 +481,9 @@ async def _load(
         with trio.CancelScope(shield=True):  # the caller releases the pins afterwards
             await trio.to_thread.run_sync(storing.exception)
     needs, own_class = bench.child.signature.needs, job.node.sandbox.report.capability.numeric_class
-    return _Loaded(bench, model, storing.result(), needs, quantised, own_class)
+    cid, findings = storing.result(), None if earlier is None else earlier.generation
+    cleanup.callback(model.free, packs)
+    return _Loaded(bench, model, cid, needs, quantised, own_class, findings)
 
 
 async def _try_and_pack(
@@ -514,7 +503,9 @@ async def _try_and_pack(
     lead = next(iter(row_inputs(bench.child.signature, axis)), "")
     samples, trial = Samples(leading, lead, axis), Trial(bench, request)
     if request.decoding is not None:
-        trial = generation.GenerationTrial(bench, request, loaded.quantised, loaded.own_class)
+        trial = generation.GenerationTrial(
+            bench, request, loaded.quantised, loaded.own_class, loaded.findings
+        )
         samples = trial.prompts
     items = Items(source, samples, bench.most_memory, request.private)
     cleanup.callback(items.close)
@@ -589,11 +580,10 @@ async def _find_rows(
 
 
 def _find_same(
-    files: InputFiles, request: SubmitRequest, model: _Model, unfinished: Mapping[str, JobId]
+    files: InputFiles, request: SubmitRequest, model: JobModel, unfinished: Mapping[str, JobId]
 ) -> None:
     """Raise :class:`SameJob` before anything is packed: new packs would duplicate its own."""
-    # Releases up to 0.3.0 wrote no trailer, and did not declare few logits.
-    cids = [cid_of(model.data), cid_of(without_trailer(model.data.removesuffix(FEW_LOGITS_ENTRY)))]
+    cids = [model.cid, model.earlier_cid]
     if request.decoding is None or model.unrepaired is None:
         deque(files.read(), maxlen=0)
     else:
@@ -634,17 +624,17 @@ async def read_signature(
 
     def keep(blob: bytes) -> Cid:
         assert packs is not None
-        return _keep(packs, blob, partial(packs.pin, holder))
+        return keep_blob(packs, blob, partial(packs.pin, holder))
 
     request = SubmitRequest(model, cpu_s=limits.cpu_ms / 1000)
     for one in (MEMORY, OUTPUT):
         if (value := one.of(limits) // one.scale) != LEAST_LIMITS[one.term]:
             request = replace(request, **{one.term: value})
     try:
-        data, weights, _ = await trio.to_thread.run_sync(store_model, Path(model), keep)
-        _check_model_size(data, weights, request)
-        options = RunOptions(full_optimization=True, weights=weights)
-        bench = FittingBench(data, request, sandbox, most, options)
+        found = await trio.to_thread.run_sync(lambda: JobModel(*store_model(Path(model), keep)))
+        _check_model_size(found, request)
+        options = RunOptions(full_optimization=True, weights=found.weights)
+        bench = FittingBench(found, request, sandbox, most, options)
         try:
             await bench.start()
         except ExecutionFault as fault:
@@ -660,8 +650,8 @@ async def read_signature(
                 await trio.to_thread.run_sync(packs.unpin, holder)
 
 
-def _check_model_size(model: bytes, weights: Sequence[WeightBlob], request: SubmitRequest) -> None:
-    size = len(model) + sum(blob.length for blob in weights)
+def _check_model_size(model: JobModel, request: SubmitRequest) -> None:
+    size = model.size + sum(blob.length for blob in model.weights)
     if request.memory_mb is not None and size > request.memory_mb * 2**20:
         raise usage_error(
             f"The model is {size / 2**20:.0f} MiB; the memory limit per unit is "
@@ -669,9 +659,3 @@ def _check_model_size(model: bytes, weights: Sequence[WeightBlob], request: Subm
             f"Raise {option('memory_mb')}, or leave it out to have it fitted; a running model "
             "needs more memory than its file size.",
         )
-
-
-def _keep(packs: Packs, data: bytes, pin: Pin) -> Cid:
-    cid = cid_of(data)
-    pin([cid])
-    return packs.add(data, cid)

@@ -31,6 +31,7 @@ from p2pfleet.core.errors import P2pfleetError, option, suggest, usage_error
 from p2pfleet.core.model.ids import JobId, Millis, PeerId, sha256
 from p2pfleet.core.model.job import Confidence, StopRule
 from p2pfleet.core.model.needs import BATCHES, CLASS, GENERATION, PROMPT_BATCHES
+from p2pfleet.core.model.notes import Note
 from p2pfleet.core.model.rows import NO_ROWS, RowLayout, StoredLayout
 from p2pfleet.core.rules import audit
 from p2pfleet.core.state.job.neighbours import EVERYBODY, NEIGHBOURS_MIN
@@ -548,6 +549,6 @@ def told_of(drafts: Sequence[PreparedJob]) -> Findings:
     """Return the warnings, notes and terms of one draft, or of none."""
     return {
         "warnings": [text for draft in drafts for text in draft.warnings],
-        "notes": [text for draft in drafts for text in draft.notes],
+        "notes": [Note.of(text) for draft in drafts for text in draft.notes],
         "terms": drafts[0].terms() if drafts else {},
     }

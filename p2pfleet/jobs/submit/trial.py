@@ -50,6 +50,7 @@ class Trial:
         first: Its execution.
         first_us: Its CPU time in a warm child.
         slowest_us: The longest CPU time of an item.
+        failed: Whether an item other than the first has failed.
         warnings: Why volunteers may not agree.
         notes: What the user may want to change.
     """
@@ -59,7 +60,7 @@ class Trial:
         self.notes: tuple[str, ...] = ()
         self._bench = bench
         self._request = request
-        self._failed = False
+        self.failed = False
 
     @property
     def options(self) -> RunOptions:
@@ -96,7 +97,7 @@ class Trial:
         """Measure new samples until one fails. That is a warning: other units still get results."""
         bench, done = self._bench, {sample.number for sample, _ in self._ran}
         for unit in samples.chosen():
-            if self._failed or unit.number in done:
+            if self.failed or unit.number in done:
                 continue
             try:
                 execution = await bench.measure(unit.inputs)
@@ -115,7 +116,7 @@ class Trial:
                     bench.usage |= Usage(**{limit.field: limit.of(bench.limits)})
             text = f"unit {unit.number} ({unit.name}) fails in the trial run: {problem}"
             self.warnings += (warning(text, remedy, self._request.strict),)
-            self._failed = True
+            self.failed = True
 
     def _shortfall(self) -> tuple[str, str]:
         return shortfall(self._bench.exceeded, limits_of(self._request), self._bench.usage)

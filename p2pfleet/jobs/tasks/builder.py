@@ -6,14 +6,14 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from p2pfleet.adapters.inputs import Array, bundle_from_arrays
 from p2pfleet.adapters.inputs.bundle_file import SUFFIX, BundleWriter
 from p2pfleet.adapters.inputs.row_index import Reference, RowIndexWriter
-from p2pfleet.adapters.models import ModelSource, read_parts, write_weights
-from p2pfleet.adapters.models.skeleton import Buffers, sha256_of
+from p2pfleet.adapters.models import ModelSource
 from p2pfleet.core.errors import option, usage_error
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import MAX_UNITS
@@ -23,7 +23,8 @@ from p2pfleet.jobs.group import ExpectedRows
 from p2pfleet.jobs.submit import legacy
 from p2pfleet.jobs.submit.request import MAX_NAME_CHARS
 from p2pfleet.jobs.tasks.medium import TEXTS, Medium
-from p2pfleet.jobs.tasks.row_keys import ModelKey, Reuse, RowPlaces, input_keys
+from p2pfleet.jobs.tasks.model_file import LinkStored, ModelFile
+from p2pfleet.jobs.tasks.row_keys import ModelKey, Reuse, RowPlaces, Unlimited, input_keys
 from p2pfleet.jobs.tasks.sources import BadItem, Choose, Chunk
 from p2pfleet.jobs.tasks.task_input import Size, TaskInput
 
@@ -42,8 +43,10 @@ SAME_INPUT = "same-input"
 PlanReuse = Callable[[str, ModelKey, TaskInput, str], Reuse]
 """Decides what is reused, given the task's name, finished model, input and ``resume_mark``."""
 
-LinkStored = Callable[[bytes, Buffers, Path], bool]
-"""Links a stored file with this SHA-256 and these bytes to the path, and tells if there was one."""
+FindMark = Callable[[str, str], str]
+"""Given a model's digest and the first word of a ``resume_mark``, returns the rest of the mark of
+the most similar earlier task with that model, if there is one."""
+
 
 RowLocation = tuple[int, int] | Reference | BadItem
 """A row's unit and its position in that unit, or why the row is not sent."""
@@ -183,8 +186,9 @@ class JobBuilder:
         cuts: Cuts | None = None,
         plan: PlanReuse | None = None,
         link: LinkStored | None = None,
+        marks: FindMark | None = None,
     ) -> None:
-        self.model = model
+        self.model, self._marks = model, marks
         self.about: dict[str, Any] = {"limit": rows.limit} if rows.limit else {}
         self.notes: list[str] = []
         self.warnings: list[str] = []
@@ -295,9 +299,9 @@ class JobBuilder:
         """Load the model's graph, to extend it and pass it to :meth:`write_batches`."""
         from p2pfleet.jobs.tasks.graph import Graph
 
-        data, self._weights, remarks = read_parts(self.model.onnx, separate=True)
-        self.notes += remarks[bool(self._weights) :]  # publishing repeats the note on weights
-        return Graph(data, self.model.name)
+        self._published = ModelFile.read(self.model.onnx)
+        self.notes += self._published.notes
+        return Graph(self._published.skeleton, self.model.name)
 
     def read(
         self,
@@ -326,15 +330,24 @@ class JobBuilder:
             done += len(chunk.items)
             self.progress(done)
 
-    def look_up(self, keys: list[bytes], length: int) -> list[bytes]:
+    @cached_property
+    def _model_key(self) -> ModelKey:
+        return ModelKey(self._onnx, self._sha256)
+
+    def earlier_mark(self, key: str) -> str:
+        """Return the value of an earlier task's ``resume_mark``; see ``FindMark``."""
+        return "" if self._marks is None else self._marks(self._model_key.digest, key)
+
+    def look_up(
+        self, keys: list[bytes], length: int, limits: Sequence[Unlimited] = ()
+    ) -> list[bytes]:
         """Begin a window of rows with this summed ``length``; see :meth:`RowPlaces.begin`."""
         if keys and self._plan is not None:
             mark = self.about.get("resume_mark", "")
-            model = ModelKey(self._onnx, self._sha256)
-            self.places.reuse = self._plan(self._title, model, self._input, mark)
+            self.places.reuse = self._plan(self._title, self._model_key, self._input, mark)
             self._plan = None
         self._part_length += length
-        return self.places.begin(keys)
+        return self.places.begin(keys, limits)
 
     def add_unit(self, bundle: bytes, name: str = "") -> int:
         """Append a unit and return its number in the part. By default its number names it."""
@@ -437,15 +450,8 @@ class JobBuilder:
                 break
         else:
             encoder.narrow(graph)
-        self._onnx, model = self._folder / "model.onnx", graph.release()
-        digest = sha256_of(model)
-        self._sha256 = b"" if self._weights else digest
-        with os_errors_explained(self._onnx):
-            self._onnx.unlink(missing_ok=True)  # never write through a link into the store
-            if self._link is None or not self._link(digest, model, self._onnx):
-                with self._onnx.open("xb") as file:
-                    file.writelines(model)
-            write_weights(self._weights, self._folder)
+        self._onnx, self._sha256 = self._published.write(graph, self._folder, self._link)
+        del self._published
 
     def _name(self, word: str, group: Sequence[int]) -> str:
         """Name the next unit. Messages show the name, and the job's fingerprint includes it."""

@@ -61,9 +61,9 @@ class Graph:
         signature: The inputs of the extended model, set by ``finish``.
     """
 
-    def __init__(self, data: bytes, name: str) -> None:
+    def __init__(self, skeleton: Skeleton, name: str) -> None:
         export = "Export the model to ONNX again."
-        self._skeleton = Skeleton(data)
+        self._skeleton = skeleton
         try:
             self._model = onnx.load_from_string(self._skeleton.data)
         except DecodeError as error:
@@ -240,17 +240,22 @@ class Graph:
         specs = tuple(TensorSpec(one.name, one.dtype.name, one.shape) for one in inputs)
         self.signature = ModelSignature(specs, ())
 
-    def release(self) -> Buffers:
-        """Return the ONNX file, and free the graph."""
+    def release(self) -> bytes:
+        """Return the edited skeleton, and free the graph."""
         data: bytes = self._model.SerializeToString(deterministic=True)
+        del self._model, self._graph
+        return data
+
+    def with_tensors(self, edited: bytes) -> Buffers:
+        """Return the ONNX file of what :meth:`release` has returned."""
         try:
-            return self._skeleton.fill(data, self._published_tensors)
+            return self._skeleton.fill(edited, self._published_tensors)
         except BadMessage as error:
             raise usage_error(
                 f"{self.name} cannot be used: {error}.", "Use a smaller graph."
             ) from error
         finally:
-            del self._model, self._graph, self._skeleton
+            del self._skeleton
 
     def _declared_inputs(self) -> list[Any]:
         constants = {tensor.name for tensor in self._graph.initializer}

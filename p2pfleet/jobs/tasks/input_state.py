@@ -14,11 +14,18 @@ from typing import Any
 
 import numpy as np
 
-from p2pfleet.adapters.inputs.file_state import QUICK_COPY_BYTES, FileState, Snapshot, file_state
+from p2pfleet.adapters.inputs.file_state import (
+    QUICK_COPY_BYTES,
+    FileState,
+    InputFile,
+    Snapshot,
+    file_state,
+)
 from p2pfleet.adapters.inputs.row_index import printable
 from p2pfleet.core.errors import P2pfleetError, uses_keywords
+from p2pfleet.jobs.tasks.listing import Listing, resolved
 from p2pfleet.jobs.tasks.medium import Medium
-from p2pfleet.jobs.tasks.sources import Chunk, Listing, resolved
+from p2pfleet.jobs.tasks.sources import Chunk
 
 _SEQUENCES = (list, tuple, deque)
 
@@ -47,10 +54,12 @@ class InputState:
 
     Attributes:
         left_out: Says that a limit has left out rows, once that is known; otherwise empty.
+        output: Where the task writes its results, which are left out of its input.
     """
 
     def __init__(self) -> None:
         self.left_out = ""
+        self.output: Path | None = None
         self._copies: tuple[ExitStack, Path, bool] | None = None
         self._listed: tuple[object, Listing, int | None] | None = None
         self._states: list[bytes] = []  # compressed, since there may be millions of files
@@ -62,17 +71,23 @@ class InputState:
             self._copies = held, folder, large
             yield
 
-    def pin(self, source: object, medium: Medium, limit: int | None) -> object:
+    def pin(self, source: object, medium: Medium, limit: int | None, by_column: bool) -> object:
         """Return a source for ``read_source`` that gives the same rows each time."""
-        found = resolved(source, medium)
+        found = resolved(source, medium, by_column, self.output)
         if isinstance(found, Listing):
-            self._listed = source, found, limit
+            self._listed, found.hold = (source, found, limit), self._held
         elif isinstance(found, Path) and self._copies:
-            held, folder, large = self._copies
-            snapshot = held.enter_context(closing(Snapshot(found, folder, large)))
-            self._add([(str(found), snapshot.state)])
-            return snapshot.file
+            return self._copies[0].enter_context(self._held(found))
         return found
+
+    @contextmanager
+    def _held(self, table: Path) -> Iterator[Path | InputFile]:
+        if self._copies is None:
+            yield table
+            return
+        with closing(Snapshot(table, *self._copies[1:])) as snapshot:
+            self._add([(str(table), snapshot.state)])
+            yield snapshot.file
 
     def watch(self, chunk: Chunk, medium: Medium) -> None:
         """Record the states of the files that the rows name, before they are read."""
@@ -104,7 +119,7 @@ class InputState:
             return set()
         source, before, limit = self._listed
         try:
-            now = resolved(source, before.medium)
+            now = resolved(source, before.medium, before.by_column, self.output)
             if not isinstance(now, Listing) or now.groups == before.groups:
                 return set()
         except P2pfleetError:  # it is gone, which the states of its files show

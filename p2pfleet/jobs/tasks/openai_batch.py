@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain, groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from p2pfleet.adapters.inputs.carried import expanded
 from p2pfleet.adapters.inputs.row_index import ROW_DATA
 from p2pfleet.adapters.inputs.tables.table import add_note
 from p2pfleet.adapters.outputs.output_guard import OutputGuard
@@ -52,7 +54,7 @@ class BatchReader:
         self.endpoint = ""
         self._endpoints, self._notes = endpoints, notes
         self._ids: set[str] = set()
-        self._count = 0
+        self._counts = Counter[str]()
 
     def read(self, chunk: Chunk) -> Iterator[tuple[dict[str, Any] | BadItem, str]]:
         """Yield each request's body without its nulls, or its fault, and its name for messages.
@@ -61,8 +63,8 @@ class BatchReader:
             P2pfleetError: A ``custom_id`` repeats, or a request is for another endpoint.
         """
         for item, row in zip(chunk.items, chunk.columns.to_pylist(), strict=True):
-            self._count += 1
-            where = f"request {self._count} of {chunk.source}"
+            self._counts[chunk.source] += 1
+            where = f"request {self._counts[chunk.source]} of {chunk.source}"
             cells = {name.lower(): cell for name, cell in row.items()}
             if cells.get(CUSTOM_ID) not in (None, ""):
                 self._check_unique(str(cells[CUSTOM_ID]), where)
@@ -183,18 +185,12 @@ def repeated(
     import pyarrow as pa
 
     places = [at for at, count in enumerate(counts) for _ in range(count)]
-    columns = chunk.columns
-    if len(places) > len(counts):  # take() does not work for every type of column
-        arrays = [pa.concat_arrays([one.slice(at, 1) for at in places]) for one in columns.columns]
-        columns = pa.record_batch(arrays, schema=columns.schema)
-    for name, values in own.items():
-        if name == PROMPT_TOKENS or any(value is not None for value in values):
-            names, free = columns.schema.names, name
-            while free in names:
-                free = f"input_{free}"
-            columns = columns.rename_columns([free if one == name else one for one in names])
-            kind = pa.string() if name == ROW_DATA else pa.int64()
-            columns = columns.append_column(name, pa.array(values, kind))
+    added = {
+        name: pa.array(values, pa.string() if name == ROW_DATA else pa.int64())
+        for name, values in own.items()
+        if name == PROMPT_TOKENS or any(value is not None for value in values)
+    }
+    columns = expanded(chunk.columns, places, added)
     return replace(chunk, items=items, columns=columns, numbers=[first + at for at in places])
 
 

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.adapters.inputs.row_index import Reference
-from p2pfleet.adapters.models import model_files
+from p2pfleet.adapters.models.cache import cached_model_files, file_sha256
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.jobs.usage import KEY_BYTES, KEY_ENTRY, WHOLE_UNIT, Found
@@ -67,11 +67,10 @@ class ModelKey:
     """
 
     def __init__(self, path: Path, sha256: bytes = b"") -> None:
-        self._files = [path] if sha256 else model_files(path)
+        self._files = [path] if sha256 else cached_model_files(path)
         self._state, found = self._stat(), hashlib.sha256(b"%d " % RULES)
         for file in self._files:
-            with os_errors_explained(file), file.open("rb") as stream:
-                found.update(sha256 or hashlib.file_digest(stream, "sha256").digest())
+            found.update(sha256 or file_sha256(file))
         self.digest = found.hexdigest()
 
     def _stat(self) -> list[tuple[int, int, int]]:
@@ -94,6 +93,13 @@ class Reuse(NamedTuple):
 
     once: bool = False
     find: Find | None = None
+
+
+class Unlimited(NamedTuple):
+    """The ``key`` of an answer without its token ``limit``, which can only cut the answer off."""
+
+    key: bytes
+    limit: int
 
 
 class _Place(NamedTuple):
@@ -147,8 +153,12 @@ class RowPlaces:
         yield
         self._flush()
 
-    def begin(self, keys: list[bytes]) -> list[bytes]:
-        """Look up a window's keys. Returns them, made distinct unless equal rows share a result."""
+    def begin(self, keys: list[bytes], limits: Sequence[Unlimited] = ()) -> list[bytes]:
+        """Look up a window's keys, and the ``limits`` of generated answers.
+
+        Returns:
+            The keys for the other methods. Two are equal only if their rows share a result.
+        """
         self._flush()
         with self._explained():
             self._seen.executemany(
@@ -158,9 +168,28 @@ class RowPlaces:
             keys = keys if self.reuse.once else self._numbered(keys)
             self._window = {key: _Place(*rest) for key, *rest in self._select("places", keys)}
         new = [keys[at] for at in self.missing(keys)]
-        for key, found in self._find(new):
-            self._window[key] = _Place(self._source(found.job), *found[1:])
+        found = dict(self._find(new))
+        if limits and self.reuse.once:
+            unlimited = dict(zip(keys, limits, strict=True))
+            found |= self._find_whole({key: unlimited[key] for key in new if key not in found})
+            # Rows with different limits can find one answer, and must then count as equal.
+            names = {key: key_of(repr(one[:2]).encode()) for key, one in found.items()}
+            keys, found = [names.get(key, key) for key in keys], {names[k]: found[k] for k in found}
+            with self._explained():
+                used = self._select("places", list(found))
+                self._window |= {key: _Place(*rest) for key, *rest in used}
+        for key, one in found.items():
+            self._window.setdefault(key, _Place(self._source(one.job), *one[1:4]))
         return keys
+
+    def _find_whole(self, rows: Mapping[bytes, Unlimited]) -> dict[bytes, Found]:
+        """Find the answers that ended by themselves under another limit, and fit their row's."""
+        found = dict(self._find(list(dict.fromkeys(one.key for one in rows.values()))))
+        return {
+            key: found[one.key]
+            for key, one in rows.items()
+            if one.key in found and found[one.key].tokens <= one.limit
+        }
 
     def missing(self, keys: Sequence[bytes]) -> list[int]:
         """Return where each of the window's keys that has no place yet occurs first."""
@@ -178,13 +207,13 @@ class RowPlaces:
             for offset, key in enumerate(rows[unit]):
                 self._window[key] = _Place(source, found.item, offset, found.settled)
 
-    def add(self, keys: Sequence[bytes], unit: int, batch: bool = True) -> None:
-        """Record that the segment's ``unit`` computes these rows, perhaps in one ``batch``."""
+    def add(self, keys: Sequence[bytes], unit: int, answer: Unlimited | None = None) -> None:
+        """Record that the segment's ``unit`` computes these rows, or generates one ``answer``."""
         for offset, key in enumerate(keys):
             self._window[key] = _Place(self._own, unit, offset)
             self._entries += KEY_ENTRY.pack(key, unit, offset)
-        if batch:
-            self._entries += KEY_ENTRY.pack(key_of(*keys), unit, WHOLE_UNIT)
+        whole, limit = answer or (key_of(*keys), 0)
+        self._entries += KEY_ENTRY.pack(whole, unit, WHOLE_UNIT - limit)
 
     def use(self, key: bytes, rows: int = 1) -> tuple[int, int] | Reference:
         """Return the place of the next ``rows``, which have one result."""

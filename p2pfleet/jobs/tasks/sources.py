@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import glob
 import os
 import re
 import stat
-import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence, Set
-from contextlib import contextmanager
-from dataclasses import dataclass, field
-from functools import cached_property
-from itertools import chain, islice
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -20,9 +17,10 @@ import numpy as np
 from p2pfleet.adapters.inputs.file_state import InputFile, file_state
 from p2pfleet.adapters.inputs.row_index import printable
 from p2pfleet.adapters.inputs.tables import Table, is_table, open_table
-from p2pfleet.adapters.inputs.tables.opening import check_no_table
+from p2pfleet.adapters.inputs.tables.opening import check_no_table, is_records
+from p2pfleet.adapters.inputs.tables.table import TableBatch, add_note, is_missing, matching
 from p2pfleet.core.errors import option, usage_error
-from p2pfleet.jobs.submit.input_files import check_exists
+from p2pfleet.jobs.tasks.listing import Listing, names_tables, resolved
 from p2pfleet.jobs.tasks.medium import TEXTS, Medium
 
 if TYPE_CHECKING:
@@ -30,8 +28,11 @@ if TYPE_CHECKING:
 
 SAMPLE_ROWS = 200
 MISSING = "the value is missing"
+_NO_TABLE = (
+    "Omit it for a list of values. A table is a DataFrame, a list of dicts, the paths of existing "
+    "tables, or one split of a Dataset that neither streams nor has a transform."
+)
 
-_DIGITS = re.compile(r"([0-9]{1,18})")
 # Two words, or a run of letters of a script that is written without spaces.
 _PROSE = re.compile(r"[^\W\d_]\S{0,40}\s+\S{0,40}[^\W\d_]|[\u0e00-\u0eff\u3040-\u9fff]{4}")
 
@@ -91,29 +92,59 @@ def read_source(
         sheet: The sheet of an Excel workbook.
         header: Where a table's header is, as for ``open_table``.
         names: Further columns that ``choose`` will look for.
-        warnings: Receives doubtful guesses, before the first rows.
+        warnings: Receives doubtful guesses, before the rows that they concern.
 
     Raises:
         P2pfleetError: The source cannot be read, or a column is missing or ambiguous.
     """
     import pyarrow as pa
 
-    source = resolved(source, medium)
-    if isinstance(source, InputFile) or is_table(source):
+    source = resolved(source, medium, names_a_column(columns, names))
+    warnings = [] if warnings is None else warnings
+    hints = [*names, *filter(None, columns.values())]
+    reader = _TableReader(columns, notes, warnings, medium, choose)
+    if isinstance(source, Listing):
+        has_tables = source.has_tables
+        notes += source.notes
+        warnings += source.warnings
+        if source.is_one_table:
+            with (
+                source.hold(source.paths[0]) as held,
+                open_table(held, sheet, header, hints) as table,
+            ):
+                yield from reader.chunks(table, source.paths[0].parent)
+            return
+        if has_tables:
+            from p2pfleet.adapters.inputs.tables.several import open_tables
+
+            with closing(
+                open_tables([*source.files()], source.hold, sheet, header, hints)
+            ) as tables:
+                for path, table in tables:
+                    yield from reader.chunks(table, path.parent)
+            return
+    elif isinstance(source, InputFile) or is_table(source) or is_records(source):
         file = source.path if isinstance(source, InputFile) else source
-        folder = file.parent if isinstance(file, Path) else Path()
-        with open_table(source, sheet, header, [*names, *filter(None, columns.values())]) as table:
-            doubts = [] if warnings is None else warnings
-            try:
-                yield from _table(table, folder, columns, notes, doubts, medium, choose)
-            finally:  # also if the caller takes only the first rows
-                notes.extend(table.notes)
+        with open_table(source, sheet, header, hints) as table:
+            if (
+                table.format == "records"
+                and not hints
+                and {*table.schema.names} == {"role", "content"}
+            ):
+                raise usage_error(
+                    f"{table.name} looks like the messages of one conversation.",
+                    f"Put it into a list, or give {option('column', 'content')} for a row each.",
+                )
+            yield from reader.chunks(table, file.parent if isinstance(file, Path) else Path())
         return
     check_no_table(sheet, header, "other files or lists")
     for word, column in columns.items():
         if column is not None:
             raise usage_error(
-                f"{option(word)} applies only to a table.", "Omit it for files and lists."
+                f"{option(word)} applies only to a table.",
+                "Omit it for files and lists of values."
+                if isinstance(source, Listing)
+                else _NO_TABLE,
             )
     if isinstance(source, Listing):
         if len(columns) > 1:
@@ -122,11 +153,18 @@ def read_source(
                 f"Give a table, and name its columns with {' and '.join(map(option, columns))}.",
             )
         files = source.files()
-        notes += source.notes if source.groups else ()
         while some := list(islice(files, medium.chunk)):
             shown = pa.record_batch({"file": [printable(name) for name, _ in some]})
             yield Chunk([path for _, path in some], shown, of_files=True)
         return
+    if hasattr(source, "to_frame") and hasattr(source, "iloc"):
+        yield from _series(source, len(columns), medium)
+        return
+    if names_tables(source) and not medium.in_files:
+        warnings.append(
+            "the list has the names of tables, but the model reads each name as a text. To read "
+            f"the tables, give {option('column')} or pathlib.Path objects."
+        )
     values, start = _values(source), 0
     while items := list(islice(values, medium.chunk)):
         rows = pa.record_batch({"row": np.arange(start, start + len(items), dtype=np.int64)})
@@ -134,15 +172,9 @@ def read_source(
         start += len(items)
 
 
-def resolved(source: object, medium: Medium) -> object:
-    """Return a table's ``Path``, a :class:`Listing` of other files, or else ``source`` itself."""
-    if isinstance(source, str | os.PathLike):
-        source = _existing(source)
-    if isinstance(source, Path) and not is_table(source):
-        source = [source]
-    if isinstance(source, list | tuple) and source and all(isinstance(p, Path) for p in source):
-        return Listing(source, medium)
-    return source
+def names_a_column(columns: Mapping[str, str | None], names: Sequence[str]) -> bool:
+    """Whether these arguments of :func:`read_source` ask for a table. Any item is a ``text``."""
+    return any(columns.values()) or (bool(names) and not matching("text", names))
 
 
 @contextmanager
@@ -174,15 +206,20 @@ def item_file(path: Path, limit: int) -> Iterator[Callable[[], None]]:
     check()
 
 
-def _existing(given: str | os.PathLike[str]) -> Path | list[Path]:
-    check_exists(given)
-    name = os.path.expanduser(given)
-    return Path(name) if os.path.exists(name) else _matches(name)
-
-
-def _matches(pattern: str) -> list[Path]:
-    found = [] if "\0" in pattern else glob.glob(pattern, recursive=True)
-    return [Path(one) for one in sorted(found, key=_natural) if not os.path.isdir(one)]
+def _series(series: Any, count: int, medium: Medium) -> Iterator[Chunk]:
+    """Read a pandas Series. Its index is carried over, and so are its values if they are texts."""
+    if all(isinstance(one, str) or is_missing(one) for one in series):
+        unnamed = "path" if medium.in_files else "text"
+        frame = series.to_frame(unnamed if series.name is None else series.name)
+    else:
+        frame = series.to_frame("row").assign(row=np.arange(len(series)))
+    values = iter(series)
+    with open_table(frame, header=1) as table:
+        for batch in table.batches():
+            for start in range(0, batch.rows.num_rows, medium.chunk):
+                rows = batch.carried().slice(start, medium.chunk)
+                items = [_item(one, count) for one in islice(values, len(rows))]
+                yield Chunk(items, rows, read=table.schema.names[-1:])
 
 
 def _values(source: Any) -> Iterator[object]:
@@ -196,7 +233,8 @@ def _values(source: Any) -> Iterator[object]:
     if not isinstance(source, Iterable) or isinstance(source, Mapping | Set | bytes):
         raise usage_error(
             f"the input cannot be of type {type(source).__name__}.",
-            "Pass a list of texts or pictures, a DataFrame, or the path of a table or folder.",
+            "Pass a list of texts or pictures, a DataFrame, one split of a Dataset, or the path "
+            "of a table or folder.",
         )
     return iter(source)
 
@@ -215,126 +253,68 @@ def _item(value: object, count: int) -> object:
 
 
 def _present(item: object) -> object:
-    missing = getattr(sys.modules.get("pandas"), "NA", None)
-    if item is None or item is missing or (isinstance(item, float) and np.isnan(item)):
-        return BadItem(MISSING)
-    return item
-
-
-# ---- files -------------------------------------------------------------------------------------
-
-
-@dataclass
-class Listing:
-    """The files of some ``paths``, which are files, folders and patterns. It is made only once."""
-
-    paths: Sequence[Path]
-    medium: Medium
-    notes: list[str] = field(default_factory=list)
-
-    @cached_property
-    def groups(self) -> list[Path | tuple[Path, list[str]]]:
-        """Each file, and each folder with the names in it. Raises :class:`P2pfleetError`."""
-        found: list[Path | tuple[Path, list[str]]] = []
-        for path in self.paths:
-            if os.path.isdir(path):
-                found.append((path, _folder(path, self.medium, self.notes)))
-            elif not os.path.lexists(path) and (matches := _matches(str(path))):
-                found += matches
-            elif path.suffix.lower() not in self.medium.suffixes and is_table(path):
-                raise usage_error(
-                    f"the table {path} is given in a list of files.", "Name it alone."
-                )
-            else:
-                found.append(path)
-        return found
-
-    def files(self) -> Iterator[tuple[str, Path]]:
-        """Yield each file's name for the results, and its path."""
-        for group in self.groups:
-            if isinstance(group, Path):
-                yield str(group), group
-                continue
-            folder, names = group
-            for name in names:
-                yield name if len(self.paths) == 1 else str(folder / name), folder / name
-
-
-def _folder(folder: Path, medium: Medium, notes: list[str]) -> list[str]:
-    def unreadable(error: OSError) -> None:
-        raise usage_error(
-            f"the folder {error.filename} cannot be read: {error.strerror}.",
-            "Check its permissions, or move it away.",
-        )
-
-    found: list[str] = []
-    others: list[str] = []
-    seen = set()
-    for parent, folders, files in os.walk(folder, onerror=unreadable, followlinks=True):
-        real = os.path.realpath(parent)
-        if real in seen:  # a link that leads in a circle
-            folders.clear()
-            continue
-        seen.add(real)
-        folders[:] = sorted(name for name in folders if not name.startswith("."))
-        for file in files:
-            if not file.startswith("."):
-                name = os.path.relpath(os.path.join(parent, file), folder).replace(os.sep, "/")
-                (found if file.lower().endswith(medium.suffixes) else others).append(name)
-    if not found:
-        raise usage_error(
-            f"the folder {folder} has no file that this model can read.",
-            f"It takes {', '.join(medium.suffixes[:8])} files, or a table.",
-        )
-    if others:
-        notes.append(f"skipped files of other types in {folder}: {len(others):,} ({min(others)})")
-    return sorted(medium.select(found, notes), key=_natural)
-
-
-def _natural(name: str) -> tuple[list[str | int], str]:
-    """Sort ``scan9`` before ``scan10``."""
-    return [int(part) if at % 2 else part for at, part in enumerate(_DIGITS.split(name))], name
+    return BadItem(MISSING) if is_missing(item) else item
 
 
 # ---- tables ------------------------------------------------------------------------------------
 
 
-def _table(
-    table: Table,
-    folder: Path,
-    asked: Mapping[str, str | None],
-    notes: list[str],
-    warnings: list[str],
-    medium: Medium,
-    choose: Choose,
-) -> Iterator[Chunk]:
-    batches = table.batches()
-    first = next((batch for batch in batches if batch.rows.num_rows), None)
-    if first is None:
-        return
-    if (chosen := choose(table)) is not None:
-        names = [chosen] if isinstance(chosen, str) else chosen
-    elif not any(asked.values()) and is_batch_file(table):
-        raise usage_error(
-            f"{table.name} is an OpenAI batch file, which this task cannot read.",
-            "Use generate, or embed with a text model, or put the inputs into a table.",
-        )
-    elif list(asked.values()) == [None]:
-        sample = first.rows.slice(0, SAMPLE_ROWS)
-        names = [_only_column(table, sample, medium, *asked)]
-        if first.rows.num_columns > 1:
-            notes.append(f"using the column {names[0]!r} of {table.name}")
-    else:
-        names = [_named_column(table, *one, medium) for one in asked.items()]
-    warnings += table.warnings
-    for batch in chain([first], batches):
-        for start in range(0, batch.rows.num_rows, medium.chunk):
-            rows = batch.rows.slice(start, medium.chunk)
-            cells = [rows.column(name).to_pylist() for name in names]
-            if medium.in_files:
+@dataclass
+class _TableReader:
+    """Reads one or more tables. The first that has rows decides which columns hold the items."""
+
+    asked: Mapping[str, str | None]
+    notes: list[str]
+    warnings: list[str]
+    medium: Medium
+    choose: Choose
+    _names: list[str] | None = None
+    _as_tuples: bool = False
+
+    def chunks(self, table: Table, folder: Path) -> Iterator[Chunk]:
+        try:
+            for batch in table.batches():
+                if self._names is None:
+                    self._names = self._columns(table, batch.rows.slice(0, SAMPLE_ROWS))
+                for warning in table.warnings:
+                    add_note(self.warnings, warning)
+                yield from self._chunks(table, batch, list(map(table.column, self._names)), folder)
+            for warning in table.warnings:  # its only row may have been taken for the header
+                add_note(self.warnings, warning)
+        finally:  # also if the caller takes only the first rows
+            self.notes += table.notes
+
+    def _columns(self, table: Table, sample: pa.RecordBatch) -> list[str]:
+        if (chosen := self.choose(table)) is not None:
+            self._as_tuples = isinstance(chosen, list)
+            return [chosen] if isinstance(chosen, str) else chosen
+        if not any(self.asked.values()) and is_batch_file(table):
+            raise usage_error(
+                f"{table.name} is an OpenAI batch file, which this task cannot read.",
+                "Use generate, or embed with a text model, or put the inputs into a table.",
+            )
+        if list(self.asked.values()) != [None]:
+            return [_named_column(table, *one, self.medium) for one in self.asked.items()]
+        name = _only_column(table, sample, self.medium, *self.asked)
+        if sample.num_columns > 1:
+            self.notes.append(f"using the column {name!r} of {table.name}")
+        return [name]
+
+    def _chunks(
+        self, table: Table, batch: TableBatch, names: list[str], folder: Path
+    ) -> Iterator[Chunk]:
+        carried = batch.carried()
+        for start in range(0, len(carried), self.medium.chunk):
+            part = slice(start, start + self.medium.chunk)
+            rows = carried[part]
+            cells = [
+                batch.values[name][part] if batch.values else batch.rows[name][part].to_pylist()
+                for name in names
+            ]
+            if self.medium.in_files:
                 cells = [[_file(cell, folder) for cell in column] for column in cells]
             items: list[object] = list(zip(*cells, strict=True)) or [()] * rows.num_rows
-            if not isinstance(chosen, list):
+            if not self._as_tuples:
                 values = cells[0] if len(names) == 1 else items
                 items = [_item(value, len(names)) for value in values]
             for at in range(rows.num_rows):
@@ -363,7 +343,7 @@ def _named_column(table: Table, word: str, asked: str | None, medium: Medium) ->
         )
     column = table.column(asked)
     kind = table.schema.field(column).type
-    if not _can_hold(kind, medium.in_files):
+    if not _can_hold(kind, medium.in_files) and str(kind) != "null":
         raise usage_error(
             f"the column {column!r} of {table.name} holds {kind}, not "
             f"{medium.plural}{' or their paths' if medium.in_files else ''}.",

@@ -12,8 +12,15 @@ from typing import Any, ClassVar, Protocol, TypeVar
 from p2pfleet.adapters.inputs.row_index import TaskResults
 from p2pfleet.adapters.models import ModelSource, resolve_model
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.jobs.tasks.builder import Cuts, JobBuilder, LinkStored, PlanReuse, PreparedTask
+from p2pfleet.jobs.tasks.builder import (
+    Cuts,
+    FindMark,
+    JobBuilder,
+    PlanReuse,
+    PreparedTask,
+)
 from p2pfleet.jobs.tasks.input_state import InputState
+from p2pfleet.jobs.tasks.model_file import LinkStored
 from p2pfleet.jobs.tasks.task_input import TaskInput
 
 
@@ -86,6 +93,7 @@ def prepare_task(
     state: InputState | None = None,
     plan: PlanReuse | None = None,
     link: LinkStored | None = None,
+    marks: FindMark | None = None,
 ) -> PreparedTask:
     """Write the model, units and row index of a task. Equal arguments give equal files.
 
@@ -106,6 +114,7 @@ def prepare_task(
         state: Keeps the input as it is, and records what was read.
         plan: Without it, every row gets a place in a unit.
         link: Without it, the model is written even if an earlier task has stored it.
+        marks: Without it, a chat template gets today's date, unless ``unfinished`` has another.
 
     Returns:
         The files to publish as an ordinary job.
@@ -116,5 +125,5 @@ def prepare_task(
     """
     found = model if isinstance(model, ModelSource) else resolve_model(model)
     rows = TaskInput(source, sheet, header, sample, limit=limit, state=state or InputState())
-    builder = JobBuilder(found, rows, folder, progress, unfinished, cuts, plan, link)
+    builder = JobBuilder(found, rows, folder, progress, unfinished, cuts, plan, link, marks)
     return builder.build(task.kind, task.prepare)

@@ -15,8 +15,9 @@ from typing import Any, NamedTuple
 from p2pfleet.adapters.inputs.tables import is_table
 from p2pfleet.core.errors import P2pfleetError, option
 from p2pfleet.jobs.tasks.input_state import InputState
+from p2pfleet.jobs.tasks.listing import Listing
 from p2pfleet.jobs.tasks.medium import TEXTS, Medium
-from p2pfleet.jobs.tasks.sources import Chunk, read_source
+from p2pfleet.jobs.tasks.sources import Chunk, names_a_column, read_source
 
 QUICK_TABLE_BYTES = 4 * 2**20
 
@@ -81,7 +82,10 @@ class TaskInput:
     @property
     def is_slow_to_count(self) -> bool:
         """Whether :attr:`size` may have to parse a large table."""
-        return _bytes(self.source) > QUICK_TABLE_BYTES and not self.medium.in_files
+        size = _bytes(self.source)
+        if isinstance(self._pinned, Listing) and self._pinned.has_tables:
+            size = sum(_bytes(path) for _, path in self._pinned.files())
+        return size > QUICK_TABLE_BYTES and not self.medium.in_files
 
     @cached_property
     def size(self) -> Size | None:
@@ -106,7 +110,8 @@ class TaskInput:
 
     @cached_property
     def _pinned(self) -> object:
-        return self.state.pin(self.source, self.medium, self.limit)
+        by_column = names_a_column(self._columns, self._names)
+        return self.state.pin(self.source, self.medium, self.limit, by_column)
 
     @property
     def _is_iterator(self) -> bool:

@@ -300,6 +300,7 @@ def _executor(
             traffic.is_busy,
         ),
         hosts=node,
+        resident=config.offline,
     )
 
 

@@ -15,6 +15,7 @@ from p2pfleet.core.wire.verified import VerifiedAdmission
 from p2pfleet.jobs.submit.fitting_bench import SpareBench
 from p2pfleet.jobs.submit.prepare import NodeServices, prepare, read_signature
 from p2pfleet.jobs.submit.submitter import Submitter
+from p2pfleet.jobs.submit.warm_trials import WarmTrials
 from p2pfleet.node.assembly.parts import Parts
 from p2pfleet.node.ban_service import BanService
 from p2pfleet.node.figures.page import PublicFigures
@@ -120,7 +121,10 @@ async def _job_service(parts: Parts, spare: SpareBench) -> JobService:
     clock, sandbox = parts.machine.clock, parts.machine.executors.own
     finished = FinishedJobs(store, packs, config.data_dir / SUBMITTED)
     await trio.to_thread.run_sync(finished.tidy)
-    services = NodeServices(packs, sandbox, parts.signer.job_secret, spare, parts.executor.adopt)
+    warm = WarmTrials(parts.executor.lend) if config.offline else None
+    services = NodeServices(
+        packs, sandbox, parts.signer.job_secret, spare, parts.executor.adopt, warm
+    )
     prepare_job = partial(prepare, services)
     return JobService(
         config=config,

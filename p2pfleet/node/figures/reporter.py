@@ -35,7 +35,7 @@ from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.store import Store
 from p2pfleet.runtime.crypto.signing import Signer, stored_manifest
 from p2pfleet.runtime.driver import Driver
-from p2pfleet.runtime.job_note import SUBMITTED
+from p2pfleet.runtime.job_note import SUBMITTED, is_copy
 
 log = logging.getLogger(__name__)
 
@@ -160,7 +160,8 @@ class WorkReporter:
             for job in self._store.jobs():
                 if job.own and not self._counted.get(job.job, (None, False))[1]:
                     manifest = stored_manifest(job.manifest)
-                    if (manifest.publisher, manifest.network) == (me, self._node.network):
+                    here = (manifest.publisher, manifest.network) == (me, self._node.network)
+                    if here and not is_copy(manifest):
                         self._earlier.append(job.job)
         self._loaded = True
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import traceback
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -103,6 +104,7 @@ class Executor:
         sharing: Exchanges inputs with other volunteers.
         hosts: Knows the project's hosts. It needs ``sharing``.
         offer_to: Gives the back end for a publisher, and the needs that its jobs may have.
+        resident: Keep the children of the last own model for as long as the node runs.
     """
 
     def __init__(
@@ -130,6 +132,7 @@ class Executor:
         outdated: Outdated = lambda publisher: "",
         sharing: InputSharing | None = None,
         hosts: HostView | None = None,
+        resident: bool = False,
     ) -> None:
         self._me = me
         self._offer_to = offer_to
@@ -148,7 +151,9 @@ class Executor:
         self._children = workers
         # The owner's limits apply only to work for others: an own job must settle during a pause
         # too.
-        self._own_children = WorkerPool(own, own_cores, Governor(), None, own_memory_bytes)
+        self._own_children = WorkerPool(
+            own, own_cores, Governor(), None, own_memory_bytes, resident=resident
+        )
         self._outputs = Outputs(packs, bulk, me, network, declared_outputs, is_quantised)
         self._challenges = StorageChallenges(packs, bulk)
         self._checks: Batcher[ef.CheckCommitments] = Batcher(
@@ -239,6 +244,10 @@ class Executor:
         # A private job's inputs must not stay in memory after it has ended.
         self._own_children.adopt(job, warm, None if isinstance(table, PrivateTable) else wanted)
         self._nursery.start_soon(self._end_warm_children, self._own_children, job)
+
+    def lend(self, suits: Callable[[Loaded], bool]) -> AbstractContextManager[WarmChild | None]:
+        """Lend an idle child of an own job for a trial; see :meth:`WorkerPool.lend`."""
+        return self._own_children.lend(suits, {*self._pipelines, *self._opening})
 
     def act(self, effect: ExecutorEffect) -> None:
         """Start carrying out an effect, without waiting."""
@@ -532,7 +541,7 @@ class Executor:
     async def _end_warm_children(self, children: WorkerPool, job: JobId) -> None:
         await trio.sleep(KEEP_WARM_S)
         if job not in self._pipelines:
-            children.end(job)
+            children.end(job, keep_warm=children.resident)
 
     def _unpin(self, job: JobId) -> None:
         assert self._nursery is not None

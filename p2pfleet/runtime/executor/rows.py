@@ -34,13 +34,15 @@ def cut_rows(
     def cut(bundle: bytes, names: Collection[str]) -> bytes:
         tensors = decode_bundle(bundle, len(bundle))
         return encode_bundle(
-            tuple(_take(t, layout.axis, length, kept) if t.name in names else t for t in tensors)
+            tuple(
+                take_rows(t, layout.axis, length, kept) if t.name in names else t for t in tensors
+            )
         )
 
     return cut(inputs, layout.inputs), cut(outputs, dict(layout.outputs))
 
 
-def _take(tensor: Tensor, axis: int, length: int, rows: Sequence[int]) -> Tensor:
+def take_rows(tensor: Tensor, axis: int, length: int, rows: Sequence[int]) -> Tensor:
     """Keep some rows. A row may be several consecutive entries, as in zero-shot classification."""
     if len(tensor.shape) <= axis or not tensor.data or tensor.shape[axis] % length:
         raise Malformed(f"{tensor.name!r} does not have {length} rows")

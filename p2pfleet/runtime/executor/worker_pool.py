@@ -2,20 +2,22 @@
 
 The governor controls a child from before it loads its model until its unit ends. Idle children are
 frozen, so that a compromised one cannot compute between units. An idle child outlives its job for a
-while, and serves the same publisher's next job with the same model.
+while, and serves the same publisher's next job with the same model. On an offline node it stays
+until a job needs another child.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from collections.abc import AsyncIterator, Callable, Container, Iterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext
 from fractions import Fraction
 from typing import Final, NamedTuple
 
 import msgspec
 import trio
 
+from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import Cid, JobId, PeerId
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.core.model.memory import (
@@ -49,6 +51,13 @@ class Loaded(NamedTuple):
     def of(cls, publisher: PeerId, model: Cid, limits: Limits, options: RunOptions) -> Loaded:
         """Leave out the options that do not reach the child."""
         return cls(publisher, model, limits, msgspec.structs.replace(options, batch=0, items=0))
+
+    def any_decoding(self) -> Loaded:
+        """Leave out what ``SandboxJob.set_decoding`` can change."""
+        if (old := self.options.decoding) is None:
+            return self
+        decoding = Decoding(1, gap_ppm=old.gap_ppm, numeric_class=old.numeric_class)
+        return self._replace(options=msgspec.structs.replace(self.options, decoding=decoding))
 
 
 class WarmChild(NamedTuple):
@@ -95,7 +104,8 @@ class WorkerPool:
     one; a family's weights count once. The nodes of several projects can share a pool; each then
     passes its network's id as ``project``, and ``fair_share`` is a ``ProjectShares``. ``tabs`` are
     further slots, which pause with the others. ``sandbox_of`` chooses another sandbox than
-    ``sandbox`` by the publisher.
+    ``sandbox`` by the publisher. The children of a ``resident`` pool outlive their job until a new
+    child is needed, and also serve jobs with another decoding.
     """
 
     def __init__(
@@ -107,7 +117,10 @@ class WorkerPool:
         memory_bytes: int | None = None,
         tabs: TabSlots | None = None,
         sandbox_of: Callable[[PeerId], Sandbox] | None = None,
+        *,
+        resident: bool = False,
     ) -> None:
+        self.resident = resident
         self.tabs = tabs
         if tabs is not None:
             tabs.native_bytes = self._native_bytes
@@ -230,6 +243,8 @@ class WorkerPool:
         if together := sharing != UNSHARED and not new and kin not in self._unfit:
             charge = charge._replace(family=kin)
         loaded = None if shared is None else Loaded.of(publisher, shared, limits, options)
+        if self.resident and loaded is not None:
+            loaded = loaded.any_decoding()
         async with (
             self._share(cores) if cores else nullcontext(),
             nullcontext() if ramp is None else ramp.admit(),
@@ -243,6 +258,8 @@ class WorkerPool:
                 idle = None
             fresh, began = idle is None, trio.current_time()
             if idle is None:
+                if self.resident:
+                    self._kill_idle(lambda one: one.job in self._ended and one.loaded != loaded)
                 self._evict()
                 data = await trio.to_thread.run_sync(model)
                 await self._unpaused()
@@ -270,6 +287,8 @@ class WorkerPool:
                     await child.load()
                     slot.loaded()
                     fresh, loading = not child.shares, False
+                elif self.resident and options.decoding and idle and idle.job != job:
+                    await child.set_decoding(options.decoding)
                 load_s = trio.current_time() - began if idle is None else idle.load_s
                 if ramp is not None:
                     busy = sum(owner == job for owner, *_ in self._busy.values())
@@ -312,6 +331,32 @@ class WorkerPool:
         if self._memory_bytes is None and len(self._idle) > self.slots:
             self._idle.pop(0).child.kill()
         self._evict()
+
+    @contextmanager
+    def lend(
+        self, suits: Callable[[Loaded], bool], running: Container[JobId]
+    ) -> Iterator[WarmChild | None]:
+        """Lend an idle child that ``suits`` for a trial, and take it back if it is still alive.
+
+        Without one, the trial starts its own, and only the ``running`` jobs keep their children.
+        """
+        self._kill_idle(lambda one: one.job not in running and one.child.peak_memory() is None)
+        idle = next((one for one in self._idle[::-1] if one.loaded and suits(one.loaded)), None)
+        if idle is None or idle.loaded is None:
+            self._kill_idle(lambda one: one.job not in running)
+            yield None
+            return
+        self._idle.remove(idle)
+        idle.child.thaw()
+        try:
+            yield WarmChild(idle.child, idle.loaded.limits, idle.loaded.options, idle.load_s)
+        finally:
+            if idle.child.peak_memory() is None:
+                idle.child.kill()
+            else:
+                idle.child.freeze()
+                self._idle.append(idle)
+                self._evict()
 
     def room(
         self, publisher: PeerId, job: JobId, limits: Limits
@@ -398,14 +443,15 @@ class WorkerPool:
 
     def end_idle(self, publisher: PeerId) -> None:
         """Kill the children that are kept warm for a publisher's next job."""
-        for idle in [one for one in self._idle if one.loaded and one.loaded.publisher == publisher]:
-            self._idle.remove(idle)
-            idle.child.kill()
+        self._kill_idle(lambda one: one.loaded is not None and one.loaded.publisher == publisher)
 
     def close(self, project: bytes = b"") -> None:
         """Kill the children of ``project``, or all."""
         for key in [key for key, busy in self._busy.items() if project in (b"", busy[2])]:
             self._busy.pop(key)[1].kill()
-        for idle in [idle for idle in self._idle if project in (b"", idle.project)]:
+        self._kill_idle(lambda one: project in (b"", one.project))
+
+    def _kill_idle(self, chosen: Callable[[_Idle], bool]) -> None:
+        for idle in list(filter(chosen, self._idle)):
             self._idle.remove(idle)
             idle.child.kill()

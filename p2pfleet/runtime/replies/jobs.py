@@ -2,6 +2,7 @@
 
 from typing import NotRequired, TypedDict, cast
 
+from p2pfleet.core.model.notes import Note
 from p2pfleet.ports.control import ControlMethod
 
 
@@ -85,6 +86,7 @@ class BasisView(TypedDict):
     token_gap: float
     rows: dict[str, int] | None
     sentence: str
+    template: NotRequired[str]
 
 
 class CustodyView(TypedDict):
@@ -224,12 +226,14 @@ class JointView(TypedDict):
     expires_ms: NotRequired[int]
     disk_trouble: NotRequired[str]
     own_cores: NotRequired[int]
+    alone: NotRequired[bool]
 
 
 class JobView(CoreView, total=False):
     """An active job adds ``not_for_tabs``, and the ``own_cores`` on which its publisher computes.
 
     Volunteers keep it until ``expires_ms``. ``disk_trouble`` says why this node's disk stalls it.
+    With ``alone``, the ``reason`` only says that no volunteer is connected.
 
     ``Outcomes.view`` sets ``batch`` and failures' names. A task that was published as several jobs
     has ``parts``. It is ``prepared`` once they have all rows of its input, and ``preparing`` while
@@ -257,6 +261,7 @@ class JobView(CoreView, total=False):
     retries: list[str]
     with_retries: JointView
     own_cores: int
+    alone: bool
     not_for_tabs: str
     disk_trouble: str
     expires_ms: int
@@ -341,7 +346,7 @@ class TermsView(TypedDict, total=False):
 
 class Findings(TypedDict):
     warnings: list[str]
-    notes: list[str]
+    notes: list[Note]
     terms: TermsView
 
 

@@ -16,7 +16,7 @@ from p2pfleet.adapters.outputs import result_rows, table_writers
 from p2pfleet.adapters.outputs.joined import write_joined
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.wire.tensors import ITEM_BYTES
-from p2pfleet.jobs.results.folder import FORMATS
+from p2pfleet.jobs.output_names import FORMATS
 from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
 from tests.adapters.inputs.whole_file import read_input_file
 

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import errno
 import hashlib
+import io
 import re
 import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import httpx2
 import huggingface_hub
 import pytest
+import requests
 from huggingface_hub import constants
-from huggingface_hub.utils._http import default_client_factory
+from huggingface_hub.utils import _http
 
 from p2pfleet.adapters.models import hub_spec, read_model, resolve_model
 from p2pfleet.core.errors import P2pfleetError
@@ -21,6 +24,8 @@ from tests.adapters.models.test_reading import WEIGHTS, computed, external
 from tests.hostile.building import model, node
 
 COMMIT = "c0ffee00" * 5
+USES_REQUESTS = huggingface_hub.__version__.startswith("0.")
+"""``tests/packaging/test_beside_others.py`` runs this file with such a version."""
 
 
 def refusal(spec: str | Path) -> str:
@@ -118,6 +123,22 @@ class Hub:
         headers = {"X-Repo-Commit": COMMIT, "ETag": hashlib.sha256(data).hexdigest()}
         return httpx2.Response(200, headers=headers, content=data)
 
+    def session(self) -> requests.Session:
+        def send(request: requests.PreparedRequest, **_: object) -> requests.Response:
+            try:
+                answer = self.answer(httpx2.Request(request.method, request.url))
+            except httpx2.ConnectError as error:
+                raise requests.ConnectionError(str(error)) from None
+            response = requests.Response()
+            response.request, response.url = request, request.url
+            response.status_code, response.raw = answer.status_code, io.BytesIO(answer.content)
+            response.headers.update(answer.headers)
+            return response
+
+        session = requests.Session()
+        session.send = send
+        return session
+
 
 @pytest.fixture
 def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
@@ -128,11 +149,16 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
     monkeypatch.setattr(constants, "HF_HUB_DISABLE_TELEMETRY", True)
     monkeypatch.setattr(constants, "HF_HUB_DISABLE_IMPLICIT_TOKEN", True)
+    if USES_REQUESTS:
+        huggingface_hub.configure_http_backend(mock.session)
+        yield mock
+        huggingface_hub.configure_http_backend()
+        return
     huggingface_hub.set_client_factory(
         lambda: httpx2.Client(transport=httpx2.MockTransport(mock.answer))
     )
     yield mock
-    huggingface_hub.set_client_factory(default_client_factory)
+    huggingface_hub.set_client_factory(_http.default_client_factory)
 
 
 def test_only_the_model_its_side_files_and_its_companions_are_downloaded(hub: Hub) -> None:
@@ -174,7 +200,19 @@ def test_a_rate_limit_is_waited_out(hub: Hub, monkeypatch: pytest.MonkeyPatch) -
 
     assert computed(resolve_model("hf:org/name").onnx) == [2, 3, 4, 5]
     assert len(waits) == 2
-    assert min(waits) >= 7
+    assert min(waits) >= (1 if USES_REQUESTS else 7)  # that client ignores Retry-After
+
+
+def test_a_download_without_progress_leaves_later_bars_on(
+    hub: Hub, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("TQDM_POSITION", "-1")  # shows bars without a terminal
+    for module in (constants, sys.modules["huggingface_hub.utils.tqdm"]):
+        monkeypatch.setattr(module, "HF_HUB_DISABLE_PROGRESS_BARS", None, raising=False)
+    resolve_model("hf:org/name", progress=False)
+    assert capsys.readouterr().err == ""
+    resolve_model("hf:org/name/small.onnx", progress=True)
+    assert "small.onnx" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("spec", ["hf:name", "https://huggingface.co/org/name"])

@@ -503,6 +503,7 @@ async def test_behind_the_manuals_nginx_a_blob_passes_and_an_idle_connection_las
         "/etc/ssl/example.org/fullchain.pem": str(chain),
         "/etc/ssl/example.org/privkey.pem": str(key),
         ":8742": f":{place[1]}",
+        "proxy_read_timeout 1h;": "",  # pings must suffice under the default
     }
     config = replace(config, provide_every_s=600.0, lookup_first_s=600.0)
     with nginx_from(tmp_path, example, changes):

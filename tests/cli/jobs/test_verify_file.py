@@ -24,8 +24,8 @@ from p2pfleet.core.errors import ExitCode
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.job import PLAIN, RunOptions
+from p2pfleet.jobs.output_names import FORMATS
 from p2pfleet.jobs.results import file_evidence
-from p2pfleet.jobs.results.folder import FORMATS
 from p2pfleet.jobs.tasks import prepare_task
 from p2pfleet.jobs.tasks.classify import Classify
 from p2pfleet.jobs.tasks.embed import Embed

@@ -14,9 +14,9 @@ from p2pfleet.core.effects import SaveUnits, UnitRow
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import JobId, sha256
 from p2pfleet.core.model.job import PLAIN, RunOptions
+from p2pfleet.jobs.output_names import FORMATS
 from p2pfleet.jobs.report.build import check_page, make_page
 from p2pfleet.jobs.results.expected import ExpectedOutputs
-from p2pfleet.jobs.results.folder import FORMATS
 from p2pfleet.jobs.results.screening import screened
 from p2pfleet.jobs.results.verify import examine, verify_results
 from tests.generation.tiny_model import tokenizer, write_model

@@ -6,7 +6,7 @@ import pytest
 from PIL import Image
 
 from p2pfleet.core.model.audit import AuditTally, RowTally
-from p2pfleet.jobs.results.row_text import plain_bound
+from p2pfleet.core.model.bound_words import worded
 from p2pfleet.jobs.tasks import prepare_task
 from p2pfleet.jobs.tasks.classify import Classify
 from p2pfleet.jobs.tasks.embed import Embed
@@ -21,7 +21,7 @@ def test_the_bound_of_prompts_keeps_its_figures_and_its_caveat_without_logits():
     tally = AuditTally(executed=3, covered=3, rows=RowTally(6, 6, 6, 3, 3))
     basis = basis_view(Folder(audit_ppm=500_000).manifest, tally, 6, token_gap=0.004)
     assert "logits" in basis["sentence"]
-    plain = plain_bound(basis["sentence"], "prompt")
+    plain = worded(basis, "prompt")
     assert plain.startswith("3 of 6 prompts re-executed")
     assert "logits" not in plain
     assert "tied" in plain

@@ -56,7 +56,9 @@ class _Converter:
         self._choice = choose_columns(table, sample.rows, self._specs, request.columns)
         self._exact = request.columns is None and self._choice == exact_choice(table, self._specs)
         used = dict.fromkeys(name for names in self._choice.values() for name in names)
-        self._unused = [name for name in table.schema.names if name not in used]
+        self._unused = [
+            name for name in table.schema.names if name not in used or name in table.index
+        ]
         self._marks = cells.DecimalMarks(table, list(used))
         for name in used:
             _check_type(table, name)
@@ -95,7 +97,7 @@ class _Converter:
                 errors |= {row: f"{place(row)}: {fault}" for row in rows.tolist()}
         carried = b""
         if self._request.carry and self._unused:
-            unused = batch.rows.select(self._unused)
+            unused = batch.carried().select(self._unused)
             sink = pa.BufferOutputStream()
             with pa.ipc.new_stream(sink, unused.schema) as writer:
                 writer.write_batch(unused)

@@ -1,21 +1,30 @@
-"""Read typed tables: Parquet and Arrow files, DataFrames and Arrow streams."""
+"""Read typed tables: Parquet and Arrow files, and any other source of Arrow batches."""
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from itertools import chain
 from pathlib import Path
-from typing import Any, Literal
+from typing import IO, Any, Literal
 
 import pyarrow as pa
 
+from p2pfleet.adapters.inputs.carried import bytes_of_rows
+from p2pfleet.adapters.inputs.column_metadata import (
+    LABEL,
+    LEVEL,
+    distributed,
+    index_columns,
+    mark,
+    marked,
+)
 from p2pfleet.adapters.inputs.file_state import InputFile
 from p2pfleet.adapters.inputs.tables.table import (
     BATCH_BYTES,
     BATCH_ROWS,
-    SURROGATE,
     Table,
     TableBatch,
     batch_of,
@@ -41,138 +50,117 @@ def open_parquet(path: InputFile) -> Table:
             first = next(file.iter_batches(1, use_threads=False), None)
             if first is None:
                 return
-            done = 0
-            for batch in file.iter_batches(_batch_rows(first), use_threads=False):
-                if labels is None:
-                    yield batch
-                    continue
-                part = pa.array(labels[done : done + batch.num_rows], pa.int64())
-                done += batch.num_rows
-                yield batch.append_column(name, part)
+            yield from file.iter_batches(batch_rows(first), use_threads=False)
 
-    with path.open() as stream, _damage_reported(str(path)):
+    with path.open() as stream, damage_reported(str(path)):
         opened = parquet.ParquetFile(stream)
-        stored = opened.schema_arrow
-        name, labels = _range_index(stored, opened.metadata.num_rows)
-        if labels is None:
-            return _table(path.name, "parquet", stored, read, path)
-        table = _table(path.name, "parquet", stored.append(pa.field(name, pa.int64())), read, path)
-        table.index = frozenset(table.schema.names[-1:])
-        table.stored_names = [*stored.names, _FIRST_LEVEL]
-        return table
+        rows = opened.metadata.num_rows
+        return typed_table(path.name, "parquet", opened.schema_arrow, read, lambda: rows, path)
 
 
-def _range_index(schema: pa.Schema, rows: int) -> tuple[str, range | None]:
-    """Return the name and values of an evenly spaced index, which pandas stores as metadata."""
-    match _index_columns(schema):
-        case [{"name": name, "start": int(start), "stop": int(stop), "step": int(step)}] if step:
-            labels = range(start, stop, step)
-            if len(labels) == rows and (name is not None or labels != range(rows)):
-                return _FIRST_LEVEL if name is None else str(name), labels
-    return "", None
+def open_arrow(path: InputFile, is_stream: bool) -> Table:
+    """Open a file in Arrow's IPC format, also known as Feather, or in its streaming format."""
 
-
-def open_arrow(path: InputFile) -> Table:
-    """Open a file in Arrow's IPC format, also known as Feather."""
+    def opened(stream: IO[bytes]) -> Any:
+        reader = pa.ipc.open_stream if is_stream else pa.ipc.open_file
+        return reader(stream, options=pa.ipc.IpcReadOptions(use_threads=False))
 
     def read() -> Iterator[pa.RecordBatch]:
         with path.open() as stream:
-            file = pa.ipc.open_file(stream, options=pa.ipc.IpcReadOptions(use_threads=False))
-            for number in range(file.num_record_batches):
-                batch = file.get_batch(number)
+            file = opened(stream)
+            for batch in file if is_stream else map(file.get_batch, range(file.num_record_batches)):
                 for column in batch.columns:  # broken characters are mended later
                     (_bytes(column) if _is_string(column) else column).validate(full=True)
                 yield batch
 
-    with path.open() as stream, _damage_reported(str(path)):
-        return _table(path.name, "arrow", pa.ipc.open_file(stream).schema, read, path)
-
-
-def open_object(source: Any) -> Table:
-    """Open a pandas DataFrame, or any object that exports an Arrow stream."""
-    name = "the DataFrame" if type(source).__name__ == "DataFrame" else "the table"
-    with _damage_reported(name):
-        if hasattr(source, "iloc"):
-            source = _from_pandas(source)
-        if isinstance(source, pa.Table):
-            return _table(name, "arrow", source.schema, source.to_batches)
-        reader = pa.RecordBatchReader.from_stream(source)
-        return _table(name, "arrow", reader.schema, lambda: reader)
+    with path.open() as stream, damage_reported(str(path)):
+        schema = opened(stream).schema
+        return typed_table(path.name, "arrow", schema, read, lambda: sum(map(len, read())), path)
 
 
 def write_arrow(table: Table, path: Path) -> None:
-    """Write ``table`` so that :func:`open_arrow` finds the same columns and index."""
-    schema = table.schema.with_metadata({"index_columns": json.dumps(sorted(table.index))})
-    with path.open("wb") as stream, pa.ipc.new_file(stream, schema) as writer:
-        for batch in table.batches():
-            writer.write_batch(batch.rows)
+    """Write ``table`` as a stream, in which :func:`open_arrow` finds the same columns and index."""
+    batches = (batch.carried() for batch in table.batches())
+    first = next(batches, None)
+    schema = table.schema if first is None else first.schema
+    with path.open("wb") as stream, pa.ipc.new_stream(stream, schema) as writer:
+        for batch in () if first is None else chain([first], batches):
+            writer.write_batch(batch)
 
 
-def _from_pandas(frame: Any) -> pa.Table:
-    """Convert column by column, because pyarrow refuses repeated names and mixed types."""
-    index = frame.index
-    is_default = index.names == [None] and index.equals(frame.reset_index(drop=True).index)
-    levels = [] if is_default else list(index.names)
-    labels = [
-        f"__index_level_{level}__" if name is None else str(name)
-        for level, name in enumerate(levels)
-    ]
-    columns = [index.get_level_values(level).to_series() for level in range(len(levels))]
-    columns += [frame.iloc[:, number] for number in range(frame.shape[1])]
-    return pa.Table.from_arrays(
-        [_from_series(column) for column in columns],
-        names=[*labels, *map(str, frame.columns)],
-        metadata={"index_columns": json.dumps(labels)},
-    )
-
-
-def _from_series(series: Any) -> pa.Array:
-    try:
-        return pa.array(series, from_pandas=True)
-    except UnicodeError:  # as in a file, the broken characters become bytes that are not UTF-8
-        texts = [b"\xff".join(map(str.encode, SURROGATE.split(str(cell)))) for cell in series]
-        return pa.array(texts, pa.binary(), mask=series.isna().to_numpy()).view(pa.string())
-    except (pa.ArrowException, OverflowError, TypeError):
-        cells = [cell.tolist() if hasattr(cell, "tolist") else cell for cell in series]
-    missing = series.isna().to_numpy()
-    try:
-        return pa.array(cells, mask=missing)
-    except (pa.ArrowException, OverflowError, TypeError):
-        return pa.array([str(cell) for cell in cells], pa.string(), mask=missing)
-
-
-def _table(
+def typed_table(
     name: str,
-    form: Literal["parquet", "arrow"],
+    form: Literal["parquet", "arrow", "records"],
     stored: pa.Schema,
     read: Callable[[], Iterable[pa.RecordBatch]],
+    count: Callable[[], int | None] = lambda: None,
     path: InputFile | None = None,
 ) -> Table:
+    """Return the table whose batches ``read`` yields. ``count`` gives the number of its rows."""
     notes: list[str] = []
+    stored_names = stored.names
+    if spaced := _range_index(stored, count):
+        stored, stored_names = stored.append(spaced[0]), [*stored_names, _FIRST_LEVEL]
     given = ["index" if UNNAMED_INDEX.fullmatch(one) else one for one in stored.names]
-    names = unique_names(given, name, notes)
-    schema = pa.schema(zip(names, map(_plain_type, stored.types), strict=True))
+    # A column keeps its name if the index has the same.
+    order = sorted(range(len(given)), key=lambda at: mark(stored.field(at), LEVEL) is not None)
+    names = dict(zip(order, unique_names([given[at] for at in order], name, notes), strict=True))
+    described = distributed(stored, [names[at] for at in sorted(names)])
+    fields = [one.with_type(_plain_type(one.type)) for one in described]
+    schema = pa.schema(fields, described.metadata)
 
     def batches() -> Iterator[TableBatch]:
-        with _damage_reported(str(path or name)):
+        done = 0
+        with damage_reported(str(path or name)):
             for batch in read():
-                step = _batch_rows(batch)
+                step = batch_rows(batch)
                 for start in range(0, batch.num_rows, step):
-                    columns = [
-                        column if column.type == kind else _plain(column, kind)
-                        for column, kind in zip(
-                            batch.slice(start, step).columns, schema.types, strict=True
-                        )
-                    ]
-                    yield _mended(columns, schema)
+                    rows = batch.slice(start, step)
+                    labels = [pa.array(spaced[1][done:][: len(rows)], pa.int64())] if spaced else []
+                    done += len(rows)
+                    yield _converted([*rows.columns, *labels], schema)
 
-    labels = _index_columns(stored)
     index = frozenset(
-        new
-        for new, old in zip(names, stored.names, strict=True)
-        if old in labels or UNNAMED_INDEX.fullmatch(old)
+        field.name
+        for field, old in zip(fields, stored_names, strict=True)
+        if mark(field, LEVEL) is not None or UNNAMED_INDEX.fullmatch(old)
     )
-    return Table(name, form, schema, batches, notes, index=index, stored_names=stored.names)
+    return Table(name, form, schema, batches, notes, index=index, stored_names=stored_names)
+
+
+def _range_index(
+    schema: pa.Schema, count: Callable[[], int | None]
+) -> tuple[pa.Field, range] | None:
+    """Return the field and values of an evenly spaced index, which pandas stores as metadata."""
+    match index_columns(schema):
+        case [{"name": name, "start": int(start), "stop": int(stop), "step": int(step)}] if step:
+            labels = range(start, stop, step)
+            if (name is not None or labels != range(len(labels))) and len(labels) == count():
+                field = pa.field(_FIRST_LEVEL if name is None else str(name), pa.int64())
+                return marked(field, {LABEL: [field.name, name], LEVEL: 0}), labels
+    return None
+
+
+def _converted(stored: list[pa.Array], schema: pa.Schema) -> TableBatch:
+    pairs = zip(stored, schema.types, strict=True)
+    batch = _mended([one if one.type == kind else _plain(one, kind) for one, kind in pairs], schema)
+    categories = {
+        at: _categories(one, batch.rows[at])
+        for at, one in enumerate(stored)
+        # Parquet restores no other dictionary.
+        if pa.types.is_dictionary(one.type) and _is_string(batch.rows[at])
+    }
+    return replace(batch, categories=categories)
+
+
+def _categories(stored: pa.Array, texts: pa.Array) -> pa.Array:
+    """Return ``texts`` with their ``stored`` dictionary, or a new one if that is unfit to copy."""
+    kind, values = stored.type, stored.dictionary
+    if (kind.ordered or values.nbytes <= BATCH_BYTES) and not values.null_count:
+        with suppress(pa.ArrowInvalid):  # a broken character
+            (values := values.cast(texts.type)).validate(full=True)
+            return pa.DictionaryArray.from_arrays(stored.indices, values, ordered=kind.ordered)
+    return texts.dictionary_encode().cast(pa.dictionary(kind.index_type, texts.type, kind.ordered))
 
 
 def _is_string(column: pa.Array) -> bool:
@@ -201,16 +189,6 @@ def _mended(columns: list[pa.Array], schema: pa.Schema) -> TableBatch:
     return TableBatch(pa.RecordBatch.from_arrays(columns, schema=schema), {}, broken=broken)
 
 
-def _index_columns(schema: pa.Schema) -> list[object]:
-    metadata = schema.metadata or {}
-    try:
-        if b"index_columns" in metadata:
-            return list(json.loads(metadata[b"index_columns"]))
-        return list(json.loads(metadata[b"pandas"])["index_columns"])
-    except (KeyError, TypeError, ValueError):
-        return []
-
-
 def _plain_type(kind: pa.DataType) -> pa.DataType:
     """Drop dictionary encoding, which differs by batch, and views, which few kernels take."""
     if pa.types.is_dictionary(kind):
@@ -224,13 +202,15 @@ def _plain(column: pa.Array, kind: pa.DataType) -> pa.Array:
     return column.cast(kind)
 
 
-def _batch_rows(sample: pa.RecordBatch) -> int:
-    rows: int = BATCH_BYTES * sample.num_rows // max(1, sample.nbytes)
+def batch_rows(sample: pa.RecordBatch) -> int:
+    """Return how many rows like those of ``sample`` make a batch."""
+    rows: int = BATCH_BYTES * sample.num_rows // max(1, bytes_of_rows(sample))
     return max(1, min(BATCH_ROWS, rows))
 
 
 @contextmanager
-def _damage_reported(name: str) -> Iterator[None]:
+def damage_reported(name: str) -> Iterator[None]:
+    """Turn the errors of Arrow into a :class:`P2pfleetError` about the table ``name``."""
     try:
         yield
     except MemoryError as error:

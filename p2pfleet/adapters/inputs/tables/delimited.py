@@ -1,5 +1,7 @@
 """Read CSV, TSV and text lines. Every cell stays the string that the file has.
 
+Only a results file of p2pfleet loses the apostrophes that protect its cells in a spreadsheet.
+
 The parser is the standard library's. pyarrow's cannot report the line of a bad row, or continue
 after an unbalanced quote.
 """
@@ -11,10 +13,13 @@ import re
 from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from itertools import islice
 
 import pyarrow as pa
 
+from p2pfleet.adapters.inputs.apostrophes import unguarded
+from p2pfleet.adapters.inputs.evidence import stated_of
 from p2pfleet.adapters.inputs.file_state import InputFile
 from p2pfleet.adapters.inputs.tables import text
 from p2pfleet.adapters.inputs.tables.header import Hints
@@ -32,12 +37,17 @@ from p2pfleet.adapters.inputs.tables.table import (
     TableBatch,
     add_note,
     batch_of,
+    spacer_warning,
     text_batches,
     unique_names,
 )
 from p2pfleet.core.errors import usage_error
 
 _SHORT = "has rows with too few cells, whose last columns were left empty"
+_GUARDS_KEPT = (
+    "{0} has cells with an apostrophe before =, +, - or @, which is read as part of the text. If "
+    "p2pfleet wrote the file, put its evidence beside it as {0}.evidence to get the original text."
+)
 
 # The first line, the number of characters, and the cells (maybe too few) or their fault.
 _Row = tuple[int, int, list[str] | str]
@@ -56,13 +66,17 @@ def open_delimited(path: InputFile, hints: Hints) -> Table:
     text.check_width(path, len(layout.names))
     notes += [f"{path.name} {clause}" for clause in layout.header.notes]
     warnings = [f"{path.name} {clause}" for clause in layout.header.warnings]
-    schema = pa.schema((name, pa.string()) for name in unique_names(layout.names, path.name, notes))
+    names = unique_names(layout.names, path.name, notes)
+    if is_own := _is_own(path, names):
+        names = unique_names(unguarded(pa.array(names)).to_pylist(), path.name, notes)
+    schema = pa.schema((name, pa.string()) for name in names)
 
     def rows() -> Iterator[_Row]:
         last: _Row = (0, 0, "")
         short = 0
         with text.open_text_file(path, notes) as file:
-            for last in _rows(islice(file.lines(), layout.skip, None), layout):
+            found = _rows(islice(file.lines(), layout.skip, None), layout)
+            for last in _without_spacers(found, path, warnings, 'write "" in them'):
                 if not short and isinstance(last[2], list) and len(last[2]) < len(schema):
                     short = last[0]
                     add_note(notes, f"{path.name} {_SHORT} (first: line {short})")
@@ -71,15 +85,37 @@ def open_delimited(path: InputFile, hints: Hints) -> Table:
         if isinstance(cells, list) and is_total(cells):
             add_note(notes, f"line {line} of {path.name} looks like a total, but is used as a row")
 
-    return Table(
-        path.name,
-        "csv",
-        schema,
-        lambda: _batches(rows(), schema),
-        notes,
-        layout.delimiter,
-        warnings=warnings,
-    )
+    def batches() -> Iterator[TableBatch]:
+        for batch in _batches(rows(), schema):
+            plain = batch.rows
+            if is_own or "error" in names:
+                plain = pa.record_batch(list(map(unguarded, plain.columns)), schema=schema)
+                if not is_own and plain != batch.rows:
+                    add_note(warnings, _GUARDS_KEPT.format(path.name))
+            yield replace(batch, rows=plain) if is_own else batch
+
+    return Table(path.name, "csv", schema, batches, notes, layout.delimiter, warnings=warnings)
+
+
+def _is_own(path: InputFile, names: list[str]) -> bool:
+    """Whether the file has evidence and its result columns. It may have been edited since."""
+    results = stated_of(path.path).columns
+    return bool(results) and results <= set(unguarded(pa.array(names)).to_pylist())
+
+
+def _without_spacers(
+    rows: Iterable[_Row], path: InputFile, warnings: list[str], keep: str
+) -> Iterator[_Row]:
+    """Skip the rows without cells, with a warning if another row follows one."""
+    first, told = 0, False
+    for row in rows:
+        if not row[2]:
+            first = first or row[0]
+            continue
+        if first and not told:
+            add_note(warnings, spacer_warning(path.name, "line", first, keep))
+            told = True
+        yield row
 
 
 def open_text(path: InputFile, hints: Hints) -> Table:
@@ -89,15 +125,17 @@ def open_text(path: InputFile, hints: Hints) -> Table:
         table = open_delimited(path, hints)
         table.notes.append(f"{path.name} has columns, so it was read as a table and not as lines")
         return table
-    schema = pa.schema([("text", pa.string())])
+    schema, warnings = pa.schema([("text", pa.string())]), list[str]()
 
     def rows() -> Iterator[_Row]:
         with text.open_text_file(path, notes) as file:
             for line in islice(file.lines(), hints.lines[1] if hints.lines else 0, None):
-                if line.strip():
-                    yield file.line, len(line), [line.rstrip("\r\n")]
+                yield file.line, len(line), [line.rstrip("\r\n")] if line.strip() else []
 
-    return Table(path.name, "text", schema, lambda: _batches(rows(), schema), notes)
+    def batches() -> Iterator[TableBatch]:
+        return _batches(_without_spacers(rows(), path, warnings, "write a dash in them"), schema)
+
+    return Table(path.name, "text", schema, batches, notes, warnings=warnings)
 
 
 def _head(path: InputFile, notes: list[str], hints: Hints) -> list[str]:
@@ -136,6 +174,7 @@ class _Lines:
 
 
 def _rows(source: Iterator[str], layout: Layout) -> Iterator[_Row]:
+    """Yield the rows, and without cells each spacer that another reader would count."""
     lines = _Lines(source)
     reader = csv.reader(
         lines, delimiter=layout.delimiter, skipinitialspace=layout.padded, strict=True
@@ -161,8 +200,11 @@ def _rows(source: Iterator[str], layout: Layout) -> Iterator[_Row]:
             continue
         content = "".join(cells)
         if not content.strip() or text.FENCE.fullmatch(lines.record[0]):
-            continue
-        if _fits(cells, width):
+            if '"' in lines.record[0]:  # as pandas writes a missing value
+                yield line, width, [*cells, *[""] * width][:width]
+            elif len(cells) > 1 or width == 1:  # polars writes one as an empty line
+                yield line, 0, []
+        elif _fits(cells, width):
             yield line, len(content) + width, cells[:width]
         elif width / 2 < len(cells) < width:  # some programs omit empty cells at the end
             yield line, len(content) + width, cells

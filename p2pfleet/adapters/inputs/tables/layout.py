@@ -78,7 +78,10 @@ def find_layout(head: Sequence[str], hints: Hints, name: str) -> Layout | None:
     names = top.cells[:width] if header.named else [""] * width
     if header.named and line.startswith("# "):  # numpy.savetxt writes the header as a comment
         names[0] = names[0][2:]
-    return Layout(delimiter, padded, names, max(header.skip, skipped), header)
+    skip = header.skip
+    if not header.named and top is records[0]:  # only rows without values can lie above it
+        skip = next((at for at in range(skip) if '"' in lines[at]), skip)
+    return Layout(delimiter, padded, names, max(skip, skipped), header)
 
 
 def is_total(cells: Sequence[str]) -> bool:

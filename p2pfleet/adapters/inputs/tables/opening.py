@@ -3,25 +3,28 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import IO
+from typing import IO, Any
 
 from p2pfleet import extras
 from p2pfleet.adapters.inputs.file_state import InputFile
 from p2pfleet.adapters.inputs.tables.header import Hints, Record, doubt_stored_names, parse_header
-from p2pfleet.adapters.inputs.tables.table import Table, TableBatch, add_note
+from p2pfleet.adapters.inputs.tables.table import Table, TableBatch, add_note, is_missing
 from p2pfleet.adapters.inputs.tables.votes import SAMPLE_COLUMNS, SAMPLE_ROWS
 from p2pfleet.core.errors import option, usage_error
 
 PARQUET_MAGIC = b"PAR1"
 ARROW_MAGIC = b"ARROW1"
+_STREAM_MAGIC = b"\xff\xff\xff\xff"
 _DELIMITED = (".csv", ".tsv", ".tab")
 _JSON = (".jsonl", ".ndjson", ".json")
-_BINARY = (".parquet", ".arrow", ".feather")
+_BINARY = (".parquet", ".arrow", ".arrows", ".feather")
 _EXCEL = (".xlsx", ".xlsm")
+FOLDER_FORMATS = (_BINARY, (*_DELIMITED, ".jsonl", ".ndjson"), _EXCEL, (".json",))
+"""A folder's tables are those of the first group that it has. Others are often their exports."""
 _OTHER_WORKBOOKS = (".xls", ".xlsb", ".ods", ".numbers")
 _ZIP_MAGIC = b"PK\x03\x04"
 _COMPOUND_MAGIC = b"\xd0\xcf\x11\xe0"
@@ -48,7 +51,21 @@ def is_table(source: object) -> bool:
     kind = type(source)
     # A Series or an Arrow array is a stream too, but has no columns.
     has_columns = hasattr(kind, "columns") or hasattr(kind, "schema")
-    return has_columns and (hasattr(kind, "__arrow_c_stream__") or hasattr(kind, "iloc"))
+    readers = "__arrow_c_stream__", "iloc", "scanner", "sink_parquet"
+    return has_columns and any(hasattr(kind, one) for one in readers)
+
+
+def is_records(source: Any) -> bool:
+    """Tell whether ``source`` is a list of dicts or a ``datasets.Dataset``.
+
+    :func:`open_table` reads these too. To ``submit`` they are no tables: each dict is a unit.
+    """
+    if isinstance(source, list | tuple):
+        return all(isinstance(one, Mapping) or is_missing(one) for one in source) and any(
+            isinstance(one, Mapping) and one for one in source
+        )
+    is_dataset = all(hasattr(type(source), one) for one in ("with_format", "features", "format"))
+    return is_dataset and source.format["type"] != "custom"  # Arrow would bypass its transform
 
 
 @contextmanager
@@ -61,7 +78,7 @@ def open_table(
     """Open a table for streaming.
 
     Args:
-        source: A path or ``InputFile``, a pandas DataFrame, or what exports an Arrow stream.
+        source: A path or ``InputFile``, or what :func:`is_table` or :func:`is_records` accepts.
         sheet: The name of a sheet, if the source is an Excel workbook with several.
         header: The line of the column names, ``"1-2"`` to skip a second one, or ``"none"``.
         names: Columns that the caller will look for. They help to find the sheet and header.
@@ -87,15 +104,15 @@ def open_table(
         yield _checked(_open_file(path, start, hints), hints)
         return
     check_no_sheet(sheet, f"a {type(source).__name__}")
-    if not is_table(source):
+    if not (is_table(source) or is_records(source)):
         raise usage_error(
             f"a {type(source).__name__} is not a table.",
             "Pass the path of a table, a DataFrame or an Arrow table.",
         )
     extras.require("pyarrow", f"reading a {type(source).__name__}")
-    from p2pfleet.adapters.inputs.tables import columnar
+    from p2pfleet.adapters.inputs.tables import objects
 
-    yield _checked(columnar.open_object(source), hints)
+    yield _checked(objects.open_object(source), hints)
 
 
 def _checked(table: Table, hints: Hints) -> Table:
@@ -108,7 +125,7 @@ def _checked(table: Table, hints: Hints) -> Table:
         )
 
     def batches() -> Iterator[TableBatch]:
-        unchecked = stores_names and hints.lines is None
+        unchecked = stores_names and hints.lines is None and table.format != "records"
         for batch in table.batches():
             if unchecked and (clause := doubt_stored_names(_records(batch), hints.names)):
                 add_note(table.warnings, f"{table.name} {clause}")
@@ -210,8 +227,8 @@ def _open_file(path: InputFile, start: bytes, hints: Hints) -> Table:
 
     if start.startswith(PARQUET_MAGIC):
         return columnar.open_parquet(path)
-    if start == ARROW_MAGIC:
-        return columnar.open_arrow(path)
+    if start == ARROW_MAGIC or (start.startswith(_STREAM_MAGIC) and suffix in _BINARY):
+        return columnar.open_arrow(path, is_stream=start != ARROW_MAGIC)
     if suffix in _BINARY:
         raise usage_error(f"{path} does not start like a {suffix} file.", "Write it again.")
     if suffix in _JSON:

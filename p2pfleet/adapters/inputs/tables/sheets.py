@@ -23,6 +23,7 @@ from p2pfleet.adapters.inputs.tables.table import (
     batch_of,
     listed,
     matching,
+    spacer_warning,
     text_batches,
     unique_names,
 )
@@ -74,11 +75,15 @@ def open_sheet(path: InputFile, stream: IO[bytes], asked: str | None, hints: Hin
     used = frozenset(columns)
 
     def rows() -> Iterator[tuple[int, int, _Cells]]:
-        last, size = None, 0
+        last: Row | None = None
+        size, spacer = 0, 0
         for row in _filled(
             (one for one in book.read(sheet) if isinstance(one, Row)), survey.merges
         ):
             if row.number >= start and not used.isdisjoint((*row.cells, *row.errors)):
+                if not spacer and row.number > (due := last.number + 1 if last else start):
+                    spacer = due
+                    add_note(warnings, spacer_warning(where, "row", due, "number all rows"))
                 last, size = row, size + row.size
                 _check_text(path, where, size)  # merged cells were counted only once so far
                 yield row.number, row.size + 8 * len(columns), row.cells

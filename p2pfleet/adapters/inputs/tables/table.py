@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import re
+import sys
 import unicodedata
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -30,12 +32,23 @@ class TableBatch:
         errors: Why a row cannot be read, by its position in ``rows``.
         lines: For a text file, the line on which each row starts; for a sheet, its row numbers.
         broken: For each row that had invalid characters, their columns. U+FFFD replaces them.
+        categories: The columns of ``rows`` that the source has with a dictionary, in that form.
+        values: The caller's own objects in each column, such as pictures, which Arrow cannot hold.
     """
 
     rows: pa.RecordBatch
     errors: dict[int, str]
     lines: Sequence[int] | None = None
     broken: Mapping[int, Sequence[str]] = field(default_factory=dict)
+    categories: Mapping[int, pa.Array] = field(default_factory=dict)
+    values: Mapping[str, list[Any]] = field(default_factory=dict)
+
+    def carried(self) -> pa.RecordBatch:
+        """Return the rows with the types that the results give them."""
+        rows = self.rows
+        for at, column in self.categories.items():
+            rows = rows.set_column(at, rows.field(at).with_type(column.type), column)
+        return rows
 
     def fault(self, row: int, read: Collection[str]) -> str | None:
         """Say why the columns ``read`` of a row cannot be used, if they cannot."""
@@ -52,18 +65,19 @@ class Table:
 
     Attributes:
         name: The file's name, or a description such as "the DataFrame".
-        format: The kind of source. Cells of "csv" and "text" are all strings.
+        format: The kind of source. Cells of "csv" and "text" are all strings. The rows of
+            "records" are dicts to the caller.
         schema: The columns, with unique names that are not empty.
         batches: Streams the rows from the first. Only a one-shot Arrow stream cannot be read twice.
         notes: What the reader assumed. Reading may add notes, so show them afterwards.
         delimiter: The character between the cells of a CSV file.
         index: The columns that hold a DataFrame's index.
         stored_names: The column names in a Parquet or Arrow source, before they were cleaned.
-        warnings: Doubtful guesses about the header, complete once the first batch is read.
+        warnings: Doubtful guesses. Those about the header are complete after the first batch.
     """
 
     name: str
-    format: Literal["csv", "json", "text", "parquet", "arrow", "excel"]
+    format: Literal["csv", "json", "text", "parquet", "arrow", "excel", "records"]
     schema: pa.Schema
     batches: Callable[[], Iterator[TableBatch]]
     notes: list[str] = field(default_factory=list)
@@ -170,6 +184,20 @@ def add_note(notes: list[str], note: str) -> None:
     """Append ``note`` unless an earlier pass over the file has done so."""
     if note not in notes:
         notes.append(note)
+
+
+def spacer_warning(table: str, word: str, first: int, keep: str) -> str:
+    """Say that empty lines or rows are skipped although other programs count them."""
+    return (
+        f"{table} has empty {word}s among its data (first: {word} {first}). They are skipped, so "
+        f"the results after them move up. Delete them, or {keep} to keep their place."
+    )
+
+
+def is_missing(value: object) -> bool:
+    """Whether a Python value is ``None``, NaN or pandas' ``NA``."""
+    missing = getattr(sys.modules.get("pandas"), "NA", None)
+    return value is None or value is missing or (isinstance(value, float) and math.isnan(value))
 
 
 def unique_names(given: Iterable[str], table: str, notes: list[str]) -> list[str]:

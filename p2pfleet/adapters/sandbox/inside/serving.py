@@ -4,6 +4,7 @@ A request is ``[number, payload]``. The payload is a list of bundles, or the siz
 bundle that travels beside the message. ``[number, shapes, "count"]`` asks how much work a unit is.
 ``[number, payload, "group", units]`` advances a decoder's units with these numbers, of which the
 payload holds the first ones; the others are in progress.
+``[number, terms, "decoding"]`` replaces a decoder's ``ChildLimits.decoding``.
 The node's ``replies`` module describes the answers. Before its answer, a child whose model runs in
 a browser sends any number of ``["call", 0, payload]``, and gets ``[0, payload]`` for each.
 """
@@ -92,7 +93,11 @@ def serve(
                 _send(channel, ["counted", number, work])
                 continue
             channel.forget_model()
-            if more:
+            if more == ["decoding"]:
+                assert isinstance(model, Decoder)
+                model.set_decoding(*payload)
+                _send(channel, ["ready", number, model.inputs, model.outputs])
+            elif more:
                 assert isinstance(model, Decoder)
                 _advance(model, payload, more[1], terms, budget)
                 _send(channel, ["advanced", number, *_finished(model, channel, terms)])

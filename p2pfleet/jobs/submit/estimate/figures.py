@@ -17,6 +17,7 @@ from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.job import PLAIN, FixedQuorum, RunOptions
 from p2pfleet.core.model.memory import UNSHARED, Sharing, slots_that_fit
 from p2pfleet.core.model.metering import MeterConfig
+from p2pfleet.core.model.notes import Note
 from p2pfleet.core.model.rows import NO_ROWS, RowLayout
 from p2pfleet.core.rules import audit, certificate, error_bound
 from p2pfleet.core.rules.custody import COPIES
@@ -125,9 +126,9 @@ def with_offers(
         who = "too few volunteers" if view["able"] else "no volunteer"
         told["warnings"].append(f"{who} can take the job now; {why}")
     elif view["able"] < view["connected"]:
-        told["notes"].append(f"not every volunteer can take the job now; {why}")
+        told["notes"].append(Note(f"not every volunteer can take the job now; {why}"))
     elif not view["connected"] and network.survey.entry is not None:
-        told["notes"].append(why)
+        told["notes"].append(Note(why))
     return {**figures, **told, "offers": view}
 
 

@@ -38,6 +38,7 @@ from p2pfleet.adapters.sandbox.quantisation import is_quantised
 from p2pfleet.core.errors import option
 from p2pfleet.core.model.ids import Cid
 from p2pfleet.core.model.job import WeightBlob
+from p2pfleet.core.model.notes import PACKING, Note
 from p2pfleet.jobs.submit.generation.long_texts import repaired
 from p2pfleet.jobs.submit.generation.repeated_heads import stack_query_heads
 
@@ -93,10 +94,11 @@ def _in_float32(editor: GraphEditor) -> tuple[str, ...]:
     level = attribute("accuracy_level", 1)
     for node in nodes:
         editor.replace_attributes(node, lambda name: name == "accuracy_level", level)
-    return (
+    note = (
         "the 4-bit weights are multiplied in float32 (accuracy_level 1 instead of 4), so that "
-        f"one pass can check an answer; {option('exact', True)} keeps the model's level",
+        f"one pass can check an answer; {option('exact', True)} keeps the model's level"
     )
+    return (Note(note, PACKING),)
 
 
 def _slice_logits(editor: GraphEditor) -> None:

@@ -31,6 +31,8 @@ from p2pfleet.core.model.needs import LONG_ROPE
 
 Config = Mapping[str, Any]
 
+CONFIG_FILES = ("config.json", "genai_config.json")
+"""The files beside a model on which its repair depends."""
 _ALL_LAYERS_SLIDE = ("mistral", "mixtral", "phi3", "phimoe", "starcoder2")
 _UNKNOWN = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError, BadMessage)
 """What a malformed graph or configuration raises here. The sandbox or the task explains it."""
@@ -58,14 +60,13 @@ def repaired(model: bytes, path: Path) -> Repaired:
     return Repaired(model, min(lengths, default=None))
 
 
-def needs_of(model: bytes, longest_text: int) -> tuple[str, ...]:
-    """Return a job's needs, given the token count of its longest prompt plus answer."""
-    length = _short_tokens(model)
+def needs_of(length: int | None, longest_text: int) -> tuple[str, ...]:
+    """Return a job's needs, given its ``short_tokens`` and its longest prompt plus answer."""
     # The last token is never read.
     return (LONG_ROPE,) if length is not None and longest_text - 1 > length else ()
 
 
-def _short_tokens(model: bytes) -> int | None:
+def short_tokens(model: bytes) -> int | None:
     """Return the longest text for which a repaired model uses its short rotary factors."""
     try:
         entries = GraphEditor(model).model.each(MODEL_METADATA)
@@ -80,7 +81,7 @@ def usable_context(model: ModelSource, context: int, notes: list[str]) -> int:
     if length is None or length >= context:
         return context
     graph, _, _ = read_parts(model.onnx, decoder=[lambda _: None], separate=True)
-    if _short_tokens(repaired(graph, model.onnx).model) is not None:
+    if short_tokens(repaired(graph, model.onnx).model) is not None:
         return context
     notes.append(
         f"the context is {length:,} tokens instead of {context:,}: longer texts need other rotary "

@@ -6,7 +6,7 @@ a group, and checks them. It never generates a whole answer, which may take minu
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 from msgspec.structs import replace
@@ -119,6 +119,20 @@ def drafts(request: SubmitRequest) -> bool:
     return request.decoding is not None and request.decoding.gap_ppm > 0 and not request.exact
 
 
+class Findings(NamedTuple):
+    """What a trial has learnt about a model, from texts of up to ``longest_text`` tokens.
+
+    Attributes:
+        output: A short answer.
+        uncheckable: Why one pass cannot confirm an answer; empty if it can.
+    """
+
+    pace: Pace
+    longest_text: int
+    output: bytes
+    uncheckable: str
+
+
 class GenerationTrial(Trial):
     """The trial of a job with ``decoding``. ``work`` and ``first`` describe a mean prompt.
 
@@ -127,15 +141,22 @@ class GenerationTrial(Trial):
     Args:
         quantised: Whether the model rounds its activations.
         own_class: This node's numeric class.
+        findings: Those of an earlier trial. Only a longer text is then measured.
 
     Attributes:
         prompts: Must see every input before :meth:`measure`.
     """
 
     def __init__(
-        self, bench: FittingBench, request: SubmitRequest, quantised: bool, own_class: bytes
+        self,
+        bench: FittingBench,
+        request: SubmitRequest,
+        quantised: bool,
+        own_class: bytes,
+        findings: Findings | None = None,
     ) -> None:
         super().__init__(bench, request)
+        self.findings = findings
         assert request.decoding is not None
         self.prompts = Prompts(request.decoding)
         self.comparison = Exact() if request.exact else SKETCH_TOLERANCE
@@ -172,39 +193,22 @@ class GenerationTrial(Trial):
     async def measure(self, samples: Samples) -> None:
         """Measure the job, and decide whether its answers are checked or generated again."""
         bench, prompts = self._bench, self.prompts
-        # Never longer than the job's own texts, which may fill the model's context.
-        count = min(trial_tokens(bench.options.weights_bytes), max(1, prompts.longest_text // 2))
-        short = prompt_bundle(prompts.tokens[:count], count)
         try:
             self.work = await bench.count(prompt_bundle([0] * (prompts.total // prompts.count)))
             shared = len(prompts.common) if prompts.count > 1 else 0
             shared_work = shared and await bench.count(prompt_bundle([0] * shared))
-            steps = min(GROUP_TOKENS, count)
-            text = np.resize(prompts.tokens, prompts.longest_text - steps).tolist()
-            long = prompt_bundle(text, steps)
-            whole = await bench.measure(long)
-            # Run the group while the child still has the long prompt's cache.
-            group = [long, prompt_bundle(prompts.tokens[:count], steps)]
-            grouped = await self._together(group) if drafts(self._request) else {}
-            generated = await bench.measure(short)
+            self.findings = found = await self._run(self.findings)
         except ExecutionFault as fault:
             problem, remedy = explained(fault, bench)
             if fault.kind == "model":
                 remedy = "If that is more than the model's context, lower the token limit."
             raise self._error(problem, remedy) from fault
-        token_us = whole.cpu_us / prompts.longest_text
-        pace = Pace(token_us, generated.cpu_us / count, bench.options.weights_bytes)
         if self._masked and not self._request.exact:
             self.comparison = CHOICES_TOLERANCE
         if self._masked and self._request.private:
             self.warnings += (PUBLIC_MASKS,)
-        self._fit_limits(pace)
-        why = await self._cannot_check(short, generated.outputs)
-        alone = whole.outputs, generated.outputs
-        apart = max((_distance(alone[at], output) for at, output in grouped.items()), default=0)
-        if not why and apart > self._decoding.gap_ppm / 10**6 / GAP_MARGIN:
-            why = f"the model fails its own check: in a group, its logits differ by {apart:.2g}"
-        if why:
+        self._fit_limits(found.pace)
+        if why := found.uncheckable:
             pinned = self._own_class if audit_ppm(self._request) else b""
             self._decoding = replace(self._decoding, gap_ppm=0, numeric_class=pinned)
             self.notes += (_regenerating(why, bool(pinned)),)
@@ -212,8 +216,35 @@ class GenerationTrial(Trial):
             self.notes += (f"tokens after the first {DRAFT_TOKENS_MAX:,} are generated twice",)
         if self._decoding.gap_ppm:  # a child then reads the common beginning only once
             self.work -= shared_work - shared_work // prompts.count
-        self._estimate(pace)
-        self.first = Execution(generated.outputs, self.first_us, self.first_us // 1000)
+        self._estimate(found.pace)
+        self.first = Execution(found.output, self.first_us, self.first_us // 1000)
+
+    async def _run(self, earlier: Findings | None) -> Findings:
+        """Run what ``earlier`` does not cover. Raises :class:`ExecutionFault`."""
+        bench, prompts = self._bench, self.prompts
+        if earlier is not None and prompts.longest_text <= earlier.longest_text:
+            return earlier
+        # Never longer than the job's own texts, which may fill the model's context.
+        count = min(trial_tokens(bench.options.weights_bytes), max(1, prompts.longest_text // 2))
+        steps = min(GROUP_TOKENS, count)
+        text = np.resize(prompts.tokens, prompts.longest_text - steps).tolist()
+        short, long = prompt_bundle(prompts.tokens[:count], count), prompt_bundle(text, steps)
+        whole = await bench.measure(long)
+        token_us = whole.cpu_us / prompts.longest_text
+        if earlier is not None:
+            pace = earlier.pace._replace(token_us=token_us)
+            return earlier._replace(pace=pace, longest_text=prompts.longest_text)
+        # Run the group while the child still has the long prompt's cache.
+        group = [long, prompt_bundle(prompts.tokens[:count], steps)]
+        grouped = await self._together(group) if drafts(self._request) else {}
+        generated = await bench.measure(short)
+        pace = Pace(token_us, generated.cpu_us / count, bench.options.weights_bytes)
+        why = await self._cannot_check(short, generated.outputs)
+        alone = whole.outputs, generated.outputs
+        apart = max((_distance(alone[at], output) for at, output in grouped.items()), default=0)
+        if not why and apart > self._decoding.gap_ppm / 10**6 / GAP_MARGIN:
+            why = f"the model fails its own check: in a group, its logits differ by {apart:.2g}"
+        return Findings(pace, prompts.longest_text, generated.outputs, why)
 
     def batch_size(self, load: Load, audience: Audience) -> tuple[int, str]:
         """Return the number of prompts in a unit, and a note or an empty string."""

@@ -28,6 +28,7 @@ from p2pfleet.adapters.inputs.row_index import (
     ResultColumns,
     printable,
 )
+from p2pfleet.adapters.models.cache import cached
 from p2pfleet.adapters.outputs.misfits import MALFORMED
 from p2pfleet.core.errors import ExitCode, P2pfleetError, option
 from p2pfleet.extras import require
@@ -152,7 +153,7 @@ class AnswerDecoder:
 
         try:
             spec = zlib.decompress(base64.b64decode(about["tokenizer"]))
-            self._tokenizer = Tokenizer.from_buffer(spec)
+            self._tokenizer = cached("answer tokenizer", spec, lambda: Tokenizer.from_buffer(spec))
         except Exception as error:  # the library raises plain Exception
             raise P2pfleetError(
                 f"the tokenizer that is stored with the job cannot be loaded: {error!s:.200}.",

@@ -38,20 +38,20 @@ class PromptTemplate:
     def __init__(self, text: str) -> None:
         self.mentions: list[str] = re.findall(r"\{([^{}]+)\}", text)
         self._gaps = 0
-        self._text, self._is_table = text, False
+        self._text, self._format = text, ""
         self._texts: list[str] = []
         self._names: list[str] = []
 
     def columns(self, table: Table) -> list[str]:
         """Return the columns of ``table`` that the text names. Raises :class:`P2pfleetError`."""
-        self._is_table = True
+        self._format = table.format
         self._parse(table.schema.names, table.name)
         return self._names
 
     def fill(self, chunk: Chunk) -> Iterator[str | BadItem]:
         """Yield the prompt of each row, or its fault."""
-        if self._is_table:
-            rows = zip(*(_cells(chunk.columns.column(name)) for name in self._names), strict=True)
+        if self._format not in ("", "records"):
+            rows = zip(*(_cells(chunk.columns, name) for name in self._names), strict=True)
             for item, values in zip(chunk.items, rows, strict=True):
                 yield item if isinstance(item, BadItem) else self._joined(values)
             return
@@ -72,6 +72,8 @@ class PromptTemplate:
             )
 
     def _of_item(self, item: object) -> str | BadItem:
+        if self._format and isinstance(item, tuple):
+            return self._joined(list(map(_value_text, item)))
         named = item if isinstance(item, Mapping) else {"text": text_of(item)}
         row = {str(name): value for name, value in named.items()}
         if not self._names:
@@ -121,13 +123,15 @@ class PromptTemplate:
         self._texts, self._names = texts, names
 
 
-def _cells(column: pa.Array) -> list[str]:
+def _cells(columns: pa.RecordBatch, name: str) -> list[str]:
     """Return a column as text. Typed values lose the zeros that only their type added."""
     import pyarrow as pa
     import pyarrow.compute as pc
 
     from p2pfleet.adapters.outputs.cell_text import plain_text
+    from p2pfleet.adapters.outputs.periods import with_periods
 
+    column = with_periods(columns[name], columns.field(name))
     text = plain_text(column)
     if pa.types.is_floating(column.type):
         text = pc.replace_substring_regex(text, r"\.0$|^nan$", "")

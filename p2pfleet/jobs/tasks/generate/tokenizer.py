@@ -5,10 +5,12 @@ from __future__ import annotations
 import re
 import secrets
 from collections.abc import Sequence
+from functools import partial
 from itertools import compress
 from typing import Any
 
 from p2pfleet.adapters.models import ModelSource
+from p2pfleet.adapters.models.cache import cached
 from p2pfleet.core.errors import usage_error
 from p2pfleet.core.model.decoding import END_TOKENS_MAX
 from p2pfleet.extras import require
@@ -53,10 +55,12 @@ class PromptEncoder:
         with interpreting(model, "the tokenizer's configuration"):
             spec = tokenizer_spec(model, config, settings, lower=False)
         self._model, self._spec = model, spec
-        self._tokenizer = load_tokenizer(model, spec, None)
+        self._tokenizer = cached(
+            "prompt tokenizer", spec, lambda: load_tokenizer(model, spec, None)
+        )
         self._mark = secrets.token_hex(16)
         self._end_mark = f"{secrets.token_hex(16)} "
-        self.packed = packed_tokenizer(spec)
+        self.packed = cached("packed tokenizer", spec, lambda: packed_tokenizer(spec))
         self.vocabulary = len(spec["model"].get("vocab", ()))
         self.vocabulary += sum(one["id"] >= self.vocabulary for one in spec.get("added_tokens", ()))
         self.template = None if raw else read_template(model, settings)
@@ -72,8 +76,10 @@ class PromptEncoder:
             added = spec.get("added_tokens") or ()
             self._special = {one["content"]: one for one in added if one["special"]}
             self._names = names_pattern(self._special)
-            named = named_tokens(model, settings).get("eos_token")
-            self.end_tokens = self._end_tokens((generation, built, text), named)
+            named, configs = named_tokens(model, settings), (generation, built, text)
+            key = configs, named, self.template and self.template.source, spec
+            find = partial(self._end_tokens, configs, named.get("eos_token"))
+            self.end_tokens = cached("end tokens", key, find)  # it starts the template's process
         if context is None:
             notes.append(f"the model states no context length; using {DEFAULT_CONTEXT:,} tokens")
         if not self.end_tokens:

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from p2pfleet.adapters.inputs.row_index import ROW_DATA
 from p2pfleet.adapters.inputs.tables.table import add_note
+from p2pfleet.core.errors import anew_option
 from p2pfleet.core.model.amounts import PROMPTS
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.wire.generation import UnitDecoding, prompt_bundle
@@ -22,7 +23,7 @@ from p2pfleet.jobs.tasks.generate.requests import Request
 from p2pfleet.jobs.tasks.generate.thinking import Thinking, switched
 from p2pfleet.jobs.tasks.generate.tokenizer import PromptEncoder
 from p2pfleet.jobs.tasks.openai_batch import PROMPT_TOKENS, custom_ids, repeated
-from p2pfleet.jobs.tasks.row_keys import key_of
+from p2pfleet.jobs.tasks.row_keys import Unlimited, key_of
 from p2pfleet.jobs.tasks.sources import BadItem, Chunk
 from p2pfleet.jobs.tasks.task_input import Size
 
@@ -42,6 +43,7 @@ class _Prompt(NamedTuple):
 class _Unit(NamedTuple):
     bundle: bytes
     key: bytes
+    unlimited: Unlimited
 
 
 class UnitWriter:
@@ -99,17 +101,18 @@ class UnitWriter:
         return _Prompt(Conversation(messages, {**request.values, **switched(think)}), think)
 
     def _keep_date(self, first: Sequence[Conversation]) -> None:
-        """Give the template the time of an earlier run on this input, if it asks for the time."""
+        """Give the template the time of an earlier run with this model, if it asks for the time."""
         template = self._encoder.template
         if template is not None and "strftime_now" in template.source:
             key = hashlib.sha256(json.dumps([template.source, first]).encode()).hexdigest()[:16]
             marks = (one for one in self._job.unfinished if one.startswith((key, SAME_INPUT)))
             today = template.now[:10]
-            template.now = max((one.partition(" ")[2] for one in marks), default=template.now)
+            own = max((one.partition(" ")[2] for one in marks), default="")
+            template.now = own or self._job.earlier_mark(key) or template.now
             if template.now[:10] != today:
                 self._job.notes.append(
                     f"the chat template gets the date of the earlier run, {template.now[:10]}, so "
-                    "that its answers can be reused"
+                    f"that its answers can be reused; {anew_option()} gives it today's"
                 )
             self._job.about["resume_mark"] = f"{key} {template.now}"
 
@@ -152,9 +155,10 @@ class UnitWriter:
         if units:
             read = Size(self._requests, self._requests)
             job.cut(FIRST_PART_ANSWERS, read, job.count, self._describe)
-        keys = job.look_up([unit.key for unit in units], len(units))
+        limits = [unit.unlimited for unit in units]
+        keys = job.look_up([unit.key for unit in units], len(units), limits)
         for at in job.places.missing(keys):
-            job.places.add([keys[at]], job.add_unit(units[at].bundle), batch=False)
+            job.places.add([keys[at]], job.add_unit(units[at].bundle), limits[at])
         places, each = list[RowLocation](), iter(keys)
         for answer, rows in answers:
             place = answer if isinstance(answer, BadItem) else job.places.use(next(each), rows)
@@ -261,7 +265,9 @@ class UnitWriter:
         for stream in islice(streams, request.n // shared):
             noise = [*sampling, int(self._seed), stream] if sampling[0] else []
             key = key_of(json.dumps([tokens, settings, noise]).encode())
-            units.append((_Unit(prompt_bundle(tokens, limit, stream, own, mask=mask), key), shared))
+            whole = key_of(json.dumps([tokens, [None, *settings[1:]], noise]).encode())
+            bundle = prompt_bundle(tokens, limit, stream, own, mask=mask)
+            units.append((_Unit(bundle, key, Unlimited(whole, limit)), shared))
         return units
 
     def _mask(self, request: Request, thinks: bool) -> int | None:

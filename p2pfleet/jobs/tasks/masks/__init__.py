@@ -19,6 +19,7 @@ from typing import Any
 import numpy as np
 
 from p2pfleet.adapters.inputs import Array
+from p2pfleet.adapters.models.cache import cached
 from p2pfleet.adapters.sandbox.inside.generation.mask_format import (
     CHOICE_TOKENS_MAX,
     CHOICES_MAX,
@@ -145,7 +146,7 @@ class Masks:
                 "the model states no end token, which a schema or choices need.",
                 "Set eos_token_id in its generation_config.json.",
             )
-        return token_bytes(self._tokenizer)
+        return cached("token bytes", self._tokenizer, lambda: token_bytes(self._tokenizer))
 
     def _encode(self, text: str) -> list[int]:
         return list(self._tokenizer.encode(text, add_special_tokens=False).ids)

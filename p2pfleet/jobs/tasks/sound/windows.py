@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from p2pfleet.adapters.inputs import Array
+from p2pfleet.adapters.inputs.carried import expanded
 from p2pfleet.adapters.inputs.row_index import (
     ROW_DATA,
     ROW_SOURCE,
     ResultColumns,
     printable,
-    taken,
 )
 from p2pfleet.core.errors import option
 from p2pfleet.extras import require
@@ -96,8 +96,7 @@ def read_windows(
             windows = _windows(item, rate, track, found, cut, lambda: job.progress(done))  # noqa: B023
             while some := list(islice(windows, _CHUNK_WINDOWS)):
                 data = pa.array([json.dumps([number, name, *one[1:]]) for one in some])
-                arrays = [taken(one, [at] * len(some)) for one in carried.columns]
-                columns = pa.record_batch([*arrays, data], [*carried.schema.names, ROW_DATA])
+                columns = expanded(carried, [at] * len(some), {ROW_DATA: data})
                 items = [one.item for one in some]
                 done += len(some)
                 yield replace(chunk, items=items, columns=columns, numbers=[number] * len(some))

@@ -6,6 +6,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
+from p2pfleet.adapters.inputs.carried import expanded
 from p2pfleet.core.errors import option, usage_error
 from p2pfleet.jobs.tasks.medium import CHUNK_TEXTS
 from p2pfleet.jobs.tasks.sources import BadItem, Chunk
@@ -51,17 +52,7 @@ def split_documents(batches: Iterable[Chunk], encoder: TextEncoder) -> Iterator[
                 END: pa.array(ends, pa.int64()),
                 TEXT: pa.array([t if isinstance(t, str) else None for t in items], pa.string()),
             }
-            given = batch.columns.schema.names
-            names, arrays = [], []
-            for name, array in zip(given, batch.columns.columns, strict=True):
-                if name not in batch.read:
-                    free = name
-                    while free in columns or (free != name and free in given):
-                        free = f"input_{free}"
-                    names.append(free)
-                    # Unlike take, this works for every type of column.
-                    arrays.append(pa.concat_arrays([array.slice(at, 1) for at in places]))
-            carried = pa.record_batch([*arrays, *columns.values()], names=[*names, *columns])
+            carried = expanded(batch.columns.drop_columns(batch.read), places, columns)
             yield replace(batch, items=list(items), columns=carried, numbers=numbers)
         first += len(batch.items)
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 from p2pfleet.adapters.models import ModelSource
+from p2pfleet.adapters.models.cache import cached
 from p2pfleet.adapters.models.layout import listed
 from p2pfleet.core.errors import option, usage_error
 from p2pfleet.jobs.tasks.model_config import check_fields, interpreting, read_json
@@ -102,6 +104,12 @@ def tokenizer_spec(source: ModelSource, config: Any, settings: Any, lower: bool)
         settings: Its ``tokenizer_config.json``.
         lower: Whether ``sentence_bert_config.json`` asks for lower case.
     """
+    files = map(source.file, ("tokenizer.json", "vocab.txt"))
+    read = partial(_read_spec, source, config, settings, lower)
+    return cached("tokenizer file", (config, settings, lower), read, files)
+
+
+def _read_spec(source: ModelSource, config: Any, settings: Any, lower: bool) -> dict[str, Any]:
     spec = dict(read_json(source, "tokenizer.json") or _wordpiece(source, config, settings))
     normalizer, splitter = spec.get("normalizer") or {}, spec.get("pre_tokenizer") or {}
     if settings.get("tokenizer_class") not in GENERIC_TOKENIZERS:

@@ -14,6 +14,7 @@ import numpy as np
 
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.adapters.models import ModelSource
+from p2pfleet.adapters.models.cache import cached
 from p2pfleet.core.errors import option, usage_error
 from p2pfleet.extras import require
 from p2pfleet.jobs.tasks.builder import Encoder
@@ -107,12 +108,16 @@ class TextEncoder(Encoder):
                 "Export it with the input attention_mask and a dynamic sequence length.",
             )
 
-        def load(length: int | None) -> Any:
+        def build(length: int | None) -> Any:
             truncation = {"direction": side, "strategy": pairs or "LongestFirst", "stride": 0}
             found = load_tokenizer(source, spec, length and {**truncation, "max_length": length})
             if settings.get("split_special_tokens"):
                 found.encode_special_tokens = True
             return found
+
+        def load(length: int | None) -> Any:
+            key = length, pairs, settings, spec
+            return cached("tokenizer", key, lambda: build(length), room=3)
 
         self.tokenizer = load(None)
         empty = self.tokenizer.encode("", "" if pairs else None)

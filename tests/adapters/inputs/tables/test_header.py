@@ -166,7 +166,9 @@ def test_a_remark_does_not_hide_the_header(save: Save, above: Rows, rows: Rows) 
     assert names[: len(rows[0])] == rows[0]
     assert found == shown(filter(None, rows[1:]))
     assert not above or above[0][0] in warned
-    assert read(path, header=len(above) + 1) == (names, found, "")
+    *table, warning = read(path, header=len(above) + 1)
+    assert table == [names, found]
+    assert not warning or "has empty" in warning
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -53,7 +53,7 @@ class Decoder(UnitModel):
     def __init__(self, engine: Engine, graph: Graph, terms: ChildLimits) -> None:
         super().__init__()
         assert terms.decoding is not None
-        self._max_tokens, self._ends, self._temperature, self._top_p, self._seed = terms.decoding
+        self.set_decoding(*terms.decoding)
         metadata, self.needs, self.quantised, packed_bytes = graph
         self._engine, self._layout = engine, engine.layout
         self._masks = read_masks(metadata.get(MASKS_KEY, ""))
@@ -69,6 +69,13 @@ class Decoder(UnitModel):
         packer = Packer(TreeCache(engine), slots, size, terms.cpu_ms)
         self.group = Group(engine, self._texts, packer, free, terms.cpu_ms)
         self.inputs, self.outputs = INPUTS, OUTPUTS + ((PROBABILITIES,) if self._masks else ())
+
+    def set_decoding(
+        self, max_tokens: int, ends: Sequence[int], temperature: float, top_p: float, seed: int
+    ) -> None:
+        """Set the job's terms for the units that arrive from now on."""
+        self._max_tokens, self._ends = max_tokens, tuple(ends)
+        self._temperature, self._top_p, self._seed = temperature, top_p, seed
 
     def clock_ns(self) -> int:
         """Read the engine's clock."""

@@ -6,25 +6,27 @@ import glob
 import itertools
 import os
 import re
-from collections.abc import Iterable
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
-from p2pfleet.core.errors import usage_error
+from p2pfleet.adapters.outputs.output_guard import recorded_inputs
+from p2pfleet.core.errors import option, usage_error
 from p2pfleet.extras import require
-from p2pfleet.jobs.results.folder import FORMAT_NAMES as FORMAT_NAMES  # noqa: PLC0414
-from p2pfleet.jobs.results.folder import (
+from p2pfleet.jobs.output_names import (
     FORMATS,
-    check_results_folder,
-    check_writable,
-    destination,
+    SUBTITLES,
     evidence_path,
     job_name,
     recordings_path,
     subtitles_path,
     table_path,
 )
+from p2pfleet.jobs.own_outputs import is_result
+from p2pfleet.jobs.results.folder import check_results_folder, check_writable, destination
+from p2pfleet.jobs.submit.input_files import input_paths
 
 MAX_STEM_CHARS = 48
 
@@ -40,7 +42,7 @@ class Destination:
 
 def checked_destination(
     to: Path,
-    reads: Iterable[Path] = (),
+    reads: Sequence[Path] = (),
     form: str | None = None,
     stack: bool = False,
     *,
@@ -76,12 +78,35 @@ def checked_destination(
         for read in reads if job_name(path) is not None else ():
             if _contains(path / "outputs", read):
                 raise usage_error(
-                    f"writing {path} would overwrite the input {read}.", "Choose another --output."
+                    f"writing {path} would overwrite the input {read}.",
+                    f"Choose another {option('output')}.",
                 )
     return Destination(path, form, stack)
 
 
-def check_beside(to: Destination, reads: Iterable[Path], subtitles: bool, transcript: bool) -> None:
+def task_destination(
+    to: Path,
+    source: object,
+    options: Mapping[str, Any],
+    sheet: str | None = None,
+    header: int | str | None = None,
+    limit: int | None = None,
+) -> Destination:
+    """Check the output of a task with these ``options``, and the files that it saves beside it.
+
+    ``source`` is the task's input, in any form. Raises :class:`P2pfleetError`.
+    """
+    reads, transcript = input_paths(source), "subtitles" in options
+    target = checked_destination(to, reads, transcript=transcript)
+    _check_beside(target, reads, bool(options.get("subtitles")), transcript)
+    if target.form in SUBTITLES and limit != 1 and not isinstance(source, Iterator):
+        _check_one_recording(target, source, options["column"], sheet, header)
+    return target
+
+
+def _check_beside(
+    to: Destination, reads: Sequence[Path], subtitles: bool, transcript: bool
+) -> None:
     """Check the places of the files that a task saves beside ``to``."""
     if transcript:
         check_writable(listed := recordings_path(to.path, to.form))
@@ -96,14 +121,16 @@ def check_beside(to: Destination, reads: Iterable[Path], subtitles: bool, transc
         _check_no_input(table, reads)
 
 
-def check_one_recording(
+def _check_one_recording(
     to: Destination, source: object, column: str | None, sheet: str | None, header: int | str | None
 ) -> None:
     """Refuse a file of subtitles if ``source``, the input of a task, has several recordings."""
+    from p2pfleet.jobs.tasks.listing import resolved
     from p2pfleet.jobs.tasks.medium import SOUNDS
     from p2pfleet.jobs.tasks.sources import read_source
 
     require("pyarrow", "reading a task's input")
+    source = resolved(source, SOUNDS, column is not None, to.path)
     chunks = read_source(source, {"column": column}, [], medium=SOUNDS, sheet=sheet, header=header)
     with closing(chunks):
         if any(count > 1 for count in itertools.accumulate(len(one.items) for one in chunks)):
@@ -126,10 +153,23 @@ def _contains(read: Path, file: Path) -> bool:
     with suppress(OSError, ValueError):
         if not os.path.lexists(read):
             return any(map(file.samefile, glob.iglob(str(read), recursive=True)))
-        return file.samefile(read) or file.resolve().is_relative_to(read.resolve())
+        return file.resolve().is_relative_to(read.resolve()) or file.samefile(read)
     return False
 
 
-def _check_no_input(file: Path, reads: Iterable[Path]) -> None:
-    if os.path.exists(file) and any(_contains(read, file) for read in reads):
-        raise usage_error(f"writing {file} would overwrite an input.", "Choose another --output.")
+def _check_no_input(file: Path, reads: Sequence[Path]) -> None:
+    """Refuse a file among the inputs, unless it has earlier results of them, which are not read."""
+    if not (os.path.exists(file) and any(_contains(read, file) for read in reads)):
+        return
+    others = {os.path.realpath(one) for one in reads} - {os.path.realpath(file)}
+    if others and is_result(file):
+        earlier = recorded_inputs(file)
+        if not earlier or others.intersection(earlier):
+            return
+        pairs = ((Path(one), Path(earlier[0])) for one in others)
+        if any(_contains(now, then) or _contains(then, now) for now, then in pairs):
+            return
+    raise usage_error(
+        f"writing {file} would overwrite an input.",
+        f"Choose another {option('output')}, or move that file away if it is no input.",
+    )
