@@ -38,7 +38,7 @@ from p2pfleet.config.page import PAGE_KEYS, FileName, PageConfig, checked_page
 from p2pfleet.config.sections import keys_of, read_section
 from p2pfleet.config.toml_file import ConfigError, Mistakes, checked, checked_peers, read_toml
 from p2pfleet.config.work import checked_work
-from p2pfleet.core.errors import suggest, usage_error
+from p2pfleet.core.errors import suggest, usage_error, uses_keywords
 from p2pfleet.core.model.choice import Choice
 from p2pfleet.core.model.energy import DEFAULT_HEAT, Departure, Preferences
 from p2pfleet.core.model.ids import PeerId
@@ -319,7 +319,9 @@ def load_config(
     if found is None:
         raise usage_error(
             f"{folder} has not joined a network yet.",
-            NO_PROJECT + " With a network file, pass --network or run: "
+            "To compute on this machine alone, use Client.local(). " * uses_keywords()
+            + NO_PROJECT
+            + " With a network file, pass --network or run: "
             f"p2pfleet init --network FILE --data-dir {quote(folder)}",
         )
     return NodeConfig(

@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from p2pfleet.core.model.ids import JobId
-from p2pfleet.durable_file import os_errors_explained, replace_file
+from p2pfleet.durable_file import make_folder, os_errors_explained, replace_file
 from p2pfleet.jobs.group import ExpectedRows
 from p2pfleet.jobs.usage import Usage
 from p2pfleet.system.files import locked
@@ -176,6 +176,7 @@ class Record(msgspec.Struct, frozen=True):
     def save(self, notes: Path) -> None:
         """Write it durably among the publisher's ``notes``."""
         with os_errors_explained(notes):
+            make_folder(notes)
             replace_file(notes / f"{self.task}{_SUFFIX}", msgspec.json.encode(self))
 
     def delete(self, notes: Path) -> None:

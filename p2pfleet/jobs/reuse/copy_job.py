@@ -37,7 +37,6 @@ from p2pfleet.core.wire.messages import (
 )
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.core.wire.tables import with_needs, with_options
-from p2pfleet.durable_file import make_folder
 from p2pfleet.jobs.submit.packing import pack
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.submit.submission import comparable, stop_of
@@ -118,7 +117,6 @@ class CopyWriter:
 
     def commit(self, job: CopyJob) -> None:
         """Store the job. Its outputs can be evicted unless a task pins them."""
-        make_folder(self.notes)
         job.note.save(self.notes, job.id.hex())
         self.packs.pin(job.id, [job.table, *job.outputs])
         self.packs.spare(job.id, [job.table])
