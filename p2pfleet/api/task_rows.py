@@ -147,11 +147,8 @@ class TaskRows:
 
     def result(self, read: Reader[Any]) -> Any:
         """Return what the method returns. Blocks."""
-        if self._frame is None:
-            return read(self.batches)
-        if self._asked.task.kind == "transcribe":  # for its subtitles and warnings
-            read(self.batches)
-        return self._frame
+        usual = read(self.batches)  # which also warns, and writes subtitles
+        return usual if self._frame is None else self._frame
 
     def _take_in(self) -> JobView:
         asked, job, remarks = self._asked, self.job, dict[str, None]()

@@ -23,6 +23,7 @@ from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import NetworkId, PeerId, cid_from_sha256, cid_of, cid_sha256, sha256
+from p2pfleet.core.model.notes import Note
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.tables import options_of
 from p2pfleet.jobs.results.batches import Batching, failures_among, items_in
@@ -107,7 +108,7 @@ class LoneComputer:
 
     async def call(self, method: str, **params: Any) -> Any:
         found = await getattr(self, f"_{method}")(**params)
-        return msgspec.json.decode(msgspec.json.encode(found))
+        return msgspec.json.decode(msgspec.json.encode(found, enc_hook=Note.as_json))
 
     async def _signature(self, **params: Any) -> Any:
         asked = request_of({"inputs": [], "name": "model", **params})

@@ -174,7 +174,7 @@ def test_no_time_left_is_promised_while_nobody_computes(monkeypatch, capsys):
 
 @pytest.mark.parametrize(("share", "advised"), [(0.49, True), (0.035, False), (0.0, False)])
 def test_the_summary_says_how_to_narrow_a_wide_bound(share, advised):
-    basis = {"sentence": "checked", "wrong_share_max": share}
+    basis = {"template": "checked", "token_gap": 0, "wrong_share_max": share}
     lines = row_summary(job(**computed(1_000)[0], settled=10, basis=basis))
     assert any("--max-wrong" in line for line in lines) == advised
 

@@ -14,6 +14,7 @@ from msgspec import inspect
 
 import p2pfleet
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.model.notes import Note
 from p2pfleet.node.ban_service import BanService
 from p2pfleet.node.figures.service import FiguresService
 from p2pfleet.node.job_service import JobService
@@ -56,7 +57,8 @@ def parts(kind: inspect.Type, path: str = "", above: tuple[Any, ...] = ()) -> It
 
 def untyped(reply: Any) -> list[str]:
     loose = inspect.AnyType | inspect.CustomType | inspect.RawType
-    return [path for path, kind in parts(inspect.type_info(reply)) if isinstance(kind, loose)]
+    found, note = parts(inspect.type_info(reply)), inspect.CustomType(Note)  # it has a decoder
+    return [path for path, kind in found if isinstance(kind, loose) and kind != note]
 
 
 class Shell(TypedDict):

@@ -350,7 +350,7 @@ def test_waiting_for_a_running_node_writes_the_results(
     assert result.exit_code == 0, result.output
     assert document(result) == {
         "job": DONE, "output": str(files / "out"), "warnings": [], "terms": TERMS,
-        "resumed": False, "basis": DONE["basis"],
+        "resumed": False, "basis": DONE["basis"], "notes": [],
     }  # fmt: skip
     (asked,) = node.of("results")
     assert (asked["job"], Path(asked["output"]).parent, asked["outputs"]) == (

@@ -13,7 +13,7 @@ import trio
 
 from p2pfleet.adapters.models import ModelSource
 from p2pfleet.cli.jobs import publication
-from p2pfleet.cli.jobs.local_network import _command_key, network_size
+from p2pfleet.cli.jobs.local_network import _command_key
 from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest
 from p2pfleet.jobs.results.single_file import JobResults
 from p2pfleet.jobs.submit.request import SubmitRequest
@@ -23,6 +23,7 @@ from p2pfleet.jobs.tasks.embed import Embed
 from p2pfleet.jobs.tasks.generate import DEFAULT_ANSWER_TOKENS
 from p2pfleet.node.data_dir import join_network
 from p2pfleet.testnet.cluster import LocalNetwork
+from p2pfleet.testnet.local_nodes import network_size
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import ESTIMATE, JOB, KEPT, NETWORK, PEER, SUBMITTED, FakeNode, job
 from tests.cli.jobs.test_submit import DONE, FakeApp, signal_once

@@ -103,7 +103,7 @@ def test_what_the_units_rest_on_is_told(invoke: Invoke, results: dict[str, Any])
     result = invoke("verify", "results")
     assert "all votes have equal weight" in result.stdout
     weighed = msgspec.structs.replace(
-        GOOD, rule="99.9 % sure", weighs=True, audited=2, single=1, newcomers=7, ringers=3
+        GOOD, plain_rule="99.9 % sure", weighs=True, audited=2, single=1, newcomers=7, ringers=3
     )
     results["found"] = weighed
     result = invoke("verify", "results")
