@@ -25,7 +25,7 @@ from tests.jobs.tasks import tiny
 
 WIDTH, WORDS = 384, tiny.WORDS[5:10]
 LOOPBACK = 'listen = ["/ip4/127.0.0.1/tcp/0"]\nmdns = false\nupnp = false\n'
-EMBED = "embed model in.csv --column text --output out.parquet --own-cores 2 --json"
+EMBED = "embed model --column text --output out.parquet --own-cores 2 --json"
 
 
 def set_up():
@@ -40,15 +40,24 @@ def set_up():
     subprocess.run([*PROGRAM, *create], check=True, capture_output=True)
 
 
+def text(number):
+    return " ".join(WORDS[number // 5**at % 5] for at in range(10))
+
+
 def run(numbers, reused, empty):
     with Path("in.csv").open("w") as file:
         print("id,text", file=file)
-        for number in map(int, numbers):
-            print(f"{number},", *(WORDS[number // 5**at % 5] for at in range(10)), file=file)
+        file.writelines(f"{number}, {text(number)}\n" for number in map(int, numbers))
+    place = "--data-dir", "data", "--network", "net.toml"
+    return embed(["in.csv", *place], len(numbers), reused, empty)
+
+
+def embed(arguments, rows, reused, empty):
     began, before, memory, disk = time.monotonic(), sum(os.times()[2:4]), 0, 0
     with Path("out.json").open("w") as document, Path("log").open("w") as log:
-        place = "--data-dir", "data", "--network", "net.toml"
-        command = subprocess.Popen([*PROGRAM, *EMBED.split(), *place], stdout=document, stderr=log)
+        command = subprocess.Popen(
+            [*PROGRAM, *EMBED.split(), *arguments], stdout=document, stderr=log
+        )
         while command.poll() is None:
             with suppress(OSError, IndexError):
                 status = Path(f"/proc/{command.pid}/status").read_text()
@@ -57,7 +66,7 @@ def run(numbers, reused, empty):
             time.sleep(0.2)
     assert not command.returncode, Path("log").read_text()
     done = json.loads(Path("out.json").read_text())
-    assert (done["reused"], done["rows"]) == (reused, {"total": len(numbers), "failed": 0})
+    assert (done["reused"], done["rows"]) == (reused, {"total": rows, "failed": 0})
     return {
         "seconds": round(time.monotonic() - began, 1),
         "processor_s": round(sum(os.times()[2:4]) - before, 1),

@@ -25,7 +25,7 @@ from p2pfleet.node.data_dir import join_network
 from p2pfleet.testnet.cluster import LocalNetwork
 from p2pfleet.testnet.local_nodes import network_size
 from tests.cli.conftest import Invoke, document
-from tests.cli.fake_node import ESTIMATE, JOB, KEPT, NETWORK, PEER, SUBMITTED, FakeNode, job
+from tests.cli.fake_node import ESTIMATE, JOB, KEPT, NETWORK, SUBMITTED, FakeNode, job
 from tests.cli.jobs.test_submit import DONE, FakeApp, signal_once
 
 UNREADABLE = "1 of 3 rows cannot be read."
@@ -167,7 +167,8 @@ def test_a_task_speaks_of_rows_unless_it_is_asked_for_more(
     failures = [{"unit": n, "name": f"call {n}", "reason": "out of memory"} for n in (3, 4)]
     rows = {"total": 500, "computed": 400, "settled": 400}
     over = job(state="completed", settled=8, failed=2, failures=failures, rows=rows)
-    node.answers["submit"] = lambda _: {**SUBMITTED, "notes": notes, "warnings": ["a unit fails"]}
+    sent = [*({"text": text, "kind": "packing"} for text in notes[:2]), {"text": notes[2]}]
+    node.answers["submit"] = lambda _: {**SUBMITTED, "notes": sent, "warnings": ["a unit fails"]}
     node.answers["job"] = lambda _: over
 
     plain = invoke("embed", "hf:a/b", "texts.csv", "--output", "out")
@@ -234,7 +235,7 @@ def test_local_results_have_a_default_folder_and_a_command_that_verifies_them(
     result = invoke("submit", "model.onnx", "in.npz", "--local")
     assert result.exit_code == ExitCode.OK, result.output
     assert Path("model-results/report.json").exists()
-    assert f"verify {Path('model-results').absolute()} --publisher {PEER}\n" in result.stderr
+    assert f"verify {Path('model-results').absolute()}\n" in result.stderr
     assert not local.configs[0].data_dir.exists()
     assert not home.exists()
 
@@ -257,7 +258,7 @@ def test_local_starts_volunteers_only_on_request_and_then_leaves_the_job_to_them
 
     started: list[int] = []
     monkeypatch.setattr(LocalNetwork, "up", up)
-    monkeypatch.setattr("p2pfleet.cli.jobs.local_network.usable_cores", lambda: 2)
+    monkeypatch.setattr("p2pfleet.testnet.local_nodes.usable_cores", lambda: 2)
     result = invoke("submit", "model.onnx", "in.npz", "--local", *options)
     assert result.exit_code == ExitCode.OK, result.output
     assert (sum(started), local.requests[-1].own_cores) == (volunteers, own_cores)

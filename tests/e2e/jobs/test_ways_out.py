@@ -26,7 +26,7 @@ from click.testing import CliRunner
 from onnx import numpy_helper
 
 from p2pfleet import Client, JobWarning
-from p2pfleet.api import tasks
+from p2pfleet.api import task_rows
 from p2pfleet.cli.main import cli
 from p2pfleet.jobs.tasks.medium import TEXTS
 from p2pfleet.jobs.tasks.text.encoder import TextEncoder
@@ -229,7 +229,7 @@ def test_every_way_out_agrees(task, way_in, home, monkeypatch):
         (new,) = {job["id"] for job in home.client.call("jobs")} - before
         return new
 
-    def retry_and_read(results, read=tasks._read):
+    def retry_and_read(results, read=task_rows._read):
         said.append(command("job", "retry", job(), "--output", "first.parquet", code=code))
         return read(results)
 
@@ -245,7 +245,7 @@ def test_every_way_out_agrees(task, way_in, home, monkeypatch):
         monkeypatch.setattr("p2pfleet.jobs.parts.preparation.Preparation.submit", resume)
     elif way_in == "retried":
         options |= {"batch": 1, "budget": 6, "quorum": 2}
-        monkeypatch.setattr(tasks, "_read", retry_and_read)
+        monkeypatch.setattr(task_rows, "_read", retry_and_read)
     with Client() as client, pytest.warns(JobWarning) as warned:
         values = getattr(client, kind)(model, "in.parquet", on_bound=bounds.append, **options)
     said.append(command("job", "results", job(), "--output", "new/file.parquet", code=code))
