@@ -29,7 +29,7 @@ from p2pfleet.jobs.results.error_bound import ErrorBound, JobPart, error_bound_o
 from p2pfleet.jobs.results.row_text import RowCount, counted, one_signature_text
 from p2pfleet.jobs.results.single_file import JobResults, ThreadLink
 from p2pfleet.jobs.submit.no_volunteer_timeout import says_alone
-from p2pfleet.jobs.tasks.openai_batch import CUSTOM_ID, PROMPT_TOKENS
+from p2pfleet.jobs.tasks.openai_batch import CHOICE, CUSTOM_ID, PROMPT_TOKENS
 from p2pfleet.jobs.tasks.sound.recordings import SECONDS
 from p2pfleet.jobs.tasks.text.chunking import DOCUMENT, END, START
 from p2pfleet.node.data_dir import folder_option
@@ -165,8 +165,7 @@ class TaskRows:
         self._warnings += remarks  # such as a renamed column, which only a table has
         self.batches = _read(results := reader())
         if table is not None:
-            chunks = getattr(asked.task, "chunk", False)
-            self._frame = frame_of(table, asked.source.items, documents(self.batches, chunks))
+            self._frame = frame_of(table, asked.source.items, documents(self.batches, asked.task))
         self._warnings += self._missing(job, results) + results.warnings
         self._warnings += asked.source.state.changes()
         return results.views[0]
@@ -207,7 +206,7 @@ def _flags(rows: Rows) -> Iterable[object]:
 
 def _read(results: JobResults) -> list[Rows]:
     """Read all rows, without what only files need. An input's column can hold whole pictures."""
-    wanted, batches = {DOCUMENT, START, END, PROMPT_TOKENS}, []
+    wanted, batches = {DOCUMENT, START, END, PROMPT_TOKENS, CHOICE}, []
     if (results.about() or {}).get("batch_file"):
         wanted.add(CUSTOM_ID)
     for rows in results.batches():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from p2pfleet.adapters.inputs.row_index import ROW_ERROR
 from p2pfleet.adapters.outputs.output_guard import OutputGuard
 from p2pfleet.adapters.outputs.result_rows import FILE, Rows
 from p2pfleet.api.job import warn_caller
+from p2pfleet.jobs.tasks.openai_batch import CHOICE, CUSTOM_ID
 from p2pfleet.jobs.tasks.sound import windows
 from p2pfleet.jobs.tasks.sound.recordings import (
     Recording,
@@ -126,11 +128,15 @@ def _is_sound(batches: Batches) -> bool:
     return not batches or windows.RECORDING in batches[0].values
 
 
-def documents(batches: Batches, chunk: bool) -> list[int] | None:
+def documents(batches: Batches, task: object) -> list[int] | None:
     """Return the input row of each result, if an input row can have several."""
     if _is_sound(batches):
         return [one for (one,) in cells(batches, windows.RECORDING)]
-    return list(input_cells(batches, DOCUMENT)) if chunk else None
+    if getattr(task, "chunk", False):
+        return list(input_cells(batches, DOCUMENT))
+    if (getattr(task, "n", 1) or 1) > 1 or CUSTOM_ID in batches[0].inputs:
+        return [count - 1 for count in accumulate(not one for one in input_cells(batches, CHOICE))]
+    return None
 
 
 def segments(batches: Batches, subtitles: str | None, folder: str | os.PathLike[str]) -> Transcript:

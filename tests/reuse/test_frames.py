@@ -6,9 +6,11 @@ import numpy as np
 import pandas as pd
 import pytest
 from pandas.testing import assert_frame_equal
+from pyarrow.dataset import dataset
 
-from p2pfleet import Client, P2pfleetError
+from p2pfleet import Client, JobWarning, P2pfleetError
 from p2pfleet.adapters.outputs.output_guard import claimed
+from tests.generation.tiny_model import write_model
 from tests.jobs.tasks import tiny
 from tests.properties.frames import random_frame
 from tests.reuse.commands import assert_right, command
@@ -71,11 +73,28 @@ def test_chunks_repeat_the_index_and_long_ids_stay_exact(client, model):
     assert (found["input_error"][0], found["error"].count()) == ("mine", 0)
 
 
+def test_several_answers_repeat_the_index(client, tmp_path):
+    given = pd.DataFrame({"prompt": ["Hi", None, "Ho"], "choice": [1, 2, 3]}, [8, 5, 2])
+    for n in 1, 2:
+        options = {"column": "prompt", "n": n, "max_tokens": 2, "as_frame": True}
+        found = client.generate(write_model(tmp_path), given, **options)
+        assert found["prompt"].equals(given["prompt"].repeat(n))
+
+
+def test_a_column_that_becomes_text_is_named(client, model, tmp_path):
+    for stars in 1, "many":
+        pd.DataFrame({"text": ["red"], "stars": [stars]}).to_parquet(tmp_path / f"{stars}.parquet")
+    with pytest.warns(JobWarning, match="'stars' becomes text"):
+        client.embed(model, tmp_path, column="text", as_frame=True)
+
+
 def test_a_call_treats_its_output_as_the_command_does(client, model, tmp_path):
     (source := tmp_path / "in.csv").write_text("text\nred\ndog\n")
     for _ in range(2):
         assert len(client.embed(model, tmp_path, column="text", output=tmp_path / "out.csv")) == 2
     with pytest.raises(P2pfleetError, match="overwrite an input"):
         client.embed(model, source, output=source)
+    with pytest.raises(P2pfleetError, match="a file of the dataset"):
+        client.embed(model, dataset(tmp_path, format="csv"), output=tmp_path / "out.csv")
     with claimed(tmp_path / "out.csv"), pytest.raises(P2pfleetError, match="is writing"):
         client.embed(model, source, output=tmp_path / "out.csv")

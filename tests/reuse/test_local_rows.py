@@ -119,8 +119,8 @@ def test_a_template_keeps_its_date_until_anew(monkeypatch, capsys):
 def test_a_run_says_why_it_reuses_little_of_its_output():
     with Client.local() as client:
         client.embed("model", TEXTS[:3], column=None, output="out.parquet")
-    assert causes(embed(TEXTS[:10], "--local")) == []
-    assert causes(embed(TEXTS[8:18], "--local")) == ["rows"]
+    assert causes(embed(TEXTS[8:12], "--local")) == ["rows"]
+    assert causes(embed(TEXTS[8:18], "--local")) == []
     options = "--local", "--prefix", "dog "
     done = embed(TEXTS[8:18], *options)
     assert (causes(done), "--prefix has changed" in done["said"]) == (["options"], True)

@@ -75,6 +75,13 @@ class _Table:
 
     def batches(self) -> Iterator[pa.RecordBatch]:
         """Read batches that all have :attr:`schema`."""
+        for name, one in self._join.inputs.items():
+            is_text = self.schema.field(self._inputs[name]).type == pa.string()
+            if is_text and {*one.differing} - {"string", "large_string"}:
+                self._join.note(
+                    f"The column {name!r} becomes text, because its type differs between the "
+                    f"tables: {', '.join(one.differing):.200}"
+                )
         for columns in self.columns():
             arrays = list(map(converted, columns, self.schema.types))
             yield pa.record_batch(arrays, schema=self.schema)
@@ -156,7 +163,7 @@ def converted(array: pa.Array, kind: pa.DataType) -> pa.Array:
         return array
     if array.null_count == len(array):
         return pa.nulls(len(array), kind)
-    return array.cast(kind) if pa.types.is_dictionary(kind) else plain_text(array)
+    return plain_text(array) if kind == pa.string() else array.cast(kind)
 
 
 def _type(column: ResultColumn, gaps: bool) -> pa.DataType:

@@ -83,7 +83,7 @@ def _grounds(file: CheckedFile) -> list[tuple[str, str]]:
         (
             "on trust",
             "only the publisher's signature says that these results were made from those outputs, "
-            "which row each belongs to, why any is missing, and that its checks were random",
+            "which row each belongs to, why any is missing, and that any checks were random",
         )
     )
     if file.signed.units != job.settled:

@@ -98,6 +98,13 @@ def task_destination(
     """
     reads, transcript = input_paths(source), "subtitles" in options
     target = checked_destination(to, reads, transcript=transcript)
+    for file in getattr(source, "files", ()) if hasattr(type(source), "scanner") else ():
+        if os.path.realpath(file) == os.path.realpath(target.path):
+            raise usage_error(
+                f"{target.path} is a file of the dataset that the task reads.",
+                "Pass the folder's path instead, which leaves out earlier results, or choose an "
+                f"{option('output')} outside it.",
+            )
     _check_beside(target, reads, bool(options.get("subtitles")), transcript)
     if target.form in SUBTITLES and limit != 1 and not isinstance(source, Iterator):
         _check_one_recording(target, source, options["column"], sheet, header)

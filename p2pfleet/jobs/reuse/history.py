@@ -19,8 +19,8 @@ from p2pfleet.durable_file import make_folder, replace_file
 from p2pfleet.jobs.task_record import Record
 from p2pfleet.runtime.job_note import SUBMITTED
 
-_AFTERWARDS = ("top", "min_score", "subtitles")
-"""Options that only concern how outputs become columns."""
+_IGNORED = ("column", "top", "min_score", "subtitles")
+"""Options that only name the rows, or concern how outputs become columns."""
 _OPTION_BYTES = 2**20
 
 
@@ -60,8 +60,11 @@ class Run(msgspec.Struct, frozen=True):
         if last.kind != self.kind:
             return "task", f"that was the task {last.kind}"
         if names := [one for one, now in self.options.items() if last.options.get(one, now) != now]:
-            verb = "has" if len(names) == 1 else "have"
-            return "options", f"{' and '.join(map(option, names))} {verb} changed since"
+            *others, final = map(option, names)
+            listed, verb = (
+                (f"{', '.join(others)} and {final}", "have") if others else (final, "has")
+            )
+            return "options", f"{listed} {verb} changed since"
         if last.model != self.model:
             return "model", "the model or its settings have changed since"
         record = Record.read(folder / SUBMITTED, last.task)
@@ -77,13 +80,20 @@ def hashed(options: Mapping[str, object]) -> dict[str, str]:
     """Hash each option's value, or the file that it names."""
     found = {}
     for name, value in options.items():
-        data = ascii(value).encode()
+        data = ascii(_normalised(value)).encode()
         if isinstance(value, str | os.PathLike) and os.path.isfile(value):
             with suppress(OSError), open(value, "rb") as file:
                 data = file.read(_OPTION_BYTES)
-        if name not in _AFTERWARDS:
+        if name not in _IGNORED:
             found[name] = sha256(data).hex()[:16]
     return found
+
+
+def _normalised(value: object) -> object:
+    """Give a value the same form whether a command or a Python call has passed it."""
+    if isinstance(value, list | tuple):
+        return ",".join(map(str, value)) or None
+    return float(value) if isinstance(value, int) else value
 
 
 def _path(output: Path) -> Path:

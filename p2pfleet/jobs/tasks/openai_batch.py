@@ -25,7 +25,7 @@ from p2pfleet.jobs.tasks.sources import BadItem, Chunk
 if TYPE_CHECKING:
     import pyarrow as pa
 
-CUSTOM_ID, PROMPT_TOKENS = "custom_id", "prompt_tokens"
+CUSTOM_ID, PROMPT_TOKENS, CHOICE = "custom_id", "prompt_tokens", "choice"
 CHAT, COMPLETIONS, EMBEDDINGS = "/v1/chat/completions", "/v1/completions", "/v1/embeddings"
 RESPONSES = "/v1/responses"
 _ENDPOINTS = {

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from p2pfleet.adapters.inputs.carried import OF_SEVERAL
 from p2pfleet.adapters.inputs.file_state import InputFile, file_state
 from p2pfleet.adapters.inputs.row_index import printable
 from p2pfleet.adapters.inputs.tables import Table, is_table, open_table
@@ -343,13 +344,20 @@ def _named_column(table: Table, word: str, asked: str | None, medium: Medium) ->
         )
     column = table.column(asked)
     kind = table.schema.field(column).type
-    if not _can_hold(kind, medium.in_files) and str(kind) != "null":
+    if not _can_hold(kind, medium.in_files) and not _is_empty(table, column):
         raise usage_error(
             f"the column {column!r} of {table.name} holds {kind}, not "
             f"{medium.plural}{' or their paths' if medium.in_files else ''}.",
             f"Choose another with {option(word)}.",
         )
     return column
+
+
+def _is_empty(table: Table, column: str) -> bool:
+    """Whether a column has no values. pandas stores it as double in a shard without any."""
+    if OF_SEVERAL in (table.schema.metadata or {}):
+        return all(one.rows[column].null_count == len(one.rows) for one in table.batches())
+    return str(table.schema.field(column).type) == "null"
 
 
 def _shown(schema: pa.Schema) -> str:

@@ -67,6 +67,25 @@ def test_tables_may_differ_in_their_other_columns():
     assert pd.read_parquet(OUT)["id"][0] == 2**60 + 1
 
 
+def test_differing_types_are_widened_if_no_value_changes():
+    early, late = pd.to_datetime(["1500-01-01", "2020-01-01"]).as_unit("us")
+    fine = late.as_unit("ns") + pd.Timedelta(1)
+    columns = {
+        "text": (float("nan"), "red cat"), "stars": (1, 2.5), "time": (late, fine),
+        "tags": ([], ["a"]), "meta": ({"a": 1}, {"b": "x", "a": 2}),
+        "id": (2**60 + 1, 0.5), "born": (early, fine),
+    }  # fmt: skip
+    Path("data").mkdir()
+    for at, kind in enumerate(["int32", "int64"]):
+        row = {name: [both[at]] for name, both in columns.items()}
+        pd.DataFrame(row, pd.Index([7 - at], kind)).to_parquet(f"data/{at}.parquet")
+    found = results("data")
+    assert all(tuple(found[name]) == columns[name] for name in ("stars", "time", "tags"))
+    assert found["meta"] == [{"a": 1, "b": None}, {"a": 2, "b": "x"}]
+    assert (found["id"][0], found["born"][0][:4]) == (str(2**60 + 1), "1500")
+    assert list(pd.read_parquet(OUT).index) == [7, 6]
+
+
 def test_the_first_table_decides_which_column_is_read():
     shard("1.parquet", text=["red cat"], code=["a"])
     shard("2.parquet", text=["x"], code=["looks like prose"])

@@ -44,10 +44,11 @@ from p2pfleet.jobs.tasks.generate.responses import response_body
 from p2pfleet.jobs.tasks.generate.settings import ModelSettings
 from p2pfleet.jobs.tasks.generate.thinking import TAGS, Thinking
 from p2pfleet.jobs.tasks.generate.tokenizer import PromptEncoder
-from p2pfleet.jobs.tasks.generate.units import CHOICE, DEFAULT_ANSWER_TOKENS, UnitWriter
+from p2pfleet.jobs.tasks.generate.units import DEFAULT_ANSWER_TOKENS, UnitWriter
 from p2pfleet.jobs.tasks.medium import CHUNK_TEXTS
 from p2pfleet.jobs.tasks.openai_batch import (
     CHAT,
+    CHOICE,
     COMPLETIONS,
     CUSTOM_ID,
     PROMPT_TOKENS,

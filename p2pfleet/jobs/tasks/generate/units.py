@@ -22,7 +22,7 @@ from p2pfleet.jobs.tasks.generate.formats import AnswerFormat
 from p2pfleet.jobs.tasks.generate.requests import Request
 from p2pfleet.jobs.tasks.generate.thinking import Thinking, switched
 from p2pfleet.jobs.tasks.generate.tokenizer import PromptEncoder
-from p2pfleet.jobs.tasks.openai_batch import PROMPT_TOKENS, custom_ids, repeated
+from p2pfleet.jobs.tasks.openai_batch import CHOICE, PROMPT_TOKENS, custom_ids, repeated
 from p2pfleet.jobs.tasks.row_keys import Unlimited, key_of
 from p2pfleet.jobs.tasks.sources import BadItem, Chunk
 from p2pfleet.jobs.tasks.task_input import Size
@@ -30,7 +30,6 @@ from p2pfleet.jobs.tasks.task_input import Size
 DEFAULT_ANSWER_TOKENS, DEFAULT_THINKING_TOKENS = 256, 2_048
 ENCODED_ROWS, ENCODED_BYTES = 4_096, 4 * 2**20
 FIRST_PART_ANSWERS = 4_096
-CHOICE = "choice"
 _STREAM_STEP = 0x9E3779B97F4A7C15
 """Keeps the streams of a request's answers apart from those of other rows and small seeds."""
 
