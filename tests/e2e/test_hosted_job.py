@@ -137,7 +137,7 @@ def test_two_nodes_and_a_tab_embed_a_laptops_table_and_the_page_counts_it(tmp_pa
         assert server.log().count("project page: listening") == 1
         assert not any("Traceback" in one.log() for one in (laptop, server, *nodes))
 
-    alone = ("--local", "--output", tmp_path / "alone.parquet")
+    alone = ("--local", "--anew", "--output", tmp_path / "alone.parquet")
     document("embed", model, tmp_path / "texts.csv", *alone)
     fleet, local = (pd.read_parquet(tmp_path / f"{name}.parquet") for name in ("fleet", "alone"))
     assert list(fleet["text"]) == texts

@@ -52,7 +52,7 @@ def agree(ours: list[dict], theirs: list[dict]) -> bool:
 def tables_agree_with_local_runs(project: Project, tasks: list[Task]) -> None:
     home = project.laptop.home
     for task in tasks:
-        project.run(replace(task, output=f"local-{task.output}", options="--local"))
+        project.run(replace(task, output=f"local-{task.output}", options="--local --anew"))
         ours, local = read(home / task.output), read(home / f"local-{task.output}")
         assert list(ours) == list(local), f"{task.output} has other rows"
         if "reviews.csv" in task.line:

@@ -34,16 +34,19 @@ class _Unavailable:
 
 def before_import(name: str, prepare: Callable[[], None]) -> None:
     """Call ``prepare`` when any module first imports ``name``, or now if one already has."""
-
-    class Finder:
-        def find_spec(self, fullname: str, path: object, target: object = None) -> None:
-            if fullname == name:
-                prepare()
-
     if name in sys.modules:
         prepare()
     else:
-        sys.meta_path.insert(0, Finder())
+        sys.meta_path.insert(0, _Finder(name, prepare))
+
+
+class _Finder:
+    def __init__(self, name: str, prepare: Callable[[], None]) -> None:
+        self._name, self._prepare = name, prepare
+
+    def find_spec(self, fullname: str, path: object, target: object = None) -> None:
+        if fullname == self._name:
+            self._prepare()
 
 
 @contextmanager

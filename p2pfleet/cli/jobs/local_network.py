@@ -96,7 +96,7 @@ class LocalRun:
         """Run the job, or resume that of the interrupted command, and record what is kept."""
         if self.folder.displaced and self.is_task and resume and not self.alone:
             output.note("another command is using this model's kept rows, so they are not reused")
-        is_new = not self.folder.record.jobs
+        is_new = not any(one.saved for one in self.folder.record.jobs.values())
         try:
             found = publish(output, asked, made, partial(self._start, output, start, resume))
         except BaseException as error:

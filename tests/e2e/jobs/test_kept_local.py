@@ -102,7 +102,7 @@ def test_a_local_client_keeps_its_tasks_and_no_other_data(capsys) -> None:
         return any(secret.tobytes() in file.read_bytes() for file in files)
 
     with Client.local(1, quorum=1) as client:
-        first, home = client.embed(model, WORDS[5:7]), client.status()["data_dir"]
+        first, home = client.embed(model, WORDS[5:7], progress=True), client.status()["data_dir"]
         client.publish(Job(affine_model(Path("affine.onnx")), {"x": secret}))
         assert has_secret()
     assert not has_secret()
@@ -113,6 +113,6 @@ def test_a_local_client_keeps_its_tasks_and_no_other_data(capsys) -> None:
         np.testing.assert_array_equal(client.embed(model, WORDS[5:8], progress=True)[:2], first)
     told = capsys.readouterr().err
     assert "results of 2 of 3 rows" in told
-    assert "p2pfleet kept remove" in told
+    assert told.count("p2pfleet kept remove") == 1
     with closing(SqliteStore.open(Path(home, "node.sqlite"))) as store:
         assert len(dict(store.load_addresses())) == 1

@@ -256,7 +256,7 @@ def test_the_command_cuts_a_long_folder_unless_an_option_needs_all_rows(net: Tes
     assert [part["units"] for part in json.loads(local.stdout)["job"]["parts"]] == [128, 132]
     assert set(re.findall(r"of (\d+) pictures computed", local.stderr)) in ({"261"}, {"261", "260"})
     np.testing.assert_allclose(scores("b.csv"), [*SCORES, np.nan], atol=1e-3)
-    done = command(*classify)
+    done = command(*classify, "--anew")
 
     assert [part["units"] for part in done["job"]["parts"]] == [128, 132]
     assert done["rows"] == {"total": 261, "failed": 1}
@@ -275,7 +275,7 @@ def test_an_unfinished_job_with_all_rows_is_resumed_whole(
     with Client(net.network, "data") as client:
         with paused(net), pytest.MonkeyPatch.context() as patch:
             patch.setattr(pictures, "FIRST_PART_PICTURES", 10**6)
-            patch.setattr("p2pfleet.api.tasks.TaskRows.collect", lambda *_: 1 / 0)
+            patch.setattr("p2pfleet.api.task_rows.TaskRows.collect", lambda *_: 1 / 0)
             with pytest.raises(ZeroDivisionError):
                 client.classify("model", "photos")
         assert len(client.classify("model", "photos")) == 40

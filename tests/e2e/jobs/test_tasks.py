@@ -156,9 +156,9 @@ def test_local_needs_no_set_up_survives_ctrl_c_and_says_how_to_delete_what_it_ke
     succeed("verify", "vectors.parquet")
     assert [path.name for path in (tmp_path / "my data").iterdir()] == ["own-publishers"]
     assert "resuming the job" in done.stderr
-    assert "2 of 2 rows computed here" in done.stderr
+    assert "publisher" not in done.stderr
     assert "volunteer" not in first.stderr + done.stderr
-    succeed(*done.stderr.partition("to delete: p2pfleet")[2].split())
+    succeed(*done.stderr.partition("to delete: p2pfleet")[2].splitlines()[0].split())
     assert list(temporary.glob("kept/*")) == []
     for process in psutil.process_iter():
         with suppress(psutil.Error):
