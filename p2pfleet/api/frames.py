@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -13,9 +14,9 @@ def frame_of(table: pa.Table, given: Any, documents: list[int] | None) -> Any:
 
     ``documents`` has the input row of each result, if an input row can have several.
     """
-    import pandas as pd
     import pyarrow as pa
 
+    pd = import_module("pandas")  # the caller's own; it is no dependency
     frame = table.to_pandas()
     nullable = {pa.uint64(): pd.UInt64Dtype()}
     integers = {one.name for one in table.schema if pa.types.is_integer(one.type)}

@@ -34,7 +34,7 @@ from p2pfleet.api.tasks import (
 from p2pfleet.api.terms import Terms
 from p2pfleet.core.errors import usage_error
 from p2pfleet.jobs.convert.precision import Precision
-from p2pfleet.jobs.results.destination import task_destination
+from p2pfleet.jobs.destination import task_destination
 from p2pfleet.jobs.results.error_bound import ErrorBound
 from p2pfleet.jobs.results.folder import check_writable
 from p2pfleet.jobs.submit.keywords import merged, request_from

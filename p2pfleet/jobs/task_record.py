@@ -30,6 +30,7 @@ class Origin(msgspec.Struct, frozen=True):
         output: The absolute path of the output, if there is one.
         mark: The ``resume_mark`` of the task, which later runs need to make the same rows.
         once: The input is an iterator, which cannot be read again.
+        any_limit: Its answers also have a key without their token limit. Those of 0.5.0 do not.
     """
 
     model: str = ""
@@ -39,6 +40,7 @@ class Origin(msgspec.Struct, frozen=True):
     output: str = ""
     mark: str = ""
     once: bool = False
+    any_limit: bool = False
 
 
 class Part(msgspec.Struct, frozen=True):

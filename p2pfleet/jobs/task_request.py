@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Iterator, Sequence, Sized
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -92,7 +92,7 @@ def start_task(
     """
     # The store needs a POSIX system, and this module must import on any.
     from p2pfleet.adapters.store.blob_files import link_equal
-    from p2pfleet.jobs.results.unfinished import EarlierTasks, nearest_mark
+    from p2pfleet.jobs.results.unfinished import EarlierTasks, keyed_limits, nearest_mark
 
     source.state.output = output
     task.check(source.items, source.sheet, source.header)
@@ -110,11 +110,12 @@ def start_task(
     run = Run(task.kind, os.fsencode(data_dir), hashed(options))
     reusable = EarlierRows(run, folders if request.resume else (), output)
     parts = Preparation(request, source.items, folder, progress, source.state.changes, reusable)
-    dates = partial(nearest_mark, [data_dir, *(one.path for one in folders)], origin.paths)
+    searched = [data_dir, *(one.path for one in folders)]
+    dates = partial(nearest_mark, searched, origin.paths)
 
     def plan(name: str, model: ModelKey, rows: TaskInput, mark: str) -> Reuse:
         name, parts.model = request.name or name, model
-        parts.origin = replace(origin, model=parts.model.digest, mark=mark)
+        parts.origin = replace(origin, model=parts.model.digest, mark=mark, any_limit=True)
         again, asked = parts.passes > 1, replace(parts.request, name=name)
         elsewhere = reusable.begin(asked, model.digest, folder, parts.ask)
         if (
@@ -127,7 +128,11 @@ def start_task(
         if not (again or elsewhere or (request.resume and earlier.has_model(model.digest))):
             return Reuse(once)
         least = 0 if once or rows.size is None else rows.size.items
-        return Reuse(once, partial(reusable.find, least))
+        return Reuse(
+            once,
+            partial(reusable.find, least),
+            cache(partial(keyed_limits, searched, model.digest)),
+        )
 
     def may_cut(name: str, units: int) -> bool:
         """Keep the input whole if it may have been published so, which only that would resume."""

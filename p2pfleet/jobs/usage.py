@@ -32,7 +32,7 @@ limit has this offset minus that limit."""
 class Found(NamedTuple):
     """Where an earlier ``job`` has a row's result, or will have it if it is not ``settled``.
 
-    If the key leaves out the token limit, the answer has ended by itself after ``tokens``.
+    A settled answer has so many ``tokens``, and has ``ended`` if the last is an end token.
     """
 
     job: str
@@ -40,6 +40,7 @@ class Found(NamedTuple):
     offset: int
     settled: bool
     tokens: int = 0
+    ended: bool = False
 
 
 class RowFolder(NamedTuple):

@@ -21,7 +21,7 @@ from p2pfleet.core.model.ids import Digest, cid_of, sha256
 from p2pfleet.core.model.job import Exact, UnitInput, UnitTable
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.jobs.submit.job_model import Pin
+from p2pfleet.jobs.submit.model.job_model import Pin
 from p2pfleet.jobs.submit.prepare import PreparedJob, PublisherContext
 from p2pfleet.jobs.submit.submission import lease_ms, limits_of, stop_of
 from p2pfleet.node.app import RunningNode, SubmitRequest, open_node

@@ -28,6 +28,7 @@ from p2pfleet.jobs.submit.limits import Usage, fitted, trial_cpu_ms
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.system import Memory
+from p2pfleet.testnet import local_nodes
 from tests.generation.tiny import decoder
 from tests.jobs.submit.test_trial import publisher, running  # noqa: F401
 
@@ -142,11 +143,12 @@ def test_the_estimate_counts_shared_weights_once(draft, monkeypatch):
 @pytest.mark.parametrize(("quorum", "share_mb"), [(None, 16_384), (2, 8_192)])
 def test_local_volunteers_divide_the_memory(monkeypatch, tmp_path, quorum, share_mb):
     written = []
-    monkeypatch.setattr(local_network, "usable_memory", lambda: Memory(16_384 * MIB, 0))
-    monkeypatch.setattr(local_network, "usable_cores", lambda: 8)
+    monkeypatch.setattr(local_nodes, "usable_memory", lambda: Memory(16_384 * MIB, 0))
+    monkeypatch.setattr(local_nodes, "usable_cores", lambda: 8)
     monkeypatch.setattr(local_network, "_purpose", Mock())
     monkeypatch.setattr(local_network, "kept_folder", lambda *_: nullcontext(Mock(path=tmp_path)))
-    monkeypatch.setattr(local_network, "write_file", lambda _, text: written.append(text))
+    for module in local_network, local_nodes:
+        monkeypatch.setattr(module, "write_file", lambda _, text: written.append(text))
     monkeypatch.setattr(local_network.LocalNetwork, "up", Mock())
     with local_network.local_run(Interruptions(), SubmitRequest(quorum=quorum)):
         assert {tomllib.loads(text)["total_memory_mb"] for text in written} == {share_mb}

@@ -104,7 +104,9 @@ def test_other_jobs_regenerate_within_the_publishers_class(
     draft, running, monkeypatch, dynamic, hidden, terms, reason  # noqa: F811
 ):  # fmt: skip
     if hidden:
-        monkeypatch.setattr("p2pfleet.jobs.submit.job_model.is_quantised", lambda model: False)
+        monkeypatch.setattr(
+            "p2pfleet.jobs.submit.model.job_model.is_quantised", lambda model: False
+        )
     found, own = (
         draft(decoder(dynamic=dynamic), **terms),
         running[0].report.capability.numeric_class,

@@ -9,9 +9,10 @@ import pytest
 
 from p2pfleet.jobs.tasks import prepare_task
 from p2pfleet.jobs.tasks.embed import Embed
+from p2pfleet.jobs.tasks.listing import resolved
 from p2pfleet.jobs.tasks.medium import SOUNDS, TEXTS
 from p2pfleet.jobs.tasks.sound.findings import Findings, Remark
-from p2pfleet.jobs.tasks.sources import BadItem, Listing
+from p2pfleet.jobs.tasks.sources import BadItem
 from tests.sound.test_reader import chord, needs_ffmpeg, read
 from tests.sound.tiny import RATE, birds, computed, wav
 
@@ -101,7 +102,7 @@ def test_gaps_are_rows_in_time_order_and_count_as_one_recording(tmp_path):
 def test_typescript_is_neither_a_text_nor_sound(tmp_path):
     for name in ("a.txt", "b.ts", "c.MXF"):
         (tmp_path / name).write_text("export const answer = 42;\n" * 99)
-    assert [name for name, _ in Listing([tmp_path], TEXTS).files()] == ["a.txt"]
-    assert [name for name, _ in Listing([tmp_path], SOUNDS).files()] == ["b.ts", "c.MXF"]
+    assert [name for name, _ in resolved([tmp_path], TEXTS).files()] == ["a.txt"]
+    assert [name for name, _ in resolved([tmp_path], SOUNDS).files()] == ["b.ts", "c.MXF"]
     with pytest.raises(BadItem, match="not a sound file"):
         read(tmp_path / "b.ts")

@@ -19,8 +19,8 @@ from p2pfleet.jobs.convert import Converter, whisper_graph
 from p2pfleet.jobs.convert.proof import Mismatch, _same_tokens
 from p2pfleet.jobs.results.unfinished import EarlierTasks
 from p2pfleet.jobs.submit.fitting_bench import DEFAULT_NODE, FittingBench
-from p2pfleet.jobs.submit.job_model import JobModel
 from p2pfleet.jobs.submit.limits import Usage, fitted
+from p2pfleet.jobs.submit.model.job_model import JobModel
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.tasks import prepare_task
 from p2pfleet.jobs.tasks.sound.windows import NAME, RECORDING

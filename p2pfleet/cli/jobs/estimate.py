@@ -11,8 +11,8 @@ from p2pfleet.cli.jobs.custody import date_text
 from p2pfleet.cli.jobs.session import with_job_node
 from p2pfleet.cli.output import Output, duration
 from p2pfleet.core.errors import ExitCode
+from p2pfleet.jobs.destination import Destination
 from p2pfleet.jobs.disk_need import disk_needs, disk_warnings, need_text
-from p2pfleet.jobs.results.destination import Destination
 from p2pfleet.jobs.submit.request import Series, SubmitRequest
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.runtime.replies.jobs import CAPACITY, ESTIMATE, Capacity, Figures, Forecast

@@ -27,8 +27,8 @@ from p2pfleet.cli.jobs.waiting import outcome, succeeded, wait_for_job
 from p2pfleet.cli.options import located, parse_job_text
 from p2pfleet.cli.output import CommandFailed, Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.jobs.destination import checked_destination
 from p2pfleet.jobs.output_names import FORMAT_NAMES, FORMATS
-from p2pfleet.jobs.results.destination import checked_destination
 from p2pfleet.jobs.results.row_text import RowCount, expected_units
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S, is_over
 from p2pfleet.node.data_dir import DataDir

@@ -15,7 +15,7 @@ from p2pfleet.cli.jobs.session import with_job_node
 from p2pfleet.cli.jobs.waiting import succeeded
 from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.jobs.results.destination import Destination, unused_path
+from p2pfleet.jobs.destination import Destination, unused_path
 from p2pfleet.jobs.results.row_text import ROW, RowCount, counted
 from p2pfleet.ports.control import Link
 from p2pfleet.runtime.replies.jobs import JOB, with_retries

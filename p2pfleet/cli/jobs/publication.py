@@ -25,9 +25,9 @@ from p2pfleet.cli.jobs.waiting import outcome, poll, succeeded, wait_for_job
 from p2pfleet.cli.output import CommandFailed, Output
 from p2pfleet.core.errors import Advice, ExitCode, P2pfleetError
 from p2pfleet.core.model.notes import PACKING, REUSED, VOTING, Note
+from p2pfleet.jobs.destination import Destination
 from p2pfleet.jobs.disk_need import disk_needs, disk_warnings
 from p2pfleet.jobs.output_names import ARRAY_FORMATS
-from p2pfleet.jobs.results.destination import Destination
 from p2pfleet.jobs.results.folder import check_results_folder
 from p2pfleet.jobs.results.row_text import ROW, counted
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over

@@ -15,8 +15,8 @@ from p2pfleet.cli.jobs.terms import term_option
 from p2pfleet.cli.options import located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.core.errors import ExitCode
+from p2pfleet.jobs.destination import checked_destination
 from p2pfleet.jobs.output_names import FORMAT_NAMES
-from p2pfleet.jobs.results.destination import checked_destination
 from p2pfleet.jobs.submit.keywords import request_from
 from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from p2pfleet.node.data_dir import DataDir

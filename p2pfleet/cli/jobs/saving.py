@@ -13,7 +13,7 @@ from p2pfleet.cli.hints import command
 from p2pfleet.cli.jobs.waiting import verify_command
 from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.jobs.results.destination import Destination
+from p2pfleet.jobs.destination import Destination
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.scratch import scratch_folder

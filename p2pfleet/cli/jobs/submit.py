@@ -31,13 +31,13 @@ from p2pfleet.cli.output import Output
 from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.core.errors import usage_error
-from p2pfleet.jobs.output_names import FORMAT_NAMES
-from p2pfleet.jobs.own_outputs import OwnOutputs
-from p2pfleet.jobs.results.destination import (
+from p2pfleet.jobs.destination import (
     Destination,
     checked_destination,
     unused_path,
 )
+from p2pfleet.jobs.output_names import FORMAT_NAMES
+from p2pfleet.jobs.own_outputs import OwnOutputs
 from p2pfleet.jobs.results.folder import clear_staging
 from p2pfleet.jobs.submit.input_files import input_files, watched
 from p2pfleet.jobs.submit.keywords import check_complete, request_from, with_files

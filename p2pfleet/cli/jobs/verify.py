@@ -19,8 +19,8 @@ from p2pfleet.config.node_file import NODE_FILE, default_data_dir, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.model.bound_words import worded
 from p2pfleet.core.model.ids import PeerId, peer_text
+from p2pfleet.jobs.destination import unused_path
 from p2pfleet.jobs.output_names import EVIDENCE_SUFFIX, evidence_path, format_of
-from p2pfleet.jobs.results.destination import unused_path
 from p2pfleet.jobs.results.row_text import counted, one_signature_text
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.own_publishers import is_remembered

@@ -19,12 +19,12 @@ from p2pfleet.cli.jobs.terms import EXIT_CODES, PublishingCommand, job_options, 
 from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output
 from p2pfleet.core.model.job import WINDOW_MAX_MS, WINDOW_MIN_MS
-from p2pfleet.jobs.output_names import FORMAT_NAMES
-from p2pfleet.jobs.results.destination import (
+from p2pfleet.jobs.destination import (
     Destination,
     task_destination,
     unused_path,
 )
+from p2pfleet.jobs.output_names import FORMAT_NAMES
 from p2pfleet.jobs.results.row_text import counted
 from p2pfleet.jobs.submit.input_files import check_exists
 from p2pfleet.jobs.submit.request import SubmitRequest, refused_by_strict

@@ -32,6 +32,18 @@ def nearest_mark(folders: Sequence[Path], paths: str, model: str, key: str) -> s
     return max(found)[2]
 
 
+def keyed_limits(folders: Sequence[Path], model: str) -> list[int]:
+    """Return the token limits of the answers of ``model`` that release 0.5.0 has kept."""
+    found = set[int]()
+    for notes in (folder / SUBMITTED for folder in folders):
+        with suppress(OSError):
+            for one in stored_records(notes):
+                if one.origin.model == model and not (one.origin.any_limit or one.removed):
+                    asked = (JobNote.read(notes, part.job).request for part in one.parts)
+                    found.update(each["decoding"][0] for each in asked if each.get("decoding"))
+    return sorted(found)
+
+
 class EarlierTasks:
     """What ``data_dir`` held when this was created.
 

@@ -47,7 +47,8 @@ class _Spool:
             self._sound_ms.append(layout.sound_ms[item] * count // layout.counts[item])
         for key, offset in zip(hit.entries, offsets, strict=True):
             self._keys += KEY_ENTRY.pack(key, new, offset)
-            yield key, Found(self.name, new, 0 if offset < WHOLE_UNIT else offset, True, hit.tokens)
+            at = 0 if offset < WHOLE_UNIT else offset
+            yield key, Found(self.name, new, at, True, hit.tokens, hit.ended)
 
     def finish(self) -> CopiedRows:
         self.outputs.close()

@@ -131,7 +131,7 @@ class Lookup:
             return IN_UNITS
         if entry.offset < WHOLE_UNIT:
             return Found(entry.job.hex(), item, 0, True, output.tokens) if settled else ""
-        return Found(entry.job.hex(), item, entry.offset, settled)
+        return Found(entry.job.hex(), item, entry.offset, settled, output.tokens, output.ended)
 
     async def _inspect(self, entries: Collection[Entry]) -> None:
         """Find out the states of the items of ``entries``."""

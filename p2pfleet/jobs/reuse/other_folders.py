@@ -64,6 +64,7 @@ class Hit(NamedTuple):
     entries: dict[bytes, Entry]
     output: bytes
     tokens: int
+    ended: bool
 
 
 class OtherFolders:
@@ -132,7 +133,7 @@ class OtherFolders:
         if (output := usable(job.layout, item, arrays_of(bundle, BundleReader()), ends)) is None:
             return ""
         entries = {key: one for key, one in entries.items() if output.answers(one.offset)}
-        return Hit(job, entries, bundle, output.tokens) if entries else ""
+        return Hit(job, entries, bundle, output.tokens, output.ended) if entries else ""
 
     def _admit(self, reader: FolderReader, job: JobId) -> SourceJob | str:
         stored, note = reader.store.job(job), JobNote.read(reader.data_dir / SUBMITTED, job.hex())

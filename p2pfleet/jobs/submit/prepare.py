@@ -59,9 +59,10 @@ from p2pfleet.jobs.submit.generation import trial as generation
 from p2pfleet.jobs.submit.generation.long_texts import needs_of
 from p2pfleet.jobs.submit.generation.timing import TRIAL_TOKENS
 from p2pfleet.jobs.submit.items import InputFiles, Items, Sample, Samples, pack_items, stored_items
-from p2pfleet.jobs.submit.job_model import JobModel, Pin, keep_blob, read_job_model
 from p2pfleet.jobs.submit.keywords import check_complete
 from p2pfleet.jobs.submit.limits import MEMORY, OUTPUT, fitted, trial_cpu_ms
+from p2pfleet.jobs.submit.model.job_model import JobModel, Pin, keep_blob, read_job_model
+from p2pfleet.jobs.submit.model.warm_trials import WarmTrials, with_trial_time
 from p2pfleet.jobs.submit.packing import Keep, parted
 from p2pfleet.jobs.submit.pinning import pin_class
 from p2pfleet.jobs.submit.request import SubmitRequest
@@ -85,7 +86,6 @@ from p2pfleet.jobs.submit.submission import (
     window_ms,
 )
 from p2pfleet.jobs.submit.trial import Trial, cannot_load, split_axis, unconfined, warning
-from p2pfleet.jobs.submit.warm_trials import WarmTrials, with_trial_time
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature, Sandbox
 from p2pfleet.runtime.crypto.private_jobs import JobCipher

@@ -89,10 +89,14 @@ class ModelKey:
 
 
 class Reuse(NamedTuple):
-    """Whether equal rows are computed ``once``, and how to ``find`` earlier results, if at all."""
+    """Whether equal rows are computed ``once``, and how to ``find`` earlier results, if at all.
+
+    ``old_limits`` gives the token limits of earlier answers whose only key includes the limit.
+    """
 
     once: bool = False
     find: Find | None = None
+    old_limits: Callable[[], Sequence[int]] = tuple
 
 
 class Unlimited(NamedTuple):
@@ -100,6 +104,7 @@ class Unlimited(NamedTuple):
 
     key: bytes
     limit: int
+    key_with: Callable[[int], bytes]
 
 
 class _Place(NamedTuple):
@@ -185,6 +190,12 @@ class RowPlaces:
     def _find_whole(self, rows: Mapping[bytes, Unlimited]) -> dict[bytes, Found]:
         """Find the answers that ended by themselves under another limit, and fit their row's."""
         found = dict(self._find(list(dict.fromkeys(one.key for one in rows.values()))))
+        for old in self.reuse.old_limits():
+            others = (one for one in rows.values() if one.limit != old and one.key not in found)
+            keys = {one.key_with(old): one.key for one in others}
+            for key, answer in self._find(list(keys)):
+                if answer.settled and (answer.ended or answer.tokens < old):
+                    found[keys[key]] = answer
         return {
             key: found[one.key]
             for key, one in rows.items()
@@ -212,7 +223,7 @@ class RowPlaces:
         for offset, key in enumerate(keys):
             self._window[key] = _Place(self._own, unit, offset)
             self._entries += KEY_ENTRY.pack(key, unit, offset)
-        whole, limit = answer or (key_of(*keys), 0)
+        whole, limit = answer[:2] if answer else (key_of(*keys), 0)
         self._entries += KEY_ENTRY.pack(whole, unit, WHOLE_UNIT - limit)
 
     def use(self, key: bytes, rows: int = 1) -> tuple[int, int] | Reference:

@@ -13,9 +13,9 @@ from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.verified import VerifiedAdmission
 from p2pfleet.jobs.submit.fitting_bench import SpareBench
+from p2pfleet.jobs.submit.model.warm_trials import WarmTrials
 from p2pfleet.jobs.submit.prepare import NodeServices, prepare, read_signature
 from p2pfleet.jobs.submit.submitter import Submitter
-from p2pfleet.jobs.submit.warm_trials import WarmTrials
 from p2pfleet.node.assembly.parts import Parts
 from p2pfleet.node.ban_service import BanService
 from p2pfleet.node.figures.page import PublicFigures

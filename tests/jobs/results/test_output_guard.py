@@ -13,9 +13,9 @@ import pytest
 from p2pfleet.adapters.outputs import output_guard
 from p2pfleet.adapters.outputs.output_guard import OutputGuard, sha256_of
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.jobs.destination import checked_destination
 from p2pfleet.jobs.output_names import FORMATS
 from p2pfleet.jobs.results import folder_swap
-from p2pfleet.jobs.results.destination import checked_destination
 from p2pfleet.jobs.results.folder import check_results_folder
 from p2pfleet.jobs.tasks.openai_batch import write_error_file
 from p2pfleet.node.scratch import scratch_folder

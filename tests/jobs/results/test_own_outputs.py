@@ -10,8 +10,8 @@ import pytest
 from p2pfleet import P2pfleetError
 from p2pfleet.adapters.outputs import output_guard
 from p2pfleet.adapters.outputs.output_guard import claimed
+from p2pfleet.jobs.destination import task_destination
 from p2pfleet.jobs.own_outputs import OwnOutputs
-from p2pfleet.jobs.results.destination import task_destination
 from p2pfleet.jobs.submit.input_files import input_files, input_paths
 from p2pfleet.jobs.tasks.medium import PICTURES, TEXTS
 from p2pfleet.jobs.tasks.task_input import TaskInput

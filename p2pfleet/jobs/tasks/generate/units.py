@@ -6,6 +6,7 @@ import hashlib
 import json
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -43,6 +44,10 @@ class _Unit(NamedTuple):
     bundle: bytes
     key: bytes
     unlimited: Unlimited
+
+
+def _key(tokens: list[int], settings: list[object], noise: object, limit: int | None) -> bytes:
+    return key_of(json.dumps([tokens, [limit, *settings], noise]).encode())
 
 
 class UnitWriter:
@@ -259,14 +264,13 @@ class UnitWriter:
             add_note(self._job.notes, "at temperature 0, all answers to a prompt are equal")
         # The bundle is no key: it depends on other rows, and has a stream that may not matter.
         allowed = b"" if mask is None else encoder.masks.digests[mask]
-        settings = [limit, shared, encoder.end_tokens, stops, allowed.hex()]
+        settings = [shared, encoder.end_tokens, stops, allowed.hex()]
         units = []
         for stream in islice(streams, request.n // shared):
             noise = [*sampling, int(self._seed), stream] if sampling[0] else []
-            key = key_of(json.dumps([tokens, settings, noise]).encode())
-            whole = key_of(json.dumps([tokens, [None, *settings[1:]], noise]).encode())
+            key = partial(_key, tokens, settings, noise)
             bundle = prompt_bundle(tokens, limit, stream, own, mask=mask)
-            units.append((_Unit(bundle, key, Unlimited(whole, limit)), shared))
+            units.append((_Unit(bundle, key(limit), Unlimited(key(None), limit, key)), shared))
         return units
 
     def _mask(self, request: Request, thinks: bool) -> int | None:

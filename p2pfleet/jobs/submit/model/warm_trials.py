@@ -16,8 +16,8 @@ from msgspec.structs import replace
 from p2pfleet.core.model.ids import Cid
 from p2pfleet.jobs.submit.fitting_bench import FittingBench
 from p2pfleet.jobs.submit.generation.trial import Findings, GenerationTrial
-from p2pfleet.jobs.submit.job_model import JobModel
 from p2pfleet.jobs.submit.limits import CPU, Usage
+from p2pfleet.jobs.submit.model.job_model import JobModel
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.submit.trial import Trial
 from p2pfleet.runtime.executor.worker_pool import Loaded, WarmChild
