@@ -14,7 +14,7 @@ import os
 import random
 import sqlite3
 import time
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from threading import Timer
@@ -32,7 +32,7 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.tasks.medium import TEXTS
 from p2pfleet.jobs.tasks.text.encoder import TextEncoder
 from p2pfleet.runtime.job_note import JobNote
-from tests.e2e.local import publisher, running_testnet
+from tests.e2e.local import publisher, running_testnet, wait_until
 from tests.generation import tiny_model
 from tests.generation.tiny import decoder
 from tests.jobs.tasks import tiny
@@ -226,7 +226,7 @@ class Week:
         if self.node.client.alive():
             # The node finishes a part whose client has left, and the next run replaces its row
             # index. Removing nothing waits for that part.
-            self.node.client.call("remove", jobs=[])
+            wait_until("the disk takes writes", self.remove_nothing)
         for index in Path("data/submitted").glob("*.rows.arrow"):
             if index.name[:64] not in self.jobs:
                 self.jobs[index.name[:64]] = list(self.computed(index))
@@ -235,6 +235,10 @@ class Week:
         assert not settled.intersection(sent), "settled rows were computed again"
         assert len(sent) == len(set(sent)), "equal rows were computed twice"
         return done
+
+    def remove_nothing(self):
+        with suppress(P2pfleetError):
+            return self.node.client.call("remove", jobs=[])
 
     def computed(self, index):
         for rows in read_row_index(index):
