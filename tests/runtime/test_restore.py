@@ -318,3 +318,12 @@ def test_the_start_of_a_task_is_told_again() -> None:
 def test_a_part_still_follows_the_one_before_it():
     note = JobNote(follows=("ab" * 32, True))
     assert _noted(note, b"job") == [ev.SeriesContinued(b"job", b"\xab" * 32, True)]
+
+
+@guarded()
+async def test_the_core_never_learns_of_rows_copied_from_another_folder(store, tmp_path):
+    body = open_sealed(manifest(3)).manifest
+    copy = PAULA.seal(msgspec.structs.replace(body, expires_ms=body.issued_ms))
+    store.apply([SaveJob(copy.hash, copy, own=True), CloseJob(copy.hash, "completed", None)])
+    jobs = [one for one in await told(store, note(tmp_path)) if isinstance(one, ev.JobRestored)]
+    assert [one.manifest.job for one in jobs] == [OWN_JOB, FOREIGN_JOB]
