@@ -13,10 +13,10 @@ from msgspec.structs import replace
 from p2pfleet.adapters.models import ModelSource
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.wire.generation import prompt_bundle, with_draft
-from p2pfleet.jobs.submit import job_model
 from p2pfleet.jobs.submit.fingerprint import SameJob
 from p2pfleet.jobs.submit.generation.decoder import store_decoder
 from p2pfleet.jobs.submit.generation.long_texts import repaired, usable_context
+from p2pfleet.jobs.submit.model import job_model
 from p2pfleet.jobs.tasks import prepare_task
 from p2pfleet.jobs.tasks.generate import Generate
 from p2pfleet.runtime.job_note import JobNote

@@ -148,8 +148,7 @@ class Outcome:
         self.unfinished.discard(to.path.absolute())
         if asked.task is not None and saved.rows is not None and to is asked.to:
             asked.task.earlier.remember(job, saved.rows[0] - saved.rows[1])
-        if asked.alone or (asked.local and "evidence" in saved.beside):
-            # verify does not know its data folder.
+        if asked.local:  # verify does not know its data folder
             remember_publisher(saved.job["publisher"])
         return saved
 

@@ -25,7 +25,7 @@ from p2pfleet.node.data_dir import join_network
 from p2pfleet.testnet.cluster import LocalNetwork
 from p2pfleet.testnet.local_nodes import network_size
 from tests.cli.conftest import Invoke, document
-from tests.cli.fake_node import ESTIMATE, JOB, KEPT, NETWORK, SUBMITTED, FakeNode, job
+from tests.cli.fake_node import ESTIMATE, JOB, KEPT, NETWORK, PEER, SUBMITTED, FakeNode, job
 from tests.cli.jobs.test_submit import DONE, FakeApp, signal_once
 
 UNREADABLE = "1 of 3 rows cannot be read."
@@ -237,7 +237,7 @@ def test_local_results_have_a_default_folder_and_a_command_that_verifies_them(
     assert Path("model-results/report.json").exists()
     assert f"verify {Path('model-results').absolute()}\n" in result.stderr
     assert not local.configs[0].data_dir.exists()
-    assert not home.exists()
+    assert list(home.rglob("*")) == [home / "own-publishers", home / "own-publishers" / PEER]
 
 
 @pytest.mark.parametrize(
@@ -262,9 +262,7 @@ def test_local_starts_volunteers_only_on_request_and_then_leaves_the_job_to_them
     result = invoke("submit", "model.onnx", "in.npz", "--local", *options)
     assert result.exit_code == ExitCode.OK, result.output
     assert (sum(started), local.requests[-1].own_cores) == (volunteers, own_cores)
-    if not volunteers:
-        config = local.configs[0]
-        assert (config.listen, config.mdns) == (("/ip4/127.0.0.1/tcp/0",), False)
+    assert local.configs[0].offline == (not volunteers)
 
 
 @pytest.mark.parametrize(
