@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Protocol
 
 import msgspec
@@ -77,8 +77,8 @@ class Store(AddressBook, Protocol):
         """Return up to two jobs, not removed, whose lower-case hex id starts with ``prefix``."""
         ...
 
-    def frames(self) -> list[tuple[JobId, Sealed]]:
-        """Return the frames of all active jobs, in order of saving."""
+    def frames(self) -> Iterator[tuple[JobId, Sealed]]:
+        """Yield the frames of all active jobs in order of saving, reading a few at a time."""
         ...
 
     def frames_by(self, job: JobId, author: PeerId) -> list[Sealed]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from typing import TypeVar
 
@@ -72,7 +73,7 @@ async def restore(
     for record in await _load(store.jobs_records, VerifiedJobsRecord, "a jobs record"):
         if record.record.network == network.id:
             await submit(ev.JobsRecordReceived(me, record))
-    jobs: dict[JobId, ev.JobRestored] = {}
+    jobs: dict[JobId, Manifest | None] = {}  # the active ones, with the manifests of own ones
     for stored in await trio.to_thread.run_sync(store.jobs):
         job = await trio.to_thread.run_sync(_job, store, stored)
         if job is None or (job.own and is_copy(job.manifest.manifest)):
@@ -80,19 +81,19 @@ async def restore(
         if job.manifest.manifest.network == network.id:
             await submit(job)
             if job.state == "active":
-                jobs[stored.job] = job
+                jobs[stored.job] = job.manifest.manifest if job.own else None
             if job.state == "active" and job.own:
                 note = await trio.to_thread.run_sync(JobNote.read, notes, stored.job.hex())
                 for event in await trio.to_thread.run_sync(_noted, note, stored.job):
                     await submit(event)
-    frames = [frame for of, frame in await trio.to_thread.run_sync(store.frames) if of in jobs]
-    for start in range(0, len(frames), FRAMES_AT_ONCE):
-        chunk = frames[start : start + FRAMES_AT_ONCE]
+    frames = store.frames()
+    while page := await trio.to_thread.run_sync(lambda: list(islice(frames, FRAMES_AT_ONCE))):
+        chunk = [frame for of, frame in page if of in jobs]
         for frame in await trio.to_thread.run_sync(_verified, chunk, VerifiedFrame, "a frame"):
             await submit(ev.FrameRestored(frame))
-    for known, job in jobs.items():
-        if job.own and job.manifest.manifest.trust.ringers is not None:
-            ringers = await trio.to_thread.run_sync(_ringers, notes, known, job.manifest.manifest)
+    for known, manifest in jobs.items():
+        if manifest is not None and manifest.trust.ringers is not None:
+            ringers = await trio.to_thread.run_sync(_ringers, notes, known, manifest)
             if ringers is not None:
                 await submit(ringers)
 

@@ -69,6 +69,11 @@ def job_view(node: Node, job: Job, now: Millis, custody: CustodyView) -> JobView
         not_for_tabs = found.not_for_tabs
     elif waiting is not None and not_for_tabs:
         reason += f"; browser tabs skip the job, because {not_for_tabs}"
+    if job.archive is not None:
+        reason = (
+            "its votes no longer fit this host's memory, so these counts stand still; "
+            f"the disk has all votes and {job.archive.count:,} outputs"
+        )
     ended = job.ended("active", None, now)
     waiting_rows = 0 if job.publisher is None else job.publisher.judge.rows_waiting()
     return {
@@ -130,7 +135,7 @@ def custody_view(node: Node, job: Job, now: Millis) -> CustodyView:
         "outputs": outputs,
         "outputs_kept": outputs_kept,
         "keepers": len(job.custody.table.custodians),
-        "mine": len(job.custody.copies.mine),
+        "mine": len(job.custody.copies.mine) + (job.archive.count if job.archive else 0),
         "recorded": record is not None and any(row.job == job.id for row in record.record.jobs),
         "hosts": len(node.consent.hosts),
         "hosts_connected": len(node.connected_hosts()),
@@ -410,6 +415,10 @@ def upgrade_reason(node: Node) -> str:
 def _host_text(node: Node) -> str:
     """Say what a host keeps, and why it lacks a job if it does."""
     text = f"this host runs no units; open jobs kept: {sum(j.joined for j in node.jobs.values())}"
+    if archived := sum(job.archive is not None for job in node.jobs.values()):
+        text += f", {archived} of them only on disk, where browser tabs cannot help"
+    if node.rationed:
+        text += "; its memory is full, so it refuses some votes until a job is collected"
     for job in node.jobs.values():
         table, why = job.custody.table, "" if job.joined else job.reason
         lacking = sum(n for one, n in table.inputs.items() if not job.custody.copies.is_here(one))

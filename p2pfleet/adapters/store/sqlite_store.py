@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import sqlite3
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from itertools import starmap
 from pathlib import Path
@@ -209,12 +209,16 @@ class SqliteStore:
             for job, manifest, own, state, closure, audits in rows
         ]
 
-    def frames(self) -> list[tuple[JobId, Sealed]]:
-        rows = self._database.rows(
-            "SELECT jobs.job, frames.sealed FROM frames JOIN jobs ON jobs.number = frames.job"
-            " WHERE jobs.state = 'active' ORDER BY frames.number"
-        )
-        return [(JobId(job), self._sealed(sealed)) for job, sealed in rows]
+    def frames(self) -> Iterator[tuple[JobId, Sealed]]:
+        last = 0
+        while rows := self._database.rows(
+            "SELECT frames.number, jobs.job, frames.sealed FROM frames"
+            " CROSS JOIN jobs ON jobs.number = frames.job"
+            " WHERE jobs.state = 'active' AND frames.number > ? ORDER BY frames.number LIMIT 256",
+            (last,),
+        ):
+            last = rows[-1][0]
+            yield from ((JobId(job), self._sealed(sealed)) for _, job, sealed in rows)
 
     def frames_by(self, job: JobId, author: PeerId) -> list[Sealed]:
         return self._all_sealed(

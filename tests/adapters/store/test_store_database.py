@@ -212,7 +212,7 @@ def test_a_file_of_version_zero_gets_every_table(path: Path) -> None:
     store = SqliteStore.open(path)
     store.apply([save_job(), save_frame(0)])
 
-    assert store.frames() == [(JOB, frame(0))]
+    assert list(store.frames()) == [(JOB, frame(0))]
     store.close()
 
 
@@ -230,7 +230,7 @@ def test_a_migration_that_fails_leaves_the_old_version_whole(
             SqliteStore.open(path)
 
     store = SqliteStore.open(path)
-    assert len(store.frames()) == 40
+    assert len(list(store.frames())) == 40
     assert store._database.rows("PRAGMA user_version") == [(len(schema.MIGRATIONS),)]
     store.close()
 
@@ -315,7 +315,7 @@ def test_a_damaged_file_is_refused_with_advice_and_left_as_it_is(
         pytest.raises(P2pfleetError, match="damaged") as caught,
         closing(SqliteStore.open(path)) as store,
     ):
-        store.frames()
+        list(store.frames())
 
     assert caught.value.code == ExitCode.DAMAGED
     assert "Move it away" in caught.value.advice

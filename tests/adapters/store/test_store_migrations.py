@@ -172,7 +172,7 @@ def test_everything_that_an_older_version_wrote_is_found_again(
     assert (active.audits.executed, ended.audits) == (3 * (version >= 16), AuditTally())
     assert store.visitors(JOB) == [SNAPSHOT] * (version >= 17)
     numbers = range(4 if version >= 9 else 3)
-    assert store.frames() == [(JOB, frame(number)) for number in numbers]
+    assert list(store.frames()) == [(JOB, frame(number)) for number in numbers]
     assert store.frame_range(JOB, BOB, 7, 0, 9) == [frame(number) for number in range(3)]
     assert store.frame_range(JOB, BOB, 7, 0, 9, 2) == ([frame(3)] if version >= 9 else [])
     assert store.units(JOB) == [(5, "failed", b"too slow")]

@@ -106,7 +106,7 @@ def test_frames_come_back_in_the_order_in_which_they_were_saved(store: Store, pa
 
     store = again(store, path)
 
-    assert store.frames() == [
+    assert list(store.frames()) == [
         (JOB, frame(1)),
         (JOB, frame(0, author=CAROL)),
         (other, frame(0, other)),
@@ -156,7 +156,7 @@ def test_a_frame_full_of_entries_comes_back_whole(store: Store) -> None:
 def test_frames_of_closed_jobs_are_not_recovered_but_can_be_asked_for(store: Store) -> None:
     store.apply([save_job(), save_frame(0), CloseJob(job=JOB, state="expired", closure=None)])
 
-    assert store.frames() == []
+    assert list(store.frames()) == []
     assert store.job_frames(JOB) == [frame(0)]
 
 
@@ -212,7 +212,7 @@ def test_a_forgotten_job_loses_frames_and_ledger(store: Store) -> None:
     store.apply([ForgetJob(job=JOB)])
 
     assert (store.job_frames(JOB), store.units(JOB)) == ([], [])
-    assert store.frames() == [(other, frame(0, other))]
+    assert list(store.frames()) == [(other, frame(0, other))]
     assert [job.state for job in store.jobs()] == ["completed", "active"]
 
 
@@ -331,7 +331,7 @@ def test_threads_write_and_read_at_once(store: Store) -> None:
         thread.join()
 
     assert failures == []
-    assert max(seen) == len(store.frames()) == 100
+    assert max(seen) == len(list(store.frames())) == 100
     for author in authors:
         own = [kept for kept in store.job_frames(JOB) if kept.signer == author]
         assert own == [frame(sequence, author=author) for sequence in range(25)]

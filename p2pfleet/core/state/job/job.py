@@ -8,7 +8,7 @@ import msgspec
 
 from p2pfleet.core.effects import Effect, ShutJob, UnitRow
 from p2pfleet.core.model.audit import AuditTally
-from p2pfleet.core.model.ids import Digest, JobId, Millis, PeerId
+from p2pfleet.core.model.ids import Digest, JobId, Millis, PeerId, cid_sha256
 from p2pfleet.core.model.job import PLAIN, RunOptions
 from p2pfleet.core.rules.shards import size_of
 from p2pfleet.core.state.job.aggregator import ShardAggregator
@@ -22,6 +22,7 @@ from p2pfleet.core.state.job.shards import Shards
 from p2pfleet.core.state.job.visitors import JobVisitors
 from p2pfleet.core.state.peers.publisher_liveness import PublisherLiveness
 from p2pfleet.core.state.publisher.publisher import Publisher
+from p2pfleet.core.state.replication.archive import Archive
 from p2pfleet.core.state.replication.custody import Custody
 from p2pfleet.core.state.replication.host_copies import HostCopies
 from p2pfleet.core.state.volunteer.volunteer import Volunteer
@@ -91,6 +92,7 @@ class Job(msgspec.Struct):
         visitors: This node's visitors in the job, once it has had any.
         away_since: Since when its publisher is away, as far as this process has seen.
         dormant: It gave its room to other jobs, and is not opened before its publisher returns.
+        archive: Its outputs, if its votes are only on disk. ``settlement`` then stays as it is.
     """
 
     id: JobId
@@ -119,6 +121,7 @@ class Job(msgspec.Struct):
     visitors: JobVisitors | None = None
     away_since: Millis | None = None
     dormant: bool = False
+    archive: Archive | None = None
 
     @classmethod
     def create(
@@ -150,6 +153,11 @@ class Job(msgspec.Struct):
     def hosting(self) -> bool:
         """Whether this node keeps the job as one of the project's hosts."""
         return self.custody.host is not None
+
+    @property
+    def kept_bytes(self) -> int:
+        """The bytes that this node keeps or is fetching for custody."""
+        return self.custody.copies.used + (self.archive.used if self.archive else 0)
 
     @property
     def oversees(self) -> bool:
@@ -296,6 +304,13 @@ class Job(msgspec.Struct):
         them in the next attempt. A peer that has revealed has no second answer. A host gets every
         output that has been revealed.
         """
+        if self.archive is not None and self.archive.known.has(digest):
+            named = (cid_sha256(self.manifest.model), cid_sha256(self.manifest.table))
+            is_input = digest in self.custody.table.inputs or digest in named
+            keeps = peer == self.manifest.publisher or peer in self.participants.hosts
+            if not (is_input or keeps) and self.archive.may_be_here(digest):
+                return not self.archive.is_entitled(peer, digest)
+            return False
         numbers = None if self.visitors is None else self.visitors.outputs.get(digest)
         if self.publisher is not None and numbers is None:
             return digest in self.publisher.judge.outputs.here or digest in self.publisher.wanted
@@ -400,6 +415,8 @@ class Job(msgspec.Struct):
         self.write(self.volunteer.leave(self.settlement), now)
         effects = self.release(me, incarnation, now)
         self.custody.left()
+        if self.archive is not None:
+            self.archive.fetching.clear()
         if self.visitors is not None:
             self.visitors.shut()
         self.retired, self.volunteer = self.volunteer, None

@@ -22,7 +22,7 @@ RESERVE = 8
 def victim(node: NodeState, publisher: PeerId, source: PeerId, now: Millis) -> Job | None:
     """Return the job to drop for a job of ``publisher`` that ``source`` delivered, if any."""
     names = node.consent.names
-    others = [job for job in node.jobs.values() if not job.own]
+    others = [job for job in node.jobs.values() if not (job.own or job.hosting)]
     jobs = [job for job in others if not names(job.manifest.publisher)]
     entitled = names(publisher) and bool(jobs)
     if names(publisher) and not jobs:

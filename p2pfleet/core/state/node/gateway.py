@@ -24,6 +24,9 @@ def gateway_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
         visitors.refusal = PRIVATE
         return []
     effects = _introduce(node, job, visitors)
+    if job.archive is not None:
+        visitors.refusal = "its votes do not fit the host's memory"
+        return effects
     if not visitors.suits:
         return effects + _ask(node, job, visitors)
     terms, deadline_at = job.manifest, node.round_context(job).deadline_at

@@ -15,6 +15,7 @@ from p2pfleet.core.effects import Effect, SaveUnits
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.model.permission import Permission
 from p2pfleet.core.rules.effort import until
+from p2pfleet.core.state.job import archiving
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.job.private import PATIENCE_MS
 from p2pfleet.core.state.node.trust_gate import follow_records, record_updates
@@ -332,4 +333,6 @@ def volunteer_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]
     if job.private is not None and not around.paused:
         job.private.begun(more)
         effects.extend(job.private.ask(settlement, volunteer.started(), now))
+    if job.archive is not None:
+        effects.extend(archiving.collect(job, custody_context(job, around, now)))
     return effects + _custody_round(job, around, now)

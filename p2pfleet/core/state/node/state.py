@@ -41,6 +41,7 @@ ANNOUNCE_MS = 150_000  # gossip swallows the same bytes for two minutes
 RECORD_LIFE_MS = 3600 * 1000
 CUSTODY_BYTES = 2**31
 MODEL_BYTES = 5 * 2**30
+TOO_LARGE = "what its volunteers write takes too much of this machine's memory"
 
 
 class NodeState(msgspec.Struct):
@@ -52,7 +53,7 @@ class NodeState(msgspec.Struct):
         custody_bytes: The quota for blobs kept for others; ``model_bytes`` for their models.
         reclaim_at: When the disk space of abandoned jobs may next be reclaimed.
         frames_grown: The memory that frames have taken since the last check.
-        rationed: The jobs that this check found too large.
+        rationed: The jobs that this check found too large; ``False`` for one without any ration.
         refused: Banned peers, with the end of each ban.
         bans: The keys that are banned from its jobs; ``None`` if there never were any.
         owner_bans: The bans of the project's owner, if this node is that, a publisher or a host.
@@ -163,7 +164,7 @@ class NodeState(msgspec.Struct):
     @property
     def kept_bytes(self) -> int:
         """The bytes that this node keeps or is fetching for custody."""
-        return sum(job.custody.copies.used for job in self.jobs.values())
+        return sum(job.kept_bytes for job in self.jobs.values())
 
     def wall_ms(self, now: Millis) -> int:
         """The wall clock at ``now``."""
@@ -269,6 +270,9 @@ class NodeState(msgspec.Struct):
         if was_hosting and not job.hosting:
             job.reason = "this node is no longer one of the project's hosts"
             return False
+        if job.archive is not None and not job.hosting:
+            job.reason = f"{TOO_LARGE}; its results are kept"
+            return False
         # A host or gateway without slots opens the job for others, and claims nothing itself.
         opens = self.slots or self.visits or job.hosting or job.volunteer is not None
         if not opens or own:
@@ -365,7 +369,7 @@ class NodeState(msgspec.Struct):
         if self.is_host:
             weights = {b.sha256: b.length for j in self.jobs.values() for b in j.options.weights}
             return self.kept_bytes + sum(weights.values()) + length <= self.model_bytes * 3 // 2
-        theirs = length + sum(job.custody.copies.used for job in self.jobs_of(publisher))
+        theirs = length + sum(job.kept_bytes for job in self.jobs_of(publisher))
         free = self.custody_bytes - self.kept_bytes - length
         if self.consent.names(publisher):
             return free >= 0 and theirs <= self.custody_bytes // 2

@@ -115,7 +115,7 @@ class LocalCopies(msgspec.Struct):
         for digest in fresh:
             self._keep(digest, table.length(settlement, digest))
         self.arrived.clear()
-        return _entries(Keep, fresh)
+        return entries_of(Keep, fresh)
 
     def declared(self, digest: Digest) -> None:
         """Apply a Keep of an own frame. If the blob has not just arrived, it predates a restart."""
@@ -135,9 +135,10 @@ class LocalCopies(msgspec.Struct):
         for digest in digests:
             self.drop(digest)
             self.arrived.pop(digest, None)
-        return _entries(Drop, kept)
+        return entries_of(Drop, kept)
 
 
-def _entries(kind: type[Keep | Drop], digests: list[Digest]) -> list[Entry]:
+def entries_of(kind: type[Keep | Drop], digests: list[Digest]) -> list[Entry]:
+    """Return as many entries as ``digests`` need."""
     starts = range(0, len(digests), CUSTODY_ITEMS_MAX)
     return [kind(tuple(digests[start : start + CUSTODY_ITEMS_MAX])) for start in starts]

@@ -2,7 +2,7 @@
 
 A detached job looks like an abandoned one, so nothing is given up before another job lacks room.
 Even then such jobs keep half of the disk quota, of the custody quota and of the memory for frames.
-Models and inputs go before results, since the publisher has those too.
+Models and inputs go before results, since the publisher has those too. A host gives up nothing.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ def _beyond(node: NodeState, sizes: Mapping[JobId, int], share: int, now: Millis
         job
         for job in node.jobs.values()
         if sizes.get(job.id)
+        and not job.hosting
         and job.long_away(now)
         and node.agreed_ms(now) - job.manifest.issued_ms >= AGE_MS
         and models.is_idle(node, job, now)
@@ -93,6 +94,10 @@ def free_custody(node: NodeState, leaving: Job, now: Millis) -> list[Effect]:
 def free_memory(
     node: NodeState, sizes: Mapping[JobId, int], limit: int, now: Millis
 ) -> list[Effect]:
-    """Delete the abandoned jobs whose frames take more than half of the ``limit``."""
-    losers = _beyond(node, sizes, limit // 2, now)
-    return [effect for job in losers for effect in _delete(node, job)]
+    """Archive or delete the abandoned jobs whose frames take more than half of the ``limit``."""
+    effects: list[Effect] = []
+    loaded = {job: size for job, size in sizes.items() if node.jobs[job].archive is None}
+    for job in _beyond(node, loaded, limit // 2, now):
+        keeps = jobs.must_keep(node, job)
+        effects += jobs.free_votes(node, job, now) if keeps else _delete(node, job)
+    return effects

@@ -137,6 +137,8 @@ def on_blob_failed(node: NodeState, event: ev.BlobFailed, now: Millis) -> list[E
         return []
     away = job.away_since is not None
     job.write(job.custody.copies.not_fetched(Digest(event.ref.sha256), now, away), now)
+    if job.archive is not None:
+        job.archive.not_fetched(Digest(event.ref.sha256), now)
     if job.publisher is not None:
         job.publisher.failed(event.ref, now, node.membership.here)
     return []

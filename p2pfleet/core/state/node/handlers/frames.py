@@ -9,14 +9,14 @@ from p2pfleet.core.effects import Effect, Prove, Report, SaveFrame, Send
 from p2pfleet.core.errors import Accept
 from p2pfleet.core.model.ids import JobId, Millis, PeerId, sha256
 from p2pfleet.core.rules.admission import judge_frame, weight
-from p2pfleet.core.state.job import intake
+from p2pfleet.core.state.job import archiving, intake
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.job.relay import Route
 from p2pfleet.core.state.node.handlers import abandoned
 from p2pfleet.core.state.node.handlers.advance import advance
-from p2pfleet.core.state.node.handlers.jobs import end
+from p2pfleet.core.state.node.handlers.jobs import end, free_votes, must_keep
 from p2pfleet.core.state.node.rounds import counts, rows
-from p2pfleet.core.state.node.state import NodeState
+from p2pfleet.core.state.node.state import TOO_LARGE, NodeState
 from p2pfleet.core.state.voting.settlement import Corner
 from p2pfleet.core.wire.messages import DIRECT_MAX, Deliver, Endorse, Keep, Reveal
 from p2pfleet.core.wire.verified import VerifiedFrame
@@ -86,6 +86,9 @@ def on_frame(node: NodeState, event: ev.FrameReceived, now: Millis) -> list[Effe
     past = own and told
     if past:
         node.outlive(frame.frame.incarnation)
+    if job.archive is not None:
+        archiving.apply(job, frame, now)
+        return effects + advance(node, job, now) + grown(node, job, before, now)
     counting = counts(job, node.standing)
     outcome = intake.apply(
         job.settlement, frame, now, counting, corner=_subnet_limit(node), own=own, past=past
@@ -116,11 +119,14 @@ def on_frame(node: NodeState, event: ev.FrameReceived, now: Millis) -> list[Effe
         place = (one.place.incarnation, one.place.sequence)
         effects.append(Prove(job.id, one.author, *place, frame.sealed, one.place.shard))
     effects.extend(advance(node, job, now))
+    return effects + grown(node, job, before, now)
+
+
+def grown(node: NodeState, job: Job, before: int, now: Millis) -> list[Effect]:
+    """Count the memory that a job has taken beyond ``before``, and check the limit in steps."""
     if not job.own:
-        node.frames_grown += room_taken(job) - before
-        if node.frames_grown >= STEP_BYTES:
-            effects.extend(make_room(node, now))
-    return effects
+        node.frames_grown += max(0, room_taken(job) - before)
+    return make_room(node, now) if node.frames_grown >= STEP_BYTES else []
 
 
 def _unserved(node: NodeState, job: Job, author: PeerId) -> list[Effect]:
@@ -146,6 +152,8 @@ def _within_ration(node: NodeState, job: Job, frame: VerifiedFrame, connected: b
     """
     if frame.author == job.manifest.publisher:
         return True
+    if not node.rationed[job.id]:
+        return False
     entries = job.log(frame.frame.shard).entries
     count = entries.get(frame.author, 0) + sum(map(weight, frame.frame.entries))
     return connected and count <= RATION_ENTRIES + RATION_TIMES_OWN * entries.get(node.me, 0)
@@ -153,6 +161,9 @@ def _within_ration(node: NodeState, job: Job, frame: VerifiedFrame, connected: b
 
 def room_taken(job: Job) -> int:
     """Estimate the bytes of memory that the frames of a job take."""
+    if job.archive is not None:
+        authors = sum([len(log.next) + len(log.ahead) for log in job.logs.values()])
+        return job.archive.memory_bytes + ENTRY_BYTES * authors
     written = sum([log.written for log in job.logs.values()])
     return UNIT_BYTES * len(job.settlement.units) + ENTRY_BYTES * written
 
@@ -160,25 +171,46 @@ def room_taken(job: Job) -> int:
 def make_room(node: NodeState, now: Millis) -> list[Effect]:
     """Bound the memory for others' jobs: a few MB of frames about a million units take a GB.
 
-    From three quarters of the limit on, jobs of at least average size are rationed. Beyond the
-    limit the node leaves the largest job of the publisher whose jobs take the most.
+    From three quarters of the limit on, a host archives jobs, finished ones first. Otherwise
+    jobs of at least average size are rationed. Beyond the limit a volunteer leaves the largest job
+    of the publisher whose jobs take the most, and a host takes no more frames of volunteers.
     """
-    node.frames_grown = 0
-    sizes = {job.id: room_taken(job) for job in node.jobs.values() if not job.own and job.logs}
-    total, room = sum(sizes.values()), HOST_ROOM_BYTES if node.is_host else ROOM_BYTES
-    short = 4 * total > 3 * room
-    if short and (freed := abandoned.free_memory(node, sizes, room, now)):
-        return freed + make_room(node, now)
-    node.rationed = {job: True for job in sizes if short and sizes[job] * len(sizes) >= total}
-    if total <= room:
-        return []
+    node.frames_grown, effects = 0, []
+    room = HOST_ROOM_BYTES if node.is_host else ROOM_BYTES
+    if 4 * sum((sizes := _sizes(node)).values()) > 3 * room:
+        effects = abandoned.free_memory(node, sizes, room, now)
+    while True:
+        total = sum((sizes := _sizes(node)).values())
+        short = 4 * total > 3 * room
+        large = [job for job in sizes if short and sizes[job] * len(sizes) >= total]
+        node.rationed = dict.fromkeys(large, total <= room)
+        if node.is_host:
+            loaded = [node.jobs[job] for job in sizes if node.jobs[job].archive is None]
+            if not (short and loaded):
+                return effects
+            job = max(loaded, key=lambda one: (not one.settlement.count("open"), sizes[one.id]))
+        elif total > room:
+            job = _largest(node, sizes)
+        else:
+            return effects
+        if must_keep(node, job):
+            effects += free_votes(node, job, now)
+        else:
+            job.reason = TOO_LARGE
+            effects += end(node, job, "refused", None, now)
+
+
+def _sizes(node: NodeState) -> dict[JobId, int]:
+    return {job.id: size for job in node.jobs.values() if not job.own and (size := room_taken(job))}
+
+
+def _largest(node: NodeState, sizes: dict[JobId, int]) -> Job:
+    """Return the largest job of the publisher whose jobs take the most."""
     by_publisher: dict[PeerId, list[JobId]] = {}
     for job in sizes:
         by_publisher.setdefault(node.jobs[job].manifest.publisher, []).append(job)
     theirs = max(by_publisher.values(), key=lambda jobs: sum(sizes[job] for job in jobs))
-    largest = node.jobs[max(theirs, key=sizes.__getitem__)]
-    largest.reason = "what its volunteers write takes too much of this machine's memory"
-    return [*end(node, largest, "refused", None, now), *make_room(node, now)]
+    return node.jobs[max(theirs, key=sizes.__getitem__)]
 
 
 def _subnet_limit(node: NodeState) -> Corner | None:

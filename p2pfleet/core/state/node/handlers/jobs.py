@@ -22,9 +22,10 @@ from p2pfleet.core.errors import Accept, Ignore, Reject
 from p2pfleet.core.model.ids import JobId, Millis, PeerId
 from p2pfleet.core.rules import claims, custody, sortition
 from p2pfleet.core.rules.admission import judge_closure, judge_manifest
+from p2pfleet.core.state.job import archiving
 from p2pfleet.core.state.job.job import REMOVED, Ended, Job
 from p2pfleet.core.state.node import eviction, job_registry
-from p2pfleet.core.state.node.handlers import shards
+from p2pfleet.core.state.node.handlers import models, shards
 from p2pfleet.core.state.node.handlers.advance import advance, close, sign_snapshot
 from p2pfleet.core.state.node.handlers.audits import continue_series
 from p2pfleet.core.state.node.handlers.trust import weigh
@@ -122,7 +123,7 @@ def _recall(node: NodeState, source: PeerId, sealed: VerifiedManifest, now: Mill
 
 
 def on_refused(node: NodeState, event: ev.PeerRefused, now: Millis) -> list[Effect]:
-    """Note or lift a ban, and end the jobs of a banned publisher."""
+    """Note or lift a ban, and end the jobs of a banned publisher. A host keeps them."""
     peer, for_ms = event.peer, event.for_ms
     node.refused = {one: until for one, until in node.refused.items() if until > now}
     if for_ms <= 0 or peer == node.me:
@@ -131,12 +132,13 @@ def on_refused(node: NodeState, event: ev.PeerRefused, now: Millis) -> list[Effe
     while len(node.refused) >= REFUSED_MAX:
         del node.refused[next(iter(node.refused))]
     node.refused[peer] = Millis(now + for_ms)
-    return [effect for job in node.jobs_of(peer) for effect in end(node, job, "refused", None, now)]
+    jobs = [job for job in node.jobs_of(peer) if not job.hosting]
+    return [effect for job in jobs for effect in end(node, job, "refused", None, now)]
 
 
 def on_wanted(node: NodeState, event: ev.WantedReceived, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
-    if job is None or job.volunteer is None:
+    if job is None or job.volunteer is None or job.archive is not None:
         return []
     if event.peer != job.manifest.publisher:
         return [Report(event.peer, Reject("only its publisher says what a job wants"))]
@@ -225,6 +227,27 @@ def end(node: NodeState, job: Job, state: str, closure: Sealed | None, now: Mill
     else:
         effects.append(ForgetJob(job.id))
     return [*effects, *delete(node, evicted), ShutJob(job.id, keep=job.own)]
+
+
+def free_votes(node: NodeState, job: Job, now: Millis) -> list[Effect]:
+    """Archive another publisher's job. A volunteer leaves it, and a host goes on collecting."""
+    effects: list[Effect] = []
+    if node.restored:  # or else later frames may have the reveals
+        effects = (job.release if job.hosting else job.leave)(node.me, node.incarnation, now)
+    if job.visitors is not None:
+        job.visitors.shut()
+    archiving.archive(job, node.sampling_secret, now)
+    if not node.consents(job):
+        node.openings.end(job.manifest.publisher, job.id)
+    return [models.unpin(job) if isinstance(one, ShutJob) else one for one in effects]
+
+
+def must_keep(node: NodeState, job: Job) -> bool:
+    """Whether to archive a job rather than delete it: this node may have its only results."""
+    volunteer = job.volunteer or job.retired
+    kept = job.custody.copies.mine.keys() - job.custody.table.inputs.keys()
+    has_results = bool(kept or (volunteer and volunteer.answers.outputs))
+    return job.archive is None and (job.hosting or has_results or not node.restored)
 
 
 def drop(node: NodeState, job: Job) -> list[Effect]:

@@ -82,7 +82,8 @@ def _greet(node: NodeState, event: ev.HelloReceived, now: Millis) -> list[Effect
     effects.extend(node.ledger.greet(event.peer, now))
     effects.extend(node.directory.greet(event.peer))
     for job in node.jobs.values():
-        if job.joined:
+        collects = event.peer in (job.manifest.publisher, *job.participants.hosts)
+        if job.joined or (job.archive is not None and collects):
             effects.extend(job.frame_sync.introduce(job, (event.peer,), now))
         if job.publisher is not None:
             job.publisher.peer_came(job.has_of(event.peer))

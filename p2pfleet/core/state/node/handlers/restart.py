@@ -6,9 +6,10 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.effects import DeleteJob, Effect
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.network import CLOCK_SKEW_MS
-from p2pfleet.core.state.job import intake
+from p2pfleet.core.state.job import archiving, intake
 from p2pfleet.core.state.job.private import Private
 from p2pfleet.core.state.node.handlers.advance import advance, sign_snapshot
+from p2pfleet.core.state.node.handlers.frames import grown, room_taken
 from p2pfleet.core.state.node.handlers.jobs import delete, discard, new_job
 from p2pfleet.core.state.node.handlers.trust import proved
 from p2pfleet.core.state.node.handlers.visitors import remember
@@ -66,24 +67,28 @@ def on_job_restored(node: NodeState, event: ev.JobRestored, now: Millis) -> list
         node.standing.drop(job.id)
         node.ledger.open.pop(job.id, None)
         return delete(node, node.book.end(job.ended(event.state, closure, now), restored=True))
-    return []
+    return grown(node, job, 0, now)
 
 
 def on_frame_restored(node: NodeState, event: ev.FrameRestored, now: Millis) -> list[Effect]:
     frame = event.frame
     job = node.jobs.get(frame.frame.job)
+    before = 0 if job is None or job.own else room_taken(job)
     if job is None or job.admit(frame, node.wall_ms(now), bounded=False) is not None:
         return []
     own = frame.author == node.me
     if own:
         node.outlive(frame.frame.incarnation)
+    if job.archive is not None:
+        archiving.apply(job, frame, now)
+        return []
     intake.apply(job.settlement, frame, now, counts(job, node.standing), decide=False, own=own)
     job.custody.applied(frame.frame, now)
     if own and job.volunteer is not None:
         job.volunteer.written(job.settlement, frame.hash, frame.frame.entries, now)
     if job.visitors is not None and job.settlement.gateways.get(frame.author) == node.me:
         job.visitors.written(job.settlement, frame.author, frame.hash, frame.frame.entries, now)
-    return []
+    return grown(node, job, before, now)
 
 
 def on_restore_finished(node: NodeState, event: ev.RestoreFinished, now: Millis) -> list[Effect]:

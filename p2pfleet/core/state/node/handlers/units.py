@@ -51,6 +51,8 @@ def _executed(node: NodeState, job: Job, event: ev.UnitExecuted, now: Millis) ->
 
 def _arrived(job: Job, event: ev.BlobArrived) -> None:
     job.custody.copies.fetched(Digest(event.ref.sha256))
+    if job.archive is not None:
+        job.archive.fetched(Digest(event.ref.sha256), event.ref.length)
     for number in () if job.publisher is None else job.publisher.arrived(event.ref):
         job.settlement.touched[number] = True
 

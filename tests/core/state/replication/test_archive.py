@@ -1,0 +1,172 @@
+"""Short of memory, a node drops a job's votes from memory and keeps its results."""
+
+import msgspec
+import pytest
+
+from p2pfleet.core import effects as ef
+from p2pfleet.core import events as ev
+from p2pfleet.core.model.ids import Millis, cid_from_sha256
+from p2pfleet.core.state.node import job_registry
+from p2pfleet.core.state.node.handlers import frames
+from p2pfleet.core.state.node.handlers.jobs import free_votes
+from p2pfleet.core.state.node.node import Node
+from p2pfleet.core.state.replication import archive
+from p2pfleet.core.wire import messages as ms
+from p2pfleet.runtime.views import idle_reason
+from tests.core.bench import execute, only, restarted, reveals
+from tests.core.samples import ALICE, BOB, CAROL, GOOD, PAULA, WALL_MS, Poll, digest
+from tests.core.state.node.test_abandoned import HOUR_MS, full
+from tests.core.state.node.test_cheap_keys import announce
+from tests.core.state.replication.test_custody import arrive, kept, wanted
+from tests.core.state.replication.test_hosts import HOST, OTHER, PACK, hosting, meet, member, opened
+
+UNITS = 400
+OUTPUTS = [digest(f"output {unit}") for unit in range(UNITS)]
+
+
+@pytest.fixture(autouse=True)
+def _little_memory(monkeypatch):
+    monkeypatch.setattr(frames, "STEP_BYTES", 5_000)
+    monkeypatch.setattr(frames, "HOST_ROOM_BYTES", 100_000)
+    monkeypatch.setattr(frames, "ROOM_BYTES", 100_000)
+    monkeypatch.setattr(archive, "RECENT_MAX", 16)
+
+
+def compute(bench, job, poll, units):
+    for unit in units:
+        told = bench.hear(*poll.closed({who: {unit: OUTPUTS[unit]} for who in (ALICE, BOB)}))
+        arrive(bench, job, told + bench.wait(300))
+    for _ in range(3):
+        arrive(bench, job, bench.wait(1_000))
+
+
+def archived():
+    bench, job, poll = hosting()
+    free_votes(bench.node, bench.node.jobs[job], bench.now)
+    return bench, job, poll
+
+
+def may_fetch(bench, output, *peers):
+    return [bench.node.may_fetch(one, cid_from_sha256(output)) for one in peers]
+
+
+def offered(bench, job):
+    """Count the frames that the returning publisher gets."""
+    have = {}
+    while True:
+        bench.wait(600)
+        positions = tuple(ms.AuthorPosition(*key, end) for key, end in have.items())
+        sent = only(ef.SendFrames, bench.tell(ev.FramesSummaryReceived(PAULA, job, positions)))
+        if not sent:
+            return sum(have.values())
+        have |= {(one.author, one.incarnation): one.end for one in sent}
+
+
+def test_a_host_keeps_every_frame_and_output_in_little_memory_also_after_a_restart():
+    bench, job, poll = hosting(units=UNITS)
+    bench.tell(ev.PeerDisconnected(PAULA))
+    compute(bench, job, poll, range(100))
+    size = len(msgspec.msgpack.encode(bench.node))
+    compute(bench, job, poll, range(100, 300))
+    state = msgspec.msgpack.encode(bench.node)
+    assert len(state) - size < 200 * 40
+    assert (
+        msgspec.msgpack.decode(state, type=Node).jobs[job].archive == bench.node.jobs[job].archive
+    )
+    assert "only on disk" in idle_reason(bench.node)
+
+    again = restarted(bench, roles=("bootstrap",))
+    assert not again.settlement().units
+    meet(again, ALICE, BOB)
+    opened(again, units=UNITS)
+    arrive(again, job, again.effects)
+    assert again.node.kept_bytes == bench.node.kept_bytes
+    compute(again, job, poll, range(300, UNITS))
+    effects = bench.effects + again.effects
+    assert sorted(one for one in kept(effects) if one in OUTPUTS) == sorted(OUTPUTS)
+    meet(again, PAULA)
+    assert offered(again, job) == len(only(ef.SaveFrame, effects)) > 4 * UNITS
+    assert all(may_fetch(again, one, PAULA, CAROL) == [True, False] for one in OUTPUTS)
+    assert may_fetch(again, PACK, CAROL) == [True]
+
+
+def test_a_finished_job_is_archived_before_a_larger_one():
+    bench, job, poll = hosting(units=8)
+    compute(bench, job, poll, range(8))
+    other = opened(bench, units=UNITS).job
+    compute(bench, other, Poll(other), range(14))
+    assert [one.archive is not None for one in bench.node.jobs.values()] == [True, False]
+
+
+def test_votes_that_are_under_way_are_not_lost():
+    bench, job, poll = hosting()
+    first, second = poll[ALICE].commits({0: GOOD}), poll[BOB].commits({1: OTHER})
+    bench.hear(first, poll[BOB].reveals(second))
+    free_votes(bench.node, bench.node.jobs[job], bench.now)
+    assert set(wanted(bench.hear(poll[ALICE].reveals(first), second))) == {GOOD, OTHER}
+    assert may_fetch(bench, GOOD, ALICE, BOB) == [True, False]
+
+
+def test_only_a_revealed_commitment_entitles_to_the_other_output_of_a_unit():
+    bench, job, poll = archived()
+    meet(bench, CAROL)
+    arrive(bench, job, bench.hear(*poll.closed({ALICE: {0: GOOD}, BOB: {1: OTHER}})))
+    commit, unsent = poll[BOB].commits({0: OTHER}), poll[CAROL].commits({0: OTHER})
+    bench.hear(commit, poll[CAROL].reveals(unsent))
+    assert may_fetch(bench, GOOD, BOB, CAROL) == [False, False]
+    bench.hear(poll[BOB].reveals(commit))
+    assert may_fetch(bench, GOOD, BOB, CAROL) == [True, False]
+
+
+def test_an_output_is_fetched_when_its_voter_returns_and_none_of_a_banned_one():
+    bench, job, poll = archived()
+    bench.tell(ev.BannedReceived(PAULA, job, (BOB,)))
+    (fetch,) = only(ef.Fetch, bench.hear(*poll.closed({ALICE: {0: GOOD}, BOB: {1: OTHER}})))
+    bench.tell(ev.PeerDisconnected(ALICE))
+    assert wanted(bench.tell(ev.BlobFailed(job, fetch.ref, "gone")) + bench.wait(60_000)) == []
+    assert wanted(meet(bench, ALICE) + bench.wait(2_000)) == [GOOD]
+
+
+def test_outputs_that_never_arrive_stop_a_host_at_its_limit_and_delete_nothing():
+    bench, job, poll = hosting(units=UNITS)
+    for unit, output in enumerate(OUTPUTS):
+        bench.hear(*poll.closed({ALICE: {unit: output}}))
+    assert 100_000 < frames.room_taken(bench.node.jobs[job]) < 110_000
+    assert "memory is full" in idle_reason(bench.node)
+    arrive(bench, job, bench.effects)
+    arrive(bench, job, bench.wait(11_000))
+    assert not bench.node.rationed
+
+
+def test_a_host_deletes_no_job_for_a_full_disk_a_full_table_or_a_ban(monkeypatch):
+    bench, lasting = member(HOST, publishers=(PAULA, CAROL)), WALL_MS + 336 * HOUR_MS
+    meet(bench, CAROL, BOB)
+    bench.tell(ev.JobOpened(job := announce(bench, PAULA, "old", expires_ms=lasting)))
+    bench.now = Millis(bench.now + 48 * HOUR_MS)
+    bench.tell(ev.Tick())
+    live = announce(bench, CAROL, "live", expires_ms=lasting)
+    for _ in range(2):
+        full(bench, live, {job: 0.9})
+        bench.wait(70_000)
+    monkeypatch.setattr(job_registry, "JOBS_MAX", 2)
+    announce(bench, CAROL, "third", expires_ms=lasting)
+    bench.tell(ev.PeerRefused(PAULA, 600_000))
+    assert (list(bench.node.jobs), only(ef.ShutJob, bench.effects)) == ([job, live], [])
+
+
+def test_a_volunteer_leaves_a_job_that_is_too_large_and_still_delivers_its_results():
+    bench = member(CAROL, slots=1)
+    meet(bench, ALICE, BOB)
+    job = opened(bench, units=UNITS)
+    bench.wait(6_000)
+    execute(bench, job, min(bench.volunteer().held))
+    compute(bench, job.job, Poll(job.job), range(40))
+    assert [output for _, _, output in reveals(bench.effects)] == [GOOD]
+    assert [one.keep for one in only(ef.ShutJob, bench.effects)] == [True]
+    saved = len(only(ef.SaveFrame, bench.effects))
+    for node in bench, restarted(bench):
+        told = [type(one.message) for one in only(ef.Send, meet(node, PAULA))]
+        assert ms.FramesSummary in told
+        assert "its results are kept" in idle_reason(node.node)
+        assert (offered(node, job.job), node.settlement().units) == (saved, {})
+        assert may_fetch(node, GOOD, PAULA, HOST, digest("a stranger")) == [True, True, False]
