@@ -123,6 +123,7 @@ def open_network(
     traffic: TrafficLimit = UNLIMITED,
     published: Callable[[], Sequence[tuple[str, int]]] = tuple,
     publishes: Callable[[PeerId], bool] = lambda peer: False,
+    essential: Callable[[PeerId], bool] = lambda peer: False,
 ) -> AbstractAsyncContextManager[OpenNetwork]:
     """Listen, join ``network``, and stay in it for as long as the context lasts.
 
@@ -136,7 +137,8 @@ def open_network(
     ``records`` judges values of the DHT; without it none is stored here. ``traffic`` counts every
     connection, and limits transfers. ``published`` returns
     the public hosts and ports that invitations name, which UPnP keeps forwarded; it may block.
-    A peer that ``publishes`` is the last choice as a relay.
+    A peer that ``publishes`` is the last choice as a relay. An ``essential`` one gets a place
+    even in a full node, and is never evicted.
     """
     with postponed(*AUTOTLS_IMPORTS):
         check_names()
@@ -161,5 +163,6 @@ def open_network(
         traffic=traffic,
         published=published,
         publishes=publishes,
+        essential=essential,
     )
     return open_host(config, build)

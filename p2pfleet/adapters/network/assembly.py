@@ -100,6 +100,7 @@ class Assembly:
         traffic: TrafficLimit,
         published: Published,
         publishes: Callable[[PeerId], bool],
+        essential: Callable[[PeerId], bool],
     ) -> None:
         self.config = config
         self.tasks = tasks
@@ -131,7 +132,7 @@ class Assembly:
             StreamGuard(config, swarm.common_stream_handler, self.places, self.report)
         )
         self.pages = PageDialler(config, me, traffic)
-        self.admission = Admission(config, swarm, me, self.bans, self.gater, self.pages)
+        self.admission = Admission(config, swarm, me, self.bans, self.gater, self.pages, essential)
         self.sessions = Sessions(
             config,
             self.libp2p,
@@ -167,8 +168,9 @@ class Assembly:
             address_filter.passes_on,
         )
         self.connection_manager: ConnectionManager = ConnectionManager(
-            config, self.rendezvous, self.sessions.has, self.sessions.dialled, self.dialler.seek
-        )
+            config, self.rendezvous, self.sessions.has, self.sessions.dialled, self.dialler.seek,
+            essential,
+        )  # fmt: skip
         self.own: OwnAddresses = OwnAddresses(
             self.libp2p, announced, address_filter, lambda: self.nat.addresses()
         )

@@ -164,6 +164,7 @@ class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(
             self,
             max_peers=256,
+            max_peers_on_loopback=512,  # it applies before a publisher can show who it is
             relay_reservations=256,
             relay_circuits=1024,
             relay_circuits_per_peer=64,

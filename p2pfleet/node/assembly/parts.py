@@ -249,6 +249,7 @@ def _open_network(
         traffic=traffic,
         published=partial(published_endpoints, config.data_dir),
         publishes=link.node.publishes,
+        essential=link.node.is_essential,
     )
 
 

@@ -180,6 +180,7 @@ def node(
     records: RecordRule | None = None,
     bans: BanStore | None = None,
     traffic: TrafficLimit = UNLIMITED,
+    **more: Any,
 ) -> AbstractAsyncContextManager[Any]:
     """Open the network as node ``number``."""
     return open_network(
@@ -196,6 +197,7 @@ def node(
         records=records,
         bans=bans,
         traffic=traffic,
+        **more,
     )
 
 

@@ -11,7 +11,8 @@ first look-up is delayed, because a new job sends every node to the same keys at
 At the limit, a target peer replaces a peer that is not a target. Other newcomers occasionally
 replace an inbound peer, so that none is refused forever and none evicts a peer that this node
 dialled. While the core expects callers, any newcomer replaces a peer that has had ``CALL_S``, apart
-from the ``KEPT`` that this node dialled first.
+from the ``KEPT`` that this node dialled first. An essential peer replaces any other, and is never
+replaced.
 """
 
 from __future__ import annotations
@@ -62,7 +63,9 @@ class ConnectionManager:
         connected: Callable[[PeerId], bool],
         dialled: Callable[[PeerId], bool],
         seek: Callable[[dict[PeerId, list[str]]], None],
+        essential: Callable[[PeerId], bool] = lambda peer: False,
     ) -> None:
+        self._essential = essential
         self._config = config
         self._dht = dht
         self._connected = connected
@@ -118,9 +121,12 @@ class ConnectionManager:
 
     def makes_room(self, newcomer: PeerId, here: Sequence[Session]) -> PeerId | None:
         """Return the peer to evict for ``newcomer``; ``None`` if the newcomer gets no slot."""
+        here = [place for place in here if not self._essential(place.peer)]
         spare = [place for place in here if not self.wanted(place.peer)]
         now = trio.current_time()
-        if not self.wanted(newcomer) and any(want.callers for want in self._wants):
+        if self._essential(newcomer):
+            spare = spare or here
+        elif not self.wanted(newcomer) and any(want.callers for want in self._wants):
             kept = sorted((p for p in spare if self._dialled(p.peer)), key=lambda p: p.since)
             spare = [p for p in spare if p not in kept[:KEPT] and now - p.since >= CALL_S]
         elif not self.wanted(newcomer):

@@ -78,7 +78,9 @@ class Admission:
         bans: Bans,
         gater: ConnectionGater,
         pages: Pages,
+        essential: Callable[[PeerId], bool],
     ) -> None:
+        self.essential = essential
         self._pages = pages
         self._config = config
         self._swarm = swarm
@@ -236,7 +238,7 @@ class Admission:
             return "it does not belong to this closed network"
         if identity not in self._swarm.connections and peer not in self._adding:
             here = len(self._swarm.connections) + len(self._adding)
-            if here >= self.capacity:
+            if here >= self.capacity and not self.essential(peer):
                 return f"{here} peers are connected already"
         return None
 

@@ -20,6 +20,7 @@ from libp2p.relay.circuit_v2.pb.circuit_pb2 import HopMessage, Status, StopMessa
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.guard.fault_isolation import describe, refused, reset_quietly
 from p2pfleet.adapters.network.guard.rate_limits import Buckets
+from p2pfleet.adapters.network.identity import peer_of
 from p2pfleet.adapters.network.muxer import MAX_WINDOW_BYTES
 from p2pfleet.adapters.network.nat.circuit import (
     HOP,
@@ -39,6 +40,7 @@ from p2pfleet.adapters.network.streams import (
     read_some,
     write_with_timeout,
 )
+from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.rules.rates.token_bucket import TokenBucket
 from p2pfleet.core.rules.subnets import address_group
 from p2pfleet.ports.traffic import OverBudget, TrafficLimit
@@ -59,7 +61,9 @@ class Relay:
         serves: Callable[[], bool],
         addresses: Callable[[], list[Any]],
         traffic: TrafficLimit,
+        essential: Callable[[PeerId], bool],
     ) -> None:
+        self._essential = essential
         self._traffic = traffic
         self._config = config
         self._host = host
@@ -107,7 +111,8 @@ class Relay:
             return "this node is not a relay"
         if place is None:
             return "a relayed peer cannot reserve a slot"
-        if identity not in self._reserved:
+        peer = peer_of(identity)
+        if identity not in self._reserved and not (peer and self._essential(peer)):
             if len(self._reserved) >= config.relay_reservations:
                 return "no relay slot is left"
             here = sum(one == place for _, one in self._reserved.values())

@@ -61,7 +61,7 @@ class Nat:
         if config.relay == "off":
             self.relay = self.circuits = None
             return
-        self.relay = Relay(config, host, self._serves, host.get_addrs, traffic)
+        self.relay = Relay(config, host, self._serves, host.get_addrs, traffic, admission.essential)
         self.circuits = Circuits(
             config,
             host,

@@ -300,6 +300,10 @@ class NodeState(msgspec.Struct):
         listed = self.consent.description is not None and self.consent.lists(peer)
         return listed or bool(self.jobs_of(peer))
 
+    def is_essential(self, peer: PeerId) -> bool:
+        """Return whether a peer always gets a connection: a host, or on a host a publisher."""
+        return peer in self.consent.hosts or (self.is_host and self.consent.lists(peer))
+
     def prefers(self, publisher: PeerId) -> bool:
         """Return whether a publisher is more than a key: connected, or named by the owner."""
         return self.membership.here(publisher) or self.consent.names(publisher)

@@ -65,6 +65,23 @@ async def test_a_provider_of_a_target_key_is_found_and_replaces_a_peer_that_is_n
 
 
 @trio_test()
+async def test_an_essential_peer_enters_a_full_node_and_is_never_evicted() -> None:
+    async with node(3, config=LONELY) as owner:
+        essential = owner.peer.__eq__
+    tight = msgspec.structs.replace(FULL, max_peers=1, spare_peers=0, room_every_s=0)
+    async with (
+        node(1, config=tight, essential=essential) as host,
+        node(2, host.addresses, config=LONELY) as member,
+    ):
+        await meet(host, member)
+        host.attend((PeerTarget(KEY, 0, False, whom=(member.peer,)),))
+        async with node(3, host.addresses, config=LONELY):
+            await until(lambda: peers_of(host) == {owner.peer})
+            here = [SimpleNamespace(peer=owner.peer, since=0)]
+            assert parts(host).connection_manager.makes_room(member.peer, here) is None
+
+
+@trio_test()
 async def test_a_full_node_eventually_makes_room_for_a_newcomer() -> None:
     full_for_a_while = msgspec.structs.replace(FULL, max_peers=2, room_every_s=1.0)
     async with (
