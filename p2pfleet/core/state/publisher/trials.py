@@ -40,6 +40,10 @@ class OutputComparison(msgspec.Struct):
         if own == self.digest and self.waiting.pop(candidate, False):
             self.verdicts[candidate] = verdict
 
+    def _backs(self, unit: Unit, peer: PeerId) -> bool:
+        """Whether a peer has endorsed an answer, and only right ones."""
+        return {self.verdict(one.digest) for one in unit.endorsed.get(peer, ())} == {"same"}
+
     def outcomes(
         self, unit: Unit, context: Context, any_class: bool, ties: bool = False
     ) -> Iterator[tuple[PeerId, str]]:
@@ -57,6 +61,8 @@ class OutputComparison(msgspec.Struct):
                 yield peer, self.kind
             elif digest not in self.verdicts:
                 continue  # it came too late, or counts for nothing and was not fetched
+            elif verdict == "unavailable" and not context.present(peer) and self._backs(unit, peer):
+                continue  # keepers store only the output that it endorsed
             elif verdict == "near" and any_class and declared != context.numeric_class(context.me):
                 continue
             elif (ties and verdict == "unavailable") or not context.proves_fault(

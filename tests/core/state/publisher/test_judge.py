@@ -10,7 +10,7 @@ from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.comparison import Tolerance
-from p2pfleet.core.model.job import Trust
+from p2pfleet.core.model.job import Tolerance, Trust
 from p2pfleet.core.model.needs import class_need
 from p2pfleet.core.model.record import MILLI, Record
 from p2pfleet.core.rules.audit import optional_checks
@@ -163,6 +163,20 @@ def test_a_possible_tie_is_a_penalty_only_within_the_publishers_own_numeric_clas
         assert (kinds(told)[0, MALLORY], kinds(told)[0, DAVE]) == ("failed audit", "differed")
         assert bench.node.standing.record(DAVE) == Record()
         assert list(bench.settlement().excluded) == [MALLORY]
+
+
+@pytest.mark.parametrize(
+    ("endorsed", "gone", "kind"),
+    [(GOOD, True, None), (GOOD, False, "failed audit"), (BAD, True, "differed")],
+)
+def test_a_voter_that_endorsed_the_right_answer_and_left_is_no_mismatch(endorsed, gone, kind):
+    bench, _, poll = publishing(votes=(), comparison=Tolerance(), trust=ALL)
+    bench.hear(*poll.closed({ALICE: {0: endorsed}, BOB: {0: UGLY}}))
+    told = bench.hear(poll[BOB].says(ms.Endorse(0, 1, bench.unit(0).votes[BOB][0].ref, endorsed)))
+    if gone:
+        bench.tell(ev.PeerDisconnected(BOB))
+    told = attend(bench, told, verdict=lambda *two: "unavailable" if UGLY in two else "different")
+    assert (bench.state(0), kinds(told).get((0, BOB))) == ("settled", kind)
 
 
 def test_a_liar_that_claims_another_class_is_excluded_after_three_mismatches() -> None:
