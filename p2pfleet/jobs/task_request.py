@@ -16,6 +16,7 @@ from p2pfleet.adapters.inputs.row_index import printable
 from p2pfleet.adapters.inputs.tables.header import parse_header
 from p2pfleet.core.errors import option, usage_error
 from p2pfleet.core.model.ids import sha256
+from p2pfleet.core.rules.terms import DETACHED_PART_UNITS
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.jobs.convert import Converter, find_model
 from p2pfleet.jobs.parts.earlier_rows import EarlierRows
@@ -57,10 +58,10 @@ class TaskSource:
         object.__setattr__(self, "items", copied(self.items))
 
 
-def in_parts(request: SubmitRequest, detached: bool = False) -> bool:
-    """Whether a long input is cut. It is not if a term concerns all rows or the client leaves."""
+def in_parts(request: SubmitRequest) -> bool:
+    """Whether a long input is cut. It is not if a term concerns all rows."""
     given = request.deadline, request.max_wrong
-    return not (detached or request.private or any(given) or _counts_all_rows(request))
+    return not (request.private or any(given) or _counts_all_rows(request))
 
 
 def _counts_all_rows(request: SubmitRequest) -> bool:
@@ -139,6 +140,7 @@ def start_task(
         return not (request.resume and earlier.has_longer_job(name, units))
 
     def build(count: Callable[[int], None], ready: Callable[[PreparedTask], None]) -> PreparedTask:
+        units = DETACHED_PART_UNITS if detached else 0
         into = folder if parts.passes == 1 else folder / f"pass-{parts.passes}"
         with os_errors_explained(into):
             into.mkdir(exist_ok=True)
@@ -147,7 +149,7 @@ def start_task(
                 task, found, source.items, into, count, unfinished=unfinished, sheet=source.sheet,
                 header=source.header, limit=source.limit, state=source.state,
                 sample=dry_run and not _counts_all_rows(request),
-                cuts=Cuts(may_cut, ready) if in_parts(request, detached) and not dry_run else None,
+                cuts=Cuts(may_cut, ready, units) if in_parts(request) and not dry_run else None,
                 plan=None if dry_run else plan, link=partial(link_equal, data_dir / "packs"),
                 marks=dates if request.resume and not dry_run else None,
             )  # fmt: skip

@@ -55,7 +55,7 @@ class CustodyWait:
         self._timeout_s = timeout_s
         self._advice = advice
         self._pace = Throughput()
-        self._best = -1
+        self._best = self._blobs = -1
         self._sent_bytes = 0
         self._better_at = time.monotonic()
         self._line_at = 0.0
@@ -79,8 +79,9 @@ class CustodyWait:
         entrusted = delegate is None or delegate["answer"] == "kept"
         kept = custody["blobs"] and custody["kept"] == custody["blobs"] and custody["recorded"]
         if kept and entrusted:
-            self._show(custody, None, last=True)
-            return True
+            prepared, self._better_at = job.get("prepared", True), time.monotonic()
+            self._show(custody, None, prepared, "" if prepared else "preparing more")
+            return prepared
         now = time.monotonic()
         wanted = custody["blobs"] * custody["copies"]
         left = self._pace.update(custody["signed"], wanted, now)
@@ -91,8 +92,8 @@ class CustodyWait:
         # Volunteers store nothing before they have the whole model.
         if (upload := job.get("upload")) and upload["sent_bytes"] != self._sent_bytes:
             self._sent_bytes, self._better_at = upload["sent_bytes"], now
-        if custody["signed"] > self._best:
-            self._best, self._better_at = custody["signed"], now
+        if custody["signed"] > self._best or custody["blobs"] != self._blobs:  # as parts change
+            self._best, self._blobs, self._better_at = custody["signed"], custody["blobs"], now
         if self._timeout_s is not None and now - self._better_at >= self._timeout_s:
             advice = f"The job needs its publisher online: {self._advice} (or submit with --wait)."
             if custody.get("hosts") and not kept:

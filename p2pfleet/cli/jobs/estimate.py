@@ -40,7 +40,7 @@ def show_estimate(
         whole = Series(round((sample.count - sample.failed) * sample.scale), scale=sample.scale)
         job = replace(with_task(job.request, sample), series=whole)
         prepared_s += sample.rest_s
-        cut = in_parts(job, detach)
+        cut = in_parts(job) and not detach  # its large parts all stay on disk
         known["overlapped_s"] = sample.rest_s if cut else 0.0
     ask = partial(ESTIMATE.call, **job.params(), prepared_s=prepared_s, **known)
     found = with_job_node(output, place, ask, "Nothing was published.", new=True)

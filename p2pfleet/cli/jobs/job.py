@@ -224,6 +224,8 @@ def results(
     with only the publisher's identity.key is enough to find what volunteers store. The input names
     (replaced by numbers) and the list of hidden test units are then lost.
     """
+    from p2pfleet.jobs.parts.messages import split_part_name
+
     target = checked_destination(to, (), asked, stack, job="", transcript=True)
 
     async def body(link: Link) -> Saved:
@@ -245,6 +247,10 @@ def results(
     complete = over and succeeded(saved.job)
     if not over:
         output.note("The job is still active: ask again later for the remaining results.")
+    if split_part_name(saved.job["name"])[1] and "parts" not in saved.job:
+        text = f"{saved.job['name']!r} is only one part of a task; 'job list' shows the others."
+        saved.warnings.append(text)
+        output.note(f"warning: {text}")
     brief = so_far and not over  # the task's own command says what it is waiting for
     by_row = row_summary(saved.job, saved, brief=brief)
     for line in missing_lines(saved) if output.as_json or not by_row else ():

@@ -278,13 +278,18 @@ class _Publication:
         custody = CustodyWait(self.output, timeout_s, stay)
         stored = partial(poll, link, custody.done, JOB, job=job, leaving=True)
         cancel = partial(link.call, "cancel", job=job)
+        if self.asked.detach and self.asked.task is not None and self.asked.is_preparing:
+            return await self.asked.task.alongside(
+                link, job, stored, lambda _, one: self.tell(one["warnings"], one["notes"]), True
+            )
         found = await (stored() if self.embedded else self.prompt.wait(stored, cancel))
         return found if job == self.made.job else None
 
     def _check_disk(self) -> None:
         asked, first = self.asked, self.asked.task.first if self.asked.task else None
         to, form = (asked.to.path, asked.to.form) if asked.to else (None, None)
-        needs = disk_needs(self.made.terms, asked.place.folder, to, form, first, asked.is_preparing)
+        in_turn = asked.is_preparing and not asked.detach
+        needs = disk_needs(self.made.terms, asked.place.folder, to, form, first, in_turn)
         movable = ("output",) if asked.local else ("output", "data_dir")
         self.made.tell(self.output, disk_warnings(needs, *movable), ())
 

@@ -53,6 +53,10 @@ OPEN_PARTS = 2
 """The unfinished jobs of a long task: volunteers go on with one while the other ends."""
 PART_BYTES = 2 * 2**30
 PART_UNITS = 250_000
+DETACHED_PART_UNITS = 32_768
+"""All parts of a detached task are open at once. The votes of a few must fit a node's memory."""
+PART_LABEL = " (part "
+"""In the name of a part, it stands between the task's name and the part's number."""
 
 
 def part_is_full(number: int, size: float, input_bytes: int, units: int) -> bool:

@@ -7,6 +7,7 @@ from typing import Annotated
 
 import msgspec
 
+from p2pfleet.core.rules.terms import PART_LABEL
 from p2pfleet.jobs.group import ExpectedRows
 from p2pfleet.jobs.submit.request import MAX_NAME_CHARS
 from p2pfleet.jobs.task_record import Origin
@@ -53,7 +54,7 @@ class PartInfo(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 def part_name(task: str, number: int) -> str:
     """Return the name of a task's part ``number``, from 1."""
-    label = f" (part {number})"
+    label = f"{PART_LABEL}{number})"
     return task[: MAX_NAME_CHARS - len(label)] + label
 
 

@@ -21,6 +21,7 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.core.model.notes import Note
 from p2pfleet.core.rules.terms import OPEN_PARTS
+from p2pfleet.core.state.node.job_registry import JOBS_A_PUBLISHER
 from p2pfleet.jobs.parts.earlier_rows import EarlierRows
 from p2pfleet.jobs.parts.messages import SUBMIT_PART, PartInfo
 from p2pfleet.jobs.submit.keywords import with_files
@@ -253,10 +254,12 @@ class Preparation:
         task: str,
         wait: Callable[[], Awaitable[T]],
         published: Callable[[PreparedTask, SubmitReply], None],
+        detached: bool = False,
     ) -> T:
         """Publish the other parts of the job ``task`` while ``wait`` runs, and return its result.
 
         ``published`` gets each part, and a reply with all warnings and notes that are new.
+        The parts of a ``detached`` task do not wait for earlier ones to end.
 
         Raises:
             P2pfleetError: A later row or part has a fault. The parts before it stay published.
@@ -265,7 +268,7 @@ class Preparation:
             return await wait()
         with ungrouped():
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._publish_others, link, task, published)
+                nursery.start_soon(self._publish_others, link, task, published, detached)
                 result = await wait()
                 view = await JOB.call(link, job=task)
                 # Otherwise only the reply for the last part is outstanding.
@@ -274,7 +277,11 @@ class Preparation:
         return result
 
     async def _publish_others(
-        self, link: Link, task: str, published: Callable[[PreparedTask, SubmitReply], None]
+        self,
+        link: Link,
+        task: str,
+        published: Callable[[PreparedTask, SubmitReply], None],
+        detached: bool,
     ) -> None:
         part, number = self.first, 0
         try:
@@ -285,7 +292,7 @@ class Preparation:
             while not part.last:
                 ready = await trio.to_thread.run_sync(self._next, trio.from_thread.check_cancelled)
                 assert ready is not None
-                if ready.keys and not await _has_room(link, task):
+                if ready.keys and not await _has_room(link, task, detached):
                     return
                 self._taken.release()
                 part, number = ready, number + 1
@@ -308,9 +315,16 @@ class Preparation:
         return new
 
 
-async def _has_room(link: Link, task: str) -> bool:
+async def _has_room(link: Link, task: str, detached: bool) -> bool:
     """Wait until a further part may be published; return ``False`` if the task has ended."""
     while not is_over(view := await JOB.call(link, job=task)):
+        if detached:
+            if sum(part["state"] == "active" for part in view["parts"]) < JOBS_A_PUBLISHER:
+                return True
+            raise P2pfleetError(
+                f"a detached task can have {JOBS_A_PUBLISHER} open parts, and this one needs more.",
+                "Run it without --detach.",
+            )
         needed = (part for part in view["parts"] if part.get("used") != 0)
         if sum(part["state"] == "active" for part in needed) < OPEN_PARTS:
             return True

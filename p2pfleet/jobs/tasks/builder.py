@@ -108,10 +108,12 @@ class Cuts(NamedTuple):
     Attributes:
         allowed: Asked once, with the task's name and the units of what would be the first part.
         ready: Receives each part but the last. It may block.
+        units: The size of every part; 0 if they grow.
     """
 
     allowed: Callable[[str, int], bool]
     ready: Callable[[PreparedTask], None]
+    units: int = 0
 
 
 class Encoder(Protocol):
@@ -276,7 +278,8 @@ class JobBuilder:
             describe: Brings the builder's attributes up to date for the part.
         """
         size = self._part_length / first_part
-        if not self._cuts or not part_is_full(self._part, size, self._part_bytes, self._part_units):
+        full = part_is_full(self._part, size, self._part_bytes, units := self._part_units)
+        if not self._cuts or not (units >= self._cuts.units if self._cuts.units else full):
             return
         if not self._part and not self._cuts.allowed(self._title, self._units):
             self._cuts = None

@@ -6,12 +6,14 @@ a hundred times more claims than its CPU share can serve.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 
 import msgspec
 
 from p2pfleet.core.model.ids import JobId, Millis, PeerId
 from p2pfleet.core.rules.effort import outranked
+from p2pfleet.core.rules.terms import OPEN_PARTS, PART_LABEL
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.volunteer.volunteer import Volunteer
 
@@ -21,7 +23,8 @@ LOOK_MS = 500
 class ClaimQuota(msgspec.Struct):
     """Each job's share of the cores. It only sizes claims, so ``LOOK_MS`` is fresh enough.
 
-    Jobs in ``waiting`` claim nothing, because another job of their publisher has a higher priority.
+    Jobs in ``waiting`` claim nothing, because another job of their publisher has a higher priority,
+    or earlier parts of their task go first.
     ``project`` is the part of the cores that the machine's other projects leave to this node.
     """
 
@@ -53,7 +56,8 @@ class ClaimQuota(msgspec.Struct):
         ranks = {
             job.id: (job.manifest.publisher, job.manifest.effort.priority) for job in jobs.values()
         }
-        waiting = outranked(ranks, {job: True for job in working if _wants_cores(jobs[job])})
+        filling = {job: True for job in working if _wants_cores(jobs[job])}
+        waiting = outranked(ranks, filling) | _later_parts(jobs, filling)
         self.waiting = {job: True for job in jobs if job in waiting}
         by_publisher: dict[PeerId, list[JobId]] = {}
         for job in working:
@@ -65,6 +69,22 @@ class ClaimQuota(msgspec.Struct):
             for publisher, theirs in by_publisher.items()
             for job in theirs
         }
+
+
+def _later_parts(jobs: Mapping[JobId, Job], filling: Mapping[JobId, bool]) -> set[JobId]:
+    """Return the parts that wait for earlier ones. Only a finished part frees its memory."""
+    earlier, found = Counter[tuple[PeerId, int, str]](), set()
+    for job in sorted(jobs.values(), key=lambda one: (one.manifest.issued_ms, one.id)):
+        name, label, number = job.manifest.name.rpartition(PART_LABEL)
+        if not label:
+            continue
+        task = job.manifest.publisher, job.manifest.effort.priority, name
+        if number == "1)":  # another task of this name begins
+            earlier[task] = 0
+        elif earlier[task] >= OPEN_PARTS:
+            found.add(job.id)
+        earlier[task] += job.id in filling
+    return found
 
 
 def _works(job: Job, wall_ms: int) -> bool:

@@ -10,7 +10,7 @@ from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.comparison import Tolerance
-from p2pfleet.core.model.job import Tolerance, Trust
+from p2pfleet.core.model.job import Trust
 from p2pfleet.core.model.needs import class_need
 from p2pfleet.core.model.record import MILLI, Record
 from p2pfleet.core.rules.audit import optional_checks

@@ -16,7 +16,7 @@ from p2pfleet.runtime.views import idle_reason
 from tests.core.bench import execute, only, restarted, reveals
 from tests.core.samples import ALICE, BOB, CAROL, GOOD, PAULA, WALL_MS, Poll, digest
 from tests.core.state.node.test_abandoned import HOUR_MS, full
-from tests.core.state.node.test_cheap_keys import announce
+from tests.core.state.node.test_cheap_keys import announce, close
 from tests.core.state.replication.test_custody import arrive, kept, wanted
 from tests.core.state.replication.test_hosts import HOST, OTHER, PACK, hosting, meet, member, opened
 
@@ -170,3 +170,30 @@ def test_a_volunteer_leaves_a_job_that_is_too_large_and_still_delivers_its_resul
         assert "its results are kept" in idle_reason(node.node)
         assert (offered(node, job.job), node.settlement().units) == (saved, {})
         assert may_fetch(node, GOOD, PAULA, HOST, digest("a stranger")) == [True, True, False]
+
+
+def test_a_volunteer_takes_the_parts_of_a_task_in_order_but_other_jobs_at_once():
+    bench = member(CAROL, slots=1)
+    meet(bench, BOB)
+    names = [*(f"task (part {number})" for number in (1, 2, 3, 4, 1)), *["job"] * 3]
+    jobs = [announce(bench, PAULA, one, issued_ms=WALL_MS + at) for at, one in enumerate(names)]
+    for job in jobs:
+        bench.tell(ev.JobOpened(job))
+    bench.wait(10_000)
+    assert list(bench.node.quotas.waiting) == jobs[2:4]
+    close(bench, jobs[0])
+    bench.wait(5_000)
+    assert list(bench.node.quotas.waiting) == jobs[3:4]
+
+
+def test_a_volunteer_archives_a_finished_job_to_go_on_with_the_next():
+    bench = member(CAROL, slots=1)
+    meet(bench, ALICE, BOB)
+    first = opened(bench, units=8)
+    bench.wait(6_000)
+    execute(bench, first, unit := min(bench.volunteer().held), answer=OUTPUTS[unit])
+    compute(bench, first.job, Poll(first.job), range(8))
+    second = opened(bench, units=UNITS).job
+    compute(bench, second, Poll(second), range(14))
+    assert [one.joined for one in bench.node.jobs.values()] == [False, True]
+    assert not bench.node.rationed

@@ -171,9 +171,9 @@ def room_taken(job: Job) -> int:
 def make_room(node: NodeState, now: Millis) -> list[Effect]:
     """Bound the memory for others' jobs: a few MB of frames about a million units take a GB.
 
-    From three quarters of the limit on, a host archives jobs, finished ones first. Otherwise
-    jobs of at least average size are rationed. Beyond the limit a volunteer leaves the largest job
-    of the publisher whose jobs take the most, and a host takes no more frames of volunteers.
+    From three quarters of the limit on, finished jobs are archived, and on a host then the others.
+    If that is not enough, jobs of at least average size are rationed. Beyond the limit a volunteer
+    leaves the largest job of the publisher whose jobs take the most, and a host takes no votes.
     """
     node.frames_grown, effects = 0, []
     room = HOST_ROOM_BYTES if node.is_host else ROOM_BYTES
@@ -184,12 +184,11 @@ def make_room(node: NodeState, now: Millis) -> list[Effect]:
         short = 4 * total > 3 * room
         large = [job for job in sizes if short and sizes[job] * len(sizes) >= total]
         node.rationed = dict.fromkeys(large, total <= room)
-        if node.is_host:
-            loaded = [node.jobs[job] for job in sizes if node.jobs[job].archive is None]
-            if not (short and loaded):
-                return effects
-            job = max(loaded, key=lambda one: (not one.settlement.count("open"), sizes[one.id]))
-        elif total > room:
+        loaded = [node.jobs[job] for job in sizes if short and must_keep(node, node.jobs[job])]
+        finished = [one for one in loaded if _is_finished(one)]
+        if finished or (loaded and node.is_host):
+            job = max(finished or loaded, key=lambda one: sizes[one.id])
+        elif total > room and not node.is_host:
             job = _largest(node, sizes)
         else:
             return effects
@@ -198,6 +197,12 @@ def make_room(node: NodeState, now: Millis) -> list[Effect]:
         else:
             job.reason = TOO_LARGE
             effects += end(node, job, "refused", None, now)
+
+
+def _is_finished(job: Job) -> bool:
+    """Whether all shards that this node follows or has followed are decided."""
+    shards = (not job.hosting and job.logs) or range(job.manifest.shards)
+    return not any(map(job.settlement.undecided, shards))
 
 
 def _sizes(node: NodeState) -> dict[JobId, int]:

@@ -1,0 +1,50 @@
+"""A long detached task reaches the host in parts, and comes back as one table."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from p2pfleet.jobs.tasks.text.encoder import TextEncoder
+from tests.e2e.hosted_locally import LocalProject
+from tests.e2e.local import wait_until
+from tests.jobs.tasks import tiny
+from tests.reuse.commands import TEXTS, assert_right, command, vectors
+
+pytestmark = pytest.mark.e2e
+
+
+def test_all_parts_are_at_the_host_before_the_laptop_may_leave(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(TextEncoder, "window", 256)
+    monkeypatch.setattr("p2pfleet.jobs.task_request.DETACHED_PART_UNITS", 1)
+    tiny.text_model(Path("model"))
+    Path("in.txt").write_text("\n".join(TEXTS))
+    with LocalProject(tmp_path) as project:
+        (host,), here = project.hosts, ("--data-dir", project.laptop)
+        detach = "embed", "model", "in.txt", "--detach", *here
+        with monkeypatch.context() as few:
+            few.setattr("p2pfleet.jobs.parts.preparation.JOBS_A_PUBLISHER", 2)
+            refused = command(*detach, code=1)
+        assert "without --detach" in refused["error"]["advice"]
+        assert "may go offline" not in refused["said"]
+        job = command(*detach)["job"]
+        assert (job["prepared"], job["custody"]["hosted"], len(job["parts"])) == (True, True, 4)
+        volunteers = [project.volunteer(name) for name in ("ann", "bob")]
+
+        def is_kept(part):
+            view = host.client.call("job", job=part["job"])
+            return view["custody"]["outputs_kept"] == view["units"]
+
+        wait_until("the host has all outputs", lambda: all(map(is_kept, job["parts"])))
+        for one in volunteers:
+            one.stop()
+            shutil.rmtree(one.data_dir)
+        done = command("job", "results", job["id"], "--output", "out.parquet", *here)
+        assert_right(vectors(), TEXTS)
+        assert (done["warnings"], done["basis"]["own"]) == ([], 0)
+        assert done["basis"]["rows"]["executed"] < len(TEXTS) / 2
+
+        (project.laptop / "submitted" / f"{job['id']}.parts").unlink()  # as in a new data folder
+        first = command("job", "results", job["id"], "--output", "first.npz", *here)
+        assert "only one part" in first["warnings"][0]
