@@ -40,6 +40,8 @@ def test_the_owner_restarts_and_completes_a_job(tmp_path):
         options = "--batch", "1", "--detach"
         made = project.owner("submit", model, *files, *options)["job"]
         assert made["custody"]["hosted"]
+        for one in volunteers:
+            one.client.call("resume")
         project.owner("job", "results", made["id"], "--output", tmp_path / "out.npz", timeout_s=400)
         assert placed() >= PLACES - 5
 
@@ -55,6 +57,8 @@ def test_the_owner_restarts_and_completes_a_job(tmp_path):
         addresses, key = tuple(status["addresses"]), parse_peer(status["peer"]).hex()
         laptop = project.run(project.laptop)
         volunteers = [project.volunteer(name) for name in ("ann", "bob")]
+        for one in volunteers:  # so that the job cannot end without the host
+            one.client.call("pause")
         trio.run(main)
         assert_right(tmp_path / "out.npz", model, files)
         assert sum(map(executed, volunteers)) >= UNITS

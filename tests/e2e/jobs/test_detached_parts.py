@@ -2,9 +2,11 @@
 
 import shutil
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from p2pfleet.cli.jobs.custody import CustodyWait
 from p2pfleet.jobs.tasks.text.encoder import TextEncoder
 from tests.e2e.hosted_locally import LocalProject
 from tests.e2e.local import wait_until
@@ -48,3 +50,10 @@ def test_all_parts_are_at_the_host_before_the_laptop_may_leave(tmp_path, monkeyp
         (project.laptop / "submitted" / f"{job['id']}.parts").unlink()  # as in a new data folder
         first = command("job", "results", job["id"], "--output", "first.npz", *here)
         assert "only one part" in first["warnings"][0]
+
+
+def test_the_laptop_may_not_leave_while_a_further_part_is_prepared():
+    custody = {"blobs": 3, "kept": 3, "copies": 3, "recorded": True}
+    job = {"state": "active", "custody": custody, "key_delegate": None}
+    wait = CustodyWait(Mock(), 0, "")
+    assert [wait.done(job | {"prepared": one}) for one in (False, True)] == [False, True]
