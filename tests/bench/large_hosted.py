@@ -47,7 +47,8 @@ def run(project, units, group):
     model = text_model(folder / "model", opset=8, shape=(1, "tokens"))  # too old for a loop
     texts = list(map(text, range(units)))
     (rows := folder / "rows.txt").write_text("\n".join(texts))
-    job = project.owner("embed", model, rows, "--batch", "1", "--detach", timeout_s=3600)["job"]
+    task = "embed", model, rows, "--anew", "--batch", "1", "--detach"
+    job = project.owner(*task, timeout_s=3600)["job"]
     assert job["units"] == units
     volunteers = [project.volunteer(name) for name in ("ann", "bob")]
     killed, done, before = False, 0, None
