@@ -13,10 +13,12 @@ from p2pfleet.core.model.job import PRIORITIES, Effort, FixedQuorum, StopRule
 from p2pfleet.core.model.labels import Labels
 from p2pfleet.core.rules.custody import COPIES
 from p2pfleet.core.rules.energy.metering import UJ_A_J
+from p2pfleet.core.rules.hosts import HOST_PEERS
 from p2pfleet.core.rules.reputation import is_trusted, on_probation, score
 from p2pfleet.core.rules.spending import energy_uj
 from p2pfleet.core.rules.terms import TASK_STOP, trusted_checks
 from p2pfleet.core.state.job.job import Ended, Job
+from p2pfleet.core.state.node.job_registry import JOBS_A_PUBLISHER, JOBS_MAX
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.state.node.survey import job_survey, tab_offers
 from p2pfleet.core.state.peers.reputation import ReputationTable
@@ -417,6 +419,14 @@ def _host_text(node: Node) -> str:
     text = f"this host runs no units; open jobs kept: {sum(j.joined for j in node.jobs.values())}"
     if archived := sum(job.archive is not None for job in node.jobs.values()):
         text += f", {archived} of them only on disk, where browser tabs cannot help"
+    if len(node.membership.connected) >= HOST_PEERS:
+        text += f"; all its {HOST_PEERS} places are taken, so further volunteers must wait"
+    publishers = {job.manifest.publisher for job in node.jobs.values()}
+    if len(node.jobs) >= JOBS_MAX or any(map(node.book.full_for, publishers)):
+        text += (
+            f"; it has reached its limit of {JOBS_A_PUBLISHER} open jobs and parts for a "
+            f"publisher, or {JOBS_MAX} in all, so collect or cancel some"
+        )
     if node.rationed:
         text += "; its memory is full, so it refuses some votes until a job is collected"
     for job in node.jobs.values():

@@ -6,6 +6,7 @@ from typing import Literal
 
 import msgspec
 
+from p2pfleet.core.rules.hosts import HOST_PEERS
 from p2pfleet.ports.network import PageRoute
 
 
@@ -163,9 +164,9 @@ class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
         """Raise the limits for a project's host, on which every member may depend."""
         return msgspec.structs.replace(
             self,
-            max_peers=256,
+            max_peers=HOST_PEERS,
             max_peers_on_loopback=512,  # it applies before a publisher can show who it is
-            relay_reservations=256,
+            relay_reservations=HOST_PEERS,
             relay_circuits=1024,
             relay_circuits_per_peer=64,
             relay_bytes_per_s=32.0 * 2**20,

@@ -16,6 +16,7 @@ from p2pfleet.core.wire.messages import PAGE
 
 HOST_PREFIX = "/p2pfleet/host/"
 HOSTS_MAX = 4
+HOST_PEERS = 256
 
 
 class Host(NamedTuple):

@@ -268,8 +268,8 @@ def unconfined(report: SandboxReport) -> tuple[str, ...]:
     if report.capability.grade in STRANGERS_GRADES:
         return ()
     return (
-        "the model was tested in a weaker sandbox than volunteers use (grade "
-        f"{report.capability.grade}): publish only models that you trust. {report.reason}",
+        "the model runs here in a weak sandbox (grade "
+        f"{report.capability.grade}): use only models that you trust. {report.reason}",
     )
 
 

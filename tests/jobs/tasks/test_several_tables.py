@@ -86,6 +86,22 @@ def test_differing_types_are_widened_if_no_value_changes():
     assert list(pd.read_parquet(OUT).index) == [7, 6]
 
 
+@pytest.mark.parametrize("writer", [pq.ParquetWriter, pa.ipc.new_file, pa.ipc.new_stream])
+def test_a_first_shard_without_texts_keeps_all_its_rows(writer):
+    shard("1.parquet", text=["red cat"], id=[60_000])
+    rows = pa.table({"text": pa.nulls(60_000, pa.float64()), "id": range(60_000)})
+    name = "data/0.parquet" if writer is pq.ParquetWriter else "data/0.arrow"
+    with writer(name, rows.schema) as file:
+        file.write_table(rows, 10_000)
+    assert results("data")["id"] == list(range(60_001))
+
+
+def test_a_last_line_of_only_delimiters_is_named():
+    notes, file = [], shard("0.csv", text=["red cat", None], stars=[1, None])
+    assert [one.items for one in read_source(file, {"column": "text"}, notes)] == [["red cat"]]
+    assert ["line 3" in one for one in notes] == [True]
+
+
 def test_the_first_table_decides_which_column_is_read():
     shard("1.parquet", text=["red cat"], code=["a"])
     shard("2.parquet", text=["x"], code=["looks like prose"])

@@ -76,7 +76,7 @@ def open_delimited(path: InputFile, hints: Hints) -> Table:
         short = 0
         with text.open_text_file(path, notes) as file:
             found = _rows(islice(file.lines(), layout.skip, None), layout)
-            for last in _without_spacers(found, path, warnings, 'write "" in them'):
+            for last in _without_spacers(found, path, warnings, 'write "" in them', notes):
                 if not short and isinstance(last[2], list) and len(last[2]) < len(schema):
                     short = last[0]
                     add_note(notes, f"{path.name} {_SHORT} (first: line {short})")
@@ -104,9 +104,9 @@ def _is_own(path: InputFile, names: list[str]) -> bool:
 
 
 def _without_spacers(
-    rows: Iterable[_Row], path: InputFile, warnings: list[str], keep: str
+    rows: Iterable[_Row], path: InputFile, warnings: list[str], keep: str, notes: list[str]
 ) -> Iterator[_Row]:
-    """Skip the rows without cells, with a warning if another row follows one."""
+    """Skip the rows without cells, with a warning if another row follows, and else a note."""
     first, told = 0, False
     for row in rows:
         if not row[2]:
@@ -116,6 +116,8 @@ def _without_spacers(
             add_note(warnings, spacer_warning(path.name, "line", first, keep))
             told = True
         yield row
+    if first and not told:
+        add_note(notes, f"{path.name} has no values from line {first} on, so that end is skipped")
 
 
 def open_text(path: InputFile, hints: Hints) -> Table:
@@ -133,7 +135,9 @@ def open_text(path: InputFile, hints: Hints) -> Table:
                 yield file.line, len(line), [line.rstrip("\r\n")] if line.strip() else []
 
     def batches() -> Iterator[TableBatch]:
-        return _batches(_without_spacers(rows(), path, warnings, "write a dash in them"), schema)
+        return _batches(
+            _without_spacers(rows(), path, warnings, "write a dash in them", []), schema
+        )
 
     return Table(path.name, "text", schema, batches, notes, warnings=warnings)
 

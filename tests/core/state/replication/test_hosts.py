@@ -15,6 +15,7 @@ from p2pfleet.core.rules.hosts import HOSTS_MAX, Host, hosts_in
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.replication.host_copies import HEAD_START_MS
 from p2pfleet.core.wire import messages as ms
+from p2pfleet.runtime.views import idle_reason
 from tests.core.bench import Bench, entries, execute, only, restarted
 from tests.core.samples import (
     ALICE,
@@ -326,3 +327,18 @@ def test_a_banned_peer_is_not_counted_as_a_volunteer_of_the_job():
     before = job.volunteers
     job.participants.banned = frozenset({BOB})
     assert job.volunteers == before - 1
+
+
+def test_a_host_names_the_limits_on_peers_and_jobs_when_it_reaches_them():
+    bench = member(HOST)
+
+    def named():
+        return [words in idle_reason(bench.node) for words in ("256 places", "128 open jobs")]
+
+    for number in range(256):
+        assert named() == [False, False]
+        bench.tell(ev.PeerConnected(peer(str(number))))
+    for number in range(128):
+        assert named() == [True, False]
+        bench.tell(ev.ManifestReceived(PAULA, unseal(seal(manifest(name=str(number))))))
+    assert named() == [True, True]
