@@ -51,6 +51,7 @@ MIN_BATCHES = 8
 
 OPEN_PARTS = 2
 """The unfinished jobs of a long task: volunteers go on with one while the other ends."""
+FIRST_PART_ANSWERS = 4_096
 PART_BYTES = 2 * 2**30
 PART_UNITS = 250_000
 DETACHED_PART_UNITS = 32_768

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import random
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -107,6 +108,8 @@ class Home(Cluster, Witness):
         self.offered_ms = 0.0
         self.core_time = CoreTime(self.laptop, self.volunteers)
         self._online: dict[Computer, int] = {}
+        # Streams of their own, so that a change to the protocol moves nobody's absence.
+        self._churn = {one: random.Random(f"{seed} {one.number}") for one in self.volunteers}  # noqa: S311
         self._parts = job_rows(workload)
         self._unsettled: dict[JobId, set[int]] = {}
         self._prepared = False
@@ -168,7 +171,7 @@ class Home(Cluster, Witness):
         volunteer.start()
         self._online[volunteer] = max(self.kernel.now, COMMAND_AT_MS)
         if self.setting.stay_s:
-            self.kernel.later(self._draw_ms(self.setting.stay_s), self._leave, volunteer)
+            self.kernel.later(self._draw_ms(volunteer, self.setting.stay_s), self._leave, volunteer)
         if len(self.network.neighbours[0]) < CONNECTIONS_MAX:  # the project's link names it
             self.network.meet(volunteer.number, 0)
         elif self.kernel.now >= self._turnover_at:
@@ -198,12 +201,12 @@ class Home(Cluster, Witness):
     def _leave(self, volunteer: Computer) -> None:
         self.count_offered()
         del self._online[volunteer]
-        (volunteer.stop if self.kernel.chance(0.5) else volunteer.crash)()
+        (volunteer.stop if self._churn[volunteer].random() < 0.5 else volunteer.crash)()
         self.kernel.later(OFF_AFTER_MS, self._isolate, volunteer)
-        self.kernel.later(self._draw_ms(self.setting.away_s), self._arrive, volunteer)
+        self.kernel.later(self._draw_ms(volunteer, self.setting.away_s), self._arrive, volunteer)
 
-    def _draw_ms(self, mean_s: float) -> int:
-        return OFF_AFTER_MS + round(1000 * mean_s * self.kernel.random.expovariate(1))
+    def _draw_ms(self, volunteer: Computer, mean_s: float) -> int:
+        return OFF_AFTER_MS + round(1000 * mean_s * self._churn[volunteer].expovariate(1))
 
     def count_offered(self) -> None:
         """Bring ``offered_ms``, the core time that volunteers were online for, up to date."""

@@ -15,6 +15,7 @@ from p2pfleet.adapters.inputs.tables.table import add_note
 from p2pfleet.core.errors import anew_option
 from p2pfleet.core.model.amounts import PROMPTS
 from p2pfleet.core.model.decoding import Decoding
+from p2pfleet.core.rules.terms import FIRST_PART_ANSWERS
 from p2pfleet.core.wire.generation import UnitDecoding, prompt_bundle
 from p2pfleet.jobs.tasks.builder import SAME_INPUT, JobBuilder, RowLocation
 from p2pfleet.jobs.tasks.generate.answers import ASKED, CONTEXT, OPENED, REQUEST, USUAL
@@ -30,7 +31,6 @@ from p2pfleet.jobs.tasks.task_input import Size
 
 DEFAULT_ANSWER_TOKENS, DEFAULT_THINKING_TOKENS = 256, 2_048
 ENCODED_ROWS, ENCODED_BYTES = 4_096, 4 * 2**20
-FIRST_PART_ANSWERS = 4_096
 _STREAM_STEP = 0x9E3779B97F4A7C15
 """Keeps the streams of a request's answers apart from those of other rows and small seeds."""
 
