@@ -299,6 +299,9 @@ MESSAGE = tagged(
         skipped=many(record(job=HASH, reason=text(0, 200, f"{LINE}*")), 0, 64))),
     ("blocks", "Blocks", record(blocks=many(
         record(block=BLOCK, tabs=whole(0, 65_535), keys=many(HASH, 0, 128)), 0, 256))),
+    ("host", "HostState", record(
+        room_bytes=COUNT, volunteers=whole(0, 65_535),
+        jobs=many(record(job=HASH, open=whole(0, 1_000_000)), 0, 512))),
     ("spent", "Spent", record(job=HASH, step=whole(0, 95), measured=boolean)),
     ("name", "Named", record(name=text(0, 40, f"{LINE}*"))),
     ("unnamed", "NameDropped", record()),

@@ -18,6 +18,7 @@ from p2pfleet.core.wire.messages import (
     Blocks,
     Entrusted,
     Follow,
+    HostState,
     NameDropped,
     Offer,
     RevealItem,
@@ -181,6 +182,12 @@ class QuotaReached(_Event, frozen=True, tag="QuotaReached"):
     lost_output: bool = False
 
 
+class DiskMeasured(_Event, frozen=True, tag="DiskMeasured"):
+    """The file system of the data folder has ``free_bytes``."""
+
+    free_bytes: int
+
+
 class DiskChanged(_Event, frozen=True, tag="DiskChanged"):
     """The disk rejects blobs for ``reason``, or accepts them again (empty ``reason``)."""
 
@@ -214,7 +221,7 @@ class HelloReceived(_Event, frozen=True, tag="HelloReceived"):
     """A connected peer sent its record.
 
     ``offers`` is false if its protocol is older than 1.2, ``projects`` if older than 1.4,
-    ``owner_powers`` if older than 1.5, and ``hosts`` if older than 1.6.
+    ``owner_powers`` if older than 1.5, ``hosts`` than 1.6, and ``fleets`` than 1.7.
     """
 
     peer: PeerId
@@ -223,6 +230,7 @@ class HelloReceived(_Event, frozen=True, tag="HelloReceived"):
     projects: bool = False
     owner_powers: bool = False
     hosts: bool = False
+    fleets: bool = False
 
 
 class JobsSummaryReceived(_Event, frozen=True, tag="JobsSummaryReceived"):
@@ -318,6 +326,13 @@ class BlocksReceived(_Event, frozen=True, tag="BlocksReceived"):
 
     peer: PeerId
     blocks: Blocks
+
+
+class HostStateReceived(_Event, frozen=True, tag="HostStateReceived"):
+    """``peer``, which should be a host, reported its room and the progress of its jobs."""
+
+    peer: PeerId
+    state: HostState
 
 
 class TabsOfferReceived(_Event, frozen=True, tag="TabsOfferReceived"):
@@ -566,6 +581,14 @@ class OwnCoresSet(_Event, frozen=True, tag="OwnCoresSet"):
     job: JobId
     cores: int
     unit_ms: int = 1_000
+
+
+class CostsKnown(_Event, frozen=True, tag="CostsKnown"):
+    """By the trial, a unit of an own job takes ``unit_ms`` here, and gives ``output_bytes``."""
+
+    job: JobId
+    unit_ms: int
+    output_bytes: int
 
 
 class SeriesContinued(_Event, frozen=True, tag="SeriesContinued"):
@@ -846,6 +869,8 @@ Event = (
     | BannedReceived
     | BanListReceived
     | BlocksReceived
+    | HostStateReceived
+    | DiskMeasured
     | TabsOfferReceived
     | StatementsReceived
     | FiguresReceived
@@ -892,6 +917,7 @@ Event = (
     | RowsKnown
     | TaskStarted
     | OwnCoresSet
+    | CostsKnown
     | SeriesContinued
     | CancelRequested
     | RemovalRequested

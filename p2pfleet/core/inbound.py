@@ -27,7 +27,7 @@ def message_event(
                 return Reject("the record in the hello is not the sender's own")
             versions = Versions.of(message)
             reads = versions.offers, versions.projects, versions.owner_powers, versions.hosts
-            return ev.HelloReceived(peer, record, *reads)
+            return ev.HelloReceived(peer, record, *reads, versions.fleets)
         case ms.JobsSummary(open=open_jobs, closed=closed):
             return ev.JobsSummaryReceived(peer, open_jobs, closed)
         case ms.FramesSummary(job=job, positions=positions, snapshot=snapshot):
@@ -55,6 +55,8 @@ def message_event(
             return ev.OfferReceived(peer, message)
         case ms.TabsOffer():
             return ev.TabsOfferReceived(peer, message)
+        case ms.HostState():
+            return ev.HostStateReceived(peer, message)
         case ms.Blocks():
             return ev.BlocksReceived(peer, message)
         case ms.Spent(job=job, step=step, measured=measured):

@@ -72,6 +72,7 @@ _CONTROL = (
     ev.ExcludedReceived,
     ev.BannedReceived,
     ev.BlocksReceived,
+    ev.HostStateReceived,
     ev.TabsOfferReceived,
     ev.StatementsReceived,
     ev.FiguresReceived,

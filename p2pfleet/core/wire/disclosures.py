@@ -585,6 +585,15 @@ DISCLOSURES: tuple[Disclosure, ...] = (
         },
     ),
     Disclosure(
+        key="host",
+        what="if your node is a host: its free disk space, its volunteers and its jobs' progress",
+        to="connected",
+        why="A publisher sees how much work fits, and volunteers skip finished jobs.",
+        off="Only a project's host sends it.",
+        publishing=True,
+        fields={"HostState": "room_bytes volunteers jobs", "HostedJob": "job open"},
+    ),
+    Disclosure(
         key="network",
         what="which network your node is on, and the messages that it forwards",
         to="connected",

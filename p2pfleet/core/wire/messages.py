@@ -875,6 +875,21 @@ class Blocks(Packed, frozen=True, tag="blocks"):
     blocks: Annotated[tuple[BlockTabs, ...], Meta(max_length=BLOCKS_MAX)]
 
 
+class HostedJob(Packed, frozen=True):
+    """A job's ``open`` units at a host. With 0, the host also has all certified outputs."""
+
+    job: JobIdField
+    open: Annotated[int, Meta(ge=0, le=MAX_UNITS)]
+
+
+class HostState(Packed, frozen=True, tag="host"):
+    """From a host: its room for further blobs, its volunteers and its jobs. Since version 1.7."""
+
+    room_bytes: Counter
+    volunteers: Annotated[int, Meta(ge=0, le=65_535)]
+    jobs: Annotated[tuple[HostedJob, ...], Meta(max_length=512)]
+
+
 class Spent(Packed, frozen=True, tag="spent"):
     """To an ended job's publisher: the sender's rough energy use (``rules/spending.py``).
     ``measured`` is false if any part is an estimate.
@@ -1026,6 +1041,7 @@ Message = (
     | Offer
     | TabsOffer
     | Blocks
+    | HostState
     | Spent
     | Named
     | NameDropped

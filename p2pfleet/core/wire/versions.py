@@ -66,6 +66,11 @@ class Versions(msgspec.Struct, frozen=True):
         return (self.newest, self.minor) >= (1, 6)
 
     @property
+    def fleets(self) -> bool:
+        """Whether such a node reads what version 1.7 adds for a large project."""
+        return (self.newest, self.minor) >= (1, 7)
+
+    @property
     def common(self) -> bool:
         """Whether this node shares a major version with such a node."""
         return self.oldest <= PROTOCOL_VERSION and self.newest >= PROTOCOL_OLDEST

@@ -124,6 +124,8 @@ SAMPLES: tuple[Any, ...] = (
     ms.BlockTabs("203.0.113.0/24", 2, (BOB,)),
     ms.Blocks((ms.BlockTabs("2001:db8:1::/48", 2, (BOB,)),)),
     ms.Skipped(SAMPLE.job, "it is private"),
+    ms.HostState(2**33, 200, (ms.HostedJob(SAMPLE.job, 7),)),
+    ms.HostedJob(SAMPLE.job, 0),
     ms.TabsOffer(2, 2**30, 2**27, (ms.Skipped(SAMPLE.job, "it is private"),)),
     ms.Leaving(SAMPLE.job),
     ms.Named("Ann"),

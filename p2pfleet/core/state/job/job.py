@@ -93,6 +93,9 @@ class Job(msgspec.Struct):
         away_since: Since when its publisher is away, as far as this process has seen.
         dormant: It gave its room to other jobs, and is not opened before its publisher returns.
         archive: Its outputs, if its votes are only on disk. ``settlement`` then stays as it is.
+        deferred: It is an own part whose votes stay at a host until earlier parts have ended.
+        wanted_at: When its publisher last asked for further replicas.
+        unit_ms: In an own job, the trial's time for a unit; ``output_bytes`` is its output.
     """
 
     id: JobId
@@ -122,6 +125,10 @@ class Job(msgspec.Struct):
     away_since: Millis | None = None
     dormant: bool = False
     archive: Archive | None = None
+    deferred: bool = False
+    wanted_at: Millis | None = None
+    unit_ms: int = 1
+    output_bytes: int = 0
 
     @classmethod
     def create(
@@ -427,7 +434,7 @@ class Job(msgspec.Struct):
     ) -> FramesSummary:
         """Return the summary of the frames that this node has of a shard."""
         positions = self.logs[shard].positions() if shard in self.logs else ()
-        number = self.settlement.snapshot_number
+        number, whole = self.settlement.snapshot_number, whole and not self.deferred
         return FramesSummary(self.id, positions, number, shard, self.takes(shard), whole, direct)
 
     @property
@@ -447,7 +454,9 @@ class Job(msgspec.Struct):
             joined = self.volunteer.open
             if self.private is not None and joined and not paused:
                 times.append(self.private.deadline())
-        if self.publisher is not None:
+        if self.deferred:
+            joined = True
+        elif self.publisher is not None:
             times.append(self.publisher.deadline())
             times.append(self.publisher.ending.deadline())
             times.append(self.publisher.judge.items.look_at)
@@ -461,5 +470,5 @@ class Job(msgspec.Struct):
             if not self.oversees and self.sealed.manifest.shards > 1:
                 times.append(self.shards.look_at)
             times.append(self.custody.look_at)
-            times.append(self.settlement.later_at)
+            times.append(None if self.deferred else self.settlement.later_at)
         return times

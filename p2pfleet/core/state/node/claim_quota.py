@@ -6,15 +6,14 @@ a hundred times more claims than its CPU share can serve.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Mapping
 
 import msgspec
 
 from p2pfleet.core.model.ids import JobId, Millis, PeerId
 from p2pfleet.core.rules.effort import outranked
-from p2pfleet.core.rules.terms import OPEN_PARTS, PART_LABEL
 from p2pfleet.core.state.job.job import Job
+from p2pfleet.core.state.node.parts import later_parts
 from p2pfleet.core.state.volunteer.volunteer import Volunteer
 
 LOOK_MS = 500
@@ -57,7 +56,7 @@ class ClaimQuota(msgspec.Struct):
             job.id: (job.manifest.publisher, job.manifest.effort.priority) for job in jobs.values()
         }
         filling = {job: True for job in working if _wants_cores(jobs[job])}
-        waiting = outranked(ranks, filling) | _later_parts(jobs, filling)
+        waiting = outranked(ranks, filling) | later_parts(jobs.values(), lambda j: j.id in filling)
         self.waiting = {job: True for job in jobs if job in waiting}
         by_publisher: dict[PeerId, list[JobId]] = {}
         for job in working:
@@ -69,22 +68,6 @@ class ClaimQuota(msgspec.Struct):
             for publisher, theirs in by_publisher.items()
             for job in theirs
         }
-
-
-def _later_parts(jobs: Mapping[JobId, Job], filling: Mapping[JobId, bool]) -> set[JobId]:
-    """Return the parts that wait for earlier ones. Only a finished part frees its memory."""
-    earlier, found = Counter[tuple[PeerId, int, str]](), set()
-    for job in sorted(jobs.values(), key=lambda one: (one.manifest.issued_ms, one.id)):
-        name, label, number = job.manifest.name.rpartition(PART_LABEL)
-        if not label:
-            continue
-        task = job.manifest.publisher, job.manifest.effort.priority, name
-        if number == "1)":  # another task of this name begins
-            earlier[task] = 0
-        elif earlier[task] >= OPEN_PARTS:
-            found.add(job.id)
-        earlier[task] += job.id in filling
-    return found
 
 
 def _works(job: Job, wall_ms: int) -> bool:

@@ -38,6 +38,7 @@ from p2pfleet.core.state.node.handlers import (
     directory,
     figures,
     frames,
+    hosts,
     jobs,
     peers,
     private,
@@ -244,6 +245,7 @@ class Node(NodeState):
             self.book.sweep(self.agreed_ms(now) - CLOCK_SKEW_MS)
             effects.extend(jobs.drop_unlisted(self))
             self.openings.sweep(self.jobs)
+            effects.extend(hosts.periodic(self, now))
             if self.rationed:
                 effects.extend(frames.make_room(self, now))
             for peer, greeted in self.membership.connected.items():
@@ -275,7 +277,7 @@ class Node(NodeState):
                 effects.append(Gossip(job.sealed.sealed))
             if job.joined and job.frame_sync.due_at is not None and job.frame_sync.due_at <= now:
                 wants: tuple[int, ...] = ()
-                if job.publisher is not None:
+                if job.publisher is not None and not job.deferred:
                     counting, cursor = counts(job, self.standing), job.frame_sync.cursor
                     wants = job.publisher.wants(job.settlement, cursor, now, counting)
                 effects.extend(job.participants.want(job.settlement, wants, here))
@@ -367,6 +369,7 @@ _HANDLERS: dict[type, Callable[[Node, Any, Millis], list[Effect]]] = {
     ev.BoundRequested: audits.on_bound_requested,
     ev.RowsKnown: audits.on_rows_known,
     ev.TaskStarted: audits.on_task_started,
+    ev.CostsKnown: audits.on_costs_known,
     ev.OwnCoresSet: audits.on_own_cores_set,
     ev.SeriesContinued: audits.on_series_continued,
     ev.ChallengeAnswered: blobs.on_challenge_answered,
@@ -389,6 +392,8 @@ _HANDLERS: dict[type, Callable[[Node, Any, Millis], list[Effect]]] = {
     ev.BannedReceived: bans.on_received,
     ev.BansChanged: bans.on_changed,
     ev.BanListReceived: bans.on_list,
+    ev.HostStateReceived: hosts.on_state,
+    ev.DiskMeasured: hosts.on_disk_measured,
     ev.BlocksReceived: bans.on_blocks,
     ev.CancelRequested: jobs.on_cancel,
     ev.RemovalRequested: jobs.on_remove,

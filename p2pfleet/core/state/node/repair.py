@@ -75,7 +75,7 @@ class Repair(msgspec.Struct):
         known = {*theirs.open, *theirs.closed}
         first: list[Job] = []
         others: list[Job] = []
-        for job_id, job in sorted(book.open.items()):
+        for job_id, job in sorted(book.open.items(), key=lambda o: (o[1].manifest.issued_ms, o[0])):
             if job_id not in known:
                 vouched = job.joined or book.sources.get(job_id) == job.manifest.publisher
                 (first if vouched else others).append(job)

@@ -121,6 +121,11 @@ def publisher_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]
     return effects + publisher.advance(settlement, now, around.present, keepers, relayed)
 
 
+def deferred_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
+    """For a part whose votes stay at a host, only exclude caught peers and check the copies."""
+    return _update_reputations(job, around, now) + _custody_round(job, around, now)
+
+
 def last_lot(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
     """Settle the blocks that have passed their audit, because the job ends before its time."""
     assert job.publisher is not None

@@ -20,8 +20,10 @@ from p2pfleet.core.state.node.blocks import VisitorBlocks
 from p2pfleet.core.state.node.claim_quota import ClaimQuota
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.directory import Directory
+from p2pfleet.core.state.node.fleet_rate import FleetRate
 from p2pfleet.core.state.node.job_registry import JobRegistry
 from p2pfleet.core.state.node.open_queue import OpenQueue
+from p2pfleet.core.state.node.parts import PartQueue
 from p2pfleet.core.state.node.repair import Repair
 from p2pfleet.core.state.node.rounds import RoundContext, counts, last_lot, rows
 from p2pfleet.core.state.peers.clock_skew import ClockSkew
@@ -51,6 +53,7 @@ class NodeState(msgspec.Struct):
         slots: How many units it runs at once; 0 if it does not volunteer.
         standing: The peers' reputations; ``ledger`` holds their credit.
         custody_bytes: The quota for blobs kept for others; ``model_bytes`` for their models.
+        free_bytes: What the file system has left, whatever the quota.
         reclaim_at: When the disk space of abandoned jobs may next be reclaimed.
         frames_grown: The memory that frames have taken since the last check.
         rationed: The jobs that this check found too large; ``False`` for one without any ration.
@@ -81,6 +84,9 @@ class NodeState(msgspec.Struct):
     openings: OpenQueue = msgspec.field(default_factory=OpenQueue)
     pace: SendPacer = msgspec.field(default_factory=SendPacer)
     quotas: ClaimQuota = msgspec.field(default_factory=ClaimQuota)
+    parts: PartQueue = msgspec.field(default_factory=PartQueue)
+    rate: FleetRate = msgspec.field(default_factory=FleetRate)
+    free_bytes: int = 2**50
     custody_bytes: int = CUSTODY_BYTES
     model_bytes: int = MODEL_BYTES
     reclaim_at: Millis = Millis(0)
@@ -215,17 +221,22 @@ class NodeState(msgspec.Struct):
     def crowd(self) -> int:
         """Estimate the volunteers of the next own job: connected, or writing in the open ones.
 
-        Connections are few, so a large network shows only in frames. Keys are free, so these count
-        for no more than ``UNSEEN_SHARDS`` shards. A job that is left to the neighbours hides the
-        others: if more volunteers were met than fit the connections, the network counts as large.
+        Connections are few, so a large network shows only in frames and at hosts. Keys are free, so
+        authors without a check count for no more than ``UNSEEN_SHARDS`` shards. A job that is left
+        to the neighbours hides the others: if more volunteers were met than fit the connections,
+        the network counts as large.
         """
         own, records = self.jobs_of(self.me), self.membership.records.values()
+        logs = (log for job in own for log in job.logs.values())
+        authors = {author for log in logs for author in log.entries}
+        authors -= {self.me, *self.consent.hosts}
+        checked = authors & {key[1] for key, one in self.standing.current.items() if one.checks}
+        writing = len(checked) + min(len(authors - checked), UNSEEN_SHARDS * CROWD)
         hidden = any(job.manifest.trust.step_ms != neighbours.EVERYBODY for job in own)
         if hidden and sum("volunteer" in one.roles for one in records) > neighbours.CONNECTIONS:
-            return UNSEEN_SHARDS * CROWD
-        logs = (log for job in own for log in job.logs.values())
-        authors = {author for log in logs for author in log.entries} - {self.me}
-        return max(len(self.membership.volunteers()), min(len(authors), UNSEEN_SHARDS * CROWD))
+            writing = max(writing, UNSEEN_SHARDS * CROWD)
+        at_hosts = (one.volunteers for one in self.parts.reports.values())
+        return max(len(self.membership.volunteers()), writing, *at_hosts)
 
     def jobs_of(self, publisher: PeerId) -> list[Job]:
         """Return the open jobs of a publisher."""
@@ -363,16 +374,19 @@ class NodeState(msgspec.Struct):
         at = Millis(wall_ms - self.wall_offset)
         return self.skew.confirmed(at, wall_ms - job.manifest.issued_ms)
 
+    def host_room(self) -> int:
+        """Return what a host has left of three quarters of its quota. ``model_bytes`` is half."""
+        weights = {b.sha256: b.length for j in self.jobs.values() for b in j.options.weights}
+        return self.model_bytes * 3 // 2 - self.kept_bytes - sum(weights.values())
+
     def has_room(self, publisher: PeerId, length: int) -> bool:
         """Return whether ``length`` more bytes may be kept for a publisher.
 
         A stranger may hold as much as it leaves free. If the owner named publishers, a quarter of
-        the quota is reserved for them; each may hold up to half of the quota. A host has three
-        quarters of its disk quota for that, of which ``model_bytes`` is half.
+        the quota is reserved for them; each may hold up to half of the quota.
         """
         if self.is_host:
-            weights = {b.sha256: b.length for j in self.jobs.values() for b in j.options.weights}
-            return self.kept_bytes + sum(weights.values()) + length <= self.model_bytes * 3 // 2
+            return length <= self.host_room()
         theirs = length + sum(job.kept_bytes for job in self.jobs_of(publisher))
         free = self.custody_bytes - self.kept_bytes - length
         if self.consent.names(publisher):

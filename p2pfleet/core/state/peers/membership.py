@@ -31,7 +31,7 @@ class Membership(msgspec.Struct):
     - ``described``: present peers of version 1.4 or later, and how often each was sent the
       project's description.
     - ``empowered``: present peers of version 1.5 or later.
-    - ``host_aware``: present peers of version 1.6 or later.
+    - ``host_aware``: present peers of version 1.6 or later; ``fleet_aware``: of 1.7 or later.
     - ``untimely``: connected peers' last Hellos that were ignored because of clock skew.
     - ``listed*``: caches of the methods that list peers.
     """
@@ -48,6 +48,7 @@ class Membership(msgspec.Struct):
     described: dict[PeerId, int] = {}
     empowered: dict[PeerId, bool] = {}
     host_aware: dict[PeerId, bool] = {}
+    fleet_aware: dict[PeerId, bool] = {}
     untimely: dict[PeerId, HelloReceived] = {}
     listed: tuple[PeerId, ...] | None = None
     listed_after: dict[PeerId, tuple[PeerId, ...]] = {}
@@ -66,6 +67,7 @@ class Membership(msgspec.Struct):
         self.described.pop(peer, None)
         self.empowered.pop(peer, None)
         self.host_aware.pop(peer, None)
+        self.fleet_aware.pop(peer, None)
         if self.terms.votes_a_subnet:
             if len(self.subnets) >= RECORDS_MAX and peer not in self.subnets:
                 self.subnets.pop(self._oldest(self.subnets))
@@ -91,6 +93,7 @@ class Membership(msgspec.Struct):
         self.described.pop(peer, None)
         self.empowered.pop(peer, None)
         self.host_aware.pop(peer, None)
+        self.fleet_aware.pop(peer, None)
         self.older.pop(peer, None)
         self._changed()
 

@@ -13,11 +13,13 @@ from p2pfleet.core.state.node.bans import enforce_bans
 from p2pfleet.core.state.node.gateway import gateway_round
 from p2pfleet.core.state.node.handlers import models
 from p2pfleet.core.state.node.open_queue import AT_ONCE, DISTANT
-from p2pfleet.core.state.node.rounds import counts, publisher_round, volunteer_round
+from p2pfleet.core.state.node.parts import EARLIER_PARTS, FINISHED
+from p2pfleet.core.state.node.rounds import counts, deferred_round, publisher_round, volunteer_round
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.wire.messages import Closure, Snapshot
 
 SNAPSHOT_EVERY_MS = 2_000
+CATCH_UP_MS = 60_000
 ENOUGH_VOLUNTEERS = "volunteers that are connected to its publisher go first"
 
 
@@ -46,9 +48,17 @@ def open_next(node: NodeState, now: Millis) -> list[Effect]:
 def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     """Run the publisher's or the volunteer's round of a job, or start opening the job."""
     around = node.round_context(job)
+    parts = node.parts
+    parts.look(node.jobs, node.openings.active_at, node.membership.here, now)
     if job.publisher is not None:
+        if job.deferred:  # it has not stalled meanwhile
+            job.settlement.active_at = now
+        job.deferred = job.id in parts.deferred
+        if job.deferred:
+            return enforce_bans(node, job, now) + deferred_round(job, around, now)
         share = job.publisher.judge.share
         share.waits = bool(share.cores) and any(_goes_first(o, job) for o in node.jobs.values())
+        share.waits |= _is_catching_up(node, job, now)
         share.followed = any(_continues(other, job) for other in node.jobs.values())
         filled = share.fills_cores(job.settlement)
         effects = enforce_bans(node, job, now) + publisher_round(job, around, now)
@@ -70,12 +80,18 @@ def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     volunteer = job.volunteer
     if volunteer is None:
         return []
+    if job.id in parts.finished and volunteer.open:
+        return models.suspend(node, job, FINISHED, now)
     if not volunteer.open:
         # Commitments from before a restart must be revealed even so.
         counting = counts(job, node.standing)
         job.write(volunteer.answers.reveal(job.settlement, now, counting), now)
         if job.dormant:
             volunteer.open_at = None
+            return []
+        if (reason := parts.reason(job.id)) and not volunteer.opening:
+            node.openings.end(job.manifest.publisher, job.id)
+            volunteer.open_at, job.reason = None, reason
             return []
         begins = node.permission.takes_units and not node.still
         # A delegate must see the job's claims, so it opens the job even while paused.
@@ -89,7 +105,7 @@ def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
         if now < turn_at and not (job.hosting or _is_neighbour(node, job)):
             volunteer.open_at, job.reason = Millis(turn_at), ENOUGH_VOLUNTEERS
             return []
-        if job.reason == ENOUGH_VOLUNTEERS:
+        if job.reason in (ENOUGH_VOLUNTEERS, EARLIER_PARTS, FINISHED):
             job.reason = ""
         distant = not (job.hosting or node.prefers(publisher))
         if node.openings.wait(publisher, job.id, now, node.waits_to_open, distant):
@@ -107,6 +123,11 @@ def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
             node.openings.end(publisher, job.id)
         return begun
     return volunteer_round(job, around, now)
+
+
+def _is_catching_up(node: NodeState, job: Job, now: Millis) -> bool:
+    """Whether the votes of a finished part are arriving, so that its units only look untouched."""
+    return job.id in node.parts.finished and now - job.settlement.active_at < CATCH_UP_MS
 
 
 def _is_neighbour(node: NodeState, job: Job) -> bool:

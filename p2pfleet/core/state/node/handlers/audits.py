@@ -42,6 +42,12 @@ def on_task_started(node: NodeState, event: ev.TaskStarted, now: Millis) -> list
     return advance(node, job, now)
 
 
+def on_costs_known(node: NodeState, event: ev.CostsKnown, now: Millis) -> list[Effect]:
+    if (job := node.jobs.get(event.job)) is not None:
+        job.unit_ms, job.output_bytes = max(1, event.unit_ms), event.output_bytes
+    return []
+
+
 def on_own_cores_set(node: NodeState, event: ev.OwnCoresSet, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is None or job.publisher is None:

@@ -45,6 +45,8 @@ def on_frame(node: NodeState, event: ev.FrameReceived, now: Millis) -> list[Effe
     author, shard = body.author, body.shard
     own = author == node.me
     hosted = not told and not own  # signed here, for a visitor
+    if job.deferred and told and not own and author not in job.participants.hosts:
+        return []
     if not (own or hosted or job.takes(shard)):  # it has just left the shard, or the sender errs
         return (
             []

@@ -25,7 +25,7 @@ from p2pfleet.core.rules.admission import judge_closure, judge_manifest
 from p2pfleet.core.state.job import archiving
 from p2pfleet.core.state.job.job import REMOVED, Ended, Job
 from p2pfleet.core.state.node import eviction, job_registry
-from p2pfleet.core.state.node.handlers import models, shards
+from p2pfleet.core.state.node.handlers import hosts, models, shards
 from p2pfleet.core.state.node.handlers.advance import advance, close, sign_snapshot
 from p2pfleet.core.state.node.handlers.audits import continue_series
 from p2pfleet.core.state.node.handlers.trust import weigh
@@ -107,6 +107,7 @@ def on_manifest(node: NodeState, event: ev.ManifestReceived, now: Millis) -> lis
         effects.append(Report(source, Accept()))
         if node.membership.here(source):
             job.participants.join(source)
+        effects += hosts.tell(node, (publisher,), now)
     return effects + advance(node, job, now)
 
 
@@ -138,10 +139,13 @@ def on_refused(node: NodeState, event: ev.PeerRefused, now: Millis) -> list[Effe
 
 def on_wanted(node: NodeState, event: ev.WantedReceived, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
-    if job is None or job.volunteer is None or job.archive is not None:
+    if job is None or job.volunteer is None:
         return []
     if event.peer != job.manifest.publisher:
         return [Report(event.peer, Reject("only its publisher says what a job wants"))]
+    job.wanted_at = now
+    if job.archive is not None:
+        return []
     wanted = shards.recalled(job, event.units, now)
     reopened = rows(job, job.settlement.ask(wanted))
     if job.settlement.excluded:  # their votes may be all that certifies a unit here

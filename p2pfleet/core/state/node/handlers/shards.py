@@ -89,7 +89,7 @@ def peer_targets(job: Job, present: Callable[[PeerId], bool], now: Millis) -> li
     hosts = [peer for peer in job.participants.hosts if peer != job.shards.me]
     absent = tuple(peer for peer in hosts if not present(peer))
     dialled = [PeerTarget(meeting_key(job.id, 0), 0, False, whom=absent)] if absent else []
-    return dialled + _shard_targets(job, present, now)
+    return dialled if job.deferred else dialled + _shard_targets(job, present, now)
 
 
 def _shard_targets(job: Job, present: Callable[[PeerId], bool], now: Millis) -> list[PeerTarget]:

@@ -1,0 +1,106 @@
+"""Decide whether a task publishes a further part, for real tasks and the simulator alike."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+from p2pfleet.core.model.ids import JobId
+from p2pfleet.core.rules.terms import OPEN_PARTS
+from p2pfleet.core.state.job.job import Job
+from p2pfleet.core.state.node.job_registry import JOBS_A_PUBLISHER
+from p2pfleet.core.state.node.state import NodeState
+
+DAY_MS = 24 * 3_600_000
+AHEAD_DAYS = 1.5
+ASSUMED_CORES = 200
+"""The least rate while it is unknown. Eight cores finish a day of it before the parts expire."""
+VOLUNTEER_CORES = 4
+AHEAD_JOBS = JOBS_A_PUBLISHER * 3 // 4
+HOSTED_PART_UNITS = 16_384
+"""The votes of three such parts fit a host's memory."""
+OLD_HOST_UNITS = 60_000
+"""A host of release 0.5.0 refuses votes on more units, and then deletes the job."""
+PARTS_A_DISK = 8
+VOTE_BYTES = 2_000
+"""The frames and ledger rows of one vote, on disk."""
+SPARE_BYTES = 2**30
+
+HOST_DISK, OWN_DISK, JOBS, OLD_HOST, NO_HOST = (
+    "host_disk", "own_disk", "jobs", "old_host", "no_host",
+)  # fmt: skip
+
+
+class Outlook(NamedTuple):
+    """The published work of a task.
+
+    Attributes:
+        wants_part: Whether to publish a further part now.
+        part_items: The most items in such a part; 0 for no further bound.
+        work_s: For how long its undecided units last; ``None`` while the rate is unknown.
+        limit: What keeps it from having a day's work at a host; empty if nothing does.
+        lacking_bytes: What the fullest connected host lacks for the results of all own jobs.
+        overloads_host: Whether those jobs are too large for a connected host of release 0.5.0.
+    """
+
+    wants_part: bool
+    part_items: int = 0
+    work_s: int | None = None
+    limit: str = ""
+    lacking_bytes: int = 0
+    overloads_host: bool = False
+
+
+def undecided(node: NodeState, job: Job) -> int:
+    """Count an own job's undecided units. A host may know of more votes than this node."""
+    here = job.manifest.units - sum(job.settlement.decided.values())
+    return min([here, *node.parts.open_units(job.id)])
+
+
+def outlook(node: NodeState, task: Collection[JobId]) -> Outlook:
+    """Return the outlook of the task whose parts are ``task``."""
+    own = node.jobs_of(node.me)
+    parts = [job for job in own if job.id in task]
+    work_ms, rate = sum(undecided(node, job) * job.unit_ms for job in parts), node.rate
+    work_s = round(work_ms / rate.cores / 1000) if rate.cores else None
+    found = Outlook(len(parts) < OPEN_PARTS, work_s=work_s)
+    if not (node.consent.hosts and parts):
+        return found
+    hosts, last = node.connected_hosts(), parts[-1]
+    batch = last.options.batch or 1
+    found = found._replace(part_items=HOSTED_PART_UNITS * batch)
+    if not all(host in node.membership.fleet_aware for host in hosts):
+        too_many = sum(job.manifest.units for job in own) > OLD_HOST_UNITS
+        return found._replace(limit=OLD_HOST, overloads_host=too_many)
+    reports = [node.parts.reports[host] for host in hosts if host in node.parts.reports]
+    if not reports:
+        return found._replace(limit=NO_HOST)
+    room = min(
+        one.room_bytes - sum(_to_come(job, one.open.get(job.id)) for job in own) for one in reports
+    )
+    share = (room + sum(map(_to_come, parts))) // PARTS_A_DISK
+    # A further part has up to twice the rows of the last. It is not made smaller than that.
+    growth = min(2.0, max(1.0, share / _to_come(last)))
+    need = growth * _to_come(last)
+    items = max(1.0, share / _to_come(last)) * last.manifest.units * batch
+    found = found._replace(
+        part_items=min(found.part_items, int(items)), lacking_bytes=max(0, -room)
+    )
+    assumed = max(ASSUMED_CORES, VOLUNTEER_CORES * sum(one.volunteers for one in reports))
+    if work_ms >= DAY_MS * max(AHEAD_DAYS * rate.cores, 0 if rate.steady else assumed):
+        return found
+    unsettled = (_to_come(job, job.manifest.units - job.settlement.count("settled")) for job in own)
+    if room < need:
+        return found._replace(limit=HOST_DISK)
+    if node.free_bytes - SPARE_BYTES - sum(unsettled) < need:
+        return found._replace(limit=OWN_DISK)
+    if len(own) >= AHEAD_JOBS:
+        return found._replace(limit=JOBS)
+    # Without its publisher or a delegate, nobody has the keys of a private job.
+    return found._replace(wants_part=found.wants_part or last.private is None)
+
+
+def _to_come(job: Job, units: int | None = None) -> int:
+    """Estimate the bytes of results for ``units`` of a job; by default all, with the inputs."""
+    each = job.settlement.of_newcomers * (job.output_bytes + VOTE_BYTES)
+    return job.manifest.total_bytes + job.manifest.units * each if units is None else units * each
