@@ -121,12 +121,14 @@ class RecordRow(_Effect, frozen=True):
     """A peer's reputation in one model class, over all ended jobs.
 
     ``caught_ms`` is when the peer was last caught, by the wall clock; 0 if that is not known.
+    ``catches`` is how often. Both cover all classes.
     """
 
     model_class: str
     peer: PeerId
     record: Record
     caught_ms: int = 0
+    catches: int = 0
 
 
 class SaveRecords(_Effect, frozen=True, tag="SaveRecords"):
@@ -174,10 +176,11 @@ class SaveVisitor(_Effect, frozen=True, tag="SaveVisitor"):
 
 
 class SaveSnapshot(_Effect, frozen=True, tag="SaveSnapshot"):
-    """Store a trust snapshot that weighs the job's votes."""
+    """Store a trust snapshot that weighs the job's votes. It may take the place of all others."""
 
     job: JobId
     snapshot: Sealed
+    replaces: bool = False
 
 
 class SaveProof(_Effect, frozen=True, tag="SaveProof"):

@@ -95,7 +95,7 @@ def start_task(
     from p2pfleet.adapters.store.blob_files import link_equal
     from p2pfleet.jobs.results.unfinished import EarlierTasks, keyed_limits, nearest_mark
 
-    source.state.output = output
+    source.state.output, request = output, replace(request, kind=task.kind)
     task.check(source.items, source.sheet, source.header)
     found = find_model(source.model, task, converter, source.precision)
     earlier, origin = EarlierTasks(data_dir), _origin(source, output)

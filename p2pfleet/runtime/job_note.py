@@ -44,7 +44,7 @@ class JobNote(msgspec.Struct, frozen=True):
         ringers: The unit and digest of each, which stay secret until the job ends.
         layout: Where the user's rows are. Without it, the job's bound counts units.
         own_cores: The cores that compute the job here; ``own_cores_asked`` is the request's value.
-        unit_ms: About how long a unit takes on one of them.
+        unit_ms: About how long a unit takes on one of them; ``output_bytes`` is its output.
         started_ms: When the first job of its task or series was published; 0 for a job alone.
         follows: The job before it in a series, and whether it relaxes the audit rate of that.
     """
@@ -65,6 +65,7 @@ class JobNote(msgspec.Struct, frozen=True):
     unit_ms: Annotated[int, Meta(ge=0, lt=2**40)] = 1_000
     started_ms: Annotated[int, Meta(ge=0, lt=2**53)] = 0
     follows: tuple[JobText, bool] | None = None
+    output_bytes: Annotated[int, Meta(ge=0, lt=2**40)] = 0
 
     @classmethod
     def read(cls, notes: Path, job: str) -> JobNote:

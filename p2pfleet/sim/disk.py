@@ -95,7 +95,7 @@ class Disk:
         self.records: dict[tuple[str, PeerId], Record] = {}
         self.proofs: dict[PeerId, tuple[Sealed, Sealed]] = {}
         self.ringers: dict[JobId, tuple[bytes, tuple[Ringer, ...]]] = {}
-        self.caught: dict[PeerId, int] = {}
+        self.caught: dict[PeerId, tuple[int, int]] = {}
         self.rows: dict[JobId, ev.RowsKnown] = {}
         self.own_cores: dict[JobId, ev.OwnCoresSet] = {}
         self.models: dict[JobId, bool] = {}
@@ -162,7 +162,7 @@ class Disk:
             case ef.SaveRecords():
                 for total in write.rows:
                     self.records[total.model_class, total.peer] = total.record
-                    self.caught[total.peer] = total.caught_ms
+                    self.caught[total.peer] = total.caught_ms, total.catches
             case ef.SaveEarnings():
                 earnings = self.jobs[write.job].earnings
                 for earned in write.rows:
@@ -185,6 +185,8 @@ class Disk:
             case ef.SaveVisitor(statement=statement):
                 self.jobs[write.job].visitors.setdefault(statement.signer, statement)
             case ef.SaveSnapshot(snapshot=snapshot):
+                if write.replaces:
+                    self.jobs[write.job].snapshots.clear()
                 self.jobs[write.job].snapshots.setdefault(Digest(snapshot.hash), snapshot)
             case ef.SaveProof(peer=peer, first=first, second=second):
                 authors = {opened(one, VerifiedFrame).author for one in (first, second)}
@@ -240,7 +242,7 @@ class Disk:
             yield ev.AcceptanceReceived(me, one)
         yield ev.RecordsRestored(
             tuple(
-                ef.RecordRow(*key, record, self.caught.get(key[1], 0))
+                ef.RecordRow(*key, record, *self.caught.get(key[1], (0, 0)))
                 for key, record in sorted(self.records.items())
             )
         )
@@ -310,8 +312,13 @@ class Disk:
                 return closure.job in self.jobs and self.jobs[closure.job].closure == sealed
             case VerifiedRequirement():
                 return self.requirement == sealed
-            case VerifiedSnapshot(hash=name):
-                return any(name in job.snapshots for job in self.jobs.values())
+            case VerifiedSnapshot(hash=name, snapshot=body):  # or a later one has replaced it
+                return any(
+                    known == name or opened(one, VerifiedSnapshot).snapshot.number > body.number
+                    for job in self.jobs.values()
+                    for known, one in job.snapshots.items()
+                    if known == name or not job.own
+                )
             case VerifiedReceipt(receipt=receipt):
                 kept = self.jobs[receipt.job].receipts.get(receipt.peer)
                 return (

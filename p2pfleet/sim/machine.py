@@ -161,10 +161,7 @@ class Machine:
         kernel = self.world.kernel
         self.life += 1
         self.clock = Clock(kernel.random.randrange(10**9), self.skew, self.drift)
-        publishes = self.peer in self.world.publishers
-        roles = (("volunteer",) if self.kind.slots else ()) + (("publisher",) if publishes else ())
-        consent = Consent(Capability("A", self.numeric_class, "1.32.0"))
-        self.node = Node.create(self.peer, NETWORK, self.kind.slots, roles, consent)
+        self.node = self._core()
         wall_ms = self.clock.wall(kernel.now)
         incarnation = self.disk.next_incarnation(wall_ms)
         self.world.trace.note(kernel.now, self.name, "starts")
@@ -178,6 +175,12 @@ class Machine:
         self.world.network.rewire(self.number)
         self.behaviour.started()
         self.tabs.start()
+
+    def _core(self) -> Node:
+        publishes = self.peer in self.world.publishers
+        roles = (("volunteer",) if self.kind.slots else ()) + (("publisher",) if publishes else ())
+        consent = Consent(Capability("A", self.numeric_class, "1.32.0"))
+        return Node.create(self.peer, NETWORK, self.kind.slots, roles, consent)
 
     def crash(self) -> None:
         """Cut the power, losing the unsynced writes."""
@@ -348,7 +351,7 @@ class Machine:
             case ef.SetPeerTargets(wants=wants):
                 self.world.network.attend(self.number, wants)
             case ef.KeepDescription() | ef.KeepName() | ef.ReviewBans():
-                raise AssertionError("no simulated network is a project")
+                pass  # a simulated project has one description, and no names or bans
             case ef.KeepStatements() | ef.KeepFigures():
                 raise AssertionError("no simulated node sends figures")
             case ef.Report() | ef.Reconsider() | ef.Leave() | ef.Watch():

@@ -77,6 +77,7 @@ class Network:
         self.lost = 0
         self.providers: dict[bytes, dict[int, bool]] = {}
         self.wants: dict[int, tuple[PeerTarget, ...]] = {}
+        self.hosts: set[int] = set()  # they take every connection, and nobody drops them
         self.most_connections = 0
         self.lookups = 0
         self._asking: dict[int, int] = {}
@@ -228,7 +229,8 @@ class Network:
         if not self._whole(a, b):
             return
         if b not in self.neighbours[a]:
-            full = [one for one in (a, b) if len(self.neighbours[one]) >= CONNECTIONS_MAX]
+            ends = (one for one in (a, b) if one not in self.hosts)
+            full = [one for one in ends if len(self.neighbours[one]) >= CONNECTIONS_MAX]
             spare = [self._spare(one) for one in full]
             if None in spare:
                 return
@@ -251,7 +253,7 @@ class Network:
         kept = CALLED_KEEPS if any(want.callers for want in wants) else 0
         for other in self.neighbours[number][kept:]:
             peer = self.stations[other].peer
-            if not any(
+            if other not in self.hosts and not any(
                 peer in want.here
                 or peer in want.whom
                 or (len(want.here) < want.peers and other in self.providers.get(want.key, ()))

@@ -275,6 +275,11 @@ MIGRATIONS: tuple[Migration, ...] = (
         "ALTER TABLE records ADD COLUMN own INTEGER NOT NULL DEFAULT 0",
         "ALTER TABLE records ADD COLUMN caught_ms INTEGER NOT NULL DEFAULT 0",
     ),
+    # Version 19. How often a peer was caught.
+    statements(
+        "ALTER TABLE records ADD COLUMN catches INTEGER NOT NULL DEFAULT 0",
+        "UPDATE records SET catches = 1 WHERE caught_ms > 0",
+    ),
 )
 
 STORE = DatabaseKind(

@@ -259,14 +259,15 @@ class SqliteStore:
 
     def records(self) -> list[RecordRow]:
         rows = self._database.rows(
-            "SELECT model_class, peers.peer, agreed, contradicted, milli, faults, own, caught_ms"
-            " FROM records JOIN peers ON peers.number = records.peer"
+            "SELECT model_class, peers.peer, agreed, contradicted, milli, faults, own, caught_ms,"
+            " catches FROM records JOIN peers ON peers.number = records.peer"
             " ORDER BY model_class, peers.peer"
         )
         return [
-            RecordRow(model_class, peer, Record(*counts), caught_ms)
-            for model_class, peer, *counts, caught_ms in self._checked(
-                rows, tuple[str, PeerIdField, _Count, _Count, _Count, _Count, _Count, _Count]
+            RecordRow(model_class, peer, Record(*counts), caught_ms, catches)
+            for model_class, peer, *counts, caught_ms, catches in self._checked(
+                rows,
+                tuple[str, PeerIdField, _Count, _Count, _Count, _Count, _Count, _Count, _Count],
             )
         ]
 

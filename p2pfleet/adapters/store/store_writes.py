@@ -9,6 +9,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Literal
 
 import msgspec
+from msgspec.structs import astuple
 
 from p2pfleet.adapters.store.database import insert_rows
 from p2pfleet.adapters.store.job_history import delete_jobs
@@ -197,10 +198,10 @@ def _save_records(connection: sqlite3.Connection, writes: Sequence[ef.SaveRecord
     _number_peers(connection, (row.peer for row in rows))
     connection.executemany(
         "INSERT OR REPLACE INTO records"
-        " (model_class, peer, agreed, contradicted, milli, faults, own, caught_ms)"
-        " VALUES (?, (SELECT number FROM peers WHERE peer = ?), ?, ?, ?, ?, ?, ?)",
+        " (model_class, peer, agreed, contradicted, milli, faults, own, caught_ms, catches)"
+        " VALUES (?, (SELECT number FROM peers WHERE peer = ?), ?, ?, ?, ?, ?, ?, ?)",
         [
-            (row.model_class, row.peer, *msgspec.structs.astuple(row.record), row.caught_ms)
+            (row.model_class, row.peer, *astuple(row.record)[:5], row.caught_ms, row.catches)
             for row in rows
         ],
     )
@@ -251,12 +252,18 @@ def _receipt(sealed: Sealed) -> Receipt:
 
 
 def _save_snapshots(connection: sqlite3.Connection, writes: Sequence[ef.SaveSnapshot]) -> None:
-    connection.executemany(
-        "INSERT INTO snapshots (job, hash, sealed)"
-        " VALUES ((SELECT number FROM jobs WHERE job = ?), ?, ?)"
-        " ON CONFLICT (job, hash) DO NOTHING",
-        [(write.job, write.snapshot.hash, codec.encode(write.snapshot)) for write in writes],
-    )
+    for write in writes:
+        if write.replaces:
+            connection.execute(
+                "DELETE FROM snapshots WHERE job = (SELECT number FROM jobs WHERE job = ?)",
+                (write.job,),
+            )
+        connection.execute(
+            "INSERT INTO snapshots (job, hash, sealed)"
+            " VALUES ((SELECT number FROM jobs WHERE job = ?), ?, ?)"
+            " ON CONFLICT (job, hash) DO NOTHING",
+            (write.job, write.snapshot.hash, codec.encode(write.snapshot)),
+        )
 
 
 def _save_visitors(connection: sqlite3.Connection, writes: Sequence[ef.SaveVisitor]) -> None:

@@ -11,7 +11,8 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
     """Counts of agreeing and contradicting verdicts, of passed checks, and of proved faults.
 
     ``milli`` is the passed checks in thousandths, with older ones discounted. ``own`` counts those
-    that were the publisher's own executions, since the peer was last caught.
+    that were the publisher's own executions, since the peer was last caught. ``faults`` and
+    ``catches`` cover all classes.
     """
 
     agreed: int = 0
@@ -19,6 +20,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
     milli: int = 0
     faults: int = 0
     own: int = 0
+    catches: int = 0
 
     @property
     def checks(self) -> int:

@@ -29,8 +29,11 @@ OPTIONAL_AN_AUDIT = 4
 OPTIONAL_BATCHES_MIN = 2
 QUALIFYING_PERCENT = 6
 QUALIFYING_AN_AUDIT = 3
-REPEATED_PERCENT, REPEATED_PERCENT_MIN = 5, 1
+REPEATED_PERCENT = 5
+REPEATED_PPM_BEHIND, REPEATED_PPM_MIN = 10_000, 1_000
 REPEATS_QUEUED_MIN = 16
+BACKLOG_MS, AUDITS_MS = 60_000, 20_000
+"""With more second executions or audits for each core, the publisher is behind."""
 VETTED_MIN = 33
 """Enough checks for three volunteers to earn trust one by one."""
 VETTED_PERCENT = 2
@@ -92,10 +95,20 @@ def optional_checks(units: int, batch: int = 0) -> int:
     return max(OPTIONAL_MIN, share, OPTIONAL_BATCHES_MIN * batch)
 
 
-def repeated_percent(queued: int, slots: int) -> int:
-    """Return the share of single votes whose unit is repeated; less if the publisher is behind."""
-    behind = queued >= max(REPEATS_QUEUED_MIN, 2 * slots)
-    return REPEATED_PERCENT_MIN if behind else REPEATED_PERCENT
+def is_behind(repeats: int, unit_ms: int, slots: int) -> bool:
+    """Whether so many unfinished second executions are more than ``slots`` keep up with."""
+    many = repeats - slots >= max(REPEATS_QUEUED_MIN, 2 * slots)
+    return many or (repeats > 1 and repeats * unit_ms > BACKLOG_MS * slots)
+
+
+def repeated_ppm(own_checks: int, behind: bool) -> int:
+    """Return the share of a key's single votes whose unit is repeated, in millionths.
+
+    While the publisher is ``behind``, it falls from 1 % at 10 checks to 0.1 % at 32.
+    """
+    if not behind:
+        return REPEATED_PERCENT * MILLION // 100
+    return max(REPEATED_PPM_MIN, min(REPEATED_PPM_BEHIND, MILLION // max(1, own_checks) ** 2))
 
 
 def vetted_units(units: int) -> int:

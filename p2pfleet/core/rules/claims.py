@@ -21,6 +21,7 @@ LEASE_UNITS_FIRST = 2
 CLAIM_UNITS_MAX = 4_096
 RUNS_MIN = 256
 RUN_UNITS_MAX = 128
+GROUP_MS = 120_000
 LATE_TIMES = 3
 LATE_SLACK_MS = 1_000
 
@@ -108,10 +109,13 @@ def group_units(slots: int, open_units: int, volunteers: int, batch: int = 0) ->
 
 
 def group_claims(mean_ms: float | None, slots: int, lease_ms: int) -> int:
-    """Return how many of those units may be claimed: as many as finish within one lease."""
+    """Return how many of those units may be claimed: as many as finish within one lease.
+
+    They run together, so a volunteer that leaves loses all. ``GROUP_MS`` bounds that.
+    """
     if mean_ms is None:
-        return CLAIM_UNITS_MAX
-    return max(slots, int(lease_ms / max(mean_ms, 1.0)) * slots)
+        return CLAIM_UNITS_MAX if lease_ms <= GROUP_MS else slots
+    return max(slots, int(min(lease_ms, GROUP_MS) / max(mean_ms, 1.0)) * slots)
 
 
 def plenty(remaining: int, volunteers: int, units: int) -> bool:

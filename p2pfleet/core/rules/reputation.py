@@ -19,7 +19,7 @@ SERVED_FROM = 0.3
 SERVED_AGAIN_MS = 3_600_000
 """So long after a peer was last caught, new jobs give it another chance, whatever its score."""
 OWN_CHECKS = 10
-"""The publisher's own checks that end a probation, and the fewest for trust in a task."""
+"""The publisher's own checks that trust in a task needs at least. Each catch doubles them."""
 FORGETTING = 320
 """Checks converge to this value, so only the last few hundred count."""
 
@@ -63,12 +63,16 @@ def moved(record: Record, kind: str) -> Record:
 
 def on_probation(record: Record) -> bool:
     """Whether a peer was caught, and has not passed enough of the publisher's checks since."""
-    return record.contradicted > 0 and record.own < OWN_CHECKS
+    return bool(record.contradicted or record.catches) and record.own < _own_checks(record)
 
 
 def is_trusted(record: Record, checks: int) -> bool:
     """Whether a task may rest on a peer's vote alone, if its stop rule asks for ``checks``."""
-    return record.checks >= checks and record.own >= max(OWN_CHECKS, checks)
+    return record.checks >= checks and record.own >= max(_own_checks(record), checks)
+
+
+def _own_checks(record: Record) -> int:
+    return OWN_CHECKS << min(record.catches, 32)
 
 
 class Gate(msgspec.Struct, frozen=True):

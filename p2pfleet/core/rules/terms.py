@@ -7,6 +7,7 @@ from functools import lru_cache
 from math import isqrt, sqrt
 from typing import NamedTuple
 
+from p2pfleet.core.model.decoding import prompts_that_fit
 from p2pfleet.core.model.job import MAX_BATCH, Confidence, FixedQuorum, StopRule, Trust
 from p2pfleet.core.rules.credibility import reaches, replicas_missing
 
@@ -29,7 +30,13 @@ WARM_UP_PERCENT = 3
 BATCH_US = 2_000_000
 """The CPU time of a full batch in a short job: well below the default window."""
 LONG_BATCH_US = 20_000_000
-"""The most in any job, since a volunteer that leaves loses up to one batch in each slot."""
+"""The most in a job that tabs may run: whoever leaves loses up to one batch in each slot."""
+PROMPT_BATCH_US = 480_000_000
+"""The most in a long generation task, if every answer reaches its limit."""
+LEAST_PROMPTS = 4
+"""Smaller batches of prompts save too little to exclude volunteers up to release 0.3.0."""
+ENDING_US_A_CORE = 100_000
+"""The last parts of a task have ten batches a second, and no longer ones than that needs."""
 SHORT_BATCH_US = 500_000
 """Below this, the overhead of further batches costs more than a shorter tail saves."""
 BUSY_UNIT_OVERHEAD_US = 25_000
@@ -60,14 +67,15 @@ PART_LABEL = " (part "
 """In the name of a part, it stands between the task's name and the part's number."""
 
 
-def part_is_full(number: int, size: float, input_bytes: int, units: int) -> bool:
+def part_is_full(number: int, size: float, input_bytes: int, units: int, most: int = 0) -> bool:
     """Whether the part ``number`` of a long task, from 0, takes no more rows.
 
     Its ``size`` is in multiples of a first part. Sizes double, so the parts are few, and the next
     one is ready in time if preparing is twice as fast as computing. Changing this rule keeps
-    interrupted tasks from resuming.
+    interrupted tasks from resuming. A host allows only the ``most`` units, unless that is 0.
     """
-    return size >= 2 ** min(number, 64) or input_bytes >= PART_BYTES or units >= PART_UNITS
+    most = min(most or PART_UNITS, PART_UNITS)
+    return size >= 2 ** min(number, 64) or input_bytes >= PART_BYTES or units >= most
 
 
 class Load(NamedTuple):
@@ -81,6 +89,8 @@ class Load(NamedTuple):
         cpu_us: The longest time in the trial.
         fixed_outputs: Whether the model declares every output's whole shape.
         most_items: A further bound on a batch.
+        task_items: In a generation task, those of all parts.
+        longest_us: The longest batch.
     """
 
     items: int
@@ -90,6 +100,8 @@ class Load(NamedTuple):
     cpu_us: int
     fixed_outputs: bool = False
     most_items: int = MAX_BATCH
+    task_items: int = 0
+    longest_us: int = LONG_BATCH_US
 
     @property
     def item_us(self) -> int:
@@ -103,8 +115,26 @@ class Load(NamedTuple):
         The publisher pays for each batch, and the tail grows with a batch's time. The sum of both
         is least at the square root of the job's work.
         """
-        best = isqrt(BUSY_UNIT_OVERHEAD_US * self.items * self.item_us // TAIL_BATCHES)
-        return max(BATCH_US, min(LONG_BATCH_US, best))
+        work_us = max(self.items, self.task_items) * self.item_us
+        best = isqrt(BUSY_UNIT_OVERHEAD_US * work_us // TAIL_BATCHES)
+        return max(BATCH_US, min(self.longest_us, best))
+
+    def of_prompts(self, answer_tokens: int, task_rows: int, ending_cores: float = 0) -> Load:
+        """Return the load of a generation job in a task of ``task_rows``.
+
+        ``ending_cores`` is the fleet's rate if the task ends soon after this job; else 0.
+        """
+        longest_us = max(LONG_BATCH_US, round(ending_cores * ENDING_US_A_CORE) or PROMPT_BATCH_US)
+        return self._replace(
+            most_items=prompts_that_fit(answer_tokens),
+            task_items=task_rows,
+            longest_us=min(PROMPT_BATCH_US, longest_us),
+        )
+
+
+def ends_soon(rows: int, rows_after: int) -> bool:
+    """Whether the last units of a part of ``rows`` may be the last of its task."""
+    return 2 * rows_after < rows
 
 
 def batch_for(
@@ -112,7 +142,7 @@ def batch_for(
     stop: StopRule,
     volunteers: int = 0,
     checks: Iterable[int] = (),
-    most_us: int = LONG_BATCH_US,
+    most_us: int = PROMPT_BATCH_US,
 ) -> int:
     """Return the preferred number of items in a batch; :func:`batch_that_fits` bounds it.
 
@@ -126,7 +156,8 @@ def batch_for(
     item_us = load.item_us
     item_bytes = max(1, load.input_bytes // load.items, load.output_bytes)
     most = min(min(load.batch_us, most_us) // item_us, BATCH_BYTES // item_bytes, MAX_BATCH)
-    most = min(most, batch_for_records(stop, load.items, checks, BUSY_UNIT_OVERHEAD_US / item_us))
+    items = max(load.items, load.task_items)
+    most = min(most, batch_for_records(stop, items, checks, BUSY_UNIT_OVERHEAD_US / item_us))
     replicas = stop.quorum if isinstance(stop, FixedQuorum) else 1
     volunteers = max(4, volunteers)
     short_tail = load.items * replicas // (EXECUTIONS_PER_VOLUNTEER * volunteers)
@@ -152,8 +183,11 @@ def lease_for(batch_ms: int) -> int:
 
 
 def window_for(batch_ms: int) -> int:
-    """Return the window in which a voter of half the speed still commits, in whole seconds."""
-    return max(WINDOW_MS, -(-batch_ms // 1000) * 1000)
+    """Return the window in which a voter of half the speed still commits, in whole seconds.
+
+    After a longer batch, voters commit again instead: an unrevealed result is lost if one leaves.
+    """
+    return max(WINDOW_MS, -(-min(batch_ms, LONG_BATCH_US // 1000) // 1000) * 1000)
 
 
 def replicas_for_quorum(quorum: int) -> int:

@@ -101,7 +101,7 @@ def timed(request: SubmitRequest, size: int, item_us: int) -> SubmitRequest:
 
 
 def _preferred(request: SubmitRequest, load: Load, audience: Audience) -> int:
-    most_us = terms.LONG_BATCH_US
+    most_us = load.longest_us
     if request.window_s is not None:
         most_us = min(most_us, 1000 * window_ms(request) // 2)
     if request.lease_s is not None:

@@ -125,6 +125,7 @@ class PreparedJob(msgspec.Struct, frozen=True):
         sharing: What this machine's children for the job would hold once.
         weighted: It has the default rule of tasks.
         most_threads: The threads that one of those children may have.
+        answer_bytes: In generation, the output of an answer that reaches its limit.
     """
 
     manifest: Manifest
@@ -145,6 +146,7 @@ class PreparedJob(msgspec.Struct, frozen=True):
     sharing: Sharing = UNSHARED
     weighted: bool = False
     most_threads: int = 1
+    answer_bytes: int = 0
 
     @property
     def options(self) -> RunOptions:
@@ -165,6 +167,12 @@ class PreparedJob(msgspec.Struct, frozen=True):
         ringers = sum(len(self.options.items_of(one.unit)) for one in self.ringers)
         terms = told(self.manifest, ringers, self.table, self.weighted)
         return {**terms, "max_wrong": self.max_wrong, "sizes": self._sizes()}
+
+    @property
+    def unit_output_bytes(self) -> int:
+        """The expected size of a unit's output; in generation, the largest."""
+        longest = self.answer_bytes * (self.options.batch or 1)
+        return longest or self._sizes()["output_bytes"] // self.manifest.units
 
     def _sizes(self) -> SizesView:
         counts, first = self.layout.counts, 0 if self.first is None else len(self.first.outputs)
@@ -308,6 +316,7 @@ async def prepare(
         await sandbox.sharing(model.in_memory, manifest.limits, options_of(table)),
         request.by_reputation,
         sandbox.most_threads(model.in_memory, options_of(table)),
+        0 if request.decoding is None else bench.usage.output_bytes,
     )
 
 
@@ -345,7 +354,7 @@ def _manifest(
         expires_ms=publisher.wall_ms + plan.lifetime_ms,
         salt=job.salt,
         trust=Trust(
-            model_class=request.model_class,
+            model_class=request.trust_class,
             snapshot=snapshot,
             ringers=ringers,
             audit_ppm=audit_ppm(request, sum(layout.counts) or len(packed.names)),

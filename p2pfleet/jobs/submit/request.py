@@ -74,12 +74,16 @@ class Series(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         follows: The id of the job before this one, in hexadecimal.
         passed: The items of the call before and after that job.
         scale: If the job is only a sample for an estimate, how many times larger the whole is.
+        computed: How many rows of a task are expected to need computing.
+        ending_cores: The fleet's rate, if it is known and the task ends soon after this job.
     """
 
     items: int
     follows: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$")] | None = None
     passed: tuple[int, int] = (0, 0)
     scale: Annotated[float, msgspec.Meta(ge=1, le=1e15)] = 1.0
+    computed: int = 0
+    ending_cores: float = 0.0
 
 
 class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -104,6 +108,7 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
         series: Set if the job is one of several that share an error bound.
         weighted: Without ``quorum`` and ``confidence``, the rule is ``TASK_STOP``. It is no term,
             so a job is resumed whichever default it has.
+        kind: That of a task. It takes the place of the default ``model_class``.
 
     Raises:
         P2pfleetError: A term is out of range, or two contradict each other.
@@ -126,6 +131,7 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     masks: str | None = None
     header: int | str | None = None
     weighted: bool = False
+    kind: str = ""
 
     # fmt: off
     quorum: Annotated[int | None, Term(
@@ -168,7 +174,8 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
         "of the units, at most 30 s of work; otherwise none).", 0, RINGERS_MAX, "N",
     )] = None
     model_class: Annotated[str, Term(
-        "Category of work. Volunteers' reputation is tracked per class.", metavar="NAME",
+        "Category of work. Volunteers' reputation is tracked per class. In a task, 'any' "
+        "stands for the task's kind, such as 'embed'.", metavar="NAME",
     )] = "any"
     purpose: Annotated[str, Term(
         "One short sentence on what the job is for. Volunteers see it and may choose by it.",
@@ -292,6 +299,11 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     def scale(self) -> float:
         """How many times larger than these inputs the job is that an estimate is for."""
         return 1.0 if self.series is None else self.series.scale
+
+    @property
+    def trust_class(self) -> str:
+        """The class of the records that weigh the job's votes."""
+        return self.kind if self.kind and self.model_class == "any" else self.model_class
 
     @property
     def by_reputation(self) -> bool:

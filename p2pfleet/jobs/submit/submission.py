@@ -87,7 +87,7 @@ def comparable(request: SubmitRequest) -> dict[str, Any]:
     fields: dict[str, Any] = msgspec.to_builtins(msgspec.structs.asdict(request))
     del fields["rows"], fields["full_optimization"], fields["resume_completed"], fields["series"]
     del fields["own_cores"]  # the same job can go on with another number
-    del fields["weighted"]  # or with the other default rule
+    del fields["weighted"], fields["kind"]  # or with the other default rule
     del fields["masks"]  # the model's hash covers them
     for newer in ("columns", "sheet", "header", "batch", "decoding", "max_wrong"):
         if fields[newer] is None:

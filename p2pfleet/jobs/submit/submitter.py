@@ -262,7 +262,7 @@ class Submitter:
         if node.clock_fault:  # the job would carry the wrong time for good
             raise P2pfleetError(f"{node.clock_fault}.", "Submit the job once the clocks agree.")
         await self._check_listed()
-        snapshot = node.snapshot_for(request.model_class)
+        snapshot = node.snapshot_for(request.trust_class)
         rate = await trio.to_thread.run_sync(self._rate)
         publisher = PublisherContext(
             self._network,
@@ -361,13 +361,12 @@ class Submitter:
         if request.decoding is not None:  # tabs and release 0.1.0 generate no text in any form
             current = sum(PROMPT_BATCHES in offer.accepts for offer in offers)
             older = sum(GENERATION in offer.accepts for offer in offers) - current
-        snapshot = self._driver.node.snapshot_for(request.model_class)
-        records = () if snapshot is None else snapshot.snapshot.records
+        records = self._driver.node.standing.listed(request.trust_class)
         checks = {record.peer: record.checks for record in records}
         counts = tuple(checks.get(peer, 0) for peer in sorted(connected()))
         classes = [need for offer in offers for need in offer.accepts if need.startswith(CLASS)]
         ready = [p for p in connected() if p in members.offers and members.offers[p][1].available]
-        served = partial(self._driver.node.standing.served, model_class=request.model_class)
+        served = partial(self._driver.node.standing.served, model_class=request.trust_class)
         slots = tuple(members.records[peer].slots for peer in ready if served(peer))
         visitors = tabs()
         counts, slots = (*counts, *[0] * visitors), (*slots, *[1] * visitors)
@@ -400,6 +399,7 @@ class Submitter:
         )
         over["resume"] = False
         over["weighted"] = isinstance(manifest.stop, Confidence)
+        over["kind"] = manifest.trust.model_class
         over["own_cores"] = None if note.own_cores_asked is msgspec.UNSET else note.own_cores_asked
         # An item may have failed only because of its batch.
         over["batch"] = 1 if len(units) < LARGE_JOB else None
@@ -468,6 +468,7 @@ class Submitter:
             own_cores=self.own_cores(request),
             own_cores_asked=request.own_cores,
             unit_ms=_unit_ms(draft),
+            output_bytes=draft.unit_output_bytes,
             started_ms=started_ms,
             follows=_follows(request, draft),
         ).save(self._notes, job.hex())
@@ -498,6 +499,7 @@ def _audit_plan(
     job: JobId, request: SubmitRequest, draft: PreparedJob, started_ms: int
 ) -> Iterator[ev.Event]:
     """Yield what the core must know of a new job before it draws a sample."""
+    yield ev.CostsKnown(job, _unit_ms(draft), draft.unit_output_bytes)
     if started_ms:
         yield ev.TaskStarted(job, started_ms)
     if follows := _follows(request, draft):

@@ -13,12 +13,14 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.model.decoding import GROUP_UNITS
 from p2pfleet.core.model.ids import Digest, JobId, PeerId, cid_from_sha256
 from p2pfleet.core.rules.custody import SAMPLE_BYTES
+from p2pfleet.core.state.node.node import Node
+from p2pfleet.core.wire.verified import VerifiedDescription
 from p2pfleet.sim.bandwidth import Flow, Shared
 from p2pfleet.sim.compute import READ_MS, Compute, Order, Task, right_digests
 from p2pfleet.sim.home.inputs import InputCache, drive
 from p2pfleet.sim.home.jobs import HomeJob
 from p2pfleet.sim.home.setting import Setting, Workload
-from p2pfleet.sim.home.transfers import Blob, Bulk
+from p2pfleet.sim.home.transfers import POLL_MS, Blob, Bulk
 from p2pfleet.sim.machine import EVENTS_MAX, Machine
 
 WEIGHTS_AT_ONCE = 4
@@ -35,6 +37,8 @@ class Common:
     bulks: dict[PeerId, Bulk] = field(default_factory=dict)
     caches: dict[JobId, dict[PeerId, InputCache]] = field(default_factory=dict)
     begun: set[Task] = field(default_factory=set)
+    host: Computer | None = None
+    project: VerifiedDescription | None = None
 
 
 class Computer(Machine):
@@ -44,7 +48,7 @@ class Computer(Machine):
 
     def __init__(self, common: Common, *what: Any) -> None:
         self.common, self.speed = common, 1.0
-        self.thread_ms = self._owed_us = 0
+        self.thread_ms = self._owed_us = self.wakes_at = 0
         self._unread: deque[ev.Event] = deque()
         super().__init__(*what)
         self.cores = Shared(self.world.kernel, self.kind.cores, most=1)
@@ -54,10 +58,24 @@ class Computer(Machine):
     def _sandbox(self) -> Compute:
         return Executor(self)
 
+    def _core(self) -> Node:
+        node, common = super()._core(), self.common
+        if common.project is not None:
+            node.consent.owner = common.project.description.owner
+            node.consent.description = common.project
+        if self is common.host:
+            node.roles, node.model_bytes = ("bootstrap",), common.setting.host_mb * 2**20 // 2
+        return node
+
     def crash(self) -> None:
         """Cut the power, which also ends the downloads."""
         self.bulk.clear()
         super().crash()
+
+    @property
+    def hosts(self) -> tuple[PeerId, ...]:
+        """The project's hosts that it downloads from."""
+        return () if self.node is None else self.node.upstream()
 
     def gives(self, peer: PeerId, output: Digest) -> bool:
         """Whether ``peer`` may fetch this output from the machine."""
@@ -101,7 +119,7 @@ class Computer(Machine):
             self.thread_ms += ms
             self.cores.add(ms)
         self._read()
-        return ms
+        return max(ms, self.wakes_at - self.world.kernel.now)
 
 
 class Executor(Compute):
@@ -139,7 +157,13 @@ class Executor(Compute):
                 self._fetch(job, blob, effect.sources, partial(self._kept, effect, blob))
             case ef.Compare(job=job, candidate=ref):
                 blob = self.jobs[job].output(Digest(ref.sha256), ref.length)
-                self._fetch(job, blob, effect.sources, partial(self._came, effect), keep=False)
+                self._fetch(
+                    job,
+                    blob,
+                    (*effect.sources, *self.host.hosts),
+                    partial(self._came, effect),
+                    keep=False,
+                )
             case ef.Execute(job=job, unit=unit):
                 task = (job, unit)
                 if job in self._open and task not in self._under_way and task not in self._wanted:
@@ -193,8 +217,11 @@ class Executor(Compute):
     def _fetch_model(self, effect: ef.OpenJob, stages: Sequence[Sequence[Blob]]) -> None:
         """Fetch the blobs of each stage, a few at a time, then load the model."""
         job, host = effect.job, self.host
+        if not stages and self._awaits_host(job):
+            self.for_job(job, (POLL_MS, POLL_MS), self._fetch_model, effect, stages)
+            return
         if not stages:
-            ms = 0 if self.loaded or not host.number else host.common.workload.load_ms
+            ms = 0 if self.loaded or not host.kind.slots else host.common.workload.load_ms
             self.for_job(job, (ms, ms), self._opened, effect)
             return
         waiting, outcomes = list(stages[0]), list[bool]()
@@ -216,6 +243,14 @@ class Executor(Compute):
         for _ in waiting[:WEIGHTS_AT_ONCE]:
             start()
 
+    def _awaits_host(self, job: JobId) -> bool:
+        """Whether this is a volunteer, and the project's host is still fetching a job's inputs."""
+        keeper = self.host.common.host
+        if keeper is None or keeper.node is None or not self.host.kind.slots:
+            return False
+        fetches = not keeper.bulk.downloads.keys().isdisjoint(self.jobs[job].packs)
+        return fetches or keeper.node.will_keep(job)
+
     def _opened(self, effect: ef.OpenJob) -> None:
         job, plan, own = effect.job, self.jobs[effect.job], not self.host.number
         self._open[job], self._own[job], self.loaded = True, own, True
@@ -224,7 +259,7 @@ class Executor(Compute):
         publisher, allowance = effect.manifest.publisher, partial(node.proxy_allowance, job)
         caches[self.host.peer] = InputCache(self.host.bulk, publisher, caches, allowance)
         self.host.tell(ev.InputsKnown(job, plan.known_packs, needs=options.needs, options=options))
-        self.host.tell(ev.JobOpened(job, self.host.kind.cores))
+        self.host.tell(ev.JobOpened(job, self.host.kind.cores if own else self.host.kind.slots))
 
     def _kept(self, effect: ef.Fetch, blob: Blob, arrived: bool) -> None:
         job, ref = effect.job, effect.ref
@@ -262,7 +297,7 @@ class Executor(Compute):
         job, unit = task = effect.job, effect.unit
         self._wanted[task] = effect
         cache = self.host.common.caches[job][self.host.peer]
-        search = cache.find(self.jobs[job].input_of(unit), effect)
+        search = cache.find(self.jobs[job].input_of(unit), effect, self.host.hosts)
         drive(search, partial(self._ready, task), lambda: self._wanted.get(task) is effect)
 
     def _ready(self, task: Task, arrived: bool) -> None:

@@ -133,11 +133,11 @@ class InputCache:
 
     # ---- the search --------------------------------------------------------------------------
 
-    def find(self, blob: Blob, route: Execute) -> Search:
-        """Ask the route's holders and proxies, then the publisher, then its other sources."""
+    def find(self, blob: Blob, route: Execute, hosts: tuple[PeerId, ...] = ()) -> Search:
+        """Ask ``hosts``, the route's holders and proxies, the publisher, then its other sources."""
         direct, began = self.publisher in route.sources, self.kernel.now
         yield self._sleep(1)
-        if self.bulk.holds(blob):
+        if self.bulk.holds(blob) or (hosts and (yield partial(self.bulk.fetch, blob, hosts))):
             return True
         for peer, fetch, wait_ms in () if blob.digest in self._downloads else self._order(route):
             if direct and self._overdue(began, blob):

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from p2pfleet.core.events import KnownPacks
-from p2pfleet.core.model.decoding import Decoding, prompts_that_fit
+from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import Digest
 from p2pfleet.core.model.job import MAX_PACKS, MAX_WEIGHT_BLOB_BYTES, RunOptions, WeightBlob
 from p2pfleet.core.model.rows import RowLayout
@@ -27,18 +27,17 @@ GRAPH_BYTES, ONE_FILE_BYTES = 200_000, 512 * 2**20
 TABLE_BYTES_A_UNIT = 48
 
 
-def job_rows(workload: Workload) -> list[int]:
-    """Return the rows of each job. A long task is a series of jobs, its parts."""
-    first, parts, left = workload.first_part_rows, list[int](), workload.rows
+def part_rows(workload: Workload, number: int, left: int, most_items: int = 0) -> int:
+    """Return the rows of the part ``number`` of a task, of which ``left`` are not published."""
 
     def is_full(rows: int) -> bool:
-        size, items = rows * workload.input_bytes, rows // workload.item_rows
-        return first is not None and terms.part_is_full(len(parts), rows / first, size, items)
+        first, size = workload.first_part_rows, rows * workload.input_bytes
+        items = rows // workload.item_rows
+        return first is not None and terms.part_is_full(
+            number, rows / first, size, items, most_items
+        )
 
-    while left:
-        parts.append(bisect_left(range(left), True, key=is_full))
-        left -= parts[-1]
-    return parts
+    return bisect_left(range(left), True, key=is_full)
 
 
 def _digest(*parts: object) -> Digest:
@@ -47,7 +46,10 @@ def _digest(*parts: object) -> Digest:
 
 @dataclass(frozen=True)
 class HomeJob:
-    """One job of ``rows`` rows. Of the volunteers ``seen``, the connected have these ``checks``."""
+    """One job of ``rows`` rows. Of the volunteers ``seen``, the connected have these ``checks``.
+
+    For ``task_rows`` and ``ending_cores``, see ``terms.Load.of_prompts``.
+    """
 
     workload: Workload
     setting: Setting
@@ -55,6 +57,8 @@ class HomeJob:
     seen: int
     salt: bytes
     checks: tuple[int, ...] = ()
+    task_rows: int = 0
+    ending_cores: float = 0.0
 
     @cached_property
     def items(self) -> int:
@@ -68,8 +72,11 @@ class HomeJob:
         size, output = (costs.item_rows * one for one in (costs.input_bytes, costs.output_bytes))
         load = terms.Load(self.items, self.items * size, size, output, self._item_us, True)
         if costs.check_share is not None:
-            load = load._replace(fixed_outputs=False, most_items=prompts_that_fit(ANSWER_TOKENS))
+            load = load._replace(fixed_outputs=False)
+            load = load.of_prompts(ANSWER_TOKENS, self.task_rows, self.ending_cores)
         wanted = setting.batch or terms.batch_for(load, setting.stop, len(self.checks), self.checks)
+        if costs.check_share is not None and not setting.batch and wanted < terms.LEAST_PROMPTS:
+            return 1
         return min(wanted, self.items, terms.batch_that_fits(load))
 
     @property

@@ -39,6 +39,10 @@ class CoreTime:
         self._samples += 1
         self._laptop.world.kernel.later(SAMPLE_MS, self.sample)
 
+    def totals(self) -> tuple[float, float]:
+        """Return the sums of the busy cores so far, and of all that were online."""
+        return self._sums["busy"], sum(self._sums.values())
+
     def split(self, ms: int, speed_up: float) -> tuple[float, dict[str, float]]:
         """Return the ceiling after ``ms``, and the :data:`LOSSES` between it and ``speed_up``."""
         cores = self._laptop.kind.cores

@@ -17,14 +17,16 @@ from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import JobId, cid_from_sha256
 from p2pfleet.core.model.job import MAX_EXPIRY_MS, Limits, Trust
 from p2pfleet.core.rules import audit, terms
-from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.core.wire.verified import VerifiedManifest, VerifiedSnapshot
+from p2pfleet.core.rules.hosts import Host
+from p2pfleet.core.state.node.outlook import Outlook, outlook
+from p2pfleet.core.wire.messages import Description, Manifest
+from p2pfleet.core.wire.verified import VerifiedDescription, VerifiedManifest, VerifiedSnapshot
 from p2pfleet.sim import signatures
 from p2pfleet.sim.bandwidth import BYTES_A_MS, Line
 from p2pfleet.sim.cluster import MEMORY_BYTES, Cluster
 from p2pfleet.sim.compute import NETWORK
 from p2pfleet.sim.home.computer import Common, Computer
-from p2pfleet.sim.home.jobs import HomeJob, job_rows
+from p2pfleet.sim.home.jobs import HomeJob, part_rows
 from p2pfleet.sim.home.losses import CoreTime
 from p2pfleet.sim.home.setting import Setting, Workload
 from p2pfleet.sim.kernel import Kernel, uncollected
@@ -42,6 +44,8 @@ LEASE_CALLS = 3
 COMMAND_AT_MS = 5_000
 """By then the nodes that are there before the command have met."""
 OFF_AFTER_MS = 1_000
+OFFER_MS = 5_000
+PAGE = "https://project.example"
 TELL_MS = 60_000
 STALLED_MS = 3_600_000
 FULL = 0.75
@@ -65,6 +69,8 @@ class Result(msgspec.Struct, frozen=True):
         unit_s: The longest time of a unit on the publisher's core, and ``shards`` the most, of any
             of the ``jobs``.
         process_s: The processor time of the simulation.
+        busy_asleep: The share of the volunteers' cores that was busy while the publisher slept.
+        after_waking_s: From then to the end of the run.
     """
 
     name: str
@@ -91,6 +97,8 @@ class Result(msgspec.Struct, frozen=True):
     unit_s: float
     shards: int
     process_s: float
+    busy_asleep: float | None = None
+    after_waking_s: float | None = None
 
 
 class Home(Cluster, Witness):
@@ -102,6 +110,8 @@ class Home(Cluster, Witness):
         super().__init__(_scenario(setting), Kernel(seed), Unhashed(), self._computer)
         self.world.witness = self
         self.laptop, *self.volunteers = self.computers
+        if setting.host_mb:
+            self._appoint(self.volunteers.pop())
         self.network.lines = [self._line(computer) for computer in self.computers]
         self.settled = self.settled_at = 0
         self.tenths_s: list[float] = []
@@ -110,19 +120,30 @@ class Home(Cluster, Witness):
         self._online: dict[Computer, int] = {}
         # Streams of their own, so that a change to the protocol moves nobody's absence.
         self._churn = {one: random.Random(f"{seed} {one.number}") for one in self.volunteers}  # noqa: S311
-        self._parts = job_rows(workload)
+        self._left = workload.rows
+        self.busy_asleep: float | None = None
         self._unsettled: dict[JobId, set[int]] = {}
-        self._prepared = False
+        self._prepared = 0
         self._turnover_at = 0
 
     def _computer(self, *what: object) -> Computer:
         self.computers.append(Computer(self.common, *what))
         return self.computers[-1]
 
+    def _appoint(self, host: Computer) -> None:
+        """Make the network a project of the publisher, with this host."""
+        owner, entry = self.laptop.peer, Host(host.peer, PAGE).entry
+        body = Description(NETWORK, owner, 1, 0, "home", "", "", (owner,), (entry,), PAGE, 0, 0)
+        self.common.project = signatures.opened(signatures.seal(body), VerifiedDescription)
+        self.common.host = host
+        self.network.hosts.add(host.number)
+
     def _line(self, computer: Computer) -> Line:
         setting = self.setting
         if computer is self.laptop:
             return Line(self.kernel, setting.up_mbit, setting.down_mbit, setting.headers)
+        if computer is self.common.host:
+            return Line(self.kernel, setting.host_mbit, setting.host_mbit, setting.headers)
         rates = setting.volunteer_up_mbit, setting.volunteer_down_mbit
         return Line(self.kernel, *rates, setting.headers)
 
@@ -134,10 +155,17 @@ class Home(Cluster, Witness):
             self._isolate(computer)
         self.laptop.start()
         model = HomeJob(self.workload, setting, 1, 0, b"")
+        warm = [blob.digest for blob in (model.graph, *model.weights)] if setting.warm else []
+        if (host := self.common.host) is not None:
+            host.start()
+            host.bulk.stored.update(warm)
+            self.network.meet(0, host.number)
+            kernel.later(OFFER_MS, self._poll)
+        if setting.asleep_s:
+            kernel.at(COMMAND_AT_MS + round(1000 * setting.awake_s), self._sleep)
         for volunteer in self.volunteers:
             volunteer.speed = math.exp(kernel.random.uniform(*map(math.log, setting.speeds)))
-            if setting.warm:
-                volunteer.bulk.stored.update(blob.digest for blob in (model.graph, *model.weights))
+            volunteer.bulk.stored.update(warm)
             late_ms = COMMAND_AT_MS + kernel.draw((0, round(1000 * setting.arrive_s)))
             kernel.at(late_ms if setting.arrive_s else 0, self._arrive, volunteer)
         kernel.at(COMMAND_AT_MS, self.core_time.sample)
@@ -149,7 +177,9 @@ class Home(Cluster, Witness):
         kernel, workload, setting = self.kernel, self.workload, self.setting
 
         def look() -> None:
-            if kernel.now - self.settled_at > STALLED_MS + _alone_ms(workload, setting):
+            if kernel.now - max(self.settled_at, self.laptop.wakes_at) > STALLED_MS + _alone_ms(
+                workload, setting
+            ):
                 kernel.halt()
             tell(
                 f"{workload.name}, {setting.volunteers} volunteers: {self.settled:,} of "
@@ -172,6 +202,8 @@ class Home(Cluster, Witness):
         self._online[volunteer] = max(self.kernel.now, COMMAND_AT_MS)
         if self.setting.stay_s:
             self.kernel.later(self._draw_ms(volunteer, self.setting.stay_s), self._leave, volunteer)
+        for host in self.network.hosts:
+            self.network.meet(volunteer.number, host)
         if len(self.network.neighbours[0]) < CONNECTIONS_MAX:  # the project's link names it
             self.network.meet(volunteer.number, 0)
         elif self.kernel.now >= self._turnover_at:
@@ -214,34 +246,66 @@ class Home(Cluster, Witness):
         self.offered_ms += self.setting.slots * sum(now - since for since in self._online.values())
         self._online = dict.fromkeys(self._online, now)
 
+    # ---- the sleep ---------------------------------------------------------------------------
+
+    def _sleep(self) -> None:
+        """Stop the publisher's node and cut its connections. It keeps its memory."""
+        self.laptop.wakes_at = self.kernel.now + round(1000 * self.setting.asleep_s)
+        self.network.islands[0] = frozenset({0})
+        self.network.rewire(0)
+        self.kernel.at(self.laptop.wakes_at, self._wake, *self.core_time.totals())
+
+    def _wake(self, busy_before: float, online_before: float) -> None:
+        busy, online = self.core_time.totals()
+        self.busy_asleep = round((busy - busy_before) / max(1e-9, online - online_before), 3)
+        del self.network.islands[0]
+        self.network.rewire(0)
+        self._offer()
+
     # ---- the command -------------------------------------------------------------------------
 
     def _prepare(self) -> None:
         """Prepare the next job on all cores."""
-        if self._parts:
-            cores = self.setting.cores
-            ms = self._parts[0] * self.workload.prepare_us / 1000 / cores
+        if self._left:
+            cores, most = self.setting.cores, self._outlook().part_items
+            rows = part_rows(self.workload, len(self.published), self._left, most)
+            self._left, ms = self._left - rows, rows * self.workload.prepare_us / 1000 / cores
             for core in range(1, cores + 1):
-                self.laptop.cores.add(ms, partial(self._offer, True) if core == cores else None)
+                self.laptop.cores.add(ms, partial(self._offer, rows) if core == cores else None)
 
-    def _offer(self, prepared: bool = False) -> None:
-        """Publish the prepared job as soon as few enough are open, and prepare the next."""
-        self._prepared |= prepared
-        if self._prepared and len(self._unsettled) < terms.OPEN_PARTS:
-            self._prepared = False
-            self._submit(self._parts.pop(0))
+    def _outlook(self) -> Outlook:
+        assert self.laptop.node is not None
+        return outlook(self.laptop.node, self._unsettled)
+
+    def _poll(self) -> None:
+        self._offer()
+        self.kernel.later(OFFER_MS, self._poll)
+
+    def _offer(self, prepared: int = 0) -> None:
+        """Publish the ``prepared`` rows as soon as the task wants a part, and prepare the next."""
+        assert self.laptop.node is not None
+        self._prepared += prepared
+        if not self._prepared or self.kernel.now < self.laptop.wakes_at:
+            return
+        if not all(map(self.laptop.node.book.knows, self._unsettled)):  # its thread is behind
+            self.kernel.later(OFFER_MS // 10, self._offer)
+        elif self._outlook().wants_part:
+            rows, self._prepared = self._prepared, 0
+            self._submit(rows)
             self._prepare()
 
     def _submit(self, rows: int) -> None:
         laptop, world = self.laptop, self.world
         assert laptop.node is not None
         seen, salt = laptop.node.crowd(), self.kernel.random.randbytes(16)
-        snapshot = self._snapshot()
-        known = {one.peer: one.checks for one in snapshot.snapshot.records} if snapshot else {}
+        records = () if self.setting.quorum else laptop.node.standing.listed(Trust().model_class)
+        known = {one.peer: one.checks for one in records}
         checks = tuple(known.get(peer, 0) for peer in sorted(laptop.node.membership.volunteers()))
-        plan = HomeJob(self.workload, self.setting, rows, seen, salt, checks)
+        whole = self.workload.rows if self.published else rows  # the first part awaits no count
+        ending = laptop.node.rate.cores if terms.ends_soon(rows, self._left) else 0
+        plan = HomeJob(self.workload, self.setting, rows, seen, salt, checks, whole, ending)
         passed = [0, *accumulate(earlier.rows for earlier in self.common.jobs.values())]
-        ppm, follows = audit.default_ppm(passed[-1] + rows), next(reversed(self.published), None)
+        ppm, follows = audit.default_ppm(whole), next(reversed(self.published), None)
         verified = signatures.opened(signatures.seal(self._manifest(plan, ppm)), VerifiedManifest)
         job, options = verified.job, plan.options
         self.common.jobs[job], self.published[job] = plan, verified.manifest
@@ -252,6 +316,7 @@ class Home(Cluster, Witness):
         laptop.disk.inputs[job] = dict.fromkeys(range(plan.units), True)
         self._unsettled[job] = set(range(plan.units))
         laptop.tell(ev.ManifestReceived(laptop.peer, verified))
+        laptop.tell(ev.CostsKnown(job, plan.unit_ms, plan.rows_of(0) * self.workload.output_bytes))
         if follows is not None:
             laptop.tell(ev.SeriesContinued(job, follows, audit.relaxes(ppm, *passed[-2:])))
         laptop.tell(ev.RowsKnown(job, plan.layout, options.batch))
@@ -321,9 +386,10 @@ def _scenario(setting: Setting) -> Scenario:
         for n, count in enumerate(counts)
     )
     laptop = MachineKind("laptop", slots=0, numeric_class="0", cores=setting.cores)
+    hosts = [MachineKind("host", slots=0)] if setting.host_mb else []
     low, high = setting.latency_ms
     network = NetworkQuality((low, high), jitter_ms=(high - low) // 10, degree=1)
-    return Scenario(name="home", network=network, machines=(laptop, *volunteers), jobs=())
+    return Scenario(name="home", network=network, machines=(laptop, *volunteers, *hosts), jobs=())
 
 
 def line_limit(workload: Workload, setting: Setting) -> float:
@@ -398,4 +464,8 @@ def result_of(home: Home, process_s: float) -> Result:
         unit_s=max((plan.unit_ms for plan in plans), default=0) / 1000,
         shards=max((plan.shards for plan in plans), default=0),
         process_s=round(process_s, 1),
+        busy_asleep=home.busy_asleep,
+        after_waking_s=None
+        if home.busy_asleep is None
+        else (home.kernel.now - laptop.wakes_at) / 1000,
     )

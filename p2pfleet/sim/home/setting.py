@@ -83,6 +83,8 @@ class Setting(msgspec.Struct, frozen=True, kw_only=True):
         headers: Whether bulk data pays for packet headers; between network namespaces it does not.
         batch: The items in a unit, in place of the product's choice; so is ``shards``.
         quorum: So many votes must agree; without it, votes are weighed as in a task.
+        host_mb: The disk quota of the project's host, whose line has ``host_mbit``; 0 for no host.
+        asleep_s: For how long the publisher sleeps, once, ``awake_s`` after the command.
     """
 
     cores: Cores = 8
@@ -104,6 +106,10 @@ class Setting(msgspec.Struct, frozen=True, kw_only=True):
     batch: Annotated[int, Meta(ge=1, le=65_536)] | None = None
     shards: Annotated[int, Meta(ge=1, le=4_096)] | None = None
     quorum: Annotated[int, Meta(ge=1, le=8)] | None = None
+    host_mb: Annotated[int, Meta(ge=0, le=2**30)] = 0
+    host_mbit: Mbit = 1_000
+    awake_s: Seconds = 7_200
+    asleep_s: Seconds = 0
 
     @property
     def stop(self) -> StopRule:

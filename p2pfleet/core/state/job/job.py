@@ -30,6 +30,7 @@ from p2pfleet.core.state.voting.pruning import prune
 from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import (
+    SNAPSHOT_PEERS_MAX,
     AuthorPosition,
     Certificate,
     Draft,
@@ -51,7 +52,7 @@ from p2pfleet.core.wire.verified import (
 FAILURES_KEPT = 20
 REMOVED = "removed"
 SNAPSHOT_BYTES_MAX = 4 * 2**20
-"""The limit for all trust snapshots of another publisher's job, since all are kept."""
+"""The limit for the pages of one trust snapshot."""
 LONG_AWAY_MS = 3_600_000
 
 
@@ -84,6 +85,7 @@ class Job(msgspec.Struct):
     """An open job.
 
     Attributes:
+        snapshots: The pages of the trust snapshot in use.
         logs: By shard, the index of the stored frames.
         reason: Why this node does not work on the job, or why the job ends early.
         retired: The volunteer's state while this node has left the job.
@@ -109,8 +111,7 @@ class Job(msgspec.Struct):
     relay: Relay = msgspec.field(default_factory=Relay)
     aggregator: ShardAggregator = msgspec.field(default_factory=ShardAggregator)
     logs: dict[int, FrameLog] = {}
-    snapshot: VerifiedSnapshot | None = None
-    snapshot_bytes: int = 0
+    snapshots: list[VerifiedSnapshot] = []
     reason: str = ""
     skipped: str = ""  # as in ``SlotsChanged``
     outbox: Outbox = msgspec.field(default_factory=Outbox)
@@ -150,6 +151,11 @@ class Job(msgspec.Struct):
     @property
     def shards(self) -> Shards:
         return self.participants.shards
+
+    @property
+    def snapshot_bytes(self) -> int:
+        """The size of the trust snapshot in use."""
+        return sum(len(page.sealed.body) for page in self.snapshots)
 
     @property
     def joined(self) -> bool:
@@ -224,19 +230,21 @@ class Job(msgspec.Struct):
             self.weigh(snapshot)
 
     def weigh(self, snapshot: VerifiedSnapshot) -> bool:
-        """Weigh votes by a trust snapshot if it is newer; return whether it was taken."""
+        """Weigh votes by a newer trust snapshot, or a further page; return whether it was taken."""
         body = snapshot.snapshot
         if (
             body.publisher != self.manifest.publisher
             or body.model_class != self.manifest.trust.model_class
-            or body.number <= self.settlement.snapshot_number
+            or body.number < self.settlement.snapshot_number
         ):
             return False
-        size = len(snapshot.sealed.body)
-        if not self.own and self.snapshot_bytes + size > SNAPSHOT_BYTES_MAX:
+        if body.number > self.settlement.snapshot_number:
+            self.snapshots = []
+        elif len(self.snapshots[-1].snapshot.records) < SNAPSHOT_PEERS_MAX:  # that was the last
             return False
-        self.snapshot_bytes += size
-        self.snapshot = snapshot
+        if self.snapshot_bytes >= SNAPSHOT_BYTES_MAX or snapshot in self.snapshots:
+            return False
+        self.snapshots.append(snapshot)
         self.settlement.weigh(snapshot)
         return True
 

@@ -17,7 +17,7 @@ from p2pfleet.core.rules import shards as rule
 from p2pfleet.core.wire.messages import SHARD_ROWS_MAX, Manifest, ShardRow, ShardsSummary
 
 LOOK_MS = 5_000
-DWELL_MS = 30_000
+DWELL_MS, DWELL_MAX_MS = 30_000, 120_000
 HESITATE_MS = 10_000
 STEP_MS = 10_000
 UNHEARD_MS = 60_000
@@ -135,7 +135,7 @@ class Shards(msgspec.Struct):
     @classmethod
     def create(cls, me: PeerId, manifest: Manifest, now: Millis) -> Shards:
         """Return the state for a job that this node has just learned of."""
-        dwell_ms = max(DWELL_MS, manifest.lease_ms)
+        dwell_ms = max(DWELL_MS, min(manifest.lease_ms, DWELL_MAX_MS))
         return cls(me, manifest.salt, manifest.shards, manifest.trust.crowd, now, dwell_ms)
 
     # ---- who serves what ---------------------------------------------------------------------

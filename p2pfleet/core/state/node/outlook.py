@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+from functools import partial
+from itertools import islice
 from typing import NamedTuple
 
 from p2pfleet.core.model.ids import JobId
@@ -24,6 +26,7 @@ OLD_HOST_UNITS = 60_000
 PARTS_A_DISK = 8
 VOTE_BYTES = 2_000
 """The frames and ledger rows of one vote, on disk."""
+SAMPLED_OUTPUTS = 64
 SPARE_BYTES = 2**30
 
 HOST_DISK, OWN_DISK, JOBS, OLD_HOST, NO_HOST = (
@@ -75,21 +78,20 @@ def outlook(node: NodeState, task: Collection[JobId]) -> Outlook:
     reports = [node.parts.reports[host] for host in hosts if host in node.parts.reports]
     if not reports:
         return found._replace(limit=NO_HOST)
+    to_come = partial(_to_come, dict.fromkeys(task, _item_bytes(parts)))
     room = min(
-        one.room_bytes - sum(_to_come(job, one.open.get(job.id)) for job in own) for one in reports
+        one.room_bytes - sum(to_come(job, one.open.get(job.id)) for job in own) for one in reports
     )
-    share = (room + sum(map(_to_come, parts))) // PARTS_A_DISK
-    # A further part has up to twice the rows of the last. It is not made smaller than that.
-    growth = min(2.0, max(1.0, share / _to_come(last)))
-    need = growth * _to_come(last)
-    items = max(1.0, share / _to_come(last)) * last.manifest.units * batch
+    # A further part has up to twice the rows of the last, as far as several such fit the disk.
+    times = max(1.0, (room + sum(map(to_come, parts))) / PARTS_A_DISK / to_come(last))
+    need, items = min(2.0, times) * to_come(last), times * last.manifest.units * batch
     found = found._replace(
         part_items=min(found.part_items, int(items)), lacking_bytes=max(0, -room)
     )
     assumed = max(ASSUMED_CORES, VOLUNTEER_CORES * sum(one.volunteers for one in reports))
     if work_ms >= DAY_MS * max(AHEAD_DAYS * rate.cores, 0 if rate.steady else assumed):
         return found
-    unsettled = (_to_come(job, job.manifest.units - job.settlement.count("settled")) for job in own)
+    unsettled = (to_come(job, job.manifest.units - job.settlement.count("settled")) for job in own)
     if room < need:
         return found._replace(limit=HOST_DISK)
     if node.free_bytes - SPARE_BYTES - sum(unsettled) < need:
@@ -100,7 +102,17 @@ def outlook(node: NodeState, task: Collection[JobId]) -> Outlook:
     return found._replace(wants_part=found.wants_part or last.private is None)
 
 
-def _to_come(job: Job, units: int | None = None) -> int:
+def _item_bytes(parts: list[Job]) -> float:
+    """Return the mean size of an item's output in the latest part with enough results; else 0."""
+    for job in reversed(parts):
+        here = () if job.publisher is None else job.publisher.judge.outputs.here.values()
+        if len(sizes := list(islice(filter(None, here), SAMPLED_OUTPUTS))) == SAMPLED_OUTPUTS:
+            return sum(sizes) / len(sizes) / (job.options.batch or 1)
+    return 0.0
+
+
+def _to_come(item_bytes: Mapping[JobId, float], job: Job, units: int | None = None) -> int:
     """Estimate the bytes of results for ``units`` of a job; by default all, with the inputs."""
-    each = job.settlement.of_newcomers * (job.output_bytes + VOTE_BYTES)
+    output = round(item_bytes.get(job.id, 0) * (job.options.batch or 1)) or job.output_bytes
+    each = job.settlement.of_newcomers * (output + VOTE_BYTES)
     return job.manifest.total_bytes + job.manifest.units * each if units is None else units * each

@@ -134,8 +134,8 @@ class Repair(msgspec.Struct):
             )
             if news and job.joined and (job.takes(shard) or shard in job.logs):
                 effects.extend(job.frame_sync.tell(job, peer, shard, now, whole=False))
-            if job.snapshot is not None and job.snapshot.snapshot.number > theirs.snapshot:
-                effects.append(Send((peer,), Deliver(job.snapshot.sealed)))
+            if job.settlement.snapshot_number > theirs.snapshot:
+                effects.extend(Send((peer,), Deliver(page.sealed)) for page in job.snapshots)
             if shard not in job.logs or not serving:  # a peer that has left wants no frames
                 return effects
             delivery = peer == job.manifest.publisher and job.shards.overdue_ms

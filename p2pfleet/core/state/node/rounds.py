@@ -141,6 +141,10 @@ def _context(job: Job, around: RoundContext, now: Millis) -> Context:
     def checks(peer: PeerId) -> int:
         return around.standing.record(peer, job.manifest.trust.model_class).checks
 
+    def earned(peer: PeerId) -> int:
+        record = around.standing.record(peer, job.manifest.trust.model_class)
+        return record.own >> record.catches
+
     def keeper_away() -> bool:
         return not all(map(around.present, filter(counting, job.custody.table.custodians)))
 
@@ -150,8 +154,9 @@ def _context(job: Job, around: RoundContext, now: Millis) -> Context:
     late = around.deadline_at is not None and now >= around.deadline_at
     sources, crowd = around.sources, len(around.willing)
     return Context(
-        me, now, counting, present, class_of, sources, checks, keeper_away, overdue, late, crowd
-    )
+        me, now, counting, present, class_of, sources, checks, keeper_away, overdue, late, crowd,
+        earned,
+    )  # fmt: skip
 
 
 def _ended_early(job: Job, around: RoundContext, now: Millis, counting: Counts) -> Outcome:

@@ -8,7 +8,7 @@ which peers it works with.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 
 import msgspec
 
@@ -17,18 +17,21 @@ from p2pfleet.core.model.ids import JobId, PeerId
 from p2pfleet.core.model.record import Record
 from p2pfleet.core.rules import reputation as rule
 from p2pfleet.core.wire.messages import SNAPSHOT_PEERS_MAX, PeerChecks
+from p2pfleet.core.wire.verified import VerifiedSnapshot
 
 Key = tuple[str, PeerId]
+SNAPSHOT_PAGES_MAX = 64
 
 
 class ReputationTable(msgspec.Struct):
     """``updates`` are by open job, peer and unit, in order; ``current`` adds them to ``totals``.
 
     Attributes:
-        caught: When each peer was last caught, by the wall clock.
+        caught: When each peer was last caught, by the wall clock; ``catches`` is how often.
         issued: When each open job was published; ``latest_ms`` is the latest of any job.
         visitors: Keys of browser tabs, which a snapshot lists with too few checks for trust.
         version: Grows whenever a gate may have changed.
+        signed: By class, the pages of the latest trust snapshot.
     """
 
     totals: dict[Key, Record] = {}
@@ -37,24 +40,26 @@ class ReputationTable(msgspec.Struct):
     current: dict[Key, Record] = {}
     proved: dict[PeerId, str] = {}
     caught: dict[PeerId, int] = {}
+    catches: dict[PeerId, int] = {}
     issued: dict[JobId, int] = {}
     latest_ms: int = 0
     visitors: dict[PeerId, bool] = {}
     version: int = 0
+    signed: dict[str, list[VerifiedSnapshot]] = {}
 
     def record(self, peer: PeerId, model_class: str | None = None) -> Record:
         """Return a peer's record in one model class, or over all of them."""
-        faults = int(peer in self.proved)
+        faults, catches = int(peer in self.proved), self.catches.get(peer, 0)
         if model_class is not None:
             found = self.current.get((model_class, peer), Record())
-            return msgspec.structs.replace(found, faults=faults)
+            return msgspec.structs.replace(found, faults=faults, catches=catches)
         agreed = contradicted = milli = own = 0
         for (_, other), record in self.current.items():
             if other == peer:
                 agreed += record.agreed
                 contradicted += record.contradicted
                 milli, own = max(milli, record.milli), max(own, record.own)
-        return Record(agreed, contradicted, milli, faults, own)
+        return Record(agreed, contradicted, milli, faults, own, catches)
 
     def peers(self) -> list[PeerId]:
         """Return all peers with a record or a proved fault, sorted."""
@@ -79,7 +84,8 @@ class ReputationTable(msgspec.Struct):
 
     def gate(self, model_class: str, checks: int | None) -> rule.Gate:
         """Return the gate of a job. ``checks`` are those for trust in a task that weighs votes."""
-        records = [(key[1], one) for key, one in self.current.items() if key[0] == model_class]
+        known = {key[1]: one for key, one in self.current.items() if key[0] == model_class}
+        records = (known | {peer: self.record(peer, model_class) for peer in self.catches}).items()
         probation = frozenset(peer for peer, one in records if rule.on_probation(one))
         if checks is None:
             return rule.Gate(probation)
@@ -92,17 +98,25 @@ class ReputationTable(msgspec.Struct):
         self.visitors.update((peer, True) for peer in peers if (model_class, peer) in self.current)
 
     def catch(self, job: JobId, peers: Iterable[PeerId], wall_ms: int) -> tuple[RecordRow, ...]:
-        """Note when ``job`` first caught these peers; return the rows that store it."""
+        """Note when ``job`` first caught these peers; return the rows that store it.
+
+        They lose their checks in every class.
+        """
         name, rows = self.classes[job], []
         for peer in peers:
             if not self._caught_during(job, peer):
                 self.caught[peer] = max(wall_ms, self.latest_ms)  # the clock may have gone back
-                total = self.totals.setdefault((name, peer), Record())
-                rows.append(RecordRow(name, peer, total, self.caught[peer]))
-                for other in sorted(set(self.classes.values())):
-                    if (other, peer) in self.current:
-                        self._refold(other, peer)
+                self.catches[peer] = self.catches.get(peer, 0) + 1
+                for other in sorted({name, *(key[0] for key in self.current if key[1] == peer)}):
+                    total = self.totals.get((other, peer), Record())
+                    self.totals[other, peer] = msgspec.structs.replace(total, milli=0, own=0)
+                    self._refold(other, peer)
+                    rows.append(self._row(other, peer))
         return tuple(rows)
+
+    def _row(self, name: str, peer: PeerId) -> RecordRow:
+        caught = self.caught.get(peer, 0), self.catches.get(peer, 0)
+        return RecordRow(name, peer, self.totals[name, peer], *caught)
 
     def _caught_during(self, job: JobId, peer: PeerId) -> bool:
         return self.caught.get(peer, -1) >= self.issued[job]
@@ -120,6 +134,8 @@ class ReputationTable(msgspec.Struct):
         self.current[row.model_class, row.peer] = row.record
         if row.caught_ms > self.caught.get(row.peer, 0):
             self.caught[row.peer] = row.caught_ms
+        if row.catches > self.catches.get(row.peer, 0):
+            self.catches[row.peer] = row.catches
 
     def open(self, job: JobId, model_class: str, issued_ms: int = 0) -> None:
         """Start collecting the updates of an own job."""
@@ -173,7 +189,7 @@ class ReputationTable(msgspec.Struct):
                 record = self._moved(record, job, peer, updates[peer].values())
                 self.totals[name, peer] = record
                 self._refold(name, peer)
-                rows.append(RecordRow(name, peer, record, self.caught.get(peer, 0)))
+                rows.append(self._row(name, peer))
         self.issued.pop(job, None)
         self.version += 1
         return rows
@@ -193,16 +209,26 @@ class ReputationTable(msgspec.Struct):
         self.proved[peer] = fault
         return True
 
+    def listed(self, model_class: str) -> tuple[PeerChecks, ...]:
+        """Return the records of the latest trust snapshot."""
+        pages = self.signed.get(model_class, ())
+        return tuple(one for page in pages for one in page.snapshot.records)
+
     def snapshot(self, model_class: str) -> tuple[PeerChecks, ...]:
-        """Return the records with the most checks, sorted by key, for a trust snapshot."""
-        most = rule.OWN_CHECKS - 1
+        """Return the records of a trust snapshot: by page, the most checks first, then by key."""
+        most, doubtful = rule.OWN_CHECKS - 1, self.gate(model_class, None).probation
+        doubtful = doubtful.union(self.visitors)
         known = [
-            (min(record.checks, most) if peer in self.visitors else record.checks, peer)
+            PeerChecks(peer, min(record.checks, most if peer in doubtful else 1_000_000))
             for (name, peer), record in self.current.items()
             if name == model_class and record.checks and peer not in self.proved
         ]
-        best = sorted(known, key=lambda each: (-each[0], each[1]))[:SNAPSHOT_PEERS_MAX]
-        return tuple(
-            PeerChecks(peer, min(checks, 1_000_000))
-            for checks, peer in sorted(best, key=lambda each: each[1])
-        )
+        known.sort(key=lambda one: (-one.checks, one.peer))
+        pages = pages_of(known)[:SNAPSHOT_PAGES_MAX]
+        return tuple(one for page in pages for one in sorted(page, key=lambda each: each.peer))
+
+
+def pages_of(records: Sequence[PeerChecks]) -> list[tuple[PeerChecks, ...]]:
+    """Cut records into the pages of a snapshot. Without any, there is one empty page."""
+    starts = range(0, len(records) or 1, SNAPSHOT_PEERS_MAX)
+    return [tuple(records[at : at + SNAPSHOT_PEERS_MAX]) for at in starts]

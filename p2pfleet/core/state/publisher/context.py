@@ -21,6 +21,7 @@ class Context(msgspec.Struct, frozen=True):
         undelivered: Returns the certified units whose output is overdue.
         late: Whether the job's deadline has passed.
         volunteers: How many volunteers are connected.
+        earned: The publisher's own checks of a peer, halved for each time that it was caught.
     """
 
     me: PeerId
@@ -34,6 +35,7 @@ class Context(msgspec.Struct, frozen=True):
     undelivered: Callable[[], Iterable[int]] = tuple
     late: bool = False
     volunteers: int = 0
+    earned: Callable[[PeerId], int] = lambda peer: 0
 
     def is_foreign(self, peer: PeerId) -> bool:
         """Whether a peer declares another numeric class than this node's."""

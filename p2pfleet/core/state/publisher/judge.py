@@ -22,6 +22,7 @@ from p2pfleet.core.effects import CheckItems, Effect, Execute, ReputationUpdate,
 from p2pfleet.core.events import CommitmentsChecked
 from p2pfleet.core.model.ids import Digest, Millis
 from p2pfleet.core.model.job import RunOptions
+from p2pfleet.core.rules import audit as plan
 from p2pfleet.core.rules.reputation import DIFFERED
 from p2pfleet.core.state.publisher import verdicts
 from p2pfleet.core.state.publisher.context import Context
@@ -51,6 +52,18 @@ class Judge(JudgeState):
     def create(cls, sampling_secret: bytes, manifest: Manifest) -> Judge:
         """Return the judge of a job in which nothing has happened yet."""
         return cls(Settling(sampling_secret, Lots(manifest.trust.audit_ppm, manifest.units)))
+
+    def is_behind(self, unit_ms: int) -> bool:
+        """Whether audits or second executions pile up, where a unit takes ``unit_ms``."""
+        slots, repeats = self.executions.slots, len(self.repeats.queue) + len(self.repeats.running)
+        lots = self.settling.lots
+        if len(self.settling.drawn) >= AUDITS_A_SLOT * slots:
+            audits = (
+                len(lots.waiting) * lots.largest // plan.block_units(lots.audit_ppm, lots.level)
+            )
+            if (audits + len(lots.drawn)) * unit_ms // lots.largest > plan.AUDITS_MS * slots:
+                return True
+        return plan.is_behind(repeats, unit_ms, slots)
 
     # ---- events ------------------------------------------------------------------------------
 
@@ -190,8 +203,7 @@ class Judge(JudgeState):
         """Queue a unit that is outside the sample for a second execution, if it needs one."""
         if number in self.settling.listed or number in self.executions.unable or self.tries(number):
             return False
-        secret, slots = self.settling.sampling_secret, self.executions.slots
-        return self.repeats.consider(settlement, number, context, secret, slots)
+        return self.repeats.consider(settlement, number, context, self.settling.sampling_secret)
 
     def _doubt(self, settlement: Settlement, number: int, context: Context) -> Doubt:
         unit = settlement.units[number]
@@ -254,7 +266,8 @@ class Judge(JudgeState):
         """Start the executions that are due, and settle the lot if its sample has passed."""
         disputes, effects = self.disputes, []
         self._execute_doubted(settlement, context)
-        for number in self.repeats.start(settlement, context, self.executions.slots):
+        secret = self.settling.sampling_secret
+        for number in self.repeats.start(settlement, context, secret, self.executions.slots):
             self.executions.start(number)
         due = self.items.due(context.now)
         if not disputes.pending:

@@ -22,30 +22,37 @@ class Repeats(msgspec.Struct):
         queue: The units that wait; ``True`` for one that was drawn at random.
         running: Those that are being executed or compared.
         vetted: How many were started for voters without trust.
+        behind: Whether the publisher cannot keep up. It then drops some that were drawn before.
     """
 
     queue: dict[int, bool] = {}
     running: dict[int, bool] = {}
     vetted: int = 0
+    behind: bool = False
 
     def __contains__(self, number: int) -> bool:
         return number in self.queue or number in self.running
 
     def consider(
-        self, settlement: Settlement, number: int, context: Context, secret: bytes, slots: int
+        self, settlement: Settlement, number: int, context: Context, secret: bytes
     ) -> bool:
         """Queue a unit if it is drawn or tests a voter without trust; return whether it is."""
-        drawn = self._is_drawn(settlement, number, secret, slots)
+        drawn = self._is_drawn(settlement, number, context, secret)
         if drawn or self._vets(settlement, number, context):
             self.queue[number] = drawn
         return number in self.queue
 
-    def start(self, settlement: Settlement, context: Context, slots: int) -> list[int]:
+    def start(
+        self, settlement: Settlement, context: Context, secret: bytes, slots: int
+    ) -> list[int]:
         """Return the units to execute now. Those that no longer need it are reviewed again."""
         started = []
         while self.queue and len(self.running) < slots:
             number = next(iter(self.queue))
             drawn = self.queue.pop(number) and settlement.units[number].state == "certified"
+            drawn = drawn and (
+                not self.behind or self._is_drawn(settlement, number, context, secret)
+            )
             if drawn or self._vets(settlement, number, context):
                 self.vetted += not drawn
                 self.running[number] = True
@@ -54,12 +61,15 @@ class Repeats(msgspec.Struct):
                 settlement.touched[number] = True
         return started
 
-    def _is_drawn(self, settlement: Settlement, number: int, secret: bytes, slots: int) -> bool:
+    def _is_drawn(
+        self, settlement: Settlement, number: int, context: Context, secret: bytes
+    ) -> bool:
         certificate = settlement.units[number].certificate
         if certificate is None or len(certificate.votes) > 1 or not settlement.vets_voters:
             return False
         ticket = sha256(b"repeat" + secret + settlement.job + number.to_bytes(8, "big"))
-        return int.from_bytes(ticket, "big") % 100 < plan.repeated_percent(len(self.queue), slots)
+        checks = min(map(context.earned, settlement.units[number].voters_for), default=0)
+        return int.from_bytes(ticket, "big") % plan.MILLION < plan.repeated_ppm(checks, self.behind)
 
     def _vets(self, settlement: Settlement, number: int, context: Context) -> bool:
         """Whether a unit has a voter on probation, or a newcomer that nobody seconds."""

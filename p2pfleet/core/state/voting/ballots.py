@@ -15,12 +15,14 @@ def counted(settlement: Settlement, number: int, now: Millis, counts: Counts) ->
     """Return the ballots on a unit that count now."""
     unit = settlement.units[number]
     found: list[rule.Ballot] = []
-    endorsed, opened = unit.endorsed, unit.opened
+    endorsed, opened, pages = unit.endorsed, unit.opened, settlement.pages
     for peer in sorted(unit.votes):
         if not counts(peer):
             continue
         votes = unit.votes[peer]
         checks = settlement.weights.get(peer, 0)
+        if pages and pages.get(peer, settlement.snapshot) != settlement.page_for(number):
+            checks = 0
         answer = votes[0].digest
         for vote in votes:
             if vote.digest != answer:

@@ -150,7 +150,7 @@ def _certificate(
         job=settlement.job,
         unit=number,
         digest=winner.digest,
-        snapshot=settlement.snapshot,
+        snapshot=settlement.page_for(number),
         votes=tuple([ballot.ref for ballot in winner.votes]),
         against=tuple([ballot.ref for ballot in winner.against]),
         audit=audit,

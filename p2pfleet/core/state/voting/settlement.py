@@ -97,6 +97,7 @@ class Settlement(msgspec.Struct):
     - ``touched``: units changed since the node's last round.
     - ``dirty``: units that may have gained a surplus claimant (``all_dirty``: any unit).
     - ``weights``: the snapshot's checks. ``typical``: their median, assumed for the next voter.
+    - ``snapshot``: the hash of its first page. ``pages``: that of each peer on a further one.
     - ``trusting``: whether a snapshot weighs votes. Never under a fixed quorum, whose volunteers do
       not have the snapshot and must still agree with the publisher.
     - ``at_first``: the replicas that an unanswered unit needs; ``of_newcomers``: with no snapshot.
@@ -131,6 +132,7 @@ class Settlement(msgspec.Struct):
     weights: dict[PeerId, int] = {}
     snapshot: Digest | None = None
     snapshot_number: int = -1
+    pages: dict[PeerId, Digest] = {}
     votes: int = 0
     stuck: dict[int, str] = {}
     begun: dict[int, bool] = {}
@@ -245,6 +247,13 @@ class Settlement(msgspec.Struct):
     def checks(self, peer: PeerId) -> int:
         """Return a peer's checks in the trust snapshot; 0 for a newcomer."""
         return self.weights.get(peer, 0)
+
+    def page_for(self, number: int) -> Digest | None:
+        """Return the page that weighs a unit: its best voter's, as a certificate names only one."""
+        voters = sorted(self.units[number].votes.keys() - self.excluded) if self.pages else ()
+        if not voters:
+            return self.snapshot
+        return self.pages.get(max(voters, key=self.checks), self.snapshot)
 
     def suffices(self, peer: PeerId) -> bool:
         """Whether a peer's record lets its vote certify a unit alone."""
@@ -488,10 +497,14 @@ class Settlement(msgspec.Struct):
             self.enter(number, "failed", None, reason, outcome)
 
     def weigh(self, snapshot: VerifiedSnapshot) -> None:
-        """Weigh votes by this trust snapshot from now on."""
-        self.snapshot = snapshot.hash
-        self.snapshot_number = snapshot.snapshot.number
-        self.weights = {each.peer: each.checks for each in snapshot.snapshot.records}
+        """Weigh votes by this trust snapshot from now on, or by this further page too."""
+        listed = {each.peer: each.checks for each in snapshot.snapshot.records}
+        if snapshot.snapshot.number == self.snapshot_number:
+            self.pages.update(dict.fromkeys(listed, snapshot.hash))
+            self.weights.update(listed)
+        else:
+            self.snapshot, self.snapshot_number = snapshot.hash, snapshot.snapshot.number
+            self.weights, self.pages = listed, {}
         checks = sorted(self.weights.values())
         self.typical = checks[len(checks) // 2] if checks else 0
         stop = self.manifest.stop

@@ -9,13 +9,11 @@ from __future__ import annotations
 from typing import Final
 
 from p2pfleet.core.errors import option
-from p2pfleet.core.rules.terms import Load
+from p2pfleet.core.rules.terms import LEAST_PROMPTS, Load
 from p2pfleet.jobs.submit.batching import LARGE_JOB, Audience, batch_size
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.submit.submission import stop_of
 
-LEAST_BATCH: Final = 4
-"""Smaller batches save too little to exclude older volunteers that join later."""
 PROMPT_UNIT_US: Final = 9_000
 """The CPU time that the publisher's single-threaded node spends on a unit of a generation job."""
 VOLUNTEER_SLOTS: Final = 4
@@ -25,7 +23,7 @@ def prompts_per_batch(request: SubmitRequest, load: Load, audience: Audience) ->
     """Return the size as :func:`batch_size` does, or 1 where batches of prompts do not pay."""
     volunteers = audience.current + audience.older
     size, note = batch_size(request, load, audience._replace(current=volunteers, older=0))
-    if request.batch is None and size < LEAST_BATCH:
+    if request.batch is None and size < LEAST_PROMPTS:
         return 1, ""
     if request.batch is not None or not audience.older:
         return size, note

@@ -16,7 +16,7 @@ from p2pfleet.adapters.sandbox.inside.generation.mask_format import CHOICES_MAX
 from p2pfleet.adapters.sandbox.inside.generation.sampling import SKETCH_COLUMNS
 from p2pfleet.core.errors import Malformed, P2pfleetError, option, usage_error
 from p2pfleet.core.model.comparison import OutputTolerance, Tolerance
-from p2pfleet.core.model.decoding import DRAFT_TOKENS_MAX, Decoding, prompts_that_fit
+from p2pfleet.core.model.decoding import DRAFT_TOKENS_MAX, Decoding
 from p2pfleet.core.model.job import Exact, RunOptions
 from p2pfleet.core.model.needs import MASKS, UNIT_DECODING
 from p2pfleet.core.model.rows import RowLayout
@@ -29,7 +29,7 @@ from p2pfleet.jobs.submit.generation.timing import Pace, trial_tokens, usual_row
 from p2pfleet.jobs.submit.items import Sample, Samples
 from p2pfleet.jobs.submit.limits import CPU, Usage, shortfall
 from p2pfleet.jobs.submit.pinning import same_class
-from p2pfleet.jobs.submit.request import SubmitRequest
+from p2pfleet.jobs.submit.request import Series, SubmitRequest
 from p2pfleet.jobs.submit.ringers import Ringers
 from p2pfleet.jobs.submit.submission import audit_ppm, check_bounds, limits_of
 from p2pfleet.jobs.submit.trial import Trial, explained
@@ -248,7 +248,8 @@ class GenerationTrial(Trial):
 
     def batch_size(self, load: Load, audience: Audience) -> tuple[int, str]:
         """Return the number of prompts in a unit, and a note or an empty string."""
-        load = load._replace(most_items=prompts_that_fit(self.prompts.longest_answer))
+        series = self._request.series or Series(0)
+        load = load.of_prompts(self.prompts.longest_answer, series.computed, series.ending_cores)
         return prompts_per_batch(self._request, load, audience)
 
     async def _together(self, bundles: list[bytes]) -> dict[int, bytes]:

@@ -16,9 +16,12 @@ from p2pfleet.core.state.node.open_queue import AT_ONCE, DISTANT
 from p2pfleet.core.state.node.parts import EARLIER_PARTS, FINISHED
 from p2pfleet.core.state.node.rounds import counts, deferred_round, publisher_round, volunteer_round
 from p2pfleet.core.state.node.state import NodeState
+from p2pfleet.core.state.peers.reputation import pages_of
 from p2pfleet.core.wire.messages import Closure, Snapshot
 
 SNAPSHOT_EVERY_MS = 2_000
+SNAPSHOT_MS_A_PEER = 100
+"""Keeps snapshots below 400 bytes a second, whatever their size."""
 CATCH_UP_MS = 60_000
 ENOUGH_VOLUNTEERS = "volunteers that are connected to its publisher go first"
 
@@ -60,6 +63,7 @@ def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
         share.waits = bool(share.cores) and any(_goes_first(o, job) for o in node.jobs.values())
         share.waits |= _is_catching_up(node, job, now)
         share.followed = any(_continues(other, job) for other in node.jobs.values())
+        job.publisher.judge.repeats.behind = _is_behind(node)
         filled = share.fills_cores(job.settlement)
         effects = enforce_bans(node, job, now) + publisher_round(job, around, now)
         if filled and not share.fills_cores(job.settlement):  # the next job takes the cores
@@ -125,6 +129,15 @@ def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     return volunteer_round(job, around, now)
 
 
+def _is_behind(node: NodeState) -> bool:
+    """Whether the publisher's checks cannot keep up with the results of its jobs."""
+    return not node.parts.finished.isdisjoint(node.parts.deferred) or any(
+        job.publisher.judge.is_behind(job.unit_ms)
+        for job in node.jobs.values()
+        if job.publisher is not None and not job.deferred
+    )
+
+
 def _is_catching_up(node: NodeState, job: Job, now: Millis) -> bool:
     """Whether the votes of a finished part are arriving, so that its units only look untouched."""
     return job.id in node.parts.finished and now - job.settlement.active_at < CATCH_UP_MS
@@ -174,17 +187,20 @@ def sign_snapshot(node: NodeState, model_class: str, now: Millis) -> list[Effect
     known = node.snapshots.get(model_class)
     records = node.standing.snapshot(model_class)
     node.snapshot_at.pop(model_class, None)
-    if records == (() if known is None else known.snapshot.records):
+    if records == node.standing.listed(model_class):
         return []
     wall = node.wall_ms(now)
     number = wall if known is None else max(wall, known.snapshot.number + 1)
-    return [Sign(Snapshot(node.network, node.me, model_class, number, wall, records))]
+    return [
+        Sign(Snapshot(node.network, node.me, model_class, number, wall, page))
+        for page in pages_of(records)
+    ]
 
 
 def _changes_trust(node: NodeState, model_class: str) -> bool:
     """Whether a new snapshot matters. In tasks, further checks of trusted voters do not.
 
-    Volunteers take only ``SNAPSHOT_BYTES_MAX`` of snapshots for a job, however long it runs.
+    Volunteers up to release 0.5.0 take only 4 MiB of snapshots for a job, however long it runs.
     """
     jobs = [job for job in node.jobs_of(node.me) if isinstance(job.manifest.stop, Confidence)]
     needed = [trusted_checks(j.manifest.stop) if j.settlement.vets_voters else 0 for j in jobs]
@@ -193,7 +209,7 @@ def _changes_trust(node: NodeState, model_class: str) -> bool:
         return True
     before, after = (
         {one.peer: min(one.checks, max(needed)) for one in records}
-        for records in (known.snapshot.records, node.standing.snapshot(model_class))
+        for records in (node.standing.listed(model_class), node.standing.snapshot(model_class))
     )
     return before != after
 
@@ -207,5 +223,6 @@ def snapshot_due(node: NodeState, job: Job, now: Millis) -> list[Effect]:
             return sign_snapshot(node, name, now)
         del node.snapshot_at[name]
     if at is None and isinstance(job.manifest.stop, Confidence) and job.settlement.begun:
-        node.snapshot_at[name] = Millis(now + SNAPSHOT_EVERY_MS)
+        pause_ms = SNAPSHOT_MS_A_PEER * len(job.settlement.weights)
+        node.snapshot_at[name] = Millis(now + max(SNAPSHOT_EVERY_MS, pause_ms))
     return []

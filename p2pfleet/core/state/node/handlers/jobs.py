@@ -20,6 +20,7 @@ from p2pfleet.core.effects import (
 )
 from p2pfleet.core.errors import Accept, Ignore, Reject
 from p2pfleet.core.model.ids import JobId, Millis, PeerId
+from p2pfleet.core.model.job import Confidence
 from p2pfleet.core.rules import claims, custody, sortition
 from p2pfleet.core.rules.admission import judge_closure, judge_manifest
 from p2pfleet.core.state.job import archiving
@@ -95,10 +96,10 @@ def on_manifest(node: NodeState, event: ev.ManifestReceived, now: Millis) -> lis
     if own:
         node.directory.changed(now)
         effects.append(Gossip(sealed.sealed))
-        snapshot = node.snapshots.get(sealed.manifest.trust.model_class)
+        pages = node.standing.signed.get(sealed.manifest.trust.model_class, ())
         # A running job may have replaced the manifest's snapshot while this one was prepared.
-        if snapshot is not None and sealed.manifest.trust.snapshot is not None:
-            effects.extend(weigh(node, job, snapshot, now))
+        for page in pages if isinstance(sealed.manifest.stop, Confidence) else ():
+            effects.extend(weigh(node, job, page, now))
         node.announce_later(now)
         effects.extend(node.broadcast(Deliver(sealed.sealed)))
         effects.extend(job.frame_sync.introduce(job, node.membership.present(), now))

@@ -33,7 +33,10 @@ def on_snapshot(node: NodeState, event: ev.SnapshotReceived, now: Millis) -> lis
     if not isinstance(verdict, Accept):
         return [Report(source, verdict)]
     if own:
-        node.snapshots[snapshot.snapshot.model_class] = snapshot
+        name, number = snapshot.snapshot.model_class, snapshot.snapshot.number
+        same = [one for one in node.standing.signed.get(name, ()) if one.snapshot.number == number]
+        node.standing.signed[name] = [*same, snapshot]
+        node.snapshots[name] = node.standing.signed[name][0]
     effects: list[Effect] = []
     for job in node.jobs.values():
         # A job that is not open yet takes no disk; its first summary brings the snapshot.
@@ -45,9 +48,12 @@ def on_snapshot(node: NodeState, event: ev.SnapshotReceived, now: Millis) -> lis
 def weigh(node: NodeState, job: Job, snapshot: VerifiedSnapshot, now: Millis) -> list[Effect]:
     if not job.weigh(snapshot):
         return []
-    effects: list[Effect] = [SaveSnapshot(job.id, snapshot.sealed)]
+    # Only the publisher's certificates are ever verified, so others need no earlier snapshot.
+    unused = not job.own or (job.deferred and not job.settlement.units)
+    replaces = unused and len(job.snapshots) == 1
+    effects: list[Effect] = [SaveSnapshot(job.id, snapshot.sealed, replaces)]
     others = job.participants.others(node.membership.present())
-    if job.publisher is not None and others:
+    if job.publisher is not None and others and not job.deferred:
         effects.append(Send(others, Deliver(snapshot.sealed)))
     outcome = decision.weighed(job.settlement, now, counts(job, node.standing))
     return [*effects, *rows(job, outcome), *advance(node, job, now)]
