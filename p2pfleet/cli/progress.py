@@ -9,6 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from p2pfleet.cli.output import Output, duration
+from p2pfleet.jobs.parts.host_room import LIMITS
 from p2pfleet.jobs.results.row_text import ROW, RowCount, counted, expected_units
 from p2pfleet.jobs.results.throughput import Throughput
 from p2pfleet.jobs.submit.no_volunteer_timeout import (
@@ -123,6 +124,7 @@ class JobProgress:
             "some have failed" if job["failed"] and not job.get("withdrawn") else "",
             f"about {duration(max(1, left))} left" if left is not None and done < total else "",
             "checking the results" if done == total else "",
+            _ahead(job) if done < total else "",
         )
 
     def _unit_facts(self, job: JobView, done: int, now: float) -> str:
@@ -154,6 +156,23 @@ def _blocked(job: JobView) -> str:
     if not found or found["able"] >= found["needed"]:
         return ""
     return f"{'too few volunteers' if _here(job) else 'waiting'} ({found['summary']})"
+
+
+def _ahead(job: JobView) -> str:
+    """In a project with a host, say for how long the work lasts if this machine sleeps."""
+    found, custody = job.get("outlook"), job.get("custody")
+    if not (found and custody and custody.get("hosts") and "parts" in job):
+        return ""
+    limit = LIMITS.get(found["limit"], "") if job["preparing"] else ""
+    if found["work_s"] is not None:
+        text = f"volunteers have work for about {duration(max(1, found['work_s']))}"
+    elif job["prepared"]:
+        text = "all rows are published"
+    else:
+        text = f"{job['rows']['total']:,} rows are published" if job["rows"] else "publishing"
+    if not custody.get("hosted"):
+        text += ", but the host does not have all inputs yet"
+    return text + (limit and f" ({limit})")
 
 
 def _here(job: JobView) -> str:

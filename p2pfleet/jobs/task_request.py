@@ -112,9 +112,10 @@ def start_task(
     reusable = EarlierRows(run, folders if request.resume else (), output)
     parts = Preparation(request, source.items, folder, progress, source.state.changes, reusable)
     searched = [data_dir, *(one.path for one in folders)]
-    dates = partial(nearest_mark, searched, origin.paths)
+    dates, keyless = partial(nearest_mark, searched, origin.paths), False
 
     def plan(name: str, model: ModelKey, rows: TaskInput, mark: str) -> Reuse:
+        nonlocal keyless
         name, parts.model = request.name or name, model
         parts.origin = replace(origin, model=parts.model.digest, mark=mark, any_limit=True)
         again, asked = parts.passes > 1, replace(parts.request, name=name)
@@ -124,6 +125,7 @@ def start_task(
             and request.resume
             and earlier.may_resume_keyless(name, parts.source, parts.origin)
         ):
+            keyless = True  # only parts of the same sizes resume it
             return Reuse()
         once = request.max_wrong is None  # one wrong result could otherwise spoil many rows
         if not (again or elsewhere or (request.resume and earlier.has_model(model.digest))):
@@ -141,6 +143,7 @@ def start_task(
 
     def build(count: Callable[[int], None], ready: Callable[[PreparedTask], None]) -> PreparedTask:
         units = DETACHED_PART_UNITS if detached else 0
+        cuts = Cuts(may_cut, ready, units, lambda: 0 if keyless else parts.part_items)
         into = folder if parts.passes == 1 else folder / f"pass-{parts.passes}"
         with os_errors_explained(into):
             into.mkdir(exist_ok=True)
@@ -149,7 +152,7 @@ def start_task(
                 task, found, source.items, into, count, unfinished=unfinished, sheet=source.sheet,
                 header=source.header, limit=source.limit, state=source.state,
                 sample=dry_run and not _counts_all_rows(request),
-                cuts=Cuts(may_cut, ready, units) if in_parts(request) and not dry_run else None,
+                cuts=cuts if in_parts(request) and not dry_run else None,
                 plan=None if dry_run else plan, link=partial(link_equal, data_dir / "packs"),
                 marks=dates if request.resume and not dry_run else None,
             )  # fmt: skip

@@ -21,6 +21,7 @@ from p2pfleet.core.model.ids import Digest, JobId, Millis
 from p2pfleet.core.model.job import BlobRef, Limits, PrivateTable
 from p2pfleet.core.rules.jobs_record import jobs_key
 from p2pfleet.core.state.job.job import FAILURES_KEPT, REMOVED, Ended
+from p2pfleet.core.state.node.outlook import outlook
 from p2pfleet.core.state.node.survey import JobNeeds
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.jobs.parts.exporter import ResultsExporter
@@ -75,6 +76,7 @@ from p2pfleet.runtime.replies.jobs import (
     CustodyView,
     Estimate,
     JobView,
+    OutlookView,
     Removal,
     SubmitReply,
     WrittenResults,
@@ -140,6 +142,7 @@ class JobService:
             groups=self._groups, submitter=self.submitter, outcomes=self.outcomes, packs=self.packs,
             manifest_of=self._own_manifest, folder_option=folder_option(self.config.data_dir),
             active=lambda: [job.id for job in self._node.jobs.values() if job.own], copies=copies,
+            fleet_cores=lambda: self._node.rate.cores,
         )  # fmt: skip
         self._exporter = ResultsExporter(
             config=self.config, driver=self.driver, store=self.store, packs=self.packs,
@@ -296,6 +299,11 @@ class JobService:
                 await self.driver.submit(ev.PublisherLeaving(part, self._node.me))
         await self._groups.refresh(job)
         view = self._groups.view(job)
+        if view["own"] and view["state"] == "active":
+            needed = [one["job"] for one in view.get("parts", ()) if one.get("used") != 0]
+            needed = needed if "parts" in view else [one.hex() for one in self._groups.parts(job)]
+            found = outlook(self._node, {JobId(bytes.fromhex(one)) for one in needed})
+            view["outlook"] = cast("OutlookView", found._asdict())
         if not await self.driver.durable_unless_stalled():
             stored = (self.store.job(member.id) for member in self._groups.group(job).members)
             if any(one and one.state == "active" for one in stored):  # its end may not be durable

@@ -7,17 +7,34 @@ owner is shown the reason. Data that a retry could still save is not discarded.
 from __future__ import annotations
 
 import logging
+import shutil
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final
 
 import trio
 
 from p2pfleet.core.errors import DiskTrouble, P2pfleetError
-from p2pfleet.core.events import DiskChanged, Event
+from p2pfleet.core.events import DiskChanged, DiskMeasured, Event
+from p2pfleet.durable_file import MIN_FREE_BYTES
 
 log = logging.getLogger(__name__)
 
 LOOK_EVERY_S: Final = 3.0
+MEASURE_EVERY_S: Final = 10.0
+STEP_BYTES: Final = 2**24
+
+
+async def watch_space(folder: Path, tell: Callable[[Event], Awaitable[None]]) -> None:
+    """Tell the core the free space of the file system when it has changed, until cancelled."""
+    told = -STEP_BYTES
+    while True:
+        with suppress(OSError):
+            usage = await trio.to_thread.run_sync(shutil.disk_usage, folder)
+            if usage.total and abs(usage.free - told) >= STEP_BYTES:  # some network drives say 0
+                await tell(DiskMeasured(max(0, (told := usage.free) - MIN_FREE_BYTES)))
+        await trio.sleep(MEASURE_EVERY_S)
 
 
 class DiskWatch:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import time
 
 from p2pfleet.cli.output import CommandFailed, Output, duration
-from p2pfleet.core.errors import ExitCode
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.jobs.parts.host_room import check_results_fit
 from p2pfleet.jobs.results.throughput import Throughput
 from p2pfleet.jobs.submit.no_volunteer_timeout import NO_HOST, is_over, upload_summary
 from p2pfleet.runtime.replies.jobs import CustodyView, DelegateView, JobView
@@ -79,6 +80,12 @@ class CustodyWait:
         entrusted = delegate is None or delegate["answer"] == "kept"
         kept = custody["blobs"] and custody["kept"] == custody["blobs"] and custody["recorded"]
         if kept and entrusted:
+            try:
+                check_results_fit(job)
+            except P2pfleetError as error:
+                raise CommandFailed(
+                    error.message, error.suggestion, ExitCode.UNKEPT, {"job": job}
+                ) from error
             prepared, self._better_at = job.get("prepared", True), time.monotonic()
             self._show(custody, None, prepared, "" if prepared else "preparing more")
             return prepared

@@ -10,7 +10,10 @@ Here ``units`` are what the user counts: rows in a task or a table, and otherwis
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from math import isqrt
+
+from p2pfleet.core.rules.reputation import OWN_CHECKS
 
 MILLION = 1_000_000
 BLOCK_MIN = 10
@@ -119,6 +122,15 @@ def vetted_units(units: int) -> int:
 def newcomer_checks(rows: int) -> int:
     """Return how many single rows a task executes at most, so that its voters earn trust."""
     return max(_qualifying(rows), min(VETTED_MIN, rows // 4))
+
+
+def newcomers_queue(checks: Iterable[int], slots: int) -> int:
+    """Return behind how many checks a busy publisher queues one for voters with these ``checks``.
+
+    A first check makes a vote count, and the last one halves a volunteer's work. So those go ahead.
+    """
+    worth = sum(min(one or OWN_CHECKS, OWN_CHECKS) for one in checks)
+    return 1 + slots * (worth + 2) // OWN_CHECKS
 
 
 def least_level(audit_ppm: int, earlier_block: int) -> int:

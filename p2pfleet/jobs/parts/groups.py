@@ -336,6 +336,10 @@ class JobGroups:
         if job in self.records and self.view(job)["state"] != "completed":
             await self.records.keep(replace(self.records[job], cancelled=True))
         deadline = trio.current_time() + (LAST_AUDITS_S if job in self.records else 0)
+        for one in reversed(self.own_members(job)):  # or volunteers would go on with these
+            view = self._outcomes.view(one)
+            if view["state"] == "active" and not view["certified"]:
+                await self.cancel_job(one)
         for one in self.own_members(job):
             with trio.move_on_at(deadline):
                 await self._audits_caught_up(one)

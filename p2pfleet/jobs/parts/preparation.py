@@ -21,8 +21,8 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.core.model.notes import Note
 from p2pfleet.core.rules.terms import OPEN_PARTS
-from p2pfleet.core.state.node.job_registry import JOBS_A_PUBLISHER
 from p2pfleet.jobs.parts.earlier_rows import EarlierRows
+from p2pfleet.jobs.parts.host_room import check_further_part
 from p2pfleet.jobs.parts.messages import SUBMIT_PART, PartInfo
 from p2pfleet.jobs.submit.keywords import with_files
 from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
@@ -77,6 +77,7 @@ class Preparation:
         first: The first part, once it is ready; see :meth:`when_ready`.
         origin: What was asked for. The thread sets it, and ``model``, before its first row.
         read: The number of rows that the thread has read.
+        part_items: The most items in a further part, if the project's host limits them.
         submitted: The last part was published.
         passes: How often reading the input has begun.
     """
@@ -94,7 +95,7 @@ class Preparation:
         self.request, self.source, self._preparer = request, _signature(source), folder / "lock"
         self._ready = queue.SimpleQueue[PreparedTask | BaseException | None]()
         self._taken, self._stopping = threading.Semaphore(0), False
-        self.read, self.submitted = 0, False
+        self.read, self.part_items, self.submitted = 0, 0, False
         self._told: set[str] = set()
         self.passes, self._changes, self._reused = 0, changes, 0
         self._held = ExitStack()
@@ -292,7 +293,8 @@ class Preparation:
             while not part.last:
                 ready = await trio.to_thread.run_sync(self._next, trio.from_thread.check_cancelled)
                 assert ready is not None
-                if ready.keys and not await _has_room(link, task, detached):
+                items = ready.units - part.units
+                if ready.keys and not await self._has_room(link, task, items, detached):
                     return
                 self._taken.release()
                 part, number = ready, number + 1
@@ -309,27 +311,25 @@ class Preparation:
             )
             raise
 
+    async def _has_room(self, link: Link, task: str, items: int, detached: bool) -> bool:
+        """Wait until a part of ``items`` may be published; ``False`` if the task has ended."""
+        while not is_over(view := await JOB.call(link, job=task)):
+            if detached:
+                check_further_part(view, items)
+                return True
+            if (found := view.get("outlook")) is not None:
+                self.part_items = found["part_items"] or self.part_items
+                if found["wants_part"]:
+                    return True
+            elif sum(part["state"] == "active" for part in view["parts"]) < OPEN_PARTS:
+                return True  # the node still runs an earlier release
+            await trio.sleep(ROOM_POLL_S)
+        return False
+
     def _new(self, *texts: str) -> list[str]:
         new = [text for text in texts if text not in self._told]
         self._told.update(new)
         return new
-
-
-async def _has_room(link: Link, task: str, detached: bool) -> bool:
-    """Wait until a further part may be published; return ``False`` if the task has ended."""
-    while not is_over(view := await JOB.call(link, job=task)):
-        if detached:
-            if sum(part["state"] == "active" for part in view["parts"]) < JOBS_A_PUBLISHER:
-                return True
-            raise P2pfleetError(
-                f"a detached task can have {JOBS_A_PUBLISHER} open parts, and this one needs more.",
-                "Run it without --detach.",
-            )
-        needed = (part for part in view["parts"] if part.get("used") != 0)
-        if sum(part["state"] == "active" for part in needed) < OPEN_PARTS:
-            return True
-        await trio.sleep(ROOM_POLL_S)
-    return False
 
 
 def _signature(source: object) -> str:

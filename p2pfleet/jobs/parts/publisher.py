@@ -19,6 +19,7 @@ from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import JobId, cid_from_sha256
 from p2pfleet.core.model.notes import OTHER_JOB, STOPPED_JOB, Note
 from p2pfleet.core.model.rows import NO_ROWS, RowLayout
+from p2pfleet.core.rules.terms import ends_soon
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.tables import decode_table
 from p2pfleet.jobs.group import first_job
@@ -60,6 +61,7 @@ class TaskPublisher:
         manifest_of: Returns the manifest of a stored job of this identity in this network.
         active: Returns the own jobs that are not over.
         folder_option: What a command needs to select this data folder.
+        fleet_cores: Returns the rate at which the own jobs are computed; 0 if it is unknown.
     """
 
     groups: JobGroups
@@ -70,6 +72,7 @@ class TaskPublisher:
     manifest_of: Callable[[JobId], Manifest | None]
     active: Callable[[], list[JobId]]
     folder_option: str
+    fleet_cores: Callable[[], float] = float
 
     def __post_init__(self) -> None:
         self._records, self._notes = self.groups.records, self.groups.records.notes
@@ -292,10 +295,12 @@ class TaskPublisher:
         if own and not self.outcomes.signed(own[0]).weighted:  # a continued task keeps its rule
             request = replace(request, weighted=False)
         ended = next((one.hex() for one in reversed(own) if one not in running), None)
+        waits = len(set(running).intersection(own))
+        part = _as_part(request, place, record, Series(0, ended, waits=waits), self.fleet_cores())
         try:
             job = await self.submitter.submit(
-                _as_part(request, place, record, ended), drafts.append, among=among,
-                announce=announce, started_ms=self.groups.started_ms(own),
+                part, drafts.append, among=among, announce=announce,
+                started_ms=self.groups.started_ms(own),
             )  # fmt: skip
         except BaseException:
             if added:
@@ -404,16 +409,26 @@ def _new_record(request: SubmitRequest, place: PartInfo) -> Record:
 
 
 def _as_part(
-    request: SubmitRequest, place: PartInfo, record: Record, ended: str | None
+    request: SubmitRequest, place: PartInfo, record: Record, series: Series, fleet_cores: float
 ) -> SubmitRequest:
     """Name a part, and let it continue the audits of the one before. A whole task is no part.
 
-    The first part of a further run follows the task's last job that has ``ended``.
+    The first part of a further run follows the task's last ended job, which ``series`` names.
     """
     if place.last and not place.number and not record.parts:
         return request
     earlier = [one for one in record.segments[: place.number] if one.job]
-    series = Series(place.rows - sum((times - 1) * count for times, count in place.repeats), ended)
+    distinct = place.rows - sum((times - 1) * count for times, count in place.repeats)
+    after = max(0, place.expected.rows - place.rows) if place.expected and not place.last else 0
+    whole = 1 + after / max(1, place.rows)
+    rows = place.rows - (record.segments[place.number - 1].rows if place.number else 0)
+    series = replace(
+        series,
+        # A bound that was asked for must hold even if fewer rows follow than expected.
+        items=distinct if request.max_wrong is not None else round(whole * distinct),
+        computed=round(whole * max(0, distinct - place.reused)),
+        ending_cores=fleet_cores if (place.last or after) and ends_soon(rows, after) else 0.0,
+    )
     if earlier:
         passed = earlier[-2].rows if len(earlier) > 1 else 0, earlier[-1].rows
         series = replace(series, follows=earlier[-1].job, passed=passed)

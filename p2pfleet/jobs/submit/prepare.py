@@ -70,6 +70,7 @@ from p2pfleet.jobs.submit.retry import StoredUnits
 from p2pfleet.jobs.submit.rows.layout import indexed_rows, row_inputs
 from p2pfleet.jobs.submit.sizing import measures, sized, small_units
 from p2pfleet.jobs.submit.submission import (
+    EXPIRY_MARGIN,
     LEAST_LIMITS,
     audit_notes,
     audit_ppm,
@@ -570,7 +571,10 @@ async def _plan(
             f"Make larger units with {option('split', 'AXIS:SIZE')}, or publish several jobs.",
         )
     cores = audience.own_cores or sum(audience.slots) // request.least_votes
-    lifetime = lifetime_ms(request, round(unit_ms * len(table.units) * request.scale), cores)
+    # A part that is published ahead waits for the others.
+    parts = request.series.waits if request.series else 0
+    work_ms = round(unit_ms * len(table.units) * (request.scale + parts / EXPIRY_MARGIN))
+    lifetime = lifetime_ms(request, work_ms, cores)
     return _Plan(table, encoded, needs + pinned, notes, shards, crowd, step_ms, lifetime)
 
 

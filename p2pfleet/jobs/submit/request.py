@@ -76,6 +76,7 @@ class Series(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         scale: If the job is only a sample for an estimate, how many times larger the whole is.
         computed: How many rows of a task are expected to need computing.
         ending_cores: The fleet's rate, if it is known and the task ends soon after this job.
+        waits: The open parts before it.
     """
 
     items: int
@@ -84,6 +85,7 @@ class Series(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     scale: Annotated[float, msgspec.Meta(ge=1, le=1e15)] = 1.0
     computed: int = 0
     ending_cores: float = 0.0
+    waits: int = 0
 
 
 class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):

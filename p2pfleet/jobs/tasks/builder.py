@@ -109,11 +109,13 @@ class Cuts(NamedTuple):
         allowed: Asked once, with the task's name and the units of what would be the first part.
         ready: Receives each part but the last. It may block.
         units: The size of every part; 0 if they grow.
+        most: Returns the size at which they stop growing; 0 for the usual one.
     """
 
     allowed: Callable[[str, int], bool]
     ready: Callable[[PreparedTask], None]
     units: int = 0
+    most: Callable[[], int] = int
 
 
 class Encoder(Protocol):
@@ -277,8 +279,8 @@ class JobBuilder:
             read: Some of the input, which has given ``rows``. The others are extrapolated from it.
             describe: Brings the builder's attributes up to date for the part.
         """
-        size = self._part_length / first_part
-        full = part_is_full(self._part, size, self._part_bytes, units := self._part_units)
+        size, most = self._part_length / first_part, self._cuts.most() if self._cuts else 0
+        full = part_is_full(self._part, size, self._part_bytes, units := self._part_units, most)
         if not self._cuts or not (units >= self._cuts.units if self._cuts.units else full):
             return
         if not self._part and not self._cuts.allowed(self._title, self._units):

@@ -195,6 +195,17 @@ class PartView(TypedDict):
     reused: NotRequired[bool]
 
 
+class OutlookView(TypedDict):
+    """The published work of an open own job, as in ``core.state.node.outlook.Outlook``."""
+
+    wants_part: bool
+    part_items: int
+    work_s: int | None
+    limit: str
+    lacking_bytes: int
+    spare_units: int | None
+
+
 class UnpublishedView(TypedDict):
     """Unless ``exact``, the ``rows`` are extrapolated, as the windows of recordings are."""
 
@@ -253,6 +264,7 @@ class JobView(CoreView, total=False):
     prepared: bool
     preparing: bool
     unpublished: UnpublishedView
+    outlook: OutlookView
     reused: int
     weighted: bool
     withdrawn: int

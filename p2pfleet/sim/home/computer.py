@@ -129,7 +129,8 @@ class Executor(Compute):
 
     def __init__(self, host: Computer) -> None:
         self.jobs = host.common.jobs
-        self.worked_ms = 0.0
+        self.worked_ms, self._checking = 0.0, 0
+        self._item_checks = deque[tuple[float, Callable[[], None]]]()
         self._running: dict[Task, list[Flow]] = {}
         super().__init__(host.world.kernel, host, host.world.batches)
 
@@ -359,5 +360,21 @@ class Executor(Compute):
         self._work()
 
     def _audit(self, answer: ev.ItemsChecked, count: int, wait_ms: int) -> None:
-        ms = count * self.host.common.workload.row_us / 1000
-        self.host.cores.add(ms, partial(self.for_job, answer.job, (0, 0), self.host.tell, answer))
+        costs = self.host.common.workload
+        ms = count * costs.row_us / 1000 * (costs.check_share or 1)
+        tell = partial(self.for_job, answer.job, (0, 0), self.host.tell, answer)
+        if count:
+            self._item_checks.append((ms, tell))
+            self._next_checks()
+        else:
+            self.host.cores.add(0, tell)
+
+    def _next_checks(self, ended: Callable[[], None] | None = None) -> None:
+        """Execute the checks of single rows in turn, one on each core."""
+        if ended is not None:
+            self._checking -= 1
+            ended()
+        while self._item_checks and self._checking < self.host.kind.cores:
+            self._checking += 1
+            ms, tell = self._item_checks.popleft()
+            self.host.cores.add(ms, partial(self._next_checks, tell))

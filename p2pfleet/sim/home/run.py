@@ -18,7 +18,7 @@ from p2pfleet.core.model.ids import JobId, cid_from_sha256
 from p2pfleet.core.model.job import MAX_EXPIRY_MS, Limits, Trust
 from p2pfleet.core.rules import audit, terms
 from p2pfleet.core.rules.hosts import Host
-from p2pfleet.core.state.node.outlook import Outlook, outlook
+from p2pfleet.core.state.node.outlook import outlook
 from p2pfleet.core.wire.messages import Description, Manifest
 from p2pfleet.core.wire.verified import VerifiedDescription, VerifiedManifest, VerifiedSnapshot
 from p2pfleet.sim import signatures
@@ -160,7 +160,7 @@ class Home(Cluster, Witness):
             host.start()
             host.bulk.stored.update(warm)
             self.network.meet(0, host.number)
-            kernel.later(OFFER_MS, self._poll)
+        kernel.later(OFFER_MS, self._poll)
         if setting.asleep_s:
             kernel.at(COMMAND_AT_MS + round(1000 * setting.awake_s), self._sleep)
         for volunteer in self.volunteers:
@@ -264,18 +264,14 @@ class Home(Cluster, Witness):
 
     # ---- the command -------------------------------------------------------------------------
 
-    def _prepare(self) -> None:
-        """Prepare the next job on all cores."""
+    def _prepare(self, most: int = 0) -> None:
+        """Prepare the next job on all cores. A host may allow only the ``most`` items."""
         if self._left:
-            cores, most = self.setting.cores, self._outlook().part_items
+            cores = self.setting.cores
             rows = part_rows(self.workload, len(self.published), self._left, most)
             self._left, ms = self._left - rows, rows * self.workload.prepare_us / 1000 / cores
             for core in range(1, cores + 1):
                 self.laptop.cores.add(ms, partial(self._offer, rows) if core == cores else None)
-
-    def _outlook(self) -> Outlook:
-        assert self.laptop.node is not None
-        return outlook(self.laptop.node, self._unsettled)
 
     def _poll(self) -> None:
         self._offer()
@@ -289,10 +285,10 @@ class Home(Cluster, Witness):
             return
         if not all(map(self.laptop.node.book.knows, self._unsettled)):  # its thread is behind
             self.kernel.later(OFFER_MS // 10, self._offer)
-        elif self._outlook().wants_part:
+        elif (found := outlook(self.laptop.node, self._unsettled)).wants_part:
             rows, self._prepared = self._prepared, 0
             self._submit(rows)
-            self._prepare()
+            self._prepare(found.part_items)
 
     def _submit(self, rows: int) -> None:
         laptop, world = self.laptop, self.world
@@ -335,7 +331,7 @@ class Home(Cluster, Witness):
         return Manifest(
             network=NETWORK,
             publisher=self.laptop.peer,
-            name=self.workload.name,
+            name=f"{self.workload.name}{terms.PART_LABEL}{len(self.published) + 1})",
             model=cid_from_sha256(plan.graph.digest),
             model_bytes=plan.graph.length,
             table=cid_from_sha256(plan.table.digest),

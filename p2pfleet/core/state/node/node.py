@@ -240,7 +240,8 @@ class Node(NodeState):
         here = self.membership.present()
         if self.record_at is not None and self.record_at <= now:
             effects.append(self.sign_record(now))
-        if self.jobs_summary_at is not None and self.jobs_summary_at <= now:
+        periodic = self.jobs_summary_at is not None and self.jobs_summary_at <= now
+        if periodic:
             self.tell_jobs_later(now)
             self.book.sweep(self.agreed_ms(now) - CLOCK_SKEW_MS)
             effects.extend(jobs.drop_unlisted(self))
@@ -268,7 +269,9 @@ class Node(NodeState):
         announce = self.announce_at is not None and self.announce_at <= now
         if announce:
             self.announce_at = None
-        for job in list(self.jobs.values()):
+        for job in (
+            list(self.jobs.values()) if periodic or announce else self.parts.awake(self.jobs)
+        ):
             if self._expires_at(job) <= now:
                 effects.extend(jobs.end(self, job, "expired", None, now))
                 continue
@@ -343,7 +346,7 @@ class Node(NodeState):
         if self.openings.until:
             times.extend(self.openings.until.values())
         paused = self.still
-        for job in self.book.open.values():
+        for job in self.parts.awake(self.book.open):
             times.extend(job.deadlines(paused))
             if job.volunteer is not None and job.volunteer.leases.held:
                 times.append(self._deadline_at(job))

@@ -8,7 +8,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from p2pfleet.core.model.ids import JobId
-from p2pfleet.core.rules.terms import OPEN_PARTS
+from p2pfleet.core.rules.terms import OPEN_PARTS, PART_BYTES
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node.job_registry import JOBS_A_PUBLISHER
 from p2pfleet.core.state.node.state import NodeState
@@ -29,10 +29,6 @@ VOTE_BYTES = 2_000
 SAMPLED_OUTPUTS = 64
 SPARE_BYTES = 2**30
 
-HOST_DISK, OWN_DISK, JOBS, OLD_HOST, NO_HOST = (
-    "host_disk", "own_disk", "jobs", "old_host", "no_host",
-)  # fmt: skip
-
 
 class Outlook(NamedTuple):
     """The published work of a task.
@@ -43,7 +39,7 @@ class Outlook(NamedTuple):
         work_s: For how long its undecided units last; ``None`` while the rate is unknown.
         limit: What keeps it from having a day's work at a host; empty if nothing does.
         lacking_bytes: What the fullest connected host lacks for the results of all own jobs.
-        overloads_host: Whether those jobs are too large for a connected host of release 0.5.0.
+        spare_units: How many more units a connected host of release 0.5.0 takes, or less than 0.
     """
 
     wants_part: bool
@@ -51,7 +47,7 @@ class Outlook(NamedTuple):
     work_s: int | None = None
     limit: str = ""
     lacking_bytes: int = 0
-    overloads_host: bool = False
+    spare_units: int | None = None
 
 
 def undecided(node: NodeState, job: Job) -> int:
@@ -67,17 +63,19 @@ def outlook(node: NodeState, task: Collection[JobId]) -> Outlook:
     work_ms, rate = sum(undecided(node, job) * job.unit_ms for job in parts), node.rate
     work_s = round(work_ms / rate.cores / 1000) if rate.cores else None
     found = Outlook(len(parts) < OPEN_PARTS, work_s=work_s)
+    if _runs_dry(parts) and all(map(node.membership.fleet_aware.get, node.connected_hosts())):
+        found = found._replace(wants_part=True)
     if not (node.consent.hosts and parts):
         return found
     hosts, last = node.connected_hosts(), parts[-1]
     batch = last.options.batch or 1
     found = found._replace(part_items=HOSTED_PART_UNITS * batch)
     if not all(host in node.membership.fleet_aware for host in hosts):
-        too_many = sum(job.manifest.units for job in own) > OLD_HOST_UNITS
-        return found._replace(limit=OLD_HOST, overloads_host=too_many)
+        spare = OLD_HOST_UNITS - sum(job.manifest.units for job in node.jobs.values())
+        return found._replace(limit="old_host", spare_units=spare)
     reports = [node.parts.reports[host] for host in hosts if host in node.parts.reports]
     if not reports:
-        return found._replace(limit=NO_HOST)
+        return found._replace(limit="no_host")
     to_come = partial(_to_come, dict.fromkeys(task, _item_bytes(parts)))
     room = min(
         one.room_bytes - sum(to_come(job, one.open.get(job.id)) for job in own) for one in reports
@@ -93,13 +91,22 @@ def outlook(node: NodeState, task: Collection[JobId]) -> Outlook:
         return found
     unsettled = (to_come(job, job.manifest.units - job.settlement.count("settled")) for job in own)
     if room < need:
-        return found._replace(limit=HOST_DISK)
+        return found._replace(limit="host_disk")
     if node.free_bytes - SPARE_BYTES - sum(unsettled) < need:
-        return found._replace(limit=OWN_DISK)
+        return found._replace(limit="own_disk")
     if len(own) >= AHEAD_JOBS:
-        return found._replace(limit=JOBS)
+        return found._replace(limit="jobs")
     # Without its publisher or a delegate, nobody has the keys of a private job.
     return found._replace(wants_part=found.wants_part or last.private is None)
+
+
+def _runs_dry(parts: list[Job]) -> bool:
+    """Whether volunteers would soon have nothing to begin, while small parts await their checks."""
+    units, size = sum(j.manifest.units for j in parts), sum(j.manifest.total_bytes for j in parts)
+    small = len(parts) < 2 * OPEN_PARTS and units < 2 * HOSTED_PART_UNITS and size < PART_BYTES // 8
+    untouched = [len(job.settlement.units) * 10 < job.manifest.units * 9 for job in parts]
+    behind = any(job.publisher and job.publisher.judge.repeats.behind for job in parts)
+    return small and behind and sum(untouched) < OPEN_PARTS
 
 
 def _item_bytes(parts: list[Job]) -> float:

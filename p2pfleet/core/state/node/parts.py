@@ -11,7 +11,7 @@ from p2pfleet.core.rules.terms import OPEN_PARTS, PART_LABEL
 from p2pfleet.core.state.job.job import Job
 
 LOOK_MS = 1_000
-IDLE_MS = 15_000
+IDLE_MS = 60_000
 """A part without work for so long lets a volunteer open a further one."""
 WANTED_MS = 120_000
 LOADED_PARTS, LOADED_UNITS = 3, 32_768
@@ -66,6 +66,7 @@ class PartQueue(msgspec.Struct):
         finished: Those whose units are all decided, by the hosts' ``reports``.
         unopened: Those that a volunteer does not open yet.
         deferred: Own ones whose votes stay at a host for now.
+        resting: Those with nothing to do. They get a tick only every 10 s, or until a frame comes.
         told: On a host, the jobs that it last announced as finished.
         looked: The time of the next look, and the number of jobs at the last.
     """
@@ -74,6 +75,7 @@ class PartQueue(msgspec.Struct):
     finished: set[JobId] = set()
     unopened: set[JobId] = set()
     deferred: set[JobId] = set()
+    resting: set[JobId] = set()
     told: set[JobId] = set()
     looked: tuple[int, int] = (0, 0)
 
@@ -113,6 +115,22 @@ class PartQueue(msgspec.Struct):
                 if earlier >= LOADED_PARTS and units >= LOADED_UNITS and job.id in kept:
                     self.deferred.add(job.id)
                 units += job.manifest.units
+        self.resting = {one for one in self.resting if one in jobs and self.rests(jobs[one])}
+
+    def rests(self, job: Job) -> bool:
+        """Whether a job is a part that waits for earlier ones, or only for its publisher."""
+        if job.own:
+            return job.deferred and job.id in self.deferred
+        if job.hosting:
+            untouched = not (job.settlement.units or job.archive or job.visitors)
+            is_part = PART_LABEL in job.manifest.name
+            return is_part and job.joined and (untouched or job.id in self.told)
+        return not job.joined and bool(self.reason(job.id))
+
+    def awake(self, jobs: Mapping[JobId, Job]) -> list[Job]:
+        """Return the jobs that do not rest."""
+        resting = self.resting
+        return [job for one, job in jobs.items() if one not in resting]
 
     def reason(self, job: JobId) -> str:
         """Return why a volunteer does not open a job; empty if it may."""

@@ -35,11 +35,13 @@ from p2pfleet.core.state.publisher.executions import (
 )
 from p2pfleet.core.state.publisher.lots import Lots
 from p2pfleet.core.state.publisher.own_share import REOPEN_MS
+from p2pfleet.core.state.publisher.repeats import lacks_checks
 from p2pfleet.core.state.publisher.settling import Settling
 from p2pfleet.core.state.publisher.state import JudgeState, Ringers
 from p2pfleet.core.state.publisher.trials import OutputComparison
 from p2pfleet.core.state.voting import budget
 from p2pfleet.core.state.voting.settlement import Outcome, Settlement
+from p2pfleet.core.state.voting.units import Unit
 from p2pfleet.core.wire.messages import Entry, Manifest, Ringer
 
 AUDITS_A_SLOT = 2
@@ -53,16 +55,16 @@ class Judge(JudgeState):
         """Return the judge of a job in which nothing has happened yet."""
         return cls(Settling(sampling_secret, Lots(manifest.trust.audit_ppm, manifest.units)))
 
-    def is_behind(self, unit_ms: int) -> bool:
-        """Whether audits or second executions pile up, where a unit takes ``unit_ms``."""
+    def is_behind(self) -> bool:
+        """Whether audits or second executions pile up."""
         slots, repeats = self.executions.slots, len(self.repeats.queue) + len(self.repeats.running)
-        lots = self.settling.lots
-        if len(self.settling.drawn) >= AUDITS_A_SLOT * slots:
-            audits = (
-                len(lots.waiting) * lots.largest // plan.block_units(lots.audit_ppm, lots.level)
-            )
-            if (audits + len(lots.drawn)) * unit_ms // lots.largest > plan.AUDITS_MS * slots:
-                return True
+        lots, unit_ms = self.settling.lots, self.repeats.unit_ms
+        rows = len(self.disputes.doubted) + sum(len(c.items) for c in self.items.running.values())
+        rows += 0 if lots.in_parts else len(lots.drawn)
+        if len(lots.drawn) >= AUDITS_A_SLOT * slots:  # further draws wait for these
+            rows += len(lots.waiting) * lots.largest // plan.block_units(lots.audit_ppm, lots.level)
+        if rows > slots and rows * unit_ms // lots.largest > plan.AUDITS_MS * slots:
+            return True
         return plan.is_behind(repeats, unit_ms, slots)
 
     # ---- events ------------------------------------------------------------------------------
@@ -233,6 +235,9 @@ class Judge(JudgeState):
                 lots.always_drawn(number) and not self.settling.follows
             )
             early = failures and lots.in_parts and not drawn_soon
+            early = early and (
+                not self.repeats.behind or self._goes_ahead(settlement, unit, context)
+            )
             if early and self.disputes.qualifies(settlement, unit, context, lots):
                 secret = self.settling.sampling_secret + settlement.job
                 place = lots.chance(secret, lots.size(number))
@@ -241,6 +246,12 @@ class Judge(JudgeState):
             check = CheckItems(settlement.job, number, digest, items, failures)
             self.items.start(check, screening=True)
         return False
+
+    def _goes_ahead(self, settlement: Settlement, unit: Unit, context: Context) -> bool:
+        """Whether a busy publisher checks a result for the sake of its voters' records."""
+        queued = sum(bool(self.items.running[one].items) for one in self.items.screenings)
+        lacking = (one for one in unit.voters_for if lacks_checks(settlement, one, context))
+        return queued < plan.newcomers_queue(map(context.checks, lacking), self.executions.slots)
 
     # ---- a round -----------------------------------------------------------------------------
 

@@ -29,6 +29,7 @@ class Repeats(msgspec.Struct):
     running: dict[int, bool] = {}
     vetted: int = 0
     behind: bool = False
+    unit_ms: int = 0
 
     def __contains__(self, number: int) -> bool:
         return number in self.queue or number in self.running
@@ -81,7 +82,9 @@ class Repeats(msgspec.Struct):
             return False
         if doubtful and isinstance(manifest.stop, Confidence):
             return True
-        if unit.certificate is not None:
+        # A long batch is a costly way to one check, and another voter usually comes.
+        busy = self.unit_ms > plan.BACKLOG_MS and (self.behind or self.running)
+        if unit.certificate is not None or (busy and not doubtful):
             return False
         flying = settlement.flying(number, context.now, context.counts)
         if not settlement.missing(number, flying, context.now):

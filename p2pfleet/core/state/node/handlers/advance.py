@@ -59,11 +59,11 @@ def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
         job.deferred = job.id in parts.deferred
         if job.deferred:
             return enforce_bans(node, job, now) + deferred_round(job, around, now)
-        share = job.publisher.judge.share
-        share.waits = bool(share.cores) and any(_goes_first(o, job) for o in node.jobs.values())
+        share, awake = job.publisher.judge.share, parts.awake(node.jobs)
+        share.waits = bool(share.cores) and any(_goes_first(o, job) for o in awake)
         share.waits |= _is_catching_up(node, job, now)
-        share.followed = any(_continues(other, job) for other in node.jobs.values())
-        job.publisher.judge.repeats.behind = _is_behind(node)
+        share.followed = any(_continues(other, job) for other in awake)
+        job.publisher.judge.repeats.behind = _is_behind(node, awake)
         filled = share.fills_cores(job.settlement)
         effects = enforce_bans(node, job, now) + publisher_round(job, around, now)
         if filled and not share.fills_cores(job.settlement):  # the next job takes the cores
@@ -129,11 +129,11 @@ def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     return volunteer_round(job, around, now)
 
 
-def _is_behind(node: NodeState) -> bool:
+def _is_behind(node: NodeState, jobs: list[Job]) -> bool:
     """Whether the publisher's checks cannot keep up with the results of its jobs."""
     return not node.parts.finished.isdisjoint(node.parts.deferred) or any(
-        job.publisher.judge.is_behind(job.unit_ms)
-        for job in node.jobs.values()
+        job.publisher.judge.is_behind()
+        for job in jobs
         if job.publisher is not None and not job.deferred
     )
 

@@ -43,7 +43,8 @@ def on_task_started(node: NodeState, event: ev.TaskStarted, now: Millis) -> list
 
 
 def on_costs_known(node: NodeState, event: ev.CostsKnown, now: Millis) -> list[Effect]:
-    if (job := node.jobs.get(event.job)) is not None:
+    if (job := node.jobs.get(event.job)) is not None and job.publisher is not None:
+        job.publisher.judge.repeats.unit_ms = event.unit_ms
         job.unit_ms, job.output_bytes = max(1, event.unit_ms), event.output_bytes
     return []
 

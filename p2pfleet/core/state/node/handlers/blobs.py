@@ -127,6 +127,7 @@ def on_challenge_answered(
 ) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is not None:
+        node.parts.resting.discard(job.id)
         job.custody.challenged(event.digest, event.peer, event.verdict, now, job.own)
     return []
 

@@ -66,6 +66,7 @@ def on_frame(node: NodeState, event: ev.FrameReceived, now: Millis) -> list[Effe
             return []
         place = (frame.frame.incarnation, frame.frame.sequence)
         return [Prove(job.id, frame.author, *place, frame.sealed, shard)]
+    node.parts.resting.discard(job.id)
     effects: list[Effect] = [SaveFrame(job.id, frame.sealed)]
     if not told:
         node.openings.active_at[job.id] = now

@@ -77,6 +77,7 @@ def periodic(node: NodeState, now: Millis) -> list[Effect]:
             report.seen_at = now
         elif now - report.seen_at > FORGET_MS:
             del node.parts.reports[host]
+    node.parts.resting = {job.id for job in node.jobs.values() if node.parts.rests(job)}
     left = {job.id: undecided(node, job) * job.unit_ms for job in node.jobs_of(node.me)}
     node.rate.sample(left, node.wall_ms(now))
     return tell(node, filter(node.consent.lists, node.membership.present()), now)
