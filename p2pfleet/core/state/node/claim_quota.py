@@ -11,7 +11,9 @@ from collections.abc import Mapping
 import msgspec
 
 from p2pfleet.core.model.ids import JobId, Millis, PeerId
+from p2pfleet.core.rules.claims import GROUP_MS
 from p2pfleet.core.rules.effort import outranked
+from p2pfleet.core.rules.terms import OPEN_PARTS
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node.parts import later_parts
 from p2pfleet.core.state.volunteer.volunteer import Volunteer
@@ -56,7 +58,12 @@ class ClaimQuota(msgspec.Struct):
             job.id: (job.manifest.publisher, job.manifest.effort.priority) for job in jobs.values()
         }
         filling = {job: True for job in working if _wants_cores(jobs[job])}
-        waiting = outranked(ranks, filling) | later_parts(jobs.values(), lambda j: j.id in filling)
+
+        def fills(job: Job) -> int:
+            """Long units of two parts would only wait for each other."""
+            return (job.id in filling) * (OPEN_PARTS if job.manifest.lease_ms > GROUP_MS else 1)
+
+        waiting = outranked(ranks, filling) | later_parts(jobs.values(), fills)
         self.waiting = {job: True for job in jobs if job in waiting}
         by_publisher: dict[PeerId, list[JobId]] = {}
         for job in working:

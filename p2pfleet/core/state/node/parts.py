@@ -11,7 +11,7 @@ from p2pfleet.core.rules.terms import OPEN_PARTS, PART_LABEL
 from p2pfleet.core.state.job.job import Job
 
 LOOK_MS = 1_000
-IDLE_MS = 60_000
+IDLE_MS = 20_000
 """A part without work for so long lets a volunteer open a further one."""
 WANTED_MS = 120_000
 LOADED_PARTS, LOADED_UNITS = 3, 32_768
@@ -42,8 +42,8 @@ def by_task(jobs: Iterable[Job]) -> list[list[Job]]:
     return tasks
 
 
-def later_parts(jobs: Iterable[Job], has_work: Callable[[Job], bool]) -> set[JobId]:
-    """Return the parts that follow ``OPEN_PARTS`` with work."""
+def later_parts(jobs: Iterable[Job], has_work: Callable[[Job], int]) -> set[JobId]:
+    """Return the parts that follow ``OPEN_PARTS`` with work. One may count for several."""
     found = set()
     for parts in by_task(jobs):
         earlier = 0
@@ -68,6 +68,7 @@ class PartQueue(msgspec.Struct):
         deferred: Own ones whose votes stay at a host for now.
         resting: Those with nothing to do. They get a tick only every 10 s, or until a frame comes.
         told: On a host, the jobs that it last announced as finished.
+        busy_at: When a volunteer last found units to claim in each.
         looked: The time of the next look, and the number of jobs at the last.
     """
 
@@ -77,6 +78,7 @@ class PartQueue(msgspec.Struct):
     deferred: set[JobId] = set()
     resting: set[JobId] = set()
     told: set[JobId] = set()
+    busy_at: dict[JobId, Millis] = {}
     looked: tuple[int, int] = (0, 0)
 
     def open_units(self, job: JobId) -> list[int]:
@@ -100,12 +102,16 @@ class PartQueue(msgspec.Struct):
             job.id for job in parts if 0 in self.open_units(job.id) and not is_wanted(job, now)
         }
 
+        self.busy_at = {job: at for job, at in self.busy_at.items() if job in jobs}
+
         def has_work(job: Job) -> bool:
             volunteer = job.volunteer
             if volunteer is None or job.id in self.finished or job.dormant:
                 return False
-            idle = volunteer.open and not volunteer.held and (volunteer.idle or not volunteer.slots)
-            return bool(job.skipped) or not idle or now - active_at.get(job.id, now) < IDLE_MS
+            if not (volunteer.open and volunteer.idle and job.id in self.busy_at):
+                self.busy_at[job.id] = now
+            since = self.busy_at if volunteer.slots else active_at  # a gateway's tabs claim for it
+            return job.skipped != "" or now - since.get(job.id, now) < IDLE_MS
 
         self.unopened, self.deferred = later_parts(parts, has_work), set()
         kept = {job for host, one in self.reports.items() if present(host) for job in one.open}

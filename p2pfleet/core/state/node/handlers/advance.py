@@ -61,9 +61,10 @@ def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
             return enforce_bans(node, job, now) + deferred_round(job, around, now)
         share, awake = job.publisher.judge.share, parts.awake(node.jobs)
         share.waits = bool(share.cores) and any(_goes_first(o, job) for o in awake)
-        share.waits |= _is_catching_up(node, job, now)
+        behind = job.publisher.judge.repeats.behind = _is_behind(node, awake)
+        share.waits |= job.publisher.judge.settling.follows in parts.deferred
+        share.waits |= behind or _is_catching_up(node, job, now)
         share.followed = any(_continues(other, job) for other in awake)
-        job.publisher.judge.repeats.behind = _is_behind(node, awake)
         filled = share.fills_cores(job.settlement)
         effects = enforce_bans(node, job, now) + publisher_round(job, around, now)
         if filled and not share.fills_cores(job.settlement):  # the next job takes the cores
