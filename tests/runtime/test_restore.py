@@ -312,7 +312,10 @@ async def test_what_no_longer_opens_is_left_out_and_the_rest_is_told(
 
 
 def test_the_start_of_a_task_is_told_again() -> None:
-    assert _noted(JobNote(started_ms=7), b"job") == [ev.TaskStarted(b"job", 7)]
+    assert _noted(JobNote(started_ms=7, unit_ms=8, output_bytes=9), b"job") == [
+        ev.CostsKnown(b"job", 8, 9),
+        ev.TaskStarted(b"job", 7),
+    ]
 
 
 def test_a_part_still_follows_the_one_before_it():

@@ -129,6 +129,7 @@ ADDED: dict[int, list[Row]] = {
     16: [("UPDATE jobs SET audits = ? WHERE number = 1", (encode(AuditTally(executed=3)),))],
     17: [("INSERT INTO visitors VALUES (1, ?, ?)", (ALICE, encode(SNAPSHOT)))],
     18: [],
+    19: [],
 }  # fmt: skip
 
 
@@ -233,7 +234,16 @@ def test_a_newer_version_is_refused_with_a_sentence_and_left_as_it_is(tmp_path: 
         assert connection.execute("SELECT count(*) FROM frames").fetchone() == (4,)
 
 
+@pytest.mark.parametrize(("caught_ms", "catches"), [(0, 0), (5, 1)])
+def test_a_catch_by_release_0_5_0_counts_once(tmp_path, caught_ms, catches):
+    written_by(18, path := tmp_path / "node.sqlite")
+    with closing(sqlite3.connect(path)) as connection, connection:
+        connection.execute("UPDATE records SET caught_ms = ?", (caught_ms,))
+    with closing(SqliteStore.open(path)) as store:
+        assert {row.catches for row in store.records()} == {catches}
+
+
 def test_a_migrated_store_keeps_own_checks_and_the_time_of_a_catch(store):
-    row = RecordRow("any", CAROL, Record(5, 1, 3_000, own=2), caught_ms=1_800_000_000_000)
+    row = RecordRow("any", CAROL, Record(5, 1, 3_000, own=2), 1_800_000_000_000, catches=3)
     store.apply([SaveRecords((row,))])
     assert row in store.records()

@@ -244,6 +244,8 @@ def test_snapshots_of_a_job_come_back_each_once_and_in_their_order(
     store = again(store, path)
 
     assert store.snapshots(JOB) == [snapshot(2), snapshot(1)]
+    store.apply([SaveSnapshot(JOB, snapshot(3), replaces=True), SaveSnapshot(JOB, snapshot(4))])
+    assert store.snapshots(JOB) == [snapshot(3), snapshot(4)]
     assert store.snapshots(OTHER) == [snapshot(2)]
 
 

@@ -7,6 +7,8 @@ from unittest.mock import Mock
 import pytest
 
 from p2pfleet.cli.jobs.custody import CustodyWait
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.jobs.parts.host_room import check_further_part, check_results_fit
 from p2pfleet.jobs.tasks.text.encoder import TextEncoder
 from tests.e2e.hosted_locally import LocalProject
 from tests.e2e.local import wait_until
@@ -26,9 +28,14 @@ def test_all_parts_are_at_the_host_before_the_laptop_may_leave(tmp_path, monkeyp
         (host,), here = project.hosts, ("--data-dir", project.laptop)
         detach = "embed", "model", "in.txt", "--detach", *here
         with monkeypatch.context() as few:
-            few.setattr("p2pfleet.jobs.parts.preparation.JOBS_A_PUBLISHER", 2)
+            few.setattr("p2pfleet.core.state.node.job_registry.JOBS_A_PUBLISHER", 2)
             refused = command(*detach, code=1)
         assert "without --detach" in refused["error"]["advice"]
+        assert "may go offline" not in refused["said"]
+        with monkeypatch.context() as large:
+            large.setattr("p2pfleet.core.state.node.outlook.VOTE_BYTES", 2**42)
+            refused = command(*detach, code=ExitCode.UNKEPT)
+        assert "--disk-mb" in refused["error"]["advice"]
         assert "may go offline" not in refused["said"]
         job = command(*detach)["job"]
         assert (job["prepared"], job["custody"]["hosted"], len(job["parts"])) == (True, True, 4)
@@ -50,6 +57,17 @@ def test_all_parts_are_at_the_host_before_the_laptop_may_leave(tmp_path, monkeyp
         (project.laptop / "submitted" / f"{job['id']}.parts").unlink()  # as in a new data folder
         first = command("job", "results", job["id"], "--output", "first.npz", *here)
         assert "only one part" in first["warnings"][0]
+
+
+def test_the_laptop_may_not_leave_more_than_an_old_host_keeps():
+    job = {"custody": {"hosted": True}, "parts": [], "batch": 10}
+    job["outlook"] = {"spare_units": 100, "lacking_bytes": 0}
+    check_further_part(job, 1_000)
+    with pytest.raises(P2pfleetError, match=r"release 0\.5\.0"):
+        check_further_part(job, 1_010)
+    job["outlook"]["spare_units"] = -1
+    with pytest.raises(P2pfleetError, match=r"release 0\.5\.0"):
+        check_results_fit(job)
 
 
 def test_the_laptop_may_not_leave_while_a_further_part_is_prepared():

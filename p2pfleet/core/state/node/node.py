@@ -266,6 +266,7 @@ class Node(NodeState):
                 if self.proofs:  # in rotation, since any of them may have been lost
                     effects.append(Send(picked, self._next_proof(len(here))))
         effects.extend(directory.due(self, now))
+        self.parts.look(self.jobs, self.openings.active_at, now)
         announce = self.announce_at is not None and self.announce_at <= now
         if announce:
             self.announce_at = None

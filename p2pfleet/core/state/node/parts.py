@@ -89,7 +89,6 @@ class PartQueue(msgspec.Struct):
         self,
         jobs: Mapping[JobId, Job],
         active_at: Mapping[JobId, Millis],
-        present: Callable[[PeerId], bool],
         now: Millis,
     ) -> None:
         """Choose the parts that wait, unless that was just done."""
@@ -114,7 +113,7 @@ class PartQueue(msgspec.Struct):
             return job.skipped != "" or now - since.get(job.id, now) < IDLE_MS
 
         self.unopened, self.deferred = later_parts(parts, has_work), set()
-        kept = {job for host, one in self.reports.items() if present(host) for job in one.open}
+        kept = {job for one in self.reports.values() for job in one.open}
         for task in by_task(job for job in parts if job.own):
             units = 0
             for earlier, job in enumerate(task):

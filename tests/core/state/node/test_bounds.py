@@ -88,11 +88,12 @@ def test_proofs_against_keys_that_nobody_knows_are_few_and_small(monkeypatch) ->
 def test_the_trust_snapshots_of_a_job_take_a_bounded_room(monkeypatch) -> None:
     bench, known = working()
     mine = bench.node.jobs[known.job]
-    first = snapshot({BOB: 1}, number=1, publisher=PAULA)
-    monkeypatch.setattr(job, "SNAPSHOT_BYTES_MAX", 2 * len(first.sealed.body) + 8)
-    assert [mine.weigh(snapshot({BOB: 1}, number=number)) for number in (1, 2, 3)] == [
-        True, True, False,
-    ]  # fmt: skip
+    pages = [snapshot({peer(f"{page} {n}"): 1 for n in range(768)}) for page in range(3)]
+    monkeypatch.setattr(job, "SNAPSHOT_BYTES_MAX", 2 * len(pages[0].sealed.body))
+    assert [mine.weigh(page) for page in (pages[0], *pages)] == [True, False, True, False]
+    for number in range(2, 2_000):  # later ones replace them, however many there are
+        told = trust.weigh(bench.node, mine, snapshot({BOB: 1}, number=number), bench.now)
+        assert (told[0].replaces, len(mine.snapshots)) == (True, 1)
 
 
 def test_records_and_memories_of_jobs_are_bounded_in_number(monkeypatch) -> None:

@@ -88,7 +88,7 @@ def test_an_audit_settles_against_a_wrong_certificate_and_costs_its_voters_every
     assert certificate is not None
     assert (certificate.digest, certificate.votes) == (GOOD, ())
     assert kinds(told) == {(0, ALICE): "failed audit", (0, MALLORY): "failed audit"}
-    assert bench.node.standing.record(MALLORY) == Record(0, 1, 0, 0)
+    assert bench.node.standing.record(MALLORY) == Record(0, 1, catches=1)
     assert valid(bench, 0)
 
 
@@ -350,7 +350,7 @@ def test_a_proved_penalty_stays_however_many_volunteers_are_wrong() -> None:
         bench.meet(*pair)
         attend(bench, bench.hear(*poll.closed({who: {unit: BAD} for who in pair})))
     for node in (bench.node, restarted(bench).node):
-        assert [node.standing.record(who) for who in liars] == [Record(0, 1)] * 16
+        assert [node.standing.record(who) for who in liars] == [Record(0, 1, catches=1)] * 16
 
 
 # ---- disputes and failures -------------------------------------------------------------------

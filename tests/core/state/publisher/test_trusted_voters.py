@@ -8,6 +8,7 @@ from p2pfleet.core.model.job import RunOptions, Trust
 from p2pfleet.core.model.record import MILLI, Record
 from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.rules import audit
+from p2pfleet.core.rules.certificate import check_certificate
 from p2pfleet.core.rules.terms import TASK_STOP
 from p2pfleet.core.state.publisher.stalls import STALLED_MS
 from p2pfleet.core.state.voting.grants import Grants
@@ -15,7 +16,7 @@ from p2pfleet.core.wire import messages as ms
 from p2pfleet.runtime.views import record_view
 from tests.core.bench import Bench, arrive, executed_units, only, restarted
 from tests.core.judge_bench import attend, foreigner, kinds
-from tests.core.samples import ALICE, BAD, BOB, CAROL, PAULA, WALL_MS, Poll, peer
+from tests.core.samples import ALICE, BAD, BOB, CAROL, PAULA, WALL_MS, Poll, peer, unseal
 from tests.core.state.publisher.test_items import agrees, answer, lie, vote
 
 TRUSTED = Record(agreed=40, milli=40 * MILLI, own=40)
@@ -154,8 +155,66 @@ def test_a_secret_twentieth_of_single_votes_is_executed_again():
     assert len(one & two) < 5
 
 
-def test_second_executions_do_not_pile_up_at_a_slow_publisher():
-    assert [audit.repeated_percent(queued, 8) for queued in (15, 16)] == [5, 1]
+def test_second_executions_fall_with_the_record_only_while_the_publisher_is_behind():
+    checks = (10, 20, 32, 10**6)
+    assert [audit.repeated_ppm(one, True) for one in checks] == [10_000, 2_500, 1_000, 1_000]
+    assert {audit.repeated_ppm(one, False) for one in checks} == {50_000}
+    assert [audit.is_behind(repeats, 100, 8) for repeats in (23, 24)] == [False, True]
+    assert [audit.is_behind(repeats, 480_000, 4) for repeats in (1, 2)] == [False, True]
+
+
+@pytest.mark.parametrize(("catches", "checks"), [(1, 20), (2, 40)])
+def test_each_catch_doubles_the_probation_in_every_kind_of_task(catches, checks, monkeypatch):
+    monkeypatch.setattr(audit, "REPEATED_PERCENT", 0)
+    rows = (ef.RecordRow("generate", ALICE, CAUGHT, 1, catches),)
+    bench = Bench(PAULA, slots=0, restore=[ev.RecordsRestored(rows)])
+    bench.meet(ALICE)
+    bench.screens = False
+    settlement, poll = task(bench)
+    assert executed_units(alone(bench, poll, range(checks - 1))) == list(range(checks - 1))
+    assert (status(bench), settlement.suffices(ALICE)) == ("on probation", False)
+    assert executed_units(alone(bench, poll, range(50, 60))) == [50]
+    assert ALICE in settlement.gate.trusted
+    assert bench.node.standing.gate("generate", 10).probation == {ALICE}
+
+
+def test_a_catch_takes_away_the_trust_of_other_kinds_also_after_a_restart():
+    rows = tuple(ef.RecordRow(kind, ALICE, TRUSTED) for kind in ("any", "embed"))
+    bench = Bench(PAULA, slots=0, restore=[ev.RecordsRestored(rows)])
+    bench.meet(ALICE)
+    bench.screens = False
+    catch(bench, task(bench, audit_ppm=EVERY_BATCH)[1])
+    for standing in (bench.node.standing, restarted(bench).node.standing):
+        assert standing.record(ALICE, "embed") == Record(agreed=40, catches=1)
+        assert standing.gate("embed", 10).probation == {ALICE}
+    assert bench.node.standing.listed("embed") == ()
+
+
+def test_the_last_of_10_000_trusted_voters_signs_alone_and_its_certificate_verifies(monkeypatch):
+    monkeypatch.setattr(audit, "REPEATED_PERCENT", 0)
+    better = Record(agreed=50, milli=50 * MILLI, own=50)
+    rows = [ef.RecordRow("any", one, better) for one in (BOB, *map(peer, map(str, range(9_998))))]
+    restored = ev.RecordsRestored((*rows, ef.RecordRow("any", ALICE, TRUSTED)))
+    bench = Bench(PAULA, slots=0, restore=[restored])
+    bench.meet(ALICE, BOB)
+    bench.screens = False
+    settlement, poll = task(bench)
+    assert executed_units(alone(bench, poll, [0]) + vote(bench, poll, [1])) == []
+    pages = [unseal(one.snapshot) for one in only(ef.SaveSnapshot, bench.effects)]
+    frames = [unseal(one.frame) for one in only(ef.SaveFrame, bench.effects)]
+    evidence = {one.hash: one for one in frames}, {one.hash: one for one in pages}
+    assert (len(pages), len(settlement.weights)) == (14, 10_000)
+    for unit in (0, 1):
+        certificate = settlement.units[unit].certificate
+        assert (
+            check_certificate(settlement.manifest, settlement.job, certificate, *evidence) is None
+        )
+    assert sorted(settlement.units[1].votes_for) == [0, 50], "one page weighs a unit"
+    told = bench.tell(ev.FramesSummaryReceived(BOB, settlement.job, ()))
+    sent = [one.message for one in only(ef.Send, told)]
+    assert sent == [ms.Deliver(page.sealed) for page in pages]
+    bench.node.jobs[settlement.job].log(0).entries.update({row.peer: 1 for row in rows})
+    assert bench.node.crowd() == 10_000
 
 
 @pytest.mark.parametrize(("verdict", "after"), [("different", "on probation"), ("near", "trusted")])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from p2pfleet.core.effects import Effect, Sign
+from p2pfleet.core.effects import Effect, SaveRecords, Sign
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.job import Confidence
 from p2pfleet.core.rules.terms import trusted_checks
@@ -52,7 +52,7 @@ def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     """Run the publisher's or the volunteer's round of a job, or start opening the job."""
     around = node.round_context(job)
     parts = node.parts
-    parts.look(node.jobs, node.openings.active_at, node.membership.here, now)
+    parts.look(node.jobs, node.openings.active_at, now)
     if job.publisher is not None:
         if job.deferred:  # it has not stalled meanwhile
             job.settlement.active_at = now
@@ -76,6 +76,7 @@ def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
         effects.extend(node.ledger.settled(job.settlement, judge, kinds, effects, now, wall_ms))
         job.prune(node.ledger.open[job.id].settled)
         effects.extend(snapshot_due(node, job, now))
+        effects.extend(_drop_caught(node, job, effects, now))
         waits = job.private is not None and job.private.delegation.awaited
         if job.publisher.complete(job.settlement) and not (waits and waits(now)):
             effects.extend(job.flush(node.me, node.incarnation))
@@ -196,6 +197,13 @@ def sign_snapshot(node: NodeState, model_class: str, now: Millis) -> list[Effect
         Sign(Snapshot(node.network, node.me, model_class, number, wall, page))
         for page in pages_of(records)
     ]
+
+
+def _drop_caught(node: NodeState, job: Job, effects: list[Effect], now: Millis) -> list[Effect]:
+    """After a catch in ``job``, sign the snapshots of the other classes without that peer."""
+    saved = (row.model_class for one in effects if type(one) is SaveRecords for row in one.rows)
+    names = sorted(set(saved) - {job.manifest.trust.model_class})
+    return [effect for name in names for effect in sign_snapshot(node, name, now)]
 
 
 def _changes_trust(node: NodeState, model_class: str) -> bool:

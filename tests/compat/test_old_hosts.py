@@ -1,0 +1,55 @@
+"""A task in parts, with a host or volunteers of release 0.5.0."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from p2pfleet.adapters.control.client import ControlClient
+from tests.e2e.hosted_locally import LocalProject
+from tests.e2e.jobs.test_night import PARTS, await_line, collected, open_parts, start_task
+from tests.e2e.local import wait_until
+
+pytestmark = [
+    pytest.mark.e2e, pytest.mark.long, pytest.mark.parametrize("old", ["0.5.0"], indirect=True),
+]  # fmt: skip
+
+
+def run_released(project, old, folder):
+    for file in folder.glob("node.sqlite*"):  # it has a newer format
+        file.unlink()
+    main = "from p2pfleet.cli.main import main; main()"
+    node = subprocess.Popen(
+        [sys.executable, "-c", main, "run", "--data-dir", folder],
+        cwd=old, env=os.environ | {"PYTHONPATH": str(old)},
+    )  # fmt: skip
+    project.enter_context(node)
+    project.callback(node.terminate)
+    wait_until("it answers", (client := ControlClient(folder)).alive)
+    assert "0.5.0" in str(client.call("status"))
+    return client
+
+
+def test_a_released_host_gets_two_parts_at_a_time(old, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with LocalProject(tmp_path) as project:
+        (host,) = project.hosts
+        host.stop()
+        run_released(project, old, host.data_dir)
+        task = start_task(project)
+        await_line("96 rows are published (upgrade the host to publish more ahead)")
+        assert len(open_parts(host)) == 2
+        for name in ("ann", "bob"):
+            project.volunteer(name)
+        assert len(collected(task)["parts"]) == PARTS
+
+
+def test_released_volunteers_compute_parts_that_were_published_ahead(old, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with LocalProject(tmp_path) as project:
+        task = start_task(project)
+        await_line("all rows are published")
+        nodes = [run_released(project, old, project.join(one, slots=1)) for one in ("ann", "bob")]
+        job = collected(task)
+        assert sum(node.call("status")["executed"] for node in nodes) >= job["units"]
