@@ -38,7 +38,7 @@ def test_a_released_host_gets_two_parts_at_a_time(old, tmp_path, monkeypatch):
         host.stop()
         run_released(project, old, host.data_dir)
         task = start_task(project)
-        await_line("96 rows are published (upgrade the host to publish more ahead)")
+        await_line("512 rows are published (upgrade the host to publish more ahead)")
         assert len(open_parts(host)) == 2
         for name in ("ann", "bob"):
             project.volunteer(name)

@@ -51,6 +51,7 @@ def batch(task_rows, ending_cores=0):
 def test_batches_grow_with_the_task_and_shrink_at_its_end():
     assert [batch(rows) for rows in (18_000, 71_000, 10**6, 10**8)] == [1, 6, 23, 31]
     assert [batch(10**6, cores) for cores in (30, 700, 5_000)] == [1, 9, 23]
+    assert HomeJob(PROMPTS, GPUS, 250_000, 2, bytes(16), (), 10**6, 30).units < 25_000
 
 
 def test_a_volunteer_holds_one_long_batch_in_each_slot_and_may_be_20_times_slower():

@@ -24,7 +24,15 @@ def run_home(
     output: Output, jobs: str, volunteers: str | None, hours: float | None, seed: int
 ) -> None:
     """Run each of ``jobs`` with each number of ``volunteers``, and print a table."""
-    from p2pfleet.sim.home.report import HEADINGS, LEFT_OUT, LOSS_HEADINGS, legend, loss_row, row
+    from p2pfleet.sim.home.report import (
+        HEADINGS,
+        LEFT_OUT,
+        LOSS_HEADINGS,
+        legend,
+        loss_row,
+        row,
+        sleep_lines,
+    )
     from p2pfleet.sim.home.run import run
 
     workloads, setting = _inputs(jobs, hours)
@@ -47,7 +55,8 @@ def run_home(
     document = {"done": done, "seed": seed, "jobs": workloads, "network": network}
     document |= {"runs": results, "left_out": LEFT_OUT}
     lines = [*table(HEADINGS, [row(result) for result in results]), ""]
-    lines += [*table(LOSS_HEADINGS, [loss_row(result) for result in results]), "", *legend(setting)]
+    lines += [*table(LOSS_HEADINGS, [loss_row(result) for result in results]), ""]
+    lines += [*sleep_lines(results), *legend(setting)]
     output.result(msgspec.to_builtins(document), lines)
     if not done:
         raise SystemExit(ExitCode.FAILED)

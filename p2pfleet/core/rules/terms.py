@@ -61,6 +61,8 @@ OPEN_PARTS = 2
 FIRST_PART_ANSWERS = 4_096
 PART_BYTES = 2 * 2**30
 PART_UNITS = 250_000
+HOSTED_PART_UNITS = 16_384
+"""With a host, the batches of a part. The votes of three such parts fit its memory."""
 DETACHED_PART_UNITS = 32_768
 """All parts of a detached task are open at once. The votes of a few must fit a node's memory."""
 PART_LABEL = " (part "
@@ -122,9 +124,12 @@ class Load(NamedTuple):
     def of_prompts(self, answer_tokens: int, task_rows: int, ending_cores: float = 0) -> Load:
         """Return the load of a generation job in a task of ``task_rows``.
 
-        ``ending_cores`` is the fleet's rate if the task ends soon after this job; else 0.
+        ``ending_cores`` is the fleet's rate if the task ends soon after this job; else 0. Its
+        batches then shrink, as far as their votes still fit a host.
         """
         longest_us = max(LONG_BATCH_US, round(ending_cores * ENDING_US_A_CORE) or PROMPT_BATCH_US)
+        if (least := -(-self.items // (HOSTED_PART_UNITS * 3 // 2))) > 1:
+            longest_us = max(longest_us, max(least, LEAST_PROMPTS) * self.item_us)
         return self._replace(
             most_items=prompts_that_fit(answer_tokens),
             task_items=task_rows,

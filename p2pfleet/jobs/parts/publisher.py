@@ -424,8 +424,7 @@ def _as_part(
     rows = place.rows - (record.segments[place.number - 1].rows if place.number else 0)
     series = replace(
         series,
-        # A bound that was asked for must hold even if fewer rows follow than expected.
-        items=distinct if request.max_wrong is not None else round(whole * distinct),
+        items=round(whole * distinct),
         computed=round(whole * max(0, distinct - place.reused)),
         ending_cores=fleet_cores if (place.last or after) and ends_soon(rows, after) else 0.0,
     )

@@ -218,7 +218,8 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     )] = None
     batch: Annotated[int | None, Term(
         "Number of units that are scheduled and sent together; each keeps its own result "
-        "(default: up to 2 s of work, or 20 s in a long job). 1 turns batches off.",
+        "(default: up to 2 s of work, 20 s in a long job, 8 minutes in long text generation). "
+        "1 turns batches off.",
         1, job.MAX_BATCH, "N",
     )] = None
     expires_h: Annotated[float | None, Term(

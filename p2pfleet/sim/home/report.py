@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 from p2pfleet.sim.home.losses import LOSSES
@@ -18,7 +19,7 @@ LEFT_OUT = (
     "NAT and relays: every machine can dial every other",
     "TCP's slow start, packet loss, queues in routers, and other traffic on the line",
     "the bytes and processor time of the DHT and of pings",
-    "the processor time of volunteers' nodes, memory and disk limits, and energy policies",
+    "the processor time of the other nodes, memory and disk limits, and energy policies",
     "wrong or hostile volunteers, older releases and browser tabs",
     "rows of unequal cost, and writing the results after the last row has settled",
 )
@@ -40,6 +41,16 @@ def loss_row(result: Result) -> tuple[Any, ...]:
     """Return one line of the table under :data:`LOSS_HEADINGS`."""
     figures = (result.ceiling, *result.losses.values())
     return (result.name, result.volunteers, *(f"{figure:.2f}" for figure in figures))
+
+
+def sleep_lines(results: Iterable[Result]) -> list[str]:
+    """Return a line for each run in which the publisher has slept."""
+    return [
+        f"{one.name}, {one.volunteers} volunteers: {one.busy_asleep:.0%} busy while the publisher "
+        f"slept; the run ended {one.after_waking_s / 60:.0f} minutes after it woke."
+        for one in results
+        if one.busy_asleep is not None and one.after_waking_s is not None
+    ]
 
 
 def legend(setting: Setting) -> list[str]:

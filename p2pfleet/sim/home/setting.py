@@ -208,7 +208,12 @@ def load(path: Path) -> tuple[Workload, Setting]:
     """Read a file with a ``[job]`` and a ``[network]``. Raises :class:`ScenarioError`."""
     table = read_table(path)
     mistakes = [f"{key}: unknown key" for key in sorted(set(table) - {"job", "network"})]
-    workload = convert_table(Workload, table.get("job"), "job", mistakes)
+    job = table.get("job")
+    if isinstance(job, dict) and "like" in job:
+        if (like := WORKLOADS.get(str(job.pop("like")))) is None:
+            raise ScenarioError(str(path), [f"job.like: choose one of {', '.join(WORKLOADS)}"])
+        job = {k: v for k, v in msgspec.structs.asdict(like).items() if k != "rows"} | job
+    workload = convert_table(Workload, job, "job", mistakes)
     setting = convert_table(Setting, table.get("network", {}), "network", mistakes, empty_range)
     if mistakes:
         raise ScenarioError(str(path), mistakes)

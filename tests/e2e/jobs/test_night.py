@@ -15,12 +15,12 @@ from tests.reuse.commands import TEXTS, assert_right, vectors
 
 pytestmark = pytest.mark.e2e
 
-PARTS = 5
+PARTS = 4
 SMALL_PARTS = """
 from p2pfleet.cli import progress
 from p2pfleet.core.state.node import parts
 from p2pfleet.jobs.tasks.text.encoder import TextEncoder
-TextEncoder.window, TextEncoder.first_part = 32, 7 * 32
+TextEncoder.window, TextEncoder.first_part = 32, 1
 parts.LOADED_UNITS = progress.LINE_EVERY_S = 0
 from p2pfleet.cli.main import main
 main()

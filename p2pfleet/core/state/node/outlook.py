@@ -8,7 +8,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from p2pfleet.core.model.ids import JobId
-from p2pfleet.core.rules.terms import OPEN_PARTS, PART_BYTES
+from p2pfleet.core.rules.terms import HOSTED_PART_UNITS, OPEN_PARTS, PART_BYTES
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node.job_registry import JOBS_A_PUBLISHER
 from p2pfleet.core.state.node.state import NodeState
@@ -19,8 +19,6 @@ ASSUMED_CORES = 200
 """The least rate while it is unknown. Eight cores finish a day of it before the parts expire."""
 VOLUNTEER_CORES = 4
 AHEAD_JOBS = JOBS_A_PUBLISHER * 3 // 4
-HOSTED_PART_UNITS = 16_384
-"""The votes of three such parts fit a host's memory."""
 OLD_HOST_UNITS = 60_000
 """A host of release 0.5.0 refuses votes on more units, and then deletes the job."""
 PARTS_A_DISK = 8
@@ -96,8 +94,7 @@ def outlook(node: NodeState, task: Collection[JobId]) -> Outlook:
         return found._replace(limit="own_disk")
     if len(own) >= AHEAD_JOBS:
         return found._replace(limit="jobs")
-    # Without its publisher or a delegate, nobody has the keys of a private job.
-    return found._replace(wants_part=found.wants_part or last.private is None)
+    return found._replace(wants_part=True)
 
 
 def _runs_dry(parts: list[Job]) -> bool:
