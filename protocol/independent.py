@@ -302,6 +302,10 @@ MESSAGE = tagged(
     ("host", "HostState", record(
         room_bytes=COUNT, volunteers=whole(0, 65_535),
         jobs=many(record(job=HASH, open=whole(0, 1_000_000)), 0, 512))),
+    ("places", "Places", record(
+        places=whole(0, 65_535), taken=whole(0, 65_535), waiting=whole(0, 65_535),
+        waiting_at_addresses=whole(0, 65_535), volunteers=whole(0, 65_535), spread=boolean,
+        marks=octets(0, 16_384))),
     ("spent", "Spent", record(job=HASH, step=whole(0, 95), measured=boolean)),
     ("name", "Named", record(name=text(0, 40, f"{LINE}*"))),
     ("unnamed", "NameDropped", record()),

@@ -45,6 +45,7 @@ from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.model.job import Limits
 from p2pfleet.core.model.metering import MeterConfig
 from p2pfleet.core.model.network import NetworkFile
+from p2pfleet.core.rules.hosts import PLACES_MAX
 from p2pfleet.core.wire.messages import DisplayName
 from p2pfleet.system import HAS_NAMESPACES
 from p2pfleet.system.console import quote
@@ -86,6 +87,7 @@ class _PlainKeys(msgspec.Struct, frozen=True, kw_only=True):
     upnp: bool | Literal["auto"] = "auto"
     relay: Literal["auto", "on", "off"] = "auto"
     peers: Annotated[int, Meta(ge=2, le=50)] = 24
+    places: Annotated[int, Meta(ge=8, le=PLACES_MAX)] | None = None
     timeout_multiplier: Annotated[int, Meta(ge=1, le=20)] = 1
     memory_mb: Megabytes = UNIT_MB
     total_memory_mb: Megabytes | None = None

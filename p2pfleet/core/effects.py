@@ -389,7 +389,8 @@ class PeerTarget(_Effect, frozen=True):
 
     With ``provide``, this node provides the key too. ``here`` are the providers already connected,
     and ``whom`` are further specific peers to connect to. With ``callers``, short-lived inbound
-    connections rotate through the slots that no target needs.
+    connections rotate through the slots that no target needs. The peers in ``avoid`` are
+    disconnected and refused.
     """
 
     key: bytes
@@ -398,6 +399,7 @@ class PeerTarget(_Effect, frozen=True):
     here: tuple[PeerId, ...] = ()
     whom: tuple[PeerId, ...] = ()
     callers: bool = False
+    avoid: tuple[PeerId, ...] = ()
 
 
 class SetPeerTargets(_Effect, frozen=True, tag="Attend"):

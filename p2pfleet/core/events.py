@@ -21,6 +21,7 @@ from p2pfleet.core.wire.messages import (
     HostState,
     NameDropped,
     Offer,
+    Places,
     RevealItem,
     Ringer,
     RosterSummary,
@@ -333,6 +334,21 @@ class HostStateReceived(_Event, frozen=True, tag="HostStateReceived"):
 
     peer: PeerId
     state: HostState
+
+
+class PlacesReceived(_Event, frozen=True, tag="PlacesReceived"):
+    """``peer``, which should be a host, reported its places."""
+
+    peer: PeerId
+    places: Places
+
+
+class PlacesCounted(_Event, frozen=True, tag="PlacesCounted"):
+    """This host has ``places``. Machines wait because those are taken, or their address's are."""
+
+    places: int
+    waiting: int
+    waiting_at_addresses: int
 
 
 class TabsOfferReceived(_Event, frozen=True, tag="TabsOfferReceived"):
@@ -870,6 +886,8 @@ Event = (
     | BanListReceived
     | BlocksReceived
     | HostStateReceived
+    | PlacesReceived
+    | PlacesCounted
     | DiskMeasured
     | TabsOfferReceived
     | StatementsReceived

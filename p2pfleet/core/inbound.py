@@ -57,6 +57,8 @@ def message_event(
             return ev.TabsOfferReceived(peer, message)
         case ms.HostState():
             return ev.HostStateReceived(peer, message)
+        case ms.Places():
+            return ev.PlacesReceived(peer, message)
         case ms.Blocks():
             return ev.BlocksReceived(peer, message)
         case ms.Spent(job=job, step=step, measured=measured):

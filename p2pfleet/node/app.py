@@ -39,6 +39,7 @@ from p2pfleet.node.rpc import rpc_methods
 from p2pfleet.node.scratch import scratch_folder
 from p2pfleet.node.service import NodeService
 from p2pfleet.node.web.page_watch import PageWatch
+from p2pfleet.node.web.places import PlacesWatch
 from p2pfleet.node.web.project_keeper import ProjectKeeper
 from p2pfleet.runtime.clock import SystemClock, watch_clock
 from p2pfleet.runtime.crypto.membership import ADMISSION_FILE, check_signatures, read_admission
@@ -192,9 +193,12 @@ async def _start(parts: Parts, services: Services, nursery: trio.Nursery) -> Non
     await nursery.start(driver.run)
     page = PageWatch(config.data_dir, keeper, driver, machine.traffic, config.page)
     reason = services.node.idle_reason
+    places = PlacesWatch(driver, network)
 
     def notices() -> list[ProjectNotice]:
-        return [*page.notices(), *services.figures.holders.notices()]
+        refused = places.notices()  # then the project is not lost
+        others = [one for one in page.notices() if not (refused and one["kind"] == "lost")]
+        return [*refused, *others, *services.figures.holders.notices()]
 
     await machine.attach(
         ProjectNode(config, driver, parts.executor, network, parts.work_filter, reason, notices)
@@ -209,6 +213,7 @@ async def _start(parts: Parts, services: Services, nursery: trio.Nursery) -> Non
     nursery.start_soon(services.figures.run)
     nursery.start_soon(services.bans.run)
     nursery.start_soon(page.run)
+    nursery.start_soon(places.run)
     nursery.start_soon(services.node.notices.run)
     if config.visitors:
         await nursery.start(services.visitors.run)

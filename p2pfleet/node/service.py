@@ -39,6 +39,7 @@ from p2pfleet.node.settings import READ_AT_START
 from p2pfleet.node.telemetry_setup import heat_warning
 from p2pfleet.node.timeline import TimelineView
 from p2pfleet.node.trust import end_trust, give_trust
+from p2pfleet.node.web.places import places_view
 from p2pfleet.node.web.project_keeper import ProjectKeeper
 from p2pfleet.node.work_filter import FilterChange, WorkFilter
 from p2pfleet.runtime.activity import NO_UNIT, PAUSED
@@ -136,6 +137,7 @@ class NodeService:
                 "refused": dict(self.network.refused),
             },
             "project": None if project is None else project.view(),
+            "host_places": places_view(node),
             "project_notices": [one for each in self.machine.nodes for one in each.notices()],
             "display_name": node.display_name,
             "identity": self.notices.identity(),

@@ -11,6 +11,8 @@ from p2pfleet.core.model.ids import Cid, PeerId
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.wire.inputs import InputsRequest
 
+Swarm = bool | Callable[[], Sequence[PeerId]]
+
 
 class BlobNotFound(Exception):
     """No source delivered the blob. The message gives each source's answer."""
@@ -103,7 +105,7 @@ class Bulk(Protocol):
     """
 
     async def fetch(
-        self, partial: PartialBlob, sources: Sequence[PeerId], swarm: bool = False
+        self, partial: PartialBlob, sources: Sequence[PeerId], swarm: Swarm = False
     ) -> PeerId:
         """Complete ``partial`` and return the peer that finished it, or raise
         :class:`BlobNotFound`.
@@ -111,7 +113,8 @@ class Bulk(Protocol):
         A small blob comes from the first source that has it. A large one comes from several at once
         if ``partial`` supports pieces, which are served to others meanwhile. A source that sends
         wrong bytes is reported and dropped. With ``swarm``, peers that connect during such a
-        download become sources too.
+        download become sources too. If it is a function, only those do that it returns and that are
+        connected directly, and they take as much load off ``sources`` as they can.
         """
         ...
 

@@ -73,6 +73,7 @@ _CONTROL = (
     ev.BannedReceived,
     ev.BlocksReceived,
     ev.HostStateReceived,
+    ev.PlacesReceived,
     ev.TabsOfferReceived,
     ev.StatementsReceived,
     ev.FiguresReceived,

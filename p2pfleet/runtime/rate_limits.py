@@ -26,7 +26,7 @@ BODIES_AT_ONCE = 5_000
 Per second, a node writes at most 100 frames and forwards 256 that the receiver lacks. A gateway
 adds about one for each busy visitor.
 """
-TALKERS_MAX = 1_024
+TALKERS_MAX = 4_096
 
 
 class PublishBudget:

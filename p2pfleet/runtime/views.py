@@ -13,7 +13,6 @@ from p2pfleet.core.model.job import PRIORITIES, Effort, FixedQuorum, StopRule
 from p2pfleet.core.model.labels import Labels
 from p2pfleet.core.rules.custody import COPIES
 from p2pfleet.core.rules.energy.metering import UJ_A_J
-from p2pfleet.core.rules.hosts import HOST_PEERS
 from p2pfleet.core.rules.reputation import is_trusted, on_probation, score
 from p2pfleet.core.rules.spending import energy_uj
 from p2pfleet.core.rules.terms import TASK_STOP, trusted_checks
@@ -419,8 +418,8 @@ def _host_text(node: Node) -> str:
     text = f"this host runs no units; open jobs kept: {sum(j.joined for j in node.jobs.values())}"
     if archived := sum(job.archive is not None for job in node.jobs.values()):
         text += f", {archived} of them only on disk, where browser tabs cannot help"
-    if len(node.membership.connected) >= HOST_PEERS:
-        text += f"; all its {HOST_PEERS} places are taken, so further volunteers must wait"
+    if len(node.membership.connected) >= (places := node.places.own.places):
+        text += f"; all its {places:,} places are taken"
     publishers = {job.manifest.publisher for job in node.jobs.values()}
     if len(node.jobs) >= JOBS_MAX or any(map(node.book.full_for, publishers)):
         text += (

@@ -146,8 +146,8 @@ def listen(server: str, host: str | None, port: int, advice: str) -> socket.sock
         raise usage_error(f"{server} cannot listen on {place}: {reason}.", advice) from error
 
 
-def allow_open_files(count: int) -> None:
-    """Raise this process's limit on open files to ``count``, as far as the system allows."""
+def allow_open_files(count: int) -> int:
+    """Raise this process's limit on open files towards ``count``; return how many of them fit."""
     if sys.platform != "win32":  # which has no such limit on sockets
         import resource
 
@@ -156,3 +156,5 @@ def allow_open_files(count: int) -> None:
         if soft != resource.RLIM_INFINITY and soft < wanted:
             with suppress(OSError, ValueError):
                 resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+            return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    return count

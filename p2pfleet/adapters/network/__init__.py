@@ -97,6 +97,18 @@ class OpenNetwork(Network, Protocol):
         """The URLs of the pages through which this node has dialled a connected peer."""
         ...
 
+    @property
+    def places(self) -> int:
+        """How many peers may have a session."""
+        ...
+
+    def refusals(self) -> Mapping[PeerId, str]:
+        """Return the hosts that lately had no place for this node, or on a host the refused peers.
+
+        Each has the name of the protocol that stands for the reason.
+        """
+        ...
+
     def bans(self) -> tuple[Ban, ...]:
         """Return the current bans, newest first."""
         ...

@@ -45,6 +45,7 @@ from p2pfleet.adapters.network.guard.fault_isolation import (
 )
 from p2pfleet.adapters.network.guard.memory_budget import MemoryBudget
 from p2pfleet.adapters.network.guard.rate_limits import AddressGroups, Budget
+from p2pfleet.adapters.network.guard.refusals import Refusals
 from p2pfleet.adapters.network.identity import library_id, peer_of
 from p2pfleet.adapters.network.interfaces import local_host, own_interfaces, watch_addresses
 from p2pfleet.adapters.network.libp2p_host import library_host, limit_answers, notice_connections
@@ -54,7 +55,7 @@ from p2pfleet.adapters.network.nat.upnp import Published
 from p2pfleet.adapters.network.own_addresses import OwnAddresses, listen
 from p2pfleet.adapters.network.own_machines import OwnMachines
 from p2pfleet.adapters.network.pages import PageDialler, serve_page_channel, through_page
-from p2pfleet.adapters.network.sessions import Sessions
+from p2pfleet.adapters.network.sessions import Session, Sessions
 from p2pfleet.core.errors import Accept, Reject, Verdict
 from p2pfleet.core.model.ids import NetworkId, PeerId, short_peer
 from p2pfleet.core.wire.names import FRAME_PROTOCOL, announcements_topic
@@ -120,7 +121,7 @@ class Assembly:
         address_filter = AddressFilter(announced, config.bootstrap, self._filter_tightened)
         self.address_filter = address_filter
         yamux = partial(muxer.Muxer, config, self.memory, frames)
-        peerstore = BoundedPeerStore(address_filter.passes_on)
+        peerstore = BoundedPeerStore(address_filter.passes_on, config.max_peers)
         self.libp2p = library_host(
             config, pair, exchange, self._listen, self.gater, yamux, peerstore
         )
@@ -132,19 +133,22 @@ class Assembly:
             StreamGuard(config, swarm.common_stream_handler, self.places, self.report)
         )
         self.pages = PageDialler(config, me, traffic)
-        self.admission = Admission(config, swarm, me, self.bans, self.gater, self.pages, essential)
+        self.refusals = Refusals(self.libp2p, config.hosting, essential)
+        self.admission = Admission(
+            config, swarm, me, self.bans, self.gater, self.pages, essential, self.refusals
+        )
         self.sessions = Sessions(
             config,
             self.libp2p,
             tasks,
             self._send,
             self.report,
-            lambda peer: self.dialler.opened(peer),
+            self._session_opened,
             self._session_ended,
             self.places,
             self.useless,
             self.memory,
-            lambda newcomer, here: self.connection_manager.makes_room(newcomer, here),
+            self._makes_room,
         )
         self.dialler: Dialler = Dialler(
             config,
@@ -318,7 +322,20 @@ class Assembly:
         else:
             self.dialler.learn(peer, addresses)
 
+    def _makes_room(self, newcomer: PeerId, here: Sequence[Session]) -> PeerId | None:
+        evicted = self.connection_manager.makes_room(newcomer, here)
+        if evicted is None:
+            self.tasks.start_soon(self.refusals.tell_spare, newcomer)
+        return evicted
+
+    def _session_opened(self, peer: PeerId) -> None:
+        self.dialler.opened(peer)
+        self.refusals.placed(peer)
+        if self.admission.essential(peer) and not self.config.hosting:
+            self.admission.hosts.add(peer)
+
     def _session_ended(self, peer: PeerId, was_ours: bool) -> None:
+        self.admission.hosts.discard(peer)
         self.dialler.ended(peer, was_ours)
         if not self.bans.banned(peer):  # replacing a banned peer is not urgent
             self.rendezvous.lost()

@@ -22,7 +22,8 @@ class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
     process of this node's own page forwards connections to the local channel ``page_channel``.
 
     ``max_peers`` bounds the peers that have a session. Up to ``spare_peers`` more may stay
-    connected for ``spare_s``, so that newcomers can query a full node's DHT.
+    connected for ``spare_s``, so that newcomers can query a full node's DHT. A node that is
+    ``hosting`` a project tells a refused peer why.
 
     A watched peer is pinged after ``beat_s`` of silence and dropped after ``silence_s``. Any other
     is pinged after ``ping_every_s``, and has ``ping_timeout_s`` to answer.
@@ -57,6 +58,7 @@ class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
     pages: tuple[PageRoute, ...] = ()
     page_channel: str = ""
 
+    hosting: bool = False
     max_peers: int = 50
     target_peers: int = 24
     spare_peers: int = 16
@@ -160,18 +162,24 @@ class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
     super_seeding: bool = True
     piece_timeout_s: float = 45.0
 
-    def for_host(self) -> NetworkConfig:
+    def for_host(self, places: int = HOST_PEERS) -> NetworkConfig:
         """Raise the limits for a project's host, on which every member may depend."""
+        scale = -(-places // HOST_PEERS)
         return msgspec.structs.replace(
             self,
-            max_peers=HOST_PEERS,
-            max_peers_on_loopback=512,  # it applies before a publisher can show who it is
-            relay_reservations=HOST_PEERS,
-            relay_circuits=1024,
+            hosting=True,
+            max_peers=places,
+            spare_peers=self.spare_peers * scale,
+            max_handshakes=self.max_handshakes * min(scale, 4),
+            held_bytes=self.held_bytes * scale,
+            max_peers_on_loopback=512 * scale,
+            relay_reservations=HOST_PEERS * scale,
+            relay_circuits=1024 * scale,
             relay_circuits_per_peer=64,
-            relay_bytes_per_s=32.0 * 2**20,
-            serves=64,
-            bulk_connections=256,
+            relay_bytes_per_s=32.0 * 2**20 * scale,
+            serves=64 * min(scale, 2),
+            bulk_connections=256 * scale,
+            bulk_tickets=self.bulk_tickets * scale,
             super_seeding=False,
         )
 

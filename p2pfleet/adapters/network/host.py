@@ -34,6 +34,7 @@ class Host:
         self.ask_machine = parts.machines.ask
         self.report, self.use_pages = parts.report, parts.use_pages
         self.bans = parts.bans.running
+        self.places, self.refusals = parts.config.max_peers, parts.refusals.recent
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -110,6 +111,9 @@ class Host:
     def attend(self, wants: Sequence[PeerTarget]) -> None:
         """Set the targets of the connection manager."""
         self._wants = tuple(wants)
+        self._parts.admission.avoided = frozenset(peer for want in wants for peer in want.avoid)
+        for peer in self._parts.admission.avoided:
+            self._parts.tasks.start_soon(self._parts.sessions.close, library_id(peer))
         self._attend()
 
     def accompany(self, peers: Sequence[PeerId], report: Callable[[], Awaitable[bytes]]) -> None:

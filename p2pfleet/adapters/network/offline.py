@@ -11,7 +11,7 @@ from p2pfleet.core.errors import Verdict
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.wire.inputs import ABSENT, InputsRequest
-from p2pfleet.ports.bulk import AnswerInputs, BlobNotFound, PartialBlob
+from p2pfleet.ports.bulk import AnswerInputs, BlobNotFound, PartialBlob, Swarm
 from p2pfleet.ports.network import Ban, Connected, NetworkEvent, PageRoute, PeerGone
 
 _REASON = "this node is offline"
@@ -23,7 +23,7 @@ class _NoTransfers:
     answer: AnswerInputs | None = None
 
     async def fetch(
-        self, partial: PartialBlob, sources: Sequence[PeerId], swarm: bool = False
+        self, partial: PartialBlob, sources: Sequence[PeerId], swarm: Swarm = False
     ) -> PeerId:
         raise BlobNotFound(_REASON)
 
@@ -40,7 +40,7 @@ class OfflineNetwork:
     addresses = told = through_pages = ()
     reachable = None
     copied = False
-    turned_away = 0
+    turned_away = places = 0
 
     def __init__(self) -> None:
         self.bulk = self.inputs = _NoTransfers()
@@ -61,6 +61,9 @@ class OfflineNetwork:
 
     async def get_record(self, key: str) -> bytes | None:
         return None
+
+    def refusals(self) -> dict[PeerId, str]:
+        return {}
 
     def bans(self) -> tuple[Ban, ...]:
         return ()

@@ -109,8 +109,13 @@ def status(output: Output, place: DataDir) -> None:
         lines.insert(3, f"{'setting':<10}{setting}; change it with 'p2pfleet ui'")
     if found["version"] != __version__:
         lines.insert(2, f"{'restart':<10}restart the node to use job commands of {__version__}")
+    lines += [
+        f"{'places':<10}{one['taken']:,} of {one['places']:,} taken at {one['page']}"
+        for one in found.get("host_places", [])
+    ]
+    labels = {"release": "upgrade", "name": "name", "host": "host", "places": "host"}
     for notice in found.get("project_notices", []):
-        label = {"release": "upgrade", "name": "name", "host": "host"}.get(notice["kind"], "page")
+        label = labels.get(notice["kind"], "page")
         lines.insert(2, f"{label:<10}{notice['text']} {notice['remedy']}")
     if found["upgrade"]:
         lines.insert(2, f"{'upgrade':<10}{found['upgrade']}")

@@ -62,6 +62,7 @@ def unit_text(config: NodeConfig, python: Path, *, system: bool, user: str | Non
         changes["Environment"] = f"{folder_setting(config.data_dir)}\n{cache}"
     if config.page.url:
         changes["Description"] = "p2pfleet host"
+        changes.setdefault("MemoryMax", "90%")  # its places follow this limit
     if not system:
         changes["WantedBy"] = "default.target"
     elif user is not None:

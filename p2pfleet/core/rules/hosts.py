@@ -6,17 +6,25 @@ Released nodes refuse a description with a further field, but skip an address th
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import lru_cache
 from typing import NamedTuple
 
 from p2pfleet.core.errors import Malformed
-from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
+from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text, sha256
 from p2pfleet.core.wire.messages import PAGE
 
 HOST_PREFIX = "/p2pfleet/host/"
 HOSTS_MAX = 4
 HOST_PEERS = 256
+"""The places of a server with ``BASE_MB`` of memory."""
+PLACES_MAX = 3_072
+"""The tables of recent peers have 4,096 entries, which leaves room for those who come and go."""
+BASE_MB, PLACE_MB = 1_024, 2
+BASE_FILES, PLACE_FILES = 2_048, 4
+HOST_FILES = BASE_FILES + PLACE_FILES * PLACES_MAX
+PLACES_A_CORE = 1_024
+_RANK = b"p2pfleet-host-rank-1:"
 
 
 class Host(NamedTuple):
@@ -49,3 +57,23 @@ def hosts_in(entries: tuple[str, ...]) -> tuple[Host, ...]:
 def without_hosts(entries: Iterable[str]) -> tuple[str, ...]:
     """Return the entries that name no host."""
     return tuple(one for one in entries if not one.startswith(HOST_PREFIX))
+
+
+def places_for(memory_mb: int, cores: int, open_files: int) -> int:
+    """Return how many peers a host takes on a machine."""
+    by_memory = HOST_PEERS + (memory_mb - BASE_MB) // PLACE_MB
+    by_files = (open_files - BASE_FILES) // PLACE_FILES
+    return max(HOST_PEERS, min(by_memory, by_files, PLACES_A_CORE * cores, PLACES_MAX))
+
+
+def must_spread(machines: int, places: int, already: bool) -> bool:
+    """Whether volunteers keep to one host: from half of the smallest one's places, to a third."""
+    return machines * (3 if already else 2) > places
+
+
+def needless_hosts(
+    me: PeerId, hosts: Iterable[PeerId], present: Callable[[PeerId], bool]
+) -> tuple[PeerId, ...]:
+    """Return the hosts that follow the first present one in a volunteer's rendezvous order."""
+    ranked = sorted(hosts, key=lambda host: sha256(_RANK + me + host))
+    return next((tuple(ranked[at + 1 :]) for at, host in enumerate(ranked) if present(host)), ())

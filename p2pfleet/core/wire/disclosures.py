@@ -586,12 +586,16 @@ DISCLOSURES: tuple[Disclosure, ...] = (
     ),
     Disclosure(
         key="host",
-        what="if your node is a host: its free disk space, its volunteers and its jobs' progress",
+        what="if your node is a host: its free disk space, places, volunteers and jobs' progress",
         to="connected",
         why="A publisher sees how much work fits, and volunteers skip finished jobs.",
         off="Only a project's host sends it.",
         publishing=True,
-        fields={"HostState": "room_bytes volunteers jobs", "HostedJob": "job open"},
+        fields={
+            "HostState": "room_bytes volunteers jobs",
+            "HostedJob": "job open",
+            "Places": "places taken waiting waiting_at_addresses volunteers spread marks",
+        },
     ),
     Disclosure(
         key="network",

@@ -890,6 +890,18 @@ class HostState(Packed, frozen=True, tag="host"):
     jobs: Annotated[tuple[HostedJob, ...], Meta(max_length=512)]
 
 
+class Places(Packed, frozen=True, tag="places"):
+    """From a host: its places, and the volunteers at all hosts. Since version 1.7."""
+
+    places: Annotated[int, Meta(ge=0, le=65_535)]
+    taken: Annotated[int, Meta(ge=0, le=65_535)]
+    waiting: Annotated[int, Meta(ge=0, le=65_535)]
+    waiting_at_addresses: Annotated[int, Meta(ge=0, le=65_535)]
+    volunteers: Annotated[int, Meta(ge=0, le=65_535)]
+    spread: bool
+    marks: Annotated[bytes, Meta(max_length=16_384)]
+
+
 class Spent(Packed, frozen=True, tag="spent"):
     """To an ended job's publisher: the sender's rough energy use (``rules/spending.py``).
     ``measured`` is false if any part is an estimate.
@@ -1042,6 +1054,7 @@ Message = (
     | TabsOffer
     | Blocks
     | HostState
+    | Places
     | Spent
     | Named
     | NameDropped

@@ -15,6 +15,8 @@ COMPRESSED_PROTOCOL = "/p2pfleet/compressed-blobs/1.0.0"
 BULK_PROTOCOL = "/p2pfleet/bulk/1.0.0"
 MACHINES_PROTOCOL = "/p2pfleet/own-machines/1.0.0"
 COPIES_PROTOCOL = "/p2pfleet/copies/1.0.0"
+FULL_PROTOCOL = "/p2pfleet/full/1.0.0"
+ADDRESS_FULL_PROTOCOL = "/p2pfleet/address-full/1.0.0"
 
 MAX_FRAME_BYTES = 32 * 1024
 MAX_MESSAGE_BYTES = 68 * 1024  # a proof is two frames

@@ -26,6 +26,7 @@ from p2pfleet.node.machine import Machine
 from p2pfleet.node.owner.entry_points import published_endpoints
 from p2pfleet.node.project import read_project
 from p2pfleet.node.web.page_routes import stored_page_routes
+from p2pfleet.node.web.places import host_places
 from p2pfleet.node.work_filter import WorkFilter
 from p2pfleet.ports.network import PAGE_CHANNEL
 from p2pfleet.ports.sandbox import Backend
@@ -232,7 +233,7 @@ def _open_network(
         target_peers=config.peers,
     )
     if _is_host(config, link.node.me):
-        network_config = network_config.for_host()
+        network_config = network_config.for_host(host_places(config))
     return open_network(
         network_config.patient(config.timeout_multiplier),
         seed=folder.seed,

@@ -24,6 +24,7 @@ from p2pfleet.core.model.ids import JobId, PeerId, cid_sha256, parse_peer
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.state.job.job import Ended, Job
 from p2pfleet.core.state.node.handlers.figures import statement_readers
+from p2pfleet.core.state.node.handlers.places import placed
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire.messages import Manifest, OpenPart, TaskFigures, WorkStatement
 from p2pfleet.jobs.parts.messages import split_part_name
@@ -76,7 +77,7 @@ class PublicFigures:
         """Describe the public jobs of ``publishers``.
 
         Returns:
-            ``online``, the volunteers that are connected to this node; ``jobs``, the open ones and
+            ``online``, the volunteers here, and on a host at all hosts; ``jobs``, the open ones and
             the last completed ones, each newest first; and ``work``, which is ``None`` if this node
             neither gets statements nor is among ``publishers``.
         """
@@ -91,9 +92,8 @@ class PublicFigures:
         chosen = [job for job in jobs if not job.completed][:ACTIVE_MAX]
         chosen += [job for job in jobs if job.completed][:COMPLETED_MAX]
         counts = node.me in publishers or node.me in statement_readers(node)
-        banned = node.bans.volunteers if node.bans else ()
         return {
-            "online": len(set(node.membership.candidates()).difference(node.consent.hosts, banned)),
+            "online": len(placed(node)),
             "jobs": tuple(chosen),
             "work": await self._work(frozenset(publishers)) if counts else None,
             "visitors": visitors,

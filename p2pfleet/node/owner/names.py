@@ -13,8 +13,8 @@ from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
 from p2pfleet.core.wire.messages import DisplayName
 
-HEARD_MAX = 1024
-KEPT_MAX = 4096
+HEARD_MAX = 4096
+KEPT_MAX = 16_384
 
 
 def names_file(folder: Path) -> JsonFile[dict[str, str]]:

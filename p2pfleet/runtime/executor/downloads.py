@@ -18,7 +18,7 @@ from p2pfleet.core.model.ids import (
 )
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.wire.names import SMALL_RANGE_BYTES
-from p2pfleet.ports.bulk import BlobNotFound, Bulk, Packs
+from p2pfleet.ports.bulk import BlobNotFound, Bulk, Packs, Swarm
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.executor.batcher import (
     IN_MEMORY_BYTES,
@@ -59,7 +59,7 @@ class Downloads:
         self._fetches_medium.forget(job)
 
     async def fetch(
-        self, job: JobId, ref: BlobRef, sources: Sequence[PeerId], swarm: bool = False
+        self, job: JobId, ref: BlobRef, sources: Sequence[PeerId], swarm: Swarm = False
     ) -> None:
         """Download a range to disk and pin it for the job. Raises BlobNotFound, P2pfleetError."""
         cid = cid_from_sha256(ref.sha256)

@@ -2,6 +2,7 @@
 
 A host downloads them while it opens the job, and meanwhile tells volunteers that they are coming.
 Volunteers wait for that instead of asking the publisher, whose line then carries one copy.
+They pass the pieces on among themselves.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from p2pfleet.core.model.job import BlobRef, UnitTable
 from p2pfleet.core.rules.custody import step_ms
 from p2pfleet.core.wire.inputs import COMING, InputsRequest
 from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.ports.bulk import BlobNotFound, InputPeers, WrongBlob
+from p2pfleet.ports.bulk import BlobNotFound, InputPeers, Swarm, WrongBlob
 from p2pfleet.runtime.executor.cached_weights import fetch_weights
 from p2pfleet.runtime.executor.input_cache import POLL_S
 from p2pfleet.runtime.executor.inputs import pack_sizes
@@ -30,7 +31,7 @@ ANSWER_S: Final = 10.0
 UNHEARD_S: Final = 3.0
 """A host may learn of a job this much later than a volunteer."""
 
-Fetch = Callable[[JobId, BlobRef, Sequence[PeerId], bool], Awaitable[None]]
+Fetch = Callable[[JobId, BlobRef, Sequence[PeerId], Swarm], Awaitable[None]]
 
 
 class HostView(Protocol):
@@ -42,6 +43,8 @@ class HostView(Protocol):
     def connected_hosts(self) -> tuple[PeerId, ...]: ...
 
     def upstream(self) -> tuple[PeerId, ...]: ...
+
+    def fellow_volunteers(self) -> Sequence[PeerId]: ...
 
     def will_keep(self, job_id: JobId) -> bool: ...
 
@@ -93,7 +96,7 @@ class Opening:
         while hosts := self._hosts.upstream():
             asked_at = trio.current_time()
             try:
-                return await self._fetch(self._job, ref, hosts, False)
+                return await self._fetch(self._job, ref, hosts, self._hosts.fellow_volunteers)
             except WrongBlob as error:  # asking again would only repeat the download
                 sources, swarm = [peer for peer in sources if peer not in hosts], False
                 if not sources:

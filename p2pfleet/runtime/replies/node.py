@@ -11,7 +11,7 @@ from p2pfleet.runtime.traffic import Traffic
 
 Work = Literal["all", "inference", "generation", "special", "largest"]
 Remedy = Literal["gpu", "trust", "memory"]
-NoticeKind = Literal["name", "release", "lost", "export", "link", "host"]
+NoticeKind = Literal["places", "name", "release", "lost", "export", "link", "host"]
 MEASURING = "starting: measuring the CPU use of other programs, which takes a few seconds"
 MORE_DISK = "to raise the quota, run 'p2pfleet project host --disk-mb N'"
 
@@ -68,6 +68,17 @@ class ProjectNotice(TypedDict):
     project: str
     text: str
     remedy: str
+
+
+class HostPlacesView(TypedDict):
+    """A host's places. Machines wait because all are ``taken``, or those of their IP address."""
+
+    peer: str
+    page: str
+    places: int
+    taken: int
+    waiting: int
+    waiting_at_addresses: int
 
 
 class Ability(TypedDict):
@@ -189,6 +200,7 @@ class Status(TypedDict):
     peer: str
     network: NetworkView
     project: NotRequired[ProjectView | None]
+    host_places: NotRequired[list[HostPlacesView]]
     project_notices: NotRequired[list[ProjectNotice]]
     display_name: NotRequired[str]
     identity: NotRequired[IdentityView]

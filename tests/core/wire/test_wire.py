@@ -126,6 +126,7 @@ SAMPLES: tuple[Any, ...] = (
     ms.Skipped(SAMPLE.job, "it is private"),
     ms.HostState(2**33, 200, (ms.HostedJob(SAMPLE.job, 7),)),
     ms.HostedJob(SAMPLE.job, 0),
+    ms.Places(256, 3, 0, 1, 200, True, BOB[-4:]),
     ms.TabsOffer(2, 2**30, 2**27, (ms.Skipped(SAMPLE.job, "it is private"),)),
     ms.Leaving(SAMPLE.job),
     ms.Named("Ann"),

@@ -38,7 +38,7 @@ def download(has_at, coming_until, failure=BlobNotFound, parts=1):
         return (COMING if trio.current_time() < coming_until else ABSENT,)
 
     async def main():
-        hosts = SimpleNamespace(upstream=lambda: (HOST,))
+        hosts = SimpleNamespace(upstream=lambda: (HOST,), fellow_volunteers=tuple)
         shared = Openings(hosts, SimpleNamespace(ask=ask), fetch)
         async with trio.open_nursery() as nursery:
             for _ in range(parts):

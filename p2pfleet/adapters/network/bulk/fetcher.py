@@ -26,7 +26,7 @@ from p2pfleet.core.model.ids import Cid, NetworkId, PeerId, sha256, short_peer
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.wire.blobs import BlobRange, BlobRequest, RangesRequest
 from p2pfleet.core.wire.names import PIECE_BYTES, SMALL_RANGE_BYTES
-from p2pfleet.ports.bulk import ArrivingPieces, BlobNotFound, PartialBlob, WrongBlob
+from p2pfleet.ports.bulk import ArrivingPieces, BlobNotFound, PartialBlob, Swarm, WrongBlob
 from p2pfleet.ports.traffic import TrafficLimit
 
 logger = logging.getLogger(__name__)
@@ -51,10 +51,13 @@ class BlobFetcher:
         arriving: IncomingBlobs,
         report: Report,
         traffic: TrafficLimit,
+        me: PeerId,
+        direct: Callable[[PeerId], bool],
         costly: Callable[[PeerId], bool] = lambda peer: False,
         connected: Callable[[], Sequence[PeerId]] = tuple,
     ) -> None:
         self._costly = costly
+        self._me, self._direct = me, direct
         self._connected = connected
         self._traffic = traffic
         self._config = config
@@ -67,7 +70,7 @@ class BlobFetcher:
         self._distrusted: OrderedDict[tuple[Cid, PeerId], float] = OrderedDict()
 
     async def fetch(
-        self, partial: PartialBlob, sources: Sequence[PeerId], swarm: bool = False
+        self, partial: PartialBlob, sources: Sequence[PeerId], swarm: Swarm = False
     ) -> PeerId:
         """Fill ``partial``; return the peer that completed it. Raises :class:`BlobNotFound`."""
         ordered = list(dict.fromkeys(sources))
@@ -78,7 +81,7 @@ class BlobFetcher:
             ordered.sort(key=cheap.__contains__)
         return await self._fetch(partial, ordered, swarm)
 
-    async def _fetch(self, partial: PartialBlob, ordered: Sequence[PeerId], swarm: bool) -> PeerId:
+    async def _fetch(self, partial: PartialBlob, ordered: Sequence[PeerId], swarm: Swarm) -> PeerId:
         async with self._turn(partial.ref.length - partial.present):
             if ordered and partial.ref.length >= self._config.pieces_from_bytes:
                 pieces = await trio.to_thread.run_sync(partial.pieces)
@@ -137,7 +140,7 @@ class BlobFetcher:
     # ---- in pieces ---------------------------------------------------------------------------
 
     async def _fetch_in_pieces(
-        self, partial: PartialBlob, pieces: ArrivingPieces, sources: Sequence[PeerId], swarm: bool
+        self, partial: PartialBlob, pieces: ArrivingPieces, sources: Sequence[PeerId], swarm: Swarm
     ) -> PeerId:
         cid = partial.ref.cid
         before = any(await trio.to_thread.run_sync(pieces.held))
@@ -185,7 +188,7 @@ class BlobFetcher:
         pieces: ArrivingPieces,
         sources: Sequence[PeerId],
         wholes_only: bool,
-        swarm: bool = False,
+        swarm: Swarm = False,
     ) -> PieceFetch:
         now = trio.current_time()
         return PieceFetch(
@@ -204,11 +207,14 @@ class BlobFetcher:
                 if cid == partial.ref.cid and until > now
             },
             wholes_only,
-            self._swarm if swarm else tuple,
+            lambda: self._swarm(swarm),
+            self._me if callable(swarm) else None,
         )
 
-    def _swarm(self) -> list[PeerId]:
-        return [peer for peer in self._connected() if not self._costly(peer)]
+    def _swarm(self, swarm: Swarm) -> list[PeerId]:
+        if callable(swarm):
+            return list(filter(self._direct, swarm()))
+        return [peer for peer in self._connected() if not self._costly(peer)] if swarm else []
 
     def _distrust(self, cid: Cid, peers: Sequence[PeerId]) -> None:
         """Refuse pieces from ``peers`` for a while: they forwarded unverified ones of a bad

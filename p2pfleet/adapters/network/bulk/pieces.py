@@ -18,6 +18,7 @@ import trio
 from p2pfleet.adapters.network.bulk.client import BulkTransport
 from p2pfleet.adapters.network.bulk.control import BulkControl
 from p2pfleet.adapters.network.bulk.incoming import IncomingBlobs
+from p2pfleet.adapters.network.bulk.neighbours import Neighbours
 from p2pfleet.adapters.network.bulk.responder import packed, unpacked
 from p2pfleet.adapters.network.bulk.stream_transport import Report
 from p2pfleet.adapters.network.config import NetworkConfig
@@ -36,6 +37,7 @@ _LATE_S: Final = 1.0
 _LATE_TIMES: Final = 3.0
 _PAUSE_MAX_S: Final = 1.0
 _PAUSE_MIN_S: Final = 0.05
+_HOST_PAUSE_S: Final = 0.25
 _FAILURES: Final = 3
 _DULL_ANSWERS: Final = 2
 _TRUST_STEP_MS: Final = 1_000
@@ -57,7 +59,8 @@ class PieceFetch:
 
     A source must have verified the whole blob if it is ``distrusted``, or if ``wholes_only`` is
     set. After :meth:`run`, ``senders`` has each piece's sender, and whether it claimed that.
-    ``more`` returns further sources, and is called again as the download goes on.
+    ``more`` returns further sources, and is called again as the download goes on. With this node's
+    id ``me``, ``sources`` are hosts, and the further ones are its :class:`Neighbours`.
     """
 
     def __init__(
@@ -74,6 +77,7 @@ class PieceFetch:
         distrusted: Collection[PeerId] = (),
         wholes_only: bool = False,
         more: Callable[[], Sequence[PeerId]] = tuple,
+        me: PeerId | None = None,
     ) -> None:
         self._config = config
         self._network = network
@@ -86,6 +90,9 @@ class PieceFetch:
         self._distrusted = distrusted
         self._wholes_only = wholes_only
         self._more = more
+        self._me, self._hosts = me, frozenset(sources if me else ())
+        self._neighbours: Neighbours | None = None
+        self._crew: trio.Nursery | None = None
         self._first, self._known, self._workers = sources[0], set(sources), 0
         others = list(sources[1:])
         random.shuffle(others)
@@ -108,14 +115,16 @@ class PieceFetch:
         :class:`P2pfleetError` when they cannot be stored."""
         self._held = await trio.to_thread.run_sync(self._pieces.held)
         self._missing = self._held.count(0)
+        if self._me is not None:
+            self._neighbours = Neighbours(self._me, self._ref.cid, self._held)
         if self._missing:
             if len(self._queue) == 1:
                 # Two at once also from a single source: while one hashes and writes, one receives.
                 self._queue *= 2
             async with trio.open_nursery() as nursery:
-                async with trio.open_nursery() as crew:
-                    self._start_workers(crew, len(self._queue))
-                    nursery.start_soon(self._watch, nursery.cancel_scope, crew)
+                async with trio.open_nursery() as self._crew:
+                    self._start_workers(len(self._queue))
+                    nursery.start_soon(self._watch, nursery.cancel_scope)
                 nursery.cancel_scope.cancel()
         if self._error is not None:
             raise self._error
@@ -124,22 +133,32 @@ class PieceFetch:
             raise BlobNotFound("; ".join(said) or "no source has all of it")
         return self._last
 
-    def _start_workers(self, crew: trio.Nursery, count: int) -> None:
-        for _ in range(min(count, self._config.piece_sources - self._workers)):
+    def _start_workers(self, count: int) -> None:
+        assert self._crew is not None
+        for _ in range(min(count, self._config.piece_sources + len(self._hosts) - self._workers)):
             self._workers += 1
-            crew.start_soon(self._work)
+            self._crew.start_soon(self._work)
 
-    async def _watch(self, scope: trio.CancelScope, crew: trio.Nursery) -> None:
+    def _add_sources(self) -> None:
+        new = [peer for peer in self._more() if peer not in self._known]
+        if self._neighbours is not None:
+            if not self._neighbours.begun:  # they would only wait for each other
+                return
+            random.shuffle(new)
+            for peer in new:
+                self._neighbours.expect(peer)
+        self._known.update(new)
+        self._queue.extend(new)
+        self._start_workers(len(new))
+
+    async def _watch(self, scope: trio.CancelScope) -> None:
         """Add new sources; cancel when the blob is complete, storing fails, or nothing arrives."""
         look_at = 0.0
         while self._missing and self._error is None:
             await self._change(1.0)
             if self._workers and look_at <= trio.current_time():
                 look_at = trio.current_time() + _ABSENT_AGAIN_S
-                new = [peer for peer in self._more() if peer not in self._known]
-                self._known.update(new)
-                self._queue.extend(new)
-                self._start_workers(crew, len(new))
+                self._add_sources()
             quiet_s = trio.current_time() - self._progress_at
             if not self._flights and quiet_s > self._config.piece_timeout_s:
                 break
@@ -175,6 +194,15 @@ class PieceFetch:
 
     def _left(self, source: PeerId, why: str) -> None:
         self._answers[source] = why
+        if self._neighbours is not None:
+            self._neighbours.forget(source)
+
+    def _answered(self, source: PeerId, answer: Pieces) -> None:
+        if self._neighbours is not None and source in self._hosts:
+            self._neighbours.host_has(answer, trio.current_time())
+            self._add_sources()
+        elif self._neighbours is not None:
+            self._neighbours.expect(source, answer)
 
     def _absent(self, source: PeerId) -> None:
         """Ask ``source`` again later: it has no piece now, but may be about to download."""
@@ -191,6 +219,13 @@ class PieceFetch:
             if not any(wanted):
                 await self._change(_PAUSE_MAX_S / 4)
                 continue
+            if self._neighbours is not None and source in self._hosts:
+                wanted = self._neighbours.from_host(
+                    wanted, self._held.count(1), trio.current_time()
+                )
+                if self._neighbours.scheduled and not any(wanted):
+                    await self._change(_HOST_PAUSE_S)
+                    continue
             try:
                 answer = await self._ask(source, wanted, piece_s)
             except Malformed as error:
@@ -199,9 +234,13 @@ class PieceFetch:
                 not answer.complete and (self._wholes_only or source in self._distrusted)
             ):
                 return self._absent(source)
+            self._answered(source, answer)
             take = [p for p in answer.take if p < len(wanted) and wanted[p] and not self._held[p]]
             # Another worker may have begun with some of them while the answer was on its way.
             take = [p for p in take if wanted[p] == 2 or not self._flying(p)]
+            if not take and source in self._hosts:
+                await trio.sleep(min(max(answer.wait_ms / 1000, _PAUSE_MIN_S), _PAUSE_MAX_S))
+                continue
             if not take:
                 if not self._useful(answer, wanted):
                     dull += 1

@@ -17,6 +17,7 @@ from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.guard.fault_isolation import Tasks
 from p2pfleet.adapters.network.guard.rate_limits import AddressGroups
 from p2pfleet.adapters.network.identity import library_id
+from p2pfleet.adapters.network.nat.circuit import relayed
 from p2pfleet.adapters.network.pages import through_page
 from p2pfleet.core.model.ids import NetworkId, PeerId
 from p2pfleet.core.wire.blobs import NoTicket, Ticket
@@ -65,6 +66,8 @@ class Blobs:
             arriving,
             report,
             traffic,
+            me,
+            self._is_direct,
             costly,
             connected,
         )
@@ -73,6 +76,11 @@ class Blobs:
         for protocol in (BLOB_PROTOCOL, COMPRESSED_PROTOCOL):
             host.set_stream_handler(protocol, BlobServer(config, answers, report).serve)
         host.set_stream_handler(BULK_PROTOCOL, control_server.serve)
+
+    def _is_direct(self, peer: PeerId) -> bool:
+        """Whether the newest connection, which new streams use, passes through no relay."""
+        connections = self._host.get_network().get_connections(library_id(peer))
+        return bool(connections) and not relayed(connections[-1])
 
     def _ticket(self, peer: PeerId) -> Ticket | NoTicket:
         """Refuse where plain TCP has failed already, so that the peer uses streams at once."""

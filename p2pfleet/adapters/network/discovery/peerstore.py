@@ -68,13 +68,15 @@ class BoundedPeerStore(PeerStore):  # type: ignore[misc]
     The DHT serves its content, so it keeps only addresses that ``passes_on`` allows.
     """
 
-    def __init__(self, passes_on: Callable[[Any], bool] = lambda address: True) -> None:
+    def __init__(
+        self, passes_on: Callable[[Any], bool] = lambda address: True, places: int = 0
+    ) -> None:
         super().__init__()
         self._passes_on = passes_on
         self.max_peers = self.max_records = 2**31
         self.keep: Callable[[Any], bool] = lambda identity: False
-        self.peer_data_map = _Bounded(MAX_PEERS, self._stays)
-        self.peer_record_map = _Bounded(MAX_RECORDS, self._stays)
+        self.peer_data_map = _Bounded(max(MAX_PEERS, 2 * places), self._stays)
+        self.peer_record_map = _Bounded(max(MAX_RECORDS, 2 * places), self._stays)
 
     def _stays(self, identity: Any) -> bool:
         data = self.peer_data_map.get(identity)

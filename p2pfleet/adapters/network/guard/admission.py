@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from contextlib import nullcontext
+from operator import countOf
 from typing import Any, Protocol
 
 import trio
@@ -24,6 +25,7 @@ from p2pfleet.adapters.network.guard.fault_isolation import (
     shielded,
 )
 from p2pfleet.adapters.network.guard.rate_limits import Buckets, counting
+from p2pfleet.adapters.network.guard.refusals import NoPlace, Refusals
 from p2pfleet.adapters.network.guard.socket_meter import ATTEMPT_BYTES
 from p2pfleet.adapters.network.identity import library_id, peer_of
 from p2pfleet.adapters.network.names import resolve_host
@@ -31,10 +33,14 @@ from p2pfleet.adapters.network.patches import replace
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.rules.rates.token_bucket import TokenBucket
 from p2pfleet.core.rules.subnets import address_group, is_loopback
+from p2pfleet.core.wire.names import ADDRESS_FULL_PROTOCOL, FULL_PROTOCOL
 
 MAX_CONNECTIONS_PER_PEER = 2
 _HANDSHAKES_PER_ADDRESS = 8
 _NOBODY = "this node is not accepting connections"
+_FULL = "too many peers are connected already"
+_ASK_FULL_HOST_S = 1800.0
+"""A node that has a host leaves one that refused it alone for so long."""
 _SUPERSEDED_S = 3.0
 _CIRCUITS = "relays"
 _RETURNS_PER_S = 0.5
@@ -79,8 +85,15 @@ class Admission:
         gater: ConnectionGater,
         pages: Pages,
         essential: Callable[[PeerId], bool],
+        refusals: Refusals,
     ) -> None:
         self.essential = essential
+        self._refusals = refusals
+        self.avoided: frozenset[PeerId] = frozenset()
+        self.hosts: set[PeerId] = set()
+        """The hosts at which this node has a place."""
+        self._surplus: dict[trio.lowlevel.Task, str] = {}
+        """The connections beyond their address's limit. Only an essential peer keeps one."""
         self._pages = pages
         self._config = config
         self._swarm = swarm
@@ -124,6 +137,11 @@ class Admission:
         """Refuse everybody from now on."""
         self._closed = True
 
+    def _is_crowded(self, group: str) -> bool:
+        config = self._config
+        limit = config.max_peers_on_loopback if is_loopback(group) else config.max_peers_per_address
+        return self._inbound[group] - countOf(self._surplus.values(), group) >= limit
+
     def _refusal_of_address(self, group: str) -> str | None:
         config = self._config
         if self._closed or self.alone or self._gater.traffic.offline:
@@ -131,9 +149,10 @@ class Admission:
         if self._bans.banned(group):
             return f"{group} is banned for what its peers sent"
         local = is_loopback(group)
-        limit = config.max_peers_on_loopback if local else config.max_peers_per_address
-        if self._inbound[group] >= limit:
-            return f"more than {limit} connections from {group}"
+        # Only the handshake shows a host whether the caller is a publisher.
+        surplus = _HANDSHAKES_PER_ADDRESS if config.hosting else 0
+        if self._is_crowded(group) and countOf(self._surplus.values(), group) >= surplus:
+            return f"too many connections from {group}"
         if self._inbound.total() >= self.capacity * MAX_CONNECTIONS_PER_PEER:
             return "too many inbound connections"
         if self._shaking.total() >= config.max_handshakes:
@@ -158,6 +177,8 @@ class Admission:
             self._gater.traffic.count(ATTEMPT_BYTES)
             await _close_socket(socket)
             return
+        if self._is_crowded(group):
+            self._surplus[trio.lowlevel.current_task()] = group
         try:
             with counting(self._inbound, group):
                 await trio.sleep(self._accepts.owe(1))
@@ -168,6 +189,7 @@ class Admission:
                 if muxed is not None:
                     await muxed.event_closed.wait()
         finally:
+            self._surplus.pop(trio.lowlevel.current_task(), None)
             await _close_socket(socket)
 
     async def _shake_hands(self, socket: Any, listening: Any, group: str) -> Any:
@@ -198,11 +220,19 @@ class Admission:
 
     async def _upgrade_admitted(self, secured: Any, identity: Any) -> Any:
         """Negotiate a muxer only with an admitted peer, so that others cost just a handshake."""
+        if self.refusal(identity) == _FULL:
+            await self._refusals.tell_caller(secured, identity, FULL_PROTOCOL)
+            refused(identity, _FULL)
+            raise _NotAdmitted(_FULL, banned=False)
         self._check(identity)
+        peer = peer_of(identity)
+        if trio.lowlevel.current_task() in self._surplus and not (peer and self.essential(peer)):
+            await self._refusals.tell_caller(secured, identity, ADDRESS_FULL_PROTOCOL)
+            raise _NotAdmitted("too many connections from its address", banned=False)
         try:
             muxed = await self._upgrade(secured, identity)
-        except Exception:
-            self.turned_away += secured.is_initiator
+        except Exception as error:
+            self.turned_away += secured.is_initiator and not isinstance(error.__cause__, NoPlace)
             raise
         self.turned_away = 0
         return muxed
@@ -236,10 +266,12 @@ class Admission:
             return ban
         if not self._gater.admits(identity):
             return "it does not belong to this closed network"
+        if peer in self.avoided or (self.hosts and peer in self._refusals.recent(_ASK_FULL_HOST_S)):
+            return "this node uses another host"
         if identity not in self._swarm.connections and peer not in self._adding:
             here = len(self._swarm.connections) + len(self._adding)
             if here >= self.capacity and not self.essential(peer):
-                return f"{here} peers are connected already"
+                return _FULL
         return None
 
     async def add(self, muxed: Any, direction: str = "unknown") -> Any:

@@ -128,13 +128,15 @@ class Circuits:
         asked = [*self._reserved, *self._refused]
         candidates = [one for one in self._relays() if one not in asked]
         random.shuffle(candidates)
-        candidates.sort(key=self._publishes)
+        is_host = self._admission.essential
+        candidates.sort(key=lambda one: (not is_host(one), self._publishes(one)))
         for relay in candidates[:4]:
             # A reservation with a publisher stays as a fallback, and keeps no other relay out.
             held = [
                 one for one in self._reserved if self._publishes(relay) or not self._publishes(one)
             ]
-            if len(held) >= _RELAYS or len(self._reserved) >= 2 * _RELAYS:
+            enough = len(held) >= _RELAYS or len(self._reserved) >= 2 * _RELAYS
+            if enough and not is_host(relay):  # a caller may have only one of the hosts
                 return
             if not await self._reserve(relay):
                 self._refused[relay] = trio.current_time()

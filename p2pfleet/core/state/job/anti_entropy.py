@@ -137,6 +137,7 @@ class FrameSync(msgspec.Struct):
                 whom = sorted(group)[cursor % len(group)]
                 if whom in here:
                     effects.extend(self._ask_for_all(job, shard, whom, now))
+                effects.extend(self._ask_hosts(job, shard, here, whom))
             return effects if job.publisher is None else effects + self._name_members(job, here)
         open_ones = [shard for shard in job.shards.served if job.settlement.undecided(shard)]
         pause = (SUMMARY_MS if open_ones else DONE_SUMMARY_MS) * self.patience
@@ -149,8 +150,18 @@ class FrameSync(msgspec.Struct):
         for shard in job.shards.served:
             others = job.participants.mates(shard, here)
             if others:
-                effects.extend(self._ask_for_all(job, shard, others[cursor % len(others)], now))
+                whom = others[cursor % len(others)]
+                effects.extend(self._ask_for_all(job, shard, whom, now))
+                effects.extend(self._ask_hosts(job, shard, here, whom))
         return effects
+
+    def _ask_hosts(
+        self, job: JobView, shard: int, here: Sequence[PeerId], asked: PeerId
+    ) -> list[Effect]:
+        """As a host, ask the other hosts in every round: they may have other volunteers."""
+        hosts = job.participants.hosts if job.oversees and job.publisher is None else ()
+        others = tuple(peer for peer in hosts if peer != asked and peer in here)
+        return [Send(others, job.summary(shard))] if others else []
 
     def _name_members(self, job: JobView, here: Sequence[PeerId]) -> list[Effect]:
         """As the publisher, tell aggregators whose outputs they need not collect, if that is new.

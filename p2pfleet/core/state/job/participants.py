@@ -9,12 +9,13 @@ import msgspec
 from p2pfleet.core.effects import Effect, Send
 from p2pfleet.core.events import BansChanged
 from p2pfleet.core.model.ids import PeerId
+from p2pfleet.core.rules.hosts import PLACES_MAX
 from p2pfleet.core.state.job.outbox import by_shard
 from p2pfleet.core.state.job.shards import Shards
 from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.core.wire.messages import EXCLUDED_MAX, Excluded, Wanted
 
-PARTICIPANTS_MAX = 256
+PARTICIPANTS_MAX = PLACES_MAX
 
 
 class Participants(msgspec.Struct):

@@ -41,6 +41,7 @@ from p2pfleet.core.state.node.handlers import (
     hosts,
     jobs,
     peers,
+    places,
     private,
     project,
     requests,
@@ -247,6 +248,7 @@ class Node(NodeState):
             effects.extend(jobs.drop_unlisted(self))
             self.openings.sweep(self.jobs)
             effects.extend(hosts.periodic(self, now))
+            effects.extend(places.tell(self, self.consent.name_readers))
             if self.rationed:
                 effects.extend(frames.make_room(self, now))
             for peer, greeted in self.membership.connected.items():
@@ -306,7 +308,7 @@ class Node(NodeState):
         here = self.membership.here
         ranked = sorted(self.jobs.values(), key=lambda job: (not job.own, not worked_for(job)))
         wants = tuple(want for job in ranked for want in shards.peer_targets(job, here, now))
-        wants = wants[:WANTS_MAX]
+        wants = (*places.peer_targets(self, now), *wants)[:WANTS_MAX]
         if wants == self.peer_targets:
             return []
         self.peer_targets = wants
@@ -397,6 +399,8 @@ _HANDLERS: dict[type, Callable[[Node, Any, Millis], list[Effect]]] = {
     ev.BansChanged: bans.on_changed,
     ev.BanListReceived: bans.on_list,
     ev.HostStateReceived: hosts.on_state,
+    ev.PlacesReceived: places.on_report,
+    ev.PlacesCounted: places.on_counted,
     ev.DiskMeasured: hosts.on_disk_measured,
     ev.BlocksReceived: bans.on_blocks,
     ev.CancelRequested: jobs.on_cancel,

@@ -28,6 +28,7 @@ from p2pfleet.core.state.node.repair import Repair
 from p2pfleet.core.state.node.rounds import RoundContext, counts, last_lot, rows
 from p2pfleet.core.state.peers.clock_skew import ClockSkew
 from p2pfleet.core.state.peers.membership import Membership
+from p2pfleet.core.state.peers.places import HostPlaces
 from p2pfleet.core.state.peers.publisher_liveness import SIGN_MS
 from p2pfleet.core.state.peers.reputation import ReputationTable
 from p2pfleet.core.state.peers.roster import Roster
@@ -85,6 +86,7 @@ class NodeState(msgspec.Struct):
     pace: SendPacer = msgspec.field(default_factory=SendPacer)
     quotas: ClaimQuota = msgspec.field(default_factory=ClaimQuota)
     parts: PartQueue = msgspec.field(default_factory=PartQueue)
+    places: HostPlaces = msgspec.field(default_factory=HostPlaces)
     rate: FleetRate = msgspec.field(default_factory=FleetRate)
     free_bytes: int = 2**50
     custody_bytes: int = CUSTODY_BYTES
@@ -149,6 +151,11 @@ class NodeState(msgspec.Struct):
         """Return the present hosts to download from. A host asks only those listed before it."""
         earlier = takewhile(lambda peer: peer != self.me, self.consent.hosts)
         return tuple(filter(self.membership.here, earlier))
+
+    def fellow_volunteers(self) -> list[PeerId]:
+        """Return the peers that a volunteer asks for a model beside the hosts: no publisher."""
+        others = () if self.is_host else self.membership.candidates()
+        return [peer for peer in others if not self.publishes(peer)]
 
     def will_keep(self, job_id: JobId) -> bool:
         """Return whether this node is a host that is opening a job, or is about to."""
@@ -235,7 +242,8 @@ class NodeState(msgspec.Struct):
         hidden = any(job.manifest.trust.step_ms != neighbours.EVERYBODY for job in own)
         if hidden and sum("volunteer" in one.roles for one in records) > neighbours.CONNECTIONS:
             writing = max(writing, UNSEEN_SHARDS * CROWD)
-        at_hosts = (one.volunteers for one in self.parts.reports.values())
+        at_hosts = [one.volunteers for one in self.parts.reports.values()]
+        at_hosts += [one.volunteers for one in self.places.reports.values()]
         return max(len(self.membership.volunteers()), writing, *at_hosts)
 
     def jobs_of(self, publisher: PeerId) -> list[Job]:
@@ -313,7 +321,7 @@ class NodeState(msgspec.Struct):
 
     def is_essential(self, peer: PeerId) -> bool:
         """Return whether a peer always gets a connection: a host, or on a host a publisher."""
-        return peer in self.consent.hosts or (self.is_host and self.consent.lists(peer))
+        return peer in (self.consent.name_readers if self.is_host else self.consent.hosts)
 
     def prefers(self, publisher: PeerId) -> bool:
         """Return whether a publisher is more than a key: connected, or named by the owner."""

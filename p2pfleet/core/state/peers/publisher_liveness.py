@@ -12,12 +12,13 @@ import msgspec
 from p2pfleet.core.effects import Send
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.model.network import CLOCK_SKEW_MS
+from p2pfleet.core.rules.hosts import PLACES_MAX
 from p2pfleet.core.wire.messages import Deliver
 from p2pfleet.core.wire.verified import VerifiedRecord
 
 SIGN_MS = 20_000
 SEEN_MS = 180_000
-TOLD_MAX = 256
+TOLD_MAX = PLACES_MAX
 
 
 class PublisherLiveness(msgspec.Struct):

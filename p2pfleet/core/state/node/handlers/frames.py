@@ -239,6 +239,8 @@ def _relay(
         peers = job.participants.mates(
             shard, node.membership.present()
         )  # nobody follows a new author yet
+    if node.places.spread and job.hosting and source not in job.participants.hosts:
+        peers = list({*peers, *node.connected_hosts()})  # the author has only one of them
     others = tuple(sorted([peer for peer in peers if peer not in (source, author)]))
     return [Send(others, Deliver(frame.sealed))] if others else []
 

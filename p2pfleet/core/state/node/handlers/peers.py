@@ -7,7 +7,7 @@ from p2pfleet.core.effects import Effect, Leave, Report, Send
 from p2pfleet.core.errors import Accept, Ignore
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.rules.admission import judge_record
-from p2pfleet.core.state.node.handlers import bans, hosts, project
+from p2pfleet.core.state.node.handlers import bans, hosts, places, project
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.handlers.departures import gone
 from p2pfleet.core.state.node.state import NodeState
@@ -73,7 +73,7 @@ def _greet(node: NodeState, event: ev.HelloReceived, now: Millis) -> list[Effect
     if event.fleets:
         node.membership.fleet_aware[event.peer] = True
     effects = project.tell_all(node, (event.peer,)) + bans.tell(node, (event.peer,))
-    effects += hosts.tell(node, (event.peer,), now)
+    effects += hosts.tell(node, (event.peer,), now) + places.tell(node, (event.peer,))
     if node.roster.closed and project.readers(node, (event.peer,)):
         let_in = node.roster.named.get(event.peer)
         if let_in is not None:  # it shows this acceptance to other members

@@ -86,13 +86,8 @@ def recalled(job: Job, numbers: tuple[int, ...], now: Millis) -> list[int]:
 
 def peer_targets(job: Job, present: Callable[[PeerId], bool], now: Millis) -> list[PeerTarget]:
     """Return the peers that a job needs connections to."""
-    hosts = [peer for peer in job.participants.hosts if peer != job.shards.me]
-    absent = tuple(peer for peer in hosts if not present(peer))
-    dialled = [PeerTarget(meeting_key(job.id, 0), 0, False, whom=absent)] if absent else []
-    return dialled if job.deferred else dialled + _shard_targets(job, present, now)
-
-
-def _shard_targets(job: Job, present: Callable[[PeerId], bool], now: Millis) -> list[PeerTarget]:
+    if job.deferred:
+        return []
     call = job.aggregator.calling = job.aggregator.calls(now)
     if job.publisher is not None:
         settlement, since = job.settlement, Millis(now - job.shards.overdue_ms)

@@ -1,0 +1,25 @@
+"""What a node knows of the places at its project's hosts (``protocol/hosts.md``)."""
+
+from __future__ import annotations
+
+import msgspec
+
+from p2pfleet.core.events import PlacesCounted
+from p2pfleet.core.model.ids import Millis, PeerId
+from p2pfleet.core.rules.hosts import HOST_PEERS
+from p2pfleet.core.wire.messages import Places
+
+
+class HostPlaces(msgspec.Struct):
+    """The last ``reports`` of the connected hosts.
+
+    Attributes:
+        own: On a host, its places and the machines that wait for one.
+        spread: On a host, whether it has asked volunteers to keep to one host.
+        named_at: By host, when it was sent this node's current name.
+    """
+
+    reports: dict[PeerId, Places] = {}
+    own: PlacesCounted = PlacesCounted(HOST_PEERS, 0, 0)
+    spread: bool = False
+    named_at: dict[PeerId, Millis] = {}
