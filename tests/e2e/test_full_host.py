@@ -52,7 +52,7 @@ def test_the_owner_restarts_and_completes_a_job(tmp_path):
             await trio.to_thread.run_sync(owner)
             nursery.cancel_scope.cancel()
 
-    with LocalProject(tmp_path) as project:
+    with LocalProject(tmp_path, places=PLACES) as project:
         network, status = remembered_network(project.laptop), project.hosts[0].client.call("status")
         addresses, key = tuple(status["addresses"]), parse_peer(status["peer"]).hex()
         laptop = project.run(project.laptop)

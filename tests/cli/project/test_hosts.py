@@ -347,6 +347,7 @@ def test_only_a_system_unit_that_needs_low_ports_may_bind_them(made):
 
     document(host(made["server"], "--behind-proxy"))
     assert {"AmbientCapabilities=", "DynamicUser=yes", "CacheDirectory=p2pfleet"} < set(unit(True))
+    assert {"MemoryMax=90%", "LimitNOFILE=65536"} < set(unit(True))
     document(host(None, "--no-proxy", "--accept-terms"))
     assert "AmbientCapabilities=CAP_NET_BIND_SERVICE" in unit(True)
     assert not [one for one in unit(False) if "Capabilit" in one]

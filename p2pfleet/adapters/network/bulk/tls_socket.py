@@ -10,7 +10,7 @@ and two to read.
 
 from __future__ import annotations
 
-import select
+import selectors
 import socket
 import ssl
 import time
@@ -110,7 +110,9 @@ class TlsSocket:
         """Whether the connection is open and has no unread data."""
         if self.over or self._unread():
             return False
-        return not select.select([self._plain], [], [], 0)[0]
+        with selectors.DefaultSelector() as selector:  # select() takes no descriptor above 1,023
+            selector.register(self._plain, selectors.EVENT_READ)
+            return not selector.select(0)
 
     @property
     def can_compress(self) -> bool:

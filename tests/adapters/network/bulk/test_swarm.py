@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -13,6 +14,7 @@ import pytest
 import trio
 
 from p2pfleet.adapters.network import NetworkConfig
+from p2pfleet.adapters.network.bulk import neighbours
 from p2pfleet.adapters.network.streams import StreamFailed
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.errors import Reject
@@ -21,6 +23,7 @@ from p2pfleet.core.wire.blobs import BlobRequest, Pieces
 from p2pfleet.core.wire.names import PIECE_BYTES
 from p2pfleet.ports.bulk import BlobNotFound
 from p2pfleet.ports.network import Disconnected
+from p2pfleet.system import allow_open_files
 from tests.adapters.network.harness import QUICK, next_of, node, noise, ref_of, trio_test, until
 
 PIECES = 12
@@ -415,3 +418,52 @@ async def test_the_error_for_an_absent_large_blob_names_the_peers_that_were_aske
             await here.bulk.fetch(partial, [a.peer, b.peer])
         with pytest.raises(BlobNotFound, match="no source is available"):
             await here.bulk.fetch(partial, [])
+
+
+# ---- beside a host -------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("neighbour", ["serves", "stalls", "lies", "is not named"])
+@trio_test(60)
+async def test_a_host_sends_only_what_a_neighbour_does_not(
+    packs: Open, monkeypatch: pytest.MonkeyPatch, neighbour: str
+) -> None:
+    async def stall(*_: Any) -> Pieces:
+        return Pieces(complete=True, held=b"", take=(), wait_ms=200)
+
+    monkeypatch.setattr(neighbours, "GRACE_S", 0.2 if neighbour == "stalls" else 600)
+    monkeypatch.setattr(neighbours, "PIECE_S", 0)
+    # Every piece is the neighbour's, so it does not matter who answers first.
+    monkeypatch.setattr(neighbours.Neighbours, "_ranks", lambda n, p: [p == n._me] * PIECES)
+    shelves = [packs("host", BIG), packs("other", BIG, BAD * (neighbour == "lies")), packs("here")]
+    async with fleet(shelves, CONFIG.for_host()) as (host, other, here):
+        if neighbour == "stalls":
+            other.bulk._answers.pieces = stall
+        named = [] if neighbour == "is not named" else [other.peer]
+        await here.bulk.fetch(shelves[2].partial(ref_of(BIG)), [host.peer], lambda: named)
+        assert shelves[2].read(cid_of(BIG)) == BIG
+        assert (host.bulk.given_bytes <= 2 * PIECE_BYTES) == (neighbour == "serves")
+        assert bool(other.bulk.given_bytes) == (neighbour in ("serves", "lies"))
+
+
+def test_neighbours_that_begin_together_take_different_pieces_from_the_host() -> None:
+    peers, shares = [PeerId(bytes([number]) * 32) for number in range(5)], []
+    for me in peers:
+        plan = neighbours.Neighbours(me, cid_of(BIG), bytearray(500))
+        for other in set(peers) - {me}:
+            plan.expect(other)
+        shares.append(plan.from_host(bytearray([1]) * 500, 0, 0.0))
+    assert all(map(any, zip(*shares, strict=True)))
+    assert sum(map(sum, shares)) < 520
+
+
+@trio_test(60)
+async def test_the_bulk_channel_works_with_over_a_thousand_open_files(packs: Open) -> None:
+    if allow_open_files(2048) < 2048:
+        pytest.skip("needs 2,048 open files")
+    shelves = [packs("publisher", BIG), packs("host")]
+    async with AsyncExitStack() as stack:
+        for _ in range(1024):
+            stack.enter_context(socket.socket())
+        async with fleet(shelves) as (publisher, host):
+            await fetch(host, shelves[1], [publisher])

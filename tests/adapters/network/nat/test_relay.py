@@ -316,6 +316,7 @@ async def test_a_publisher_relays_only_until_another_relay_works() -> None:
 
         # Nothing is asked of such a peer while another source delivers.
         fetcher, asked = parts(other).blobs._fetcher, []
+        assert fetcher._swarm(lambda: [one.peer, publisher.peer]) == [publisher.peer]
 
         async def fetch(partial: Any, sources: Any, swarm: bool) -> None:
             asked.append(list(sources))
@@ -345,3 +346,16 @@ async def test_a_publisher_relays_only_until_another_relay_works() -> None:
         assert parts(member).nat.relay.circuits == 1
         await other.send(one.peer, b"still here")
         assert (await next_of(one, Received)).data == b"still here"
+
+
+@trio_test()
+async def test_a_node_behind_nat_reserves_a_slot_at_every_host() -> None:
+    relay = msgspec.structs.replace(RELAY, target_peers=0, mdns=False)
+    async with node(1, config=relay) as a, node(2, config=relay) as b, node(3, config=relay) as c:
+        hosts, entries = [a.peer, b.peer, c.peer], a.addresses + b.addresses + c.addresses
+        async with node(4, entries, essential=hosts.__contains__) as one:
+            circuits = parts(one).nat.circuits
+            circuits._needed, circuits._relays = lambda: True, lambda: hosts
+            await until(lambda: all(map(circuits._direct, hosts)))
+            await circuits._keep()
+            assert len(circuits.addresses()) == 3
