@@ -61,7 +61,9 @@ def test_the_results_of_volunteers_at_different_hosts_are_collected(tmp_path, sh
 
         def copied():
             views = [custody(host, job) for host in hosts]
-            return all(one["outputs"] == UNITS == one["mine"] - one["blobs"] for one in views)
+            return all(
+                one and one["outputs"] == UNITS == one["mine"] - one["blobs"] for one in views
+            )
 
         wait_until("both hosts have every certified output", copied, 400)
         wait_until("they are still apart", spread, 120)

@@ -111,8 +111,9 @@ class Host:
     def attend(self, wants: Sequence[PeerTarget]) -> None:
         """Set the targets of the connection manager."""
         self._wants = tuple(wants)
-        self._parts.admission.avoided = frozenset(peer for want in wants for peer in want.avoid)
-        for peer in self._parts.admission.avoided:
+        avoided = frozenset(peer for want in wants for peer in want.avoid)
+        self._parts.admission.avoid(avoided)
+        for peer in sorted(avoided):
             self._parts.tasks.start_soon(self._parts.sessions.close, library_id(peer))
         self._attend()
 

@@ -89,7 +89,7 @@ class Admission:
     ) -> None:
         self.essential = essential
         self._refusals = refusals
-        self.avoided: frozenset[PeerId] = frozenset()
+        self._avoided: frozenset[PeerId] = frozenset()
         self.hosts: set[PeerId] = set()
         """The hosts at which this node has a place."""
         self._surplus: dict[trio.lowlevel.Task, str] = {}
@@ -136,6 +136,10 @@ class Admission:
     def close(self) -> None:
         """Refuse everybody from now on."""
         self._closed = True
+
+    def avoid(self, hosts: frozenset[PeerId]) -> None:
+        """Refuse these hosts, instead of the earlier ones."""
+        self._avoided = hosts
 
     def _is_crowded(self, group: str) -> bool:
         config = self._config
@@ -266,7 +270,9 @@ class Admission:
             return ban
         if not self._gater.admits(identity):
             return "it does not belong to this closed network"
-        if peer in self.avoided or (self.hosts and peer in self._refusals.recent(_ASK_FULL_HOST_S)):
+        if peer in self._avoided or (
+            self.hosts and peer in self._refusals.recent(_ASK_FULL_HOST_S)
+        ):
             return "this node uses another host"
         if identity not in self._swarm.connections and peer not in self._adding:
             here = len(self._swarm.connections) + len(self._adding)
