@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
@@ -56,9 +56,10 @@ from p2pfleet.adapters.network.own_addresses import OwnAddresses, listen
 from p2pfleet.adapters.network.own_machines import OwnMachines
 from p2pfleet.adapters.network.pages import PageDialler, serve_page_channel, through_page
 from p2pfleet.adapters.network.sessions import Session, Sessions
+from p2pfleet.adapters.network.streams import StreamFailed, one_exchange
 from p2pfleet.core.errors import Accept, Reject, Verdict
 from p2pfleet.core.model.ids import NetworkId, PeerId, short_peer
-from p2pfleet.core.wire.names import FRAME_PROTOCOL, announcements_topic
+from p2pfleet.core.wire.names import FRAME_PROTOCOL, FULL_PROTOCOL, announcements_topic
 from p2pfleet.ports.bulk import BlobGate, BlobReader
 from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.network import (
@@ -324,9 +325,15 @@ class Assembly:
 
     def _makes_room(self, newcomer: PeerId, here: Sequence[Session]) -> PeerId | None:
         evicted = self.connection_manager.makes_room(newcomer, here)
-        if evicted is None:
-            self.tasks.start_soon(self.refusals.tell_spare, newcomer)
+        if evicted is None and self.config.hosting:
+            self.tasks.start_soon(self._tell_full, newcomer)
         return evicted
+
+    async def _tell_full(self, peer: PeerId) -> None:
+        self.refusals.note(peer, FULL_PROTOCOL)
+        with suppress(StreamFailed):
+            async with one_exchange(self.libp2p, library_id(peer), FULL_PROTOCOL):
+                pass
 
     def _session_opened(self, peer: PeerId) -> None:
         self.dialler.opened(peer)

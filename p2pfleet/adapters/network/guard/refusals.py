@@ -18,8 +18,7 @@ from libp2p.protocol_muxer.multiselect_communicator import MultiselectCommunicat
 
 from p2pfleet.adapters.network.guard.fault_isolation import reset_quietly
 from p2pfleet.adapters.network.guard.rate_limits import MAX_TRACKED_PEERS, remember
-from p2pfleet.adapters.network.identity import library_id, peer_of
-from p2pfleet.adapters.network.streams import StreamFailed, one_exchange
+from p2pfleet.adapters.network.identity import peer_of
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.wire.names import ADDRESS_FULL_PROTOCOL, FULL_PROTOCOL
 
@@ -36,7 +35,7 @@ class Refusals:
     """The refusals that this node gave as a host, or else got from hosts, by the other peer."""
 
     def __init__(self, host: Any, hosting: bool, essential: Callable[[PeerId], bool]) -> None:
-        self._host, self._hosting, self._essential = host, hosting, essential
+        self._hosting, self._essential = hosting, essential
         self._last: OrderedDict[PeerId, tuple[float, str]] = OrderedDict()
         if not hosting:
             host.set_stream_handler(FULL_PROTOCOL, self._serve)
@@ -53,30 +52,23 @@ class Refusals:
         """Forget a refusal, because a session has opened."""
         self._last.pop(peer, None)
 
-    def _note(self, peer: PeerId | None, reason: str) -> None:
+    def note(self, peer: PeerId | None, reason: str) -> None:
+        """Remember a refusal, if this node or ``peer`` is a host."""
         if peer is not None and (self._hosting or self._essential(peer)):
             remember(self._last, peer, (trio.current_time(), reason), MAX_TRACKED_PEERS)
 
     async def tell_caller(self, secured: Any, identity: Any, reason: str) -> None:
         """As a host, offer a caller ``reason`` as the only muxer."""
         if self._hosting and not secured.is_initiator:
-            self._note(peer_of(identity), reason)
+            self.note(peer_of(identity), reason)
             with suppress(Exception):  # an older peer hangs up, which is no failed handshake
                 offer: Any = {reason: None}
                 await Multiselect(offer).negotiate(MultiselectCommunicator(secured), TELL_S)
 
-    async def tell_spare(self, peer: PeerId) -> None:
-        """As a host, tell a connected peer that it gets no session."""
-        if self._hosting:
-            self._note(peer, FULL_PROTOCOL)
-            with suppress(StreamFailed):
-                async with one_exchange(self._host, library_id(peer), FULL_PROTOCOL):
-                    pass
-
     def _instead_of_muxer(self, reason: str, secured: Any, identity: Any) -> NoReturn:
-        self._note(peer_of(identity), reason)
+        self.note(peer_of(identity), reason)
         raise NoPlace(reason)
 
     async def _serve(self, stream: Any) -> None:
-        self._note(peer_of(stream.muxed_conn.peer_id), FULL_PROTOCOL)
+        self.note(peer_of(stream.muxed_conn.peer_id), FULL_PROTOCOL)
         await reset_quietly(stream)
