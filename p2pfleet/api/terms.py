@@ -29,8 +29,8 @@ class Terms(TypedDict, total=False):
             share, e.g. 0.1% or 0.001. That takes about 4.3 / share audits, whatever the job's size.
         ringers: Precompute this many hidden units here to test volunteers (default with
             ``confidence``: 2 % of the units, at most 30 s of work; otherwise none).
-        model_class: Category of work. Volunteers' reputation is tracked per class. In a task,
-            'any' stands for the task's kind, such as 'embed'. Default: ``'any'``.
+        model_class: Category of work. Volunteers' reputation is tracked per class. In a task, 'any'
+            stands for the task's kind, such as 'embed'. Default: ``'any'``.
         purpose: One short sentence on what the job is for. Volunteers see it and may choose by it.
         subject: The job's field of research. One of astronomy, biology, chemistry, climate,
             machine-learning, mathematics, medicine, physics, other. Default: ``'other'``.

@@ -44,6 +44,7 @@ from p2pfleet.node.web.project_keeper import ProjectKeeper
 from p2pfleet.runtime.clock import SystemClock, watch_clock
 from p2pfleet.runtime.crypto.membership import ADMISSION_FILE, check_signatures, read_admission
 from p2pfleet.runtime.crypto.roster_gate import RosterGate, shown_by
+from p2pfleet.runtime.disk import watch_space
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.executor import checked_table
 from p2pfleet.runtime.executor.inputs import packs_known
@@ -209,6 +210,7 @@ async def _start(parts: Parts, services: Services, nursery: trio.Nursery) -> Non
     nursery.start_soon(watch_clock, driver.node, clock, driver.submit)
     await services.bans.load()
     await _restore(parts, keeper)
+    nursery.start_soon(watch_space, config.data_dir, driver.submit)
     nursery.start_soon(keeper.run)
     nursery.start_soon(services.figures.run)
     nursery.start_soon(services.bans.run)

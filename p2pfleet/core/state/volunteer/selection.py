@@ -133,9 +133,10 @@ class UnitSelector(msgspec.Struct):
                 return picked
             if self._wants(settlement, number, context) and not context.other_class(number):
                 rivals = self._rivals(settlement, assignments, number, context)
-                if self._is_futile(settlement, number, context) or (
-                    suffices and settlement.leases.claimants(number, now)
-                ):
+                surplus = self._is_futile(settlement, number, context)
+                if surplus and context.publisher_away:  # one check will make the other votes count
+                    continue
+                if surplus or (suffices and settlement.leases.claimants(number, now)):
                     futile[number] = rivals
                     continue
                 unit = settlement.units.get(number)

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.rules.shards import count_for
+from p2pfleet.core.rules.terms import TASK_STOP
 from p2pfleet.core.state.node.fleet_rate import FleetRate
 from p2pfleet.core.state.node.outlook import outlook
 from p2pfleet.core.wire import messages as ms
@@ -21,10 +22,11 @@ from tests.core.samples import (
     manifest,
     record,
     seal,
+    snapshot,
     unseal,
 )
 from tests.core.state.replication.test_custody import arrive
-from tests.core.state.replication.test_hosts import HOST, hosting, meet, member
+from tests.core.state.replication.test_hosts import HOST, hosting, meet, member, opened
 
 GIB, HOUR_MS = 2**30, 3_600_000
 
@@ -84,6 +86,19 @@ def test_a_volunteer_goes_on_if_earlier_parts_have_no_work_for_it():
         bench.node.jobs[job].volunteer.selector.refused.update(dict.fromkeys(range(10), True))
         bench.node.jobs[job].volunteer.held.clear()
     assert open_all(bench, 30_000) == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("away", [False, True])
+def test_newcomers_do_not_spend_the_night_on_units_that_only_wait_for_a_check(away):
+    bench = member(CAROL, slots=1)
+    meet(bench, ALICE, BOB, *([] if away else [PAULA]))
+    job = opened(bench, units=1, stop=TASK_STOP).job
+    known = bench.node.jobs[job]
+    known.volunteer.leases.give_back(known.settlement, list(known.volunteer.held))
+    known.volunteer.listens_until = bench.now + 5_000
+    bench.tell(ev.SnapshotReceived(ALICE, snapshot({HOST: 11})))
+    bench.hear(*Poll(job).closed({who: {0: GOOD} for who in (ALICE, BOB)}))
+    assert bool(only(ef.Execute, bench.wait(20_000))) != away
 
 
 def test_the_word_of_a_lost_host_does_not_last():
