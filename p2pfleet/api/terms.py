@@ -44,7 +44,8 @@ class Terms(TypedDict, total=False):
         lease_s: Seconds a volunteer may hold a unit without returning a result (default: fitted, at
             least 30).
         window_s: Seconds a volunteer waits for other commitments before revealing its result. Raise
-            it if volunteers differ in speed (default: 5, or the time of a longer batch).
+            it if volunteers differ in speed (default: 5, or the time of a longer batch; in text
+            generation at most 20).
         shards: Number of shards, each computed by its own volunteers (default: one per 16 connected
             volunteers, more for a long job, two if the upload limits it). Raise it if the network
             is larger than this node sees.

@@ -201,8 +201,9 @@ def _noted(note: JobNote, job: JobId) -> list[ev.Event]:
     events: list[ev.Event] = []
     if note.layout is not None and (layout := note.layout.layout()) != NO_ROWS:
         events.append(ev.RowsKnown(job, layout, note.layout.batch))
-    if note.started_ms:
+    if note.started_ms or note.output_bytes:
         events.append(ev.CostsKnown(job, note.unit_ms, note.output_bytes))
+    if note.started_ms:
         events.append(ev.TaskStarted(job, note.started_ms))
     if note.follows is not None:
         earlier, relaxes = note.follows

@@ -13,8 +13,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from math import isqrt
 
-from p2pfleet.core.rules.reputation import OWN_CHECKS
-
 MILLION = 1_000_000
 BLOCK_MIN = 10
 """The default block of a small job: 10 % of the units are audited."""
@@ -124,13 +122,13 @@ def newcomer_checks(rows: int) -> int:
     return max(_qualifying(rows), min(VETTED_MIN, rows // 4))
 
 
-def newcomers_queue(checks: Iterable[int], slots: int) -> int:
+def newcomers_queue(checks: Iterable[int], trusted: int, slots: int) -> int:
     """Return behind how many checks a busy publisher queues one for voters with these ``checks``.
 
     A first check makes a vote count, and the last one halves a volunteer's work. So those go ahead.
     """
-    worth = sum(min(one or OWN_CHECKS, OWN_CHECKS) for one in checks)
-    return 1 + slots * (worth + 2) // OWN_CHECKS
+    worth = sum(min(one or trusted, trusted) for one in checks)
+    return 1 + slots * (worth + 2) // trusted
 
 
 def least_level(audit_ppm: int, earlier_block: int) -> int:

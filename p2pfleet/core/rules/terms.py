@@ -187,12 +187,13 @@ def lease_for(batch_ms: int) -> int:
     return max(LEASE_MS, -(-LEASE_BATCHES * batch_ms // 1000) * 1000)
 
 
-def window_for(batch_ms: int) -> int:
+def window_for(batch_ms: int, prompts: bool = False) -> int:
     """Return the window in which a voter of half the speed still commits, in whole seconds.
 
-    After a longer batch, voters commit again instead: an unrevealed result is lost if one leaves.
+    The voters on ``prompts`` work in turn, so a long wait would only risk the first one's result.
     """
-    return max(WINDOW_MS, -(-min(batch_ms, LONG_BATCH_US // 1000) // 1000) * 1000)
+    batch_ms = min(batch_ms, LONG_BATCH_US // 1000) if prompts else batch_ms
+    return max(WINDOW_MS, -(-batch_ms // 1000) * 1000)
 
 
 def replicas_for_quorum(quorum: int) -> int:

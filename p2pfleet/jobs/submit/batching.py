@@ -91,12 +91,12 @@ def batch_size(request: SubmitRequest, load: Load, audience: Audience) -> tuple[
 def timed(request: SubmitRequest, size: int, item_us: int) -> SubmitRequest:
     """Fit the lease and the window to batches of ``size`` items, unless ``request`` gives them."""
     batch_ms = size * item_us // 1000
-    for name, fit, usual in (
-        ("lease_s", terms.lease_for, terms.LEASE_MS),
-        ("window_s", terms.window_for, terms.WINDOW_MS),
+    for name, ms, usual in (
+        ("lease_s", terms.lease_for(batch_ms), terms.LEASE_MS),
+        ("window_s", terms.window_for(batch_ms, request.decoding is not None), terms.WINDOW_MS),
     ):
-        if size > 1 and getattr(request, name) is None and fit(batch_ms) > usual:
-            request = replace(request, **{name: min(fit(batch_ms) / 1000, TERMS[name].high or 0)})
+        if size > 1 and getattr(request, name) is None and ms > usual:
+            request = replace(request, **{name: min(ms / 1000, TERMS[name].high or 0)})
     return request
 
 

@@ -208,7 +208,7 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     window_s: Annotated[float | None, Term(
         "Seconds a volunteer waits for other commitments before revealing its result. Raise it if "
         f"volunteers differ in speed (default: {job.Trust().window_ms / 1000:g}, or the time of "
-        "a longer batch).",
+        "a longer batch; in text generation at most 20).",
         job.WINDOW_MIN_MS / 1000, job.WINDOW_MAX_MS // 1000, "SECONDS",
     )] = None
     shards: Annotated[int | None, Term(

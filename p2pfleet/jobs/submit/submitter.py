@@ -162,6 +162,8 @@ class Submitter:
             for event in _audit_plan(sealed_id, request, draft, started_ms):
                 await self._driver.carry_out(event)
             if draft.table is not None:
+                costs = ev.CostsKnown(sealed_id, _unit_ms(draft), draft.unit_output_bytes)
+                await self._driver.submit(costs)
                 await self._driver.submit(
                     await trio.to_thread.run_sync(
                         packs_known, sealed_id, draft.manifest, draft.table
@@ -499,7 +501,6 @@ def _audit_plan(
     job: JobId, request: SubmitRequest, draft: PreparedJob, started_ms: int
 ) -> Iterator[ev.Event]:
     """Yield what the core must know of a new job before it draws a sample."""
-    yield ev.CostsKnown(job, _unit_ms(draft), draft.unit_output_bytes)
     if started_ms:
         yield ev.TaskStarted(job, started_ms)
     if follows := _follows(request, draft):

@@ -351,7 +351,7 @@ class Home(Cluster, Witness):
                 audit_ppm=audit_ppm,
                 crowd=plan.plan.crowd,
                 step_ms=plan.plan.step_ms,
-                window_ms=terms.window_for(batch_ms),
+                window_ms=terms.window_for(batch_ms, plan.options.decoding is not None),
             ),
             work=1,
         )

@@ -240,8 +240,8 @@ class Job(msgspec.Struct):
             return False
         if body.number > self.settlement.snapshot_number:
             self.snapshots = []
-        elif len(self.snapshots[-1].snapshot.records) < SNAPSHOT_PEERS_MAX:  # that was the last
-            return False
+        elif not self.snapshots or len(self.snapshots[-1].snapshot.records) < SNAPSHOT_PEERS_MAX:
+            return False  # only a full page is followed by another
         if self.snapshot_bytes >= SNAPSHOT_BYTES_MAX or snapshot in self.snapshots:
             return False
         self.snapshots.append(snapshot)

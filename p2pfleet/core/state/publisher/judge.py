@@ -23,7 +23,7 @@ from p2pfleet.core.events import CommitmentsChecked
 from p2pfleet.core.model.ids import Digest, Millis
 from p2pfleet.core.model.job import RunOptions
 from p2pfleet.core.rules import audit as plan
-from p2pfleet.core.rules.reputation import DIFFERED
+from p2pfleet.core.rules.reputation import DIFFERED, OWN_CHECKS
 from p2pfleet.core.state.publisher import verdicts
 from p2pfleet.core.state.publisher.context import Context
 from p2pfleet.core.state.publisher.disputes import Doubt
@@ -251,7 +251,9 @@ class Judge(JudgeState):
         """Whether a busy publisher checks a result for the sake of its voters' records."""
         queued = sum(bool(self.items.running[one].items) for one in self.items.screenings)
         lacking = (one for one in unit.voters_for if lacks_checks(settlement, one, context))
-        return queued < plan.newcomers_queue(map(context.checks, lacking), self.executions.slots)
+        return queued < plan.newcomers_queue(
+            map(context.checks, lacking), OWN_CHECKS, self.executions.slots
+        )
 
     # ---- a round -----------------------------------------------------------------------------
 
