@@ -401,7 +401,8 @@ class Submitter:
         )
         over["resume"] = False
         over["weighted"] = isinstance(manifest.stop, Confidence)
-        over["kind"] = manifest.trust.model_class
+        if manifest.trust.model_class != note.request.get("model_class"):
+            over["kind"] = manifest.trust.model_class
         over["own_cores"] = None if note.own_cores_asked is msgspec.UNSET else note.own_cores_asked
         # An item may have failed only because of its batch.
         over["batch"] = 1 if len(units) < LARGE_JOB else None
