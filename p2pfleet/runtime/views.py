@@ -42,7 +42,7 @@ from p2pfleet.runtime.replies.jobs import (
     StopView,
 )
 from p2pfleet.runtime.replies.node import MORE_DISK, ForeignJob, JobReason
-from p2pfleet.runtime.replies.peers import BanView, EventView, PeerView, RecordView
+from p2pfleet.runtime.replies.peers import TASK_CLASSES, BanView, EventView, PeerView, RecordView
 from p2pfleet.runtime.replies.sandbox import SandboxView
 from p2pfleet.runtime.waiting import waiting_view
 
@@ -324,6 +324,9 @@ def record_view(standing: ReputationTable, peer: PeerId, wall_ms: int = 0) -> Re
     votes = any(standing.served(peer, name, wall_ms) for name in classes or [""])
     trusted = is_trusted(record, trusted_checks(TASK_STOP)) and peer not in standing.visitors
     status = "on probation" if on_probation(record) else "trusted" if trusted else "newcomer"
+    checks = {name: standing.record(peer, name).checks for name in classes}
+    if default := [checks[name] for name in ("any", *TASK_CLASSES) if name in checks]:
+        checks["any"] = max(default)
     return {
         "peer": peer_text(peer),
         "agreed": record.agreed,
@@ -331,7 +334,7 @@ def record_view(standing: ReputationTable, peer: PeerId, wall_ms: int = 0) -> Re
         "score": round(score(record), 4),
         "vote": votes,
         "status": status if votes else "ignored",
-        "checks": {name: standing.record(peer, name).checks for name in classes},
+        "checks": checks,
         "fault": standing.proved.get(peer),
     }
 

@@ -9,7 +9,7 @@ from p2pfleet.cli.node.control import NEEDS_NODE, check_peer, client_of
 from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, table
 from p2pfleet.node.data_dir import DataDir
-from p2pfleet.runtime.replies.peers import REPUTATION, RecordView
+from p2pfleet.runtime.replies.peers import REPUTATION, TASK_CLASSES, RecordView
 
 
 @click.command(epilog=NEEDS_NODE)
@@ -49,6 +49,7 @@ def story_lines(record: RecordView) -> list[str]:
     lines = [
         f"checks passed in model class {name!r}: {checks}"
         for name, checks in record["checks"].items()
+        if name != "any" or checks not in map(record["checks"].get, TASK_CLASSES)
     ]
     if record["fault"]:
         lines.append(f"proven fault: {record['fault']}; its results no longer count")

@@ -32,12 +32,16 @@ class EventView(TypedDict):
     meaning: str
 
 
+TASK_CLASSES = ("classify", "embed", "generate", "rerank", "transcribe")
+
+
 class RecordView(Score):
     """A peer's reputation over all model classes, and any proven fault.
 
     ``vote`` says whether this node, as a publisher, counts its votes; ``checks`` is its weight in a
     trust snapshot, by model class. ``events`` and ``history`` are there if they were asked for.
-    ``status`` is newcomer, trusted, on probation or ignored.
+    ``status`` is newcomer, trusted, on probation or ignored. Release 0.5.0 counted all tasks under
+    ``any``, so that key has the most checks of its own class and the ``TASK_CLASSES``.
     """
 
     vote: bool

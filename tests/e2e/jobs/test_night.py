@@ -82,5 +82,5 @@ def test_a_corrected_task_replaces_all_parts_and_ends_during_a_sleep(tmp_path, m
             one.stop()
         task.send_signal(signal.SIGCONT)
         assert collected(task)["basis"]["rows"]["executed"] < 992 / 2
-        records = json.dumps(project.owner("reputation"))
-        assert ('"embed"' in records, '"any"' in records) == (True, False)
+        checks = max((one["checks"] for one in project.owner("reputation")), key=len)
+        assert checks == {"embed": checks["embed"], "any": checks["embed"]}
