@@ -7,7 +7,9 @@ finds there, so a false report costs at most a detour.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
+from itertools import accumulate
 
 import msgspec
 
@@ -18,6 +20,7 @@ from p2pfleet.core.wire.messages import SHARD_ROWS_MAX, Manifest, ShardRow, Shar
 
 LOOK_MS = 5_000
 DWELL_MS, DWELL_MAX_MS = 30_000, 120_000
+SPARE_MS, SPARE_REPORT_MS = 15_000, 120_000
 HESITATE_MS = 10_000
 STEP_MS = 10_000
 UNHEARD_MS = 60_000
@@ -66,6 +69,7 @@ class ShardContext(msgspec.Struct, frozen=True):
         free: Whether this node has no claim and no unrevealed answer in a shard.
         idle: Whether the last scan for units found nothing.
         unit_ms: How long a unit takes here.
+        spare_slots: With long units, all slots of a node that cannot fill them; otherwise 0.
     """
 
     need: int
@@ -73,6 +77,7 @@ class ShardContext(msgspec.Struct, frozen=True):
     free: Callable[[int], bool]
     idle: bool = True
     unit_ms: int = UNIT_MS
+    spare_slots: int = 0
 
 
 class Shards(msgspec.Struct):
@@ -532,12 +537,35 @@ class Shards(msgspec.Struct):
         mates = self.members.get(shard, ())
         return sum(rule.rank(self.salt, shard, mate) < mine for mate in mates) >= need
 
+    def _behind(self, around: ShardContext, now: Millis) -> int | None:
+        """Return a shard with units to begin, for a node whose own only wait for their last ones.
+
+        It is drawn in proportion to those units, so that helpers spread as the work does.
+        """
+        slots = around.spare_slots
+        if not slots or any(now - self.since.get(one, now) < SPARE_MS for one in self.served):
+            return None
+        weights = {
+            shard: heard.open - slots * heard.members
+            for shard, heard in sorted(self.heard.items())
+            if shard not in self.served and heard.members < rule.MATES_MAX
+            if heard.open > slots * (heard.members + 1) and now - heard.at < SPARE_REPORT_MS
+        }
+        if not weights:
+            return None
+        ends = list(accumulate(weights.values()))
+        ticket = int.from_bytes(rule.rank(self.salt, len(self.known), self.me), "big") % ends[-1]
+        return list(weights)[bisect_right(ends, ticket)]
+
     def _help(self, around: ShardContext, now: Millis) -> None:
         held = self.helped
         if held is not None and not around.free(held):
             return
         starving = self._starving(around, now)
         order = rule.most_starving(self.salt, starving)
+        if not order and (behind := self._behind(around, now)) is not None:
+            self.helped = behind
+            return
         if held is None:
             self.helped = order[0] if order else None
             return

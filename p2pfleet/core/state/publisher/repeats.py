@@ -11,6 +11,7 @@ import msgspec
 from p2pfleet.core.model.ids import PeerId, sha256
 from p2pfleet.core.model.job import Confidence
 from p2pfleet.core.rules import audit as plan
+from p2pfleet.core.rules.claims import GROUP_MS
 from p2pfleet.core.state.publisher.context import Context
 from p2pfleet.core.state.voting.settlement import Settlement
 
@@ -83,7 +84,7 @@ class Repeats(msgspec.Struct):
         if doubtful and isinstance(manifest.stop, Confidence):
             return True
         # A long batch is a costly way to one check, and another voter usually comes.
-        busy = self.unit_ms > plan.BACKLOG_MS and (self.behind or self.running)
+        busy = settlement.manifest.lease_ms > GROUP_MS and (self.behind or self.running)
         if unit.certificate is not None or (busy and not doubtful):
             return False
         flying = settlement.flying(number, context.now, context.counts)

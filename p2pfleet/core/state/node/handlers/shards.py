@@ -7,6 +7,7 @@ from collections.abc import Callable
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, PeerTarget, Send
 from p2pfleet.core.model.ids import Millis, PeerId
+from p2pfleet.core.rules.claims import GROUP_MS
 from p2pfleet.core.rules.custody import SMALL_BYTES
 from p2pfleet.core.rules.shards import MATES_MAX, delivery_ms, meeting_key, reporters
 from p2pfleet.core.state.job.aggregator import FED_SHARDS_MAX
@@ -43,12 +44,15 @@ def choose(job: Job, now: Millis) -> tuple[list[int], list[int]]:
         job.shards.look_at = None
         return [], []
     owing = volunteer.owing(settlement)
+    starved = volunteer.idle and len(volunteer.held) < volunteer.slots
+    begun = len(settlement.begun) >= sum(map(settlement.undecided, job.shards.served))
     near = ShardContext(
         need=settlement.at_first,
         undecided=settlement.undecided,
         free=lambda shard: shard not in owing,
         idle=volunteer.rescan_at is not None,
         unit_ms=UNIT_MS if volunteer.mean_ms is None else round(volunteer.mean_ms),
+        spare_slots=volunteer.slots * (starved and begun and job.manifest.lease_ms > GROUP_MS),
     )
     joined, left = job.shards.look(near, now)
     wanted = [
