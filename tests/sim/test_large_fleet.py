@@ -44,6 +44,13 @@ def test_volunteers_redo_the_finished_parts_of_a_liar_that_is_caught_after_the_s
     assert home.laptop.compute.executed < home.liars[0].compute.executed
 
 
+@pytest.mark.long
+def test_volunteers_with_long_batches_spread_over_uneven_shards():
+    setting = Setting(volunteers=48, shards=12, batch=6, warm=True, arrive_s=0, stay_s=0)
+    result = trusted(replace(PROMPTS, rows=8_000, first_part_rows=None), setting).run()
+    assert result.losses["idle"] < result.ceiling / 20
+
+
 def batch(task_rows, ending_cores=0):
     return HomeJob(PROMPTS, GPUS, 8_192, 2, bytes(16), (), task_rows, ending_cores).batch
 
