@@ -9,7 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from p2pfleet.cli.output import Output, duration
-from p2pfleet.jobs.parts.host_room import LIMITS
+from p2pfleet.jobs.parts.host_room import LIMITS, lacking_text
 from p2pfleet.jobs.results.row_text import ROW, RowCount, counted, expected_units
 from p2pfleet.jobs.results.throughput import Throughput
 from p2pfleet.jobs.submit.no_volunteer_timeout import (
@@ -161,17 +161,18 @@ def _blocked(job: JobView) -> str:
 def _ahead(job: JobView) -> str:
     """In a project with a host, say for how long the work lasts if this machine sleeps."""
     found, custody = job.get("outlook"), job.get("custody")
-    if not (found and custody and custody.get("hosts") and "parts" in job):
+    if not (found and custody and custody.get("hosts")):
         return ""
-    limit = LIMITS.get(found["limit"], "") if job["preparing"] else ""
-    if found["work_s"] is not None:
-        text = f"volunteers have work for about {duration(max(1, found['work_s']))}"
-    elif job["prepared"]:
+    if job.get("prepared", True):  # the time left is shown already
         text = "all rows are published"
-    else:
-        text = f"{job['rows']['total']:,} rows are published" if job["rows"] else "publishing"
+    elif found["work_s"] is not None:
+        text = f"volunteers have work for about {duration(max(1, found['work_s']))}"
+    else:  # a continued task has more than it has read again
+        text = f"at least {job['rows']['total'] if job['rows'] else 0:,} rows are published"
     if not custody.get("hosted"):
         text += ", but the host does not have all inputs yet"
+    limit = LIMITS.get(found["limit"], "") if job.get("preparing") else ""
+    limit = lacking_text(job) or limit
     return text + (limit and f" ({limit})")
 
 

@@ -28,6 +28,7 @@ _REASONS = {
     "changed": "was changed after p2pfleet wrote it",
     "unknown": "was already there, and p2pfleet has no record of writing it",
     "limit": "may have had more rows than this run with {limit}",
+    "unfinished": "may have had more results than this unfinished job",
     "other_job": "had the results of another task or model",
 }
 
@@ -43,6 +44,7 @@ class Kept(NamedTuple):
 class _Record(msgspec.Struct, frozen=True):
     digest: str
     limit: int | None = None
+    unfinished: bool = False
 
 
 class OutputGuard:
@@ -51,12 +53,16 @@ class OutputGuard:
     Args:
         note: Is told of what was kept.
         limit: The new results have at most so many of the input's rows.
+
+    Attributes:
+        unfinished: Whether their job was cancelled or has expired.
     """
 
     def __init__(
         self, note: Callable[[str], None] = lambda text: None, limit: int | None = None
     ) -> None:
         self.kept: list[Kept] = []
+        self.unfinished = False
         self._note, self._limit = note, limit
         self._written: set[Path] = set()
         self._folder: tuple[Path, Path] | None = None
@@ -73,6 +79,8 @@ class OutputGuard:
             if digest != signed:
                 return "changed" if record or signed else "unknown"
             record = _Record(digest)
+        if self.unfinished and not record.unfinished:
+            return "unfinished"
         is_cut = self._limit and (record.limit is None or record.limit > self._limit)
         return "limit" if is_cut else ""
 
@@ -81,7 +89,7 @@ class OutputGuard:
         self._written.add(path)
         with suppress(OSError):
             make_folder((record := record_path(path)).parent)
-            record.write_bytes(msgspec.json.encode(_Record(digest, self._limit)))
+            record.write_bytes(msgspec.json.encode(_Record(digest, self._limit, self.unfinished)))
 
     def tell(self, kept: Kept) -> None:
         """Report something that was kept."""

@@ -118,6 +118,7 @@ def show(output: Output, place: DataDir, job_id: str) -> None:
     hidden = [
         "failures", "reason", "custody", "energy", "priority", "deadline_ms", "budget", "basis",
         "counted", "done", "waiting", "auditing", "parts", "prepared", "preparing", "unpublished",
+        "outlook",
         "retries", "with_retries", "rows", "expires_ms", "disk_trouble",
     ]  # fmt: skip
     if not found["counted"]:

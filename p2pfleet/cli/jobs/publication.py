@@ -351,7 +351,11 @@ def finish(output: Output, found: JobView, asked: Submission, made: Outcome) -> 
         output.result(document, [])
         if made.detached and "expires_ms" in whole:
             until = date_text(whole["expires_ms"])
-            output.note(f"Volunteers keep the results until {until}. Those short of room may not.")
+            output.note(
+                f"The host keeps the results until {until}."
+                if found["custody"] and found["custody"].get("hosted")
+                else f"Volunteers keep the results until {until}. Those short of room may not."
+            )
         rows = found["rows"]
         size = counted(rows["total"], noun) if noun and rows else f"{found['units']} units"
         watch = command(place, "job", "watch", found["id"][:12])

@@ -14,7 +14,6 @@ LIMITS: Final = {
     "old_host": "upgrade the host to publish more ahead",
     "no_host": "more is published once a host is connected",
 }
-_OR_STAY: Final = "Or run the job without --detach, and keep this machine on."
 
 
 def check_further_part(job: JobView, items: int) -> None:
@@ -34,13 +33,26 @@ def check_results_fit(job: JobView) -> None:
     if not (job["custody"] and job["custody"].get("hosted")):  # volunteers keep the job instead
         return
     _check_units(job, 0)
-    if "outlook" in job and (lacking := job["outlook"]["lacking_bytes"]):
+    if lacking := lacking_text(job):
         raise P2pfleetError(
-            f"this machine cannot go offline: the host lacks up to {-(-lacking // 2**20):,} MiB "
-            "of disk space for the results.",
-            f"Collect or cancel other jobs, or give the host {-(-lacking * 4 // 3 // 2**20):,} MiB "
-            f"more with its option --disk-mb; then run this command again. {_OR_STAY}",
+            f"this machine cannot go offline: {lacking}.",
+            "Add that to the quota in the host's status, set the sum there with 'p2pfleet project "
+            f"host --disk-mb N', and run this command again. {_or_stay(job)}",
         )
+
+
+def lacking_text(job: JobView) -> str:
+    """Say how much more disk quota the host needs for the published rows; empty if none."""
+    lacking = job["outlook"]["lacking_bytes"] if "outlook" in job else 0
+    mib = -(-lacking * 4 // 3 // 2**20)  # a host offers three quarters of its quota
+    return f"the results may need {mib:,} MiB more disk than the host has" if lacking else ""
+
+
+def _or_stay(job: JobView) -> str:
+    return (
+        "Or run it without --detach, and keep this machine on. Volunteers go on with the job "
+        f"{job['id'][:12]} unless you cancel it."
+    )
 
 
 def _check_units(job: JobView, more: int) -> None:
@@ -49,6 +61,6 @@ def _check_units(job: JobView, more: int) -> None:
         raise P2pfleetError(
             "this machine cannot go offline: the host runs release 0.5.0, which would delete the "
             "results of so many units.",
-            f"Upgrade p2pfleet on the host, then run this command again. {_OR_STAY}",
+            f"Upgrade p2pfleet on the host, then run this command again. {_or_stay(job)}",
             ExitCode.UNKEPT,
         )

@@ -219,6 +219,8 @@ class JobResults:
             except P2pfleetError as error:
                 faults.append(error.message.replace(str(file), str(path)))
             digest = hashed[0][1].sha256 if hashed else sha256_of(file)
+            states = [view["state"] for view in self.views[-1:]]
+            self.guard.unfinished = states in (["cancelled"], ["expired"])
             copy = self.guard.make_room(path, digest, stated_of(path).sha256)
             with suppress(OSError):  # it is of the file that is about to be replaced
                 if copy:

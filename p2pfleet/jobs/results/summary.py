@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from itertools import accumulate
 from typing import TypedDict
 
@@ -17,6 +17,7 @@ import msgspec
 
 from p2pfleet.core.model.ids import Digest, FrameHash, JobId, PeerId, peer_text
 from p2pfleet.core.model.job import MAX_UNITS
+from p2pfleet.core.rules.reputation import EXECUTED
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import (
     Certificate,
@@ -96,9 +97,15 @@ Decided = tuple[str, Certificate]
 
 
 def account_of(
-    decided: Iterable[Decided], frames: Mapping[FrameHash, Frame], batching: Batching = _PLAIN
+    decided: Iterable[Decided],
+    frames: Mapping[FrameHash, Frame],
+    batching: Batching = _PLAIN,
+    right: Container[tuple[int, PeerId]] = (),
 ) -> JobSummary:
-    """Summarise these units. Votes whose frames are missing are left out."""
+    """Summarise these units. Votes whose frames are missing are left out.
+
+    The publisher has found the votes ``right``, by unit and peer, even if their bytes differ.
+    """
     replicas: Counter[int] = Counter()
     votes: Counter[PeerId] = Counter()
     against: Counter[PeerId] = Counter()
@@ -107,6 +114,7 @@ def account_of(
     for state, certificate in decided:
         agreed = _voters(certificate.votes, frames)
         others = _voters(certificate.against, frames)
+        agreed |= {one: others.pop(one) for one in [*others] if (certificate.unit, one) in right}
         span = batching.span(certificate.unit)
         replicas[len(agreed) + len(others)] += len(span)
         votes.update(dict.fromkeys(agreed, len(span)))
@@ -231,7 +239,8 @@ def account_at(store: Store, job: JobId, batching: Batching = _PLAIN) -> Account
         for _, state, detail in rows
         if state in ("certified", "settled") and detail
     )
-    made = account_of(decided, frames, batching)
+    right = {(move.unit, move.peer) for move in store.moves(job) if move.kind in EXECUTED}
+    made = account_of(decided, frames, batching, right)
     by_peer = executed(frames.values(), batching)
     counts = {peer_text(peer): by_peer[peer] for peer in sorted(by_peer)}
     course = course_at(store, stored, frames.values(), batching)

@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from p2pfleet.cli.jobs.custody import CustodyWait
+from p2pfleet.cli.progress import _ahead
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.parts.host_room import check_further_part, check_results_fit
 from p2pfleet.jobs.tasks.text.encoder import TextEncoder
@@ -60,7 +61,7 @@ def test_all_parts_are_at_the_host_before_the_laptop_may_leave(tmp_path, monkeyp
 
 
 def test_the_laptop_may_not_leave_more_than_an_old_host_keeps():
-    job = {"custody": {"hosted": True}, "parts": [], "batch": 10}
+    job = {"id": "ab", "custody": {"hosted": True}, "parts": [], "batch": 10}
     job["outlook"] = {"spare_units": 100, "lacking_bytes": 0}
     check_further_part(job, 1_000)
     with pytest.raises(P2pfleetError, match=r"release 0\.5\.0"):
@@ -68,6 +69,16 @@ def test_the_laptop_may_not_leave_more_than_an_old_host_keeps():
     job["outlook"]["spare_units"] = -1
     with pytest.raises(P2pfleetError, match=r"release 0\.5\.0"):
         check_results_fit(job)
+
+
+def test_progress_says_how_long_the_work_lasts_and_that_results_may_not_fit():
+    found = {"work_s": 7_200, "limit": "host_disk", "lacking_bytes": 0}
+    job = {"outlook": found, "custody": {"hosts": 1, "hosted": True}}
+    line = _ahead(job | {"prepared": False, "preparing": True})
+    assert ("work for about 2 h" in line, "no room" in line) == (True, True)
+    assert _ahead(job) == "all rows are published"
+    found["lacking_bytes"] = 3 * 2**20
+    assert "4 MiB more disk" in _ahead(job)
 
 
 def test_the_laptop_may_not_leave_while_a_further_part_is_prepared():

@@ -38,7 +38,7 @@ def reasons(guard):
     return [one.reason for one in guard.kept]
 
 
-def save(path, value, **about):
+def save(path, value, state="completed", **about):
     def unsigned(**_):
         raise P2pfleetError("no key.", "None.")
 
@@ -47,6 +47,8 @@ def save(path, value, **about):
     job.node.results = unsigned
     job.units({"embedding": np.float32([[value, 0]])})
     job.rows(("in.csv", {"id": [1]}, [(0, 0)]), task={"kind": "embed", **about})
+    scan = job.node.scan
+    job.node.scan = lambda **asked: scan(**asked) | {"state": state}
     results = job.results()
     results.save(path, path.suffix[1:], partial(scratch_folder, root))
     assert all(one.copy.name in " ".join(job.notes) for one in results.guard.kept)
@@ -62,6 +64,11 @@ def test_a_table_is_replaced_only_if_nothing_is_lost(home, form):
     full = path.read_bytes()
     assert (save(path, 4, limit=1), save(path, 5, limit=1), save(path, 6)) == (["limit"], [], [])
     assert [one.read_bytes() for one in sorted(home.glob("*kept*"))] == [b"mine", b"edited", full]
+
+
+def test_an_unfinished_job_does_not_replace_a_complete_table(home):
+    states = enumerate(("completed", "cancelled", "expired", "completed"))
+    assert [save(home / "out.csv", *one) for one in states] == [[], ["unfinished"], [], []]
 
 
 def test_evidence_or_equal_content_stands_in_for_a_record(home):

@@ -7,6 +7,7 @@ from typing import cast
 
 import msgspec
 
+from p2pfleet.core.effects import ReputationUpdate
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import JobId, peer_text
 from p2pfleet.core.wire.tensors import digest_of
@@ -15,9 +16,10 @@ from p2pfleet.ports.store import Store, StoredJob
 from tests.spec.folders import ALICE, BAD, BOB, CAROL, CLOSE, GOOD, MALLORY, Folder
 
 
-def account(made: Folder) -> dict[str, object]:
+def account(made: Folder, moved=()) -> dict[str, object]:
     class _Store:
         units, job_frames, unit_times = made.units, made.job_frames, made.unit_times
+        moves = staticmethod(lambda job: moved)
 
         @staticmethod
         def job(job: JobId) -> StoredJob | None:
@@ -52,6 +54,8 @@ def test_votes_count_for_who_gave_the_certified_answer_and_the_others_are_told()
     executed = cast("dict[str, int]", found["executed"])
     assert executed[peer_text(MALLORY)] == 2, "what counts nowhere was executed all the same"
     assert cast("dict[str, int]", found["course"])["executions"] == 7
+    kinds = ("audited", "differed")  # other bytes may be the same answer
+    assert [account(made, [ReputationUpdate(1, MALLORY, k)])["disputed"] for k in kinds] == [0, 1]
 
 
 def test_an_endorsement_is_no_other_answer_and_the_publishers_word_decides() -> None:

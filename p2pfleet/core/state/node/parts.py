@@ -15,8 +15,8 @@ IDLE_MS = 20_000
 """A part without work for so long lets a volunteer open a further one."""
 WANTED_MS = 120_000
 LOADED_PARTS, LOADED_UNITS = 3, 32_768
-EARLIER_PARTS = "earlier parts of its task go first"
-FINISHED = "all its units are computed, and wait for its publisher"
+EARLIER_PARTS = "earlier parts of the task go first"
+FINISHED = "all units are computed, and wait for the publisher"
 
 
 class HostReport(msgspec.Struct):
