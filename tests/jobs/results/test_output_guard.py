@@ -48,7 +48,7 @@ def save(path, value, state="completed", **about):
     job.units({"embedding": np.float32([[value, 0]])})
     job.rows(("in.csv", {"id": [1]}, [(0, 0)]), task={"kind": "embed", **about})
     scan = job.node.scan
-    job.node.scan = lambda **asked: scan(**asked) | {"state": state}
+    job.node.scan = lambda job: scan(job) | {"state": state}
     results = job.results()
     results.save(path, path.suffix[1:], partial(scratch_folder, root))
     assert all(one.copy.name in " ".join(job.notes) for one in results.guard.kept)

@@ -113,6 +113,8 @@ class PartQueue(msgspec.Struct):
             return job.skipped != "" or now - since.get(job.id, now) < IDLE_MS
 
         self.unopened, self.deferred = later_parts(parts, has_work), set()
+        # Without a host, volunteers must copy the inputs of all parts before a publisher leaves.
+        self.unopened -= {job.id for job in parts if job.custody.repair.pacing.is_leaving(now)}
         kept = {job for one in self.reports.values() for job in one.open}
         for task in by_task(job for job in parts if job.own):
             units = 0

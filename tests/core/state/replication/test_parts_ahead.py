@@ -101,6 +101,13 @@ def test_newcomers_do_not_spend_the_night_on_units_that_only_wait_for_a_check(aw
     assert bool(only(ef.Execute, bench.wait(20_000))) != away
 
 
+def test_a_volunteer_opens_every_part_whose_inputs_a_leaving_publisher_wants_copied():
+    bench, parts = volunteer(6)
+    for job in parts:
+        bench.tell(ev.PublisherLeaving(job, PAULA))
+    assert open_all(bench, 8_000) == [1, 2, 3, 4, 5, 6]
+
+
 def test_the_word_of_a_lost_host_does_not_last():
     bench, parts = volunteer(1)
     report(bench, parts)
