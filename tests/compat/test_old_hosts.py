@@ -3,12 +3,14 @@
 import os
 import subprocess
 import sys
+from contextlib import closing
 
 import pytest
 
 from p2pfleet.adapters.control.client import ControlClient
+from p2pfleet.adapters.store.database import read_only
 from tests.e2e.hosted_locally import LocalProject
-from tests.e2e.jobs.test_night import PARTS, await_line, collected, open_parts, start_task
+from tests.e2e.jobs.test_night import PARTS, await_line, collected, start_task
 from tests.e2e.local import wait_until
 
 pytestmark = [
@@ -39,7 +41,8 @@ def test_a_released_host_gets_two_parts_at_a_time(old, tmp_path, monkeypatch):
         run_released(project, old, host.data_dir)
         task = start_task(project)
         await_line("512 rows are published (upgrade the host to publish more ahead)")
-        assert len(open_parts(host)) == 2
+        with closing(read_only(host.data_dir / "node.sqlite")) as store:
+            assert store.execute("SELECT count(*) FROM jobs").fetchone() == (2,)
         for name in ("ann", "bob"):
             project.volunteer(name)
         assert len(collected(task)["parts"]) == PARTS
