@@ -649,7 +649,7 @@ async def test_ringers_are_noted_before_the_job_is_published_and_told_to_the_cor
     assert asked[0].crowd() == 3
     assert asked[0].snapshot == bytes(31) + b"s"
     assert [(what, noted) for what, noted, _ in driver.happened] == [
-        ("publish", True), ("submit", True), ("submit", True), ("submit", True),
+        ("publish", True), *[("submit", True)] * 4,
     ]  # fmt: skip
     told = [event for _, _, event in driver.happened[1:]]
     assert ev.RingersKnown(job, draft.ringers_secret, draft.ringers) in told

@@ -171,7 +171,7 @@ def way_in(request, home, tmp_path, monkeypatch):
         for encoder in (TextEncoder, FeatureEncoder):
             monkeypatch.setattr(encoder, "window", PART)
         monkeypatch.setattr(
-            "p2pfleet.jobs.tasks.builder.part_is_full", lambda *sizes: sizes[-1] > 0
+            "p2pfleet.jobs.tasks.builder.part_is_full", lambda *sizes: sizes[3] > 0
         )
     yield request.param
     object.__setattr__(TEXTS, "chunk", chunk)
