@@ -121,7 +121,7 @@ class RecordRow(_Effect, frozen=True):
     """A peer's reputation in one model class, over all ended jobs.
 
     ``caught_ms`` is when the peer was last caught, by the wall clock; 0 if that is not known.
-    ``catches`` is how often. Both cover all classes.
+    ``catches`` is how often, in the class's family.
     """
 
     model_class: str

@@ -11,6 +11,7 @@ from p2pfleet.core.model.audit import RowTally
 from p2pfleet.core.model.ids import JobId, Millis, PeerId, peer_text
 from p2pfleet.core.model.job import PRIORITIES, Effort, FixedQuorum, StopRule
 from p2pfleet.core.model.labels import Labels
+from p2pfleet.core.model.record import TASK_CLASSES
 from p2pfleet.core.rules.custody import COPIES
 from p2pfleet.core.rules.energy.metering import UJ_A_J
 from p2pfleet.core.rules.reputation import is_trusted, on_probation, score
@@ -42,7 +43,7 @@ from p2pfleet.runtime.replies.jobs import (
     StopView,
 )
 from p2pfleet.runtime.replies.node import MORE_DISK, ForeignJob, JobReason
-from p2pfleet.runtime.replies.peers import TASK_CLASSES, BanView, EventView, PeerView, RecordView
+from p2pfleet.runtime.replies.peers import BanView, EventView, PeerView, RecordView
 from p2pfleet.runtime.replies.sandbox import SandboxView
 from p2pfleet.runtime.waiting import waiting_view
 

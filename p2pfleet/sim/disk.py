@@ -95,7 +95,7 @@ class Disk:
         self.records: dict[tuple[str, PeerId], Record] = {}
         self.proofs: dict[PeerId, tuple[Sealed, Sealed]] = {}
         self.ringers: dict[JobId, tuple[bytes, tuple[Ringer, ...]]] = {}
-        self.caught: dict[PeerId, tuple[int, int]] = {}
+        self.caught: dict[tuple[str, PeerId], tuple[int, int]] = {}
         self.rows: dict[JobId, ev.RowsKnown] = {}
         self.own_cores: dict[JobId, ev.OwnCoresSet] = {}
         self.models: dict[JobId, bool] = {}
@@ -162,7 +162,7 @@ class Disk:
             case ef.SaveRecords():
                 for total in write.rows:
                     self.records[total.model_class, total.peer] = total.record
-                    self.caught[total.peer] = total.caught_ms, total.catches
+                    self.caught[total.model_class, total.peer] = total.caught_ms, total.catches
             case ef.SaveEarnings():
                 earnings = self.jobs[write.job].earnings
                 for earned in write.rows:
@@ -242,7 +242,7 @@ class Disk:
             yield ev.AcceptanceReceived(me, one)
         yield ev.RecordsRestored(
             tuple(
-                ef.RecordRow(*key, record, *self.caught.get(key[1], (0, 0)))
+                ef.RecordRow(*key, record, *self.caught.get(key, (0, 0)))
                 for key, record in sorted(self.records.items())
             )
         )

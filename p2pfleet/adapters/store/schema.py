@@ -278,7 +278,7 @@ MIGRATIONS: tuple[Migration, ...] = (
     # Version 19. How often a peer was caught.
     statements(
         "ALTER TABLE records ADD COLUMN catches INTEGER NOT NULL DEFAULT 0",
-        "UPDATE records SET catches = 1 WHERE caught_ms > 0",
+        "UPDATE records SET catches = 1 WHERE caught_ms > 0 AND contradicted > 0",
     ),
 )
 

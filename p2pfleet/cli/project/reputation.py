@@ -8,8 +8,9 @@ from p2pfleet.cli.jobs.session import with_job_node
 from p2pfleet.cli.node.control import NEEDS_NODE, check_peer, client_of
 from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, table
+from p2pfleet.core.model.record import TASK_CLASSES
 from p2pfleet.node.data_dir import DataDir
-from p2pfleet.runtime.replies.peers import REPUTATION, TASK_CLASSES, RecordView
+from p2pfleet.runtime.replies.peers import REPUTATION, RecordView
 
 
 @click.command(epilog=NEEDS_NODE)

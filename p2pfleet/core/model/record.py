@@ -5,14 +5,20 @@ from __future__ import annotations
 import msgspec
 
 MILLI = 1_000
+TASK_CLASSES = ("classify", "embed", "generate", "rerank", "transcribe")
+
+
+def family(model_class: str) -> str:
+    """Name the classes in which a catch counts together. One that a user names stands alone."""
+    return "any" if model_class in TASK_CLASSES else model_class
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True):
     """Counts of agreeing and contradicting verdicts, of passed checks, and of proved faults.
 
     ``milli`` is the passed checks in thousandths, with older ones discounted. ``own`` counts those
-    that were the publisher's own executions, since the peer was last caught. ``faults`` and
-    ``catches`` cover all classes.
+    that were the publisher's own executions, since the peer was last caught. ``faults`` cover all
+    classes, and ``catches`` a :func:`family`.
     """
 
     agreed: int = 0

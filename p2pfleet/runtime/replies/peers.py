@@ -32,9 +32,6 @@ class EventView(TypedDict):
     meaning: str
 
 
-TASK_CLASSES = ("classify", "embed", "generate", "rerank", "transcribe")
-
-
 class RecordView(Score):
     """A peer's reputation over all model classes, and any proven fault.
 

@@ -238,7 +238,7 @@ def test_a_newer_version_is_refused_with_a_sentence_and_left_as_it_is(tmp_path: 
 def test_a_catch_by_release_0_5_0_counts_once(tmp_path, caught_ms, catches):
     written_by(18, path := tmp_path / "node.sqlite")
     with closing(sqlite3.connect(path)) as connection, connection:
-        connection.execute("UPDATE records SET caught_ms = ?", (caught_ms,))
+        connection.execute("UPDATE records SET contradicted = 2, caught_ms = ?", (caught_ms,))
     with closing(SqliteStore.open(path)) as store:
         assert {row.catches for row in store.records()} == {catches}
 

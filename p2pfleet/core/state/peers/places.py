@@ -1,4 +1,4 @@
-"""What a node knows of the places at its project's hosts (``protocol/hosts.md``)."""
+"""Track the places at a project's hosts (``protocol/hosts.md``)."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ import msgspec
 
 from p2pfleet.core.effects import RecordRow, ReputationUpdate
 from p2pfleet.core.model.ids import JobId, PeerId
-from p2pfleet.core.model.record import Record
+from p2pfleet.core.model.record import Record, family
 from p2pfleet.core.rules import reputation as rule
 from p2pfleet.core.wire.messages import SNAPSHOT_PEERS_MAX, PeerChecks
 from p2pfleet.core.wire.verified import VerifiedSnapshot
@@ -27,7 +27,8 @@ class ReputationTable(msgspec.Struct):
     """``updates`` are by open job, peer and unit, in order; ``current`` adds them to ``totals``.
 
     Attributes:
-        caught: When each peer was last caught, by the wall clock; ``catches`` is how often.
+        caught: When each peer was last caught, by the wall clock.
+        catches: How often, by family of classes.
         issued: When each open job was published; ``latest_ms`` is the latest of any job.
         visitors: Keys of browser tabs, which a snapshot lists with too few checks for trust.
         version: Grows whenever a gate may have changed.
@@ -40,7 +41,7 @@ class ReputationTable(msgspec.Struct):
     current: dict[Key, Record] = {}
     proved: dict[PeerId, str] = {}
     caught: dict[PeerId, int] = {}
-    catches: dict[PeerId, int] = {}
+    catches: dict[Key, int] = {}
     issued: dict[JobId, int] = {}
     latest_ms: int = 0
     visitors: dict[PeerId, bool] = {}
@@ -49,9 +50,10 @@ class ReputationTable(msgspec.Struct):
 
     def record(self, peer: PeerId, model_class: str | None = None) -> Record:
         """Return a peer's record in one model class, or over all of them."""
-        faults, catches = int(peer in self.proved), self.catches.get(peer, 0)
+        faults = int(peer in self.proved)
         if model_class is not None:
             found = self.current.get((model_class, peer), Record())
+            catches = self.catches.get((family(model_class), peer), 0)
             return msgspec.structs.replace(found, faults=faults, catches=catches)
         agreed = contradicted = milli = own = 0
         for (_, other), record in self.current.items():
@@ -59,6 +61,7 @@ class ReputationTable(msgspec.Struct):
                 agreed += record.agreed
                 contradicted += record.contradicted
                 milli, own = max(milli, record.milli), max(own, record.own)
+        catches = max((n for key, n in self.catches.items() if key[1] == peer), default=0)
         return Record(agreed, contradicted, milli, faults, own, catches)
 
     def peers(self) -> list[PeerId]:
@@ -85,7 +88,8 @@ class ReputationTable(msgspec.Struct):
     def gate(self, model_class: str, checks: int | None) -> rule.Gate:
         """Return the gate of a job. ``checks`` are those for trust in a task that weighs votes."""
         known = {key[1]: one for key, one in self.current.items() if key[0] == model_class}
-        records = (known | {peer: self.record(peer, model_class) for peer in self.catches}).items()
+        caught = (peer for name, peer in self.catches if name == family(model_class))
+        records = (known | {peer: self.record(peer, model_class) for peer in caught}).items()
         probation = frozenset(peer for peer, one in records if rule.on_probation(one))
         if checks is None:
             return rule.Gate(probation)
@@ -100,22 +104,23 @@ class ReputationTable(msgspec.Struct):
     def catch(self, job: JobId, peers: Iterable[PeerId], wall_ms: int) -> tuple[RecordRow, ...]:
         """Note when ``job`` first caught these peers; return the rows that store it.
 
-        They lose their checks in every class.
+        They lose their checks in every class of its family.
         """
         name, rows = self.classes[job], []
         for peer in peers:
             if not self._caught_during(job, peer):
                 self.caught[peer] = max(wall_ms, self.latest_ms)  # the clock may have gone back
-                self.catches[peer] = self.catches.get(peer, 0) + 1
+                self.catches[family(name), peer] = self.catches.get((family(name), peer), 0) + 1
                 for other in sorted({name, *(key[0] for key in self.current if key[1] == peer)}):
-                    total = self.totals.get((other, peer), Record())
-                    self.totals[other, peer] = msgspec.structs.replace(total, milli=0, own=0)
+                    if family(other) == family(name):
+                        total = self.totals.get((other, peer), Record())
+                        self.totals[other, peer] = msgspec.structs.replace(total, milli=0, own=0)
+                        rows.append(self._row(other, peer))
                     self._refold(other, peer)
-                    rows.append(self._row(other, peer))
         return tuple(rows)
 
     def _row(self, name: str, peer: PeerId) -> RecordRow:
-        caught = self.caught.get(peer, 0), self.catches.get(peer, 0)
+        caught = self.caught.get(peer, 0), self.catches.get((family(name), peer), 0)
         return RecordRow(name, peer, self.totals[name, peer], *caught)
 
     def _caught_during(self, job: JobId, peer: PeerId) -> bool:
@@ -134,8 +139,8 @@ class ReputationTable(msgspec.Struct):
         self.current[row.model_class, row.peer] = row.record
         if row.caught_ms > self.caught.get(row.peer, 0):
             self.caught[row.peer] = row.caught_ms
-        if row.catches > self.catches.get(row.peer, 0):
-            self.catches[row.peer] = row.catches
+        if row.catches > self.catches.get(key := (family(row.model_class), row.peer), 0):
+            self.catches[key] = row.catches
 
     def open(self, job: JobId, model_class: str, issued_ms: int = 0) -> None:
         """Start collecting the updates of an own job."""

@@ -179,7 +179,7 @@ def test_each_catch_doubles_the_probation_in_every_kind_of_task(catches, checks,
 
 
 def test_a_catch_takes_away_the_trust_of_other_kinds_also_after_a_restart():
-    rows = tuple(ef.RecordRow(kind, ALICE, TRUSTED) for kind in ("any", "embed"))
+    rows = tuple(ef.RecordRow(kind, ALICE, TRUSTED) for kind in ("any", "embed", "named by a user"))
     bench = Bench(PAULA, slots=0, restore=[ev.RecordsRestored(rows)])
     bench.meet(ALICE)
     bench.screens = False
@@ -188,6 +188,7 @@ def test_a_catch_takes_away_the_trust_of_other_kinds_also_after_a_restart():
         assert standing.record(ALICE, "embed") == Record(agreed=40, catches=1)
         assert standing.gate("embed", 10).probation == {ALICE}
     assert bench.node.standing.listed("embed") == ()
+    assert bench.node.standing.record(ALICE, "named by a user") == TRUSTED
 
 
 def test_the_last_of_10_000_trusted_voters_signs_alone_and_its_certificate_verifies(monkeypatch):

@@ -1,4 +1,4 @@
-"""How many peers a host takes, and how volunteers spread over several hosts."""
+"""Test how many peers a host takes, and how volunteers spread over several hosts."""
 
 from collections import Counter
 
