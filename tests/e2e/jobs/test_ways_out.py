@@ -170,9 +170,7 @@ def way_in(request, home, tmp_path, monkeypatch):
         object.__setattr__(TEXTS, "chunk", PART)
         for encoder in (TextEncoder, FeatureEncoder):
             monkeypatch.setattr(encoder, "window", PART)
-        monkeypatch.setattr(
-            "p2pfleet.jobs.tasks.builder.part_is_full", lambda *sizes: sizes[3] > 0
-        )
+        monkeypatch.setattr("p2pfleet.jobs.tasks.builder.part_is_full", lambda *sizes: sizes[3] > 0)
     yield request.param
     object.__setattr__(TEXTS, "chunk", chunk)
 
