@@ -30,7 +30,7 @@ class Terms(TypedDict, total=False):
         ringers: Precompute this many hidden units here to test volunteers (default with
             ``confidence``: 2 % of the units, at most 30 s of work; otherwise none).
         model_class: Category of work. Volunteers' reputation is tracked per class. In a task, 'any'
-            stands for the task's kind, such as 'embed'. Default: ``'any'``.
+            stands for the task's kind, such as 'task:embed'. Default: ``'any'``.
         purpose: One short sentence on what the job is for. Volunteers see it and may choose by it.
         subject: The job's field of research. One of astronomy, biology, chemistry, climate,
             machine-learning, mathematics, medicine, physics, other. Default: ``'other'``.

@@ -16,6 +16,7 @@ from p2pfleet.adapters.inputs.row_index import printable
 from p2pfleet.adapters.inputs.tables.header import parse_header
 from p2pfleet.core.errors import option, usage_error
 from p2pfleet.core.model.ids import sha256
+from p2pfleet.core.model.record import TASK_PREFIX
 from p2pfleet.core.rules.terms import DETACHED_PART_UNITS
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.jobs.convert import Converter, find_model
@@ -95,7 +96,7 @@ def start_task(
     from p2pfleet.adapters.store.blob_files import link_equal
     from p2pfleet.jobs.results.unfinished import EarlierTasks, keyed_limits, nearest_mark
 
-    source.state.output, request = output, replace(request, kind=task.kind)
+    source.state.output, request = output, replace(request, kind=TASK_PREFIX + task.kind)
     task.check(source.items, source.sheet, source.header)
     found = find_model(source.model, task, converter, source.precision)
     earlier, origin = EarlierTasks(data_dir), _origin(source, output)

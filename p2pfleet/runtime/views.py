@@ -11,7 +11,7 @@ from p2pfleet.core.model.audit import RowTally
 from p2pfleet.core.model.ids import JobId, Millis, PeerId, peer_text
 from p2pfleet.core.model.job import PRIORITIES, Effort, FixedQuorum, StopRule
 from p2pfleet.core.model.labels import Labels
-from p2pfleet.core.model.record import TASK_CLASSES
+from p2pfleet.core.model.record import family
 from p2pfleet.core.rules.custody import COPIES
 from p2pfleet.core.rules.energy.metering import UJ_A_J
 from p2pfleet.core.rules.reputation import is_trusted, on_probation, score
@@ -326,7 +326,7 @@ def record_view(standing: ReputationTable, peer: PeerId, wall_ms: int = 0) -> Re
     trusted = is_trusted(record, trusted_checks(TASK_STOP)) and peer not in standing.visitors
     status = "on probation" if on_probation(record) else "trusted" if trusted else "newcomer"
     checks = {name: standing.record(peer, name).checks for name in classes}
-    if default := [checks[name] for name in ("any", *TASK_CLASSES) if name in checks]:
+    if default := [checks[name] for name in classes if family(name) == "any"]:
         checks["any"] = max(default)
     return {
         "peer": peer_text(peer),

@@ -8,7 +8,7 @@ from p2pfleet.cli.jobs.session import with_job_node
 from p2pfleet.cli.node.control import NEEDS_NODE, check_peer, client_of
 from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, table
-from p2pfleet.core.model.record import TASK_CLASSES
+from p2pfleet.core.model.record import TASK_PREFIX
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.runtime.replies.peers import REPUTATION, RecordView
 
@@ -47,10 +47,11 @@ def reputation(output: Output, place: DataDir, peer: str | None) -> None:
 
 def story_lines(record: RecordView) -> list[str]:
     """Format a peer's passed checks, any proven fault, and the events behind its reputation."""
+    of_tasks = {n for name, n in record["checks"].items() if name.startswith(TASK_PREFIX)}
     lines = [
         f"checks passed in model class {name!r}: {checks}"
         for name, checks in record["checks"].items()
-        if name != "any" or checks not in map(record["checks"].get, TASK_CLASSES)
+        if name != "any" or checks not in of_tasks
     ]
     if record["fault"]:
         lines.append(f"proven fault: {record['fault']}; its results no longer count")

@@ -5,12 +5,13 @@ from __future__ import annotations
 import msgspec
 
 MILLI = 1_000
-TASK_CLASSES = ("classify", "embed", "generate", "rerank", "transcribe")
+TASK_PREFIX = "task:"
+"""With a task's kind, it makes the task's default class."""
 
 
 def family(model_class: str) -> str:
     """Name the classes in which a catch counts together. One that a user names stands alone."""
-    return "any" if model_class in TASK_CLASSES else model_class
+    return "any" if model_class.startswith(TASK_PREFIX) else model_class
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True):

@@ -36,7 +36,7 @@ def check_results_fit(job: JobView) -> None:
     if lacking := lacking_text(job):
         raise P2pfleetError(
             f"this machine cannot go offline: {lacking}.",
-            "Add that to the quota in the host's status, set the sum there with 'p2pfleet project "
+            "Add that to the quota in the host's status, set the sum on the host with 'project "
             f"host --disk-mb N', and run this command again. {_or_stay(job)}",
         )
 

@@ -110,7 +110,7 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
         series: Set if the job is one of several that share an error bound.
         weighted: Without ``quorum`` and ``confidence``, the rule is ``TASK_STOP``. It is no term,
             so a job is resumed whichever default it has.
-        kind: That of a task. It takes the place of the default ``model_class``.
+        kind: The class of a task's kind. It takes the place of the default ``model_class``.
 
     Raises:
         P2pfleetError: A term is out of range, or two contradict each other.
@@ -177,7 +177,7 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     )] = None
     model_class: Annotated[str, Term(
         "Category of work. Volunteers' reputation is tracked per class. In a task, 'any' "
-        "stands for the task's kind, such as 'embed'.", metavar="NAME",
+        "stands for the task's kind, such as 'task:embed'.", metavar="NAME",
     )] = "any"
     purpose: Annotated[str, Term(
         "One short sentence on what the job is for. Volunteers see it and may choose by it.",

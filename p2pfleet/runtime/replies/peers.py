@@ -38,7 +38,7 @@ class RecordView(Score):
     ``vote`` says whether this node, as a publisher, counts its votes; ``checks`` is its weight in a
     trust snapshot, by model class. ``events`` and ``history`` are there if they were asked for.
     ``status`` is newcomer, trusted, on probation or ignored. Release 0.5.0 counted all tasks under
-    ``any``, so that key has the most checks of its own class and the ``TASK_CLASSES``.
+    ``any``, so that key has the most checks of its own class and those of tasks.
     """
 
     vote: bool

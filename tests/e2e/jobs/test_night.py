@@ -83,4 +83,4 @@ def test_a_corrected_task_replaces_all_parts_and_ends_during_a_sleep(tmp_path, m
         task.send_signal(signal.SIGCONT)
         assert collected(task)["basis"]["rows"]["executed"] < 992 / 2
         checks = max((one["checks"] for one in project.owner("reputation")), key=len)
-        assert checks == {"embed": checks["embed"], "any": checks["embed"]}
+        assert checks == {"task:embed": checks["task:embed"], "any": checks["task:embed"]}

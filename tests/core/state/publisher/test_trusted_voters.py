@@ -166,7 +166,7 @@ def test_second_executions_fall_with_the_record_only_while_the_publisher_is_behi
 @pytest.mark.parametrize(("catches", "checks"), [(1, 20), (2, 40)])
 def test_each_catch_doubles_the_probation_in_every_kind_of_task(catches, checks, monkeypatch):
     monkeypatch.setattr(audit, "REPEATED_PERCENT", 0)
-    rows = (ef.RecordRow("generate", ALICE, CAUGHT, 1, catches),)
+    rows = (ef.RecordRow("task:generate", ALICE, CAUGHT, 1, catches),)
     bench = Bench(PAULA, slots=0, restore=[ev.RecordsRestored(rows)])
     bench.meet(ALICE)
     bench.screens = False
@@ -175,19 +175,21 @@ def test_each_catch_doubles_the_probation_in_every_kind_of_task(catches, checks,
     assert (status(bench), settlement.suffices(ALICE)) == ("on probation", False)
     assert executed_units(alone(bench, poll, range(50, 60))) == [50]
     assert ALICE in settlement.gate.trusted
-    assert bench.node.standing.gate("generate", 10).probation == {ALICE}
+    assert bench.node.standing.gate("task:generate", 10).probation == {ALICE}
 
 
 def test_a_catch_takes_away_the_trust_of_other_kinds_also_after_a_restart():
-    rows = tuple(ef.RecordRow(kind, ALICE, TRUSTED) for kind in ("any", "embed", "named by a user"))
+    rows = tuple(
+        ef.RecordRow(kind, ALICE, TRUSTED) for kind in ("any", "task:embed", "named by a user")
+    )
     bench = Bench(PAULA, slots=0, restore=[ev.RecordsRestored(rows)])
     bench.meet(ALICE)
     bench.screens = False
     catch(bench, task(bench, audit_ppm=EVERY_BATCH)[1])
     for standing in (bench.node.standing, restarted(bench).node.standing):
-        assert standing.record(ALICE, "embed") == Record(agreed=40, catches=1)
-        assert standing.gate("embed", 10).probation == {ALICE}
-    assert bench.node.standing.listed("embed") == ()
+        assert standing.record(ALICE, "task:embed") == Record(agreed=40, catches=1)
+        assert standing.gate("task:embed", 10).probation == {ALICE}
+    assert bench.node.standing.listed("task:embed") == ()
     assert bench.node.standing.record(ALICE, "named by a user") == TRUSTED
 
 
