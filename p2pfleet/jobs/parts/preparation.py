@@ -322,7 +322,7 @@ class Preparation:
                 if found["wants_part"]:
                     return True
             elif sum(part["state"] == "active" for part in view["parts"]) < OPEN_PARTS:
-                return True  # the node still runs an earlier release
+                return True  # a view that is stalled by the disk may have no outlook
             await trio.sleep(ROOM_POLL_S)
         return False
 
