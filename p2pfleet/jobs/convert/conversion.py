@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import hashlib
 import json
 import os
@@ -27,33 +26,25 @@ from p2pfleet.adapters.models.reading import check_weights
 from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.extras import need, require
+from p2pfleet.jobs.convert.checked_export import (
+    LANGUAGE_MODEL,
+    ROUNDING,
+    export_checked,
+    run_exporter,
+)
 from p2pfleet.jobs.convert.environment import Converter
 from p2pfleet.jobs.convert.footprint import Footprint, checkpoint_bytes
 from p2pfleet.jobs.convert.precision import check_precision, converted_bytes, report_loss
 from p2pfleet.jobs.convert.published import is_usable
-from p2pfleet.system import usable_memory
-from p2pfleet.system.files import cache_folder, link_or_copy, replace
+from p2pfleet.system.files import cache_folder, replace
 
 if TYPE_CHECKING:
-    from p2pfleet.jobs.convert.checkpoint import Checkpoint
     from p2pfleet.jobs.tasks import Task
 
 VERSION = 1
 """Raise this when earlier conversions must not be used again."""
-ROUNDING = 2
-"""Raise this when rounding improves. Earlier conversions stay in use, so that their jobs resume."""
 RECORD = "conversion.json"
-LANGUAGE_MODEL = "language model"
-EXPORTER = Path(__file__).with_name("exporter.py")
-DECODER_EXPORTER = EXPORTER.with_name("decoder_exporter.py")
-SOUND_EXPORTER = EXPORTER.with_name("sound_exporter.py")
-EXPORT_S, EXPORT_S_PER_GB = 1200, 600
-"""The time limit. A chat template is a stranger's program, and may never end."""
-
 _ROUNDED = ("int8", "int4")
-# The exporter gets no other variable, so no token.
-_INHERITED = ("PATH", "LANG", "LC_ALL", "LD_LIBRARY_PATH", "SYSTEMROOT")
-_OFFLINE = {"HF_HUB_OFFLINE": "1", "ORT_DISABLE_TELEMETRY": "1", "USE_HUB_KERNELS": "NO"}
 
 
 def find_model(
@@ -182,7 +173,12 @@ def convert(
         _check_disk(repository.spec, converted_bytes(config, size, stored))
         python = converter.python(repository.spec)
         record = {"source": revision, "kind": kind, "assumes_pooling": checkpoint.assumes_pooling}
-        _make(folder, converter, record, partial(_convert, checkpoint, stored, converter, python))
+        _make(
+            folder,
+            converter,
+            record,
+            partial(export_checked, checkpoint, stored, converter, python),
+        )
     return ModelSource(folder / "model.onnx", repository.name, earlier=earlier)
 
 
@@ -251,87 +247,6 @@ def _check_disk(name: str, size: int) -> None:
             f"Converting {name} needs {2 * size / 1e9:.1f} GB in {folder}; {free / 1e9:.1f} GB "
             "are free.",
             "Free some space, or set XDG_CACHE_HOME to a folder on another disk.",
-        )
-
-
-def _convert(
-    checkpoint: Checkpoint, precision: str, converter: Converter, python: Path, work: Path
-) -> dict[str, object]:
-    """Export the model into ``work/target`` and check it. Return what is recorded about it."""
-    from p2pfleet.jobs.convert.proof import Mismatch, loss_of, prove
-
-    repository, probes = checkpoint.repository, work / "probes.json"
-    model, failure = ModelSource(work / "target" / "model.onnx", repository.name), ""
-    for builder in (True, False):
-        try:
-            run_exporter(checkpoint, converter, python, work, precision=precision, builder=builder)
-        except P2pfleetError:
-            if not failure:
-                raise
-            break
-        try:
-            record: dict[str, object] = {"distances": prove(model, probes, status=converter.status)}
-            if precision != "float32":
-                converter.status("measuring the loss")
-                record |= {"rounding": ROUNDING, "loss": loss_of(model, probes)}
-        except Mismatch as mismatch:
-            failure = failure or str(mismatch)
-        else:
-            return record | ({"precision": precision} if checkpoint.kind == LANGUAGE_MODEL else {})
-        if not json.loads((work / "checks.json").read_bytes())[0].get("builder"):
-            break
-        converter.status(f"trying another exporter, because {failure}")
-        for file in model.onnx.parent.glob("model.onnx*"):
-            file.unlink()
-    raise P2pfleetError(
-        f"{repository.spec} is not used, because its conversion fails the check: {failure}.",
-        "Choose another model, and report this one.",
-    )
-
-
-def run_exporter(
-    checkpoint: Checkpoint, converter: Converter, python: Path, work: Path, **settings: object
-) -> None:
-    """Fetch the model into ``work/source``, and export it into ``work/target``.
-
-    The probes and ``settings`` go into ``work/probes.json``. Raises :class:`P2pfleetError`.
-    """
-    from p2pfleet.jobs.convert.proof import write_probes, write_sounds
-
-    repository, probes = checkpoint.repository, work / "probes.json"
-    source, target, log = work / "source", work / "target", cache_folder() / "conversion.log"
-    size = checkpoint_bytes(repository, checkpoint.weights())
-    for file in (*checkpoint.settings, *checkpoint.weights()):
-        if (source / file).exists():
-            continue
-        converter.status(f"reading {repository.spec} ({size / 1e6:,.0f} MB)")
-        path = repository.fetch(file)
-        (source / file).parent.mkdir(parents=True, exist_ok=True)
-        link_or_copy(path, source / file)
-        if file in checkpoint.settings:
-            (target / file).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copyfile(path, target / file)
-    script = DECODER_EXPORTER if checkpoint.kind == LANGUAGE_MODEL else EXPORTER
-    if checkpoint.kind.startswith(("sound", "speech")):
-        script, settings["sounds"] = SOUND_EXPORTER, write_sounds(work)
-    write_probes(probes, memory=usable_memory().total, **settings)
-    variables = {name: os.environ[name] for name in _INHERITED if name in os.environ}
-    variables |= _OFFLINE | dict.fromkeys(("HOME", "USERPROFILE", "TMPDIR", "TEMP"), str(work))
-    command = [python, "-I", "-Xutf8", script, checkpoint.kind, source, target, probes]
-    limit_s = EXPORT_S + EXPORT_S_PER_GB * size / 1e9
-    step, steps = f"converting {repository.spec} to ONNX", work / "step"
-    steps.write_text("")
-
-    def status(_: str) -> None:
-        nonlocal step
-        step = steps.read_text("utf-8") or step  # empty while it is being written
-        converter.status(step)
-
-    runner = dataclasses.replace(converter, status=status)
-    if failure := runner.run(list(map(str, command)), step, log, variables, limit_s):
-        raise P2pfleetError(
-            f"{repository.spec} cannot be converted: {failure}.",
-            f"Choose another model, or name an ONNX export of this one. The details are in {log}",
         )
 
 

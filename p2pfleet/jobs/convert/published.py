@@ -31,7 +31,7 @@ UNASKED_BYTES = 2 * 10**9
 _QUANTISING = ("Quantize", "Integer", "QLinear", "QAttention", "QGemm", "NBits", "Bnb4")
 
 RunLibrary = Callable[..., None]
-"""``run_exporter`` of the module ``conversion``, which imports this one."""
+"""``run_exporter`` of the module ``checked_export``."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,7 +19,14 @@ from click.testing import CliRunner
 
 from p2pfleet import P2pfleetError
 from p2pfleet.cli.main import cli
-from p2pfleet.jobs.convert import Converter, conversion, environment, find_model, proof
+from p2pfleet.jobs.convert import (
+    Converter,
+    checked_export,
+    conversion,
+    environment,
+    find_model,
+    proof,
+)
 from p2pfleet.jobs.tasks.embed import Embed
 from tests.jobs.convert.test_checkpoint import MODULES
 from tests.jobs.tasks.tiny import TABLE, run, softmax, text_model, tokens_of, write
@@ -49,7 +56,7 @@ def model(tmp_path, monkeypatch):
     folder = text_model(tmp_path / "tiny")
     (folder / "model.onnx").rename(tmp_path / "model.onnx")
     (tmp_path / "exporter.py").write_text(STAND_IN)
-    monkeypatch.setattr(conversion, "EXPORTER", tmp_path / "exporter.py")
+    monkeypatch.setattr(checked_export, "EXPORTER", tmp_path / "exporter.py")
     monkeypatch.setattr(Converter, "python", lambda *_: Path(sys.executable))
     monkeypatch.setattr(environment, "POLL_S", 0.01)
     monkeypatch.setattr(proof, "TEXTS", TEXTS)
@@ -148,13 +155,13 @@ def test_an_exporter_that_fails_hangs_or_is_interrupted_leaves_nothing(model, ca
             raise KeyboardInterrupt
 
     before = psutil.Process().children()
-    conversion.EXPORTER.write_text("raise SystemExit('its weights lack 2 tensors')")
+    checked_export.EXPORTER.write_text("raise SystemExit('its weights lack 2 tensors')")
     with pytest.raises(P2pfleetError, match="cannot be converted: its weights lack 2 tensors"):
         find_model(model, Embed(), Converter())
-    conversion.EXPORTER.write_text("import time; time.sleep(9000)")
+    checked_export.EXPORTER.write_text("import time; time.sleep(9000)")
     with pytest.raises(KeyboardInterrupt):
         find_model(model, Embed(), Converter(status=interrupt))
-    monkeypatch.setattr(conversion, "EXPORT_S", 0)
+    monkeypatch.setattr(checked_export, "EXPORT_S", 0)
     with pytest.raises(P2pfleetError, match="does not finish"):
         find_model(model, Embed(), Converter())
     assert set(psutil.Process().children()) <= set(before)

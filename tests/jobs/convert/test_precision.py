@@ -23,7 +23,15 @@ from p2pfleet.adapters.sandbox.inside.model import session_options
 from p2pfleet.adapters.sandbox.inside.work import count
 from p2pfleet.adapters.sandbox.quantisation import is_quantised
 from p2pfleet.cli.main import cli
-from p2pfleet.jobs.convert import Converter, conversion, environment, find_model, proof, quantiser
+from p2pfleet.jobs.convert import (
+    Converter,
+    checked_export,
+    conversion,
+    environment,
+    find_model,
+    proof,
+    quantiser,
+)
 from p2pfleet.jobs.convert.loss import PASSAGE, measure_loss
 from p2pfleet.jobs.convert.precision import converted_bytes
 from p2pfleet.jobs.tasks.generate import Generate
@@ -324,7 +332,7 @@ def original(model, tmp_path, monkeypatch):
     check = {"task": "generate", "probes": "prompts", "end_tokens": []}
     write(tmp_path, {"check.json": check | {"answers": [answer | {"sketch": sketches}]}})
     (tmp_path / "exporter.py").write_text(STAND_IN)
-    monkeypatch.setattr(conversion, "DECODER_EXPORTER", tmp_path / "exporter.py")
+    monkeypatch.setattr(checked_export, "DECODER_EXPORTER", tmp_path / "exporter.py")
     monkeypatch.setattr(Converter, "python", lambda *_: Path(sys.executable))
     monkeypatch.setattr(environment, "POLL_S", 0.01)
     monkeypatch.setattr(proof, "PROMPTS", {"a greeting": "Hello"})

@@ -15,7 +15,14 @@ from onnx import TensorProto, numpy_helper
 
 from p2pfleet import P2pfleetError
 from p2pfleet.cli.main import cli
-from p2pfleet.jobs.convert import Converter, conversion, environment, find_model, proof, published
+from p2pfleet.jobs.convert import (
+    Converter,
+    checked_export,
+    environment,
+    find_model,
+    proof,
+    published,
+)
 from p2pfleet.jobs.tasks.embed import Embed
 from tests.adapters.models.test_resolving import hub  # noqa: F401
 from tests.jobs.convert.test_checkpoint import MODULES
@@ -82,7 +89,7 @@ def setting(hub, tmp_path, monkeypatch):  # noqa: F811
     made = Setting(hub, tmp_path)
     (tmp_path / "exporter.py").write_text(STAND_IN)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "ours"))
-    monkeypatch.setattr(conversion, "EXPORTER", tmp_path / "exporter.py")
+    monkeypatch.setattr(checked_export, "EXPORTER", tmp_path / "exporter.py")
     monkeypatch.setattr(Converter, "python", lambda converter, _: made.python(converter))
     monkeypatch.setattr(environment, "POLL_S", 0.01)
     monkeypatch.setattr(proof, "TEXTS", TEXTS)
