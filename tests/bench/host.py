@@ -37,7 +37,7 @@ def family(pid: int) -> list[psutil.Process]:
 
 
 @contextmanager
-def limited() -> Iterator[Path]:
+def limited(limit: int = LIMIT_BYTES) -> Iterator[Path]:
     """Make a memory cgroup of version 1 or 2 with the limit, and yield its list of processes."""
     own = dict(line.split(":")[1:] for line in Path("/proc/self/cgroup").read_text().split())
     first = "memory" in own
@@ -45,7 +45,7 @@ def limited() -> Iterator[Path]:
     group = parent / f"p2pfleet-host-{os.getpid()}"
     group.mkdir()
     try:
-        (group / ("memory.limit_in_bytes" if first else "memory.max")).write_text(str(LIMIT_BYTES))
+        (group / ("memory.limit_in_bytes" if first else "memory.max")).write_text(str(limit))
         yield group / "cgroup.procs"
     finally:
         wait_until("the host has ended", lambda: not (group / "cgroup.procs").read_text())
