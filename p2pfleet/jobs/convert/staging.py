@@ -21,6 +21,9 @@ def stage_settings(checkpoint: Checkpoint, work: Path) -> None:
             for path in (work / "source" / file, work / "target" / file):
                 path.parent.mkdir(parents=True, exist_ok=True)
                 shutil.copyfile(checkpoint.repository.fetch(file), path)
+    if template := checkpoint.processor_template():  # tokenizers read only this file
+        for folder in ("source", "target"):
+            (work / folder / "chat_template.jinja").write_bytes(template.encode(errors="replace"))
 
 
 def stage_weights(checkpoint: Checkpoint, converter: Converter, work: Path) -> None:

@@ -10,6 +10,7 @@ from p2pfleet import P2pfleetError
 from p2pfleet.adapters.models import open_repository
 from p2pfleet.jobs.convert import Converter, find_model
 from p2pfleet.jobs.convert.checkpoint import Checkpoint
+from p2pfleet.jobs.convert.staging import stage_settings
 from p2pfleet.jobs.tasks.embed import Embed
 from tests.adapters.models.test_resolving import hub  # noqa: F401
 from tests.jobs.tasks.tiny import write
@@ -50,6 +51,10 @@ def checkpoint(folder, files, wanted=()):
          "text encoder"),
         (config("Gemma3ForConditionalGeneration", "gemma3", vision_config={}) | TEXT | PICTURES, (),
          "language model"),
+        (config("Qwen3_5ForConditionalGeneration", "qwen3_5", text_config={}) | TEXT | PICTURES, (),
+         "language model"),
+        (config("Gemma3nForConditionalGeneration", "gemma3n", text_config={}) | TEXT | SOUND, (),
+         "language model"),
         (config("Dinov2Model", "dinov2") | PICTURES, (), "picture encoder"),
         (config("WhisperForConditionalGeneration", "whisper") | TEXT | SOUND, (),
          "speech recogniser"),
@@ -70,6 +75,8 @@ def test_the_kind_follows_the_architecture_and_the_task(tmp_path, files, wanted,
     [
         (config("T5ForConditionalGeneration", "t5") | TEXT, "T5ForConditionalGeneration"),
         (config("T5Model", "t5", is_encoder_decoder=True) | TEXT, "T5Model"),
+        (config("Blip2ForConditionalGeneration", "blip-2", text_config={"is_encoder_decoder": True})
+         | TEXT | PICTURES, "Blip2ForConditionalGeneration"),
         (config("BertForTokenClassification") | TEXT, "BertForTokenClassification"),
         (config("CLIPModel", "clip") | TEXT | PICTURES, "CLIPModel"),
         (config("WavLMForXVector", "wavlm") | {"preprocessor_config.json": {"sampling_rate": 1}},
@@ -135,6 +142,16 @@ def test_an_auto_map_that_names_the_librarys_classes_is_accepted(tmp_path, files
     found = checkpoint(tmp_path, files | {"modeling_phi3.py": 0})
     assert found.has_auto_map
     assert not [file for file in found.settings if file.endswith(".py")]
+
+
+@pytest.mark.parametrize("of_tokenizer", [None, "its own"])
+def test_a_processors_chat_template_is_used_if_the_tokenizer_has_none(tmp_path, of_tokenizer):
+    files = config("Mistral3ForConditionalGeneration", "mistral3", text_config={}) | TEXT
+    files["chat_template.json"] = {"chat_template": "{{ messages }}"}
+    files["tokenizer_config.json"] = {"chat_template": of_tokenizer}
+    stage_settings(checkpoint(tmp_path / "model", files), tmp_path)
+    staged = [path.read_text() for path in tmp_path.glob("*/chat_template.jinja")]
+    assert staged == ([] if of_tokenizer else ["{{ messages }}"] * 2)
 
 
 def test_only_settings_and_safetensors_reach_the_exporter(tmp_path):
