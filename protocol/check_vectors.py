@@ -205,6 +205,9 @@ def offers(case: dict[str, Any]) -> Iterator[Any]:
     always = ["batches", "drafts", "full_optimization", "generation", "many_tensors", "weights"]
     always += ["few_logits", "long_rope", "masks", "masks_2", "prompt_batches", "unit_decoding"]
     accepts = sorted([*operators[case["contrib_ops"]], *always])
+    yield accepts, case["offered_before_1_7"]
+    later = ["in_place", "states", *(["state_ops"] if "contrib_ops" in accepts else [])]
+    accepts = sorted([*accepts, *later])
     yield accepts, case["accepts"]
     yield any(need not in accepts for need in case["needs"]), case["skips"]
 

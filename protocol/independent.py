@@ -293,7 +293,7 @@ MESSAGE = tagged(
     ("banned", "Banned", record(job=HASH, peers=ascending(None, many(HASH, 0, 1024)))),
     ("leaving", "Leaving", record(job=HASH)),
     ("ask", "OfferWanted", record()),
-    ("offer", "Offer", record(limits=LIMITS, accepts=many(text(1, 32), 0, 16), available=boolean)),
+    ("offer", "Offer", record(limits=LIMITS, accepts=many(text(1, 32), 0, 256), available=boolean)),
     ("tabs", "TabsOffer", record(
         tabs=whole(0, 65_535), memory_bytes=COUNT, download_bytes=COUNT,
         skipped=many(record(job=HASH, reason=text(0, 200, f"{LINE}*")), 0, 64))),
@@ -383,7 +383,7 @@ INPUTS = {
 TABLE = record(**INPUTS)
 PRIVATE = {**INPUTS, "chosen": ascending(None, many(HASH, 0, 4096)), "delegate": nullable(HASH)}
 PRIVATE_TABLE = tagged(("private", "PrivateTable", record(**PRIVATE)))
-NEEDS = many(text(1, 32), 1, 16)
+NEEDS = many(text(1, 32), 1, 256)
 NEEDS_TABLE = tagged(
     ("needs", "NeedsTable", record(**INPUTS, needs=NEEDS)),
     ("private needs", "PrivateNeedsTable", record(**PRIVATE, needs=NEEDS)),

@@ -12,9 +12,16 @@ from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.core.model.memory import UNSHARED, Sharing
-from p2pfleet.core.model.needs import CLASS, EVERY_NEED, GENERATION, accepted_needs
+from p2pfleet.core.model.needs import (
+    CLASS,
+    EVERY_NEED,
+    GENERATION,
+    STATE_OPS,
+    STATES,
+    accepted_needs,
+)
 from p2pfleet.core.rules.consent import version_at_least
-from p2pfleet.core.rules.tabs import NEEDS_GPU
+from p2pfleet.core.rules.tabs import HAS_STATES, NEEDS_GPU
 
 
 class TensorSpec(msgspec.Struct, frozen=True):
@@ -36,9 +43,7 @@ class DeclaredOutput(msgspec.Struct, frozen=True):
 class ModelSignature(msgspec.Struct, frozen=True):
     """The inputs and outputs of a model, in its own order.
 
-    ``needs`` names, in ascending order, what not every volunteer accepts: ``contrib_ops`` (any
-    com.microsoft operator), ``all_contrib_ops`` (one outside the reviewed list) and
-    ``many_tensors`` (more than the 64 inputs or outputs that release 0.1.0 admits).
+    ``needs`` names, in ascending order, what not every volunteer accepts (``core.model.needs``).
     ``quantised`` says that it rounds activations, so that results depend on the numeric class.
     """
 
@@ -140,6 +145,8 @@ class Backend(msgspec.Struct, frozen=True, kw_only=True):
         """Return why this back end skips a job, whatever its owner allows; else an empty text."""
         if exact and not self.exact:
             return f"it is compared exactly, which the {self.name} back end does not support"
+        if self.in_browser and (STATE_OPS in needs or STATES in needs):
+            return HAS_STATES
         if self.in_browser and GENERATION in needs and GENERATION not in self.accepts:
             return NEEDS_GPU
         kinds = {CLASS if need.startswith(CLASS) else need for need in needs}

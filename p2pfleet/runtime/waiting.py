@@ -75,6 +75,7 @@ _WORDS: dict[Cause, tuple[str, str]] = {
     "browser": (
         "compute{s} only in a browser, which cannot run this job",
         f"{_GENERATORS} A browser runs no unreviewed operators and no job for one numeric class. "
+        "Even with a GPU, it runs no model with states or multimodal positions, such as Qwen3.5. "
         "It loads separate weights only if a p2pfleet later than 0.4.0 has started it.",
     ),
     "skips": (
@@ -94,8 +95,8 @@ _WORDS: dict[Cause, tuple[str, str]] = {
         "also add this node to trusted_publishers.",
     ),
     "runtime": (
-        "{has} an older ONNX Runtime than the network requires",
-        "Ask the owners to upgrade p2pfleet.",
+        "{has} an older ONNX Runtime than the job or the network requires",
+        "Ask the owners to upgrade p2pfleet and its package onnxruntime.",
     ),
     "not_chosen": (
         "{is} not chosen for this private job",

@@ -322,10 +322,10 @@ def _changed() -> Iterable[tuple[str, str, str, bytes]]:
             (2, MISSING, "fields"))),
         ("message", _named("an offer"), (
             ((1, 0), 2**40 + 1, "bound"), ((1, 1), 0, "bound"), (2, [""], "bound"),
-            (2, ["x" * 33], "bound"), (2, ["x"] * 17, "bound"), (3, 1, "type"),
+            (2, ["x" * 33], "bound"), (2, ["x"] * 257, "bound"), (3, 1, "type"),
             (3, MISSING, "fields"), (0, "Offer", "tag"))),
         ("needs table", _named("a table with needs"), (
-            (0, "Needs", "tag"), (3, [], "bound"), (3, [""], "bound"), (3, ["x"] * 17, "bound"),
+            (0, "Needs", "tag"), (3, [], "bound"), (3, [""], "bound"), (3, ["x"] * 257, "bound"),
             (3, [1], "type"), (3, MISSING, "fields"))),
         ("needs table", _named("a private table with needs"), (
             (3, [ALICE.peer] * 2, "order"), (5, [], "bound"), (5, MISSING, "fields"))),

@@ -456,6 +456,7 @@ VALID_OTHERS: tuple[tuple[str, str, Any], ...] = (
     ("message", "an offer is wanted", OfferWanted()),
     ("message", "an offer", Offer(
         Limits(2**31, 3_600_000, 2**31), ("contrib_ops", "many_tensors"), True)),
+    ("message", "an offer of 256 needs", Offer(Limits(2**20, 1, 1), ("x",) * 256, True)),
     ("message", "the least offer", Offer(Limits(2**20, 1, 1), (), False)),
     ("message", "a job took next to nothing", Spent(JOB, 0, True)),
     ("message", "a job took more than anything can", Spent(JOB, 95, False)),
@@ -522,6 +523,7 @@ VALID_OTHERS: tuple[tuple[str, str, Any], ...] = (
     ("private table", "a private table with a delegate", msgspec.structs.replace(
         PRIVATE_TABLE, delegate=BOB.peer)),
     ("needs table", "a table with needs", NeedsTable(TABLE.packs, TABLE.units, ("contrib_ops",))),
+    ("needs table", "a table with 256 needs", NeedsTable(TABLE.packs, TABLE.units, ("x",) * 256)),
     ("needs table", "a private table with needs", PrivateNeedsTable(
         TABLE.packs, TABLE.units, (ALICE.peer,), None, ("a later need", "many_tensors"))),
     ("options table", "a table of batches", OptionsTable(

@@ -11,14 +11,15 @@ from p2pfleet.adapters.sandbox.inside.admission import Refusal, admit
 from p2pfleet.adapters.sandbox.inside.terms import ChildLimits
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
-from p2pfleet.core.model.needs import WEIGHTS
+from p2pfleet.core.model.needs import ENGINE_NEEDS
 from p2pfleet.ports.sandbox import ExecutionFault, RemoteModel, StoredModel
 
 Milliseconds = Annotated[int, Meta(ge=1, le=7 * 24 * 3600 * 1000)]
 
 ENGINE = "onnxruntime on the CPU, one thread per job"
-ENGINE_SINCE = {WEIGHTS: "1.32"}
-"""The oldest onnxruntime that is known to compute on separate weights without copying them."""
+ENGINE_SINCE = dict.fromkeys(sorted(ENGINE_NEEDS), "1.32")
+"""The oldest onnxruntime that is known to compute on separate weights without copying them,
+and whose operators for layers with a state were reviewed."""
 PREPACKED_MAX_BYTES = 2000 * 2**20
 """Generation with drafts packs separate weights up to this size (``protocol/weights.md``)."""
 

@@ -10,6 +10,7 @@ from msgspec import Meta
 
 from p2pfleet.adapters.sandbox.inside.bundle import BadBundle, BundleReader, read_bundle
 from p2pfleet.adapters.sandbox.inside.terms import CALL_UNITS_MAX, INLINE_BYTES, MAX_REASON_CHARS
+from p2pfleet.core.model.needs import NEEDS_MAX
 from p2pfleet.core.wire.tensors import MAX_RANK, MAX_TENSORS, DType
 from p2pfleet.ports.sandbox import ExecutionFault, ModelSignature, TensorSpec
 
@@ -35,7 +36,10 @@ class Spec(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
 
 
 Specs = Annotated[tuple[Spec, ...], Meta(max_length=MAX_TENSORS)]
-Need = Literal["all_contrib_ops", "contrib_ops", "few_logits", "many_tensors", "masks", "masks_2"]
+Need = Literal[
+    "all_contrib_ops", "contrib_ops", "few_logits", "in_place", "many_tensors", "masks", "masks_2",
+    "state_ops", "states",
+]  # fmt: skip
 
 
 class _Reply(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -47,7 +51,7 @@ class Ready(_Reply, frozen=True, tag="ready"):
 
     inputs: Specs
     outputs: Specs
-    needs: Annotated[tuple[Need, ...], Meta(max_length=6)] = ()
+    needs: Annotated[tuple[Need, ...], Meta(max_length=NEEDS_MAX)] = ()
     quantised: bool = False
 
     def signature(self) -> ModelSignature:

@@ -9,7 +9,7 @@ from p2pfleet.core.errors import ACCEPT, Ignore, Reject, Verdict
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.choice import Choice
 from p2pfleet.core.model.ids import NetworkId, PeerId
-from p2pfleet.core.model.needs import ALL_CONTRIB_OPS, CLASS, CONTRIB_OPS
+from p2pfleet.core.model.needs import ALL_CONTRIB_OPS, CLASS, CONTRIB_OPS, ENGINE_NEEDS
 from p2pfleet.core.wire.messages import Requirement
 
 TRUSTED_GRADES = ("A", "B", "C")
@@ -77,10 +77,12 @@ def unaccepted(needs: Collection[str], accepts: Collection[str]) -> str:
     missing = set(needs).difference(accepts)
     if any(need.startswith(CLASS) for need in missing):
         return "it runs only on processors of its publisher's numeric class"
-    if missing - {CONTRIB_OPS, ALL_CONTRIB_OPS}:
+    if missing - {CONTRIB_OPS, ALL_CONTRIB_OPS, *ENGINE_NEEDS}:
         return "it needs a newer version of p2pfleet"
     if CONTRIB_OPS in missing:
         return "its model uses com.microsoft operators, and this node has contrib_ops = false"
+    if missing & ENGINE_NEEDS:
+        return "it needs a newer version of ONNX Runtime"
     if missing:
         return "its model uses unreviewed com.microsoft operators, which need contrib_ops = true"
     return ""

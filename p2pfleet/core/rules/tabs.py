@@ -19,6 +19,8 @@ from p2pfleet.core.model.needs import (
     FULL_OPTIMIZATION,
     GENERATION,
     MANY_TENSORS,
+    STATE_OPS,
+    STATES,
     WEIGHTS,
 )
 from p2pfleet.core.wire.messages import Manifest
@@ -27,7 +29,7 @@ from p2pfleet.core.wire.tables import needs_of
 ACCEPTS: Final = frozenset({BATCHES, CONTRIB_OPS, FULL_OPTIMIZATION, MANY_TENSORS})
 OWN_ACCEPTS: Final = ACCEPTS | {WEIGHTS}
 """The needs that a node's own browser meets."""
-GPU_ACCEPTS: Final = EVERY_NEED - {ALL_CONTRIB_OPS, CLASS}
+GPU_ACCEPTS: Final = EVERY_NEED - {ALL_CONTRIB_OPS, CLASS, STATE_OPS, STATES}
 """Those that it meets with a GPU that has passed the probe."""
 MODEL_MAX_BYTES: Final = 2**30
 """The engine holds a model twice while it loads, in an address space of 4 GiB."""
@@ -43,6 +45,9 @@ INPUT_MAX_BYTES: Final = 16 * 2**20
 PRIVATE: Final = "it is private"
 GENERATES: Final = "it generates text, which tabs do not"
 NEEDS_GPU: Final = "a browser does text generation only on a GPU that has passed a test"
+HAS_STATES: Final = (
+    "its model has layers with a state or multimodal positions, which a browser does not run"
+)
 EXACT_FLOATS: Final = "its floating-point outputs are compared exactly"
 UNCHECKED: Final = "its model could not be checked yet, which is being tried again"
 
@@ -85,6 +90,8 @@ def browser_bytes(memory_bytes: int, model_bytes: int, weights_bytes: int) -> in
 def _unfit_for_engine(manifest: Manifest, lacking: list[str]) -> str:
     if any(need.startswith(CLASS) for need in lacking):
         return "its results depend on the kind of processor, so it is for one numeric class"
+    if STATE_OPS in lacking or STATES in lacking:
+        return HAS_STATES
     if lacking:
         return f"it needs {ascii(lacking[0])[:40]}, which tabs do not support"
     if manifest.model_bytes > MODEL_MAX_BYTES:

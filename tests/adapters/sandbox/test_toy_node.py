@@ -108,13 +108,16 @@ def test_the_native_back_ends_offer_what_the_releases_offer() -> None:
     released += ("unit_decoding",)
     released += ("prompt_batches", "masks", "long_rope", "few_logits")  # after 0.3.0
     released += ("masks_2",)  # after 0.4.0
+    released += ("in_place", "states")  # after 0.5.0
+    reviewed = ("contrib_ops", "state_ops")
     own = class_need(bytes(32))
     for backend in selector.BACKENDS:
         report = SandboxReport(Capability("A", bytes(32), "1.32.0"), (), "", "", backend)
         assert report.accepts(False) == tuple(sorted((*released, own)))
-        assert set(report.accepts(None)) == {*released, own, "contrib_ops"}
-        assert set(report.accepts(True)) == {*released, own, "contrib_ops", "all_contrib_ops"}
+        assert set(report.accepts(None)) == {*released, own, *reviewed}
+        assert set(report.accepts(True)) == {*released, own, *reviewed, "all_contrib_ops"}
         older = msgspec.structs.replace(report, capability=Capability("A", b"", "1.31.9"))
         assert {*older.accepts(False), WEIGHTS} == set(released) != set(older.accepts(False))
+        assert set(older.accepts(None)) == {*older.accepts(False), "contrib_ops"}
         assert backend.refusal([*released, "class 00", "unknown"], exact=True) == ""
     assert selector.BACKENDS[0] is LINUX

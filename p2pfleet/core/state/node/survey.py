@@ -18,8 +18,11 @@ from p2pfleet.core.model.needs import (
     BATCHES,
     CLASS,
     CONTRIB_OPS,
+    ENGINE_NEEDS,
     EVERY_NEED,
     GENERATION,
+    IN_PLACE,
+    STATES,
 )
 from p2pfleet.core.rules.consent import STRANGERS_GRADES, refused
 from p2pfleet.core.rules.tabs import PRIVATE, beyond_tab, unfit_for_visitors
@@ -233,13 +236,20 @@ def _cause(node: NodeState, terms: JobNeeds, peer: PeerId, now: Millis) -> tuple
     return "unknown" if offer is None else unavailable, 0
 
 
+def _in_browser(offer: Offer) -> bool:
+    """A native volunteer that accepts the first need of a pair also accepts the second."""
+    pairs = (BATCHES, GENERATION), (IN_PLACE, STATES)
+    return any(first in offer.accepts and second not in offer.accepts for first, second in pairs)
+
+
 def _obstacle(terms: JobNeeds, offer: Offer) -> tuple[Cause, int] | None:
     missing = set(terms.needs).difference(offer.accepts)
     if CONTRIB_OPS in missing:
         return "contrib_ops", 0
-    # Every native volunteer that takes batches also generates text.
-    if missing & EVERY_NEED and BATCHES in offer.accepts and GENERATION not in offer.accepts:
+    if missing & EVERY_NEED and _in_browser(offer):
         return "browser", 0
+    if missing & ENGINE_NEEDS and STATES in offer.accepts:  # its p2pfleet knows these needs
+        return "runtime", 0
     if missing and all(need.startswith(CLASS) for need in missing):
         return "numeric_class", 0
     if missing:

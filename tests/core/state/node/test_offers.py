@@ -14,8 +14,10 @@ from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.choice import Choice
 from p2pfleet.core.model.ids import JobId, PeerId
 from p2pfleet.core.model.job import Limits
-from p2pfleet.core.model.needs import DEFAULT_ACCEPTS, accepted_needs
+from p2pfleet.core.model.needs import DEFAULT_ACCEPTS, accepted_needs, known_before_1_7
 from p2pfleet.core.model.permission import LEAVING, PAUSED, Permission
+from p2pfleet.core.rules.consent import unaccepted
+from p2pfleet.core.rules.tabs import GPU_ACCEPTS
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.survey import OFFER_LIFE_MS, short_of_volunteers
 from p2pfleet.core.wire import messages as ms
@@ -38,6 +40,10 @@ MOST = Limits(2048 * 2**20, 3_600_000, 2048 * 2**20)
 ASKED = Limits(512 * 2**20, 60_000, 64 * 2**20)
 WEAK = Capability("C", b"", "1.32.0")
 DAVE = peer("dave")
+HYBRID = ("contrib_ops", "generation", "state_ops", "states")
+RELEASED = known_before_1_7(DEFAULT_ACCEPTS)
+OLD_ENGINE = tuple(need for need in DEFAULT_ACCEPTS if need not in ("state_ops", "weights"))
+GPU = accepted_needs(None, supported=GPU_ACCEPTS)
 
 
 def offer(available: bool = True, accepts: tuple[str, ...] = DEFAULT_ACCEPTS, **most: int) -> Any:
@@ -50,9 +56,12 @@ def answer(bench: Bench) -> Any:
     return send.message
 
 
-def volunteer(**consent: Any) -> Bench:
+def volunteer(minor: int = 7, **consent: Any) -> Bench:
     bench = Bench(consent=Consent(**{"capability": CAPABILITY, "most": MOST, **consent}))
-    bench.meet(PAULA)
+    told = record(PAULA)
+    bench.tell(ev.PeerConnected(PAULA))
+    hello: Any = message_event(PAULA, ms.Hello(NETWORK, 1, 1, minor, told.sealed), lambda _: told)
+    bench.tell(hello)
     return bench
 
 
@@ -86,14 +95,34 @@ def test_a_volunteer_offers_its_limits_and_what_it_accepts() -> None:
         "few_logits",
         "full_optimization",
         "generation",
+        "in_place",
         "long_rope",
         "many_tensors",
         "masks",
         "masks_2",
         "prompt_batches",
+        "states",
         "unit_decoding",
         "weights",
     )
+
+
+@pytest.mark.parametrize("minor", [2, 6])
+def test_an_offer_to_a_release_names_only_the_15_needs_of_version_1_6(minor: int) -> None:
+    accepts = (*accepted_needs(True, bytes(32)), "a later need")
+    offered = answer(volunteer(minor, accepts=accepts)).accepts
+    assert len(offered) == 15
+    assert set(accepts) - set(offered) == {"a later need", "in_place", "state_ops", "states"}
+    assert answer(volunteer(accepts=accepts)).accepts == accepts
+
+
+@pytest.mark.parametrize(
+    ("accepts", "why"),
+    [(accepted_needs(False), "contrib_ops = false"), (OLD_ENGINE, "ONNX Runtime")],
+)
+def test_a_volunteer_says_why_it_skips_a_hybrid_model(accepts: tuple[str, ...], why: str) -> None:
+    assert why in unaccepted(HYBRID, accepts)
+    assert not unaccepted(HYBRID, DEFAULT_ACCEPTS)
 
 
 @pytest.mark.parametrize(
@@ -165,6 +194,15 @@ def test_the_reason_counts_volunteers_by_cause() -> None:
         (offer(), ("all_contrib_ops", "contrib_ops"), "all_contrib_ops", "= true"),
         (offer(accepts=()), ("many_tensors",), "version", "upgrade"),
         (offer(accepts=("batches",)), ("generation",), "browser", "on Linux"),
+        (offer(accepts=RELEASED), HYBRID, "version", "upgrade"),
+        (offer(accepts=RELEASED), ("in_place",), "version", "upgrade"),
+        (offer(accepts=accepted_needs(False)), HYBRID, "contrib_ops", "= false"),
+        (offer(accepts=OLD_ENGINE), HYBRID, "runtime", "onnxruntime"),
+        (offer(accepts=OLD_ENGINE), ("weights",), "runtime", "onnxruntime"),
+        (offer(accepts=GPU), ("states",), "browser", "no model with states"),
+        (offer(accepts=GPU), ("state_ops",), "browser", "no model with states"),
+        (offer(accepts=GPU), ("generation", "in_place"), "willing", "--quorum"),
+        (offer(), HYBRID, "willing", "--quorum"),
         (None, ("contrib_ops",), "version", "upgrade"),
         (None, ("many_tensors",), "version", "upgrade"),
         (offer(), ("class 00ff", "generation"), "numeric_class", "--audit 0"),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, Send
 from p2pfleet.core.model.ids import Millis
+from p2pfleet.core.model.needs import known_before_1_7
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.state.node.tab_offer import own_skips, possible_gateways, tabs_offer
@@ -75,7 +76,10 @@ def on_offer_wanted(node: NodeState, event: ev.OfferRequested, now: Millis) -> l
         return effects
     working = node.slots > 0 and node.permission.takes_units and not (node.still or node.stopping)
     welcome = node.consent.serves(event.peer) and node.refused.get(event.peer, 0) <= now
-    offer = Offer(node.consent.most, node.consent.accepts_from(event.peer), working and welcome)
+    accepts = node.consent.accepts_from(event.peer)
+    if event.peer not in node.membership.fleet_aware:
+        accepts = known_before_1_7(accepts)
+    offer = Offer(node.consent.most, accepts, working and welcome)
     return [*effects, Send((event.peer,), offer)]
 
 
