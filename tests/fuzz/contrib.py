@@ -1,4 +1,4 @@
-"""One small valid model for each com.microsoft operator that volunteers accept by default."""
+"""Small valid models for each com.microsoft operator that volunteers accept by default."""
 
 from __future__ import annotations
 
@@ -31,6 +31,9 @@ def case(
     outputs: int = 1,
     dtype: str = "float32",
     domain: str = "com.microsoft",
+    variant: str = "",
+    returned: int = 1,
+    onnx_opset: int = 17,
     **attributes: Any,
 ) -> Case:
     """Build a model of one node. The inputs at the positions ``fed`` are fed, the rest constant."""
@@ -45,17 +48,86 @@ def case(
             value(name, helper.np_dtype_to_tensor_dtype(given.dtype), given.shape)
             for name, given in feeds.items()
         ],
-        outputs=[value("o0", helper.np_dtype_to_tensor_dtype(np.dtype(dtype)), None)],
+        outputs=[
+            value(name, helper.np_dtype_to_tensor_dtype(np.dtype(dtype)), None)
+            for name in results[:returned]
+        ],
+        opset=onnx_opset,
         imports={"com.microsoft": 1},
     )
-    return Case(f"contrib_{op}", data, feeds, (f"{domain}:{op}".lstrip(":"),), True, {}, 0.0, 0.0)
+    title = f"contrib_{op} {variant}".strip()
+    return Case(title, data, feeds, (f"{domain}:{op}".lstrip(":"),), True, {}, 0.0, 0.0)
 
 
 @functools.cache
 def contrib_cases() -> tuple[Case, ...]:
     """Return the seed models, sorted by name."""
-    cases = (*_attention(), *_normalisation(), *_products(), *_quantised())
+    cases = (*_attention(), *_normalisation(), *_products(), *_quantised(), *state_cases())
     return tuple(sorted(cases, key=lambda one: one.name))
+
+
+@functools.cache
+def state_cases() -> tuple[Case, ...]:
+    """Return the seeds of the need ``state_ops``: one for each path through a kernel."""
+    return (*_linear_attention(), *_convolutions(), *_gates(), *_positions())
+
+
+def _linear_attention() -> list[Case]:
+    def rows(*widths: int) -> list[Array]:
+        return [floats(BATCH, TOKENS, width) / 4 for width in widths]
+
+    one = functools.partial(case, "LinearAttention", outputs=2, returned=2, q_num_heads=2,
+                            kv_num_heads=2)  # fmt: skip
+    qkv, past, every = rows(8, 8, 10), floats(BATCH, 2, 4, 5), tuple(range(6))
+    return [
+        one(every, *qkv, past, *rows(2, 2)),
+        one(every, *rows(128, 128, 256), floats(BATCH, 4, 64, 64), *rows(4, 4), kv_num_heads=4,
+            update_rule="gated_delta", scale=1.0, variant="as in Qwen3.5"),
+        one((0, 1, 2), *rows(16, 8, 10), q_num_heads=4, update_rule="linear", variant="linear"),
+        one((0, 3, 4), *qkv, past, *rows(8), update_rule="gated", chunk_size=2, variant="gated"),
+        one((1, 5), *qkv, None, None, *rows(1), update_rule="delta", state_window=0,
+            variant="delta"),
+    ]  # fmt: skip
+
+
+def _convolutions() -> list[Case]:
+    one = functools.partial(case, "CausalConvWithState", outputs=2, returned=2)
+    x, kernel, bias, past = floats(BATCH, 6, 5), floats(6, 1, 4), floats(6), floats(BATCH, 6, 3)
+    return [
+        one((0, 3), x, kernel, bias, past, activation="silu", ndim=1),
+        one((0, 1, 2, 3), floats(BATCH, 6, 1), kernel, bias, past, variant="one token"),
+        one((0,), x, kernel, dilation=2, state_window=0, activation="none", variant="dilated"),
+        one((0, 1), x, floats(6, 1, 1), dilation=1, variant="one tap"),
+        one((0, 3), floats(BATCH, 5, 2, 3), kernel, None, floats(BATCH, 6, 2, 3), channels_last=1,
+            dilation=2, variant="channels last"),
+    ]  # fmt: skip
+
+
+def _gates() -> list[Case]:
+    x, row = floats(BATCH, TOKENS, WIDTH), floats(WIDTH)
+    half = x.astype(np.float16)
+    return [
+        case("LinearAttentionGate", (0, 3), x, row, row, x, outputs=2, returned=2),
+        case("LinearAttentionGate", (0, 1, 2), half, row, row, dtype="float16", variant="decay"),
+        case("GatedRMSNorm", (0, 2), x, floats(HEAD), x, epsilon=1e-6),
+        case("GatedRMSNorm", (0, 1, 2), half, half[0, 0], half, dtype="float16",
+             activation="sigmoid", variant="sigmoid"),
+    ]  # fmt: skip
+
+
+def _positions() -> list[Case]:
+    one = functools.partial(case, "MRotaryEmbedding", mrope_section=[4, 2, 2])
+    x, positions = floats(BATCH, TOKENS, WIDTH), np.tile(np.arange(TOKENS), (3, BATCH, 1))
+    angles, few = floats(8, HEAD // 2), floats(8, 4)
+    half = angles.astype(np.float16)
+    return [
+        one((0, 1), x, positions, few, few, num_heads=HEADS, rotary_embedding_dim=8,
+            mrope_section=[2, 1, 1], mrope_layout=1, interleaved=0),
+        one((0, 1, 2, 3), x, positions, angles, angles, num_heads=HEADS, is_packed_batching=1,
+            variant="packed"),
+        one((0, 1), floats(BATCH, HEADS, TOKENS, HEAD).astype(np.float16), positions, half, half,
+            dtype="float16", interleaved=1, scale=0.5, variant="by head"),
+    ]  # fmt: skip
 
 
 def _attention() -> list[Case]:

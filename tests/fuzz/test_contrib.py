@@ -14,7 +14,7 @@ from p2pfleet.adapters.sandbox.inside.admission.protobuf import Wire
 from p2pfleet.adapters.sandbox.inside.work import count, counted_graph
 from p2pfleet.jobs.submit.local_model import LocalModel
 from tests.conformance.cases import Case
-from tests.fuzz.contrib import contrib_cases
+from tests.fuzz.contrib import contrib_cases, state_cases
 
 
 def test_every_reviewed_operator_has_a_seed() -> None:
@@ -26,14 +26,16 @@ def test_every_reviewed_operator_has_a_seed() -> None:
 @pytest.mark.parametrize("case", contrib_cases(), ids=lambda case: case.name)
 def test_a_seed_runs_by_default_and_gives_the_predicted_shape(case: Case) -> None:
     loaded = LocalModel(case.model)
-    output = loaded.run(case.feeds)["o0"]
+    outputs, again = loaded.run(case.feeds), loaded.run(case.feeds)
     wire = Wire(case.model)
-    _, (predicted,) = counted_graph(wire, Reader(wire).model(), {})
+    _, predicted = counted_graph(wire, Reader(wire).model(), {})
+    later = ("state_ops",) if case.name in {one.name for one in state_cases()} else ()
 
-    assert loaded.signature.needs == (("contrib_ops",) if ":" in case.op_types[0] else ())
-    assert np.isfinite(output).all()
-    assert np.array_equal(output, loaded.run(case.feeds)["o0"])
-    assert predicted.dims == output.shape
+    assert loaded.signature.needs == (("contrib_ops", *later) if ":" in case.op_types[0] else ())
+    for name, guess in zip(sorted(outputs), predicted, strict=True):
+        assert np.isfinite(outputs[name]).all()
+        assert np.array_equal(outputs[name], again[name])
+        assert guess.dims == outputs[name].shape
 
 
 @pytest.mark.parametrize(
@@ -48,6 +50,14 @@ def test_a_seed_runs_by_default_and_gives_the_predicted_shape(case: Case) -> Non
         # Four cached keys besides the new ones.
         ("MultiHeadAttention", 2 * 2 * 2 * 3 * 32 * (3 + 4)),
         ("GroupQueryAttention", 2 * 2 * 2 * 1 * 32 * (1 + 4)),
+        # Six tokens update each head's state, and each output head reads one.
+        ("LinearAttention", 6 * 4 * 5 * (5 * 2 + 2 * 2)),
+        ("LinearAttention as in Qwen3.5", 6 * 64 * 64 * (5 * 4 + 2 * 4)),
+        ("LinearAttention linear", 6 * 4 * 5 * (2 * 2 + 2 * 4)),
+        ("LinearAttention gated", 6 * 4 * 5 * (3 * 2 + 2 * 2)),
+        ("LinearAttention delta", 6 * 4 * 5 * (4 * 2 + 2 * 2)),
+        ("CausalConvWithState", 2 * 2 * 6 * 5 * 4),
+        ("CausalConvWithState channels last", 2 * 2 * 6 * 5 * 4),
     ],
 )
 def test_heavy_operators_count_two_operations_per_multiply_add(op: str, expected: int) -> None:

@@ -5,6 +5,7 @@ Credit is based on this count, so it depends on neither the machine nor onnxrunt
 - Products (MatMul, Gemm, Conv, ConvTranspose, Einsum, their quantised forms) and recurrent cells
   (LSTM, GRU, RNN): two per multiply-add, padding included.
 - Fused attention of com.microsoft: its projection, its scores and its weighted sum, as products.
+- LinearAttention: updating and reading its state for each token. CausalConvWithState: as Conv.
 - Pooling: output elements times kernel elements.
 - Reductions (ReduceSum, ArgMax, GlobalAveragePool, ...): input elements.
 - Renaming and reshaping (Identity, Reshape, Shape, Constant, ...): zero.

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from .contrib import REVIEWED
+from .contrib import REVIEWED, STATE_OPERATORS
 from .onnx_graph import Reader
 from .protobuf import BadMessage, Buffer, Wire
 from .quantisation import quantises
@@ -99,5 +99,6 @@ def needs_of(admitted: Admitted, tensors: int) -> tuple[str, ...]:
         "all_contrib_ops": not admitted.contrib_used <= REVIEWED,
         "contrib_ops": bool(admitted.contrib_used),
         "many_tensors": tensors > _RELEASED_MAX_TENSORS,
+        "state_ops": bool(admitted.contrib_used & STATE_OPERATORS),
     }
     return tuple(name for name in needed if needed[name])

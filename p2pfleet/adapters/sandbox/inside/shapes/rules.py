@@ -13,8 +13,9 @@ from .compute_ops import COMPUTED, POOLS, PRODUCTS, REDUCTIONS, element_by_eleme
 from .contrib_ops import CONTRIB, PACKED_PRODUCTS, attention_operations, fused_operand
 from .guess import NOTHING, Guess
 from .layout_ops import MOVED, VIEWS
+from .state_ops import STATEFUL, state_operations
 
-_RULES: dict[str, Rule] = {**COMPUTED, **MOVED, **CONTRIB}
+_RULES: dict[str, Rule] = {**COMPUTED, **MOVED, **CONTRIB, **STATEFUL}
 _CONVOLUTIONS = {"Conv": 1, "FusedConv": 1, "ConvInteger": 1, "QLinearConv": 3}
 _RECURRENT = ("LSTM", "GRU", "RNN", "DynamicQuantizeLSTM")
 
@@ -61,7 +62,7 @@ def operations(call: Call, outputs: list[Guess]) -> int:
         taken = call.dims(0)
         if taken is not None:
             return prod(taken)
-    return attention_operations(call, outputs[0]) or out
+    return attention_operations(call, outputs[0]) or state_operations(call, outputs) or out
 
 
 def _size(call: Call, output: Guess) -> int:
