@@ -41,7 +41,7 @@ class Loop:
     def __init__(self, model, decoding=GREEDY):
         self.model = load(memoryview(model), CONFIG.terms(LIMITS, 1, RunOptions(decoding=decoding)))
         self.calls = []
-        run = self.model._engine.run
+        run = self.model._texts._run
 
         def counting(names, feeds):
             self.calls.append(feeds["input_ids"].shape[1])

@@ -21,6 +21,10 @@ from p2pfleet.jobs.submit.generation.decoder import store_decoder
 VOCABULARY, LAYERS, HEADS, HEAD, POSITIONS = 320, 2, 2, 16, 1024
 WIDTH = HEADS * HEAD
 LAYOUTS = ("optimum", "genai")
+STATES = {
+    "builder": {"past.{}.conv": [WIDTH, 3], "past.{}.recurrent": [HEADS, HEAD, HEAD]},
+    "transformers.js": {"past_conv.{}": [WIDTH, 3]},
+}
 
 
 class _Graph:
@@ -102,6 +106,28 @@ def _fused_attention(g, q, k, v, past, present, cos, sin):
     )  # fmt: skip
 
 
+def _state_layer(g, x, past, present):
+    """A convolution and a gated delta rule, as in Qwen3.5; or LFM2's as transformers.js has it."""
+    given = g.op("Transpose", g.linear(x), perm=[0, 2, 1])
+    kernel = g.constant(g.random.normal(0, 0.6, (WIDTH, 1, 4)), np.float32)
+    if len(past) == 1:
+        whole = g.op("Concat", past[0], given, axis=2)
+        g.op("Slice", whole, *(g.constant([n]) for n in (-3, 2**62, 2)), to_names=present)
+        return g.op("Transpose", g.op("Conv", whole, kernel, group=WIDTH), perm=[0, 2, 1])
+    mixed = g.op(
+        "CausalConvWithState", given, kernel, "", past[0], domain="com.microsoft",
+        to_names=[f"mixed{len(g.nodes)}", present[0]], activation="silu",
+    )  # fmt: skip
+    mixed = g.op("Transpose", mixed, perm=[0, 2, 1])
+    q, k, v = (g.op("Tanh", g.linear(mixed)) for _ in range(3))
+    beta, decay = (g.op("Sigmoid", g.linear(x, HEADS)) for _ in range(2))
+    k, decay = (g.op("Mul", a, g.constant(b, np.float32)) for a, b in ((k, 0.25), (decay, -0.05)))
+    return g.op(
+        "LinearAttention", q, k, v, past[1], decay, beta, domain="com.microsoft", scale=1.0,
+        to_names=[f"read{len(g.nodes)}", present[1]], q_num_heads=HEADS, kv_num_heads=HEADS,
+    )  # fmt: skip
+
+
 def _longrope(g, layout, short_tokens, factors):
     """Return the names of the cosines and sines, as each exporter writes those of Phi-3."""
     frequencies = [100.0 ** -np.linspace(0, 1, HEAD // 2, endpoint=False) / one for one in factors]
@@ -128,7 +154,7 @@ def _longrope(g, layout, short_tokens, factors):
 
 def decoder(
     layout="optimum", *, seed=0, bits=0, dynamic=False, vocabulary=VOCABULARY, twins=0.0,
-    longrope=None, window=None,
+    longrope=None, window=None, states=None,
 ):  # fmt: skip
     """Return the ONNX file.
 
@@ -138,6 +164,7 @@ def decoder(
         twins: If not 0, each odd token's logit is this far below that of the token before it.
         longrope: The longest short text, and the short and the long rotary factors.
         window: Further attributes of GroupQueryAttention.
+        states: One of ``STATES``: each layer also has states, in that exporter's form.
     """
     g = _Graph(seed, bits)
     angles = np.outer(np.arange(POSITIONS), 100.0 ** -np.linspace(0, 1, HEAD // 2))
@@ -155,6 +182,13 @@ def decoder(
     outputs = [tensor("logits", TensorProto.FLOAT, ["batch", "new", vocabulary])]
     x = g.op("Gather", g.weights(vocabulary, WIDTH, 1), "input_ids")
     for layer in range(LAYERS):
+        if states:
+            past = [name.format(layer) for name in STATES[states]]
+            present = [name.replace("past", "present") for name in past]
+            for old, new, shape in zip(past, present, STATES[states].values(), strict=True):
+                inputs.append(tensor(old, TensorProto.FLOAT, ["batch", *shape]))
+                outputs.append(tensor(new, TensorProto.FLOAT, ["batch", *shape]))
+            x = g.op("Add", x, _state_layer(g, g.norm(x), past, present))
         past = [f"past_key_values.{layer}.{kind}" for kind in ("key", "value")]
         present = [f"present.{layer}.{kind}" for kind in ("key", "value")]
         inputs += [tensor(n, TensorProto.FLOAT, ["batch", HEADS, "past", head]) for n in past]
@@ -164,6 +198,10 @@ def decoder(
         attended = attention(g, q, k, v, past, present, *tables)
         x = g.op("Add", x, g.linear(attended))
         x = g.op("Add", x, g.linear(g.op("Tanh", g.linear(g.norm(x)))))
+    if states == "transformers.js":
+        inputs.append(tensor("num_logits_to_keep", TensorProto.INT64, []))
+        start = g.op("Unsqueeze", g.op("Neg", "num_logits_to_keep"), g.constant([0]))
+        x = g.op("Slice", x, start, g.constant([2**62]), g.constant([1]))
     logits = g.linear(g.norm(x), vocabulary, gain=3)
     if twins:
         tokens = np.arange(vocabulary)
@@ -171,7 +209,7 @@ def decoder(
         logits = g.op("Sub", logits, g.constant(tokens % 2 * twins, np.float32))
     g.op("Identity", logits, to_names=["logits"])
     opsets = [helper.make_opsetid("", 17)]
-    if layout == "genai":
+    if layout == "genai" or states:
         opsets.append(helper.make_opsetid("com.microsoft", 1))
     graph = helper.make_graph(g.nodes, "tiny", inputs, outputs, g.constants)
     return helper.make_model(graph, opset_imports=opsets, ir_version=8).SerializeToString()
@@ -197,16 +235,20 @@ class Plain:
         self.past = [one for one in self.inputs if one.name.startswith("past")]
         self.outputs = [
             "logits",
-            *(p.name.replace("past_key_values", "present") for p in self.past),
+            *(p.name.replace("_key_values", "").replace("past", "present") for p in self.past),
         ]
 
     def step(self, tokens, past=None):
         """Return the logits after each of ``tokens``, and the cache."""
-        _, heads, _, size = self.past[0].shape
+        _, heads, _, size = self.past[-1].shape
         empty = np.zeros((1, heads, 0, size if isinstance(size, int) else self.head_size), "f4")
-        past = past or [empty] * len(self.past)
-        before = past[0].shape[2]
+        past = past or [
+            empty if "key_values" in one.name else np.zeros((1, *one.shape[1:]), "f4")
+            for one in self.past
+        ]
+        before = past[-1].shape[2]
         feeds = {
+            "num_logits_to_keep": np.array(0),
             "input_ids": np.array([tokens]),
             "attention_mask": np.ones((1, before + len(tokens)), np.int64),
             "position_ids": np.arange(before, before + len(tokens))[None],

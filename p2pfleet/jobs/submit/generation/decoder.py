@@ -31,8 +31,9 @@ from p2pfleet.adapters.sandbox.inside.generation.names import (
     LOGITS_FROM,
     PADDED,
     PAST,
-    PRESENT,
     SHARED,
+    STATES,
+    present_of,
 )
 from p2pfleet.adapters.sandbox.quantisation import is_quantised
 from p2pfleet.core.errors import option
@@ -41,6 +42,7 @@ from p2pfleet.core.model.job import WeightBlob
 from p2pfleet.core.model.notes import PACKING, Note
 from p2pfleet.jobs.submit.generation.long_texts import repaired
 from p2pfleet.jobs.submit.generation.repeated_heads import stack_query_heads
+from p2pfleet.jobs.submit.generation.state_paths import STATE_OPERATORS
 
 FEW_LOGITS_ENTRY = metadata(FEW_LOGITS, "1")
 FEW_LOGITS_BYTES = 3 * 2**29
@@ -148,8 +150,17 @@ def _grouping(editor: GraphEditor) -> str:
     pairs = [
         pair for node in fused for pair in zip(node.inputs[3:5], node.outputs[1:], strict=False)
     ]
-    wanted = sorted((name, PRESENT + name[len(PAST) :]) for name in inputs if name.startswith(PAST))
+    wanted = sorted((name, present_of(name)) for name in inputs if name.startswith(PAST))
+    for state in (name for name in inputs if name.startswith(STATES)):
+        if not _is_read_first(editor, state):
+            return "none"
     return SHARED if sorted(pairs) == wanted and len(reads) == len(wanted) else "none"
+
+
+def _is_read_first(editor: GraphEditor, state: str) -> bool:
+    """Whether the model has done with a state by the time that it writes the new one."""
+    ops = [node.op for node in editor.readers(state)]
+    return len(ops) == 1 and ops[0] in ("Concat", *STATE_OPERATORS)
 
 
 def _declare_grouping(editor: GraphEditor) -> None:

@@ -16,10 +16,13 @@ import numpy as np
 
 from p2pfleet.adapters.models import ModelSource, read_parts, resolve_model
 from p2pfleet.adapters.models.editor import (
+    GRAPH_INPUT,
     MODEL_METADATA,
+    NAME,
     GraphEditor,
     Node,
     attribute,
+    declared_shape,
     metadata,
     new_node,
     takes_optional_inputs,
@@ -49,7 +52,7 @@ def repaired(model: bytes, path: Path) -> Repaired:
     """Repair ``model``, which was read from ``path``, using the configuration in its folder."""
     lengths = []
     config = _config(resolve_model(path))
-    for repair in (_switch_factors, _slide_windows):
+    for repair in (_keep_all_logits, _switch_factors, _slide_windows):
         try:
             editor = GraphEditor(model)
             if (length := repair(editor, config)) is not None:
@@ -115,6 +118,15 @@ def _switch_length(config: Config) -> int | None:
     rope = _rope(config)
     length = rope.get("original_max_position_embeddings")
     return length if "long_factor" in rope and isinstance(length, int) and length > 0 else None
+
+
+def _keep_all_logits(editor: GraphEditor, _: Config) -> int | None:
+    """Replace an input of transformers.js by its value for all logits, which a check needs."""
+    for field in editor.each(GRAPH_INPUT):
+        if (name := field.text(NAME)) == "num_logits_to_keep" and name not in editor.initializers:
+            zero = np.zeros([1] if declared_shape(field) else [], np.int64)
+            editor.changes[field.head] = [onnx_writer.initializer(name, zero)]
+    return 0 if editor.changed else None
 
 
 def _switch_factors(editor: GraphEditor, config: Config) -> int | None:

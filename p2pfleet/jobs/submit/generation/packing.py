@@ -28,6 +28,7 @@ from p2pfleet.adapters.sandbox.inside.generation.names import (
     SHARED,
     TREE_TOKENS,
 )
+from p2pfleet.jobs.submit.generation.state_paths import can_follow_paths, follow_paths
 
 TREE_TOKENS_MAX = 16_384
 _FLOAT, _INT64 = 1, 7
@@ -44,6 +45,7 @@ def with_masks(model: bytes, masks: str) -> bytes:
         editor = GraphEditor(model)
         if masks.startswith(VERSION_2) and _is_suitable(editor):
             _add_tree_attention(editor)
+            follow_paths(editor)
             model = b"".join(editor.pieces())  # type: ignore[arg-type]  # none is in a file
     return model + metadata(MASKS_KEY, masks)
 
@@ -58,6 +60,7 @@ def _is_suitable(editor: GraphEditor) -> bool:
         and [one.op for one in editor.readers(LOGITS_FROM)] == ["Slice"]
         and all(list(one.integers(1)) == [_FLOAT] for one in tensors)
         and not any(name for node in nodes for name in node.inputs[_POSITIONS : _POSITIONS + 2])
+        and can_follow_paths(editor)
     )
 
 

@@ -20,7 +20,6 @@ from .masks import read_masks, sequences
 from .names import FEW_LOGITS
 from .packer import Packer
 from .sampling import SKETCH_COLUMNS, Sampling
-from .tree_cache import TreeCache
 
 INPUTS = (
     Spec("prompt", "int32", (None,)),
@@ -61,13 +60,12 @@ class Decoder(UnitModel):
         self.needs += ("few_logits",) if FEW_LOGITS in metadata else ()
         if metadata.get(MASKS_KEY, "").startswith(VERSION_2) or self._layout.has_tree_inputs:
             self.needs += ("masks_2",)
-        self._texts = Reader(engine.run, self._layout, bool(self._masks) or FEW_LOGITS in metadata)
+        self.needs += ("states",) if self._layout.needs_states else ()
+        self._texts = Reader(engine, bool(self._masks) or FEW_LOGITS in metadata)
         free = terms.memory_bytes - 3 * terms.model_bytes - packed_bytes
         free -= sum(mask.classes.nbytes + mask.moves.nbytes for mask in self._masks)
-        slots = min(self._layout.tree_tokens, free // max(1, self._layout.token_bytes) // 2)
-        size = terms.model_bytes + terms.weights_bytes
-        packer = Packer(TreeCache(engine), slots, size, terms.cpu_ms)
-        self.group = Group(engine, self._texts, packer, free, terms.cpu_ms)
+        packer = Packer(engine, free, terms.model_bytes + terms.weights_bytes, terms.cpu_ms)
+        self.group = Group(engine, self._texts, packer, terms.cpu_ms)
         self.inputs, self.outputs = INPUTS, OUTPUTS + ((PROBABILITIES,) if self._masks else ())
 
     def set_decoding(
@@ -141,6 +139,7 @@ class Decoder(UnitModel):
             except Exception:
                 # A stranger's draft, such as one with unknown token ids, must not fail the unit.
                 answer = replace(answer, draft=[])
+                self.group.free_tree()
         return self._alone(answer)
 
     def _alone(self, answer: Answer) -> list[Any]:

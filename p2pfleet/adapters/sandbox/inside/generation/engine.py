@@ -39,4 +39,4 @@ class Engine(Protocol):
         """Return a new tensor for the cache."""
 
     def copy(self, target: Place, source: Place, count: int, axis: int) -> None:
-        """Copy ``count`` positions, which lie along ``axis``."""
+        """Copy ``count`` positions, which lie along ``axis``; with axis 0, a state's whole row."""

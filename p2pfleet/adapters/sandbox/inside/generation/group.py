@@ -19,10 +19,6 @@ from .engine import Engine
 from .loop import Reader
 from .packer import Packer
 
-CACHE_SHARE = 2 / 3
-"""The share of the free memory for the group's cache. The rest is for reading and for logits."""
-READING_COPIES = 3
-"""Reading takes so many times a text's cache: past, present, and the allocator's waste."""
 STEPS_SHARE = 1 / 4
 """While prompts keep coming, the rows get this much time for each second of reading them."""
 
@@ -34,7 +30,6 @@ class Group:
     the node to execute alone.
 
     Args:
-        free_bytes: The memory that the loaded model leaves.
         cpu_ms: The processor time of one unit.
 
     Attributes:
@@ -42,18 +37,10 @@ class Group:
         used_us: Each unit's share of the processor time.
     """
 
-    def __init__(
-        self,
-        engine: Engine,
-        reader: Reader,
-        packer: Packer,
-        free_bytes: int,
-        cpu_ms: int,
-    ) -> None:
+    def __init__(self, engine: Engine, reader: Reader, packer: Packer, cpu_ms: int) -> None:
         self.finished: dict[int, Answer | None] = {}
         self.used_us: Counter[int] = Counter()
         self._engine, self._reader, self._cpu_ms, layout = engine, reader, cpu_ms, engine.layout
-        self._free_tokens: int = free_bytes // max(1, layout.token_bytes)
         self._packer = packer
         self._cache_tokens = self._owed_us = 0
         self._fed: dict[int, int] = {}  # how many tokens of each row's answer its cache holds
@@ -88,7 +75,7 @@ class Group:
         """Read the first waiting units if they have room; otherwise add a token to every row."""
         began_ns = self._engine.clock_ns()
         number, first = next(iter(self._waiting.items()), (0, None))
-        packs, owed = first is not None and self._packer.takes(first), 0.0
+        packs, owed = first is not None and self._packs(first), 0.0
         if packs and not (self._rows and self._owed_us > 0):
             shares, owed = self._pack(), STEPS_SHARE
         elif first is not None and not packs and self._has_room(first):
@@ -121,13 +108,27 @@ class Group:
         Otherwise the reader is left with its cache.
         """
         packed = False
-        while self._packer.takes(answer):
+        while self._packs(answer):
             packed = True
             if None in self._packer.advance([answer], self._packer.fitting(self._waiting.values())):
                 raise ModelError("model", "its logits are not finite, or do not fit its mask")
-        if not answer.complete:
+        if not (packed and answer.complete):
             self._hand_over(answer)
         return packed and answer.complete
+
+    def free_tree(self) -> None:
+        """Leave the memory of the tree to the reader."""
+        self._packer.cache.clear()
+
+    def _packs(self, answer: Answer) -> bool:
+        """Decide whether the tree continues ``answer``; if so, free a large text in the reader."""
+        if not self._packer.takes(answer):
+            return False
+        if self._packer.room_beside(self._reader.length) < 0:
+            if 2 * self._reader.shares(answer.prompt) > self._packer.slots:
+                return False
+            self._reader.clear()
+        return True
 
     def _pack(self) -> dict[int, int]:
         """Advance the first waiting units in one call, and return the tokens read for each."""
@@ -144,6 +145,8 @@ class Group:
 
     def _hand_over(self, answer: Answer) -> bool:
         """Give the reader what the tree has of a text; return whether only steps remain."""
+        if self._packer.is_large(answer):
+            self.free_tree()
         text = (answer.prompt + answer.tokens)[:-1]
         whole = self._reader.adopt(text, self._packer.cache.past(text))
         return whole and bool(answer.tokens) and not answer.rest_of_draft()
@@ -154,14 +157,10 @@ class Group:
         return (
             len(self._rows) < self._most
             and self._reader.is_long(answer) == self._long
+            and not self._packer.is_large(answer)
             and self._cache.fits(len(answer.prompt) + answer.limit)
-            and self._cache_tokens <= self._tokens_beside(len(answer.prompt))
+            and self._cache_tokens <= self._packer.room_beside(len(answer.prompt))
         )
-
-    def _tokens_beside(self, length: int) -> int:
-        """Return the positions that the cache may hold while a text of ``length`` is read."""
-        free = self._free_tokens - self._packer.reserved
-        return min(int(free * CACHE_SHARE), free - READING_COPIES * length)
 
     def _read(self, number: int, answer: Answer, needed: bool = True) -> None:
         try:
@@ -174,11 +173,15 @@ class Group:
         if answer.complete:
             self.finished[number] = answer
             return
+        if self._packer.is_large(answer):  # the reader adds one token at a time
+            self._waiting = {number: answer} | self._waiting
+            return
         self._rows.append((number, answer))
         self._long, self._fed[number] = self._reader.long, self._reader.length - len(answer.prompt)
         try:
-            self._cache = self._cache or self._new_cache(len(answer.prompt) + answer.limit)
-            self._cache.add(self._reader.past, len(answer.prompt) + answer.limit)
+            length = len(answer.prompt) + answer.limit
+            self._cache = self._cache or self._new_cache(length)
+            self._cache.add(self._reader.past, self._reader.length, length)
         except Exception:
             self._restart()
 
@@ -217,5 +220,5 @@ class Group:
             self._cache = None
 
     def _new_cache(self, length: int) -> GroupCache:
-        self._cache_tokens = self._tokens_beside(length)
+        self._cache_tokens = self._packer.room_beside(length)
         return new_cache(self._engine, self._cache_tokens, min(self._most, 1 + len(self._waiting)))

@@ -1,6 +1,8 @@
 """The names in a decoder's graph that both the publisher and the child rely on."""
 
 PAST, PRESENT = "past_key_values.", "present."
+STATES = ("past.", "past_conv.", "past_recurrent.", "past_ssm.")
+"""How the names of states of fixed size begin: in the builder, and then in transformers.js."""
 GROUPING = "p2pfleet.grouping"
 """The metadata entry of a prepared model: ``SHARED``, ``PADDED``, or anything else for none."""
 SHARED, PADDED = "shared", "padded"
@@ -16,3 +18,12 @@ TREE_TOKENS = "p2pfleet.tree_tokens"
 """The metadata entry of a model with tree attention: the most tokens that its cache may hold."""
 POSITIONS, BIAS, LOGITS_AT = "p2pfleet.positions", "p2pfleet.bias", "p2pfleet.logits_at"
 """Its inputs: the new tokens' positions and attention bias, and those of them that get logits."""
+PATH_INPUTS = PATHS, LENGTHS, PLACES, STARTS, KEPT = (
+    "p2pfleet.paths", "p2pfleet.lengths", "p2pfleet.places", "p2pfleet.starts", "p2pfleet.kept",
+)  # fmt: skip
+"""Its further inputs if it has states (``protocol/generation.md``, *States in a tree*)."""
+
+
+def present_of(past: str) -> str:
+    """Return the output that has the new value of a cache or a state."""
+    return past.replace(PAST, "past.", 1).replace("past", "present", 1)

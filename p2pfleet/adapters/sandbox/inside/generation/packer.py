@@ -11,7 +11,10 @@ from collections.abc import Iterable, Sequence
 
 from ..units import ModelError
 from .answer import Answer
-from .loop import FEW_LOGITS_ROWS, common_length
+from .engine import Engine
+from .loop import FEW_LOGITS_ROWS, SAVED_STATES, common_length
+from .names import SHARED
+from .state_tree import SPARE_STATES, StateTree
 from .tree_cache import Request, TreeCache
 
 CALL_TOKENS, LARGE_CALL_TOKENS, LEAST_CALL_TOKENS = 192, 512, 32
@@ -22,16 +25,42 @@ CALLS_CACHED = 4
 FREE_TEXT_TOKENS = 8
 """So many tokens in a row without a forced one count as free text."""
 TIME_MARGIN = 3
+STATES_SHARE, STATES_MAX = 0.4, 32
+"""The share of the free memory for the saved states of a tree, and their most useful number."""
+CACHE_SHARE = 2 / 3
+"""The share of the rest for the group's cache. What remains is for reading and for logits."""
+READING_COPIES = 3
+"""Reading takes up to so many times a text's cache: past, present, and the allocator's waste."""
 
 
 class Packer:
-    """Advances answers through ``cache``, of at most ``slots`` slots, in calls of ``cpu_ms``."""
+    """Advances answers in calls of ``cpu_ms``, and divides ``free_bytes`` with the group.
 
-    def __init__(self, cache: TreeCache, slots: int, model_bytes: int, cpu_ms: int) -> None:
-        self.cache, self.slots, self._cpu_ms = cache, slots, cpu_ms
+    Attributes:
+        slots: The most slots of ``cache``.
+    """
+
+    def __init__(self, engine: Engine, free_bytes: int, model_bytes: int, cpu_ms: int) -> None:
+        self._layout, self._cpu_ms, self.cache = engine.layout, cpu_ms, TreeCache(engine)
+        tokens, state = free_bytes // max(1, self._layout.token_bytes), self._layout.state_tokens
+        self.slots = min(self._layout.tree_tokens, tokens // 2)
         self._most = LARGE_CALL_TOKENS if model_bytes > LARGE_BYTES else CALL_TOKENS
         self._in_time = 0
-        self.reserved = max(0, min(slots, (CALLS_CACHED + 1) * self._most))  # the usual slots
+        self._spare = tokens - max(0, min(self.slots, (CALLS_CACHED + 1) * self._most))
+        if state and self.slots > 0:
+            states = max(SPARE_STATES + 1, min(STATES_MAX, int(tokens * STATES_SHARE / state)))
+            self.cache = StateTree(engine, states)
+            self._spare -= states * state
+
+    def room_beside(self, length: int) -> int:
+        """Return the positions that the group may hold while a text of ``length`` is read."""
+        reading = READING_COPIES * length + (1 + len(SAVED_STATES)) * self._layout.state_tokens
+        return min(int(self._spare * CACHE_SHARE), self._spare - reading)
+
+    def is_large(self, answer: Answer) -> bool:
+        """Whether the group has no room for a copy, so that it continues where it was read."""
+        size = len(answer.prompt) + answer.limit + self._layout.state_tokens
+        return self._layout.grouping == SHARED and size > self.room_beside(len(answer.prompt))
 
     def takes(self, answer: Answer) -> bool:
         """Whether :meth:`advance` is the way to continue ``answer``."""
@@ -39,7 +68,8 @@ class Packer:
             return False
         if answer.complete:
             return bool(answer.wanted(1))
-        return answer.unforced < FREE_TEXT_TOKENS or bool(answer.rest_of_draft())
+        is_free = answer.unforced >= FREE_TEXT_TOKENS and not answer.rest_of_draft()
+        return not is_free or self.is_large(answer)
 
     def fitting(self, answers: Iterable[Answer]) -> list[Answer]:
         """Return the first answers, as many as should be in progress together."""

@@ -22,6 +22,7 @@ from ..work import output_shapes
 from .caches import new_cache
 from .decoder import Decoder, Graph
 from .layout import Array, Layout
+from .loop import Reader
 from .names import FEW_LOGITS, TREE_TOKENS
 from .remote_engine import RemoteEngine
 from .remote_graph import DEFAULTS, find_patches, processor_nodes, read_metadata
@@ -57,6 +58,8 @@ def load_remote(
     layout = Layout(inputs, outputs, lambda: output_shapes(model), metadata, optional)
     if any(one.empty.dtype != np.float32 for one in layout.caches):
         raise ModelError("model", "its KV cache is not in float32")
+    if layout.needs_states:
+        raise ModelError("model", "a GPU cannot run a decoder with states or multimodal positions")
     defaults = {name: DEFAULTS[name] for name in optional}
     engine = RemoteEngine(call, layout, defaults)
     decoder = Decoder(engine, Graph(metadata, found[2]), terms)
@@ -74,27 +77,26 @@ def _try(engine: RemoteEngine, terms: ChildLimits) -> None:
     The node's probe cannot have every shape of model. Here one pass over a text must give the same
     logits as a step of two rows that hold different beginnings of it.
     """
-    layout = engine.layout
+    layout, reader = engine.layout, Reader(engine, few_logits=True)
 
     def read(tokens: list[int]) -> list[Array]:
-        mask, past = np.ones((1, len(tokens)), np.int64), [one.empty for one in layout.caches]
-        feeds = layout.feeds([tokens], past, mask, min(len(tokens), TRIAL_LOGITS))
-        return engine.run(layout.outputs, feeds)
+        reader.clear()
+        return list(reader.feed(tokens, min(len(tokens), TRIAL_LOGITS)))
 
     def step() -> Array:
         cache = new_cache(engine, sys.maxsize, len(places))
         for at in places:
-            cache.add(layout.truncated(past, len(text) + at), len(text))
+            cache.add(layout.truncated(reader.past, len(text) + at), len(text) + at, len(text))
         return cache.step([text[at] for at in places])
 
     read([0])  # tells the vocabulary
     text = (integers(1, min(TRIAL_TOKENS, layout.short_tokens), 31) % engine.vocabulary).tolist()
     places = (-TRIAL_LOGITS, -1) if layout.grouping else (-1,)
-    (logits, *past), pass_s = _timed(engine, partial(read, text))
+    logits, pass_s = _timed(engine, partial(read, text))
     stepped, step_s = _timed(engine, step)
     for at, (row,) in zip(places, stepped, strict=True):
         best = int(row.argmax())
-        apart = float(np.abs(sketch(row, best) - sketch(logits[0, at], best)).max())
+        apart = float(np.abs(sketch(row, best) - sketch(logits[at], best)).max())
         if not (apart <= TOLERANCE and row.any()):
             raise ModelError("model", f"the GPU computes wrongly: its logits differ by {apart:.2g}")
     assert terms.decoding is not None

@@ -15,7 +15,7 @@ from .choices import Tokens
 from .engine import Engine
 from .sampling import Array
 
-_ROOT = 0
+ROOT = 0
 """An empty slot that nothing attends to. Without a past, onnxruntime ignores the positions."""
 _HIDDEN = np.float32(-1e30)
 
@@ -34,12 +34,12 @@ class Reply(NamedTuple):
     tokens: int
 
 
-class _Call:
+class Call:
     """Chooses the cached slots that stay, and the new ones, which are numbered from ``first``."""
 
     def __init__(self, slots: dict[tuple[int, int], int], first: int, new: int, total: int) -> None:
         self.slots, self.first, self._new_max, self._total_max = slots, first, new, total
-        self.parents = {_ROOT: _ROOT}
+        self.parents = {ROOT: ROOT}
         self.tokens: list[int] = []
 
     def follow(self, slot: int | None, tokens: Sequence[int], grow: bool) -> int | None:
@@ -58,7 +58,7 @@ class _Call:
 
     def compute(self, parent: int, token: int) -> int | None:
         """Return a new slot for ``token``, even if it is cached: its logits are not."""
-        slot = self.slots.get((parent, token), _ROOT)
+        slot = self.slots.get((parent, token), ROOT)
         return slot if slot >= self.first else self._add(parent, token)
 
     def _add(self, parent: int, token: int) -> int | None:
@@ -86,7 +86,7 @@ class TreeCache:
 
     def past(self, text: Sequence[int]) -> list[Array]:
         """Return the cache of as much of ``text`` as is here, in the form of a single text."""
-        path = [_ROOT]
+        path = [ROOT]
         for token in text:
             if (path[-1], token) not in self._slots:
                 break
@@ -101,11 +101,11 @@ class TreeCache:
             rows: The most rows of logits.
             total: The most slots.
         """
-        call, served = _Call(self._slots, self.size, new, total), []
+        call, served = Call(self._slots, self.size, new, total), []
         at: list[int] = []
         for text, wanted in requests:
             before, start, grow = len(call.tokens), len(at), bool(wanted) and len(at) < rows
-            stem = call.follow(_ROOT, text[:-1], grow)
+            stem = call.follow(ROOT, text[:-1], grow)
             for path in wanted:
                 *through, last = text[-1], *path
                 parent = call.follow(stem, through, grow)
@@ -119,7 +119,7 @@ class TreeCache:
         logits = self._run(call, at)
         return [Reply(list(logits[own]), count) for own, count in served]
 
-    def _run(self, call: _Call, at: list[int]) -> Array:
+    def _run(self, call: Call, at: list[int]) -> Array:
         order = sorted(call.parents)  # a parent comes before its children, and new slots last
         moved, kept = {slot: n for n, slot in enumerate(order)}, order[: -len(call.tokens)]
         self.size = len(order)
@@ -133,15 +133,18 @@ class TreeCache:
         layout = self.engine.layout
         feeds = layout.tree_feeds(call.tokens, visible.sum(1) - 1, bias, at or [0])
         old, self._buffers = self._buffers, []
-        for one in layout.caches:
+        for one in filter(lambda one: one.axis, layout.caches):
             _, heads, _, size = one.empty.shape
             self._buffers.append(buffer := np.zeros((1, heads, self.size, size), one.empty.dtype))
             if old:
                 buffer[:, :, : len(kept)] = old.pop(0).take(kept, 2)
-        logits: Array = self.engine.in_place(self._buffers, 1)(feeds)[0]
+        logits: Array = self._logits(feeds)[0]
         if logits.ndim != 2 or len(logits) != max(1, len(at)):
             raise ValueError("the model does not return the wanted logits")
         return logits
+
+    def _logits(self, feeds: dict[str, Array]) -> Array:
+        return self.engine.in_place(self._buffers, 1)(feeds)
 
 
 def _ancestors(parents: list[int], first: int) -> Array:
@@ -153,7 +156,7 @@ def _ancestors(parents: list[int], first: int) -> Array:
             row[:] = found[parent - first]
         else:
             if not (path := cached.setdefault(parent, [])):
-                while parent != _ROOT:
+                while parent != ROOT:
                     path.append(parent)
                     parent = parents[parent]
             row[path] = True
