@@ -1,13 +1,14 @@
 """Mutated models through the sandbox until the time is up.
 
-    python -m tests.fuzz [--seed SEED] [--seconds S] [--output FILE.json]
+    python -m tests.fuzz [--seed SEED] [--seconds S] [--workers N] [--output FILE.json]
     python -m tests.fuzz --seed SEED --only INDEX [--save FOLDER]
 
 Exits with 1 when the node suffered: a server that ended, an honest model that was not served, a
 process, a descriptor or shared memory left behind, or an error that is no answer. Children that
 die are counted and told with their index; --only runs one of them again (on the same versions of
 onnx and numpy), --save writes its model and its inputs to a folder. A seed that starts with
-"contrib" mutates only the models of com.microsoft operators.
+"contrib" mutates only the models of com.microsoft operators, and one that starts with "state" only
+those of the operators for layers with a state.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ import onnx
 import psutil
 import trio
 
-from tests.fuzz.campaign import LIMITS, Result, run_campaign
+from tests.fuzz.campaign import AT_ONCE, LIMITS, Result, run_campaign
 from tests.fuzz.mutants import mutant
 
 
@@ -36,7 +37,11 @@ def main(arguments: argparse.Namespace) -> int:
     if arguments.only is not None:
         describe(arguments.seed, arguments.only, arguments.save)
     began = time.monotonic()
-    result = trio.run(lambda: run_campaign(arguments.seed, arguments.seconds, only=arguments.only))
+    result = trio.run(
+        lambda: run_campaign(
+            arguments.seed, arguments.seconds, only=arguments.only, workers=arguments.workers
+        )
+    )
     report = summarize(arguments.seed, result, time.monotonic() - began)
     print_table(report)
     if arguments.output is not None:
@@ -109,6 +114,7 @@ if __name__ == "__main__":
     )
     parser.add_argument("--seed", default="0")
     parser.add_argument("--seconds", type=float, default=60.0)
+    parser.add_argument("--workers", type=int, default=AT_ONCE, help="mutants at a time")
     parser.add_argument("--only", type=int, metavar="INDEX", help="run this mutant alone")
     parser.add_argument("--save", type=Path, metavar="FOLDER", help="with --only: write it there")
     parser.add_argument("--output", type=Path, metavar="FILE.json")

@@ -80,6 +80,7 @@ async def run_campaign(
     *,
     only: int | None = None,
     count: int | None = None,
+    workers: int = AT_ONCE,
     after_round: Callable[[Result], Awaitable[None]] | None = None,
 ) -> Result:
     """Mutants of ``seed`` until the time or the ``count`` is up, or mutant ``only`` alone.
@@ -100,7 +101,7 @@ async def run_campaign(
                 break
             waiting = iter(batch)
             async with trio.open_nursery() as nursery:
-                for _ in range(AT_ONCE):
+                for _ in range(workers):
                     nursery.start_soon(_work, sandbox, seed, waiting, deadline, result, only)
             result.rounds += 1
             if after_round is not None:

@@ -33,10 +33,12 @@ def case(
     domain: str = "com.microsoft",
     variant: str = "",
     returned: int = 1,
-    onnx_opset: int = 17,
     **attributes: Any,
 ) -> Case:
-    """Build a model of one node. The inputs at the positions ``fed`` are fed, the rest constant."""
+    """Build a model of one node. The inputs at the positions ``fed`` are fed, the rest constant.
+
+    The node has ``outputs`` outputs, of which the model returns the first ``returned``.
+    """
     names = ["" if given is None else f"i{index}" for index, given in enumerate(inputs)]
     arrays = {name: given for name, given in zip(names, inputs, strict=True) if given is not None}
     feeds = {names[index]: arrays.pop(names[index]) for index in fed}
@@ -52,7 +54,6 @@ def case(
             value(name, helper.np_dtype_to_tensor_dtype(np.dtype(dtype)), None)
             for name in results[:returned]
         ],
-        opset=onnx_opset,
         imports={"com.microsoft": 1},
     )
     title = f"contrib_{op} {variant}".strip()
@@ -96,10 +97,11 @@ def _convolutions() -> list[Case]:
     return [
         one((0, 3), x, kernel, bias, past, activation="silu", ndim=1),
         one((0, 1, 2, 3), floats(BATCH, 6, 1), kernel, bias, past, variant="one token"),
-        one((0,), x, kernel, dilation=2, state_window=0, activation="none", variant="dilated"),
+        one((0,), x, kernel, state_window=0, activation="none", variant="no past"),
         one((0, 1), x, floats(6, 1, 1), dilation=1, variant="one tap"),
-        one((0, 3), floats(BATCH, 5, 2, 3), kernel, None, floats(BATCH, 6, 2, 3), channels_last=1,
-            dilation=2, variant="channels last"),
+        one((0, 3), floats(BATCH, 5, 2, 3), kernel, None, floats(BATCH, 3, 2, 3), channels_last=1,
+            state_length=0, state_channels_last=-1, state_update_capacity=0, input_channels=0,
+            input_channel_offset=0, variant="channels last"),
     ]  # fmt: skip
 
 

@@ -8,7 +8,7 @@ import onnx
 from google.protobuf.message import DecodeError
 
 from tests.conformance.cases import all_cases
-from tests.fuzz.contrib import contrib_cases
+from tests.fuzz.contrib import contrib_cases, state_cases
 from tests.fuzz.drafts import Draft, Random, nodes_of
 from tests.fuzz.mutations import MUTATIONS
 
@@ -16,6 +16,8 @@ MAX_MODEL_BYTES = 4 * 2**20
 CONTRIB_SHARE = 0.15
 CONTRIB_SEED = "contrib"
 """Seeds that start with this mutate only the models of com.microsoft operators."""
+STATE_SEED = "state"
+"""Seeds that start with this mutate only the models with the need ``state_ops``."""
 
 
 class Mutant(NamedTuple):
@@ -33,6 +35,8 @@ def mutant(seed: str, index: int) -> Mutant:
     rng = Random(f"{seed}:{index}")
     contrib = seed.startswith(CONTRIB_SEED) or rng.random() < CONTRIB_SHARE
     cases = contrib_cases() if contrib else all_cases()
+    if seed.startswith(STATE_SEED):
+        cases = state_cases()
     # Most of the others are refused whatever is done to them.
     case = rng.choice([case for case in cases if case.travels] if rng.random() < 0.95 else cases)
     draft = Draft(onnx.load_from_string(case.model), dict(case.feeds))

@@ -278,6 +278,24 @@ def input_shape(rng: Random, draft: Draft) -> bool:
     return True
 
 
+def axes_resized(rng: Random, draft: Draft) -> bool:
+    """Resize equal axes of all inputs alike, so that a kernel's comparisons of them still pass."""
+    graph = draft.model.graph
+    values = [value for value in graph.input if is_plain(draft.feeds.get(value.name))]
+    lengths = sorted({dim for value in values for dim in draft.feeds[value.name].shape})
+    if not lengths:
+        return False
+    new = {old: rng.choice((0, 1, 2, 7, 16, 33, 128, 257)) for old in rng.choices(lengths, k=2)}
+    shapes = [[new.get(dim, dim) for dim in draft.feeds[value.name].shape] for value in values]
+    if any(np.prod(shape, dtype=np.float64) > 2**18 for shape in shapes):
+        return False
+    for value, shape in zip(values, shapes, strict=True):
+        draft.feeds[value.name] = np.resize(draft.feeds[value.name], shape)
+    for value in (*values, *graph.output):
+        value.type.tensor_type.ClearField("shape")
+    return True
+
+
 def node_repeated(rng: Random, draft: Draft) -> bool:
     """A chain in which each copy takes the output of the one before."""
     graph = draft.model.graph
@@ -382,5 +400,5 @@ MUTATIONS: tuple[Callable[[Random, Draft], bool], ...] = (
     attribute_added, attribute_of_another_type, operator_swapped, operator_swapped,
     inputs_of_a_node, outputs_of_a_node, declared_shape, declared_type, input_made_constant,
     input_made_constant, tensor_in_the_model, input_data, input_data, input_data, input_shape,
-    input_shape, node_repeated, graph_nested, made_a_loop, spliced, versions,
+    input_shape, axes_resized, node_repeated, graph_nested, made_a_loop, spliced, versions,
 )  # fmt: skip

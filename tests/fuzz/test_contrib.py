@@ -6,15 +6,18 @@ import re
 from pathlib import Path
 
 import numpy as np
+import onnx
 import pytest
 
+from p2pfleet.adapters.sandbox.inside.admission import Refusal, admit
 from p2pfleet.adapters.sandbox.inside.admission.contrib import REVIEWED
 from p2pfleet.adapters.sandbox.inside.admission.onnx_graph import Reader
 from p2pfleet.adapters.sandbox.inside.admission.protobuf import Wire
-from p2pfleet.adapters.sandbox.inside.work import count, counted_graph
+from p2pfleet.adapters.sandbox.inside.work import count, counted_graph, output_shapes
 from p2pfleet.jobs.submit.local_model import LocalModel
-from tests.conformance.cases import Case
+from tests.conformance.cases import Case, all_cases
 from tests.fuzz.contrib import contrib_cases, state_cases
+from tests.hostile.building import function, model, node
 
 
 def test_every_reviewed_operator_has_a_seed() -> None:
@@ -71,3 +74,35 @@ def test_the_documentation_lists_exactly_the_reviewed_operators() -> None:
     table = page.partition("| kind | operators |")[2].partition("\n\n")[0]
 
     assert set(re.findall(r"`(\w+)`", table)) == REVIEWED
+
+
+def test_onnxs_own_tests_of_states_pass_with_the_contrib_kernels_and_the_shape_rules() -> None:
+    ops = ("CausalConvWithState",), ("LinearAttention",)
+    cases = [one for one in all_cases() if one.op_types in ops and "fp16" not in one.name]
+    assert len(cases) >= 20
+    for case in cases:
+        moved = onnx.load_from_string(case.model)
+        moved.graph.node[0].domain = "com.microsoft"
+        moved.opset_import.add(domain="com.microsoft", version=1)
+        for data, needs in (
+            (case.model, ()),
+            (moved.SerializeToString(), ("contrib_ops", "state_ops")),
+        ):
+            loaded = LocalModel(data)
+            assert loaded.signature.needs == needs
+            assert output_shapes(data) == {name: one.shape for name, one in case.expected.items()}
+            for name, found in loaded.run(case.feeds).items():
+                np.testing.assert_allclose(found, case.expected[name], 1e-3, 1e-5)
+
+
+def test_a_dilation_cannot_come_from_a_functions_parameter() -> None:
+    inner = node("CausalConvWithState", ["a", "a"], ["o", "s"], domain="com.microsoft", dilation=1)
+
+    def called() -> bytes:
+        call = node("f", ["x"], ["y"], domain="local", spacing=2**30)
+        return model([call], functions=[function("f", [inner])], imports={"local": 1})
+
+    assert admit(called(), contrib_ops=None).contrib_used == {"CausalConvWithState"}
+    inner.attribute[0].ref_attr_name = "spacing"
+    with pytest.raises(Refusal, match="'dilation' has to be a constant 1"):
+        admit(called(), contrib_ops=None)

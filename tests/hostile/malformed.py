@@ -205,6 +205,19 @@ def _numbers(kind: str, a: int, b: int) -> dict[str, Any]:
     return {"a": np.full(4, a, kind), "b": np.full(4, b, kind)}
 
 
+def with_state(op: str, *shapes: tuple[int, ...], **attributes: Any) -> bytes:
+    """An operator with a state, on zeros whose shapes are known only at run time."""
+    names = [f"i{index}" for index in range(len(shapes))]
+    nodes = [node("Shape", ["x"], ["length"]), node("Sub", ["length", "length"], ["zero"])]
+    for name in names:
+        nodes.append(node("Add", [f"{name}_dims", "zero"], [f"{name}_shape"]))
+        nodes.append(node("ConstantOfShape", [f"{name}_shape"], [name]))
+    nodes.append(node(op, names, ["output", "y"], domain="com.microsoft", **attributes))
+    dims = {f"{name}_dims": np.array(shape) for name, shape in zip(names, shapes, strict=True)}
+    return model(nodes, dims, imports={"com.microsoft": 1})
+
+
+_NO_TOKENS = (2**32 + 1, 0, 4)
 _UNPOOL = {"i": np.array([[[[2**33, -(2**30)], [1, 5]]]]).repeat(2, 2).repeat(2, 3)}
 
 CRASHES = [
@@ -229,6 +242,15 @@ CRASHES = [
     Hostile("crash_gru", "crashes", "a GRU of length zero", partial(gru, 0), (*CONTAINED, RUNS)),
     Hostile("crash_unique", "crashes", "unique rows of none", unique, (*CONTAINED, RUNS)),
     Hostile("crash_words", "crashes", "counts of words out of range", counted_words, CONTAINED),
+    Hostile("crash_dilated_state", "crashes", "a state whose length overflows 32 bits",
+            partial(with_state, "CausalConvWithState", (1, 2, 1), (2, 1, 5), dilation=2**30),
+            ("sound attributes",)),
+    Hostile("crash_convolution_batch", "crashes", "an empty batch whose size overflows 32 bits",
+            partial(with_state, "CausalConvWithState", (2**32 + 1, 2, 0), (2, 1, 3)),
+            (*CONTAINED, *LIMITS)),
+    Hostile("crash_linear_attention_batch", "crashes", "the same in linear attention",
+            partial(with_state, "LinearAttention", *[_NO_TOKENS] * 3, q_num_heads=1,
+                    kv_num_heads=1, update_rule="linear"), (*CONTAINED, *LIMITS)),
     Hostile("crash_average_pool", "crashes", "a huge pool",
             partial(image, "AveragePool", kernel_shape=[2**40, 2**40], pads=[2**40] * 4),
             CONTAINED, IMAGE),

@@ -157,6 +157,9 @@ async def test_the_loop_of_a_remote_model_has_no_onnxruntime_and_sends_only_what
         (("weights", "generation", "drafts", "masks_2"), 4 * GIB, ""),
         (("weights", "generation", "drafts"), 4 * GIB + 1, "4,096 MiB"),
         (("generation",), 0, "token for token"),
+        (("generation", "drafts", "in_place"), 0, ""),
+        (("generation", "drafts", "states"), 0, "layers with a state"),
+        (("contrib_ops", "state_ops"), 0, "layers with a state"),
         (("all_contrib_ops",), 0, "all_contrib_ops"),
     ],
 )

@@ -249,9 +249,24 @@ LEAST: dict[str, tuple[tuple[bytes, int], ...]] = {
 }  # fmt: skip
 
 
-SUSPECT_OPS = (
-    frozenset((*LEAST, *_RANDOM, *_CONTRIB_RANDOM, "Dropout", "ConstantOfShape", *_TEXT)) | PRODUCTS
-)
+def undilated_state(site: Site) -> None:
+    """Require a dilation of 1 in CausalConvWithState, and not as a function's parameter.
+
+    onnxruntime truncates the state's length to 32 bits when it allocates the state, and then
+    writes the whole length. That also depends on the weights' shape, which a model can compute.
+    """
+    given = site.node.attributes.get(b"dilation")
+    if given is not None and (given.ref is not None or given.i != 1):
+        raise site.refuse(
+            SOUND_ATTRIBUTES,
+            "its attribute 'dilation' has to be a constant 1",
+            "Export a dilated convolution with the standard operator Conv.",
+        )
+
+
+SUSPECT_OPS = PRODUCTS | {
+    *LEAST, *_RANDOM, *_CONTRIB_RANDOM, *_TEXT, "CausalConvWithState", "ConstantOfShape", "Dropout",
+}  # fmt: skip
 
 
 def reproducible_product(site: Site) -> None:

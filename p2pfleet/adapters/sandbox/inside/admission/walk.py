@@ -163,6 +163,8 @@ class Walk:
         rules.reproducible_product(site)
         if node.op in rules.LEAST:
             rules.sound_attributes(site)
+        if node.op == "CausalConvWithState":
+            rules.undilated_state(site)
         if node.op == "ConstantOfShape" and not normal(node.domain):
             rules.sound_constant_shape(site)
         if node.op != "Loop" or normal(node.domain):

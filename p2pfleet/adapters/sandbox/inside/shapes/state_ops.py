@@ -47,7 +47,7 @@ def _causal_convolution(call: Call) -> list[Guess]:
     if not taken or not kernel:
         return [guess_of(taken), guess_of(call.dims(3))]
     state, axis = list(taken), 1 if call.integer(b"channels_last", 0) else -1
-    state[axis] = (kernel[-1] - 1) * call.integer(b"dilation", 1)
+    state[axis] = kernel[-1] - 1
     return [guess_of(taken), guess_of(tuple(state))]
 
 
