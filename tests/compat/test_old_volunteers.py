@@ -47,7 +47,7 @@ def net(tmp_path: Path) -> Iterator[small.SmallNetwork]:
         yield network
 
 
-def released_volunteer(net: small.SmallNetwork, old: Path) -> small.Volunteer:
+def released_volunteer(net: small.SmallNetwork, old: Path, **keys: Any) -> small.Volunteer:
     current = small._node
 
     def node(*arguments: Any, **more: Any) -> Any:
@@ -58,7 +58,7 @@ def released_volunteer(net: small.SmallNetwork, old: Path) -> small.Volunteer:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(small, "_node", node)
-        return net.volunteer()
+        return net.volunteer(**keys)
 
 
 def test_volunteers_that_cannot_run_a_model_skip_its_job(
